@@ -202,8 +202,9 @@ class RunningNode:
         self._build(open_data(self._directory))
 
     def _join_address(self) -> str | None:
-        target, join = read_join_target(self._config.data_dir), self._config.join
-        return target.address if target else join and str(join)
+        """Return the member that this node was told to join, by its directory or by its configuration."""
+        target = read_join_target(self._config.data_dir, in_cluster=bool(self._directory.identity.cluster_id))
+        return target.address if target else self._config.join and str(self._config.join)
 
     def _build(self, data: Data) -> None:
         config, own = self._config, self._directory.identity
@@ -227,7 +228,8 @@ class RunningNode:
         self._history = History(os.path.join(config.data_dir, "history"), self._status.silent_voters,
                                 data.restored.hard_state.term, node.durable[1].index)
         self._status.recent_history = lambda: self._history.recent
-        joining = Joining(self._status, self._on_node_thread, self._leave_for, self._join_address())
+        joining = Joining(self._status, self._on_node_thread, self._leave_for,
+                          self._join_address() if node.core.is_empty else None)
         self._report = DoctorReport(config, self._status.counters, self._links)
         self._handlers = CommandHandlers(self._inbox, self._status, joining, self._history, eligibility,
                                          node.requests.find, self._report.make)
@@ -247,7 +249,7 @@ class RunningNode:
                                Quorum(own.instance, self._contacts, config.election_max_ns),
                                remote.carry_out, self._disconnect)
         self._loop = TurnLoop(node, self._inbox, self._status.counters,
-                          lambda frame, fault: self._peers.hang_up(frame, fault))  # type: ignore[union-attr]
+                              lambda frame, fault: self._peers.hang_up(frame, fault))  # type: ignore
         self._node_thread = threading.Thread(target=self._loop.run, name="node", daemon=True)
         unfinished = UnfinishedMessages()
         self._listeners = ClientListeners(config, self._handlers, self._status, self._history,

@@ -272,4 +272,5 @@ class Cluster:
                          for state in states.values()) if len(leaders) == 1 else False
             return leaders[0] if follow else None
         return wait_for(settled, lambda: "one leader that all know: " + str(
-            {host.port: host.request("state") for host in self.hosts if host.guardian is not None}))
+            {host.port: host.request("state") or host.log_text()[-1000:]
+             for host in self.hosts if host.guardian is not None}))
