@@ -41,7 +41,9 @@ def kill_guardian(host):
 def test_p6_in_a_pause_a_command_outlives_all_daemons_and_goes_on_after_it(world):
     first = world.healthy()
     pid = world.pid(first)
-    since_s = read_time(first.request("status")["leadCommands"][0]["since"])
+    (row,) = wait_for(lambda: [row for row in first.request("status")["leadCommands"] if row["pid"] == pid],
+                      "the guardian has reported it")
+    since_s = read_time(row["since"])
     assert first.raftctl("pause").stdout == f"paused: the application stays on {first.address}\n".encode()
     before = world.lines()
     first.kill_node()
