@@ -178,7 +178,7 @@ def leave(options: argparse.Namespace) -> int:
     daemon = client.find(options)
     state = daemon.ask({"action": "state"}, options.timeout)
     address = state["address"]
-    if state.get("role") == "none" and state.get("clusterId"):      # a former try may have ended too early
+    if state.get("removed"):            # a former try may have ended too early
         output.show({"address": address, "members": []}, f"{address} was removed before",
                     as_json=options.json)
         return DONE

@@ -176,7 +176,7 @@ class Status:
             "joinProblem": shown.join_refusal or None,
             "joining": shown.joining.target if shown.joining else None,
             "address": self.address, "name": self.node.name, "leader": shown.leader_address,
-            "term": view.term, "role": role,
+            "term": view.term, "role": role, "removed": view.removed != ORIGIN,
             "commitIndex": committed, "lastApplied": applied,
             "leaseMs": lease_ns // MILLISECOND,
             "since": clock.wall_text(self._since), "clusterId": shown.cluster_id,

@@ -234,6 +234,8 @@ def test_a_removed_member_comes_back_by_join_and_a_leader_leaves_by_its_successo
         others = [host for host in cluster.hosts if host is not leader]
         wait_for(lambda: sorted(host.state() for host in others) == ["FOLLOWER", "LEADER"], "a successor")
         wait_for(lambda: leader.state() == "UNINITIALIZED", "the former leader to be told")
+        again = raftctl("-c", leader.config, "leave")
+        assert (again.returncode, again.stdout) == (0, f"{leader.address} was removed before\n".encode())
         assert all(host.request("status")["votersNeeded"] == 2 for host in others)
 
 

@@ -207,9 +207,16 @@ def test_leave_removes_the_own_address(ask):
 
 
 def test_leave_that_is_repeated_succeeds_once_the_node_was_removed(ask):
-    daemon = removing(None, state=[dict(JOINED, state="UNINITIALIZED", role="none")])
+    daemon = removing(None, state=[dict(JOINED, state="UNINITIALIZED", role="none", removed=True)])
     assert ask(daemon, "leave")[:2] == (0, "tcp://h1:8089 was removed before\n")
     assert [request["action"] for request in daemon.requests] == ["state"]
+
+
+def test_leave_asks_for_the_removal_of_a_node_that_is_admitted_and_has_no_log_yet(ask):
+    """It succeeded without asking, and the node became a voter."""
+    daemon = removing(LEFT, state=[dict(JOINED, state="UNINITIALIZED", role="none", removed=False)])
+    assert ask(daemon, "leave")[0] == 0
+    assert [request["action"] for request in daemon.requests[:2]] == ["state", "remove"]
 
 
 def test_remove_says_that_the_node_still_has_the_turn_to_restart_and_leaves_it_there(ask):
