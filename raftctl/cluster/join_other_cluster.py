@@ -60,11 +60,12 @@ def why_not_join(view: View, target: str, store: Store, *, is_busy: bool, has_li
     if is_busy:
         return "this node founds a cluster, joins one or stops at this moment; try again"
     is_member = view.removed == ORIGIN
+    has_peers = is_member and len(view.configuration.members) > 1
+    if has_peers and view.configuration.at_address(target):
+        return f"{target} {IS_MEMBER}"
     if store.pause.is_on and is_member:         # who was removed hears of no end of the pause
         return "the cluster of this node is paused; raftctl resume ends that"
-    if len(view.configuration.members) > 1 and is_member:
-        if view.configuration.at_address(target):
-            return f"{target} {IS_MEMBER}"
+    if has_peers:
         return (f"this node is in a cluster of {len(view.configuration.members)} members; have it leave "
                 "that one first: raftctl leave")
     if has_list and is_member:

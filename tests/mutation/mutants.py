@@ -213,7 +213,7 @@ MUTANTS = (
            "self._applicant is not None and self._applicant.shown.is_admitted",
            "self._applicant is not None", ("unit join_other_cluster", "simulation joins")),
     Mutant("who_joins_elsewhere_has_members", "cluster/join_other_cluster.py",
-           "    if len(view.configuration.members) > 1 and is_member:", "    if False:",
+           "    has_peers = is_member and len(view.configuration.members) > 1", "    has_peers = False",
            ("unit join_other_cluster", "simulation joins")),
     Mutant("what_is_not_known_is_taken_for_an_empty_store", "cluster/join_other_cluster.py",
            "    if view.last_index > applied and", "    if False and",

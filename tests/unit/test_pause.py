@@ -237,6 +237,14 @@ def test_p6_in_a_pause_no_node_leaves_its_cluster_for_another():
     assert said == "the cluster of this node is paused; raftctl resume ends that"
 
 
+def test_a_join_that_is_repeated_in_a_pause_hears_that_the_node_is_a_member():
+    cluster = Cluster()
+    cluster.pause()
+    other = next(node for node in cluster.world.nodes.values() if node is not cluster.leader)
+    said = cluster.leader.turn.ask_to_join(cluster.world.instant, other.address, "i9", discards=False)
+    assert said == f"{other.address} is in the cluster of this node already"
+
+
 def test_p6_after_a_restart_of_the_daemon_the_end_of_a_pause_waits_for_it_and_moves_nothing():
     """`systemctl restart raftctl; raftctl resume` ended the application, and began it on another host."""
     cluster = Cluster()
