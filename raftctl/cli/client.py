@@ -33,6 +33,8 @@ _GRACE_S = 1.0
 _RETRY_S = 0.1
 # How long each node of a cluster file may take to say in which cluster it is.
 _LOOK_S = 0.5
+# The order in which the nodes of one file are asked.
+_IN_CLUSTER, _ANSWERS, _BUSY, _AWAY = range(4)
 # Values of SO_LINGER: how the end of a connection leaves, see socket(7).
 _RESET, _FIN = struct.pack("ii", 1, 0), struct.pack("ii", 0, 0)
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "*": "127.0.0.1"}
@@ -131,11 +133,12 @@ def find(options: argparse.Namespace) -> Daemon:
     return _daemon_at(locate_daemon(options))
 
 
-def find_all(options: argparse.Namespace) -> list[Daemon]:
+def find_all(options: argparse.Namespace, patience_s: float = 0.0) -> list[Daemon]:
     """Return the daemon of --node, or without it those of all nodes of the file.
 
     Of several, those that are in a cluster come first, then others that answer, then those that are busy. All
-    are asked at once: one that hangs holds nobody up for long.
+    are asked at once: one that hangs holds nobody up for long. Where several are busy and none has named its
+    cluster, they get `patience_s` more.
     """
     chosen = (default_paths.choices(options.config, os.environ) if options.node is None
               else [options.node])             # an unset shell variable, "", means no node
@@ -145,9 +148,12 @@ def find_all(options: argparse.Namespace) -> list[Daemon]:
     from concurrent.futures import ThreadPoolExecutor  # only here: few commands concern several nodes
 
     with ThreadPoolExecutor(len(found)) as pool:
-        looks = zip(pool.map(_look, found), found)
+        looks = list(pool.map(lambda daemon: _look(daemon, _LOOK_S), found))
+        places = [place for place, _ in looks]
+        if patience_s and _IN_CLUSTER not in places and places.count(_BUSY) > 1:
+            looks = list(pool.map(lambda daemon: _look(daemon, patience_s), found))
     return [daemon._replace(cluster=cluster)
-            for (_, cluster), daemon in sorted(looks, key=lambda pair: pair[0][0])]
+            for (_, cluster), daemon in sorted(zip(looks, found), key=lambda pair: pair[0][0])]
 
 
 def find_any(options: argparse.Namespace) -> Daemon:
@@ -155,24 +161,24 @@ def find_any(options: argparse.Namespace) -> Daemon:
 
     Raises `UsageError` where the nodes of the file are not in one cluster.
     """
-    found = find_all(options)
+    found = find_all(options, options.timeout)
     if len({daemon.cluster for daemon in found if daemon.cluster}) > 1:
         names = ", ".join(daemon.node for daemon in found)
         raise UsageError(f"the nodes of the file are in several clusters; choose one with --node: {names}")
     return found[0]
 
 
-def _look(daemon: Daemon) -> tuple[int, str]:
-    """Return the place of the node among those to ask, 0: first, and its cluster, "" for none or unknown."""
+def _look(daemon: Daemon, limit_s: float) -> tuple[int, str]:
+    """Return the place of the node among those to ask, and its cluster, "" for none or unknown."""
     try:
-        with CommandClient(daemon.endpoints, secrets=daemon.secrets, timeout_s=_LOOK_S,
+        with CommandClient(daemon.endpoints, secrets=daemon.secrets, timeout_s=limit_s,
                            may_answer=daemon.may_answer) as client:
             state = client.request({"action": "state", "timeoutMs": int(_LOOK_S * 500)})
     except RaftctlError as error:
         # Who is silent may just be busy, and answer a request that waits longer.
-        return (2 if getattr(error, "cause", "") == _SILENT else 3), ""
+        return (_BUSY if getattr(error, "cause", "") == _SILENT else _AWAY), ""
     cluster = "" if state.get("state") in (None, "UNINITIALIZED") else state.get("clusterId") or ""
-    return (0 if cluster else 1), cluster
+    return (_IN_CLUSTER if cluster else _ANSWERS), cluster
 
 
 def _daemon_at(found: Location) -> Daemon:
@@ -452,19 +458,22 @@ def _left(deadline_s: float) -> float:
     return left_s
 
 
-def _look_up(host: str, port: int, deadline_s: float) -> list[tuple[Any, ...]]:
-    """Return what `getaddrinfo` does. It knows no deadline, so it has a thread that may be left behind."""
+def look_up(host: str, port: int, deadline_s: float) -> list[tuple[Any, ...]]:
+    """As `getaddrinfo`, but raise `OSError` at `deadline_s` of the monotonic clock.
+
+    The resolver knows no deadline, so it has a thread that may be left behind.
+    """
     import threading  # only here: most commands use the unix socket
 
     found: list[Any] = []
 
-    def look_up() -> None:
+    def resolve() -> None:
         try:
             found.append(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         except (OSError, UnicodeError) as error:
             found.append(error)
 
-    thread = threading.Thread(target=look_up, daemon=True)
+    thread = threading.Thread(target=resolve, daemon=True)
     thread.start()
     thread.join(_left(deadline_s))
     if not found:
@@ -477,7 +486,7 @@ def _look_up(host: str, port: int, deadline_s: float) -> list[tuple[Any, ...]]:
 def _dial(host: str, port: int, deadline_s: float) -> socket.socket:
     """Return a connection to the first address of `host` that answers. All of them share the deadline."""
     problem = OSError(errno.EHOSTUNREACH, "no address")
-    for *_, place in _look_up(host, port, deadline_s):
+    for *_, place in look_up(host, port, deadline_s):
         # A link-local address is of no use without its interface.
         address = f"{place[0]}%{place[3]}" if len(place) == 4 and place[3] else place[0]
         try:

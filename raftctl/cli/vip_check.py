@@ -10,8 +10,10 @@ import contextlib
 import glob
 import re
 import socket
+import time
 
 from raftctl.base.files import reason
+from raftctl.cli.client import look_up
 from raftctl.config.keys import NodeConfig
 from raftctl.config.virtual_addresses import VirtualAddress
 from raftctl.guardian.network_cards import NoPlace, find_device
@@ -25,6 +27,8 @@ FILES = (
     "/etc/sysconfig/network/ifcfg-*", "/var/lib/pacemaker/cib/cib.xml", "/etc/ucarp/*.conf",
 )  # fmt: skip
 _FILE_LIMIT = 1 << 20
+# For the names of all members together: `doctor` has a few seconds for a whole host.
+_LOOK_UP_S = 1.0
 # File of the firmware → its text → the cloud that says so there.
 CLOUDS = {
     "/sys/class/dmi/id/sys_vendor": {
@@ -48,10 +52,10 @@ def warnings(node: NodeConfig) -> list[str]:
 
 def _of_nodes(node: NodeConfig) -> list[str]:
     """Return which addresses a host of "clusterNodes" has, by its name; a plain address is refused before."""
-    found = []
+    found, deadline_s = [], time.monotonic() + _LOOK_UP_S
     for host in dict.fromkeys(address.host for address in node.cluster_nodes):
         with contextlib.suppress(OSError, UnicodeError):
-            known = {answer[4][0] for answer in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+            known = {answer[4][0] for answer in look_up(host, 0, deadline_s)}
             found += [f'"vip": {each.address} is the address of {host}; write one that no host has'
                       for each in node.virtual_addresses if each.address in known]
     return found

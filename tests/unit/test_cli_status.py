@@ -356,6 +356,26 @@ def test_nobody_writes_to_one_of_two_clusters_by_chance(tmp_path, capfd):
     assert "several clusters; choose one with --node: tcp://h1:8089, tcp://h2" in capfd.readouterr().err
 
 
+def test_nobody_writes_to_one_of_two_clusters_that_are_both_busy(tmp_path, capfd, monkeypatch):
+    monkeypatch.setattr(client, "_LOOK_S", 0.2)
+
+    class Busy(FakeDaemon):
+        """Answers nothing until it is asked again."""
+
+        def __init__(self, cluster):
+            super().__init__(state=dict(STATE, clusterId=cluster), put={"revision": 8})
+            self.asked_twice = threading.Barrier(2)
+
+        def reply(self, request):
+            self.asked_twice.wait(20)
+            return super().reply(request)
+
+    one, two = Busy("a"), Busy("b")
+    with one, two:
+        assert run(cluster_file(tmp_path, one, two), "put", "k", "v") == 2
+    assert "several clusters" in capfd.readouterr().err
+
+
 def test_a_node_that_hangs_holds_up_the_question_to_the_next_for_a_moment_only(tmp_path, monkeypatch):
     monkeypatch.setattr(client, "_LOOK_S", 0.5)
     well = FakeDaemon(state=STATE, put={"revision": 8})

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import json
+import socket
+import threading
 
 import pytest
 
@@ -71,12 +73,23 @@ def test_p9_the_address_of_a_node_does_not_move(files):
 
 def test_p9_the_address_behind_the_name_of_a_node_is_not_to_be_removed_there(files, monkeypatch):
     """It is set on a card of that host, as if by another program."""
+    monkeypatch.setattr(vip_check, "_LOOK_UP_S", 20.0)
     names = {"h1": "10.0.0.11", "h2": "10.0.0.50"}
     configured = node(files, "10.0.0.50")._replace(cluster_nodes=(Address("h1", 1), Address("h2", 1)))
-    monkeypatch.setattr(vip_check.socket, "getaddrinfo",
+    monkeypatch.setattr(socket, "getaddrinfo",
                         lambda host, *_, **__: [(2, 1, 6, "", (names[host], 0))])
     assert vip_check.warnings(configured) == [
         '"vip": 10.0.0.50 is the address of h2; write one that no host has']
+
+
+def test_a_name_server_that_hangs_holds_up_no_warning(files, monkeypatch):
+    configured = node(files, "10.0.0.50")
+    expected, answers, answered = vip_check.warnings(configured), threading.Event(), []
+    monkeypatch.setattr(vip_check, "_LOOK_UP_S", 0.01)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answered.append(answers.wait(20)) or [])
+    found = vip_check.warnings(configured._replace(cluster_nodes=(Address("h1", 1), Address("h2", 1))))
+    assert (found, answered) == (expected, [])
+    answers.set()
 
 
 def test_a_host_that_shows_no_addresses_is_warned_of(files, monkeypatch):
