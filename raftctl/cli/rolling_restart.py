@@ -26,6 +26,7 @@ from raftctl.cli import check_config, client, output, svcinstall, systemd_unit
 from raftctl.cli.client import Daemon
 from raftctl.cli.commands import refuse_options
 from raftctl.cli.installed_unit import origin_of, read_units, split_origin
+from raftctl.cli.stopped_node import find_as_started
 from raftctl.config.find_own_address import NoOwnEntry, assume_first
 from raftctl.config.validate import load
 from raftctl.disk.data_dir import why_too_new
@@ -66,12 +67,12 @@ def restart(options: argparse.Namespace, host: svcinstall.Host | None = None) ->
 
 
 def _restart(options: argparse.Namespace, host: svcinstall.Host, limit_s: float) -> None:
-    how: dict[str, Any] = {"environ": os.environ, "as_root": not host.for_user, "for_client": True}
+    how = {"as_root": not host.for_user, "for_client": True}
     try:
-        # With the look-up: in the file that all hosts share, a witness needs none of the scripts.
-        loaded = load(options.config, **how)
+        # For this very host: in the file that all hosts share, a witness needs none of the scripts.
+        loaded = find_as_started(options.config, **how) or load(options.config, environ=os.environ, **how)
     except NoOwnEntry:
-        loaded = load(options.config, **how, bind_problem=assume_first())
+        loaded = load(options.config, environ=os.environ, bind_problem=assume_first(), **how)
     systemd_unit.refuse_to_begin_anew(loaded)
     try:
         check_config.refuse_what_is_missing(loaded, loaded.nodes)

@@ -1,6 +1,7 @@
 """What commands share that work on the data directory of a node that does not run.
 
-They are `recover` and `restore`, which change it, and `after-stop`; `start` asks for its last address.
+They are `recover` and `restore`, which change it, and `after-stop`; `start` and `svcrestart` ask for its last
+address.
 """
 
 from __future__ import annotations
@@ -37,17 +38,19 @@ def load_as_started(options: argparse.Namespace) -> Loaded:
     return find_as_started(options.config) or load(options.config, environ=os.environ)
 
 
-def find_as_started(config: str | None) -> Loaded | None:
+def find_as_started(config: str | None, **how: bool) -> Loaded | None:
     """Return the file for the address that the data directory had at its last start, None if that is unknown.
+
+    Asks no resolver. `how`: `as_root` and `for_client`, as of `load`.
     """
     hosts: list[str] = []
     with contextlib.suppress(NoOwnEntry):
-        load(config, environ=os.environ, bind_problem=lambda host: hosts.append(host) or "not asked")
+        load(config, environ=os.environ, bind_problem=lambda host: hosts.append(host) or "not asked", **how)
     found, problems = [], []
     for host in hosts:
         try:
             # A host with two entries has a file that says which one each node is.
-            found += [_load_as(config, host)] if hosts.count(host) == 1 else []
+            found += [_load_as(config, host, **how)] if hosts.count(host) == 1 else []
         except UsageError as error:         # no wonder where the file is that of another host
             problems.append(error)
     if problems and not found:
@@ -56,8 +59,8 @@ def find_as_started(config: str | None) -> Loaded | None:
     return started[0] if len(started) == 1 else None
 
 
-def _load_as(config: str | None, own: str) -> Loaded:
-    return load(config, environ=os.environ, bind_problem=assume(own))
+def _load_as(config: str | None, own: str, **how: bool) -> Loaded:
+    return load(config, environ=os.environ, bind_problem=assume(own), **how)
 
 
 def _was_started_as(node: NodeConfig) -> bool:

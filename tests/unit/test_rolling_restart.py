@@ -11,6 +11,7 @@ from raftctl.base.errors import NoLeader, UsageError
 from raftctl.base.files import open_folder
 from raftctl.cli import rolling_restart, svcinstall
 from raftctl.config import default_paths, find_own_address
+from raftctl.disk.data_dir_rename import Origin, write_origin
 from raftctl.disk.disk_io import SYSTEM
 from raftctl.version import FORMAT_LEVEL
 
@@ -315,6 +316,15 @@ def test_a_witness_is_restarted_without_the_scripts_of_the_file_that_all_hosts_s
     monkeypatch.setattr(find_own_address, "_is_here", lambda family, place: place[0] == "192.0.2.3")
     assert try_it(Store(), address=None, clusterNodes=["tcp://192.0.2.1:8089", "tcp://192.0.2.2:8089"],
                   witness="tcp://192.0.2.3:8089", insecure=True, check="nothere.sh") == RESTARTED
+
+
+def test_a_host_that_has_run_is_restarted_without_a_name_server(try_it, tmp_path, monkeypatch):
+    """Its last start says which entry of the shared file it is: each look-up may take half a minute."""
+    (tmp_path / "data").mkdir()
+    write_origin(str(tmp_path / "data"), Origin(str(tmp_path / "node.json"), "tcp://h3:8089"))
+    monkeypatch.setattr(find_own_address, "socket", None)
+    assert try_it(Store(), address=None, clusterNodes=["tcp://h1:8089", "tcp://h2:8089"],
+                  witness="tcp://h3:8089", insecure=True, check="nothere.sh") == RESTARTED
 
 
 def test_nothing_is_restarted_whose_program_is_not_there_any_more(try_it, tmp_path, monkeypatch):
