@@ -81,8 +81,9 @@ class AddressDevices:
         self._timer.cancel()
         try:
             self._loop.in_thread("cards", self._find_problem, self._take)
-        except RuntimeError:            # the user has reached the limit of processes
-            self._timer = self._loop.after(_PATIENCE_NS, self._look)
+        except RuntimeError:
+            # The user has reached the limit of processes. A dead card is likelier than a driver that hangs.
+            self._take(self._find_problem())
             return
         self._is_looking = True
         hangs = Stuck(_HANGS, time.time(), yields=True)

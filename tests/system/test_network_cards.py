@@ -107,6 +107,17 @@ def test_p6_the_guardian_does_not_wait_for_a_driver_that_holds_the_lock_of_the_k
     watched.devices.close()
 
 
+def test_a_lost_carrier_is_noticed_where_the_host_allows_no_more_threads(loop, monkeypatch):
+    def refuse(*_):
+        raise RuntimeError("can't start new thread")
+
+    watched = Watched(loop, is_leader=True)
+    monkeypatch.setattr(Loop, "in_thread", refuse)
+    run("ip link set far down")
+    watched.until("10.97.0.50: card is down, or has no carrier", yields=True)
+    watched.devices.close()
+
+
 def test_a_host_that_starts_without_the_device_is_unfit_at_once(loop):
     """`svcrestart` looks at it next, before other hosts get the same configuration."""
     context = NodeContext(loop, logging.getLogger("test"))
