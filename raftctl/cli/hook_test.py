@@ -39,7 +39,8 @@ from raftctl.net.permissions import user_name
 
 # systemd.exec(5): what a system service has without an Environment= of its own.
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_LIMITS = {getattr(resource, name): name for name in dir(resource) if name.startswith("RLIMIT_")}
+_LIMITS = {getattr(resource, name): name for name in dir(resource)
+           if name.startswith("RLIMIT_") and name != "RLIMIT_OFILE"}        # BSD's name for RLIMIT_NOFILE
 _ASK_S = 2.0
 _RERUN_S, _RERUNS = 60.0, "it runs follower on the leader, then leader"
 
