@@ -71,6 +71,8 @@ class PeerAddresses:
         while not self._ended:
             self._changed.clear()
             others = self._others
+            # Names of former members are looked up no more, and may come back with other addresses.
+            self._places = {address: places for address, places in self._places.items() if address in others}
             # A member whose name can't be looked up now keeps its last address.
             looked = [self._look_up(address, found.get(address)) for address in others]
             endpoints = [endpoint for endpoint in looked if endpoint]

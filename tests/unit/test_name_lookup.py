@@ -98,6 +98,17 @@ def test_who_dials_gets_the_last_addresses_at_once_and_has_them_looked_up_again(
     assert look_up() == [], "the name is unknown by now, and the dial is to fail with that"
 
 
+def test_the_address_of_a_former_member_is_forgotten_as_its_name_may_come_back_with_another(looked_up):
+    names, made, told = looked_up
+    names.may_go.release(1000)
+    names.known["h2"] = "192.0.2.1"
+    made.set_members(["tcp://h1:1", "tcp://h2:1"])
+    assert told.get(timeout=PATIENCE_S) == [["192.0.2.1"]]
+    made.set_members(["tcp://h1:1"])
+    assert told.get(timeout=PATIENCE_S) == []
+    assert made.last_places(parse("tcp://h2:1")) == []
+
+
 def test_a_disk_that_takes_no_file_is_told_of_once_and_not_at_each_look_up(looked_up, tmp_path, caplog):
     names, made, _ = looked_up
     (tmp_path / "peers.new").mkdir()
