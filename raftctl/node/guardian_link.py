@@ -19,7 +19,6 @@ import os
 import select
 import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -117,15 +116,17 @@ class GuardianLink:
     def _see_wall_clock(self) -> None:
         """Interrupt the waits of all threads where the wall clock was set back.
 
-        A Python that was built for a C library without sem_clockwait(3), as of glibc before 2.30 and musl,
-        ends the timed wait for a lock by the wall clock. Set back by an hour, that kept pauses between dials
-        and election timers for an hour. After a signal Python waits for the rest by the monotonic clock.
+        Python before 3.11, or built without sem_clockwait(3), as for musl, ends the timed wait for a lock by
+        the wall clock. Set back by an hour, that kept pauses between dials and election timers for an hour.
+        After a signal Python waits for the rest by the monotonic clock.
         """
         before_s, self._wall_ahead_s = self._wall_ahead_s, time.time() - time.monotonic()
         if self._wall_ahead_s < before_s - _SET_BACK_S:
             signal.signal(signal.SIGURG, lambda number, frame: None)        # one that is ignored ends no wait
-            for thread in sys._current_frames():
-                with contextlib.suppress(ProcessLookupError):
+            # A signal to a thread that has ended is a SIGSEGV here (pthread_kill(3)). No thread ends while
+            # this lock is held; `threading` has no public one.
+            with threading._active_limbo_lock:  # type: ignore[attr-defined]
+                for thread in threading._active:  # type: ignore[attr-defined]
                     signal.pthread_kill(thread, signal.SIGURG)
 
     def _is_silent(self) -> bool:

@@ -154,6 +154,32 @@ def test_waits_are_interrupted_in_all_threads_once_the_wall_clock_was_set_back(e
     assert len(signals) == len({thread for thread, _, _ in signals})        # at the third look only
 
 
+ENDING_THREADS = """
+import math, socket, sys, threading
+from raftctl.node.guardian_link import GuardianLink
+sys.setswitchinterval(0.0005)
+ours, theirs = socket.socketpair()
+link = GuardianLink(theirs.detach(), print, print)
+for _ in range(40):
+    end = threading.Event()
+    threads = [threading.Thread(target=end.wait) for _ in range(60)]
+    for thread in threads:
+        thread.start()
+    end.set()
+    link._wall_ahead_s = math.inf
+    link.wait_for(timeout_s=0)
+    for thread in threads:
+        thread.join()
+"""
+
+
+def test_threads_that_end_while_the_wall_clock_is_set_back_cost_the_node_no_sigsegv():
+    top = os.path.dirname(os.path.dirname(ipc.__file__))
+    done = subprocess.run([sys.executable, "-c", ENDING_THREADS], cwd=top, capture_output=True, timeout=120,
+                          check=False)
+    assert (done.returncode, done.stderr) == (0, b"")
+
+
 def test_what_comes_with_a_word_that_was_waited_for_is_not_lost(monkeypatch):
     """A node that was stopped for a while finds several words at once: the end of the work behind STOP."""
     ours, theirs = socket.socketpair()
