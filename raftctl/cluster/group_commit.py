@@ -1,8 +1,12 @@
 """Group commit: the leader gives the core one batch of writes, and one of reads, at a time. Pure.
 
 A batch shares one log record, one sync and one round of messages. What is asked while a batch is under way
-is held for the next one, until the present one is answered, or for 2 ms. Clients that were answered together
-ask again at once, so the next batch waits for them a moment longer.
+is held for the next one, until the present one is answered, or for 2 ms.
+
+Clients that were answered together tend to ask again at once. So the next batch waits for as many new
+requests as the last one had, but no longer than half the time that the last one took, nor than 1 ms. A lone
+client never waits. MySQL has the same pair of limits, as `binlog_group_commit_sync_no_delay_count` and
+`binlog_group_commit_sync_delay`.
 """
 
 from __future__ import annotations
@@ -11,10 +15,10 @@ from collections.abc import Iterable
 
 from raftctl.base.instants import LONG_AGO, Instant
 
-# No request is held for longer: where a quorum is far, one more record costs less than one more round trip.
+# The longest wait for a batch under way: where a quorum is far, one more record costs less than a round trip.
 HOLD_NS = 2_000_000
-# Clients that were answered together ask again at once: so long after a batch of several the next one begins.
-REST_NS = 150_000
+# The longest wait for the clients of a batch that was answered.
+RETURN_NS = 1_000_000
 
 
 class Batch:
@@ -27,22 +31,23 @@ class Batch:
         self.held: dict[int, None] = {}
         self.under_way: dict[int, None] = {}
         self.size = 0                         # of the last batch; 0: its end was seen
-        self._not_before = LONG_AGO           # reached already: the first batch goes at once
+        self._began = LONG_AGO                # the last batch
+        # The next batch begins at `_due`, or once the last one has ended and `_expected` requests are held.
+        self._due, self._expected = LONG_AGO, 0
 
     def take(self, now: Instant) -> Iterable[int]:
         """Return the batch to give the core now, if any. Asked in each turn, before `Core.ready`."""
-        if not self.held or not now.reached(self._not_before):
+        is_complete = not self.size and len(self.held) >= self._expected
+        if not self.held or not (is_complete or now.reached(self._due)):
             return ()
         taken, self.held = self.held, {}
         self.under_way.update(taken)
-        self.size, self._not_before = len(taken), now.plus(HOLD_NS)
+        self.size, self._began, self._due = len(taken), now, now.plus(HOLD_NS)
         return taken
 
     def end_turn(self, now: Instant) -> Instant | None:
         """Note the end of the last batch; return when the next turn is due, None for no need."""
         if self.size and not self.under_way:
-            is_busy = self.size > 1 or bool(self.held)
-            self.size, self._not_before = 0, now.plus(REST_NS) if is_busy else now
-            if is_busy:
-                return self._not_before        # also where nothing is held yet
-        return self._not_before if self.held else None
+            self._expected, self.size = len(self.held) + self.size, 0
+            self._due = now.plus(min(now.since(self._began) // 2, RETURN_NS))
+        return self._due if self.held else None

@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-import time
 from typing import Any, Callable
 
 from raftctl import ipc
@@ -47,9 +46,8 @@ _log = logging.getLogger(__name__)
 # The longest sleep of an idle node thread. Only a bound: a follower's deadlines come through the alarm.
 LONGEST_WAIT_S = 5.0
 LONGEST_WAIT_NS = 5_000_000_000
-# If the next turn is due within this time, the thread sleeps and does not wait for the inbox: each post would
-# wake it, and one turn is enough for all.
-NAP_S = 0.0002
+# A turn that is due sooner gets no alarm: starting its thread would take as long.
+_SOON_NS = 200_000
 
 
 class Alarm:
@@ -147,11 +145,7 @@ class TurnLoop:
         while not self._ended:
             with self._turning:
                 next_turn = self._next_turn = self._turn(items)
-            wait_s = clock.now().until(next_turn) / 1e9
-            if wait_s <= NAP_S:
-                time.sleep(wait_s)
-                wait_s = 0.0
-            items = self._inbox.take(wait_s)
+            items = self._inbox.take(clock.now().until(next_turn) / 1e9)
         self._alarm.close()
 
     def turn_or_post(self, item: Persisted | FrameIn) -> None:
@@ -191,7 +185,7 @@ class TurnLoop:
         due = self.node.finish(clock.now())
         ended = clock.now()
         self._counters.see_turn(ended.since(began))
-        if self.node.core.role == LEADER or ended.until(due) <= NAP_S * 1e9:
+        if self.node.core.role == LEADER or ended.until(due) <= _SOON_NS:
             # A leader's heartbeats are due ten times a second, and each Timer is a new thread.
             self._alarm.set(None)
             return due

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftctl.base.instants import Instant
-from raftctl.cluster.group_commit import HOLD_NS, REST_NS, Batch
+from raftctl.cluster.group_commit import HOLD_NS, RETURN_NS, Batch
 
 
 def at(ns: int) -> Instant:
@@ -23,7 +23,7 @@ def asked(batch, ns, *tokens):
 
 
 def end(batch, ns, *tokens):
-    """Return for how many ns from `ns` on the node thread rests when these have ended."""
+    """Return for how many ns from `ns` on the next turn is not due, when these have ended."""
     for token in tokens:
         del batch.under_way[token]
     due = batch.end_turn(at(ns))
@@ -40,21 +40,32 @@ def test_those_of_one_turn_go_together(batch):
     assert asked(batch, 0, 1, 2, 3) == [1, 2, 3]
 
 
-def test_those_that_come_while_others_are_under_way_go_together_a_rest_after_these_have_ended(batch):
+def test_those_that_come_while_others_are_under_way_go_with_the_clients_of_these(batch):
     assert asked(batch, 0, 1) == [1]
     assert asked(batch, 10, 2) == asked(batch, 20, 3) == []
     assert batch.end_turn(at(20)) == at(HOLD_NS)
-    assert end(batch, 1000, 1) == REST_NS
-    assert asked(batch, 1100, 1) == []
-    assert list(batch.take(at(1000 + REST_NS))) == [2, 3, 1]
+    assert end(batch, 1000, 1) == 500
+    assert asked(batch, 1050) == []
+    assert asked(batch, 1100, 4) == [2, 3, 4]
 
 
-def test_after_a_batch_the_clients_of_it_are_waited_for_also_where_nobody_else_asks(batch):
+def test_the_next_batch_begins_as_soon_as_all_clients_of_the_last_one_have_asked_again(batch):
+    asked(batch, 0, 1, 2, 3)
+    assert end(batch, 1000, 1, 2, 3) is None
+    assert asked(batch, 1100, 4) == asked(batch, 1200, 5) == []
+    assert asked(batch, 1300, 6) == [4, 5, 6]
+
+
+@pytest.mark.parametrize(("took_ns", "waits_ns"), [(1000, 500), (100 * RETURN_NS, RETURN_NS)])
+def test_clients_that_do_not_return_cost_half_a_batch_or_a_millisecond_once(batch, took_ns, waits_ns):
     asked(batch, 0, 1, 2)
-    assert end(batch, 500, 1) is None
-    assert end(batch, 1000, 2) == REST_NS
-    assert asked(batch, 1200, 3) == []
-    assert asked(batch, 1000 + REST_NS, 4) == [3, 4]
+    assert end(batch, took_ns, 1, 2) is None
+    assert asked(batch, took_ns, 3) == []
+    assert end(batch, took_ns) == waits_ns
+    assert asked(batch, took_ns + waits_ns - 1) == []
+    assert asked(batch, took_ns + waits_ns) == [3]
+    assert end(batch, 3 * took_ns, 3) is None
+    assert asked(batch, 3 * took_ns, 4) == [4]
 
 
 def test_none_is_held_for_longer_than_two_milliseconds_where_the_quorum_is_far_or_gone(batch):
