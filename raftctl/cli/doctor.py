@@ -43,9 +43,9 @@ def run(options: argparse.Namespace) -> int:
     answer = examine(options, loaded)
     output.show(answer, "\n".join(_lines(answer["findings"])), as_json=options.json)
     if options.bundle:
-        from raftctl.cli import fault_report
+        from raftctl.cli import doctor_bundle
 
-        fault_report.write(options.bundle, options, answer, loaded)
+        doctor_bundle.write(options.bundle, options, answer, loaded)
     return NO if any(one["result"] in (PROBLEM, UNKNOWN) for one in answer["findings"]) else DONE
 
 
@@ -109,10 +109,10 @@ def _cluster(answer: dict[str, Any]) -> list[Finding]:
 
 def _last_error(loaded: Loaded | None) -> list[Finding]:
     """Return the last error in the log: it may say why no daemon runs."""
-    from raftctl.cli import fault_report
+    from raftctl.cli import doctor_bundle
 
     try:
-        lines = fault_report.read_log(loaded).split("\n") if loaded else []
+        lines = doctor_bundle.read_log(loaded).split("\n") if loaded else []
     except (RaftctlError, OSError, subprocess.SubprocessError):
         return []                # its first start has yet to write one, or this user may not read it
     errors = [line for line in lines if ("] ERROR " in line or "] CRITICAL " in line or _is_refusal(line))

@@ -40,7 +40,7 @@ from raftctl.disk.history_file import append_entries
 from raftctl.disk.replace_all_data import replace_data
 from raftctl.disk.snapshot_files import Snapshots
 from raftctl.disk.wal import Wal
-from raftctl.net.peer_auth import Handshake
+from raftctl.net.peer_handshake import Handshake
 from raftctl.net.peer_links import describe
 from raftctl.raft import configuration as configurations
 from raftctl.raft.configuration import Configuration, Member

@@ -1,6 +1,7 @@
 """What each side of a connection between two nodes says of itself first; and the numbers of all frame kinds.
 
-Pure. Why a node refuses another one is in `peer_refusals.py`; the proof of the secret is net/peer_auth.py's.
+Pure. Why a node refuses another one is in `peer_refusals.py`; the proof of the secret is
+net/peer_handshake.py's.
 """
 
 from __future__ import annotations
@@ -60,8 +61,8 @@ class Hello(NamedTuple):
     list). `incarnation` is 0 where the instance has no directory yet (`join_other_cluster.py`). `term` and
     `last` must be on disk already: peers remember them (P7). `start_id` is drawn by each process; a guardian
     has none (""). `generation` numbers the dialler's connections (P2), 0 from an acceptor. `nonce` and
-    `secured` are filled in by net/peer_auth.py. `name` is the one that the node's file gives it, "" where it
-    gives none. `release` is the version of its program, "" from one that can't be asked for a report
+    `secured` are filled in by net/peer_handshake.py. `name` is the one that the node's file gives it, ""
+    where it gives none. `release` is the version of its program, "" from one that can't be asked for a report
     (node/remote_actions.py). `cluster_state`: whether its cluster leads, or would if no other one of the list
     did; `key_count`: of its store. `level`: the format level of its store; `knows`: the highest that its
     build knows.

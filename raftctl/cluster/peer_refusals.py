@@ -191,7 +191,7 @@ def judge_instance(theirs: Hello, seen: Seen | None) -> Refusal | None:
 
 
 class Memory:
-    """The last hello and term of each peer. One thread, or with locks (`peer_auth.PeerMemory`)."""
+    """The last hello and term of each peer. One thread, or with locks (`peer_handshake.PeerMemory`)."""
 
     def __init__(self, kept: bytes = b"") -> None:
         """`kept`: what `take` gave last before this start, or nothing; raises `Malformed`."""

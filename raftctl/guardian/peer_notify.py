@@ -21,7 +21,7 @@ from raftctl.cluster import hello_message, peer_refusals
 from raftctl.cluster.hello_message import Hello
 from raftctl.config.keys import NodeConfig
 from raftctl.guardian.event_loop import READ, WRITE, Loop
-from raftctl.net.peer_auth import Handshake
+from raftctl.net.peer_handshake import Handshake
 from raftctl.raft.messages import Release
 from raftctl.raft.wire_format import encode_message
 

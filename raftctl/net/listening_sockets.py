@@ -18,7 +18,7 @@ from typing import NamedTuple
 from raftctl.base import addresses
 from raftctl.base.errors import DiskFull, UsageError
 from raftctl.base.files import NO_ROOM, SafePath, make_directory, open_folder, reason
-from raftctl.net.peer_auth import printable
+from raftctl.net.peer_handshake import printable
 from raftctl.net.permissions import user_name
 
 BACKLOG = 128

@@ -25,7 +25,7 @@ from raftctl.base.errors import PeerFault, RaftctlError
 from raftctl.base.instants import Instant
 from raftctl.cluster import hello_message
 from raftctl.cluster.hello_message import Hello
-from raftctl.net.peer_auth import HANDSHAKE_S, Disowned, Established, Handshake, Judge, Refused
+from raftctl.net.peer_handshake import HANDSHAKE_S, Disowned, Established, Handshake, Judge, Refused
 from raftctl.net.repeated_log_lines import LogLimiter
 from raftctl.net.send_queue import SendQueue
 
@@ -103,11 +103,11 @@ class Links:
 
     `own_hello(expected address, generation)` returns the `Hello` for each dial; the link's thread calls it.
     It has no expected address where that may be another name of the node there, as when joining. `judge` is a
-    `peer_auth.PeerMemory`, shared with the server. `post` takes `LinkUp`, `LinkDown` and `OtherClusterMet`
-    from any thread and must not block. A link pings its peer before it was silent for `silence_ns`, and
-    closes a connection on which nothing is acknowledged for so long. `last_places` returns the addresses that
-    a peer had at the last look-up, which may be of the process before, and has it looked up again. Only where
-    it has none a link's thread asks the name service, which may take a minute to fail.
+    `peer_handshake.PeerMemory`, shared with the server. `post` takes `LinkUp`, `LinkDown` and
+    `OtherClusterMet` from any thread and must not block. A link pings its peer before it was silent for
+    `silence_ns`, and closes a connection on which nothing is acknowledged for so long. `last_places` returns
+    the addresses that a peer had at the last look-up, which may be of the process before, and has it looked
+    up again. Only where it has none a link's thread asks the name service, which may take a minute to fail.
     """
 
     def __init__(

@@ -27,8 +27,16 @@ from raftctl.net.connection_limits import (
     name_of,
     shut,
 )
-from raftctl.net.peer_auth import HANDSHAKE_S, Established, Handshake, Judge, Refused, printable, read_refusal
 from raftctl.net.peer_frames import FRAME_LIMIT, FrameReader
+from raftctl.net.peer_handshake import (
+    HANDSHAKE_S,
+    Established,
+    Handshake,
+    Judge,
+    Refused,
+    printable,
+    read_refusal,
+)
 from raftctl.net.repeated_log_lines import LogLimiter
 
 _RECEIVE_SIZE = 256 * 1024
@@ -53,8 +61,8 @@ class FrameIn(NamedTuple):
 class PeerServer:
     """Binds in the constructor (`UsageError`: address in use, no secret …); accepts from `start` on.
 
-    `own_hello("", 0)` is called for each connection; `judge` is the `peer_auth.PeerMemory` that the links
-    have too. The threads of the connections call `accepted(hello)` after each good handshake of a peer,
+    `own_hello("", 0)` is called for each connection; `judge` is the `peer_handshake.PeerMemory` that the
+    links have too. The threads of the connections call `accepted(hello)` after each good handshake of a peer,
     `pinged(hello)` for each PING and `post(FrameIn)` for other frames, which may take a turn of the node;
     none may block for long. `silence_ns`: how long a connection may bring nothing; `unfinished` is one for
     all listeners of a process; `is_member`: as of `listening_sockets.peer_listen_host`.

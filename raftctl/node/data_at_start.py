@@ -10,7 +10,7 @@ from raftctl.disk.data_dir import Directory
 from raftctl.disk.disk_io import SYSTEM, Files
 from raftctl.disk.snapshot_files import Snapshots
 from raftctl.disk.wal import Wal
-from raftctl.net.peer_auth import PeerMemory
+from raftctl.net.peer_handshake import PeerMemory
 from raftctl.raft.configuration import decode
 from raftctl.raft.inputs import Restored
 from raftctl.store.format_level import UnknownLevel

@@ -15,9 +15,9 @@ from cluster import CALM, Cluster, free_ports, wait_for
 
 from raftctl.cluster import hello_message
 from raftctl.cluster.hello_message import PEER, RAFT, VERSION, Hello
-from raftctl.net import peer_auth
-from raftctl.net.peer_auth import Handshake
+from raftctl.net import peer_handshake
 from raftctl.net.peer_frames import MESSAGE_LIMIT, MORE, PART, PART_SIZE
+from raftctl.net.peer_handshake import Handshake
 from raftctl.raft.messages import ORIGIN, Append, AppendReply, Position, Vote
 from raftctl.raft.wire_format import encode_message
 
@@ -89,7 +89,7 @@ def shake_hands(port, cluster_id=""):
         "s1",
         generation=1,
     )
-    side = peer_auth.Handshake(True, own, (), lambda *_: None)
+    side = peer_handshake.Handshake(True, own, (), lambda *_: None)
     sock.sendall(side.outgoing())
     while not side.result:
         side.receive(sock.recv(4096))

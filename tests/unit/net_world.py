@@ -9,8 +9,8 @@ import time
 
 from raftctl.base.addresses import parse
 from raftctl.cluster.hello_message import GUARDIAN, PEER, VERSION, Hello
-from raftctl.net.peer_auth import Handshake
 from raftctl.net.peer_frames import FrameReader
+from raftctl.net.peer_handshake import Handshake
 
 DEADLINE_S = 10.0
 SECRET = b"s" * 32

@@ -9,8 +9,8 @@ from raftctl.base.errors import PeerFault
 from raftctl.cluster import peer_refusals
 from raftctl.cluster.hello_message import PEER, VERSION, Hello
 from raftctl.guardian.peer_notify import Endpoint
-from raftctl.net.peer_auth import Handshake
 from raftctl.net.peer_frames import FrameReader
+from raftctl.net.peer_handshake import Handshake
 from raftctl.raft.wire_format import decode_message
 
 

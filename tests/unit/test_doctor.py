@@ -12,7 +12,7 @@ from fake_daemon import FakeDaemon
 from test_cli_status import STATUS, WELL
 
 from raftctl.base.findings import OK, PROBLEM, UNKNOWN, Finding
-from raftctl.cli import doctor, fault_report
+from raftctl.cli import doctor, doctor_bundle
 from raftctl.cli.main import main
 
 GOOD = {"status": {**WELL, "tolerates": 1}, "measured": {},
@@ -86,7 +86,7 @@ def test_without_a_daemon_its_last_error_the_others_and_the_host_are_shown(tmp_p
 def test_a_start_that_was_refused_gives_the_last_error_not_the_log_of_former_starts(
         tmp_path, capfd, monkeypatch):
     """The advice of an older one, as to move the data away, could cost the data."""
-    monkeypatch.setattr(fault_report, "read_log", lambda loaded: (
+    monkeypatch.setattr(doctor_bundle, "read_log", lambda loaded: (
         "[1] [n] ERROR log is missing; move the data directory away\n"
         "raftctl: /d: root does not trust it: /d belongs to user 65534; chown it to root and chmod go-w it\n"
         "raftctl: warning: a key is old\nraftctl.service: Failed with result 'exit-code'.\n"))
@@ -102,7 +102,7 @@ def test_the_bundle_has_what_a_maintainer_needs_and_no_secret(tmp_path, capfd, m
     log = (f"cut\n[1] [n] INFO kept {word}\n[2] [n] INFO [Event: leader] output\n    output goes on\n"
            "[3] [n] WARNING [Check] output\n[4] [n] INFO kept too\n")
     (tmp_path / "log").write_text(log)
-    monkeypatch.setattr(fault_report, "_LOG_LIMIT", len(log) - 2)
+    monkeypatch.setattr(doctor_bundle, "_LOG_LIMIT", len(log) - 2)
     history = [{"time": "2026-01-01T00:00:00.000Z", "event": "hook-failed", "cause": "leader: output"},
                {"time": "2026-01-01T00:00:00.000Z", "event": "elected", "cause": f"votes 2/3 {secret}"}]
     config = configured(tmp_path, events={"leader": [str(tmp_path / "hook.sh"), word, "leader", "problem"]})

@@ -17,8 +17,8 @@ from raftctl.base.errors import PeerFault
 from raftctl.cluster.hello_message import PING, RAFT
 from raftctl.cluster.peer_refusals import Refusal
 from raftctl.net import peer_links
-from raftctl.net.peer_auth import Refused
 from raftctl.net.peer_frames import Frame
+from raftctl.net.peer_handshake import Refused
 from raftctl.net.peer_links import LinkDown, Links, LinkUp, describe
 
 LONG_NS = 600 * 1_000_000_000

@@ -36,8 +36,8 @@ from raftctl.cluster.peer_refusals import Refusal
 from raftctl.net import connection_limits as net_server
 from raftctl.net import listening_sockets, peer_server
 from raftctl.net.connection_limits import UnfinishedMessage, UnfinishedMessages
-from raftctl.net.peer_auth import PeerMemory, Refused
 from raftctl.net.peer_frames import MORE, PART, PART_SIZE, encode
+from raftctl.net.peer_handshake import PeerMemory, Refused
 from raftctl.net.peer_server import FrameIn, PeerServer
 
 LONG_NS = 600 * 1_000_000_000
@@ -205,7 +205,7 @@ def test_a_dialler_that_refuses_us_is_logged_with_its_reason(caplog):
 
 
 def dial_and_refuse(port):
-    from raftctl.net.peer_auth import Handshake
+    from raftctl.net.peer_handshake import Handshake
 
     side = Handshake(True, hello("h1"), (SECRET,), lambda own, theirs: Refusal("list", "lists differ"))
     with connect(port) as sock:

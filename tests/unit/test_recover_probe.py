@@ -7,7 +7,7 @@ from net_world import OTHER, SECRET, Posts, hello
 
 from raftctl.base.addresses import parse
 from raftctl.cli.recover import probe
-from raftctl.net.peer_auth import PeerMemory
+from raftctl.net.peer_handshake import PeerMemory
 from raftctl.net.peer_server import PeerServer
 from raftctl.raft.messages import Position
 

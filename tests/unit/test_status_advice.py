@@ -18,7 +18,7 @@ from raftctl.cluster.hello_message import LEADS, NO_LEADER, WOULD_LEAD
 from raftctl.cluster.peer_refusals import Seen, judge_instance
 from raftctl.cluster.visible_state import LOG_TO_COME
 from raftctl.net import peer_links
-from raftctl.net.peer_auth import _UNPROVEN
+from raftctl.net.peer_handshake import _UNPROVEN
 from raftctl.net.peer_links import LinkStatus
 from raftctl.node import status_advice
 from raftctl.node.status_advice import (

@@ -1,4 +1,4 @@
-"""net/peer_auth.py: no mirror, replay, downgrade or altered frame (pitfall 11.2); both learn the same."""
+"""net/peer_handshake.py: no mirror, replay, downgrade or altered frame (pitfall 11.2); both sides agree."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from raftctl.base.errors import PeerFault
 from raftctl.cluster import hello_message, peer_refusals
 from raftctl.cluster.peer_refusals import Refusal
 from raftctl.net import peer_frames
-from raftctl.net.peer_auth import Handshake, PeerMemory, Refused
 from raftctl.net.peer_frames import FRAME_LIMIT, Frame, FrameReader, Opener, Sealer
+from raftctl.net.peer_handshake import Handshake, PeerMemory, Refused
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 ONE, TWO = hello("h1", generation=4), hello("h2")
