@@ -78,14 +78,16 @@ class Call(Talk):
             length, kind, flags = int.from_bytes(data[at:at + 3], "big"), data[at + 3], data[at + 4]
             if size - at < HEAD + length:
                 break
+            is_present = int.from_bytes(data[at + 5:at + 9], "big") == self._stream
             if kind == DATA:
                 self._got += length
             elif kind == HEADERS:
-                if flags & END_STREAM and int.from_bytes(data[at + 5:at + 9], "big") == self._stream:
+                if flags & END_STREAM and is_present:
                     done = self._got >= self._least
             elif not flags & ACK and kind in (PING, SETTINGS):
                 self.owed += frame(kind, ACK, 0, data[at + HEAD:at + HEAD + length] if kind == PING else b"")
-            elif kind in (RST_STREAM, GOAWAY):
+            elif kind == GOAWAY or kind == RST_STREAM and is_present and done is None:
+                # A server may reset a stream behind its whole answer (RFC 9113 §8.1).
                 raise ConnectionError(f"the server ended a call (frame type {kind})")
             at += HEAD + length
         self._rest = data[at:]

@@ -205,6 +205,19 @@ def test_an_answer_of_etcd_without_the_value_is_refused(grpc_talk):
         talk.receive(grpc_talk.frame(grpc_talk.GOAWAY, 0, 0, bytes(8)))
 
 
+def test_a_reset_behind_the_answer_of_etcd_ends_no_benchmark_and_one_before_it_does(grpc_talk):
+    def reset(stream):
+        return grpc_talk.frame(grpc_talk.RST_STREAM, 0, stream, bytes(4))
+
+    talk = grpc_talk.puts(0, 0)
+    talk.request()
+    assert talk.receive(_server_bytes(grpc_talk, 1) + reset(1)) is True
+    talk.request()
+    assert talk.receive(reset(1)) is None
+    with pytest.raises(ConnectionError):
+        talk.receive(reset(3))
+
+
 def test_later_calls_name_the_headers_of_the_first_by_their_place_in_the_table(grpc_talk):
     talk = grpc_talk.puts(0, 0)
     first, second = talk.request(), talk.request()
