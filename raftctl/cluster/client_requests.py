@@ -134,8 +134,8 @@ class ClientRequests:
         self.answers: list[tuple[Ask, Answer]] = []        # for `take_answers`
         self._leader_address: str | None = None
         self.leads, self._term = False, 0
-        self._may_go_on = False                            # what waits is to be asked again in the next turn
-        self.is_busy = False                               # is there anything for `go_on` and `due`?
+        self._must_retry = False                           # what waits is to be asked again in the next turn
+        self.is_busy = False                               # is there work for `submit_batches` and `due`?
         self._next_foreign = -1
         self._batches = {kind: Batch() for kind in _INPUTS}
 
@@ -218,9 +218,9 @@ class ClientRequests:
             self._callers[ask.token] = ask.origin[0]
         self._handlers[ask.kind].ask(ask)
 
-    def go_on(self, now: Instant) -> None:
+    def submit_batches(self, now: Instant) -> None:
         """Give the core the batches that are due; called in each turn, before `Core.ready`."""
-        if self._may_go_on:
+        if self._must_retry:
             self.retry(now)
         for kind, batch in self._batches.items():
             for token in batch.take(now) if batch.held else ():
@@ -233,7 +233,7 @@ class ClientRequests:
 
     def due(self, now: Instant) -> Instant | None:
         """Return when the next turn is due, None for no need. Asked last in each turn, after all answers."""
-        if self._may_go_on:
+        if self._must_retry:
             return now
         dues, self.is_busy = [], False
         for batch in self._batches.values():
@@ -272,7 +272,7 @@ class ClientRequests:
         if refusal.code == "no_leader" and _may_wait(ask):
             self._leave_batch(ask)
             self._waiting[ask.token] = ask
-            self._may_go_on = self.is_busy = True
+            self._must_retry = self.is_busy = True
         else:
             self.ended(ask.token, Answer(refusal.code, 0, refusal.reason.encode() or None))
 
@@ -379,7 +379,7 @@ class ClientRequests:
         if answer.code == "no_leader" and _may_wait(ask):
             self._waiting[token] = ask
             # The leader that was asked will not lead again in that term; a newer one has yet to be asked.
-            self._may_go_on |= asked != (self._leader_address, self._term)
+            self._must_retry |= asked != (self._leader_address, self._term)
             self.is_busy = True
         else:
             self.ended(token, answer)
@@ -418,7 +418,7 @@ class ClientRequests:
 
     def retry(self, now: Instant) -> None:
         """Send the waiting asks again: a leader, or a connection to it, is there."""
-        waiting, self._waiting, self._may_go_on = self._waiting, {}, False
+        waiting, self._waiting, self._must_retry = self._waiting, {}, False
         for ask in waiting.values():
             self._route(now, ask)
 

@@ -1,7 +1,8 @@
 """Group commit: the leader gives the core one batch of writes, and one of reads, at a time. Pure.
 
-A batch shares one log record, one sync and one round of messages. What is asked while a batch is under way
-is held for the next one, until the present one is answered, or for 2 ms.
+The writes of a batch share their appends and, as a rule, one log record and one sync; the reads of a batch
+share one round. What is asked while a batch is under way is held for the next one, until the present one is
+answered, or for 2 ms.
 
 Clients that were answered together tend to ask again at once. So the next batch waits for as many new
 requests as the last one had, but no longer than half the time that the last one took, nor than 1 ms. A lone

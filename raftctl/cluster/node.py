@@ -283,7 +283,7 @@ class Node:
         """
         if now.reached(self._due):
             self.core.step(now, inputs.Alarm())
-            # Without a leader no news of the core need come, and `quorum lost` rests on looks.
+            # A core without a leader may report no change, and only `_look` notices a lost quorum.
             self._must_look |= self.core.role != LEADER or now.reached(self._look_due)
         self._carry_out(now)
         if self._must_look or self._is_busy or self._show_at and now.reached(self._show_at):
@@ -298,7 +298,7 @@ class Node:
 
     def _carry_out(self, now: Instant) -> None:
         if self.requests.is_busy:
-            self.requests.go_on(now)
+            self.requests.submit_batches(now)
         ready = self.core.ready(now)
         self._alarm_due = ready.deadline
         if ready.view:
@@ -333,7 +333,8 @@ class Node:
         """Run all parts of the node but the core, then carry out what they asked of the core."""
         self._must_look = False
         view = self.core.view()
-        if self._own_refusals.by:       # who is the only member by its old data leads on without any message
+        if self._own_refusals.by:
+            # A refused node whose old data names no other member would lead on: it needs no message for that.
             view = view._replace(role=FOLLOWER, leader=None)
         self.requests.see_leader(now, view, self._transport.leader_address(view))
         for frame in self._applicant.look(now.boot) if self._applicant else ():

@@ -18,8 +18,8 @@ from raftctl.raft.inputs import LEADER, View
 from raftctl.raft.messages import Instance, Message
 from raftctl.raft.wire_format import encode_message
 
-# Smaller Raft messages are sent before bulk, as an election would follow: all but appends with entries. These
-# keep their order: a peer refuses the one that has overtaken another, and would get both again.
+# Raft messages up to this size overtake bulk, as a late heartbeat would cause an election. Appends with
+# entries keep their order: a peer refuses one that has overtaken another, and would get both again.
 URGENT_BYTES = 512
 
 

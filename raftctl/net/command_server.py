@@ -108,7 +108,7 @@ class Pending:
 
 # answer(request, caller, may_wait) returns the reply, or a `Pending`. Where it would have to wait, and
 # `may_wait` is False, it does nothing and returns None. Raises `RaftctlError`. Many threads at once.
-Answer = Callable[[dict[str, Any], Caller, bool], Union[dict[str, Any], str, Pending, Stream, None]]
+RequestHandler = Callable[[dict[str, Any], Caller, bool], Union[dict[str, Any], str, Pending, Stream, None]]
 
 
 class CommandServer:
@@ -118,7 +118,7 @@ class CommandServer:
     is one for all listeners of a process.
     """
 
-    def __init__(self, tcp: tuple[str, int] | None, unix: str | None, answer: Answer,
+    def __init__(self, tcp: tuple[str, int] | None, unix: str | None, answer: RequestHandler,
                  secrets: tuple[bytes, ...] = (), *, insecure: bool = False, cap: int = CAP,
                  unfinished: UnfinishedMessages | None = None) -> None:
         self.answer, self._secrets, self._unix = answer, secrets, unix

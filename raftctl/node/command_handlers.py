@@ -42,7 +42,7 @@ from raftctl.store import allowed_keys_and_values, command_format
 from raftctl.store.state_machine import Store
 
 _Object = dict[str, Any]
-# As `Answer` in net/command_server.py.
+# As `RequestHandler` in net/command_server.py.
 _Reply = Union[_Object, str, Pending, Stream, None]
 _Found = TypeVar("_Found")
 
@@ -129,7 +129,7 @@ class CommandHandlers:
         }
 
     def answer(self, request: _Object, caller: Caller, may_wait: bool = True) -> _Reply:
-        """Return the reply to `request`, as `Answer` of net/command_server.py; raises `RaftctlError`."""
+        """Return the reply to `request`, as `RequestHandler` of the command server; raises `RaftctlError`."""
         name = request["action"]
         handler = self._handlers.get(name)
         if handler is None:

@@ -259,7 +259,7 @@ MUTANTS = (
            "        if (leads, address, view.term) == (self.leads, self._leader_address, self._term):",
            "        if (leads, address) == (self.leads, self._leader_address):", ("unit client_requests",)),
     Mutant("late_refusal_waits_for_one_more_leader", "cluster/client_requests.py",
-           "            self._may_go_on |= asked != (self._leader_address, self._term)\n", "",
+           "            self._must_retry |= asked != (self._leader_address, self._term)\n", "",
            ("unit client_requests",)),
     # --- asks that go on together, and replies of another thread
     Mutant("asks_are_held_without_limit", "cluster/group_commit.py", "now, now.plus(HOLD_NS)",

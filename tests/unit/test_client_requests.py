@@ -51,7 +51,7 @@ class Node:
         view = View(LEADER if leads else FOLLOWER, term, "n", self.now, 0, 0, NOBODY)
         self.requests.see_leader(self.now, view, address)
         self.now = self.now.plus(HOLD_NS)
-        self.requests.go_on(self.now)
+        self.requests.submit_batches(self.now)
 
     def ask(self, token, kind=PROPOSE):
         self.requests.ask(self.now, Ask(token, kind, PUT if kind == PROPOSE else b"k"))

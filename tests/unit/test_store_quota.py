@@ -40,7 +40,7 @@ class Led:
         self.tokens += 1
         self.requests.ask(NOW, Ask(self.tokens, PROPOSE, body))
         self.now = self.now.plus(HOLD_NS)
-        self.requests.go_on(self.now)
+        self.requests.submit_batches(self.now)
         return tuple(self.requests.take_answers())
 
     def put(self, key, size):
