@@ -1,4 +1,4 @@
-"""The Raft core: `Core.step(now, input)`, then `Core.ready(now)` says what to do. No I/O, no clock.
+"""The Raft core: `Core.step(now, input)`, then `Core.ready(now)` returns the effects. No I/O, no clock.
 
 The loop around it (`cluster/node.py` on ports, `node/node_thread.py` on threads):
 
@@ -10,11 +10,12 @@ The loop around it (`cluster/node.py` on ports, `node/node_thread.py` on threads
     store.become(ready.installed)          # a snapshot instead of entries, before …
     store.apply(ready.committed)
 
-Words: a member is an *instance*; `Position(term, index)` is a place in a log; *lease*, *vow* and *round* are
-P2's. Modules: `election_timeout` (when a node campaigns), `election` (pre-vote, vote), `leader` and
-`follower` (AppendEntries, both sides; heartbeats, commits), `lease` (with vows and RELEASE), `read_index`,
-`configuration` (members and their changes), `quorum`, `leadership_transfer`, `priority`, `snapshot_transfer`
-(compaction, InstallSnapshot), `full_and_hung_disks`. Their common state is in `core_state` and `log`.
+Vocabulary: an *instance* identifies a member; `Position(term, index)` is a place in a log; for *lease*, *vow*
+and *round* see P2. Modules: `election_timeout` (when a node campaigns), `election` (pre-vote, vote), `leader`
+and `follower` (AppendEntries, both sides; heartbeats, commits), `lease` (with vows and RELEASE),
+`read_index`, `configuration` (members and their changes), `quorum`, `leadership_transfer`, `priority`,
+`snapshot_transfer` (compaction, InstallSnapshot), `full_and_hung_disks`. Their common state is in
+`core_state` and `log`.
 
 Where this differs from the paper, and why that is safe: raftctl/README.md.
 """

@@ -1,28 +1,28 @@
 """The members of a cluster: the log entry that names them, and when these may change.
 
-A configuration takes effect when it is appended, not when it is committed (dissertation §4.1), and one voter
-comes or goes at a time. Entry 1 of every log is one: founding wrote it.
+A configuration takes effect when it is appended, not when it is committed (dissertation §4.1), and a change
+adds or removes at most one voter. Entry 1 of every log is a configuration, written at founding.
 
-No change takes the vote from a server that will hold the entry before it is committed: the leader does not
-remove itself (it hands over, its successor removes it), and a voter is removed, not made a learner (removed
-and then added it is one). A removed server gets no entry from its removal on (`leader.add_progress`), and a
-later change that adds it again waits for the commit of this one. So, invariant: *a node that its
-own newest configuration takes the vote from holds that entry committed.*
+No change takes the vote from a server that will hold the entry before it is committed. The leader does not
+remove itself: it hands over, and its successor removes it. A voter is never demoted to learner, only removed
+(it can then be added as a learner). A removed server gets no entries from its removal on
+(`leader.add_progress`), and a change that adds it again waits until the removal is committed. Hence the
+invariant: *if a node's newest configuration takes away its vote, that entry is committed.*
 
-Why: candidates and votes go by the newest configuration in a log. Were the entry uncommitted, its holder
-could have the only newest log and not campaign, while all others lack the entry, need its vote, and are
-refused for their older logs: stuck for ever with every voter up. With the invariant the newest log among the
-voters of the last committed configuration is always that of a voter by its own configuration too, whose
-quorum is among them. Dissertation §4.2.2 lets a server campaign outside its own configuration instead, and
-then lead without counting itself and step down at the commit; that needs a second answer to "who may
-campaign" that depends on a commit index which restarts forget.
+Why: candidates and voters use the newest configuration in their log. If that entry could be uncommitted, its
+holder might alone have the newest log, yet not campaign. All others would need its vote, and be refused for
+their older logs: stuck for ever with every voter up. With the invariant, take the node with the newest log
+among the voters of the last committed configuration: it is a voter by its own configuration too, and finds
+its quorum among them. Dissertation §4.2.2 instead lets a server campaign outside its own configuration, lead
+without counting itself, and step down at the commit. That needs a second rule for who may campaign, which
+depends on a commit index that restarts forget.
 
-A removed node is told so, and campaigns no more (dissertation §4.2.3; pitfall 3.10). It gets no entry any
-more, so its log never says it: it hears no leader and asks for votes. A member answers with what
-only a member can know: a committed configuration without it, and the committed position at which that one
-holds. Positions of committed entries and of later ones compare by term and index: one that is behind, and
-lacks the entry that added us, has an earlier position than that entry and is not believed. The notice is on
-disk; it ends only with an entry that names this node again.
+A removed node is told so, and stops campaigning (dissertation §4.2.3; pitfall 3.10). It gets no more entries,
+so its log never shows the removal: it times out and asks for votes. A member answers with a committed
+configuration without that node, and a committed position at which this configuration holds. The node compares
+that position with its own by term and index. A lagging member that lacks the entry which added the node sends
+an earlier position, and is ignored. The notice is stored on disk; only an entry that names the node again
+clears it.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ NOBODY = Configuration("", ())
 
 
 def configuration(cluster_id: str, members: Collection[Member]) -> Configuration:
-    """Return the configuration with its members in their one order, so that equal ones have equal bytes."""
+    """Return the configuration with its members sorted, so that equal ones have equal bytes."""
     ordered = tuple(sorted(members))
     instances = {member.instance for member in ordered}
     require(len(instances) == len(ordered), "an instance twice in a configuration", ordered)
@@ -110,7 +110,7 @@ def encode(value: Configuration) -> bytes:
     return b"".join(parts)
 
 
-# Founding asks each peer and each holder for the same bytes again.
+# Cached: founding decodes the same bytes again for each peer and each holder.
 @functools.lru_cache(16)
 def decode(body: bytes) -> Configuration:
     """Return the configuration in `body`; raise `Malformed` on anything that `encode` does not write."""
@@ -146,9 +146,9 @@ def decode(body: bytes) -> Configuration:
 
 @functools.lru_cache(16)
 def check(body: bytes) -> None:
-    """Raise `Malformed` unless members could have agreed on the configuration in `body`, which a peer sent.
+    """Raise `Malformed` unless `body`, which a peer sent, is a configuration that a cluster could have.
 
-    Its ids and addresses reach the hooks of each node.
+    Its ids and addresses are passed to the hooks of each node.
     """
     found = decode(body)
     if not found.voters:
@@ -160,11 +160,11 @@ def check(body: bytes) -> None:
 
 
 def why_no_change(state: State, wanted: Configuration) -> str:
-    """Return the code with which this node refuses to append `wanted` now, "" where it can.
+    """Return the error code if this node can't append `wanted` now, otherwise "".
 
-    An entry of the own term has to be committed (else two changes could be committed by majorities that share
-    no member: the bug that was found in 2015), and no other change may be uncommitted; that is read off the
-    log, not off a flag.
+    An entry of the leader's term must be committed: otherwise two changes could be committed by disjoint
+    majorities (the bug that was found in 2015). No other change may be uncommitted; that is read from the
+    log, not from a flag.
     """
     if state.role != LEADER or state.stopping:
         return "no_leader"
@@ -178,28 +178,28 @@ def why_no_change(state: State, wanted: Configuration) -> str:
     if len(changed) > 1 or wanted.cluster_id != state.configuration.cluster_id:
         return "refused"
     if state.own not in after or any(wanted.find(voter) for voter in gone):
-        return "refused"          # its holder would lose the vote by an entry that may never be committed
+        return "refused"          # a node would lose its vote by an entry that may never be committed
     return ""
 
 
 def removal_notice(state: State, peer: Instance) -> Removed | None:
-    """Return the message that tells `peer` of its removal; None where none is known to be committed."""
+    """Return the message that tells `peer` of its removal; None if no removal is known to be committed."""
     if not state.configuration.members or state.configuration.find(peer):
         return None
     if state.configuration_index > state.commit_index or state.is_installing:
-        return None     # may yet be taken back, or is not durable
+        return None     # the configuration may still be truncated, or is not durable
     return Removed(state.log.position(state.commit_index), encode(state.configuration))
 
 
 def tell_removed(state: State, peer: Instance) -> None:
-    """Answer `peer`, which asks for votes, that it was removed, if that is so."""
+    """Send a removal notice to `peer`, which asks for votes, if it was removed."""
     message = removal_notice(state, peer)
     if message:
         state.send_now(peer, message)
 
 
 def receive_removed(state: State, now: Instant, peer: Instance, message: Removed) -> None:
-    """Believe a later configuration of our cluster that does not name this node: campaign no more."""
+    """Stop campaigning if the message has a later configuration of this cluster without this node."""
     found = decode(message.configuration)
     if state.hard.removed != ORIGIN or not _is_news(state, message, found):
         return
@@ -211,7 +211,7 @@ def receive_removed(state: State, now: Instant, peer: Instance, message: Removed
 
 def _is_news(state: State, message: Removed, found: Configuration) -> bool:
     own = state.configuration
-    # Up to the base ours is the newest committed one: a place before it can't know of another.
+    # Our configuration also covers all up to the log's base, so an earlier position proves nothing.
     known = max(state.configuration_index, state.log.base.index)
     return (own.find(state.own) is not None and own.cluster_id == found.cluster_id
             and found.find(state.own) is None

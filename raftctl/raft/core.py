@@ -1,4 +1,4 @@
-"""The core of one node: `step` gives each input to the module with its rule, `ready` returns the effects."""
+"""The core of one node: `step` dispatches each input to its module, `ready` returns the effects."""
 
 from __future__ import annotations
 
@@ -69,18 +69,18 @@ from raftctl.raft.messages import (
 )
 from raftctl.raft.priority import UNHEALTHY, Standings
 
-# Entries handed out at a time: to apply a long log in one turn, after a start, would hold up heartbeats.
+# Limit of entries applied per turn: applying a long log at once, after a start, would delay heartbeats.
 APPLY_STEP = 4096
 
 
 class Core:
-    """One node's Raft. Steps and questions come from one thread; `now` never falls on either clock."""
+    """One node's Raft. All calls come from one thread; `now` never goes back on either clock."""
 
     def __init__(self, own: Instance, incarnation: int, timing: Timing, restored: Restored, now: Instant,
                  random: Callable[[], float], standing: Standing = ORDINARY) -> None:
-        """`random` returns floats in [0, 1). A restored promise begins a start vow at `now` (P2)."""
+        """`random` returns floats in [0, 1). A restored `promise` begins a start vow at `now` (P2)."""
         self._state = State(own, incarnation, timing, restored, now, random, Standings(own, standing))
-        self._shown: tuple = ()                      # what the last `Ready` with a view was about
+        self._shown: tuple = ()                      # the state at the last `Ready`, to detect changes
         self._shown_lease = LONG_AGO
         if self._state.configuration.voters == (own,):
             self._state.election_deadline = now      # there is no other voter to wait for
@@ -88,7 +88,7 @@ class Core:
             election_timeout.draw(self._state, now)
 
     def step(self, now: Instant, given: Input) -> None:
-        """Take one input. Its effects are in the next `ready`."""
+        """Process one input. The next `ready` returns its effects."""
         _STEPS[type(given)](self._state, now, given)
         if self._state.handover:
             leadership_transfer.proceed(self._state, now)
@@ -122,11 +122,14 @@ class Core:
         return ready
 
     def take_known(self) -> tuple[Entry, ...]:
-        """Return, once, the entries known to be committed before this start: to apply before any answer."""
+        """Return, once, the entries known to be committed before this start.
+
+        They must be applied before any client is answered.
+        """
         return _take_committed(self._state, self._state.commit_index)
 
     def undecided(self) -> tuple[Entry, ...]:
-        """Return the entries behind those handed out: a leader may yet commit or replace them."""
+        """Return the entries not yet handed to the store: a leader may still commit or replace them."""
         state = self._state
         return () if state.is_installing else state.log.between(state.handed_out, state.log.last_index)
 
@@ -153,22 +156,25 @@ class Core:
 
     @property
     def configuration(self) -> configurations.Configuration:
-        """The newest in the log, committed or not (dissertation §4.1); the same object until it changes."""
+        """The newest configuration in the log, committed or not (dissertation §4.1).
+
+        It stays the same object until it changes.
+        """
         return self._state.configuration
 
     @property
     def progress(self) -> dict[Instance, Progress]:
-        """The progress of each peer of this leader (empty on others). To read, not to change."""
+        """The progress of each peer of this leader (empty on others). Read-only."""
         return self._state.progress
 
     def last_ack(self, peer: Instance) -> Instant | None:
-        """Return when this leader had the last acknowledgement of `peer`, None for never."""
+        """Return when this leader last received an acknowledgement from `peer`, None for never."""
         progress = self._state.progress.get(peer)
         return progress.last_ack if progress else None
 
     @property
     def founding_entry(self) -> Entry | None:
-        """Entry 1: the configuration that the cluster was founded with; None where a snapshot replaced it."""
+        """Entry 1: the configuration that the cluster was founded with; None if a snapshot replaced it."""
         log = self._state.log
         return log.entry(1) if log.last_index and not log.base.index else None
 
@@ -184,18 +190,18 @@ class Core:
 
     @property
     def may_snapshot(self) -> bool:
-        """May another snapshot be taken now? None that is being sent may be displaced."""
+        """May another snapshot be taken now? It must not displace one that is being sent."""
         return snapshot_transfer.may_take(self._state)
 
     def snapshot_mark(self, size: int) -> SnapshotMark:
-        """Return the mark for a snapshot, of `size` bytes, of all that was handed out to be applied."""
+        """Return the mark for a snapshot of `size` bytes that covers all entries handed to the store."""
         state = self._state
         position = state.log.position(state.handed_out)
         return SnapshotMark(position, *state.configuration_at(state.handed_out), size)
 
     @property
     def durable(self) -> tuple[int, Position]:
-        """The term and the last entry that are durable: a handshake may show no others (P7)."""
+        """The term and the last entry that are durable: a handshake may report only these (P7)."""
         return self._state.durable_term, self._state.durable_position
 
     @property
@@ -211,7 +217,7 @@ class Core:
         return self._state.room != PLENTY
 
     def is_full_at(self, member: Instance) -> bool:
-        """Is the disk of `member` full, as far as it said?"""
+        """Is the disk of `member` full, according to its last standing?"""
         return self._state.standings.of(member).full
 
     @property
@@ -220,17 +226,17 @@ class Core:
         return self._state.configuration_index <= self._state.commit_index
 
     def removal_notice(self, peer: Instance) -> Removed | None:
-        """Return the notice of its removal for `peer`; None where it is a member, or may be yet."""
+        """Return the removal notice for `peer`; None if it is a member, or its removal may be uncommitted."""
         return configurations.removal_notice(self._state, peer)
 
     @property
     def led_since(self) -> Instant:
-        """When this leadership began, or on others when a leader was last heard."""
+        """When this leadership began; on other nodes, when a leader was last heard from."""
         return self._state.heard_since
 
     @property
     def term_start(self) -> int:
-        """The index of this leader's no-op; of no meaning on others."""
+        """The index of this leader's no-op; meaningless on other nodes."""
         return self._state.term_start
 
     @property
@@ -245,11 +251,11 @@ class Core:
 
     @property
     def is_healthy(self) -> bool:
-        """Is this node fit to lead, as far as its host says?"""
+        """Is this node's host healthy, according to the last `Health` input?"""
         return self._state.standings.own.healthy
 
     def why_unfit(self, member: Instance) -> str:
-        """Return why `member` would be a caretaker only, as far as it has said so; "" where it would not."""
+        """Return why `member` would only be a caretaker, by its last standing; "" if it would not."""
         is_hung = member == self._state.own and self._state.hang_watch.is_hung
         return self._state.standings.why_caretaker(member) or (UNHEALTHY if is_hung else "")
 
@@ -258,12 +264,12 @@ class Core:
         return leadership_transfer.why_not(self._state, now, to)
 
     def contradicts(self, message: Append) -> bool:
-        """Does `message` replace an entry that is committed here? That of an honest leader never does."""
+        """Does `message` replace an entry that is committed here? A correct leader never sends that."""
         return follower.contradicts(self._state, message)
 
     @property
     def may_change(self) -> bool:
-        """Is this a leader whose own term is committed and that has no configuration change pending?"""
+        """Is this a leader that has committed an entry of its term and has no member change pending?"""
         state = self._state
         return (state.role == LEADER and not state.stopping and state.commit_index >= state.term_start
                 and self.is_settled and state.handover is None)
@@ -277,7 +283,7 @@ class Core:
             due = state.heartbeat_due
             due = state.lease_end if state.shows_leader and state.lease_end < due else due
         else:
-            # `can_campaign` matters only once the timeout is over: while a leader speaks it never is.
+            # `can_campaign` matters only once the timeout has expired, which heartbeats prevent.
             due = state.election_deadline
             if now.reached(due):
                 due = election_timeout.campaign_due(state) if state.can_campaign else None
@@ -362,7 +368,7 @@ def _founded(state: State, now: Instant, given: Founded) -> None:
     require(not state.log.last_index, "founding on a log that is not empty", state.log.last)
     state.set_hard(term=max(state.term, 1))
     state.append(Entry(1, 1, CONFIGURATION, configurations.encode(given.configuration)))
-    # Every founder holds these very bytes before one of them can win: committed by unanimity.
+    # Entry 1 counts as committed: every founder holds these same bytes before any of them can win.
     state.commit_index = 1
     election_timeout.draw(state, now)
     state.decide("founding", f"begins a cluster of {len(given.configuration.members)}")
@@ -377,7 +383,7 @@ def _campaign(state: State, now: Instant, given: Campaign) -> None:
 def _take_committed(state: State, count: int = APPLY_STEP) -> tuple[Entry, ...]:
     """Return the next entries to apply, `count` at most: committed, durable here, and not handed out yet.
 
-    Durable here: so a restart shows no older store than this node has shown before.
+    They must be durable here so that a restart never shows an older store than this node showed before.
     """
     upto = min(state.commit_index, state.durable_index)
     if upto <= state.handed_out or state.partial and state.is_installing:
@@ -390,7 +396,7 @@ def _take_committed(state: State, count: int = APPLY_STEP) -> tuple[Entry, ...]:
 
 
 def _take_reads(state: State) -> tuple[tuple[int, int], ...]:
-    """Return the confirmed reads whose entries were handed out."""
+    """Return the confirmed reads whose entries have been handed to the store."""
     reads = tuple(read for read in state.confirmed_reads if read[1] <= state.handed_out)
     state.confirmed_reads = [read for read in state.confirmed_reads if read[1] > state.handed_out]
     return reads

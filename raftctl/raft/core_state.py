@@ -1,4 +1,4 @@
-"""All state of the core, and what several rules do to it: log, hard state, writes to the disk, messages.
+"""All state of the core, and the operations that its modules share: log, hard state, disk writes, messages.
 
 The rules are in the modules beside this one. Nothing here reads a clock: `now` is the instant of the step.
 """
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 
 class Acknowledgement(NamedTuple):
-    """An acknowledgement that waits for the disk: the round to echo, the last index where the logs agree."""
+    """An acknowledgement that waits for the disk. `proved`: the last index at which the logs agree."""
 
     leader: Instance
     generation: int
@@ -62,7 +62,7 @@ class Acknowledgement(NamedTuple):
 class Handover(NamedTuple):
     """A transfer before its RELEASE: `successor` has until `deadline` to catch up; proposals are `held`.
 
-    `request` None: no client asked for it.
+    `request` is None if no client asked for the transfer.
     """
 
     request: int | None
@@ -81,17 +81,17 @@ class _Told(NamedTuple):
 
 
 class Repeats:
-    """Thins out repeated decisions in the log: an unchanged one comes again after 1 s, then 2 s, 4 s …
+    """Rate-limits the logging of decisions: an unchanged one is logged again after 1 s, then 2 s, 4 s …
 
-    Without a quorum a pre-candidate asks every 12 ms after a RELEASE and every election timeout later, for
-    ever, and each voter answers. All of that still happens; only the log lines are fewer.
+    Without a quorum a pre-candidate asks for ever (every 12 ms after a RELEASE, later at every election
+    timeout), and each voter answers. All of that still happens; only the log lines are fewer.
     """
 
     def __init__(self) -> None:
         self._told: dict[Hashable, _Told] = {}
 
     def is_due(self, now: Instant, about: Hashable, what: Hashable) -> bool:
-        """Is `what` to be told of the matter `about` now? If so, it counts as told."""
+        """Should the decision `what` on the topic `about` be logged now? If so, it counts as logged."""
         last = self._told.get(about)
         silence_ns = FIRST_SILENCE_NS
         if last is not None and last.what == what:
@@ -102,13 +102,13 @@ class Repeats:
         return True
 
     def forget(self) -> None:
-        """Tell every decision again, as there is a leader, or one that led is proven dead."""
+        """Reset all rate limits: there is a leader now, or the last one has been released."""
         self._told.clear()
 
 
-# A disk without a write for so long is at rest.
+# A disk counts as idle after this long without a write.
 REST_NS = 500 * MILLISECOND
-# Where the leader was silent for so many election max there is no quorum, so no election is near.
+# After this many election max without a leader, assume that there is no quorum and so no election soon.
 LEADERLESS_ELECTIONS = 10
 
 
@@ -118,7 +118,7 @@ class _AtDisk(NamedTuple):
     term: int
     since: Instant
     hangs_at: Instant
-    was_late: bool = False       # the alarm at `hangs_at`: see `full_and_hung_disks.check`
+    was_late: bool = False       # an alarm for `hangs_at` came late: see `full_and_hung_disks.check`
 
 
 class State:
@@ -133,8 +133,8 @@ class State:
         self.leader: Instance | None = None
         self.standings = standings
         self.links: dict[Instance, int] = {}             # peer → generation of our own connection
-        self.incarnations: dict[Instance, int] = {}      # peer → the newest that has connected
-        self.released: dict[tuple[Instance, int], int] = {}   # (peer, incarnation) → last term, given up (P4)
+        self.incarnations: dict[Instance, int] = {}      # peer → its newest incarnation that has connected
+        self.released: dict[tuple[Instance, int], int] = {}   # (peer, incarnation) → last released term (P4)
 
         self.noted_commit = restored.committed           # the commit index that is on disk
         self.commit_index = max(self.snapshot_index, min(restored.committed, self.log.last_index))
@@ -146,7 +146,7 @@ class State:
         self.write_number = self.persisted_number = 0
         self.at_disk: _AtDisk | None = None
         self.written_at = now                            # the start of the last write
-        self.hang_watch = NO_HANG                        # of the write at the disk
+        self.hang_watch = NO_HANG                        # watches the write in progress
         self.room = self.disk_left = PLENTY              # see `full_and_hung_disks.py`
         self._held: dict[tuple[Instance, type], tuple[int, Message]] = {}    # messages that wait for a write
 
@@ -158,13 +158,13 @@ class State:
         self.fast_retry_end = LONG_AGO                   # see `election_timeout.begin_fast_retries`
         self.ballots: dict[Instance, bool] = {}          # answers to the present (pre-)candidacy
         self.awaited: dict[Instance, bool] = {}          # voters expected to answer the candidacy
-        self.asked_at = now                              # when the voters were asked first
+        self.asked_at = now                              # when the voters were first asked
         self.answer_ns = 0                               # the time until the first refusal
-        self.electing_end = now                          # until then the candidate voted for may win
-        self.token: Release | None = None                # of the leader that told this node to campaign
+        self.electing_end = now                          # until then the candidate we voted for may win
+        self.token: Release | None = None                # RELEASE of the leader that told this node to lead
         self.pending_ack: Acknowledgement | None = None
 
-        self.progress: dict[Instance, Progress] = {}     # leader only, and so the rest
+        self.progress: dict[Instance, Progress] = {}     # this block is used by leaders only
         self.rounds, self.reads = Rounds(), Reads()
         self.heartbeat_due = LONG_AGO                    # rounds for reads do not postpone it
         # A peer that holds all up to here has caught up (dissertation §4.2.1). It was committed one or two
@@ -174,7 +174,7 @@ class State:
         self.handover: Handover | None = None
         self.term_start = 0                              # index of the no-op of this leadership
         self.lease_end = now
-        self.shows_leader = self.is_any_full = False     # is the disk of any peer full?
+        self.shows_leader = self.is_any_full = False     # `is_any_full`: is the disk of any peer full?
 
         self.messages: list[tuple[Instance, Message]] = []
         self.decisions: list[Decision] = []
@@ -188,19 +188,20 @@ class State:
     def _restore(self, restored: Restored) -> None:
         self.log = Log(restored.entries, restored.base)
         self.hard, self.hard_dirty = restored.hard_state, False
-        self.term = self.hard.term                        # the same, for short
+        self.term = self.hard.term                        # shorthand for `hard.term`
         self.snapshots = restored.snapshots               # the two newest that are durable, the older first
         self.partial: Partial | None = None               # a snapshot that arrives from a leader
-        self.installed: SnapshotMark | None = None        # a snapshot that the store must become
-        self.new_base: Position | None = None             # for the next write: the log begins anew behind it
+        self.installed: SnapshotMark | None = None        # a snapshot that must replace the store
+        self.new_base: Position | None = None             # for the next write: the log restarts after this
         self.durable_before = restored.base               # see `replace_log`
-        self.drop_upto = self.dropped_upto = 0            # entries that the disk may drop, and was told to
+        self.drop_upto = self.dropped_upto = 0            # how far the disk may drop the log, and was told to
         if len(self.snapshots) == SNAPSHOTS_KEPT:
             self.drop_upto = self.snapshots[0].position.index
         require(self.snapshot_index >= self.log.base.index, "a log that begins behind the newest snapshot",
                 self.snapshot_index, self.log.base)
         if self.snapshots and not self.log.holds(self.snapshots[-1].position):
-            # An installation was cut short. A snapshot is committed, so the log only lacks or contradicts it.
+            # An installation was interrupted. The snapshot is committed, so it overrides the log, which ends
+            # before it or conflicts with it.
             self._reset_log(self.snapshots[-1].position)
 
     # --- names and configuration
@@ -215,22 +216,22 @@ class State:
 
     @property
     def tells_standing(self) -> bool:
-        """Does this node tell its peers its standing? Without one they assume an ordinary one."""
+        """Does this node send its standing to its peers? Otherwise they assume `ORDINARY`."""
         return self.standings.must_tell or self.hang_watch is not NO_HANG
 
     @property
     def can_campaign(self) -> bool:
         """May this node campaign, as soon as no vow forbids it?
 
-        Not while a whole snapshot is on its way to the disk, as its log begins behind that, nor while the
-        disk hangs.
+        It may not while a received snapshot is being written, as its log begins after that snapshot, nor
+        while its disk hangs.
         """
         return (self.is_voter and not self.stopping and not self.is_removed and not self.is_installing
                 and not self.hang_watch.is_hung)
 
     @property
     def is_removed(self) -> bool:
-        """Has a member shown that this node was removed from the cluster (`configuration.py`)?"""
+        """Has a member reported that this node was removed from the cluster (`configuration.py`)?"""
         return self.hard.removed != ORIGIN
 
     @property
@@ -238,7 +239,7 @@ class State:
         return tuple(member.instance for member in self.configuration.members if member.instance != self.own)
 
     def name(self, instance: Instance | None) -> str:
-        """Return a member's name for people: its address without the scheme, else part of its instance."""
+        """Return a member's display name: its address without the scheme, else part of its instance."""
         member = self.configuration.find(instance) if instance else None
         if member is None:
             return instance[:8] if instance else "nobody"
@@ -251,7 +252,8 @@ class State:
         self.refused.append(Refusal(request, code, reason))
 
     def _take_newest_configuration(self) -> None:
-        # The newest in the log rules, committed or not (dissertation §4.1); after truncation the one before.
+        # The newest configuration in the log applies, committed or not (dissertation §4.1); after a
+        # truncation that is the previous one.
         index, body = self.configuration_at(self.log.last_index)
         self.configuration = configurations.decode(body) if index else NOBODY
         self.configuration_index, self.voters = index, self.configuration.voters
@@ -290,7 +292,7 @@ class State:
     # --- the log
 
     def append(self, entry: Entry) -> None:
-        """Add one entry behind the log; a configuration takes effect at once."""
+        """Append one entry to the log; a configuration takes effect at once."""
         self.log.append(entry)
         if entry.kind == CONFIGURATION:
             self._configure()
@@ -308,9 +310,9 @@ class State:
             self._take_newest_configuration()
 
     def replace_log(self, base: Position) -> None:
-        """Begin a new log behind `base`, whose snapshot is on its way to the disk.
+        """Begin a new log after `base`, whose snapshot is on its way to the disk.
 
-        Until that is durable, only the entries that were committed and durable before count.
+        Until that snapshot is durable, only the entries that were committed and durable before count.
         """
         require(base.index > self.commit_index, "a new log for what is committed", base, self.commit_index)
         self.durable_before = self.log.position(self.durable_index)
@@ -345,9 +347,9 @@ class State:
         return not self.hard_dirty and self.persisted_number >= self.hard_number
 
     def _is_at_rest(self, now: Instant) -> bool:
-        """May a write begin that has nothing but the commit index?
+        """May a write begin that contains only the commit index?
 
-        No entry should have to wait for it, nor a vote: a leader that falls silent may be dead.
+        Such a write should delay no entry, and no vote, which is likely once the leader falls silent.
         """
         if self.role != LEADER:
             silence = now.since(self.heard_since)
@@ -358,12 +360,12 @@ class State:
         return now.since(self.written_at) >= REST_NS
 
     def take_write(self, now: Instant) -> Write | None:
-        """Return the next batch for the disk: None while one is there, or where there is nothing to write."""
+        """Return the next batch for the disk; None if a write is in progress or nothing is to be written."""
         if self.at_disk is not None:
             return None
         entries = full_and_hung_disks.next_batch(self) if self.submitted_index < self.log.last_index else ()
-        # A start applies what the disk says to be committed: else a lone survivor would have an empty store
-        # until another node votes.
+        # The commit index is written so that a restart can apply up to it. Otherwise a lone survivor would
+        # have an empty store until another node votes.
         owes_commit = min(self.commit_index, self.durable_index) > self.noted_commit
         if not (entries or self.hard_dirty or owes_commit and self._is_at_rest(now)
                 or self.partial and self.partial.has_chunk or self.new_base
@@ -405,7 +407,7 @@ class State:
         self.messages.append((peer, message))
 
     def send(self, peer: Instance, message: Message) -> None:
-        """Send once the present hard state is durable (P3). The newest message of each kind waits."""
+        """Send once the present hard state is durable (P3). Only the newest per peer and kind is held."""
         if not self.hard_dirty and self.persisted_number >= self.hard_number:
             self.messages.append((peer, message))
             return
@@ -415,9 +417,9 @@ class State:
     # --- roles and terms
 
     def become_follower(self, now: Instant, term: int, leader: Instance | None) -> None:
-        """Follow in `term` (Raft §5.1): a leadership ends, a newer term has no vote yet."""
+        """Become a follower in `term` (Raft §5.1): end any leadership; a newer term clears the vote."""
         if (term, leader) != (self.term, self.leader):
-            # The log was proven equal to that of one leader in one term; no other gets this acknowledgement.
+            # The pending acknowledgement is valid only for the leader and term whose log was matched.
             self.pending_ack = None
         if term > self.term:
             self.set_hard(term=term, vote=None)

@@ -1,13 +1,13 @@
 """Elections: pre-votes, votes and the count of both (Raft §5.2, §5.4.1; dissertation §9.6).
 
-When a node campaigns is in `election_timeout.py`, when a vow forbids it a vote in `lease.py`.
+`election_timeout.py` decides when a node campaigns, `lease.py` when a vow forbids it to vote.
 
-A pre-candidacy changes nothing anywhere; only a quorum that would vote lets the term rise, so a node that was
-cut off does not depose a living leader when it comes back.
+A pre-vote request changes no term and no vote. The term rises only once a quorum would vote, so a node that
+was cut off does not depose a live leader when it comes back.
 
 A candidacy takes a sync of the candidate, a round trip and a sync of each voter. While the missing answers
 can still make it win, and an election timeout is not over, the candidate begins no other candidacy, and its
-voters grant no other node a pre-vote. Once it can't win, the next one comes soon.
+voters grant no other node a pre-vote. A candidacy that can no longer win is retried soon.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ def alarm(state: State, now: Instant) -> None:
     """Campaign when the election timeout is over and nothing forbids it."""
     due = election_timeout.campaign_due(state)
     if state.role == LEADER or not now.reached(due) or not state.can_campaign:
-        return          # a leader may get `Campaign` all the same
+        return          # even a leader can receive `Campaign`
     if state.role == CANDIDATE and not state.hard_is_durable:
         # No vote was requested yet, and one for a later term would wait for the same disk.
         election_timeout.draw(state, now)
         return
-    late_ns = due.left_within(now)     # since the slower clock got there: only then did the timer ring
+    late_ns = due.left_within(now)     # by the slower clock: the timer fires once both reach `due`
     if late_ns > state.timing.heartbeat and not state.timer_was_late:
-        # This process was stopped, so a heartbeat may wait unread: take it in first.
+        # This process was suspended, so a heartbeat may be waiting unread: process it first.
         state.decide(f"election timer {late_ns // MS} ms late", "waits one more heartbeat")
         state.election_deadline = now.plus(state.timing.heartbeat)
         state.timer_was_late = True
@@ -55,9 +55,9 @@ def begin_pre_vote(state: State, now: Instant) -> None:
     if not others:
         cause = "is the only voter"
     if state.role != PRE_CANDIDATE or now.reached(state.asked_at.plus(state.timing.election_min)):
-        # Else it is the same question again, which may be asked several times within a round trip.
+        # Otherwise this repeats the same pre-vote, which may happen several times within a round trip.
         state.asked_at, state.answer_ns = now, 0
-    # A pre-candidate that still named a leader would refuse its peers for it.
+    # A pre-candidate has given up on its leader, so it names none.
     state.become_follower(now, state.term, None)
     state.role = PRE_CANDIDATE
     state.ballots = {state.own: True}
@@ -95,7 +95,7 @@ def receive_pre_vote(state: State, now: Instant, peer: Instance, message: PreVot
 
 
 def _judge_pre_vote(state: State, now: Instant, peer: Instance, message: PreVote) -> tuple[str, str]:
-    """Return the kind of the answer, and its reason for people, whose numbers differ each time."""
+    """Return the kind of the answer, and a reason for the log, whose numbers differ each time."""
     if message.term <= state.term:
         return "term", f"is in term {state.term} already"
     if lease.is_held(state, now):
@@ -105,7 +105,7 @@ def _judge_pre_vote(state: State, now: Instant, peer: Instance, message: PreVote
     if message.last < state.log.last:
         return "log", f"log {message.last} is older than {state.log.last}"
     if state.hang_watch.is_hung:
-        return "disk", "its disk hangs"       # the vote could not follow
+        return "disk", "its disk hangs"       # the real vote could not be written
     if state.hard.vote not in (None, peer) and not now.reached(state.electing_end):
         return "vote", f"voted {state.name(state.hard.vote)}, who may yet win term {state.term}"
     return _AS_NEW, f"the candidate's log {message.last} is as new"
@@ -135,10 +135,10 @@ def _count_pre_votes(state: State, now: Instant) -> None:
 
 
 def begin_candidacy(state: State, now: Instant, cause: str, token: Release | None = None) -> None:
-    """Campaign in the next term; `token` lets the voters of this one candidacy end their vows (P4)."""
-    # Raft §5.2: increment the term, vote for oneself. Own vote and requests count once that is durable.
+    """Campaign in the next term; `token` ends the voters' vows, for this candidacy only (P4)."""
+    # Raft §5.2: increment the term, vote for oneself. Vote and requests wait until that is durable.
     state.set_hard(term=state.term + 1, vote=state.own)
-    # Only the voters that answered the pre-vote are alive for sure: a lost host may look connected for
+    # Only the voters that answered the pre-vote are known to be alive: a lost host may look connected for
     # seconds.
     state.awaited = dict.fromkeys(state.links if token else state.ballots, True)
     state.role, state.ballots, state.token = CANDIDATE, {}, token
@@ -150,13 +150,14 @@ def begin_candidacy(state: State, now: Instant, cause: str, token: Release | Non
 
 
 def receive_vote(state: State, now: Instant, peer: Instance, message: Vote) -> None:
-    """Answer a vote request (Raft §5.2, §5.4.1). Under a vow neither vote nor take its term (P2)."""
+    """Answer a vote request (Raft §5.2, §5.4.1). Under a vow, neither vote nor adopt its term (P2)."""
     tell_removed(state, peer)
     if message.term < state.term:
         state.send(peer, VoteReply(state.term, False))
         return
     if message.token and message.token.term + 1 == message.term:
-        # It may have overtaken the RELEASE itself, and be refused below: then it is this node's turn.
+        # The request may have overtaken the RELEASE, so its token is handled like one: if the vote is refused
+        # below, this node campaigns by rank.
         lease.receive_release(state, now, message.token, by=peer)
     if lease.is_vowed(state, now):
         state.decide(f"vow to {state.name(state.vow.to)} for {now.until(state.vow.end) // MS} ms"
@@ -200,7 +201,7 @@ def receive_vote_reply(state: State, now: Instant, peer: Instance, message: Vote
 
 
 def _give_time(state: State, now: Instant) -> None:
-    """Neither campaign nor grant another pre-vote for a while, so that the candidate voted for can win."""
+    """Hold off campaigning and other pre-votes for a while, so that the candidate voted for can win."""
     election_timeout.draw(state, now)
     state.electing_end = now.plus(state.timing.election_min)
 

@@ -1,10 +1,10 @@
 """When a node campaigns: the election timeout, which a higher priority shortens, and the shorter waits.
 
-The election timeout (Raft §5.2) is drawn at random between `election min` and `election max`. That range has
-one part for each priority, the first for the highest. A refused candidacy is repeated after 10 to 150 ms.
-After a RELEASE the surviving voters campaign 10 ms apart, the best first (P4.6).
+The election timeout (Raft §5.2) is drawn at random between `election min` and `election max`. That range is
+divided among the priorities, and the highest gets the earliest part. A refused candidacy is repeated after 10
+to 150 ms. After a RELEASE the surviving voters campaign 10 ms apart, the best first (P4.6).
 
-A vow puts all of this off (`lease.py`).
+A vow postpones all of this (`lease.py`).
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from raftctl.raft.messages import Release
 if TYPE_CHECKING:
     from raftctl.raft.core_state import State
 
-# A refused candidacy is repeated after so many ms, at least and at most …
+# The range, in ms, of the wait before a refused candidacy is retried …
 RETRY_MS = 50, 150
-# … and earlier after a RELEASE, as all live voters hear of it within milliseconds (P4).
+# … and the shorter ranges after a RELEASE, which all live voters receive within milliseconds (P4).
 FAST_RETRY_MS = 10, 30
 FAST_PRE_VOTE_MS = 10, 12
-# After a RELEASE each surviving voter gives the better ones so many ms each.
+# After a RELEASE a surviving voter waits this many ms for each voter that ranks before it.
 RANK_MS = 10
 
 
 def draw(state: State, now: Instant) -> None:
-    """Draw the randomized election timeout anew (Raft §5.2), earlier for a higher priority."""
+    """Draw a new randomized election timeout (Raft §5.2), shorter for a higher priority."""
     least, most = state.timing.election_min, state.timing.election_max
     rivals = [voter for voter in state.voters if voter not in (state.own, state.leader)]
     place = state.standings.place_in_range(state.random(), rivals)
@@ -38,9 +38,9 @@ def draw(state: State, now: Instant) -> None:
 
 
 def restart(state: State, now: Instant) -> None:
-    """Begin the timeout again, as the leader spoke: up to thousands of times a second.
+    """Restart the timeout after a message from the leader.
 
-    So a new one is drawn once a heartbeat only.
+    This runs up to thousands of times a second, so a new timeout is drawn only once per heartbeat.
     """
     if now.since(state.election_drawn_at) >= state.timing.heartbeat:
         draw(state, now)
@@ -66,13 +66,13 @@ def retry_vote(state: State, now: Instant) -> None:
 
 
 def begin_fast_retries(state: State, now: Instant) -> None:
-    """Repeat lost candidacies fast for one election min: the former leader has released its term (P4)."""
+    """Retry lost candidacies quickly for one election min, as after the leader's RELEASE (P4)."""
     state.fast_retry_end = now.plus(state.timing.election_min)
 
 
 def _retry(state: State, now: Instant, span_ms: tuple[int, int], wait_ms: int = 0) -> None:
-    # The span grows with the time that an answer took: two candidates that begin within a round trip split
-    # the votes, and would do so each time.
+    # The range grows with the measured answer time: two candidates that begin within one round trip split the
+    # votes, and with a narrow range would do so each time.
     least_ms, most_ms = span_ms
     state.answer_ns = state.answer_ns or now.since(state.asked_at)
     most_ms = max(most_ms, least_ms + state.answer_ns // MS * len(state.voters))
@@ -87,9 +87,9 @@ def _shorten(state: State, now: Instant, least_ms: int, most_ms: int) -> None:
 
 
 def campaign_by_rank(state: State, now: Instant, proof: Release) -> str:
-    """Set the election timer behind the surviving voters that rank before this one, 10 ms each.
+    """Set the election timer to 10 ms for each surviving voter that ranks before this one.
 
-    Return that for people. When the timer is due, `election.alarm` campaigns.
+    Return a description for the log. When the timer is due, `election.alarm` campaigns.
     """
     survivors = [member for member in state.configuration.members
                  if member.voter and member.instance not in (proof.instance, proof.successor)]
@@ -97,7 +97,7 @@ def campaign_by_rank(state: State, now: Instant, proof: Release) -> str:
     wait = rank * RANK_MS * MS + int(state.random() * 2 * MS)
     after = ""
     if state.configuration.is_voter(proof.successor):
-        # It campaigns now, and its vote takes a sync here and one there: competing would only split votes.
+        # The successor campaigns now, which takes a sync there and one here: competing would split votes.
         wait += state.timing.heartbeat
         after = f", after {state.name(proof.successor)}"
     begin_fast_retries(state, now)
@@ -108,7 +108,7 @@ def campaign_by_rank(state: State, now: Instant, proof: Release) -> str:
 def campaign_due(state: State) -> Instant:
     """Return the first moment at which the timeout is over and no vow forbids a candidacy.
 
-    A node that would be a caretaker waits for one election max more, where others could campaign.
+    A node that would be a caretaker waits one election max longer, unless it is the only voter.
     """
     due = state.election_deadline
     if (state.role == FOLLOWER and state.voters != (state.own,)

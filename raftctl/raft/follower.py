@@ -12,10 +12,10 @@ from raftctl.raft.messages import ORIGIN, PLENTY, Append, AppendReply, Install, 
 
 def accept_leader(state: State, now: Instant, peer: Instance, generation: int,
                   message: Append | Install) -> bool:
-    """Follow the sender and vow to it; return False where its term is old or its leadership has ended."""
+    """Follow the sender and vow to it; return False if its term is old or its leadership has ended."""
     if message.term < state.term:
-        # The answer has our term, as a leader that is behind must learn it. Its round is 0: the sender may
-        # lead again by now, in just this term, and nothing was vowed here (P2).
+        # The reply has our term, so that a stale leader learns it. Its round is 0, which acknowledges
+        # nothing: the sender may be leader of this very term by now, and no vow was made here (P2).
         state.send(peer, AppendReply(state.term, generation, 0, False, 0, ORIGIN))
         return False
     ended = lease.why_ended(state, peer, message.incarnation, message.term)
@@ -31,7 +31,7 @@ def accept_leader(state: State, now: Instant, peer: Instance, generation: int,
 
 
 def contradicts(state: State, message: Append) -> bool:
-    """Does `message` have another entry in the place of one that is committed here?
+    """Does `message` conflict with an entry that is committed here?
 
     A leader of this term or a later one has all that is committed (Raft §5.4.3); an older one may lack it.
     """
@@ -48,7 +48,7 @@ def receive_append(state: State, now: Instant, peer: Instance, generation: int, 
     if not accept_leader(state, now, peer, generation, message):
         return
     if state.partial and state.is_installing:
-        # While the log is being replaced nothing is proven to agree; the vow holds all the same.
+        # While the log is being replaced the reply confirms no entries, but the vow still holds.
         state.send(peer, AppendReply(state.term, generation, message.round, True, 0, ORIGIN, state.room))
         return
     proved = _take_entries(state, message)
@@ -60,7 +60,7 @@ def receive_append(state: State, now: Instant, peer: Instance, generation: int, 
                          f"refuses, hints {hint}")
         state.send(peer, AppendReply(state.term, generation, message.round, False, 0, hint))
         return
-    # Not min(commit, last index): entries behind this message may be a dead leader's.
+    # Not min(commit, last index): entries after those of this message may be from a dead leader.
     state.commit_index = max(state.commit_index, min(message.commit, proved))
     state.pending_ack = Acknowledgement(peer, generation, message.round, proved)
     if proved <= state.durable_index or not message.entries:
@@ -78,7 +78,7 @@ def _follow(state: State, now: Instant, peer: Instance, message: Append | Instal
 
 
 def _take_entries(state: State, message: Append):
-    """Return the index up to which our log is now proven equal to the leader's; None where they differ."""
+    """Return the index up to which our log is now proven equal to the leader's; None if they differ."""
     if not state.log.holds(message.previous):
         require(message.previous.index > state.commit_index, "a committed entry conflicts", message.previous)
         return None

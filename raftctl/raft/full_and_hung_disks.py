@@ -1,15 +1,15 @@
-"""Full and hung disks: what a node with one still takes, and when it gives leadership away (P3, pitfall 5.5).
+"""Full and hung disks: what a node still accepts, and when it gives up leadership (P3, pitfall 5.5).
 
-A full disk refuses new writes and never a vote. A disk is full from the moment at which it can't reserve
-another segment of the log. In the last one there is *room* for what is on its way by then, and behind that
-for votes: entries that do not fit wait in memory and hold up no vote. The leader lets nothing new in while
-its own disk is full, or so many others that no quorum could take it; a follower takes what fits, and says how
-much more that is with each acknowledgement, so that the leader sends no more.
+A node with a full disk refuses new writes, but never a vote. A disk is full once it can't reserve another log
+segment. The last segment then has *room* for the entries in flight, and beyond that for votes: entries that
+do not fit wait in memory and delay no vote. The leader admits no new writes while its own disk is full, or
+while so many others are full that no quorum could store them. A follower appends what fits, and reports its
+remaining room with each acknowledgement, so that the leader sends no more than that.
 
-Heartbeats need no disk, so a leader whose disk hangs would lead on and commit nothing of its own. Once a
-write is under way for too long its node neither leads nor campaigns until that is durable
-(`priority.disk_hangs`). A disk that hangs again soon must hang longer to count, so that disks which stall all
-over a cluster do not send leadership round.
+Heartbeats need no disk, so a leader whose disk hangs would keep leading and commit nothing of its own. Once a
+write has taken too long, its node neither leads nor campaigns until the write is durable
+(`priority.disk_hangs`). The time limit grows if the disk hangs again soon, so that leadership does not rotate
+when disks stall all over a cluster.
 """
 
 from __future__ import annotations
@@ -26,18 +26,17 @@ from raftctl.raft.quorum import quorum_size
 if TYPE_CHECKING:
     from raftctl.raft.core_state import State
 
-# A write under way for longer is a hung disk. Twice as long for each hang of the last `CALM_NS`, at most
-# `LONGEST_NS`.
+# A disk counts as hung when a write takes longer than this. Each hang doubles the limit, up to `LONGEST_NS`.
 HANG_NS = 2_000_000_000
 LONGEST_NS = 16_000_000_000
-# So long after a hang it is remembered.
+# The limit returns to `HANG_NS` after this long without a hang.
 CALM_NS = 60_000_000_000
 
 
 class HangWatch(NamedTuple):
-    """`is_hung`: the write at the disk takes too long. `span`: the ns that a write may take.
+    """`is_hung`: the write in progress has taken too long. `span`: the ns that a write may take.
 
-    `calm_end`: until then the last hang is remembered.
+    `calm_end`: when `span` returns to `HANG_NS`.
     """
 
     is_hung: bool = False
@@ -45,27 +44,28 @@ class HangWatch(NamedTuple):
     calm_end: Instant = LONG_AGO
 
     def begin(self, now: Instant) -> HangWatch:
-        """A write is handed to the disk."""
+        """Return the watch for a write that starts now."""
         return NO_HANG if now.reached(self.calm_end) else self
 
     def end(self, now: Instant) -> HangWatch:
-        """The write that hung is durable."""
+        """Return the watch after the hung write has become durable."""
         return HangWatch(False, min(2 * self.span, LONGEST_NS), now.plus(CALM_NS))
 
 
-NO_HANG = HangWatch()       # there was none in the last `CALM_NS`
+NO_HANG = HangWatch()       # no hang in the last `CALM_NS`
 
 
-# Bytes of one write: so few that the write at the disk when it turns out full, and the next one, still fit.
+# Maximum bytes of one write: small enough that, when the disk turns out to be full, the write in progress and
+# the next one still fit.
 WRITE_BYTES = 4 << 20
-# Bytes that an entry takes on disk beside its body, at most: a record of its own.
+# Bytes that an entry takes on disk besides its body, in the worst case: with a record to itself.
 ENTRY_COST = 80
-# Of writes that are refused, for people.
+# The remedy in the error message for a refused write.
 _MEND = "nothing was changed; free space there: raftctl status names it"
 
 
 def note_room(state: State, room: int) -> None:
-    """Note how many bytes of entries fit on the disk, behind the durable ones (`PLENTY`: it is not full)."""
+    """Note how many bytes of entries fit on the disk after the durable ones (`PLENTY`: it is not full)."""
     if (room == PLENTY) != (state.room == PLENTY):
         if room == PLENTY:
             state.decide("the disk has room again", "takes new writes")
@@ -95,19 +95,19 @@ def next_batch(state: State) -> tuple[Entry, ...]:
 
 
 def why_refused(state: State) -> str:
-    """Return why this leader refuses new writes, "" where it takes them."""
+    """Return why this leader refuses new writes, "" if it accepts them."""
     if state.room != PLENTY:
         return f"the disk of the leader is full; {_MEND}"
     return why_no_quorum(state)
 
 
 def is_any_full(state: State) -> bool:
-    """Has a peer of this leader a full disk?"""
+    """Does any peer of this leader have a full disk?"""
     return any(progress.room != PLENTY for progress in state.progress.values())
 
 
 def why_no_quorum(state: State) -> str:
-    """Return why the disks of too few voters have room for new entries, "" where a quorum can take them."""
+    """Return the reason if too few voters have disk room for new entries; "" if a quorum has room."""
     voters = state.configuration.voters
     full = sum(1 for peer, progress in state.progress.items() if peer in voters and progress.room != PLENTY)
     full += state.room != PLENTY and state.is_voter
@@ -117,12 +117,12 @@ def why_no_quorum(state: State) -> str:
 
 
 def should_hand_over(state: State) -> bool:
-    """Is the disk of this leader full, while a quorum has room? Then another could go on with writes."""
+    """Is the disk of this leader full, while a quorum has room? Then another leader could accept writes."""
     return state.room != PLENTY and not why_no_quorum(state)
 
 
 def fitting(entries: tuple[Entry, ...], room: int) -> tuple[Entry, ...]:
-    """Return the first of `entries`, as many as `room` bytes of disk can take."""
+    """Return the longest prefix of `entries` that fits into `room` bytes of disk."""
     if room == PLENTY or size(entries) <= room:
         return entries
     count = 0
@@ -140,13 +140,13 @@ def size(entries: Iterable[Entry]) -> int:
 
 
 def check(state: State, now: Instant) -> str:
-    """Look at each alarm whether the disk hangs; return since when, for people, where that is news."""
+    """Check, at each alarm, whether the disk hangs; return a description of a new hang, otherwise ""."""
     at_disk = state.at_disk
     if at_disk is None or state.hang_watch.is_hung or not now.reached(at_disk.hangs_at):
         return ""
     late_ns = at_disk.hangs_at.left_within(now)
     if late_ns > state.timing.heartbeat and not at_disk.was_late:
-        # This process was stopped, so the end of the write may wait unread: take it in first.
+        # This process was suspended, so the write's completion may be waiting unread: process it first.
         state.decide(f"look at the disk {late_ns // MS} ms late", "waits one more heartbeat")
         state.at_disk = at_disk._replace(hangs_at=now.plus(state.timing.heartbeat), was_late=True)
         return ""

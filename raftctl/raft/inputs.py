@@ -30,7 +30,7 @@ LEADER = "leader"
 
 
 class Timing(NamedTuple):
-    """Spans in ns: heartbeat < election_min ≤ election_max."""
+    """Durations in ns: heartbeat < election_min ≤ election_max."""
 
     heartbeat: int
     election_min: int
@@ -38,11 +38,11 @@ class Timing(NamedTuple):
 
 
 class Restored(NamedTuple):
-    """The durable state at a start: hard state, up to two snapshots, the older first, the log behind `base`.
+    """The durable state at a start: hard state, up to two snapshots (older first), the log after `base`.
 
-    The newest snapshot is at or after the base. Where its place is not in the log, which then ends before it
-    or conflicts, an installation was cut short between its two steps: it is completed. `committed`: the last
-    index known to be committed; more may have been.
+    The newest snapshot is at or after the base. If the log ends before that snapshot or conflicts with it, an
+    installation was interrupted between its two steps, and the core completes it. `committed`: the last index
+    known to be committed; the true one may be higher.
     """
 
     hard_state: HardState
@@ -53,9 +53,9 @@ class Restored(NamedTuple):
 
 
 class Received(NamedTuple):
-    """A message of `peer`, "" for a guardian, which may only release.
+    """A message from `peer`. `peer` is "" for a guardian, which may only send RELEASE.
 
-    `generation` is that of the connection which brought it; an ack echoes it (P2).
+    `generation` identifies the connection on which the message arrived; an ack echoes it (P2).
     """
 
     peer: Instance
@@ -101,13 +101,16 @@ class Alarm(NamedTuple):
 
 
 class DiskRoom(NamedTuple):
-    """The disk is full, with room for `room` bytes of entries behind what is durable; `PLENTY`: not full."""
+    """The disk is full, with space for `room` more bytes of entries after the durable ones.
+
+    `PLENTY` means that the disk is not full.
+    """
 
     room: int
 
 
 class Persisted(NamedTuple):
-    """Write `number` is durable. `has_room` False: but there is no room for the snapshot that it begins."""
+    """Write `number` is durable. `has_room` is False if the snapshot that it begins does not fit on disk."""
 
     number: int
     has_room: bool = True
@@ -120,16 +123,16 @@ class SnapshotTaken(NamedTuple):
 
 
 class SnapshotGone(NamedTuple):
-    """The snapshot `mark`, which `peer` was getting, can't be read any more: its file was removed."""
+    """The snapshot `mark`, which `peer` was receiving, can't be read any more: its file was removed."""
 
     peer: Instance
     mark: SnapshotMark
 
 
 class LinkUp(NamedTuple):
-    """Our own connection to `peer` is up; acks that echo an older `generation` count no more (P2).
+    """Our own connection to `peer` is up; acks that echo an older `generation` no longer count (P2).
 
-    `incarnation` is what the peer showed in this handshake: words of an older one renew no vow any more (P4).
+    `incarnation` is the peer's, from this handshake: messages of an older one no longer renew a vow (P4).
     """
 
     peer: Instance
@@ -144,21 +147,21 @@ class LinkDown(NamedTuple):
 
 
 class Founded(NamedTuple):
-    """The configuration of a new cluster: entry 1, the same on every founder and committed by that."""
+    """The configuration of a new cluster: entry 1, committed because every founder has the same."""
 
     configuration: Configuration
 
 
 class Campaign(NamedTuple):
-    """Begin an election now (the author of a founding does), unless a vow forbids it."""
+    """Begin an election now, unless a vow forbids it. Given to the founder that wrote the first entry."""
 
 
 class Stopping(NamedTuple):
-    """Hold no lease and campaign no more; a leader's heartbeats go on until `Resigned`."""
+    """Stop being LEADER and stop campaigning; a leader's heartbeats continue until `Resigned`."""
 
 
 class Health(NamedTuple):
-    """This host is healthy (`ok`) or not, by its check or an operator. Until the first one it is healthy."""
+    """Whether this host is healthy, by its check or an operator. It is healthy until told otherwise."""
 
     ok: bool
     cause: str = ""
@@ -184,7 +187,7 @@ class Decision(NamedTuple):
 class Refusal(NamedTuple):
     """A request that changed nothing; `code` is one of the error codes of the command protocol.
 
-    `reason` says more for people, where there is more to say.
+    `reason` is an optional human-readable explanation.
     """
 
     request: int
@@ -193,7 +196,7 @@ class Refusal(NamedTuple):
 
 
 class Accepted(NamedTuple):
-    """A proposal stands in the leader's log at this place; it is done when that entry is committed there."""
+    """The leader has appended a proposal at this position; it succeeds when that entry is committed there."""
 
     request: int
     term: int
@@ -210,7 +213,7 @@ class Transferred(NamedTuple):
 class Move(NamedTuple):
     """The core asks its host for a `Transfer` to `successor`, for `cause`.
 
-    The outgoing work has to end first (P6). Until then the core leads on, and asks again after a while.
+    The outgoing work has to end first (P6). Until then the core keeps leading, and asks again after a while.
     """
 
     successor: Instance
@@ -223,8 +226,8 @@ class View(NamedTuple):
     The lease is held while `now.within(lease_end)`. `removed`: as in `HardState`. `snapshot_index`: of the
     newest snapshot, 0 without one. `log_count`, `log_bytes`: the log in memory. `is_full`, `is_hung`: the
     disk of this node is full, or hangs. `handed_over`: the last term whose leader released it itself, as far
-    as this process has heard; 0 for none. `holds_until`: the end of the lease also of a leader that is no
-    LEADER to users, as it stops or is unfit; nobody else can lead before.
+    as this process knows; 0 for none. `holds_until`: the end of the lease, even if this leader is not LEADER
+    because it is stopping or unfit; no other node can lead before then.
     """
 
     role: str
@@ -253,13 +256,13 @@ class Ready(NamedTuple):
     """The effects to carry out now.
 
     `messages`: to send at once; those that depend on the disk come after its `Persisted`. `write`: given only
-    when the one before is durable, so that one batch is at the disk and the next collects. `installed`: the
-    store becomes this snapshot, whose chunks were in the writes before; then `committed` is applied, in
-    order. `chunks`: read these bytes of these snapshots, at most `snapshot_transfer.CHUNK_BYTES`, and send
-    the messages with them. `reads`: (request, index), to be answered once `committed` is applied. `deadline`:
-    the moment for the next `Alarm`; None: no need. `view`: None where only the log and the commit index have
-    changed. `move`: as in `Move`. `renews_lease`: but for those, `view` only has a later end of a lease that
-    was held until now.
+    when the previous one is durable, so that one batch is written while the next accumulates. `installed`:
+    this snapshot, whose chunks were in earlier writes, replaces the store; then `committed` is applied, in
+    order. `chunks`: for each, read at most `snapshot_transfer.CHUNK_BYTES` of the snapshot at its offset, and
+    send the message with them. `reads`: (request, index), to be answered once `committed` is applied.
+    `deadline`: the time for the next `Alarm`, or None. `view`: None if only the log and the commit index have
+    changed. `move`: see `Move`. `renews_lease`: apart from log and commit index, `view` only extends a lease
+    that is still held.
     """
 
     messages: tuple[tuple[Instance, Message], ...]

@@ -1,8 +1,8 @@
-"""The leader's part: it begins with a no-op, takes proposals, replicates the log and commits.
+"""The leader's part: it begins with a no-op, accepts proposals, replicates the log and commits.
 
 This is Raft §5.3, §5.4.2 and §8. A leader steps down without a quorum (CheckQuorum). The other side of its
 AppendEntries is `follower.py`. Its lease is in `lease.py`, snapshots for peers that are far behind in
-`snapshot_transfer.py`, the hand-over to another in `leadership_transfer.py`.
+`snapshot_transfer.py`, the hand-over in `leadership_transfer.py`.
 """
 
 from __future__ import annotations
@@ -38,20 +38,21 @@ if TYPE_CHECKING:
 
 # Bytes of the entries in one append; larger ones would hold up heartbeats behind them.
 CHUNK_BYTES = 64 * 1024
-# Bytes of entries that a leader may have uncommitted; beyond it clients are told "busy", nothing is proposed.
+# Maximum bytes of uncommitted entries on a leader; beyond that, proposals are refused with "busy".
 UNCOMMITTED_LIMIT = 64 << 20
-# Large entries on their way to a peer count as lost when it has taken none for so many `election max`.
+# Large entries in flight count as lost when the peer has acknowledged none for this many `election max`.
 LOST_ELECTIONS = 5
 
 
 class Progress:
     """`next_index` and `match_index` of Raft Figure 2, and the flow control around them.
 
-    Probing: one append at a time until one is accepted. Otherwise appends follow each other without waiting,
-    up to `IN_FLIGHT_LIMIT` bytes of entries unanswered, so that a slow peer costs the others nothing.
-    `sending`: the snapshot that it gets instead of entries (`snapshot_transfer.py`). `asked_round`: the last
-    round that it was sent, at `asked_at`; `answer_ns`: how long its last answer to a new one took.
-    `taken_at`: when it last took entries, or the first of those on their way was sent.
+    While probing, the leader sends one append at a time until one is accepted. Otherwise it pipelines
+    appends, up to `IN_FLIGHT_LIMIT` bytes of unanswered entries, so that a slow peer costs the others
+    nothing. `sending`: the snapshot that the peer gets instead of entries (`snapshot_transfer.py`).
+    `asked_round`: the last round sent to the peer, at `asked_at`. `answer_ns`: how long its last answer to a
+    new round took. `taken_at`: when it last acknowledged new entries, or when the first of those in flight
+    was sent.
     """
 
     IN_FLIGHT_LIMIT = 1 << 20
@@ -66,12 +67,12 @@ class Progress:
         self.acked_round = self.asked_round = self.answer_ns = 0
         self.asked_at = self.taken_at = LONG_AGO
         self.last_ack: Instant | None = None
-        self.room = PLENTY               # of its disk, by its last acknowledgement
+        self.room = PLENTY               # free bytes on the peer's disk, by its last acknowledgement
         self.sending: Sending | None = None
         self.restart()
 
     def restart(self) -> None:
-        """Probe again, as the connection is new and the appends on their way are lost."""
+        """Probe again, as the connection is new and the appends in flight are lost."""
         self.probing = True
         self.probe_sent = False
         self._in_flight: list = []       # (last index of the append, its bytes), oldest first
@@ -85,7 +86,7 @@ class Progress:
 
     @property
     def room_left(self) -> int:
-        """The bytes of entries that the peer's disk can take, besides those on their way."""
+        """The bytes of entries that the peer's disk can take, besides those in flight."""
         return self.room if self.room == PLENTY else max(self.room - self.in_flight_bytes, 0)
 
     def sent(self, last_index: int, size: int) -> None:
@@ -126,7 +127,7 @@ def begin(state: State, now: Instant, votes: int) -> None:
     state.append(Entry(state.term, state.term_start, NOOP, b""))
     waiting = state.log.between(state.handed_out, state.log.last_index)
     state.uncommitted_bytes = sum(entry.size for entry in waiting)
-    # The votes depose the leader to whom this node had vowed: no promise is open any more (P2, start vow).
+    # These votes depose the leader to whom this node had vowed, so no start vow is needed (P2).
     state.set_hard(promise=0)
     role = "caretaker" if state.standings.why_caretaker(state.own) else "leader"
     state.decide(f"votes {votes}/{total}", f"{role} term {state.term}, appends no-op {state.log.last}")
@@ -139,7 +140,7 @@ def alarm(state: State, now: Instant) -> None:
     """Step down after election max without a lease, else send the heartbeat that is due (CheckQuorum, P2)."""
     lease.show(state, now)
     if now.reached(state.lease_end.plus(state.timing.election_max)):
-        # Heartbeats without a lease would renew vows for ever where only the way out works.
+        # If heartbeats get out but no answers get in, they would renew the followers' vows for ever.
         silence = ", ".join(_last_heard(state, now, peer) for peer in state.progress)
         state.decide(f"no quorum for {state.timing.election_max // MS} ms" + (silence and f" ({silence})"),
                      "follower")
@@ -152,7 +153,7 @@ def alarm(state: State, now: Instant) -> None:
         snapshot_transfer.give_up_slow(state, now)
         begin_round(state, now, state.progress)
         is_writing = state.durable_index < state.term_start
-        if is_writing or len(state.voters) == 1:       # else nothing is newer than the last answer
+        if is_writing or len(state.voters) == 1:       # otherwise only a reply can extend the lease
             lease.renew(state, now, before_commit=is_writing)
 
 
@@ -162,11 +163,11 @@ def _last_heard(state: State, now: Instant, peer: str) -> str:
 
 
 def propose(state: State, now: Instant, given: Proposed) -> None:
-    """Append `given`, answer it by a refusal, or hold it until the transfer that is under way has ended."""
+    """Append `given`, refuse it, or hold it until the transfer that is under way has ended."""
     if state.role != LEADER:
         state.refuse(given.request, "no_leader")
         return
-    # Like a no-op, a takeover record is small, rare, and what a leadership begins with (P6).
+    # No limits for a takeover record: like a no-op it is small, rare, and begins a leadership (P6).
     if given.kind != TAKEOVER:
         full = full_and_hung_disks.why_refused(state) if state.is_any_full or state.room != PLENTY else ""
         if full:
@@ -177,13 +178,13 @@ def propose(state: State, now: Instant, given: Proposed) -> None:
             return
     state.uncommitted_bytes += ENTRY_OVERHEAD + len(given.body)
     if state.handover:
-        state.handover.held.append(given)     # refused with "no_leader" at the RELEASE: the next leader's
+        state.handover.held.append(given)     # the RELEASE refuses it with "no_leader"
     else:
         append_proposal(state, given)
 
 
 def change_members(state: State, now: Instant, given: ChangeAsked) -> None:
-    """Append the wanted configuration, or refuse it; from now on it says who gets entries."""
+    """Append the wanted configuration, or refuse it. Once appended, it decides which peers get entries."""
     code = configurations.why_no_change(state, given.wanted)
     if code:
         state.refuse(given.request, code)
@@ -197,7 +198,7 @@ def change_members(state: State, now: Instant, given: ChangeAsked) -> None:
 
 
 def append_proposal(state: State, given: Proposed) -> None:
-    """Append a proposal that was let in, and counts as uncommitted already."""
+    """Append a proposal that was admitted and is already counted in `uncommitted_bytes`."""
     index = state.log.last_index + 1
     state.append(Entry(state.term, index, given.kind, given.body))
     state.accepted.append(Accepted(given.request, state.term, index))
@@ -207,15 +208,15 @@ def append_proposal(state: State, given: Proposed) -> None:
 
 
 def add_progress(state: State) -> None:
-    """Give every peer of the newest configuration a progress, and drop those of others."""
+    """Keep a `Progress` for every peer of the newest configuration, and drop all others."""
     peers = state.peers
     state.progress = {peer: state.progress.get(peer) or Progress(state.log.last_index) for peer in peers}
 
 
 def _soonest_quorum(state: State) -> Iterable[Instance]:
-    """Return as few voters as make a quorum with this node: those that answer soonest.
+    """Return the fewest voters that make a quorum with this node, choosing the fastest to answer.
 
-    Where too few have answered all that they were asked, it is every peer.
+    If too few voters have answered their last round, return all peers.
     """
     found = [(progress.answer_ns, peer) for peer, progress in state.progress.items()
              if progress.acked_round >= progress.asked_round and peer in state.links and peer in state.voters]
@@ -224,7 +225,7 @@ def _soonest_quorum(state: State) -> Iterable[Instance]:
 
 
 def begin_round(state: State, now: Instant, peers: Iterable[Instance]) -> None:
-    """Send those of `peers` that are linked a heartbeat. Reads that came before are bound to it."""
+    """Begin a round: send a heartbeat to those of `peers` that are linked, and bind waiting reads to it."""
     number = state.rounds.begin(now)
     if state.commit_index >= state.term_start:
         state.reads.join_round(number, state.commit_index)
@@ -259,7 +260,8 @@ def replicate(state: State, now: Instant) -> None:
         while progress.next_index <= last and progress.may_send:
             previous = progress.next_index - 1
             if append is None or append.previous.index != previous or progress.room != PLENTY:
-                # Else this peer lacks what the last one did: it gets the same object, which is encoded once.
+                # Otherwise this peer lacks the same entries as the previous one: reusing the object means
+                # that it is encoded only once.
                 entries = _next_entries(state, progress)
                 if not entries:
                     break
@@ -274,12 +276,12 @@ def replicate(state: State, now: Instant) -> None:
 def _send_append(state: State, peer: Instance, progress: Progress) -> None:
     """Send a probe with the entries that the peer lacks, or a heartbeat without any.
 
-    The acknowledgement of entries waits for the peer's disk, and neither lease nor reads may (P2): so those
-    follow in an append of their own (`replicate`).
+    An acknowledgement of entries waits for the peer's disk, which must not delay the lease or reads (P2). So
+    a heartbeat carries no entries: they follow in an append of their own (`replicate`).
     """
     previous = progress.next_index - 1
     if snapshot_transfer.must_install(state, progress):
-        # Heartbeats go on; of the peer's log they presume nothing.
+        # Heartbeats continue, with `ORIGIN` as the previous position, which matches every log.
         message = _make_append(state, ORIGIN, ())
     elif progress.probing and progress.may_send:
         entries = _next_entries(state, progress)
@@ -307,7 +309,7 @@ def _make_append(state: State, previous: Position, entries: tuple[Entry, ...]) -
 
 
 def link_up(state: State, peer: Instance, generation: int) -> None:
-    """Begin anew with `peer` on its new connection; acks of the old one count no more (P2)."""
+    """Probe `peer` again on its new connection; acks from the old one no longer count (P2)."""
     state.links[peer] = generation
     progress = state.progress.get(peer)
     if progress:
@@ -316,7 +318,7 @@ def link_up(state: State, peer: Instance, generation: int) -> None:
 
 
 def receive_append_reply(state: State, now: Instant, peer: Instance, message: AppendReply) -> None:
-    """Take the answer to an append, with entries or without."""
+    """Handle the reply to an append or a heartbeat."""
     known = state.progress.get(peer)
     round_before = known.acked_round if known else 0
     progress = _count(state, now, peer, message)
@@ -343,7 +345,7 @@ def receive_append_reply(state: State, now: Instant, peer: Instance, message: Ap
 
 
 def receive_install_reply(state: State, now: Instant, peer: Instance, message: InstallReply) -> None:
-    """Take an answer to a chunk of a snapshot."""
+    """Handle the reply to a chunk of a snapshot."""
     progress = _count(state, now, peer, message)
     if progress is None:
         return
@@ -356,7 +358,7 @@ def receive_install_reply(state: State, now: Instant, peer: Instance, message: I
 
 def _count(state: State, now: Instant, peer: Instance,
            message: AppendReply | InstallReply) -> Progress | None:
-    """Note an answer; return None where it is of another term or connection, and counts nothing (P2.3)."""
+    """Record a reply and return the peer's progress; None if it is of another term or connection (P2.3)."""
     if message.term > state.term:
         state.decide(f"{state.name(peer)} is in term {message.term}", "follower")
         state.become_follower(now, message.term, None)
@@ -378,17 +380,17 @@ def _back_up(state: State, now: Instant, peer: Instance, progress: Progress, mes
     """Probe the peer at an earlier entry, as the logs differ: whole terms back (Raft §5.3)."""
     agreed = state.log.last_not_newer(message.hint.index, message.hint.term)
     if agreed < progress.match_index:
-        # In this very term it said that it holds more, so its disk went back (P7): below that it is never
-        # probed, and asking again at once would get the same answer for ever.
+        # The peer acknowledged more than this in the present term, so its disk went back (P7). It is never
+        # probed below `match_index`, and asking again at once would get the same answer for ever.
         if state.repeats.is_due(now, ("went back", peer), progress.match_index):
             state.decide(f"{state.name(peer)} acknowledged {progress.match_index}, but its log differs after "
                          f"{agreed}", "its data directory went back: sends it heartbeats alone")
         return
     if agreed + 1 >= progress.next_index:
-        return      # answers an append of before the last back-up: a refused probe leads further back
+        return      # a stale reply from before the last back-up: a refused probe would lead further back
     lost_ns = LOST_ELECTIONS * state.timing.election_max
     if progress.in_flight_bytes >= CHUNK_BYTES and now.since(progress.taken_at) < lost_ns:
-        return      # answers a heartbeat that has overtaken large entries: sent again, they would never end
+        return      # a heartbeat overtook large entries: resending them each time would never finish
     state.decide(f"{state.name(peer)} refused, its log could agree at {message.hint}",
                  f"probes it at {agreed}")
     progress.rejected(agreed + 1)

@@ -1,13 +1,13 @@
 """A leader hands over to another voter: by a transfer, or at an orderly stop (dissertation §3.10; P2, P4).
 
-A transfer begins with proposals held back until the successor has the whole log; so far it can be undone.
-Then RELEASE goes to all peers, irrevocably, to the successor within TimeoutNow. From that step on this node
-is a follower that never holds a lease in this term again, whatever acks arrive, and campaigns like any other
-if no candidate wins: it must not lead on, as the successor may have slept and wakes only then.
+A transfer first holds proposals back until the successor has the whole log; up to then it can be undone. Then
+RELEASE goes to all peers, irrevocably; the successor gets it inside TimeoutNow. From then on this node is a
+follower: it never holds a lease in this term again, whatever acks arrive, and campaigns like any other if no
+candidate wins. It must not resume leading, as a successor that was only suspended may still wake.
 
-The successor skips the pre-vote and takes the next term at once, so that late messages of the old leader undo
-nothing. The RELEASE is its token: in the vote requests of that one candidacy it ends the vows that it names,
-also where the voter has not heard of it yet.
+The successor skips the pre-vote and enters the next term at once, so that late messages of the old leader
+undo nothing. It sends the RELEASE as a *token* in the vote requests of that one candidacy. The token ends the
+vows that it names, even on a voter that has not received the RELEASE yet.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NO_SUCCESSOR = "no other voter is fit to lead"
 def begin(state: State, now: Instant, given: Transfer) -> None:
     """Hand over to `given.to`, or to the best voter: hold proposals until that one has the whole log.
 
-    It has one election min for that. The request is answered once: `Ready.transferred` is final.
+    The successor has one election min. The request is answered once: `Ready.transferred` is final.
     """
     code, reason = why_not(state, now, given.to)
     if code:
@@ -62,9 +62,10 @@ def best_successor(state: State, now: Instant, *, waits: bool = True, with_room:
                    above: int | None = None) -> Instance | None:
     """Return the best of the fit voters that have caught up: by priority, log, address.
 
-    `waits` False: the leader does not wait until it has the whole log. Then it must hold all committed
-    entries, and the longest log comes first, as the others vote by it. A voter with a full disk comes last,
-    or not at all (`with_room`). `above`: only one with a higher priority than that, and `preempt`.
+    If `waits` is False, the leader will not wait for the successor to get the whole log. The successor must
+    then hold all committed entries, and the longest log comes first, as votes depend on it. A voter with a
+    full disk comes last, or is excluded (`with_room`). With `above`, only voters that have `preempt` and a
+    higher priority than `above` qualify.
     """
     fit, least = [], state.caught_up_index if waits else state.commit_index
     for peer, progress in state.progress.items():
@@ -79,7 +80,7 @@ def best_successor(state: State, now: Instant, *, waits: bool = True, with_room:
 
 
 def why_no_successor(state: State, now: Instant, peer: Instance) -> str:
-    """Return why `peer` can't lead next, whatever its log holds; empty where it can."""
+    """Return why `peer` can't lead next, whatever its log holds; "" if it can."""
     progress = state.progress.get(peer)
     if peer == state.own:
         return "leads already"
@@ -93,7 +94,7 @@ def why_no_successor(state: State, now: Instant, peer: Instance) -> str:
 
 
 def proceed(state: State, now: Instant) -> None:
-    """Release the term once the successor has caught up, or lead on where it can't."""
+    """Release the term once the successor has caught up, or abort the transfer if it can't."""
     handover = state.handover
     if handover is None:
         return
@@ -104,7 +105,7 @@ def proceed(state: State, now: Instant) -> None:
     elif state.progress[handover.successor].match_index == state.log.last_index:
         if handover.request is not None:
             state.transferred.append(Transferred(handover.request, handover.successor))
-        state.handover = handover._replace(request=None)     # it is answered, the held proposals are not
+        state.handover = handover._replace(request=None)     # already answered, unlike the held proposals
         _release(state, now, f"{name} has the whole log, up to {state.log.last}", handover.successor)
     elif now.reached(handover.deadline):
         _abort(state, handover, "timeout", f"{name} did not catch up in time")
@@ -156,7 +157,7 @@ def resign(state: State, now: Instant, cause: str) -> None:
 
 
 def receive_timeout_now(state: State, now: Instant, peer: Instance, message: TimeoutNow) -> None:
-    """Campaign at once, without a pre-vote. A node that can't takes the message as a RELEASE."""
+    """Campaign at once, without a pre-vote. A node that can't lead treats the message as a RELEASE."""
     token = message.token
     reason = _why_not_lead(state, now, message)
     if reason:

@@ -2,13 +2,13 @@
 
 A leader holds the lease while a quorum has acknowledged a round that was sent less than 0.9 × election min
 ago, an entry of its own term is committed, and it has not released the term (dissertation §6.2, §6.4). LEADER
-and hooks rest on it; reads ask a quorum each time (`read_index.py`). The vow of each peer that acknowledged
-began later than the lease, and lasts a whole election min. So no candidate can win before the lease is over,
-even where clock rates differ by 10 %.
+and hooks depend on the lease; reads ask a quorum each time (`read_index.py`). The vow of each peer that
+acknowledged began later than the lease, and lasts a whole election min. So no candidate can win before the
+lease is over, even if clock rates differ by 10 %.
 
-RELEASE is the proof that a leadership is over. It ends the vow to that incarnation of terms up to its own,
-and nothing else: not a vow to another incarnation (a clone of the directory shows a later one while the
-original leads) or to a later term, nor the start vow, which knows no leader.
+RELEASE is the proof that a leadership is over. It ends only vows to the named incarnation, in terms up to the
+named one. It does not end a vow to another incarnation (a clone of the directory reports a later one while
+the original leads), a vow in a later term, or the start vow, which names no leader.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 def renew(state: State, now: Instant, *, before_commit: bool = False) -> None:
     """Extend the lease by the newest round that a quorum has acknowledged, and confirm its reads.
 
-    `before_commit`: also before the no-op is committed, as the own disk still writes it, or a peer has just
-    taken in something that it lacked. A quorum may need a whole snapshot first. Until then this node is no
-    LEADER, but it keeps the leadership, as the next leader would have to begin that anew.
+    `before_commit`: extend the lease even before the no-op is committed, because this node's disk is still
+    writing the no-op, or a peer has just made progress. A quorum may need a whole snapshot first. Until the
+    commit this node is not LEADER, but it stays leader, as the next leader would have to start over.
     """
     acked = {peer: progress.acked_round for peer, progress in state.progress.items()}
     acked[state.own] = state.rounds.current      # a voter counts itself as of now (P2)
@@ -42,7 +42,7 @@ def renew(state: State, now: Instant, *, before_commit: bool = False) -> None:
     state.confirmed_reads += state.reads.take_confirmed(number)
     sent = state.rounds.sent_at(number)
     if sent is None:
-        # A new voter has answered only rounds that were forgotten: no quorum has acknowledged a newer one.
+        # A new voter has answered only rounds that were forgotten: no quorum has acknowledged a newer round.
         return
     state.rounds.forget_before(number)
     end = sent.plus(state.timing.election_min * 9 // 10)
@@ -64,7 +64,7 @@ def may_show_leader(state: State) -> bool:
 
 
 def show(state: State, now: Instant) -> None:
-    """Decide whether this node is LEADER now, as far as the core knows, and log where that changes."""
+    """Decide whether this node is LEADER now, as far as the core knows, and log any change."""
     shows = may_show_leader(state) and state.commit_index >= state.term_start and is_held(state, now)
     if shows and not state.shows_leader:
         state.decide(f"leased for {now.left_within(state.lease_end) // MS} ms", "shows LEADER")
@@ -77,9 +77,9 @@ def show(state: State, now: Instant) -> None:
 
 
 class Vow(NamedTuple):
-    """P2: until both clocks reached `end`, no vote, no pre-vote, no candidacy, no term from a vote request.
+    """A vow (P2): no vote, pre-vote, candidacy or term from a vote request until both clocks reach `end`.
 
-    Owed to the leader `to` of that incarnation and term; None for a start vow, which names no leader.
+    The vow is owed to the leader `to` in that incarnation and term. `to` is None for a start vow.
     """
 
     to: Instance | None
@@ -89,10 +89,10 @@ class Vow(NamedTuple):
 
 
 def make_vow(state: State, now: Instant, leader: Instance, message: Append | Install) -> None:
-    """Vow to `leader`, which said `message`, for one election min of its own."""
+    """Vow to `leader`, which sent `message`, for one election min of that leader."""
     state.vow = Vow(leader, message.incarnation, message.term, now.plus(message.election_min))
-    # On disk before the first ack under it: a restart begins with a vow as long as this may be (start vow).
-    if state.hard.promise != message.election_min:        # at each heartbeat
+    # The vow's length is on disk before the first ack under it: it sets the start vow of a restart.
+    if state.hard.promise != message.election_min:        # fast path: this runs at each heartbeat
         state.set_hard(promise=message.election_min)
 
 
@@ -112,7 +112,7 @@ def vow_left(state: State, now: Instant) -> int:
 def receive_release(state: State, now: Instant, message: Release, by: Instance) -> None:
     """End the vow to the released leadership, and campaign by rank if this node followed it.
 
-    `by`: the member that says it, "" for a guardian.
+    `by`: the member that sent it, "" for a guardian.
     """
     proven = (message.instance, message.incarnation)
     if message.instance == state.own or message.term <= state.released.get(proven, 0):
@@ -137,7 +137,7 @@ def ends(vow: Vow, proof: Release) -> bool:
 
 
 def take_release(state: State, now: Instant, proof: Release, by: Instance) -> None:
-    """End the vow that `proof` ends, and remember it, so that late messages do not renew the vow."""
+    """End the vow that `proof` covers, and remember `proof`, so that late messages do not renew the vow."""
     _remember(state, proof)
     if proof.successor or by == proof.instance:
         state.handed_over = max(proof.term, state.handed_over)
@@ -148,7 +148,7 @@ def take_release(state: State, now: Instant, proof: Release, by: Instance) -> No
 
 
 def why_ended(state: State, peer: Instance, incarnation: int, term: int) -> str:
-    """Return why this leadership is known to be over, for people; empty where it is not."""
+    """Return why this leadership is known to be over, for the log; "" if it is not."""
     newest = state.incarnations.get(peer, 0)
     if incarnation < newest:
         return f"incarnation {newest} of {state.name(peer)} came after {incarnation}"

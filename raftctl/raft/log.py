@@ -1,8 +1,8 @@
 """The log in memory: positions, agreement, truncation, compaction.
 
-Behind its *base* (Raft §7: last included index and term) it holds every entry; up to the base a snapshot
-stands for them. All up to the base is committed, so each later leader's log agrees with it (Leader
-Completeness). How far it is durable is in `core_state.py`.
+The log holds every entry after its *base* (Raft §7: last included index and term); a snapshot replaces the
+entries up to the base. Those are committed, so each later leader's log agrees with them (Leader
+Completeness). `core_state.py` tracks how much of the log is durable.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from raftctl.base.errors import require
 from raftctl.raft.messages import CONFIGURATION, ENTRY_OVERHEAD, ORIGIN, Entry, Position
 
-# Bytes of an entry in memory besides its body, so that `size` bounds many small ones too.
+# Bytes of an entry in memory besides its body, so that `size` also reflects many small entries.
 ENTRY_COST = 200
 
 
@@ -27,7 +27,7 @@ class Log:
         self._run_terms: list[int] = [base.term]      # runs of equal terms: their terms …
         self._run_starts: list[int] = [base.index]    # … and the index at which each begins
         self._configurations: list[int] = []          # indexes of the CONFIGURATION entries
-        self.size = 0                                 # bytes in memory, about
+        self.size = 0                                 # approximate bytes in memory
         for entry in entries:
             self.append(entry)
 
@@ -50,12 +50,12 @@ class Log:
         return self._entries[index - self.base.index - 1]
 
     def holds(self, position: Position) -> bool:
-        """Is there an entry of just this index and term? (Log Matching: then all before it agree too.)
+        """Is there an entry with this this index and term? (Log Matching: then all before it agree too.)
 
         Yes for all positions below the base: a leader's log has the same committed entries.
         """
         term, index = position
-        if index == self.last_index:                  # what every append but a late one builds on
+        if index == self.last_index:                  # the usual case: the append follows the last entry
             return term == self._run_terms[-1]
         return index < self.base.index or index < self.last_index and self.term_at(index) == term
 
@@ -74,7 +74,7 @@ class Log:
         self.size += len(body) + ENTRY_COST
 
     def truncate_from(self, index: int) -> None:
-        """Forget the entry at `index`, which is behind the base, and all behind it."""
+        """Remove the entry at `index`, which is after the base, and all later ones."""
         require(index > self.base.index, "truncation of what a snapshot holds", index, self.base)
         first = index - self.base.index - 1
         self.size -= _size(self._entries[first:])
@@ -87,7 +87,7 @@ class Log:
             self._configurations.pop()
 
     def compact(self, upto: int) -> None:
-        """Forget the entries up to `upto`, which a snapshot holds; it becomes the base and keeps its term."""
+        """Drop the entries up to `upto`, which a snapshot holds; the position of `upto` becomes the base."""
         gone = upto - self.base.index
         self.base = self.position(upto)
         self.size -= _size(self._entries[:gone])
@@ -98,19 +98,19 @@ class Log:
         self._configurations = self._configurations[bisect_right(self._configurations, upto):]
 
     def configuration_index(self, index: int) -> int:
-        """Return the index of the newest CONFIGURATION entry up to `index`; 0: none behind the base."""
+        """Return the index of the newest CONFIGURATION entry up to `index`; 0: none after the base."""
         found = bisect_right(self._configurations, index)
         return self._configurations[found - 1] if found else 0
 
     def between(self, after: int, upto: int) -> tuple[Entry, ...]:
-        """Return the entries behind `after`, which is not below the base, up to and with `upto`."""
+        """Return the entries after `after`, which is not below the base, up to and including `upto`."""
         base = self.base.index
         if after < base:
             require(False, "entries that only the snapshot holds", after, self.base)
         return tuple(self._entries[after - base:upto - base]) if upto > after else ()
 
     def chunk(self, after: int, byte_limit: int) -> tuple[Entry, ...]:
-        """Return entries behind `after`, at least one if any, whose size is `byte_limit` at most."""
+        """Return the entries after `after` that fit into `byte_limit`, but at least one if there is any."""
         first = end = after - self.base.index
         while end < len(self._entries):
             byte_limit -= ENTRY_OVERHEAD + len(self._entries[end].body)
@@ -122,8 +122,8 @@ class Log:
     def last_not_newer(self, index: int, term: int) -> int:
         """Return the highest index, at most `index`, whose term is at most `term`, as far as is known.
 
-        After a rejected append both sides go back by this: whole terms instead of single entries (Raft §5.3).
-        Below the base terms are forgotten: there the answer is only no lower than the true one.
+        After a rejected append both sides use this to go back by whole terms instead of single entries
+        (Raft §5.3). Terms below the base are unknown, so there the result is only an upper bound.
         """
         index = min(index, self.last_index)
         run = bisect_right(self._run_terms, term)

@@ -1,10 +1,10 @@
-"""Messages between members of a cluster, and what an honest one can hold (Raft Figure 2; P2, P4).
+"""Messages between members of a cluster, and the valid range of their fields (Raft Figure 2; P2, P4).
 
 A member is named by its *instance*: the id made with its data directory, a short ASCII text. All integers are
-unsigned; indexes and terms start at 1, and 0 is before the first. Spans are in ns.
+unsigned; indexes and terms start at 1, and 0 is before the first. Durations are in ns.
 
 Every number that comes over the wire has a range (`Bound`), and every id a form. All decoders check them, so
-the core never gets a number that no election, write or start could have led to. Checks that depend on the
+the core only gets numbers that elections, writes and starts could have produced. Checks that depend on the
 state of the receiver are in cluster/message_checks.py.
 """
 
@@ -51,8 +51,11 @@ ENTRY_OVERHEAD = 21
 
 
 class Entry(NamedTuple):
-    """One log entry. `kind`: NOOP, COMMAND, TAKEOVER, LEVEL (bodies: the store's), CONFIGURATION
-    (`configuration.encode`) or COMPARISON (no body; cluster/store_comparison.py)."""
+    """One log entry.
+
+    `kind`: NOOP, COMMAND, TAKEOVER, LEVEL (`store/` defines their bodies), CONFIGURATION
+    (`configuration.encode`) or COMPARISON (no body; cluster/store_comparison.py).
+    """
 
     term: int
     index: int
@@ -73,8 +76,8 @@ class HardState(NamedTuple):
     """Term and vote: durable before any message that depends on them (Raft Figure 2, "persistent state").
 
     `vote` is the instance voted for in `term`, or None. `promise` is the longest vow in ns that this
-    directory may still have open (P2, start vow); 0 says that there is none. `removed` is the committed
-    position at which the cluster no longer named this node; `ORIGIN` where it does.
+    directory may still have open (P2, start vow); 0 means none. `removed` is the committed position at which
+    the cluster no longer named this node; `ORIGIN` if it was not removed.
     """
 
     term: int = 0
@@ -83,12 +86,12 @@ class HardState(NamedTuple):
     removed: Position = ORIGIN
 
 
-# The newest ones, on disk: if the last is damaged, the one before and the log behind it yield the same store.
+# If the newest snapshot on disk is damaged, the previous one and the log after it yield the same store.
 SNAPSHOTS_KEPT = 2
 
 
 class SnapshotMark(NamedTuple):
-    """The name of a snapshot: the store after `position`, in `size` bytes of `store/snapshot_format.py`.
+    """Identifies a snapshot: the store after `position`, in `size` bytes of `store/snapshot_format.py`.
 
     `configuration` is the body of the newest CONFIGURATION entry at or before `position` (Raft §7), and
     `configuration_index` that entry's index.
@@ -103,8 +106,8 @@ class SnapshotMark(NamedTuple):
 class Chunk(NamedTuple):
     """Bytes of another node's snapshot for the disk, in order from `offset` 0 to `mark.size`.
 
-    First an empty one: the disk makes room for all of it, or answers that there is none (P3: a full disk
-    costs nobody a vote).
+    The first chunk is empty: the disk reserves space for the whole snapshot, or reports that there is none
+    (P3: a full disk never prevents a vote).
     """
 
     mark: SnapshotMark
@@ -119,13 +122,14 @@ class Chunk(NamedTuple):
 class Write(NamedTuple):
     """One batch for the disk, in order: chunk, hard state (None: unchanged), base, entries, then one sync.
 
-    An entry at or below the last written index replaces that one and all behind it (logical overwrite).
-    `number` rises by one a write; the disk answers with it once everything is durable. `memory` (None:
-    unchanged) is not the core's: what the peers showed (P7) goes along. `chunk` goes into the
-    snapshot that is being installed; with its last one that snapshot is durable under its name before
-    anything else of this write. `base`: the log begins anew behind this place, which that snapshot covers
-    (its entries conflicted, or ended before). `drop_upto`: whole segments with entries up to this index are
-    needed no more. `committed`: all up to there is, and was durable here before this write; 0: unchanged.
+    An entry at or below the last written index replaces that entry and all later ones (logical overwrite).
+    `number` rises by one per write; the disk answers with it once everything is durable. `memory` (None:
+    unchanged) does not come from the core: it is what this node remembers of its peers (P7). `chunk` goes
+    into the snapshot that is being installed; the last chunk makes that snapshot durable under its name
+    before anything else of this write. `base`: the log restarts after this position, which that snapshot
+    covers (the old log conflicted, or ended earlier). `drop_upto`: whole segments with entries up to this
+    index can be dropped. `committed`: all entries up to this index are committed, and were durable here
+    before this write; 0: unchanged.
     """
 
     number: int
@@ -139,10 +143,10 @@ class Write(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Proof that `instance` in `incarnation` leads no more in any term up to `term` (P4).
+    """Proof that `instance` in `incarnation` no longer leads in any term up to `term` (P4).
 
-    `successor`: whom it told to lead in the next term; empty where it told nobody. In a `TimeoutNow`, and in
-    the `Vote` that follows, it is the *token* of that one candidacy.
+    `successor`: the member that it told to lead in the next term, or empty. In a `TimeoutNow`, and in the
+    `Vote` that follows, the `Release` is the *token* of that one candidacy.
     """
 
     instance: Instance
@@ -159,9 +163,9 @@ class PreVote(NamedTuple):
 
 
 class PreVoteReply(NamedTuple):
-    """`term`: the request's on a grant, else the voter's.
+    """The reply to a `PreVote`. `term` is that of the request if granted, otherwise that of the voter.
 
-    `vow_left`: the rest of its vow, or as leader of its lease, in ns.
+    `vow_left`: the ns left of the voter's vow, or of its lease if it leads.
     """
 
     term: int
@@ -172,8 +176,8 @@ class PreVoteReply(NamedTuple):
 class Vote(NamedTuple):
     """RequestVote (Raft §5.2, §5.4.1).
 
-    `token`: the leader of the term before told this candidate to lead (dissertation §3.10); it counts only
-    where its term is `term` - 1.
+    `token`: the leader of the term before told this candidate to lead (dissertation §3.10); it counts only if
+    its term is `term` - 1.
     """
 
     term: int
@@ -189,7 +193,7 @@ class VoteReply(NamedTuple):
 class Append(NamedTuple):
     """AppendEntries, with or without entries (Raft §5.3); a heartbeat is one without.
 
-    `incarnation`, `election_min` and `round` belong to the vow (P2): a peer that acknowledges one of these
+    `incarnation`, `election_min` and `round` belong to the vow (P2): a peer that acknowledges this message
     vows for `election_min` ns to that incarnation and term. Rounds are numbered by the leader within its
     term; a round is counted from the moment of its first send.
     """
@@ -203,18 +207,19 @@ class Append(NamedTuple):
     entries: tuple[Entry, ...]
 
 
-# Room on a disk that is not full, in bytes.
+# The value of `room`, otherwise a number of bytes, for a disk that is not full.
 PLENTY = 2**64 - 1
 
 
 class AppendReply(NamedTuple):
-    """`round` is the append's, 0 where that was refused for a stale term: this acknowledges nothing.
+    """The reply to an `Append`.
 
-    `generation` is that of the connection on which it came (P2 counts no other).
+    `round` echoes that of the append; it is 0 if the append's term was stale, and then acknowledges nothing.
+    `generation` identifies the connection on which the append came (P2 counts no other).
 
-    accepted: all up to `match` is durable here and equal to the leader's log.
-    refused (the logs differ at `previous`): `match` is 0, `hint` is the last position here that could agree:
-    the leader goes back by whole terms (Raft §5.3, last paragraphs). `term` above the leader's ends its
+    If `accepted`, all entries up to `match` are durable here and equal to the leader's. Otherwise the logs
+    differ at `previous`: `match` is 0, and `hint` is the last position here that could agree, so that the
+    leader goes back by whole terms (Raft §5.3, last paragraphs). A `term` above the leader's ends its
     leadership. `room`: how many bytes of entries the disk here can take (`full_and_hung_disks.py`).
     """
 
@@ -230,7 +235,7 @@ class AppendReply(NamedTuple):
 class Install(NamedTuple):
     """InstallSnapshot (Raft §7): bytes of the snapshot `mark` from `offset` on, one message at a time.
 
-    A leader's word as `Append` is, so its acknowledgement vows (P2).
+    As with `Append`, acknowledging this message makes a vow (P2).
     """
 
     term: int
@@ -245,8 +250,8 @@ class Install(NamedTuple):
 class InstallReply(NamedTuple):
     """The bytes of the snapshot of `position` up to `offset` are durable: the next chunk begins there.
 
-    Once the whole snapshot is durable, and the log that it may have replaced, an accepted `AppendReply` up to
-    its index is the answer, as it is to a snapshot of entries that are committed here already.
+    The reply is an accepted `AppendReply` up to the snapshot's index instead, once the whole snapshot and the
+    log that it may have replaced are durable, or if its entries are already committed here.
     """
 
     term: int
@@ -259,7 +264,7 @@ class InstallReply(NamedTuple):
 class TimeoutNow(NamedTuple):
     """The leader of `token` has released its term: campaign at once in the next (dissertation §3.10).
 
-    `last` is what the leader knows to be durable at the receiver; a receiver that holds it no more must not
+    `last` is what the leader knows to be durable at the receiver; a receiver that no longer holds it must not
     campaign.
     """
 
@@ -268,7 +273,7 @@ class TimeoutNow(NamedTuple):
 
 
 class Removed(NamedTuple):
-    """The receiver is no member any more, as of the committed `position` and `configuration` (encoded).
+    """The receiver is no longer a member, as of the committed `position` and `configuration` (encoded).
 
     Sent to a node that asks for votes. It promises nothing and carries no term.
     """
@@ -280,10 +285,10 @@ class Removed(NamedTuple):
 class Standing(NamedTuple):
     """How fit the sender is to lead. The defaults are assumed of a member that has sent none.
 
-    `priority`: 0 to 255; 0 is a witness, which never shows LEADER. `healthy`: its host's check passes.
-    `stopping`: it campaigns no more. `preempt`: it wants leadership moved to it from a lower priority.
-    `incarnation` is set when it is sent: a late one of an older incarnation counts nothing. `full`: its disk
-    is full, so as leader it would refuse all writes.
+    `priority`: 0 to 255; 0 is a witness, which is never LEADER. `healthy`: its host's check passes.
+    `stopping`: it no longer campaigns. `preempt`: it wants to take over from a leader with a lower priority.
+    `incarnation` is set on sending: a late message from an older incarnation is ignored. `full`: its disk is
+    full, so as leader it would refuse all writes.
     """
 
     priority: int = 100
@@ -307,7 +312,7 @@ class Bound(NamedTuple):
     values: range
 
 
-# Numbers that grow by small steps from 0 stay below half of 64 bits: there is room to compute with them.
+# Counters that grow in small steps from 0 stay below 2^63, which leaves headroom for arithmetic in 64 bits.
 GROWING = range(1 << 63)
 TERM = Bound("term", GROWING)
 INDEX = Bound("index", GROWING)
@@ -315,29 +320,30 @@ ROUND = Bound("round", GROWING)
 CONNECTION = Bound("connection", GROWING)
 OFFSET = Bound("offset", GROWING)
 COUNT = Bound("count", range(1 << 32))
-# One a start of the process: at one a second they take 136 years. Peers remember the highest for ever.
+# Grows by one per process start: one start a second would take 136 years to use them up. Peers remember the
+# highest for ever.
 INCARNATION = Bound("incarnation", range(1 << 32))
-# In ns, as the configuration takes it. A follower vows for so long, and notes that on disk.
+# In ns, the range that the configuration file allows. A follower vows for this long, and notes that on disk.
 ELECTION_MIN = Bound("election min", range(SHORTEST_ELECTION, LONGEST_ELECTION + 1))
 VOW = Bound("rest of a vow", range(LONGEST_ELECTION + 1))
-# In ns, of a takeover record: each later leader waits for so long.
+# In ns, in a takeover record: each later leader waits this long.
 TAKEOVER_DELAY = Bound("takeover delay", range(LONGEST_TAKEOVER_DELAY + 1))
 WORK_LIMIT = Bound("limit of outgoing work", range(LONGEST + 1))
 FLAG = Bound("flag", range(2))
 PRIORITY = Bound("priority", range(HIGHEST_PRIORITY + 1))
 # Up to `PLENTY`.
 ROOM = Bound("room", range(1 << 64))
-# Bytes of a snapshot, which the disk reserves: in it a key of one byte takes 15.
+# Bytes of a snapshot, which the disk reserves. In a snapshot a key of one byte takes 15 bytes.
 IMAGE = Bound("size", range(1, 16 * LARGEST_STORE))
 
-# Terms grow by one an election: so far ten a second lead in 13 years.
+# The largest plausible jump of a term: ten elections a second would take 13 years to get this far.
 TERM_JUMP = 1 << 32
 
 _ID = re.compile(r"[A-Za-z0-9-]{1,%d}" % ID_LIMIT)
 
 
 def is_id(text: str) -> bool:
-    """Has `text` the form of an id? Those of instances and clusters reach hooks, logs and file names."""
+    """Is `text` a well-formed id? Instance and cluster ids end up in hooks, logs and file names."""
     return _ID.fullmatch(text) is not None
 
 
@@ -352,8 +358,8 @@ def is_spent(term: int) -> bool:
 
 
 def leaps(term: int, known: int) -> bool:
-    """Is `term` higher than elections can have made it since `known`, the term of the receiver?
+    """Is `term` further above `known`, the receiver's term, than elections can have raised it?
 
-    A node in term 0 has heard of no election yet: it may join a cluster of any term.
+    A node in term 0 has seen no election yet: it may join a cluster of any term.
     """
     return known > 0 and term > known + TERM_JUMP

@@ -1,16 +1,15 @@
-"""Where leadership should be: with a healthy member, and with the higher priority where that preempts.
+"""Which member should lead: a healthy one, and one with a higher priority if it has `preempt`.
 
-Priority and health never refuse a vote and never keep a cluster without a leader. A witness (priority 0) or
-unhealthy node campaigns one election max later than others, and if it wins then, for example because it alone
-has the newest log, it leads as *caretaker*: writes and membership work, but it shows no LEADER, and it hands
-over as soon as a fit voter has caught up. Among the fit, leadership stays where it is unless a voter with a
-higher priority wants it (`preempt`), or the disk of the leader is full and others have the room for new
-writes.
+Priority and health never cause a vote to be refused, and never keep a cluster without a leader. A witness
+(priority 0) or unhealthy node campaigns one election max later than others. If it still wins, for example
+because it alone has the newest log, it leads as *caretaker*: writes and membership work, but it is not
+LEADER, and it hands over as soon as a fit voter has caught up. A fit leader stays, unless a voter with a
+higher priority has `preempt`, or the leader's disk is full and others have room for new writes.
 
-Each node tells its peers its `Standing`. Until it does it is taken for an ordinary, healthy one, and again
-when a later incarnation shakes hands: so a standing that is old or was never heard costs time, never a
-leader. A higher priority also shortens the election timeout (`Standings.place_in_range`), and after a RELEASE
-the best survivor campaigns first (`Standings.rank`).
+Each node sends its `Standing` to its peers. Until it does, and again after a later incarnation of it
+connects, they assume an ordinary, healthy node. So a stale or lost standing can delay an election, but not
+prevent it. A higher priority also shortens the election timeout (`Standings.place_in_range`), and after a
+RELEASE the best survivor campaigns first (`Standings.rank`).
 """
 
 from __future__ import annotations
@@ -26,35 +25,35 @@ from raftctl.raft.messages import ORDINARY, PLENTY, Instance, Standing
 
 UNHEALTHY, WITNESS = "is unhealthy", "has priority 0"
 
-# A leadership lasts so many election max before it moves from one that is fit to a better one, so that hosts
-# that come and go, or disks that fill and clear, do not move it to and fro all the time.
+# A fit leader leads for at least this many election max before it hands over to a better voter, so that hosts
+# that come and go, or disks that fill and clear, do not make leadership flap.
 CALM = 5
 
 
 class Standings:
-    """The own standing, and what the peers said of theirs.
+    """This node's standing, and those that its peers have sent.
 
-    `told_at`: when all peers were told the own one. `next_move`: before it, a leader begins no other transfer
-    by its own wish. `wish`: the one that its host has yet to hear of.
+    `told_at`: when this node's standing was last sent to all peers. `next_move`: the earliest time at which
+    this leader asks for another transfer. `wish`: the transfer that the next `Ready` asks the host for.
     """
 
     def __init__(self, own_instance: Instance, own: Standing) -> None:
         self.own_instance, self.own = own_instance, own
-        self.must_tell = own != ORDINARY         # peers assume that one; any other is repeated from then on
+        self.must_tell = own != ORDINARY         # peers assume `ORDINARY`; once set, this stays set
         self.told_at: Instant | None = None
         self.next_move: Instant | None = None
         self.wish: Move | None = None
         self._peers: dict[Instance, Standing] = {}
 
     def change(self, **fields: object) -> bool:
-        """Change the own standing; return whether it is another one."""
+        """Update this node's standing; return whether it changed."""
         before, self.own = self.own, self.own._replace(**fields)  # type: ignore[arg-type]
         self.must_tell = self.must_tell or self.own != before
         return self.own != before
 
     @property
     def all_are_ordinary(self) -> bool:
-        """Has no peer said that it is anything else?"""
+        """Has no peer sent a standing, so that all count as ordinary?"""
         return not self._peers
 
     def of(self, member: Instance) -> Standing:
@@ -66,14 +65,14 @@ class Standings:
         return standing.full, -standing.priority
 
     def place_in_range(self, fraction: float, rivals: Iterable[Instance]) -> float:
-        """Return `fraction` squeezed into this node's part of [0, 1): the better it would lead, the earlier.
+        """Return `fraction` scaled into this node's part of [0, 1); a better leader gets an earlier part.
 
-        There it campaigns in the range of the election timeout. One part for each `precedence` of `rivals`
-        and this node; members that would only be caretakers have none. A fifth of each is left free at its
-        end: the next should not campaign before this one is heard.
+        The result is a place in the range of the election timeout. There is one part for each `precedence`
+        among `rivals` and this node; unfit rivals get none. The last fifth of each part is unused, so that
+        this node's requests arrive before the next node campaigns.
         """
         if self.all_are_ordinary and self.own == ORDINARY:
-            return fraction              # at each heartbeat
+            return fraction              # fast path: this runs at each heartbeat
         own = self.precedence(self.own_instance)
         fit = [self.precedence(peer) for peer in rivals if not self.why_unfit(peer)]
         parts = sorted(dict.fromkeys([*fit, own]))
@@ -84,7 +83,8 @@ class Standings:
     def rank(self, voters: Iterable[Member]) -> int:
         """Return how many of `voters` would lead better: by room on the disk, priority, then address.
 
-        Members that would be caretakers, or stop, come last; so does this node if it is not among them.
+        Members that would be caretakers, or are stopping, come last; so does this node if it is not among
+        them.
         """
         def order(member: Member) -> tuple[bool, tuple[bool, int], str]:
             return bool(self.why_unfit(member.instance)), self.precedence(member.instance), member.address
@@ -93,30 +93,30 @@ class Standings:
         return ranked.index(self.own_instance) if self.own_instance in ranked else len(ranked)
 
     def why_unfit(self, member: Instance) -> str:
-        """Return why `member` should not lead, for people; empty where it may."""
+        """Return why `member` should not lead, for the log; "" if it may."""
         return "is stopping" if self.of(member).stopping else self.why_caretaker(member)
 
     def why_caretaker(self, member: Instance) -> str:
-        """Return why `member` would lead as caretaker only; empty where it would be LEADER."""
+        """Return why `member` would lead as caretaker only; "" if it would be LEADER."""
         standing = self.of(member)
         if not standing.priority:
             return WITNESS
         return "" if standing.healthy else UNHEALTHY
 
     def note(self, peer: Instance, standing: Standing) -> bool:
-        """Remember what `peer` says; return whether it is news."""
+        """Store the standing of `peer`; return whether it changed."""
         is_news = self.of(peer) != standing
         self._peers[peer] = standing
         return is_news
 
     def shook_hands(self, peer: Instance, incarnation: int) -> None:
-        """Forget what an older incarnation of `peer` said: this one may have nothing to say."""
+        """Forget the standing of an older incarnation of `peer`: the new one sends none if it is ordinary."""
         if self.of(peer).incarnation < incarnation:
             self._peers.pop(peer, None)
 
 
 def set_health(state: State, now: Instant, given: Health) -> None:
-    """Note what the host's check, or an operator, says of it."""
+    """Record this host's health, as reported by its check or an operator."""
     ok, cause = given
     if not state.standings.change(healthy=ok):
         return
@@ -128,11 +128,11 @@ def set_health(state: State, now: Instant, given: Health) -> None:
 
 
 def disk_hangs(state: State, now: Instant, cause: str) -> None:
-    """Neither lead nor campaign until the disk goes on.
+    """Neither lead nor campaign until the hung write completes.
 
-    A leader releases its term as at an orderly stop, but does not wait for outgoing work: that ends as after
-    a crash (P6), and its end could not be applied here anyway. The peers are told that this node is
-    unhealthy, until the disk goes on; for a while after that it takes no leadership over by `preempt`.
+    A leader releases its term as at an orderly stop, but does not wait for outgoing work: that work ends as
+    after a crash (P6), and the entry that records its end could not be applied here anyway. This node reports
+    itself unhealthy until the write completes, and does not `preempt` for a while after that.
     """
     if state.role == LEADER:
         leadership_transfer.release_now(state, now, cause)
@@ -144,13 +144,13 @@ def disk_hangs(state: State, now: Instant, cause: str) -> None:
 
 
 def note_room(state: State, now: Instant) -> None:
-    """Tell all when the disk is full, and when it has room again."""
+    """Tell all peers when the disk becomes full, and when it has room again."""
     if state.standings.change(full=state.room != PLENTY):
         tell_standing(state, now)
 
 
 def stop(state: State, now: Instant) -> None:
-    """Show no LEADER and campaign no more; a leader's heartbeats go on until it resigns."""
+    """Stop being LEADER and stop campaigning; a leader's heartbeats continue until it resigns."""
     state.standings.change(stopping=True)
     tell_standing(state, now)
     leadership_transfer.abort_for_stop(state)
@@ -158,7 +158,7 @@ def stop(state: State, now: Instant) -> None:
 
 
 def receive_standing(state: State, now: Instant, peer: Instance, message: Standing) -> None:
-    """Remember how fit `peer` is to lead, unless an older incarnation of it says so."""
+    """Store the standing of `peer`, unless it comes from an older incarnation."""
     if state.configuration.find(peer) is None or message.incarnation < state.incarnations.get(peer, 0):
         return
     if state.standings.note(peer, message) and state.role == LEADER:
@@ -166,7 +166,7 @@ def receive_standing(state: State, now: Instant, peer: Instance, message: Standi
 
 
 def link_up(state: State, now: Instant, peer: Instance) -> None:
-    """Tell a peer that has just connected, as it may have forgotten, or heard nothing."""
+    """Send the standing to a peer that has just connected, which may have lost it or never received it."""
     if state.tells_standing:
         _say(state, now, peer)
 
@@ -186,7 +186,7 @@ def tell_standing(state: State, now: Instant) -> None:
 
 
 def repeat_standing(state: State, now: Instant) -> None:
-    """Tell all peers again once every election max, in case that a word was lost or overtaken."""
+    """Resend the standing to all peers every election max, in case a message was lost or reordered."""
     standings = state.standings
     if not state.tells_standing:
         return
@@ -195,7 +195,10 @@ def repeat_standing(state: State, now: Instant) -> None:
 
 
 def wish_for_transfer(state: State, now: Instant) -> None:
-    """Ask this leader's host for a transfer where another should lead: at each heartbeat, and at news."""
+    """Ask this leader's host for a transfer if another voter should lead.
+
+    Called at each heartbeat, and when this node's health or a peer's standing changes.
+    """
     if state.handover or state.stopping or state.commit_index < state.term_start:
         return
     standings = state.standings
@@ -206,7 +209,7 @@ def wish_for_transfer(state: State, now: Instant) -> None:
     if wish is None:
         return
     pause = 1 if reason else CALM
-    standings.next_move = now.plus(pause * state.timing.election_max)      # if this one comes to nothing
+    standings.next_move = now.plus(pause * state.timing.election_max)      # in case this transfer fails
     standings.wish = wish
 
 

@@ -13,7 +13,7 @@ def quorum_size(voters: Collection[Instance]) -> int:
 
 
 def is_quorum(found: Collection[Instance], voters: Collection[Instance]) -> bool:
-    """Do the members `found` hold a majority of `voters`? Others among them do not count."""
+    """Do the members `found` include a majority of `voters`? Non-voters do not count."""
     require(voters, "a quorum of nobody")
     return sum(1 for voter in voters if voter in found) >= quorum_size(voters)
 

@@ -1,7 +1,7 @@
 """ReadIndex (dissertation §6.4): a read waits until a quorum has acknowledged a round sent after it came.
 
 A round is a numbered wave of a leader's messages; the lease counts from the moment it was sent (P2, pitfall
-8.1). That of a heartbeat goes to all peers, that of a read to as few as make a quorum (`leader.py`).
+8.1). A heartbeat's round goes to all peers, a read's round only to enough voters for a quorum (`leader.py`).
 """
 
 from __future__ import annotations

@@ -1,16 +1,17 @@
 """Snapshots: which are kept, how far the log is compacted, how a peer gets one (Raft §7).
 
-Two are kept, so that a damaged newest one is no loss: the log begins behind the *older*. What lies between
-the two is also what a peer that is a bit behind still gets as entries.
+Two snapshots are kept, so that damage to the newest loses nothing: the log begins after the *older* one. The
+entries between the two also let a peer that is slightly behind catch up without a snapshot.
 
 A peer that needs entries from before the log gets the newest snapshot, one acknowledged chunk at a time;
-after a lost connection it goes on where the peer says. Until the peer has it, the log behind that snapshot
-stays, and no third snapshot displaces it: else a slow peer would need the next one for ever. There is a
-bound: a peer that gets a snapshot only while twice as many bytes are written can't catch up by any means.
+after a lost connection the transfer resumes at the offset that the peer reports. Until the peer has the
+snapshot, the log after it is kept, and no third snapshot displaces it: otherwise a slow peer would always
+need yet another one. This has a limit (`give_up_slow`): if the log grows by twice the snapshot's size during
+the transfer, the peer can't catch up anyway.
 
-The peer acknowledges only durable bytes (P3). Between the last chunk and its end at the disk it is
-*installing*: it follows and vows, but takes no entries and does not campaign. A change of leader does not
-undo that, as a snapshot holds committed entries only.
+The peer acknowledges only durable bytes (P3). From receiving the last chunk until that chunk is durable, the
+peer is *installing*: it follows and vows, but accepts no entries and does not campaign. A change of leader
+does not undo that, as a snapshot holds committed entries only.
 """
 
 from __future__ import annotations
@@ -39,9 +40,10 @@ if TYPE_CHECKING:
 class Partial:
     """A snapshot that arrives at a follower, bound to the leader's term and the mark.
 
-    Bytes of another leader or snapshot never follow these (pitfall 4.3). `received` bytes arrived in order,
-    the first `durable` of them are on disk. `generation` and `round`: of the newest message about it, for its
-    acknowledgement to echo. `early`: bytes from 0 on that came before the disk had made room.
+    Bytes from another leader or snapshot are never appended to it (pitfall 4.3). `received` bytes arrived in
+    order, the first `durable` of them are on disk. `generation` and `round`: of the newest message about it,
+    for its acknowledgement to echo. `early`: the first bytes, if they came before the disk had reserved
+    space.
     """
 
     __slots__ = ("term", "mark", "leader", "generation", "round", "received", "durable", "has_room", "early",
@@ -61,7 +63,7 @@ class Partial:
 
     @property
     def is_settled(self) -> bool:
-        """Is all that arrived durable, and room for more?"""
+        """Has the disk reserved space, and are all received bytes durable?"""
         return self.has_room and self.received == self.durable
 
     @property
@@ -70,12 +72,12 @@ class Partial:
         return self._chunk is not None
 
     def receive(self, data: bytes) -> None:
-        """Take the next bytes; all before them is durable."""
+        """Accept the next bytes; all earlier ones are durable."""
         self._chunk = Chunk(self.mark, self.received, data)
         self.received += len(data)
 
     def take_chunk(self, number: int) -> Chunk | None:
-        """Return the chunk that goes into write `number`, None where none waits."""
+        """Return the chunk that goes into write `number`, None if none is waiting."""
         taken, self._chunk = self._chunk, None
         if taken is not None:
             self._number = number
@@ -89,18 +91,18 @@ class Partial:
         return True
 
 
-# Bytes of one chunk: with all that stands around them they fit into one frame, which heartbeats can overtake.
+# Bytes of one chunk: with their headers they fit into one frame, which heartbeats can overtake.
 CHUNK_BYTES = 60 * 1024
-# A transfer is given up when the log has twice as many bytes as this and the snapshot together.
+# The transfer of an outdated snapshot is given up when the log exceeds twice the sum of this and its size.
 HELD_BYTES = 32 << 20
-# A transfer is also given up when the peer is silent for so many election max.
+# A transfer is also given up when the peer is disconnected and has been silent for this many election max.
 SILENT_ELECTIONS = 10
-# Entries forgotten at a time: freeing more in one go would hold up the node's words.
+# Limit of entries dropped per call: freeing more at once would delay the node's messages.
 COMPACT_STEP = 4096
 
 
 class Sending:
-    """A snapshot on its way to a peer, which has all up to `offset`. `asked`: when more was read."""
+    """A snapshot being sent to a peer, which has all up to `offset`. `asked`: when a chunk was requested."""
 
     __slots__ = ("mark", "offset", "asked")
 
@@ -119,7 +121,7 @@ def taken(state: State, mark: SnapshotMark) -> None:
 
 
 def remember(state: State, mark: SnapshotMark) -> None:
-    """Keep `mark` and the newest other snapshot; the log is needed only behind the older of both."""
+    """Keep `mark` and the newest other snapshot; only the log after the older of the two is needed."""
     others = [one for one in state.snapshots if one.position != mark.position]
     known = sorted(others + [mark], key=lambda one: one.position.index)
     state.snapshots = tuple(known[-SNAPSHOTS_KEPT:])
@@ -141,7 +143,7 @@ def compact(state: State) -> None:
 def may_take(state: State) -> bool:
     """May another snapshot be taken? Not while the older of the two, which it would displace, is being sent.
 
-    Nor while one is being installed, as there is no store to take it of.
+    Nor while one is being installed, as the store is about to be replaced.
     """
     if state.is_installing:
         return False
@@ -154,12 +156,12 @@ def _transfers(state: State) -> list[Sending]:
 
 
 def must_install(state: State, progress: Progress) -> bool:
-    """Does the peer need entries that the log has no more?"""
+    """Does the peer need entries that the log no longer has?"""
     return progress.next_index <= state.log.base.index
 
 
 def send(state: State, now: Instant, peer: Instance, progress: Progress) -> None:
-    """Have the next bytes for `peer` read and sent; again after election max without an answer."""
+    """Request that the next chunk for `peer` be read and sent; repeat after election max without a reply."""
     transfer = progress.sending
     if transfer is None:
         mark = state.snapshots[-1]
@@ -174,7 +176,7 @@ def send(state: State, now: Instant, peer: Instance, progress: Progress) -> None
 
 
 def give_up_slow(state: State, now: Instant) -> None:
-    """End transfers that hold more than they may, or to peers that have been silent for long."""
+    """Give up transfers that keep too much log in memory, or whose peer has long been silent."""
     silence_ns = SILENT_ELECTIONS * state.timing.election_max
     for peer, progress in state.progress.items():
         transfer = progress.sending
@@ -191,7 +193,7 @@ def give_up_slow(state: State, now: Instant) -> None:
 
 
 def gone(state: State, peer: Instance, mark: SnapshotMark) -> None:
-    """Send `peer` the newest snapshot instead of `mark`, whose file was removed, once there is a newer."""
+    """Send `peer` the newest snapshot instead of `mark`, whose file was removed, once a newer one exists."""
     progress = state.progress.get(peer)
     if progress and progress.sending and progress.sending.mark == mark != state.snapshots[-1]:
         state.decide(f"the snapshot {mark.position} was removed",
@@ -200,7 +202,7 @@ def gone(state: State, peer: Instance, mark: SnapshotMark) -> None:
 
 
 def received(transfer: Sending, position: Position, offset: int) -> bool:
-    """Note that a peer has the snapshot up to `offset`; return whether that is news."""
+    """Note that a peer has the snapshot up to `offset`; return whether the offset changed."""
     if transfer.mark.position != position or offset == transfer.offset or offset >= transfer.mark.size:
         return False
     transfer.offset, transfer.asked = offset, None
@@ -208,7 +210,7 @@ def received(transfer: Sending, position: Position, offset: int) -> bool:
 
 
 def receive_install(state: State, now: Instant, peer: Instance, generation: int, message: Install) -> None:
-    """Follow and vow to the sender, and take the next bytes of its snapshot."""
+    """Follow and vow to the sender, and accept the next bytes of its snapshot."""
     if not follower.accept_leader(state, now, peer, generation, message):
         return
     partial = state.partial
@@ -245,7 +247,7 @@ def _take(state: State, partial: Partial, data: bytes) -> None:
 
 
 def _fit_log(state: State, mark: SnapshotMark) -> None:
-    """Begin a new log behind a whole snapshot, unless the present one agrees with it (Raft §7)."""
+    """Begin a new log after a whole snapshot, unless the present one agrees with it (Raft §7)."""
     if state.log.holds(mark.position):
         return
     state.decide(f"log {state.log.last} has no {mark.position}", "begins a new log behind it")
@@ -266,7 +268,7 @@ def persisted(state: State, now: Instant, done: Persisted) -> None:
 
 
 def _begin_with_room(state: State, now: Instant, partial: Partial, *, has_room: bool) -> None:
-    """Take the first bytes if the disk has room for the snapshot, else wait for the next try."""
+    """Accept the first bytes if the disk has room for the snapshot; otherwise wait for the leader's retry."""
     mark = partial.mark
     if not has_room:
         state.partial = None

@@ -60,14 +60,14 @@ from raftctl.raft.messages import (
 
 
 class _Layout(struct.Struct):
-    """Numbers in a row, each with its bound."""
+    """A struct of numbers, each with its `Bound`."""
 
     def __init__(self, form: str, *bounds: Bound) -> None:
         super().__init__(form)
         self._bounds, self._values = bounds, tuple(bound.values for bound in bounds)
 
     def read(self, what: str, data: bytes, offset: int = 1) -> tuple:
-        """Return the numbers of `what` from `offset` on; raise `Malformed` where they can't be."""
+        """Return the numbers of `what` from `offset` on; raise `Malformed` if missing or out of range."""
         if len(data) < offset + self.size:
             raise Malformed(f"{what} of {len(data)} bytes")
         numbers = self.unpack_from(data, offset)
@@ -98,7 +98,7 @@ STANDING, REMOVED = 11, 12
 
 
 def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
-    """Return the parts of entries: size of the body u32, kind u8, term u64 and index u64 of each; its body.
+    """Return two parts per entry: its header (body size u32, kind u8, term u64, index u64) and its body.
 
     No body is copied: the caller joins all parts of a message or record at once.
     """
@@ -110,7 +110,7 @@ def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
 
 
 def decode_entries(data: bytes, offset: int = 0) -> tuple[Entry, ...]:
-    """Return the entries from `offset` to the end of `data`; raise `Malformed` where there are others."""
+    """Return the entries from `offset` to the end of `data`; raise `Malformed` for any other bytes."""
     entries = []
     end = len(data)
     while offset < end:
@@ -210,14 +210,14 @@ def _encode_install(message: Install) -> bytes:
 
 
 def encode_mark(mark: SnapshotMark) -> bytes:
-    """Return position, configuration's index, size in bytes, then the configuration behind its length."""
+    """Return the bytes of `mark`: position, configuration index, size, length-prefixed configuration."""
     require(0 < mark.configuration_index <= mark.position.index, "a snapshot without its configuration", mark)
     head = _MARK.pack(*mark.position, mark.configuration_index, mark.size, len(mark.configuration))
     return head + mark.configuration
 
 
 def decode_mark(data: bytes, offset: int = 0) -> tuple[SnapshotMark, int]:
-    """Return the mark at `offset` and where it ends; raise `Malformed` where it is none."""
+    """Return the mark at `offset` and the offset of its end; raise `Malformed` if it is invalid."""
     term, index, configuration_index, size, length = _MARK.read("snapshot mark", data, offset)
     start = offset + _MARK.size
     if not term or not 0 < configuration_index <= index or start + length > len(data):
@@ -229,7 +229,7 @@ def decode_mark(data: bytes, offset: int = 0) -> tuple[SnapshotMark, int]:
 
 
 def decode_message(data: bytes) -> Message:
-    """Return the message in `data`; raise `Malformed` where it is none."""
+    """Return the message in `data`; raise `Malformed` if it is invalid."""
     kind = data[0] if data else 0
     if kind in _VARIABLE:
         return _VARIABLE[kind](data)
