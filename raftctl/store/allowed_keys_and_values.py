@@ -1,6 +1,6 @@
-"""Which keys and values the store takes; clients check theirs before they send them.
+"""Which keys and values the store accepts; clients check theirs before they send them.
 
-How much it holds altogether, `storeLimit`, is in `quota.py`.
+The limit on the total size of the store, `storeLimit`, is in `quota.py`.
 """
 
 from __future__ import annotations

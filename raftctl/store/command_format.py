@@ -1,8 +1,8 @@
 """The bytes of a store command in a log entry.
 
 Layout: operation u8 (1 put, 2 delete), flags u8 (bit 0: if_revision follows), [if_revision u64], key size
-u16, key, then for a put the value up to the end; big-endian. Both sides check the same properties. A node
-that has to apply a `Malformed` command stops: members that skip an entry would drift apart.
+u16, key, then for a put the value up to the end; big-endian. Encoder and decoder check the same properties. A
+node that has to apply a `Malformed` command stops: members that skip an entry would drift apart.
 """
 
 from __future__ import annotations

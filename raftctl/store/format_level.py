@@ -1,11 +1,11 @@
 """The format level: one number for the formats of log, snapshots, data directory and messages (P3.7). Pure.
 
-A build reads all levels up to its own, `FORMAT_LEVEL` of version.py, and writes by the one that the store
-holds: 1 in a new cluster. So a new release runs beside the former one, and can give way to it again. When all
-members run the new one, `raftctl upgrade --finish` commits a LEVEL entry (cluster/format_upgrade.py). Only
-then may anything be written that the former release can't read.
+A build reads all levels up to its own, `FORMAT_LEVEL` of version.py, and writes at the level that the store
+holds: 1 in a new cluster. So a new release can run beside the previous one, and can be rolled back. When all
+members run the new release, `raftctl upgrade --finish` commits a LEVEL entry (cluster/format_upgrade.py).
+Only then may anything be written that the previous release can't read.
 
-To add such a thing: raise `FORMAT_LEVEL`, and write it only where `Store.level` is that high.
+To add a new format: raise `FORMAT_LEVEL`, and write that format only if `Store.level` is that high.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ FIRST_LEVEL = 1
 
 
 class UnknownLevel(Malformed, DiskFault):
-    """A newer release wrote this. Its sender is refused like any that sends what can't be read; a node that
-    finds it on its own disk ends, and keeps its data."""
+    """The data was written by a newer release.
+
+    A peer that sends it is refused like any sender of malformed data. A node that finds it on its own disk
+    exits, and keeps its data.
+    """
 
 
 def require_known(level: int) -> int:

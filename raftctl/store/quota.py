@@ -1,6 +1,6 @@
 """The limit of the store, `storeLimit`: which commands a leader does not propose.
 
-The longest key and value are in `allowed_keys_and_values.py`.
+The size limits of one key and one value are in `allowed_keys_and_values.py`.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from raftctl.store.state_machine import Store
 
 
 class Quota:
-    """The limit of a leader's store, keys and values together: it proposes nothing that grows beyond that.
+    """Limits the total bytes of keys and values: a leader proposes nothing that would exceed the limit.
 
     Only the leader's own limit counts, and only before it proposes: applying an entry must not depend on it,
-    else members with other limits would drift apart (pitfall 2.4). Proposals that are not applied yet count
-    as well.
+    or members with other limits would drift apart (pitfall 2.4). Proposals that are not applied yet count as
+    well.
     """
 
     def __init__(self, limit: int) -> None:
@@ -24,8 +24,8 @@ class Quota:
         self._under_way = 0                    # their sum
 
     def admit(self, store: Store, token: int, body: bytes) -> str:
-        """Count the store command `body` until it has `ended`, and return ""; or return why it is refused."""
-        growth = len(body)                     # at most; looked at more closely near the limit alone
+        """Count the command `body` against the limit until `ended`; return why it is refused, or ""."""
+        growth = len(body)                     # an upper bound, refined only near the limit
         if store.bytes + self._under_way + growth > self._limit:
             growth = _growth(store, body)
             if growth > 0 and store.bytes + self._under_way + growth > self._limit:
@@ -36,17 +36,17 @@ class Quota:
         return ""
 
     def ended(self, token: int) -> None:
-        """Count a proposal no more: it is in the store, or will never be."""
+        """Stop counting a proposal: it has been applied, or never will be."""
         self._under_way -= self._growth.pop(token, 0)
 
     def lost(self) -> None:
-        """Count nothing more: this node leads no more, and the next leader decides about its proposals."""
+        """Stop counting all proposals: this node no longer leads, and the next leader decides their fate."""
         self._growth.clear()
         self._under_way = 0
 
 
 def _growth(store: Store, body: bytes) -> int:
-    """Return by how many bytes the command grows the store as it is now, at most; 0 where it shrinks it."""
+    """Return by how many bytes, at most, the command grows the present store; 0 if it shrinks it."""
     command = decode(body)
     if command.operation != PUT:
         return 0

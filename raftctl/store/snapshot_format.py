@@ -1,9 +1,10 @@
 """The bytes of a snapshot of the store: written and read in slices, so that no thread is busy for long.
 
-A snapshot is a row of records, each behind its length (u32); all numbers are big-endian. The first record has
-the format (u8), the applied index and the count of keys (u64 each), and the last pause and takeover record if
-there were any. Each further record is a key: revision (u64), key size (u16), key, value. They are in
-the order of revisions, as in the dictionary of a `Store`: so equal stores have equal bytes, without sorting.
+A snapshot is a sequence of records, each prefixed by its length (u32); all numbers are big-endian. The first
+record has the format level (u8), the applied index and the count of keys (u64 each), and the last pause and
+takeover record if there were any. Each further record is a key: revision (u64), key size (u16), key, value.
+They are in the order of revisions, as in the dictionary of a `Store`: so equal stores have equal bytes,
+without sorting.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Image:
 
     @property
     def count(self) -> int:
-        """Of keys."""
+        """The number of keys."""
         return len(self._contents.items)
 
     def slices(self) -> Iterator[bytes]:
@@ -72,7 +73,7 @@ class Image:
     def checksums(self) -> Iterator[int]:
         """Yield the CRC-32 of the bytes up to the end of each slice: the last one is the digest of the store.
 
-        Equal stores have equal ones. A CRC finds each flipped bit, and loads no OpenSSL into a daemon.
+        Equal stores have equal digests. A CRC detects any flipped bit, and keeps OpenSSL out of the daemon.
         """
         crc = 0
         for data in self.slices():
@@ -85,12 +86,12 @@ class Loader:
 
     def __init__(self) -> None:
         self._rest = b""
-        # As of the header, before any key was read.
+        # None until the header is read; `items` then fills as the keys are read.
         self._found: Contents | None = None
         self._count = self._bytes = self._revision = 0
 
     def feed(self, data: bytes) -> None:
-        """Read the next bytes, in a time that grows with their number only. Raises `Malformed`."""
+        """Read the next bytes, in a time that depends only on their number. Raises `Malformed`."""
         data = self._rest + data
         offset = 0
         while offset + _LENGTH.size <= len(data):

@@ -48,7 +48,7 @@ class Store:
         """Apply the command `body` of the committed entry `index`, and return its result.
 
         Raises `Malformed`, with nothing changed: the caller stops the node. `index` rises from call to call,
-        with gaps for entries that are no commands.
+        with gaps for entries that are not commands.
         """
         if index <= self.applied:
             require(False, "an entry applied twice or out of order", index, self.applied)
@@ -69,7 +69,7 @@ class Store:
 
     @property
     def stays_at(self) -> str:
-        """The instance whose application stays where it is, as the cluster is paused; "" for none."""
+        """The instance whose application keeps running because the cluster is paused; "" for none."""
         return self.takeover.instance if self.pause.is_on and self.takeover and not self.takeover.done else ""
 
     def apply_takeover(self, index: int, term: int, body: bytes) -> None:
@@ -90,7 +90,7 @@ class Store:
     def get(self, key: bytes) -> tuple[bytes, int] | None:
         """Return (value, revision) of `key`, None if it is absent.
 
-        Any thread, but only a turn of the node can rely on None: the key may be in the middle of a change.
+        Any thread, but None is reliable only in a turn: a key is briefly absent while it changes.
         """
         return self._items.get(key)
 
@@ -107,5 +107,5 @@ class Store:
         return Image(Contents(self.items(), self.applied, self.bytes, self.takeover, self.level, self.pause))
 
     def digest(self) -> int:
-        """Return the digest of the present state, read anew from the whole store: it shows altered memory."""
+        """Return the digest of the present state, recomputed from all data to detect corrupt memory."""
         return list(self.image().checksums())[-1]

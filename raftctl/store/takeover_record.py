@@ -1,5 +1,7 @@
-"""The last takeover record, part of the replicated state (P6): whose application may run, and for how long.
-And the last `Pause`: whether operators have told raftctl to leave it alone.
+"""The last takeover record (P6) and the last `Pause`, both part of the replicated state.
+
+The record says whose application may be running, and how long its end may take. The pause says whether
+operators have told raftctl to leave the application alone.
 
 Pure functions of record, pause and entry. cluster/wait_for_former_application.py decides when a leader writes
 a record, and waits for it; cluster/pause.py writes the pauses.
@@ -27,17 +29,18 @@ _PAUSED = struct.Struct("!Q?QB")
 
 # Bytes of the name of an operator.
 BY_LIMIT = 64
-# Unix time as each host can write it as a date; the clock of Linux ends before.
+# Limit of a Unix time: every host can format earlier ones as a date, and the Linux clock ends sooner.
 _END_OF_TIME = 1 << 40
 
 
 class Record(NamedTuple):
     """The application of `instance` may run. `index`, that of the log entry, identifies the record.
 
-    `delay`: how long a new leader waits for that host where it hears nothing, `limit`: the longest time for
-    its outgoing work, both in ns. `limit` 0: it may have virtual addresses, but runs nothing, and the kernel
-    removes them within `delay`. `done`: that work has ended. `is_managed`: it ends with the lease of its
-    host. After a pause that holds again once the host has said so; until then its silence proves nothing.
+    `delay`: how long a new leader waits for that host if it is silent; `limit`: the longest time for its
+    outgoing work; both in ns. With `limit` 0 the host runs nothing, but may have virtual addresses, which the
+    kernel removes within `delay`. `done`: the outgoing work has ended. `is_managed`: the application ends
+    when the host's lease does. A pause clears this flag until the host confirms the end of the pause; until
+    then the host's silence proves nothing.
     """
 
     index: int
@@ -50,15 +53,15 @@ class Record(NamedTuple):
 
     @property
     def allows_processes(self) -> bool:
-        """May hooks and `lead` commands run under it, beside virtual addresses?"""
+        """May hooks and `lead` commands run under this record, besides virtual addresses?"""
         return self.limit > 0
 
 
 class Pause(NamedTuple):
-    """The last word of an operator. `is_on`: raftctl neither starts nor stops an application, on any host.
+    """An operator's last pause or resume. `is_on`: raftctl starts and stops no application, on any host.
 
-    `index`: that of the log entry, 0 for none yet. `at`: when it was said (Unix time, s), `by`: by whom, as
-    `Caller.who` in ASCII.
+    `index`: that of the log entry, 0 for none yet. `at`: when it was requested (Unix time, s), `by`: by whom,
+    as `Caller.who` in ASCII.
     """
 
     index: int = 0
@@ -81,15 +84,15 @@ def encode_done(index: int) -> bytes:
 def encode_pause(at: int, by: str = "", *, is_on: bool) -> bytes:
     """Return the body of the entry with which operators pause the cluster, or resume it.
 
-    `at`, `by`: as of `Pause`; a longer name is cut.
+    `at`, `by`: as in `Pause`; a name longer than `BY_LIMIT` is cut.
     """
     return _PAUSE.pack(PAUSE, is_on, at) + by.encode("ascii", "backslashreplace")[:BY_LIMIT]
 
 
 def encode_managed(index: int, pause: int) -> bytes:
-    """Return the body of the entry that the work of record `index` ends with the lease again.
+    """Return the body of the entry that sets `is_managed` of record `index` again.
 
-    Its host says so, which has carried out the end of the pause, entry `pause`.
+    The entry means that the record's host has carried out the resume, which is entry `pause`.
     """
     return _MANAGED.pack(MANAGED, index, pause)
 
@@ -101,7 +104,7 @@ class Done(NamedTuple):
 
 
 class Managed(NamedTuple):
-    """The work of record `index` ends with the lease again, after the end of a pause, entry `pause`."""
+    """The work of record `index` ends with the lease again: its host has carried out the resume `pause`."""
 
     index: int
     pause: int
@@ -130,13 +133,13 @@ def after(last: Record | None, pause: Pause, found: Content) -> tuple[Record | N
     """Return the last record and pause after the committed entry with the content `found`."""
     if isinstance(found, Pause):
         if found.is_on == pause.is_on:
-            return last, pause           # said twice
+            return last, pause           # a repeated pause or resume changes nothing
         return last and last._replace(is_managed=last.is_managed and not found.is_on), found
     if isinstance(found, Record):
         if last and not last.done and last.instance == found.instance:
-            # The same work with other limits keeps its index, by which its host knows it.
+            # The same host only changes its limits: the record keeps its index, by which that host knows it.
             return last._replace(delay=found.delay, limit=found.limit), pause
-        # One that was proposed before a pause, and comes behind it, opens nothing.
+        # A record that was proposed before a pause, but committed after it, opens nothing.
         return (last if pause.is_on else found), pause
     # An entry about another record says nothing about the last one, which has replaced it.
     if last is None or last.index != found.index:
@@ -176,7 +179,9 @@ def decode_state(data: bytes) -> tuple[Record | None, Pause]:
 
 
 def _pause(index: int, is_on: bool, at: int, by: bytes) -> Pause:
-    """Return the pause; raise `Malformed` for what can't be shown: each node would end as it notes the event.
+    """Return the pause; raise `Malformed` if its time or name can't be printed.
+
+    Otherwise every node would crash when it notes the event.
     """
     name = _text(by, BY_LIMIT)
     if at >= _END_OF_TIME or not name.isprintable():
