@@ -1,7 +1,7 @@
 """The store follows the log: committed entries are applied to it, and an installed snapshot replaces it.
 
-Pure. `ClientRequests.apply` applies an entry and answers its client. Which snapshots are kept and sent is in
-`raft/snapshot_transfer.py`, when the next one is taken in `snapshot_schedule.py`.
+Pure. `ClientRequests.apply` applies an entry and answers its client. `raft/snapshot_transfer.py` decides
+which snapshots are kept and sent, `snapshot_schedule.py` when the next one is taken.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftctl.store.state_machine import Store
 
 
 class Copy(NamedTuple):
-    """A snapshot of the store. `undecided`: how many entries the log has behind it, which may be committed.
+    """A snapshot of the store. `undecided`: how many log entries follow it; they may be committed.
     """
 
     mark: SnapshotMark
@@ -32,7 +32,7 @@ class Copy(NamedTuple):
 
 
 class Applier:
-    """The store of one node. `applied`: the index that it stands for. In a turn only."""
+    """Holds the store of one node. `applied`: the index of the last applied entry. Use only in a turn."""
 
     def __init__(self, core: Core, store: Store, requests: ClientRequests,
                  log_bytes: int = LOG_BYTES) -> None:
@@ -45,14 +45,14 @@ class Applier:
         self.store, self.applied = store, core.view().snapshot_index
         self._loader: Loader | None = None
         self._loading: SnapshotMark | None = None
-        self._loaded: Contents | None = None         # all of `_loading`
+        self._loaded: Contents | None = None         # the contents of `_loading`, once complete
         self._compared: tuple[int, Image] | None = None
         self._apply(core.take_known())
 
     def load(self, chunk: Chunk) -> None:
-        """Load the bytes of a snapshot that go to the disk now; raises `Malformed`.
+        """Parse a chunk of a snapshot before it goes to the disk; raises `Malformed`.
 
-        A malformed one must not get to the disk, as each start would load it.
+        A malformed snapshot must not reach the disk, as each start would load it.
         """
         if chunk.offset == 0:
             self._loader, self._loading = Loader(), chunk.mark
@@ -65,8 +65,8 @@ class Applier:
     def carry_out(self, ready: Ready) -> bool:
         """Answer requests, and bring the store to what is committed; raises `Malformed`.
 
-        Return whether the turn has to look at all parts of the node: after more than clients' writes, or when
-        a snapshot is due and may be taken.
+        Return whether the turn has to run all parts of the node: after anything other than clients' writes,
+        or when a snapshot may be due and can be taken.
         """
         if ready.accepted:
             self._requests.accepted(ready.accepted)
@@ -92,7 +92,7 @@ class Applier:
         return tuple(key for key in written if self.store.get(key) is None)
 
     def _apply(self, entries: Iterable[Entry]) -> bool:
-        """Apply `entries`; return whether any of them was no write of a client."""
+        """Apply `entries`; return whether any of them was not a client's write."""
         is_news = False
         for entry in entries:
             self._requests.apply(entry)
@@ -104,7 +104,7 @@ class Applier:
         return is_news
 
     def take_compared(self) -> tuple[int, Image] | None:
-        """Return, once, the index of the last COMPARISON entry, and the store as of that."""
+        """Return, once, the index of the last COMPARISON entry, and the store as of that entry."""
         taken, self._compared = self._compared, None
         return taken
 
@@ -117,8 +117,10 @@ class Applier:
         self._requests.replaced(self.store, mark.position)
 
     def copy(self, least: int) -> Copy | None:
-        """Return the store for a backup; None where it is older than one that had applied `least`, or is
-        about to be replaced."""
+        """Return a snapshot of the store for a backup.
+
+        Return None if the store has not yet applied index `least`, or is about to be replaced.
+        """
         if self.store.applied < least or self._core.is_installing:
             return None
         image = self.store.image()

@@ -5,14 +5,13 @@ function, effects are values. One `Founding` lives while the directory is *fresh
 no cluster id); with entry 1 it turns into a `Holder`. A fresh node that meets a cluster asks to join it
 (`membership.py`).
 
-Why there are never two clusters that work: only the lowest listed address writes entry 1, for just the
-instances that are fresh on connections still open, and sends it when it is durable. A node that has adopted
-never adopts again, in this process or a later one. Two authors may write all the same: where the first was
-wiped within milliseconds, or `bootstrap` came at the very moment of the last node. Each entry then needs a
-quorum of adopters, and any two quorums share a node: so one of the entries never gets a leader. Not covered
-is `bootstrap` on both sides of a cut, or where the listed nodes have founded a cluster that is merely down:
-the operator must give it on ONE node, and know that. When the two clusters meet, `competing_clusters.py`
-decides.
+Why two working clusters never arise: only the lowest listed address writes entry 1. It names only the
+instances that are fresh on connections still open, and sends the entry once that is durable. A node that has
+adopted an entry never adopts another, in this process or a later one. There can still be two authors: if the
+first was wiped within milliseconds, or if `bootstrap` came just as the last node did. Each entry then needs a
+quorum of adopters, and any two quorums share a node, so one of the entries never gets a leader. This does not
+cover `bootstrap` on both sides of a partition, or while a cluster of the listed nodes is merely down: the
+operator must know that, and run it on ONE node. When two such clusters meet, `competing_clusters.py` decides.
 
 The author may die half-way; so every holder of entry 1 repeats FOUND, also after a restart, until each named
 fresh peer has acknowledged (pitfall 3.2).
@@ -40,7 +39,7 @@ class Adopt(NamedTuple):
 
 
 class Send(NamedTuple):
-    """Send one frame over the own connection to `address`; without one it is lost, and sent again later."""
+    """Send one frame over the link to `address`; without a link the frame is lost, and sent again later."""
 
     address: str
     kind: int
@@ -61,7 +60,7 @@ Effect = Union[Adopt, Send, Campaign, Reconnect]
 class Holder:
     """A node that holds entry 1, and sends it to the named nodes until each has acknowledged it.
 
-    `author`: it wrote the entry in this process, and so begins the first election. The inputs are those of
+    `author`: this process wrote the entry, and so begins the first election. The inputs are those of
     `Founding`, so a caller need not know which of the two it drives. In a turn only.
     """
 
@@ -80,7 +79,7 @@ class Holder:
         self._look_at_quorum()
 
     def effects(self) -> tuple[Effect, ...]:
-        """Return what must be done now, in order; taken: asking twice gives it once."""
+        """Return what must be done now, in order; each effect is returned only once."""
         taken, self._effects = tuple(self._effects), []
         return taken
 
@@ -89,37 +88,38 @@ class Holder:
         return min(self._due.values()) if self._due else None
 
     def link_up(self, now: int, address: str, hello: Hello) -> None:
-        """Our own dial to `address` shook hands."""
+        """Note that the link to `address` has completed its handshake."""
         self._due.pop(address, None)
         self._instances[address] = hello.instance
         if hello.cluster_id == self.configuration.cluster_id:
             self._note_held(hello.instance)
         if hello.cluster_id:
-            # It has no log: it is a welcomed learner, or its log was deleted. Founding is over for both.
+            # Founding is over for a peer with a cluster id, also one without a log (a welcomed learner, or a
+            # node whose log was deleted).
             return
         self._effects.append(Send(address, FOUND, self.body))
-        # A node that is not named gets them once a connection: it learns of the cluster, and asks to join.
+        # A node that entry 1 does not name gets FOUND once per connection, and then asks to join.
         if self.configuration.find(hello.instance):
             self._due[address] = now + FOUND_EVERY_NS
 
     def heard(self, now: int, address: str, hello: Hello) -> None:
-        """Do nothing: FOUND goes over the own connection to the peer."""
+        """Do nothing: FOUND goes over this node's connection to the peer."""
 
     def link_down(self, address: str, refusal: str = "", *, is_up: bool = False) -> None:
         self._due.pop(address, None)
 
     def found(self, now: int, address: str, body: bytes, instance: str = "") -> None:
-        """Acknowledge entry 1 of another holder if it is the own one, else ignore it."""
+        """Acknowledge entry 1 of another holder if it equals this node's; otherwise ignore it."""
         if body == self.body:
             self._effects.append(Send(address, FOUND_ACK, b""))
 
     def ack(self, address: str) -> None:
-        """Take a FOUND_ACK: entry 1 is durable at `address`."""
+        """Handle a FOUND_ACK: entry 1 is durable at `address`."""
         self._due.pop(address, None)
         self._note_held(self._instances.get(address, ""))
 
     def alarm(self, now: int) -> None:
-        """Repeat what is due."""
+        """Resend each FOUND that is due."""
         for address, due in self._due.items():
             if due <= now:
                 self._effects.append(Send(address, FOUND, self.body))
@@ -145,13 +145,13 @@ class Holder:
 ALONE_AFTER_NS = 2 * SECOND
 # `bootstrap` is refused until all listed nodes were dialled: one of them may have a cluster.
 NOT_TRIED = "this node has yet to try whether the other listed nodes are there"
-# Addresses beside the list that may call, and be dialled for the cluster that they show.
+# Limits on the unlisted addresses that are tracked, and on the addresses remembered as having a cluster.
 STRANGER_LIMIT = 64
 CLUSTER_LIMIT = 16
 
 
 class _Refusal(NamedTuple):
-    """Why an own dial failed. `is_up`: a raftctl answered there, but one side refused the other."""
+    """Why a dial of this node failed. `is_up`: a raftctl answered there, but one side refused the other."""
 
     reason: str
     is_up: bool
@@ -160,8 +160,8 @@ class _Refusal(NamedTuple):
 class Founding:
     """The founding of one fresh node.
 
-    `cluster_list` is the file's list with the own address in it, () for none; `join` the one address to ask.
-    `deadline()` is 0, at once, before the first input that carries `now`. In a turn only.
+    `cluster_list` is the file's list including this node's address, () for none; `join` the one address to
+    ask. `deadline()` is 0, at once, before the first input that carries `now`. In a turn only.
     """
 
     def __init__(
@@ -180,12 +180,12 @@ class Founding:
         self._draw_cluster_id = draw_cluster_id
         self._now = 0
         self._began: int | None = None
-        # By address, of open connections. `fresh` with a cluster id: a welcomed learner. Neither: entry 1 is
-        # on its way to the peer's disk.
+        # The hello of each open link, by address. `fresh` with a cluster id: a welcomed learner. Neither of
+        # the two: the peer is writing entry 1 to its disk.
         self._open: dict[str, Hello] = {}
         self._shown: dict[str, str] = {}  # address -> the instance that was last seen there
         self._clusters: dict[str, tuple[str, str]] = {}  # address -> cluster id, instance there
-        self._foreign = ""  # the cluster that said last that this node is no member
+        self._foreign = ""  # the cluster that last answered that this node is no member
         self._refusals: dict[str, _Refusal] = {}
         self._asks = 0
         self._asked = JoinAttempt(own_address)
@@ -205,10 +205,10 @@ class Founding:
 
     @property
     def offered(self) -> tuple[str, ...]:
-        """The list that `Hello.founding` shows: () from the moment when a cluster was seen.
+        """The list to send in `Hello.founding`; () once a cluster was seen.
 
-        A node that knows a cluster must not be counted for another founding: where several listed nodes lost
-        their disks, the first that hears of the cluster stops them all (P7).
+        A node that knows a cluster must not be counted for another founding: if several listed nodes lost
+        their disks, the first that learns of the cluster keeps them all from founding (P7).
         """
         return () if self._clusters else self._list
 
@@ -216,7 +216,7 @@ class Founding:
     def targets(self) -> tuple[str, ...]:
         """The addresses to dial: the list, the node to join, members of clusters that dialled. Sorted.
 
-        A holder has members to dial, and may have removed one that is listed.
+        Empty for a holder: it dials the members instead, and a listed node may have been removed.
         """
         if self._holder:
             return ()
@@ -230,7 +230,7 @@ class Founding:
         return decode(self._adopting) if self._adopting else None
 
     def effects(self) -> tuple[Effect, ...]:
-        """Return what must be done now, in order; taken: asking twice gives it once."""
+        """Return what must be done now, in order; each effect is returned only once."""
         taken, self._effects = tuple(self._effects), []
         return taken + (self._holder.effects() if self._holder else ())
 
@@ -249,7 +249,7 @@ class Founding:
     # Inputs.
 
     def link_up(self, now: int, address: str, hello: Hello) -> None:
-        """Our own dial to `address` shook hands; `hello` holds until `link_down` (but it may adopt)."""
+        """Note a new link to `address`. `hello` holds until `link_down`, but the peer may adopt entry 1."""
         self._open[address] = hello
         self._refusals.pop(address, None)
         if self._holder:
@@ -257,7 +257,7 @@ class Founding:
         self._saw(now, address, hello)
 
     def heard(self, now: int, address: str, hello: Hello) -> None:
-        """A node that calls itself `address` dialled this one and shook hands."""
+        """Note an incoming connection from a node that gives `address` as its own."""
         if hello.cluster_id:
             self._asked.heard()
         self._saw(now, address, hello)
@@ -270,16 +270,16 @@ class Founding:
         if hello.cluster_id:
             self._note_cluster(now, address, hello.cluster_id, hello.instance)
         elif former and former[1] != hello.instance:
-            del self._clusters[address]  # The operator wiped it: it is no more of a cluster than we are.
+            del self._clusters[address]  # The operator wiped that node: it has no cluster any more.
         self._turn(now)
         if knew_one and not self._clusters and self.is_fresh:
-            # The others have heard that this node knows a cluster, and would wait for it for ever.
+            # This node's last hello told the others that it knows a cluster, so they would wait for ever.
             self._effects.append(Reconnect())
 
     def link_down(self, address: str, refusal: str = "", *, is_up: bool = False) -> None:
-        """Our own dial ended or failed; `refusal` is the reason to show beside the address, "" for none.
+        """Note that a link ended or a dial failed. `refusal`: the reason to show to people, "" for none.
 
-        `is_up`: as of `_Refusal`.
+        `is_up`: as in `_Refusal`.
         """
         self._open.pop(address, None)
         self._refusals.pop(address, None)
@@ -289,7 +289,7 @@ class Founding:
             self._holder.link_down(address)
 
     def found(self, now: int, address: str, body: bytes, instance: str = "") -> None:
-        """A FOUND frame came from `address`, dialled by `instance` ("": unknown). May raise `PeerFault`."""
+        """Handle a FOUND frame of `instance` ("": unknown) at `address`. May raise `PeerFault`."""
         offered = _read(body)
         if self._holder:
             self._holder.found(now, address, body)
@@ -299,9 +299,9 @@ class Founding:
                 self._owed.append(address)
             return
         if instance and self._shown.get(address, instance) != instance:
-            return  # From a wiped author, read after its successor shook hands: that one may found anew.
+            return  # Stale: its author was wiped, and the new instance there may found again.
         if offered.find(self._instance):
-            # The author did not know what this node knows: that its list lives on in another cluster (P7).
+            # Not adopted if this node knows of another cluster, which the author may have missed (P7).
             if self._cluster_ids <= {offered.cluster_id}:
                 self._adopt(body, owed=[address])
             return
@@ -319,12 +319,12 @@ class Founding:
             self._holder.found(self._now, address, body)
 
     def ack(self, address: str) -> None:
-        """Take a FOUND_ACK of `address`."""
+        """Handle a FOUND_ACK of `address`."""
         if self._holder:
             self._holder.ack(address)
 
     def replied(self, now: int, leader: str, reply: Reply) -> None:
-        """Take a JOIN_REPLY of `leader`."""
+        """Handle a JOIN_REPLY of `leader`."""
         if not self._asks or reply.instance != self._instance:
             return
         if reply.is_stranger and self._is_successor:
@@ -334,7 +334,7 @@ class Founding:
 
     @property
     def refusal(self) -> str:
-        """The leader's reason not to admit this node, where waiting alone does not help; else ""."""
+        """The leader's reason not to admit this node, if waiting alone does not help; otherwise ""."""
         return self._asked.refusal if self.is_fresh and self._askable() else ""
 
     def alarm(self, now: int) -> None:
@@ -346,8 +346,8 @@ class Founding:
     def bootstrap(self, now: int) -> str | None:
         """Found with the listed nodes that are reachable now; return why not, or None when it has begun.
 
-        The operator's word replaces unanimity, on ONE node. The configuration is then in `configuration`.
-        `NOT_TRIED`: ask again soon.
+        The operator's command, given on ONE node, replaces unanimity. The result is then in `configuration`.
+        After `NOT_TRIED` the caller should try again soon.
         """
         refusal = self._refuse_bootstrap()
         if refusal is None:
@@ -398,11 +398,11 @@ class Founding:
     def _agrees(self, address: str) -> bool:
         hello = self._open.get(address)
         if hello is None or self._shown[address] != hello.instance:
-            return False  # Not there, or this connection is a predecessor's and its end not yet seen.
+            return False  # No link, or a dead one to the previous instance at that address.
         return hello.fresh and not hello.cluster_id and hello.founding == self._list
 
     def _twins(self) -> list[str]:
-        """Reachable listed nodes that show one instance: copies of one data directory."""
+        """Return the reachable listed nodes that share an instance: copies of one data directory."""
         reached = [address for address in self._others if address in self._open]
         shown = [self._instance] + [self._open[address].instance for address in reached]
         return [address for address in reached if shown.count(self._open[address].instance) > 1]
@@ -454,7 +454,7 @@ class Founding:
         if cluster_id == self._foreign and address not in (*self._others, self._join):
             return
         if self.is_fresh and not self._clusters and not self._join:
-            # Not at once: where entry 1 names this very instance, FOUND is on the way.
+            # Delay the first JOIN: if entry 1 names this instance, a FOUND is on its way.
             self._ask_at = now + JOIN_EVERY_NS
         self._clusters[address] = (cluster_id, instance)
 
@@ -465,7 +465,7 @@ class Founding:
 
     def _forget_clusters(self, now: int) -> None:
         """Forget the clusters that dialled this node: it was removed there before it lost its disk."""
-        # The first: another one may have dialled since that was asked.
+        # Only the first cluster has refused: another one may have dialled since the request.
         self._foreign = next((cluster_id for cluster_id, _ in self._clusters.values()), "")
         self._clusters.clear()
         self._turn(now)
@@ -473,7 +473,7 @@ class Founding:
             self._effects.append(Reconnect())
 
     def _askable(self) -> list[str]:
-        """Return the connected nodes to ask: the one to join, else every member that was seen."""
+        """Return the connected nodes to ask: the one to join, or else every member that was seen."""
         if self._join:
             return [self._join] if self._join in self._open else []
         if len(self._cluster_ids) > 1:
@@ -491,7 +491,7 @@ class Founding:
         self._effects.append(Send(address, JOIN, join_body(
             Request(self._address, self._instance, self._is_successor))))
 
-    # Words for people.
+    # Texts for people.
 
     def _disagreement(self, address: str) -> str:
         hello = self._open[address]

@@ -1,15 +1,15 @@
 """Requests of clients: the leader carries them out, a follower forwards them; each ends with one `Answer`.
 
 Pure: asks come with a token that the caller drew; answers leave through `take_answers`. If a leader was given
-an ask that changes something, and has not answered, the outcome is unknown. Any other ask that fails changed
-nothing.
+an ask that changes something, and has not answered, the outcome is unknown. Any other ask that fails has
+changed nothing.
 
 Invariant: *each ask ends with exactly one answer.* A write that this node has appended as leader is answered
-when an entry is committed at its index. That may be another entry, of a later leader, or of this node in a
-later term.
+when an entry is committed at its index. The committed entry may be a different one: of a later leader, or of
+this node in a later term.
 
 `RemoteAction` is what one node asks of another for an operator: to drain or undrain itself, or a report
-(node/remote_actions.py). Here are its bytes, and that it goes to the node that is named.
+(node/remote_actions.py). This module encodes it, and routes it to the node that it names.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ CHANGE = 4      # body: a removal, as `cluster/membership.py` encodes it
 TAKEN_OVER = 5  # answered when the `leader` hook of the leader has ended
 REMOTE_ACTION = 6  # body: as `encode_action` makes it; for the node that it names
 FINISH_UPGRADE = 7  # answered with the format level that holds then, as text
-RERUN = 8       # as TAKEN_OVER, after this leader has ended and begun the application anew; never forwarded
-FENCED = 9      # body: the name of a host that is off, as an operator says, or its application has ended
+RERUN = 8       # as TAKEN_OVER, after this leader has restarted the application; never forwarded
+FENCED = 9      # body: the name of a host that an operator declares off, or its application ended
 PAUSE = 10      # body: as cluster/pause.py encodes it; answered with the host that runs the application
 READS_AND_WRITES = (PROPOSE, READ)
-_REPEATABLE = (READ, TAKEN_OVER)     # another answer to these does no harm
+_REPEATABLE = (READ, TAKEN_OVER)     # these can safely be sent again
 LIMIT = 4096    # asks under way; beyond it clients are told "busy" before anything is proposed
 
 _FORWARD = struct.Struct("!QB")
@@ -58,7 +58,7 @@ _REPLY = struct.Struct("!QQ?B")
 
 
 class Ask(NamedTuple):
-    """One request. `origin`: None for an own client, else the address that forwarded it and its token."""
+    """One request. `origin`: None for a local client, or the forwarding node's address and token."""
 
     token: int
     kind: int
@@ -69,10 +69,10 @@ class Ask(NamedTuple):
 class Answer(NamedTuple):
     """`code` None: done. `value` None: the key is absent, or nothing was read.
 
-    `revision` of a read without a key: how far the leader's store was when the question was confirmed; of a
-    PAUSE: the entry that it has written, 0 where it changed nothing.
-    `value` of a transfer: the instance that was told to lead, of a CHANGE: the addresses of the members, one
-    a line; of both where refused: why nothing was changed.
+    `revision`: for a read without a key, the index that the leader had applied when the read was confirmed;
+    for a PAUSE, the index of the entry written, 0 if nothing changed. `value`: for a TRANSFER, the instance
+    that was told to lead; for a CHANGE, the addresses of the members, one per line; if either is refused, the
+    reason.
     """
 
     code: str | None
@@ -118,23 +118,23 @@ class ClientRequests:
                  store_limit: int) -> None:
         """`step` feeds the core; `forward` sends a FORWARD body to an address, and returns whether it could.
 
-        `handlers`: kind → what decides on such asks at the leader; they end in `accepted`, `refused`,
-        `transferred` or `ended`. `store_limit`: in bytes, for `Quota`.
+        `handlers`: kind → the handler that decides on such asks at the leader. The asks end in `accepted`,
+        `refused`, `transferred` or `ended`. `store_limit`: in bytes, for `Quota`.
         """
         self._store, self._step, self._forward, self._handlers = store, step, forward, handlers
         self._quota = Quota(store_limit)
         self._callers: dict[int, str] = {}                 # token of a CHANGE → its sender
-        self._handed_over: set[int] = set()                # tokens of removals of this node, which led
+        self._handed_over: set[int] = set()                # tokens of removals that made this node hand over
         self._open: dict[int, Ask] = {}
         self._waiting: dict[int, Ask] = {}                 # no leader is known, or no link to it
-        # (term, index, token) of what this node appended as leader. Each comes later in the order of logs
-        # than the one before it: a leader has a newer term than any it led in before.
+        # (term, index, token) of the entries that this node appended as leader. The deque is sorted, as each
+        # leadership of this node has a higher term than the one before.
         self._appended: deque[tuple[int, int, int]] = deque()
         self._forwarded: dict[int, tuple[str, int]] = {}   # token → the leader that has it: address, term
         self.answers: list[tuple[Ask, Answer]] = []        # for `take_answers`
         self._leader_address: str | None = None
         self.leads, self._term = False, 0
-        self._must_retry = False                           # what waits is to be asked again in the next turn
+        self._must_retry = False                           # route `_waiting` again in the next turn
         self.is_busy = False                               # is there work for `submit_batches` and `due`?
         self._next_foreign = -1
         self._batches = {kind: Batch() for kind in _INPUTS}
@@ -146,7 +146,7 @@ class ClientRequests:
     # --- asks
 
     def ask(self, now: Instant, ask: Ask) -> None:
-        """Take one ask; tokens of own clients are positive and unique in this process."""
+        """Accept one ask; tokens of local clients are positive and unique in this process."""
         if len(self._open) >= LIMIT:
             self.answers.append((ask, Answer("busy", 0, None)))
             return
@@ -154,14 +154,14 @@ class ClientRequests:
         try:
             self._route(now, ask)
         except PeerFault:
-            del self._open[ask.token]       # of its words nothing is left (P8)
+            del self._open[ask.token]       # a malformed request leaves no state behind (P8)
             self._callers.pop(ask.token, None)
             raise
 
     def forwarded(self, now: Instant, address: str, body: bytes) -> int:
-        """Take a FORWARD frame from `address`, and return the kind of request.
+        """Handle a FORWARD frame from `address`, and return the kind of request.
 
-        Not forwarded again: its sender learns that another leads.
+        A request is never forwarded twice: if this node does not lead, the sender gets "no_leader".
         """
         if len(body) < _FORWARD.size:
             raise PeerFault(f"forwarded request of {len(body)} bytes")
@@ -203,7 +203,7 @@ class ClientRequests:
         return is_sent
 
     def _direct(self, ask: Ask, target: str) -> None:
-        """Send `ask` to the node that it is for, at `target`. One that another node sent is for this node."""
+        """Send `ask` to the node at `target`; an ask that another node has forwarded is handled here."""
         if ask.origin:
             self._handlers[ask.kind].ask(ask)
         elif not self._send_on(ask, target):
@@ -232,7 +232,7 @@ class ClientRequests:
                     self._step(now, _INPUTS[kind](ask))
 
     def due(self, now: Instant) -> Instant | None:
-        """Return when the next turn is due, None for no need. Asked last in each turn, after all answers."""
+        """Return when the next turn is due, None for no need. Called at the end of each turn."""
         if self._must_retry:
             return now
         dues, self.is_busy = [], False
@@ -248,7 +248,7 @@ class ClientRequests:
         return tuple(self._callers.values())
 
     def expire(self, token: int) -> None:
-        """Answer a client whose time limit has passed; "no_leader" says that nothing was changed."""
+        """Answer a client whose time limit has passed; "no_leader" means that nothing was changed."""
         ask = self._open.get(token)
         if ask is None:
             return
@@ -277,7 +277,7 @@ class ClientRequests:
             self.ended(ask.token, Answer(refusal.code, 0, refusal.reason.encode() or None))
 
     def transferred(self, done: Transferred) -> None:
-        """Answer a TRANSFER that has succeeded. The removal of this node goes on to its successor."""
+        """Answer a TRANSFER that has succeeded. A removal of this node passes to its successor."""
         ask = self._open.get(done.request)
         if ask is not None and ask.kind == CHANGE:
             self._handed_over.add(ask.token)
@@ -289,8 +289,8 @@ class ClientRequests:
         """Apply one committed entry, and answer its client, and the clients of entries that it replaced."""
         term, index, kind, body = entry
         result = apply_entry(self._store, entry)
-        # Terms never fall along a log: so what a leader of an earlier term appended at this index or behind
-        # it will never be committed, also where nothing was written in its place yet (Raft §5.4).
+        # Terms never decrease along a log. So an entry of an earlier term at this index or a later one will
+        # never be committed, even if nothing has replaced it yet (Raft §5.4).
         while self._appended and self._appended[0] < (term, index + 1):
             own_term, own_index, token = self._appended.popleft()
             self._quota.ended(token)
@@ -307,11 +307,11 @@ class ClientRequests:
                 require(False, "a request for an entry that is no command", entry)
 
     def _never_happened(self, token: int) -> None:
-        """Refuse a proposal in whose place another entry is committed: it may be proposed anew."""
+        """Refuse a proposal that another committed entry has displaced; it may be proposed again."""
         self.refused(Refusal(token, "no_leader"))
 
     def replaced(self, store: Store, upto: Position) -> None:
-        """Serve `store` from now on, a snapshot up to `upto`; what became of proposals in it is unknown."""
+        """Switch to `store`, a snapshot up to `upto`; proposals that it covers have an unknown outcome."""
         self._store = store
         while self._appended and self._appended[0] < (upto.term, upto.index + 1):
             _, index, token = self._appended.popleft()
@@ -321,7 +321,7 @@ class ClientRequests:
                 self.ended(token, _UNKNOWN)
 
     def ended(self, token: int, answer: Answer) -> None:
-        """Answer an ask, which is over, unless it was answered before. Handlers call this too."""
+        """End an ask with `answer`, unless it was answered before. Handlers call this too."""
         ask = self._open.pop(token, None)
         if ask is None:
             return
@@ -333,7 +333,7 @@ class ClientRequests:
         self.answers.append((ask, answer))
 
     def confirmed(self, token: int) -> None:
-        """Answer a confirmed read. The store has applied all that it has to show (dissertation §6.4)."""
+        """Answer a confirmed read. The store has applied all that the read must see (dissertation §6.4)."""
         ask = self._open.get(token)
         if ask:
             self.ended(token, self.look_up(ask.body))
@@ -358,13 +358,14 @@ class ClientRequests:
         return found
 
     def read(self, least: int, pick: Callable[[Store], T]) -> T | None:
-        """Return `pick` of the local copy; None where that is older than the one that had applied `least`."""
+        """Return `pick(store)` for the local copy; None if that has not applied index `least`."""
         return pick(self._store) if self._store.applied >= least else None
 
     def forward_reply(self, now: Instant, address: str, body: bytes) -> None:
-        """Take a FORWARD_REPLY frame of `address`; an answer whose client has gone is dropped.
+        """Handle a FORWARD_REPLY frame of `address`; an answer whose client has gone is dropped.
 
-        Raises `PeerFault` where it is malformed: clients read it as text, but for the value of a key.
+        Raises `PeerFault` if the frame is malformed. Every value but that of a key must be ASCII, as clients
+        read it as text.
         """
         token, answer = decode_reply(body)
         ask = self._open.get(token)
@@ -374,7 +375,7 @@ class ClientRequests:
         if is_text and answer.value and not answer.value.isascii():
             raise PeerFault("a forwarded answer is no text")
         if answer.code == "no_leader" and address != self._forwarded[token][0]:
-            return          # from a former leader: the one that was asked since has yet to answer
+            return          # from a previous leader: the request has since gone to another one
         asked = self._forwarded.pop(token)
         if answer.code == "no_leader" and _may_wait(ask):
             self._waiting[token] = ask
@@ -387,10 +388,10 @@ class ClientRequests:
     # --- changes of leader and of links
 
     def see_leader(self, now: Instant, view: View, address: str | None) -> None:
-        """Note the leader at `address` (None: none is known), and route all open asks anew.
+        """Note the leader at `address` (None: none is known), and route all open asks again.
 
         Writes that a former leader was given and has not answered end with "unknown_outcome". The same leader
-        in another term was elected anew.
+        in another term counts as newly elected.
         """
         if self._appended and view.removed != ORIGIN:
             self._give_up_appended()
@@ -402,7 +403,7 @@ class ClientRequests:
             self._quota.lost()
         held = [self._open[token] for batch in self._batches.values() for token in batch.held]
         self._batches = {kind: Batch() for kind in _INPUTS}
-        # A leader that hands over answers when it leads no more: its answer may come behind that news.
+        # A leader answers a hand-over after it has stepped down, so the answer may follow the leader change.
         answers_late = TRANSFER, CHANGE, REMOTE_ACTION, PAUSE
         self._give_up(lambda leader, ask: leader != address and ask.kind not in answers_late)
         self.retry(now)
@@ -410,26 +411,27 @@ class ClientRequests:
             self._route(now, ask)
 
     def _give_up_appended(self) -> None:
-        """Answer what this node appended as leader: removed, it never hears whether that was committed."""
+        """End this node's proposals as unknown: a removed node never learns whether they were committed."""
         while self._appended:
             _, _, token = self._appended.popleft()
             self._quota.ended(token)
             self.ended(token, _UNKNOWN)
 
     def retry(self, now: Instant) -> None:
-        """Send the waiting asks again: a leader, or a connection to it, is there."""
+        """Send the waiting asks again: a leader is known now, or a link to it has come up."""
         waiting, self._waiting, self._must_retry = self._waiting, {}, False
         for ask in waiting.values():
             self._route(now, ask)
 
     def link_down(self, address: str) -> None:
-        """Give up what `address` was sent: reads are asked again, proposals have an unknown outcome."""
+        """Give up the asks forwarded to `address`: reads are sent again, writes have an unknown outcome."""
         self._give_up(lambda leader, ask: leader == address)
 
     def may_have_lost_replies(self, now: Instant, address: str) -> None:
-        """Ask the leader at `address` anew for what changes nothing: it has connected to this node anew.
+        """Resend the repeatable asks to the leader at `address`, which has reconnected to this node.
 
-        Its replies come over that connection. A write may still be answered, so its client waits on.
+        Replies on its previous connection may be lost. A write may still be answered, so its client keeps
+        waiting.
         """
         self._give_up(lambda leader, ask: leader == address and ask.kind in _REPEATABLE)
         self.retry(now)
@@ -453,7 +455,7 @@ class ClientRequests:
 
 
 def _check_write(body: bytes) -> None:
-    """Raise `PeerFault` for a malformed command: committed, it would end each node that applies it (P8)."""
+    """Raise `PeerFault` for a malformed command: committed, it would crash each node that applies it (P8)."""
     try:
         command_format.decode(body)
     except Malformed as error:
@@ -461,7 +463,7 @@ def _check_write(body: bytes) -> None:
 
 
 def _may_wait(ask: Ask) -> bool:
-    # These are meant for the leader of now: the next one must not hand over, or begin anew, once more.
+    # TRANSFER and RERUN are meant for the present leader: the next one must not repeat them.
     return ask.origin is None and ask.kind not in (TRANSFER, RERUN)
 
 
@@ -496,7 +498,7 @@ ACTIONS = (DRAIN, UNDRAIN, REPORT)
 
 
 class RemoteAction(NamedTuple):
-    """`action` is one of `ACTIONS`, `timeout_ms` from 1 to 999,999, `target` the address of who does it.
+    """`action` is one of `ACTIONS`, `timeout_ms` from 1 to 999,999, `target` the node that is to act.
 
     `topic`: what a `REPORT` is to be about; other actions have none.
     """
@@ -524,10 +526,10 @@ def decode_action(body: bytes) -> RemoteAction:
 
 
 class RemoteActions(AskHandler):
-    """Has this node carry out what an operator asked another one for. In a turn only."""
+    """Carries out the actions that operators request for this node via another one. In a turn only."""
 
     def __init__(self, carry_out: Callable[[Ask, RemoteAction], None]) -> None:
-        """`carry_out` must not block; its result comes by `ClientRequests.ended`."""
+        """`carry_out` must not block; its result is passed to `ClientRequests.ended`."""
         self._carry_out = carry_out
 
     def target(self, ask: Ask) -> str:

@@ -1,18 +1,19 @@
-"""Several clusters of the hosts of one `clusterNodes` list: which of them may run its applications. Pure.
+"""Decides which cluster may run the application if the hosts of one `clusterNodes` list form several. Pure.
 
-`restore` or `recover` on two hosts makes two clusters, and so does `bootstrap` on both sides of a cut. A host
-that was lost may also come back with the data of the former cluster. Each of them is sound by itself, elects
-a leader, and would run the application beside the other. So a node dials all listed hosts, members or not.
-Two clusters refuse each other; what the refusing node said of itself is judged here.
+`restore` or `recover` on two hosts makes two clusters, and so does `bootstrap` on both sides of a partition.
+A host that was lost may also come back with the data of the former cluster. Each of them is sound by itself,
+elects a leader, and would run the application beside the other. So a node dials all listed hosts, members or
+not. Nodes of two clusters refuse each other's connections; this module judges the hello of the refusing node.
 
-Rule (P6.6): *who leads goes on, who begins asks first.* A cluster begins when its nodes have just started, or
-have had no leader for long. Then its leader first asks each listed host, which has `ASK_NS` to answer. It is
-no LEADER before that, nor while one of them belongs to another cluster that leads or would lead. Which data
-counts only an operator can say. So of two that begin together none leads, and none that leads is stopped.
+Rule (P6.6): *a cluster that leads continues; a cluster that begins checks the listed hosts first.* A cluster
+begins when its nodes have just started, or have long had no leader. Its leader then dials each listed host,
+which has `ASK_NS` to answer. The leader is not LEADER until then, nor while one of those hosts belongs to
+another cluster that leads or would lead. Only an operator can decide whose data counts. So if two clusters
+begin together neither leads, and a cluster that leads is never stopped.
 
-Two clusters of one node each can't miss each other where their hosts are connected: each shows from its start
-on that it would lead, and asks after that. A host that answered once and is silent now may only be cut off:
-its last word holds until it says something else, or this node starts again.
+Two single-node clusters on connected hosts can't miss each other: each reports "would lead" from its start,
+and checks only after that. A host that answered once and is silent now may merely be cut off. So its last
+reported state holds until it reports another, or this node restarts.
 """
 
 from __future__ import annotations
@@ -29,18 +30,18 @@ from raftctl.store.takeover_record import Record
 
 # A dial of a host that is off takes 2 s.
 ASK_NS = 3 * SECOND
-# A cluster that works elects a leader sooner: the least time, where 10 × election max is shorter. `look` is
-# called twice meanwhile.
+# A cluster counts as leaderless after this time, or 10 × election max if that is longer; a working one elects
+# a leader sooner. `look` is called at least twice in this time.
 LEADERLESS_NS = 10 * SECOND
 # A host that answers is dialled once a second.
 SILENT_NS = 5 * SECOND
 
 
 class OtherCluster(NamedTuple):
-    """The cluster of the node at the listed `address`, as that node said last, at the instant `heard`.
+    """The cluster of the node at the listed `address`, as that node last reported it, at the instant `heard`.
 
-    `state`: as `Hello.cluster_state`, but LEADS holds on for a while after it last said so, as it may only
-    start again. `key_count`: of its store.
+    `state`: as `Hello.cluster_state`, but LEADS is kept for a while after the node stops reporting it, as the
+    node may merely be restarting. `key_count`: of its store.
     """
 
     address: str
@@ -56,32 +57,32 @@ class OtherClusters:
 
     def __init__(self, own: Instance, own_address: str, listed: tuple[str, ...],
                  reached: Mapping[str, Any], election_max: int) -> None:
-        """`reached`: own connections that are up, by address."""
+        """`reached`: the links that are up, by address."""
         self._own, self._reached = own, reached
         self._leaderless = max(10 * election_max, LEADERLESS_NS)
         self._listed = tuple(address for address in listed if address != own_address)
         self._asked: dict[str, None] = {}
-        self._told: Instant | None = None       # when a member said last that this cluster leads
+        self._told: Instant | None = None       # when a member last reported that this cluster leads
         self._found: dict[str, OtherCluster] = {}
         self._may_lead = False
         # When this cluster began, and when it was last seen to have a leader.
         self._began = self._led = self._looked = LONG_AGO
-        self.due: Instant | None = None         # when to look again, while hosts are asked
+        self.due: Instant | None = None         # when `look` is due, while answers are outstanding
 
     def link_up(self, now: Instant, address: str, state: str) -> None:
-        """Note that the own dial of `address` met a node of this cluster, which is in `state`, or of none."""
+        """Note that a dial of `address` reached a node of this cluster or of none, which reports `state`."""
         self.link_down(address)
         self._found.pop(address, None)
         if state == LEADS:
             self._told = now
 
     def link_down(self, address: str) -> None:
-        """Note that the own dial of `address` has failed: that host was asked."""
+        """Note that a dial of `address` has failed; that host counts as asked."""
         if address in self._listed:
             self._asked[address] = None
 
     def met(self, now: Instant, address: str, hello: Hello) -> None:
-        """Note that the node at `address`, which showed `hello`, belongs to another cluster."""
+        """Note that the node at `address`, which sent `hello`, belongs to another cluster."""
         if address not in self._listed:
             return
         self._asked[address] = None
@@ -92,7 +93,7 @@ class OtherClusters:
         self._found[address] = OtherCluster(address, hello.cluster_id, state, hello.key_count, now, since)
 
     def look(self, now: Instant, view: View, last: Record | None) -> str:
-        """Return why the leader of `view` must not be LEADER yet, "" for nothing.
+        """Return why the leader of `view` must not be LEADER yet, "" if it may be.
 
         `last`: the last takeover record, as applied here.
         """
@@ -104,7 +105,8 @@ class OtherClusters:
         if view.leader is None:
             return ""
         self._led = now
-        # A node that has just started knows it by a member, or by the record that a LEADER opens in its term.
+        # A restarted node learns that its cluster leads from a member, or from a takeover record of this
+        # term.
         is_under_way = (self._told is not None and now.since(self._told) < ASK_NS
                         or view.role != LEADER and last is not None and last.term == view.term)
         why = "" if self._may_lead or is_under_way else self._why_not(now)
@@ -132,6 +134,6 @@ class OtherClusters:
 
     @property
     def shown(self) -> tuple[OtherCluster, ...]:
-        """Those that answer, and those whose last word keeps this cluster from leading."""
+        """The other clusters that still answer, or whose last reported state keeps this one from leading."""
         return tuple(other for other in self._found.values() if self._looked.since(other.heard) < SILENT_NS
                      or other.state != NO_LEADER and not self._may_lead)

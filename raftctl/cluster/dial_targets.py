@@ -1,8 +1,9 @@
 """Which addresses a node dials. Pure.
 
-The members, at the address of the configuration and where they were heard last; the list of the file, as a
-host of it may belong to another cluster (`competing_clusters.py`); nodes that founding, joining or a removal
-needs; and for a while strangers that have sent messages, and former members.
+A node dials the members, both at their address in the configuration and where they were last seen; the
+`clusterNodes` list, as a listed host may belong to another cluster (`competing_clusters.py`); the nodes that
+founding, joining or a removal needs; and, for a while, former members and non-members that have sent
+messages.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from raftctl.raft.configuration import NOBODY
 from raftctl.raft.inputs import View
 from raftctl.raft.messages import ORIGIN, Instance
 
-# Nodes that speak to this one and are no members, or no more: so many are dialled at a time, to tell them of
-# their removal, or to hear what they remember, each for so long after its last message or its removal.
+# A caller is a former member, or a non-member that sends messages. It is dialled to tell it of its removal,
+# or to learn what it remembers of this node. The limits: how many at a time, and for how long after the last
+# message or the removal.
 CALLER_LIMIT = 16
 CALLER_NS = 10 * SECOND
-# Of so many instances it is remembered where they were heard last.
+# The number of instances whose last known address is remembered.
 PLACE_LIMIT = 64
 
 
@@ -33,7 +35,7 @@ class DialTargets:
         self._targets: tuple[str, ...] = ()
 
     def found(self, instance: Instance, address: str) -> str:
-        """Note that `instance` is at `address`; return where it was by what was known before."""
+        """Note that `instance` is at `address`; return the address that was known for it before."""
         member = self._configuration.find(instance)
         former = self._places.pop(instance, member.address if member else address)
         if len(self._places) >= PLACE_LIMIT:
@@ -42,34 +44,34 @@ class DialTargets:
         return former
 
     def introduce(self, address: str) -> None:
-        """Dial the leader at `address`, which speaks to this node before it has a configuration."""
+        """Dial the leader at `address`, which sends messages before this node has a configuration."""
         self._introduced = (address,)
 
     def called(self, now: Instant, address: str) -> None:
-        """Dial the node at `address`, which is no member and speaks to this one."""
+        """Dial the node at `address`, which is no member and sends messages to this one."""
         if address in self._callers or len(self._callers) < CALLER_LIMIT:
             self._callers[address] = now
 
     def refused_by(self, now: Instant, address: str, code: bytes) -> None:
-        """Dial the node at `address`, which has dialled this one and takes its directory for an old copy.
+        """Dial the node at `address` if it has dialled this one and refused it as an old copy.
 
-        Only the own dial decides that (`peer_refusals.OwnRefusals`).
+        Only refusals of this node's own dials count (`peer_refusals.OwnRefusals`).
         """
         if code == b"instance":
             self.called(now, address)
 
     @property
     def due(self) -> Instant | None:
-        """When the next former member is dialled no more; None without any."""
+        """When the oldest caller expires; None if there are no callers."""
         return min(self._callers.values()).plus(CALLER_NS) if self._callers else None
 
     def disconnected(self) -> None:
-        """Note that all connections were ended, or one not begun: `changed` returns the targets again."""
+        """Note that all connections were ended, or a dial could not start: `changed` reports again."""
         self._targets = ()
 
     def changed(self, now: Instant, view: View, needed: tuple[str, ...],
                 only: tuple[str, ...] | None = None) -> tuple[str, ...] | None:
-        """Return the addresses to dial from now on, None where they are those of the last call.
+        """Return the addresses to dial from now on, None if they are unchanged since the last call.
 
         `needed`: addresses besides the members. `only`: addresses to dial instead of all others. A removed
         node dials nobody.
@@ -83,7 +85,7 @@ class DialTargets:
         if self._callers:
             self._callers = {address: at for address, at in self._callers.items()
                              if now.since(at) < CALLER_NS}
-        # Not the own former address: what comes up there is another, or a copy that the peers judge.
+        # Skip this node's previous address: a node there is another instance, or a copy for peers to judge.
         others = [member for member in view.configuration.members if member.instance != self._own_instance]
         members = tuple(member.address for member in others)
         members += tuple(self._places.get(member.instance, member.address) for member in others)

@@ -1,15 +1,15 @@
 """A leader that hands over ends the application of its host first, and then transfers leadership (P6).
 
-An operator asks for it (`raftctl transfer`), the check of this host fails, or the core wishes it (`Move`).
+An operator asks for it (`raftctl transfer`), the check of this host fails, or the core requests it (`Move`).
 The transfer itself is in `raft/leadership_transfer.py`.
 
-Pure. While the outgoing work goes on the node still leads, but is no LEADER to users. The hand-over is undone
-where that work fails, or where the successor does not catch up. Without an operator the leader gives way also
-after work that failed: the next leader waits for its takeover delay, as after a crash.
+Pure. While the outgoing work runs, the node still leads but is not LEADER to users. The hand-over is
+cancelled if that work fails, or if the successor does not catch up. A hand-over that no operator asked for
+continues even after failed work: the next leader then waits for its takeover delay, as after a crash.
 
 A client that waits for a takeover (TAKEN_OVER) is answered here when the `leader` hook of the new leader has
 ended. For a client that wants changed hooks applied (RERUN), the leader hands over to itself: it ends the
-application, and begins it anew under another takeover record.
+application, and starts it again under another takeover record.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftctl.cluster.leader_hook_retry import HookOutcome
     from raftctl.cluster.wait_for_former_application import Takeover
 
-# More than the outgoing work itself may take: processes have to be ended, and the record to be committed.
+# Added to the time limit of the outgoing work: processes must be killed, and the record committed.
 SLACK_NS = 10_000_000_000
 LOST = "the leader lost its leadership after its application was told to end"
 _BY_OPERATOR = "hands over as an operator asked"
@@ -45,7 +45,7 @@ class _Current(NamedTuple):
 
 
 def _why_no_rerun(core: Core, own: Instance) -> tuple[str, str]:
-    """Return code and reason why this leader can't begin its application anew; "" if it can."""
+    """Return code and reason why this leader can't restart its application; "" if it can."""
     unfit = core.why_unfit(own) if core.role == LEADER else ""
     why = f"this node {unfit}, so it runs no application"
     return ("refused", why) if unfit else ("", "")
@@ -70,7 +70,7 @@ class Handovers(AskHandler):
             self._watches.append(ask.token)
 
     def withdraw(self, token: int) -> bool:
-        """Forget a client that waits for a takeover. A hand-over that has begun goes on."""
+        """Forget a client that waits for a takeover. A hand-over that has begun continues."""
         self._watches = [watch for watch in self._watches if watch != token]
         return False
 
@@ -88,25 +88,25 @@ class Handovers(AskHandler):
 
     @property
     def reason(self) -> str:
-        """Why this leader is no LEADER to users, "" where it does not hand over."""
+        """Why this leader is not LEADER to users, "" if it is not handing over."""
         return self._current.why if self._current else ""
 
     def look(self, now: Instant, core: Core, takeover: Takeover, last: Record, pause: Pause
              ) -> list[Refusal]:
         """Continue the present hand-over, or begin one; return the refusals, once each."""
         if not (self._current or self._asks or self._watches):
-            return []           # at each end of a turn
+            return []           # the usual case, at the end of a turn
         term = core.term
         refused = self._give_up(core.role == LEADER, term)
         for token, to, why in self._asks:
             code, reason = core.why_no_transfer(now, to) if to != self._own else _why_no_rerun(core, to)
             if self._current:
                 code, reason = "busy", f"the leader is busy: {self._current.why}"
-            # It may go back to the host that runs the application, and no hook may run anew there.
+            # In a pause, leadership may only return to the host with the application; a rerun is refused.
             if pause.is_on and (last.done or to != last.instance or to == self._own):
                 code, reason = "refused", "the cluster is paused; raftctl resume ends that"
             if code:
-                # The hint of "busy" says the same.
+                # The hint for "busy" already says that nothing was changed.
                 refused.append(Refusal(token, code, reason + "; nothing was changed" * (code != "busy")))
                 continue
             limit = takeover.host.limit if takeover.host else 0
@@ -144,7 +144,7 @@ class Handovers(AskHandler):
                 self._current = None
                 return [Refusal(current.token, "refused", reason)]
         if self._current and self._current.is_asked and not core.is_handing_over:
-            self._current = None              # undone, and answered by the core: it leads on
+            self._current = None              # the core has cancelled and answered it: this node still leads
         return []
 
     def due(self) -> Instant | None:

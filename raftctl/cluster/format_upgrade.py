@@ -1,8 +1,8 @@
 """The leader finishes an upgrade: it raises the format level (store/format_level.py). Pure.
 
-Invariant: *the level is raised only to one that every member's build has shown to know.* A member that is not
-connected has shown nothing. An older build that comes later is refused (`peer_refusals.py`), or refuses its
-data directory.
+Invariant: *the level is raised only to one that every member's build has reported that it knows.* A member
+that is not connected has reported nothing. An older build that starts later is refused by its peers
+(`peer_refusals.py`), or refuses its data directory.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Upgrades(AskHandler):
     """The requests to finish an upgrade that have yet to be decided. In a turn only."""
 
     def __init__(self, own: Instance, core: Core, reached: dict[str, Reached]) -> None:
-        """`reached`: the own dials that are up, by address."""
+        """`reached`: the links that are up, by address."""
         self._own, self._core, self._reached = own, core, reached
         self._asks: dict[int, Ask] = {}
         self._raised_in = 0          # the last term in which this leader has appended a level
@@ -33,7 +33,7 @@ class Upgrades(AskHandler):
         return self._asks.pop(token, None) is not None
 
     def _highest(self) -> tuple[int, str]:
-        """Return the highest level that a member's build knows, and why that can't be the next, or ""."""
+        """Return the highest level that a member's build knows, and why it can't be adopted, or ""."""
         known = {found.hello.instance: found.hello.knows for found in self._reached.values()}
         known[self._own] = FORMAT_LEVEL
         members = self._core.configuration.members
@@ -49,12 +49,12 @@ class Upgrades(AskHandler):
         return highest, ""
 
     def next_level(self, level: int) -> int:
-        """Return the level to which a request would raise the present one, 0 where it would not."""
+        """Return the level to which a request would raise the present one, 0 if it would not."""
         highest, problem = self._highest()
         return 0 if problem or highest <= level else highest
 
     def look(self, now: Instant, level: int, requests: ClientRequests) -> None:
-        """Decide on all requests. `level`: that of the store."""
+        """Decide on all requests. `level`: the store's format level."""
         asks, self._asks = self._asks, {}
         for token in asks:
             highest, problem = self._highest()

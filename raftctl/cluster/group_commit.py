@@ -1,8 +1,8 @@
 """Group commit: the leader gives the core one batch of writes, and one of reads, at a time. Pure.
 
 The writes of a batch share their appends and, as a rule, one log record and one sync; the reads of a batch
-share one round. What is asked while a batch is under way is held for the next one, until the present one is
-answered, or for 2 ms.
+share one round. Requests that arrive while a batch is under way are held for the next batch, until the
+present one is answered, for at most 2 ms.
 
 Clients that were answered together tend to ask again at once. So the next batch waits for as many new
 requests as the last one had, but no longer than half the time that the last one took, nor than 1 ms. A lone
@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 from raftctl.base.instants import LONG_AGO, Instant
 
-# The longest wait for a batch under way: where a quorum is far, one more record costs less than a round trip.
+# The longest wait for a batch under way: with a distant quorum, one more record costs less than a round trip.
 HOLD_NS = 2_000_000
 # The longest wait for the clients of a batch that was answered.
 RETURN_NS = 1_000_000
@@ -31,13 +31,13 @@ class Batch:
     def __init__(self) -> None:
         self.held: dict[int, None] = {}
         self.under_way: dict[int, None] = {}
-        self.size = 0                         # of the last batch; 0: its end was seen
-        self._began = LONG_AGO                # the last batch
+        self.size = 0                         # of the last batch; 0 once it has ended
+        self._began = LONG_AGO                # when the last batch began
         # The next batch begins at `_due`, or once the last one has ended and `_expected` requests are held.
         self._due, self._expected = LONG_AGO, 0
 
     def take(self, now: Instant) -> Iterable[int]:
-        """Return the batch to give the core now, if any. Asked in each turn, before `Core.ready`."""
+        """Return the batch to give the core now, if any. Called in each turn, before `Core.ready`."""
         is_complete = not self.size and len(self.held) >= self._expected
         if not self.held or not (is_complete or now.reached(self._due)):
             return ()

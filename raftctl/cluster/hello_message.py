@@ -1,7 +1,7 @@
-"""What each side of a connection between two nodes says of itself first; and the numbers of all frame kinds.
+"""The hello with which each side of a peer connection introduces itself, and the numbers of all frame kinds.
 
-Pure. Why a node refuses another one is in `peer_refusals.py`; the proof of the secret is
-net/peer_handshake.py's.
+Pure. Why a node refuses another one is in `peer_refusals.py`; the proof of the secret is in
+net/peer_handshake.py.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftctl.raft.messages import GROWING, INCARNATION, ORIGIN, VOW, Position, i
 from raftctl.store.format_level import FIRST_LEVEL
 from raftctl.version import FORMAT_LEVEL
 
-# The version before is accepted as well: a cluster is upgraded host by host.
+# The previous version is accepted as well: a cluster is upgraded host by host.
 VERSION = 1
 HELLO_LIMIT = 4096
 NONCE_SIZE = 16
@@ -30,7 +30,7 @@ GUARDIAN = "guardian"
 # `Hello.cluster_state`: what a node of another cluster has to know (competing_clusters.py).
 NO_LEADER, WOULD_LEAD, LEADS = "", "would lead", "leads"
 
-# The kinds of frames. They are below 64: the two high bits are net/peer_frames.py's.
+# The kinds of frames. They are below 64: net/peer_frames.py uses the two high bits.
 HELLO = 1
 PROOF = 2
 REFUSED = 3
@@ -54,18 +54,18 @@ _LEVELS = range(FIRST_LEVEL, 256)
 
 
 class Hello(NamedTuple):
-    """One side of a connection; the dialler's hello stands beside each frame that it sends.
+    """What one side of a connection reports of itself. Each frame is handled with its dialler's hello.
 
-    `expected_address` is the address that was dialled ("": not known: join, an acceptor). `fresh`: its
-    log has no entry. `founding` is its `clusterNodes` list, its own address in it, sorted (empty: it has no
-    list). `incarnation` is 0 where the instance has no directory yet (`join_other_cluster.py`). `term` and
-    `last` must be on disk already: peers remember them (P7). `start_id` is drawn by each process; a guardian
-    has none (""). `generation` numbers the dialler's connections (P2), 0 from an acceptor. `nonce` and
-    `secured` are filled in by net/peer_handshake.py. `name` is the one that the node's file gives it, ""
-    where it gives none. `release` is the version of its program, "" from one that can't be asked for a report
-    (node/remote_actions.py). `cluster_state`: whether its cluster leads, or would if no other one of the list
-    did; `key_count`: of its store. `level`: the format level of its store; `knows`: the highest that its
-    build knows.
+    `expected_address` is the address that was dialled ("" from an acceptor, or the probe of cli/recover.py).
+    `fresh`: the sender's log has no entry. `founding` is its sorted `clusterNodes` list, including its own
+    address (empty: it has no list). `incarnation` is 0 if the instance has no directory yet
+    (`join_other_cluster.py`). `term` and `last` must be on disk already: peers remember them (P7). `start_id`
+    is drawn by each process; a guardian has none (""). `generation` numbers the dialler's connections (P2), 0
+    from an acceptor. `nonce` and `secured` are filled in by net/peer_handshake.py. `name` comes from the
+    node's configuration file, "" if that has none. `release` is the version of its program, "" from a node
+    that can't be asked for a report (node/remote_actions.py). `cluster_state`: whether its cluster leads, or
+    would lead if no other cluster of the list did. `key_count`, `level`: the number of keys and the format
+    level of its store. `knows`: the highest format level that its build knows.
     """
 
     version: int
@@ -94,7 +94,7 @@ class Hello(NamedTuple):
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Return the body of a HELLO frame; `UsageError` where the list of nodes makes it larger than 4 KiB."""
+    """Return the body of a HELLO frame; `UsageError` if the list of nodes makes it larger than 4 KiB."""
     fields = hello._asdict()
     fields["nonce"] = hello.nonce.hex()
     body = json.dumps(fields, separators=(",", ":")).encode("ascii")
@@ -106,7 +106,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 def read_fields(body: bytes, forms: Mapping[str, Callable[[Any], bool]], what: str, **absent: Any
                 ) -> dict[str, Any]:
-    """Return the JSON object `body`; `PeerFault` where it is none, or a field has not its form in `forms`.
+    """Parse `body` as a JSON object; raise `PeerFault` if it is none, or a field fails its check in `forms`.
 
     `absent`: the values of fields that may be missing. `what`: the name of the message.
     """
@@ -141,7 +141,7 @@ def _is_number(value: Any, allowed: range = GROWING) -> bool:
 
 
 def _is_name(value: Any) -> bool:
-    # It is shown on terminals, and typed there. config/keys.py holds the same of a name in a file.
+    # Names are displayed and typed on terminals. config/keys.py applies the same rule to a name in a file.
     return isinstance(value, str) and len(value) <= NAME_LIMIT and value.isprintable() and " " not in value
 
 
@@ -178,9 +178,9 @@ _FORMS: dict[str, Callable[[Any], bool]] = {
 
 
 def read_version(body: bytes) -> tuple[dict[str, Any], int]:
-    """Return the fields of a HELLO and its version; `PeerFault` where it is none.
+    """Return the fields of a HELLO and its version; raise `PeerFault` if it is malformed.
 
-    The version alone is looked at: all other fields may differ in a version that we don't speak.
+    Only the version is checked: all other fields may differ in a version that this build does not speak.
     """
     fields = read_fields(body, {"version": _is_number}, "hello")
     return fields, fields["version"]

@@ -1,13 +1,13 @@
-"""A running node asks another cluster to admit it (`join`), and keeps its own until that one has.
+"""A running node asks another cluster to admit it (`join`), and keeps its own cluster until it is admitted.
 
 Pure. Invariant: *a store is given up only once a leader has committed the entry that admits its node
 elsewhere*; so a wrong address, another secret and a cluster without a leader cost nothing.
 
-A member is an instance (P7), and the node is to be a new one in the other cluster. As long as it asks, it
-shows its peers that instance: fresh, and of no cluster. The leader there admits it as any other node. No peer
-misses its present instance, as it is alone in its cluster, or removed from it. Its own Raft goes on
-meanwhile, without peers, and admits no node: of two nodes that ask each other, each would else give up the
-cluster that admits the other.
+A member is an instance (P7), and the node joins the other cluster as a new one. While it asks, its hellos
+carry that new instance: fresh, and of no cluster. The leader there admits it like any other node. No peer
+misses the present instance, as the node is alone in its cluster, or was removed from it. Its own Raft keeps
+running meanwhile, without peers, and admits no node. Otherwise two nodes that ask each other would each give
+up the cluster that admits the other.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ IS_MEMBER = "is in the cluster of this node already"
 class JoinProgress(NamedTuple):
     """The state of a request to join the cluster of `target`, as a new `instance`.
 
-    `refusal`: why it has ended, "" while it has not; `problem`: what it waits for, one line for people.
+    `refusal`: why the request has ended, "" while it has not; `problem`: what it waits for, one line for
+    people.
     """
 
     instance: Instance
@@ -40,9 +41,9 @@ class JoinProgress(NamedTuple):
 
 
 def shown_as(own: Hello, joining: JoinProgress | None) -> Hello:
-    """Return the hello that a node shows its peers instead of `own` while it asks to join another cluster.
+    """Return the hello that a node sends its peers instead of `own` while it asks to join another cluster.
 
-    Incarnation 0, as no directory has begun that instance yet: its first start has 1.
+    The incarnation is 0, as that instance has no directory yet: its first start has 1.
     """
     if joining is None:
         return own
@@ -52,10 +53,11 @@ def shown_as(own: Hello, joining: JoinProgress | None) -> Hello:
 
 def why_not_join(view: View, target: str, store: Store, *, is_busy: bool, has_list: bool, discards: bool,
                  applied: int) -> str:
-    """Return why a node must not leave its cluster for that of `target`, "" where it may.
+    """Return why a node must not leave its cluster for that of `target`, "" if it may.
 
-    `is_busy`: it founds a cluster, joins one or stops. `has_list`: its file has a `clusterNodes` list.
-    `discards`: the operator gives up the keys of its `store`, and the entries of its log behind `applied`.
+    `is_busy`: the node is founding a cluster, joining one, or stopping. `has_list`: its file has a
+    `clusterNodes` list. `discards`: the operator gives up the keys in `store`, and the log entries after
+    `applied`.
     """
     if is_busy:
         return "this node founds a cluster, joins one or stops at this moment; try again"
@@ -63,7 +65,7 @@ def why_not_join(view: View, target: str, store: Store, *, is_busy: bool, has_li
     has_peers = is_member and len(view.configuration.members) > 1
     if has_peers and view.configuration.at_address(target):
         return f"{target} {IS_MEMBER}"
-    if store.pause.is_on and is_member:         # who was removed hears of no end of the pause
+    if store.pause.is_on and is_member:         # a removed node never learns that the pause has ended
         return "the cluster of this node is paused; raftctl resume ends that"
     if has_peers:
         return (f"this node is in a cluster of {len(view.configuration.members)} members; have it leave "
@@ -104,24 +106,24 @@ class Applicant:
                             self._refusal or self._asking.refusal, problem)
 
     def link_up(self, now: int, address: str, hello: Hello) -> None:
-        """Our own dial to `address` shook hands; `now` in ns on any one monotonic clock, as below."""
+        """Note a new link to `address`. `now` is in ns on any one monotonic clock, here and below."""
         self._asking.link_up(now, address, hello)
 
     def link_down(self, address: str, reason: str) -> None:
         self._asking.link_down(address, reason)
 
     def heard(self, now: int, hello: Hello) -> None:
-        """A node dialled us and shook hands."""
+        """Note an incoming connection that has completed its handshake."""
         self._asking.heard(now, hello.address, hello)
 
     def frame(self, now: int, hello: Hello, kind: int, body: bytes) -> None:
-        """Take a frame that a peer sent to the instance that this node would be; may raise `PeerFault`."""
+        """Handle a frame that a peer sent to this node's new instance; may raise `PeerFault`."""
         if kind == JOIN_REPLY:
             self._asking.replied(now, hello.address, read_reply(body))
         elif kind == WELCOME and hello.cluster_id in ("", read_cluster_id(body)):
             self._is_admitted = True
         elif kind == JOIN and read_join(body).address == self._target and self._own < self._target:
-            # Each asks the other: the one with the lower address gives up.
+            # The two nodes ask to join each other: the one with the lower address gives up.
             self._refusal = f"{self._target} asks at the same time to join this node, and that goes on"
 
     def deadline(self) -> int | None:

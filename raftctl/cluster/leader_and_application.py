@@ -1,8 +1,8 @@
 """What a leader does for the application of its host (P6): takes it over, hands it over, and resigns.
 
-And whether its host is fit to lead: by its check, by operators, and by how its `leader` hook ended
-(`leader_hook_retry.py`). An unfit leader ends its application first, and then hands over. Pure. When a leader
-may begin, `wait_for_former_application.py` decides; the order of a hand-over is in
+The module also decides whether the host is fit to lead: by its check, by operators, and by how its `leader`
+hook ended (`leader_hook_retry.py`). An unfit leader ends its application first, and then hands over. Pure.
+`wait_for_former_application.py` decides when a leader may begin; the order of a hand-over is in
 `end_application_then_transfer.py`.
 """
 
@@ -24,14 +24,15 @@ from raftctl.raft.inputs import LEADER, Decision, Health, Move, Proposed, Refusa
 from raftctl.raft.messages import TAKEOVER, Instance
 from raftctl.store.takeover_record import Pause, Record
 
-# Without a quorum the end of the outgoing work is not committed: then the next leader waits, not the stop.
+# The longest that a stop waits for the end of its outgoing work to be committed. Without a quorum that never
+# happens: the stop then continues, and the next leader waits instead.
 RESIGN_NS = 2_000_000_000
-# How often an unfit host that leads on looks for a fit one.
+# How often an unfit host that still leads checks for a fit successor.
 _LOOK_FOR_FIT_NS = 1_000_000_000
 
 
 class FenceWords(AskHandler):
-    """The words of operators that a host is off, until the leader has decided on them. In a turn only."""
+    """The `fence confirm` requests of operators that the leader has yet to decide on. In a turn only."""
 
     def __init__(self) -> None:
         self.asks: dict[int, Ask] = {}
@@ -54,7 +55,7 @@ class Leading:
                  report: Callable[[View | None, bytes], None], *, needs_proof: bool = False) -> None:
         """`report` sends the body of an OUTGOING frame to the leader of a view, or (None) to all peers.
 
-        `delay`, `needs_proof`: as of `Takeover`.
+        `delay`, `needs_proof`: as in `Takeover`.
         """
         self._core, self._applier, self._requests, self._handovers = core, applier, requests, handovers
         self._own, self._report, self._pauses, self._was_paused = own, report, pauses, False
@@ -62,7 +63,7 @@ class Leading:
         self._resign_by: Instant | None = None
         self._fence_words = fence_words
         self._health: Health | None = None      # what the core has yet to be told
-        # By its check and by operators. The core was told at its start, without the cause.
+        # Fitness according to the check and to operators. The core got the first value without a cause.
         self._of_host = Health(core.is_healthy, "drained, or not checked yet, at its start")
         self._yields = False
         self._judge_at: Instant | None = None
@@ -72,30 +73,30 @@ class Leading:
         self.index, self.allows_processes, self.has_resigned = 0, False, False
 
     def host_works(self, now: Instant, work: HostWork) -> None:
-        """Take the guardian's word on the work of this host and its `leader` hook."""
+        """Record the guardian's report on the work of this host and its `leader` hook."""
         self._takeover.host = work
         self.hook.told(work)
-        self._look_at_hook(now)      # at once: the next word, of a reload, would hide a failure
+        self._look_at_hook(now)      # at once: the next report, after a reload, would hide a failure
 
     def heard(self, now: Instant, instance: Instance, body: bytes) -> None:
-        """Take an OUTGOING frame of `instance`, a member or its guardian; raises `PeerFault`."""
-        # Also that of a former member, whose application this leader waits for.
+        """Handle an OUTGOING frame of `instance`, a member or its guardian; raises `PeerFault`."""
+        # A former member's frame counts too if the last takeover record names it.
         if self._core.configuration.find(instance) or self._last.instance == instance:
             self._takeover.heard(now, instance, body)
 
     def proved_off(self, term: int, index: int) -> None:
-        """Take the guardian's word that the host of record `index` is off; it was asked in `term`."""
+        """Note the guardian's proof, requested in `term`, that the host of record `index` is off."""
         self._takeover.proved_off(term, index)
 
     def _end(self, token: int, answer: Answer | None) -> None:
-        """Answer a client; None: the next leader is to do so."""
+        """Answer a client; with None, leave the request to the next leader."""
         if answer:
             self._requests.ended(token, answer)
         else:
             self._requests.refused(Refusal(token, "no_leader"))
 
     def _look_at_fence_words(self, now: Instant) -> None:
-        """Decide on them as soon as nobody can know better, as in `Seen.is_current`."""
+        """Decide on the `fence confirm` requests once this leader is up to date, as in `Seen.is_current`."""
         is_leader = self._core.role == LEADER
         if is_leader and not self._knows_all(now):
             return
@@ -117,7 +118,7 @@ class Leading:
 
     @property
     def has_addresses_alone(self) -> bool:
-        """Has this host an open record that allows it nothing but virtual addresses?"""
+        """Does this host have an open record that allows it nothing but virtual addresses?"""
         return self._takeover.is_own(self._last) and not self._last.allows_processes
 
     def orphaned(self, now: Instant, *, has_ended: bool = False) -> None:
@@ -132,17 +133,17 @@ class Leading:
         self._resign_by, self._resigned = now, Resigned("its guardian is gone")
 
     def health(self, now: Instant, given: Health, *, outgoing_first: bool, yields: bool) -> None:
-        """Take the host's word on whether it is fit to lead.
+        """Record the host's report of whether it is fit to lead.
 
-        An unfit leader ends its outgoing work first, then hands over, and only then counts as unhealthy.
-        Where the hand-over fails it leads on, as caretaker. `outgoing_first` False: that work has ended.
-        `yields`: as of `health_verdict.Stuck`.
+        An unfit leader ends its outgoing work first, then hands over, and only then counts as unhealthy. If
+        the hand-over fails, it continues as caretaker. `outgoing_first` False: that work has ended. `yields`:
+        as in `health_verdict.Stuck`.
         """
         self._of_host, self._yields = given, yields
         self._judge(now, outgoing_first=outgoing_first)
 
     def _judge(self, now: Instant, *, outgoing_first: bool = True) -> None:
-        """Decide whether this host is fit, by its own word and by how its `leader` hook ended."""
+        """Decide whether this host is fit, by its own report and by how its `leader` hook ended."""
         given = self._of_host
         self._judge_at = now.plus(_LOOK_FOR_FIT_NS) if self._yields else None
         if self._yields and self._core.why_no_transfer(now, None)[0] == "refused":
@@ -164,7 +165,7 @@ class Leading:
             self._judge(now)
 
     def _hook_pause(self, now: Instant) -> int | None:
-        """Return after how many ns a failed `leader` hook may be tried again, None where it may not be."""
+        """Return after how many ns a failed `leader` hook may be tried again, None if it may not be."""
         if self._pause.is_on:
             return None
         if self._core.role != LEADER:
@@ -176,7 +177,7 @@ class Leading:
         return self.hook.pause if not self._core.is_healthy and is_at_rest and nobody_else else None
 
     def _look_at_pause(self, now: Instant) -> None:
-        """Go on with the requests to pause and to resume; then judge anew whether this host is fit."""
+        """Advance the requests to pause and to resume; after a change, judge this host's fitness again."""
         has_settled = (self.wait is None and not self._handovers.is_busy and self._core.role == LEADER
                        and (self.hook.has_begun or self.hook.has_failed))
         seen = Seen(self._last, self._pause, self._takeover.host, self.runs_at,
@@ -203,11 +204,11 @@ class Leading:
 
     @property
     def _is_current(self) -> bool:
-        """Has this leader applied all that earlier ones had committed? Then its own no-op is applied too."""
+        """Has this leader applied its no-op, and so all that earlier leaders had committed?"""
         return self._applier.applied >= self._core.term_start
 
     def _knows_all(self, now: Instant) -> bool:
-        """Is all applied here that any leader can have committed? Only under the lease is that sure."""
+        """Has this node applied all that any leader can have committed? Certain only under the lease."""
         return self._is_current and now.within(self._core.view().holds_until)
 
     @property
@@ -219,14 +220,14 @@ class Leading:
         return self._applier.store.pause
 
     def wish(self, move: Move) -> None:
-        """Begin the hand-over that the core wishes, unless one is under way."""
+        """Begin the hand-over that the core requests, unless one is under way."""
         if not self._handovers.is_busy:
             self._handovers.begin(0, move.successor, f"hands over: {move.cause}")
 
     def look(self, now: Instant, *, stops: bool, gives_way: str = "") -> Instant | None:
         """Continue takeover, hand-over and resignation; return when the next call is due, None for no need.
 
-        `stops`: this node is stopping. `gives_way`: as `OtherClusters.look`.
+        `stops`: this node is stopping. `gives_way`: the result of `OtherClusters.look`.
         """
         was_busy = self.is_busy
         if self._fence_words.asks:
@@ -247,7 +248,7 @@ class Leading:
         for refusal in self._handovers.look(now, self._core, self._takeover, self._last, pause):
             self._requests.refused(refusal)
         due = now if self._health_is_due else self._take_over(now, gives_way, stops=stops)
-        # What was under way held back the next try of a failed `leader` hook.
+        # The operation that has just ended delayed the retry of a failed `leader` hook: check again at once.
         return now if was_busy and not self.is_busy else due
 
     def _take_over(self, now: Instant, gives_way: str, *, stops: bool) -> Instant | None:
@@ -286,7 +287,7 @@ class Leading:
 
     @property
     def awaited(self) -> Instance:
-        """The host for whose work this leader waits, "" for none; before it has applied the log, none."""
+        """The host whose work this leader waits for; "" for none, or before it has applied its no-op."""
         is_awaited = self._is_current and self._takeover.awaits(self._last, self._core.term)
         return self._last.instance if is_awaited else ""
 
@@ -295,7 +296,7 @@ class Leading:
         return SilentHost(last.index, last.instance, member.address if member else "")
 
     def decisions(self, before: Wait | None) -> list[Decision]:
-        """Return log lines for a wait that began or ended since `before`, except for the own no-op."""
+        """Return log lines for a wait that began or ended since `before`, except a wait for the no-op."""
         if self.wait and self.wait.is_long and (before is None or before.reason != self.wait.reason):
             return [Decision(self.wait.reason, "is no LEADER to users")]
         if before and before.is_long and not self.wait and self._core.role == LEADER:

@@ -2,19 +2,20 @@
 
 The core appends one change at a time (`raft/configuration.py`); the others wait here for their turn.
 
-Joining. A node asks with JOIN, and hears with each JOIN_REPLY how that stands. The leader answers over its
-own dial to the node, so an answer proves that the address is right. It admits a stranger only when that dial
-reached that very instance. A member that lost its disk comes back as another instance at the same address:
-the old one is replaced in one entry, and only after it was silent for 10 × election max (P7).
+Joining. A node asks with JOIN, and each JOIN_REPLY tells it why it is not admitted yet. The leader answers
+over its own link to the node, so an answer proves that the address is right. It admits a new node only if
+that link reached the very instance that asked. A member that lost its disk comes back as another instance at
+the same address: one entry replaces the old instance, and only after that was silent for 10 × election max
+(P7).
 
 Leaving. A voter is removed by name only, never for its silence. The last voter stays, and a change after
 which the connected voters are no majority needs force: it could not be committed (pitfall 3.8). A leader that
-is to go hands over first, and its successor removes it (`raft/configuration.py` says why).
+is to be removed hands over first, and its successor removes it (`raft/configuration.py` says why).
 
-Telling. An admitted node gets WELCOME while it knows no cluster. A removed one gets a notice, as it gets no
-entry any more. Both wait until the change is committed: welcomed by an entry that a later leader lacks, a
-node would wait for ever, in a cluster that does not name it. Founders get FOUND instead while a member holds
-entry 1.
+Notifying. An admitted node gets WELCOME while it knows no cluster. A removed node gets a notice, as it
+receives no more entries. Both are sent only once the change is committed: a node welcomed by an entry that a
+later leader lacks would wait for ever, in a cluster that does not name it. Founders get FOUND instead while a
+member holds entry 1.
 """
 
 from __future__ import annotations
@@ -48,9 +49,9 @@ from raftctl.raft.quorum import quorum_size
 from raftctl.raft.wire_format import encode_message
 
 JOIN_EVERY_NS = 500 * MILLISECOND
-# An answer that was not repeated for so long came from a former leader.
+# A JOIN_REPLY that is not repeated within this time is dropped: it came from a previous leader.
 ANSWER_HOLDS_NS = 3 * SECOND
-# A leader dials a node that asks within milliseconds; after so long something is in the way.
+# A leader dials a joining node within milliseconds; after this long without an answer, a problem is shown.
 UNHEARD_NS = 3 * SECOND
 _LONGEST_PROBLEM = 500
 
@@ -58,8 +59,8 @@ _LONGEST_PROBLEM = 500
 class Request(NamedTuple):
     """`instance` asks to be admitted with `address`.
 
-    `is_successor`: no file or command told it to join, but members dialled it. It may be one of them that
-    lost its disk (P7), or one that was removed before.
+    `is_successor`: no file or command told it to join, but members dialled it. It may be a member that lost
+    its disk (P7), or a node that was removed earlier.
     """
 
     address: str
@@ -70,8 +71,8 @@ class Request(NamedTuple):
 class Reply(NamedTuple):
     """The reason (`problem`) why the leader does not admit `instance`.
 
-    `is_final`: waiting alone changes nothing. `is_stranger`: it asked as a successor, and no member has its
-    address.
+    `is_final`: waiting alone changes nothing. `is_stranger`: the node asked as a successor, and no member has
+    its address.
     """
 
     instance: str
@@ -87,7 +88,7 @@ def join_body(request: Request) -> bytes:
 
 
 def read_join(body: bytes) -> Request:
-    """Return the request in a JOIN frame; raise `PeerFault` where it is none."""
+    """Return the request in a JOIN frame; raise `PeerFault` if it is malformed."""
     asked = read_fields(body, {"address": is_address, "instance": is_word, "successor": is_flag}, "JOIN")
     return Request(asked["address"], asked["instance"], asked["successor"])
 
@@ -100,7 +101,7 @@ def encode_reply(reply: Reply) -> bytes:
 
 
 def read_reply(body: bytes) -> Reply:
-    """Return the reply in a JOIN_REPLY frame; raise `PeerFault` where it is none."""
+    """Return the reply in a JOIN_REPLY frame; raise `PeerFault` if it is malformed."""
     said = read_fields(body, {"instance": is_word, "problem": _is_problem, "final": is_flag,
                               "stranger": is_flag}, "JOIN_REPLY")
     return Reply(said["instance"], plain(said["problem"]), said["final"], said["stranger"])
@@ -133,36 +134,36 @@ class JoinAttempt:
         self._was_heard = True
 
     def replied(self, now: int, leader: str, reply: Reply) -> None:
-        """Take a JOIN_REPLY of the leader, at the address `leader`."""
+        """Handle a JOIN_REPLY of the leader, at the address `leader`."""
         self._leader, self._reply, self._replied_at = leader, reply, now
 
     @property
     def refusal(self) -> str:
-        """The leader's reason for a refusal that waiting alone does not end; else ""."""
+        """The leader's reason for a refusal that waiting alone does not end; otherwise ""."""
         return self._reply.problem if self._reply and self._reply.is_final else ""
 
     def problem(self) -> str:
-        """Return why this node is not admitted yet, one phrase for people; "" where that is not known."""
+        """Return why this node is not admitted yet, one phrase for people; "" if that is not known."""
         if self._reply:
             yet = "" if self._reply.is_final else " yet"
             return f"{self._leader} does not admit it{yet}: {self._reply.problem}"
         if self._first_at is None or self._now < self._first_at + UNHEARD_NS:
             return ""
-        if self._was_heard:         # maybe by a node that was removed itself
+        if self._was_heard:         # the dialler may itself be a removed node
             return "no leader has answered yet; raftctl status there says why"
         return f"no member has connected to {self._address} yet; is there a leader, and can it reach that?"
 
 
 # A member that was silent for so many `election max` may be replaced by another instance at its address.
 REPLACED_AFTER_ELECTIONS = 10
-# So many nodes that ask are remembered; one that is forgotten asks again in 0.5 s.
+# The number of joining nodes that are remembered; any other one asks again in 0.5 s.
 ASKING_LIMIT = 16
 # After so long without another JOIN a node is forgotten, and dialled no more.
 ASKS_NO_MORE_NS = 20 * JOIN_EVERY_NS
 
 
 class Reached(NamedTuple):
-    """An own connection that is up: its number, and what the node there says of itself."""
+    """A link that is up: its generation, and the hello of the node at the other end."""
 
     generation: int
     hello: Hello
@@ -184,17 +185,17 @@ class Admissions:
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """Addresses to dial so that the strangers there can be verified."""
+        """Addresses to dial so that the joining nodes there can be verified."""
         return tuple(self._asking)
 
     def ask(self, now: Instant, request: Request) -> None:
-        """Take a JOIN."""
+        """Handle a JOIN."""
         address = request.address
         if address in self._asking or len(self._asking) < ASKING_LIMIT:
             self._asking[address] = _Asking(request.instance, now, True, request.is_successor)
 
     def forget(self) -> None:
-        """Forget all that ask: this node leads no more, and they will ask the next leader."""
+        """Forget all joining nodes: this node no longer leads, and they will ask the next leader."""
         self._asking.clear()
 
     def is_busy(self, configuration: Configuration) -> bool:
@@ -203,10 +204,10 @@ class Admissions:
 
     def look(self, now: Instant, core: Core, reached: dict[str, Reached], places: Mapping[Instance, str]
              ) -> tuple[Configuration | None, list[tuple[str, Reply]]]:
-        """Return the configuration to propose now or None; and (address, reply) for each that is refused.
+        """Return the configuration to propose now, or None; and (address, reply) for each refused node.
 
-        Each JOIN is replied to once. `reached`: own dials that are up, by address. `places`: as of
-        `relocated`, with this leader.
+        Each JOIN gets at most one reply. `reached`: the links that are up, by address. `places`: as in
+        `relocated`, including this leader.
         """
         configuration, replies = core.configuration, []
         wanted = self._promote(now, core) if core.may_change else None
@@ -221,7 +222,7 @@ class Admissions:
                 self._asking[address] = asking._replace(owed=False)
                 if reply is None and wanted is None and core.may_change:
                     wanted = configuration
-                    if former:      # those that have moved may wait for its address
+                    if former:      # members that have moved may be waiting for its address
                         wanted = wanted.replaced(without=former.instance)
                         wanted = relocated(wanted, places) or wanted
                     wanted = wanted.replaced(with_member=Member(asking.instance, address, False))
@@ -241,9 +242,9 @@ class Admissions:
                 and now.since(progress.last_ack) <= 2 * self._heartbeat_ns)
 
     def _refuse(self, now: Instant, core: Core, former: Member | None, asking: _Asking) -> Reply | None:
-        """Return why the node that asks is not admitted in place of `former`, None where it may be."""
+        """Return why the node that asks is not admitted in place of `former`, None if it may be."""
         if former is None and asking.is_successor:
-            # The configuration of an old leader, or one that may be taken back, proves nothing by lacking it.
+            # A missing address proves nothing in an uncommitted configuration, or a deposed leader's.
             is_known = core.is_settled and now.within(core.view().lease_end)
             return Reply(asking.instance, "no member has its address, and nobody told it to join",
                          is_known, is_known)
@@ -262,10 +263,11 @@ class Admissions:
 
 
 def replaced_at(known: Configuration, address: str, places: Mapping[Instance, str]) -> Member | None:
-    """Return the member whom a new instance at `address` replaces, None where it replaces nobody.
+    """Return the member whom a new instance at `address` replaces, None if it replaces nobody.
 
-    The member that the configuration has there may have moved to the address of another, which is lost. Then
-    it is that one: neither can its address be recorded nor the new instance be admitted before it has gone.
+    The member that the configuration has at `address` may have moved to the address of another, lost member.
+    Then the lost member is the one replaced: until it is gone, neither can the move be recorded nor the new
+    instance be admitted.
     """
     first = member = known.at_address(address)
     for _ in known.members:
@@ -285,9 +287,10 @@ def encode_removal(address: str, *, forced: bool) -> bytes:
 
 
 class Removal(NamedTuple):
-    """The member to remove. `forced`: also where too few of the other voters are connected.
+    """The member to remove. `forced`: even if too few of the other voters are connected.
 
-    `address` is the instance of a node that removes itself: its address may yet be that of a lost member.
+    A node that removes itself puts its instance in `address`, as the configuration may still have its address
+    for a lost member.
     """
 
     address: str
@@ -309,12 +312,12 @@ class Removals(AskHandler):
 
     def __init__(self, own: str, stays_at: Callable[[], Instance] = str,
                  awaited: Callable[[], Instance] = str) -> None:
-        """`own` is this node's instance. `stays_at`: as of `Store`; `awaited`: as of `Leading`."""
+        """`own` is this node's instance. `stays_at`: as in `Store`; `awaited`: as in `Leading`."""
         self._own, self._stays_at, self._awaited = own, stays_at, awaited
         self._asks: dict[int, Removal] = {}
 
     def ask(self, ask: Ask) -> None:
-        """Take a CHANGE ask; it leaves by `look`, `forget` or `withdraw`."""
+        """Queue a CHANGE ask until `look`, `forget` or `withdraw` removes it."""
         self._asks[ask.token] = decode_removal(ask.body)
 
     def withdraw(self, token: int) -> bool:
@@ -326,18 +329,19 @@ class Removals(AskHandler):
         return bool(self._asks)
 
     def forget(self) -> list[int]:
-        """Forget all removals, as this node leads no more; return their tokens, for the next leader."""
+        """Forget all removals, as this node no longer leads; return their tokens, for the next leader."""
         tokens = list(self._asks)
         self._asks.clear()
         return tokens
 
     def look(self, now: Instant, core: Core, reached: dict[str, Reached]
              ) -> tuple[list[tuple[int, Answer]], tuple[int, Member] | None]:
-        """Return (token, answer) for removals that are refused; and token and member of the one to begin now,
-        None where there is none or it must wait. Each is returned once.
+        """Return (token, answer) for each refused removal, and (token, member) of the removal to begin now.
+
+        The latter is None if there is no removal, or it must wait. Each removal is returned once.
         """
         answers, begun = [], None
-        # A configuration without a member may be taken back, or be that of a leader that was deposed.
+        # A missing member proves nothing in an uncommitted configuration, or in that of a deposed leader.
         is_sure = core.is_settled and now.within(core.view().holds_until)
         for token, removal in list(self._asks.items()):
             member = removal.member(core.configuration)
@@ -377,7 +381,7 @@ class Removals(AskHandler):
 
 
 def place_of(instance: str, reached: dict[str, Reached]) -> str | None:
-    """Return the address where the own dial met `instance`, None where none did."""
+    """Return the address of the link to `instance`, None if there is no such link."""
     return next((address for address, found in reached.items() if found.hello.instance == instance), None)
 
 
@@ -390,7 +394,7 @@ class MemberChanges:
 
     def __init__(self, core: Core, admissions: Admissions, removals: Removals, handovers: Handovers,
                  requests: ClientRequests, reached: dict[str, Reached], own: Member) -> None:
-        """`reached`: the own dials that are up, by address. `own`: this node, with its address of now."""
+        """`reached`: the links that are up, by address. `own`: this node, with its present address."""
         self._own = own
         self._core, self._admissions, self._removals = core, admissions, removals
         self._handovers, self._requests, self._reached = handovers, requests, reached
@@ -403,7 +407,7 @@ class MemberChanges:
                 or self._core.role == LEADER and self._relocated() is not None)
 
     def _relocated(self) -> Configuration | None:
-        """Return the configuration with the present addresses, None where it has them."""
+        """Return the configuration with the present addresses, None if it has them already."""
         return relocated(self._core.configuration, self._places())
 
     def _places(self) -> dict[Instance, str]:
@@ -422,7 +426,7 @@ class MemberChanges:
         """
         if self._core.role != LEADER:
             self._admissions.forget()
-            self._must_tell = True      # another leader may admit who is connected here already
+            self._must_tell = True      # another leader may admit a node that is connected here already
             for token in self._removals.forget():
                 self._requests.refused(Refusal(token, "no_leader"))
             return []
@@ -450,8 +454,7 @@ class MemberChanges:
 
     def _tell(self, now: Instant, cluster_id: str,
               founders: Configuration | None) -> list[tuple[str, int, bytes]]:
-        """Return the frames, once, to admitted nodes that know no cluster, and to those that are no members.
-        """
+        """Return, once, WELCOME for admitted nodes that know no cluster, and notices for removed nodes."""
         if not self._must_tell or not self._core.is_settled:
             return []
         self._must_tell, frames = False, []
@@ -461,7 +464,7 @@ class MemberChanges:
                 if notice:
                     frames.append((address, RAFT, encode_message(notice)))
             elif hello.fresh and not hello.cluster_id and not (founders and founders.find(hello.instance)):
-                # It has ignored all messages so far: begin anew with it.
+                # The node has ignored all Raft messages so far: restart replication to it.
                 self._core.step(now, LinkUp(hello.instance, generation, hello.incarnation))
                 frames.append((address, WELCOME, cluster_id.encode("ascii")))
         return frames

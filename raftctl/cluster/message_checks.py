@@ -1,7 +1,7 @@
 """Refuses Raft messages that no honest peer could send, before the core gets them (P8). Pure.
 
-Numbers and ids are held to their ranges where bytes are decoded (`raft/wire_format.py`). The rules here
-depend on the sender, and on what this node knows. Whether the sender is of the same cluster is decided in
+Numbers and ids are range-checked where bytes are decoded (`raft/wire_format.py`). The rules here depend on
+the sender, and on what this node knows. Whether the sender is of the same cluster is decided in
 `peer_refusals.py`.
 """
 
@@ -39,7 +39,7 @@ from raftctl.store.format_level import decode_level
 from raftctl.store.snapshot_format import Loader
 from raftctl.store.takeover_record import Record
 
-# Only members are asked, so an answer of any other node counts nothing.
+# Requests go to members only, so these answers are ignored from any other node.
 ANSWERS = (PreVoteReply, VoteReply, AppendReply, InstallReply, Removed)
 
 # Messages that name their own sender: a leader releases itself, and the successor that a token names uses it.
@@ -48,7 +48,7 @@ _SPEAKERS: dict[type, Callable[..., str]] = {
     TimeoutNow: lambda message: message.token.instance,
     Vote: lambda message: message.token.successor if message.token else "",
 }
-# The latest term in each message; of all others it is `term`.
+# How to read the term of these messages; all others have it in `term`.
 _TERMS: dict[type, Callable[..., int]] = {
     TimeoutNow: lambda message: message.token.term,
     Removed: lambda message: message.position.term,
@@ -76,7 +76,7 @@ def read_raft(hello: Hello, body: bytes) -> Message:
 
 
 def _check_entries(entries: tuple[Entry, ...]) -> None:
-    """Raise for a malformed body: once committed, it would end each node that applies it, at every start."""
+    """Raise for a malformed body: once committed, it would crash each node applying it, at every start."""
     for entry in entries:
         if entry.kind == COMMAND:
             command_format.decode(entry.body)
@@ -95,7 +95,7 @@ def _check_takeover(entry: Entry) -> None:
 
 
 def _check_begin(message: Install) -> None:
-    """Raise for a malformed snapshot, which would end the node that loads it, if its begin shows that."""
+    """Raise if the first chunk shows that a snapshot is malformed: loading it would crash the node."""
     loader = Loader()
     loader.feed(message.data)
     if len(message.data) == message.mark.size:
@@ -103,7 +103,7 @@ def _check_begin(message: Install) -> None:
 
 
 def check_against(core: Core, own: Instance, message: Message) -> None:
-    """Raise `PeerFault` where no honest node could send `message` to `own`, by what `core` knows."""
+    """Raise `PeerFault` if no honest node could send `message` to `own`, given what `core` knows."""
     kind = type(message)
     term, own_term = _TERMS[kind](message) if kind in _TERMS else message.term, core.term  # type: ignore
     if term > own_term and messages.leaps(term, own_term):

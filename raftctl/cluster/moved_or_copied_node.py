@@ -2,12 +2,12 @@
 
 A member is an instance (P7.1), so a node keeps data and membership when its address changes. A copy of its
 directory looks just like it. Invariant: *while a member answers, no other process of its directory votes, and
-the recorded address stays that of the member.* Three rules hold it:
+the recorded address stays that of the member.* Three rules maintain it:
 
 1. A node that finds another address for itself in its configuration dials that one first, and nobody else.
    If its own instance answers there, it is a copy, and takes no part as long as it runs (`FormerAddress`).
-2. A peer lets such a node in only when its own last dial of the address in the configuration has failed, or
-   met another instance there (`peer_refusals.Memory`). While it does not know yet, it refuses for now.
+2. A peer accepts such a node only if the peer's last dial of the address in the configuration has failed, or
+   met another instance there (`peer_refusals.Memory`). Until that dial has a result, the peer refuses.
 3. The leader records an address only when its own dial has met the instance there (`relocated`).
 
 The entry that records addresses changes no voter, so its majorities are those of the entry before.
@@ -33,10 +33,11 @@ if TYPE_CHECKING:
 class FormerAddress:
     """The address that this node's configuration had for it at its start. In a turn only.
 
-    The memory of the peers is told who answers the own dials, and while nobody may connect to this node.
+    Tells `Memory` which instance answers each dial, and when this node accepts no connections.
 
-    `address`: to be dialled before all others; "" where nothing is to be found out (any more). `is_copy`: the
-    own instance answered there. Another member that refuses this node there proves only that it has moved.
+    `address`: to be dialled before all others; "" if there is nothing (more) to check. `is_copy`: this node's
+    own instance answered there. A refusal by another member at that address proves only that this node has
+    moved.
     """
 
     def __init__(self, own_instance: Instance, own_address: str, core: Core, memory: Memory) -> None:
@@ -53,7 +54,7 @@ class FormerAddress:
 
     @property
     def refusal(self) -> str:
-        """Why this node accepts no connection now, "" where it does."""
+        """Why this node accepts no connection now, "" if it does."""
         if self.is_copy:
             return f"its data directory is a copy of that at {self.address}"
         if self.address:
@@ -62,18 +63,17 @@ class FormerAddress:
 
     @property
     def targets(self) -> tuple[str, ...] | None:
-        """What this node dials and nothing else, None where it dials the members."""
+        """The only addresses that this node may dial; None if it dials the members as usual."""
         if self.is_copy:
             return ()
         return (self.address,) if self.address else None
 
     def link_up(self, address: str, instance: Instance) -> tuple[Decision, ...]:
-        """Note that the own dial of `address` has met `instance`; return news for the log."""
+        """Note that a dial of `address` has reached `instance`; return the decisions to log."""
         return self._dialled(address, instance, is_copy=False)
 
     def link_down(self, address: str, generation: int, disowned: str) -> tuple[Decision, ...]:
-        """Note the end of a connection, or (generation 0) a dial that failed; the arguments are `LinkDown`'s.
-        """
+        """Note the end of a connection, or (generation 0) a failed dial; the arguments are `LinkDown`'s."""
         if generation:
             self._memory.disconnected(address)
             return ()
@@ -91,10 +91,11 @@ class FormerAddress:
 
 
 def relocated(known: Configuration, places: Mapping[Instance, str]) -> Configuration | None:
-    """Return the configuration with each member at its place, None where nothing is to be recorded.
+    """Return the configuration with each member at its present address, None if nothing changes.
 
-    `places`: instance → the address where it was reached. Two members may have changed places, so all are
-    recorded at once; one whose new address is that of a member that is elsewhere unknown has to wait.
+    `places`: instance → the address where it was reached. Two members may have swapped addresses, so all
+    moves are recorded at once. A move has to wait while its new address is that of another member that has
+    not been found elsewhere.
     """
     wanted = {member.instance: places.get(member.instance, member.address) for member in known.members}
     while True:

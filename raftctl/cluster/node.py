@@ -41,7 +41,7 @@ from raftctl.store.format_level import FIRST_LEVEL
 from raftctl.store.state_machine import Store
 from raftctl.version import __version__
 
-# `_look` runs at least so often: `status` shows since when peers are silent.
+# `_look` runs at least this often: `status` shows since when peers are silent.
 LONGEST_NS = 1_000_000_000
 
 
@@ -52,10 +52,10 @@ class Node:
                  founding: Founding | None, ports: Ports, memory: Memory | None = None,
                  log_bytes: int = LOG_BYTES, *, takeover_delay: int, store_limit: int,
                  compare_every: int = EVERY_NS, needs_proof: bool = False) -> None:
-        """`founding` is None where the directory belongs to a cluster already. `memory`: that of the links.
+        """`founding` is None if the directory has a cluster already. `memory` is shared with the links.
 
         `store` is as of the newest snapshot in `core`; the next one is due after `log_bytes` of log.
-        `compare_every`: ns between two comparisons of the stores. `needs_proof`: as of `Takeover`.
+        `compare_every`: ns between two comparisons of the stores. `needs_proof`: as in `Takeover`.
         """
         self.identity, self.cluster_id, self.core, self.ports = identity, cluster_id, core, ports
         self.reached: dict[str, Reached] = {}
@@ -92,16 +92,16 @@ class Node:
         self._configuration = self._committed = NOBODY      # the newest one; the newest committed one
         self._alarm_due: Instant | None = None           # of the core
         self._due = self._look_due = Instant(0, 0)
-        self._level = FIRST_LEVEL                        # that `ports` have adopted since the start
+        self._level = FIRST_LEVEL                        # the last level that `ports` adopted since the start
         self._show_at: Instant | None = None
-        # `_must_look`: this turn has to end with a look at all parts, see `finish`.
+        # `_must_look`: this turn has to end with `_look`, see `finish`.
         self._must_look = self._is_busy = self._memory_is_due = False
         self._decisions: list[Decision] = []
-        self.durable = core.durable       # what the next handshake may show (P7); other threads read it
+        self.durable = core.durable       # what the next hello may report (P7); other threads read it
         self._become_holder()
 
     def link_up(self, now: Instant, address: Address, generation: int, hello: Hello) -> None:
-        """Note that the own connection to `address` is up, to `hello.instance`."""
+        """Note that the link to `address` is up, and has reached `hello.instance`."""
         text, self._must_look = str(address), True
         if self._applicant:
             self._applicant.link_up(now.boot, text, hello)
@@ -122,7 +122,7 @@ class Node:
 
     def link_down(self, now: Instant, address: Address, generation: int, reason: str, disowned: str, *,
                   is_up: bool = False) -> None:
-        """Note that the own connection has ended, or a dial has failed; the arguments are `LinkDown`'s."""
+        """Note that a link has ended, or a dial has failed; the arguments are `LinkDown`'s."""
         text, self._must_look = str(address), True
         if self._applicant:
             self._applicant.link_down(text, reason)
@@ -139,7 +139,7 @@ class Node:
             self._founding.link_down(text, reason, is_up=is_up)
 
     def met_other_cluster(self, now: Instant, address: Address, hello: Hello) -> None:
-        """Note that the own dial of `address` was refused, as the node there belongs to another cluster."""
+        """Note that a dial of `address` was refused, as the node there belongs to another cluster."""
         self._must_look = True
         self._other_clusters.met(now, str(address), hello)
 
@@ -159,7 +159,7 @@ class Node:
         self._own_refusals.moved(self._dial_targets.found(instance, address), address)
 
     def frame(self, now: Instant, hello: Hello, kind: int, body: bytes) -> None:
-        """Take a frame of an accepted connection; raise `PeerFault` where it is malformed."""
+        """Handle a frame of an accepted connection; raise `PeerFault` if it is malformed."""
         if kind == hello_message.RAFT and not self._applicant:
             self._receive_raft(now, hello, body)
             return
@@ -205,7 +205,7 @@ class Node:
     def ask_to_join(self, now: Instant, target: str, instance: Instance, *, discards: bool) -> str:
         """Ask the cluster of the member `target` to admit this node, as `instance`; return why not, or "".
 
-        `Shown.joining` has the progress. `discards`: also where the own store holds keys, which are lost.
+        `Shown.joining` has the progress. `discards`: even if this node's store holds keys, which are lost.
         """
         is_busy = bool(self._adopting or self._applicant or self._stopping)
         refusal = why_not_join(self.core.view(), target, self._applier.store, applied=self._applier.applied,
@@ -222,7 +222,7 @@ class Node:
         return is_admitted
 
     def stop(self, now: Instant) -> None:
-        """Begin an orderly stop: no LEADER and no candidacy any more; heartbeats go on until `resign`."""
+        """Begin an orderly stop: no LEADER and no candidacy any more; heartbeats continue until `resign`."""
         self._stopping = self._must_look = True
         self.core.step(now, inputs.Stopping())
 
@@ -241,7 +241,7 @@ class Node:
 
     @property
     def has_resigned(self) -> bool:
-        """Has the RELEASE left, and has `ports.show` got all that was decided up to it?"""
+        """Has the RELEASE been sent, and has `ports.show` received all decisions up to it?"""
         return self.leadership.has_resigned and not self._decisions
 
     def snapshot_taken(self, now: Instant, mark: SnapshotMark | None) -> None:
@@ -276,10 +276,10 @@ class Node:
     def finish(self, now: Instant) -> Instant:
         """Carry out what the inputs of this turn caused; return when the next is due.
 
-        Most turns are about requests, appends, their answers and ends of writes: that is `_carry_out`.
-        `_look` does the rest: who leads, founding, members, takeover, snapshots, connections, what is shown.
-        It runs when the core shows a new `View`, when an entry that is no client's write was applied, for
-        inputs that are not the core's, when one of these parts is due, and at each election timeout.
+        `_carry_out` handles most turns: requests, appends, their answers and completed writes. `_look` does
+        the rest: leader changes, founding, members, takeover, snapshots, connections and `Shown`. It runs
+        when the core has a new `View`, when an entry other than a client's write was applied, after inputs
+        that are not for the core, when one of these parts is due, and at each election timeout.
         """
         if now.reached(self._due):
             self.core.step(now, inputs.Alarm())
@@ -303,13 +303,13 @@ class Node:
         self._alarm_due = ready.deadline
         if ready.view:
             self.ports.show_lease(ready.view, renews=ready.renews_lease)
-            if not ready.renews_lease:       # as at each heartbeat: it concerns nobody else
+            if not ready.renews_lease:       # a mere renewal, as at each heartbeat, needs no `_look`
                 self._must_look = self._memory_is_due = True
         if ready.decisions:
             self._decisions += ready.decisions
             self._reason = f"{ready.decisions[-1].cause} -> {ready.decisions[-1].effect}"
-        # Messages first: the way over a peer is the longer one, and the disk's thread takes the interpreter
-        # as it wakes.
+        # Send messages before the write: the path via a peer takes longer, and the disk thread takes the GIL
+        # as soon as it wakes.
         for peer, message in ready.messages:
             self._transport.raft(peer, message)
         if self.requests.leads:
@@ -321,7 +321,7 @@ class Node:
         if self._applier.carry_out(ready):
             self._must_look = True
         elif ready.committed and not self._show_at:
-            # People are shown how far the log is, but not at each write. No alarm: a heartbeat comes anyway.
+            # Publish the log position once a heartbeat, not at each write. The heartbeat brings the turn.
             self._show_at = now.plus(self._timing.heartbeat)
         if ready.move:
             self.leadership.wish(ready.move)
@@ -334,7 +334,7 @@ class Node:
         self._must_look = False
         view = self.core.view()
         if self._own_refusals.by:
-            # A refused node whose old data names no other member would lead on: it needs no message for that.
+            # Treat a refused node as a follower: if its old data names no other member, it would still lead.
             view = view._replace(role=FOLLOWER, leader=None)
         self.requests.see_leader(now, view, self._transport.leader_address(view))
         for frame in self._applicant.look(now.boot) if self._applicant else ():
@@ -368,7 +368,7 @@ class Node:
                                            self._other_clusters.due, now.plus(LONGEST_NS))))
 
     def _compare(self, now: Instant) -> None:
-        """Have the members compare their stores, and end this node if it is the one that is wrong (P1.6)."""
+        """Have the members compare their stores, and end this node if its store is the wrong one (P1.6)."""
         if self._comparison.is_due(now, leads=self.core.role == LEADER):
             self.core.step(now, inputs.Proposed(0, COMPARISON, b""))
         compared = None if self._comparison.is_busy else self._applier.take_compared()
@@ -411,7 +411,7 @@ class Node:
     def shown(self) -> Shown:
         """Return the present state for other threads.
 
-        `ports.show` gets it at each change; where only the log has grown, once a heartbeat.
+        `ports.show` gets it at each change; if only the log has grown, once a heartbeat.
         """
         view = self.core.view()
         waiting = self._founding.waiting_for() if self._founding else ""
@@ -474,7 +474,7 @@ class Node:
     def _welcomed(self, now: Instant, hello: Hello, body: bytes) -> None:
         """Join the cluster whose leader has admitted this node as a learner."""
         cluster_id = read_cluster_id(body)
-        # The sender showed no cluster if it joined after it had dialled this node.
+        # The sender's hello has no cluster id if the sender joined after it had dialled this node.
         is_its_own = hello.cluster_id in ("", cluster_id)
         if self.cluster_id or not self._is_fresh or not is_its_own:
             return
@@ -488,7 +488,7 @@ class Node:
         view = self.core.view()
         if view.role == LEADER:
             self.admissions.ask(now, request)
-        elif view.leader and hello.address == request.address:  # forwarded once: to the leader, to no third
+        elif view.leader and hello.address == request.address:  # forward at most once
             leader = self._transport.leader_address(view)
             if leader:
                 self._transport.to(leader, hello_message.JOIN, body, urgent=False)
@@ -497,7 +497,7 @@ class Node:
         if self._founding and self._is_fresh and hello.cluster_id:
             self._founding.replied(now.boot, hello.address, read_reply(body))
 
-    # --- acts
+    # --- actions
 
     def _adopt_cluster(self, cluster_id: str) -> None:
         self.ports.adopt_cluster(cluster_id)
@@ -549,7 +549,7 @@ class Node:
                 self._dial_targets.disconnected()
 
     def _show_as(self, now: Instant, applicant: Applicant | None) -> None:
-        """Show all peers the identity of `applicant` from now on; None: the node's own."""
+        """Reconnect to all peers with the identity of `applicant`; None: with the node's own."""
         self._must_look = True
         self._applicant = None
         self._forget_links(now)
@@ -561,7 +561,7 @@ class Node:
             self.link_down(now, parse(address), generation, "", "")
 
     def _reconnect(self) -> None:
-        # First what the next handshakes show.
+        # Publish first: the next hellos are built from `Shown`.
         self.ports.show(self.shown(), ())
         self.ports.disconnect()
         self._dial_targets.disconnected()

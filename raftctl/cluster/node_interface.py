@@ -30,11 +30,11 @@ class Ports:
         raise NotImplementedError
 
     def take_snapshot(self, mark: SnapshotMark, image: Image) -> None:
-        """Make the image durable as `mark`, in slices and elsewhere; then call `Node.snapshot_taken`."""
+        """Make the image durable as `mark`, in slices, outside the turn; then call `Node.snapshot_taken`."""
         raise NotImplementedError
 
     def digest(self, index: int, image: Image) -> None:
-        """Compute the digest of the image, in slices and elsewhere; then call `Node.digested`."""
+        """Compute the digest of the image, in slices, outside the turn; then call `Node.digested`."""
         raise NotImplementedError
 
     def read_chunk(self, peer: str, wanted: Install) -> None:
@@ -42,7 +42,7 @@ class Ports:
         raise NotImplementedError
 
     def distrust(self, problem: str) -> None:
-        """End this node by raising the `DiskFault` that its data can't be trusted, because of `problem`."""
+        """End this node by raising a `DiskFault`: its data can't be trusted, because of `problem`."""
         raise NotImplementedError
 
     def adopt_cluster(self, cluster_id: str) -> None:
@@ -50,10 +50,10 @@ class Ports:
         raise NotImplementedError
 
     def adopt_level(self, level: int) -> bool:
-        """Make durable before returning that builds which don't know `level` can't open the data any more.
+        """Mark the data, durably before returning, so that builds which don't know `level` can't open it.
 
-        Return False where the disk is full: the next look tries again. Until then such a build is stopped by
-        the first entry or snapshot that it can't read.
+        Return False if the disk is full: the next `Node._look` tries again. Until then such a build is
+        stopped by the first entry or snapshot that it can't read.
         """
         raise NotImplementedError
 
@@ -61,7 +61,7 @@ class Ports:
         raise NotImplementedError
 
     def dial(self, addresses: tuple[Address, ...]) -> bool:
-        """Return False where the host has no thread for one of them: the next look tries again."""
+        """Dial these addresses. Return False if a thread can't be started: the next `Node._look` retries."""
         raise NotImplementedError
 
     def disconnect(self) -> None:
@@ -81,7 +81,7 @@ class Ports:
     def show_lease(self, view: View, *, renews: bool) -> None:
         """Publish leader, term and end of the lease; called before any message of that term leaves (P4).
 
-        `renews`: only the end of the lease is news, so `show` need not follow: `Shown.renewed` has it.
+        `renews`: only the end of the lease has changed, so `show` need not follow: `Shown.renewed` has it.
         """
         raise NotImplementedError
 

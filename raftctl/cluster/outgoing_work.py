@@ -1,7 +1,7 @@
-"""What a host says of its outgoing work (P6): `HostWork` to its own node, and three words to the peers.
+"""How a host reports its outgoing work (P6): `HostWork` to its own node, and three messages to the peers.
 
-`wait_for_former_application.py` takes both. This module is apart from it so that a guardian and `after-stop`
-start without the consensus core: the next leader waits for the word of `after-stop`.
+`wait_for_former_application.py` consumes both. This module is separate so that a guardian and `after-stop`
+start without importing the consensus core: the next leader waits for the message of `after-stop`.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ OPEN = "open"
 FAILED = "failed"
 WORK = (NONE, OPEN, FAILED)
 
-# The words about outgoing work in an OUTGOING frame. ENDED is sent by the guardian of that host
+# The messages (*words*) about outgoing work in an OUTGOING frame. ENDED is sent by the guardian of that host
 # (`guardian/application_end.py`), or by its node as a follower.
 GOES_ON = 1
 ENDED = 2
-# A node whose guardian is gone sends it once: the work of its host goes on, and the next word about it comes
-# from a process that has yet to start.
+# Sent once by a node whose guardian is gone: the work of its host continues, and the next message about it
+# comes from a process that has yet to start.
 LEFT_BEHIND = 3
 # GOES_ON is repeated twice a second.
 GOES_ON_EVERY_NS = 500_000_000
@@ -48,16 +48,16 @@ def read_word(body: bytes) -> tuple[int, int]:
 
 
 class HostWork(NamedTuple):
-    """The report of the guardian of this host. `index`: the record of the work that is not over, 0 where
-    unknown.
+    """The report of this host's guardian to its node.
 
-    `ended`: all work of this host under records up to this index is over, and none of them starts any more.
-    `has_work`: it has a `leader` hook, or a `lead` command waits or runs here; `limit`: how long the outgoing
-    work may take, in ns. `begun`: the record under which a `leader` hook has run to its end, `begun_well`
-    with status 0. `ends`: another number when `begun_well` is news: after the last try of a `leader` hook,
-    and at a reload after one that failed. `delay`: how long the kernel may take to remove the virtual
-    addresses, in ns, 0 for none. Where this host has nothing else to end, `limit` is 0. `pause`: the log
-    index of the last pause, or of its end, that the guardian has carried out.
+    `index`: the record of the work that is not over, 0 if unknown. `ended`: all work of this host under
+    records up to this index is over, and no more starts under them. `has_work`: the host has a `leader` hook,
+    or a `lead` command waits or runs here. `limit`: how long the outgoing work may take, in ns; 0 if there is
+    nothing to end but virtual addresses. `begun`: the record under which a `leader` hook has run to its end;
+    `begun_well`: it had status 0. `ends`: a number that changes whenever `begun_well` is a new result: after
+    the last try of a `leader` hook, and at a reload after a failed one. `delay`: how long the kernel may take
+    to remove the virtual addresses, in ns, 0 for none. `pause`: the log index of the last pause or resume
+    that the guardian has carried out.
     """
 
     state: str

@@ -1,15 +1,16 @@
-"""Operators pause the cluster, and resume it: until then raftctl starts, stops and moves no application (P6).
+"""Pausing and resuming the cluster: during a pause raftctl starts, stops and moves no application (P6).
 
 Pure. A pause is an entry of the log (`store/takeover_record.py`). The host that runs the application notes it
-on its disk, and leaves the application alone from then on (`guardian/pause_note.py`): without a lease,
-without a daemon. So its silence proves nothing any more, and after the end of a pause no other host begins
-before it has spoken, or is proved to be off (`wait_for_former_application.py`).
+on its disk, and from then on leaves the application running even without a lease or a daemon
+(`guardian/pause_note.py`). So that host's silence no longer proves that the application has ended. After a
+pause, no other host begins until that host has confirmed the end of the pause, or is proved to be off
+(`wait_for_former_application.py`).
 
-While the cluster is paused, its leader hands over to the host that runs the application, as soon as that is
-fit to lead. So `state` names that host, and at the end of the pause the application goes on as it is.
+While the cluster is paused, its leader hands over to the host that runs the application, as soon as that host
+is fit to lead. So `state` names that host, and at the end of the pause the application keeps running.
 
 A request to pause waits until the leader has begun its application. It is answered when the guardian has
-carried it out: only then may an operator restart what he likes.
+carried it out: only then may an operator restart anything.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ WHY_RETURN = "the cluster is paused, and its application runs there"
 OVERTAKEN = "overtaken by a raftctl "
 
 _LIMIT = struct.Struct("!I")
-_LONGEST_MS = 999_999       # as of `RemoteAction`
+_LONGEST_MS = 999_999       # as in `RemoteAction`
 
 
 def encode_ask(entry: bytes, limit_ms: int) -> bytes:
@@ -48,10 +49,10 @@ def encode_ask(entry: bytes, limit_ms: int) -> bytes:
 
 
 class _Asked(NamedTuple):
-    """A request. `limit`: for how long its client waits, in ns; `until`: when that is over, None: not seen
-    yet.
+    """A request to pause or to resume.
 
-    The client of another node hears there that its time is over, and this leader does not.
+    `limit`: how long its client waits, in ns. `until`: when that time is over; None until `look` sets it. The
+    leader keeps this deadline itself, as it is not told when the client of another node times out.
     """
 
     wanted: Pause
@@ -70,10 +71,10 @@ class _Proposal(NamedTuple):
 class Seen(NamedTuple):
     """What a leader knows of the application.
 
-    `last`, `pause`: as applied here. `host`: the word of the own guardian. `runs_at`: the name of the host
-    that runs the application, "" for none. `is_current`: this node has the lease, and has applied all that
-    earlier leaders had committed, so nobody can know better. `has_settled`: this leader waits for no host and
-    does not hand over, and its application has begun, or failed to.
+    `last`, `pause`: as applied here. `host`: the report of this node's guardian. `runs_at`: the name of the
+    host that runs the application, "" for none. `is_current`: this node has the lease, and has applied all
+    that earlier leaders had committed, so no node has newer state. `has_settled`: this leader waits for no
+    host and does not hand over, and its application has begun, or failed to.
     """
 
     last: Record
@@ -94,7 +95,7 @@ class Pauses(AskHandler):
         self._next_return: Instant | None = None
 
     def ask(self, ask: Ask) -> None:
-        """Take a request, whose body `encode_ask` has made; raises `PeerFault`."""
+        """Queue a request, whose body `encode_ask` has made; raises `PeerFault`."""
         try:
             wanted = decode(1, 1, ask.body[_LIMIT.size:])
         except Malformed as error:
@@ -118,10 +119,10 @@ class Pauses(AskHandler):
         return pause.is_on or self._has_proposed(is_on=True)
 
     def look(self, now: Instant, seen: Seen) -> list[tuple[int, Answer | None]]:
-        """Go on with all requests; return token and answer of those that have ended, None for the next
-        leader.
+        """Advance all requests; return (token, answer) of those that have ended.
 
-        The `revision` of an answer: the log entry that this request has written, 0 where it changed nothing.
+        An answer of None leaves the request to the next leader. The `revision` of an answer: the log entry
+        that this request has written, 0 if it changed nothing.
         """
         last = seen.last
         elsewhere = last.instance if not last.done and last.instance != self._own else None
@@ -144,13 +145,15 @@ class Pauses(AskHandler):
 
     def _decide(self, now: Instant, token: int, wanted: Pause, seen: Seen, elsewhere: Instance | None
                 ) -> Answer | None:
-        """Return the answer to a request, None while it waits. `elsewhere`: the other host with the
-        application."""
+        """Return the answer to a request, None while it waits.
+
+        `elsewhere`: the host that runs the application, if it is not this one.
+        """
         newest = next(reversed(self._asks.values())).wanted
         has_changed = self._proposed is not None and self._proposed.token == token
         if wanted.is_on != newest.is_on:
-            # Else each of them would undo the other as long as both wait. What is in the log counts if the
-            # other is lost.
+            # The newest request wins; otherwise a pause and a resume would keep undoing each other. An entry
+            # that this request has appended still counts if the newer request is lost.
             other = ("pause" if newest.is_on else "resume") + (f" of {newest.by}" if newest.by else "")
             code = "unknown_outcome" if has_changed else "refused"
             return Answer(code, 0, f"{OVERTAKEN}{other}".encode("ascii"))
@@ -162,7 +165,7 @@ class Pauses(AskHandler):
                 self._propose(now, token, wanted)
             return None
         if self._has_proposed(is_on=not wanted.is_on):
-            return None              # an entry that says the opposite is on its way
+            return None              # an entry with the opposite effect is not applied yet
         if wanted.is_on and elsewhere and self._is_silent(now, elsewhere):
             return _refuse(f"the cluster is paused, but {seen.runs_at}, where the application was last, does "
                            "not answer: whether that leaves it alone is not known")
@@ -171,7 +174,7 @@ class Pauses(AskHandler):
         return Answer(None, seen.pause.index if has_changed else 0, seen.runs_at.encode("ascii"))
 
     def _give_up(self) -> list[tuple[int, Answer | None]]:
-        """Pass all requests on to the next leader, but for the one whose entry that may find in its log."""
+        """Pass all requests on to the next leader, except the one whose entry may be in that leader's log."""
         proposed, self._proposed = self._proposed, None
         asks, self._asks = self._asks, {}
         return [(token, Answer("unknown_outcome", 0, None) if proposed and proposed.token == token else None)
@@ -183,13 +186,13 @@ class Pauses(AskHandler):
         if wanted.is_on:
             return has_settled and not elsewhere
         if elsewhere:
-            # It is to lead again first, unless it never does: then its application moves.
+            # That host must lead again first. A witness never leads, so its application moves instead.
             return self._core.why_unfit(elsewhere) == WITNESS
-        # A host that stops in a pause leaves its application alone, and the next leader waits for it.
+        # No resume while this host stops: it leaves its application running, and the next leader waits.
         return self._core.why_no_transfer(now, None)[0] != "stopping"
 
     def _has_proposed(self, *, is_on: bool) -> bool:
-        """Was this the last thing that this leader has appended in its term, applied or not?"""
+        """Does `is_on` match the last pause or resume that this leader appended in its term?"""
         return self._proposed is not None and self._proposed[:2] == (self._core.term, is_on)
 
     def _propose(self, now: Instant, token: int, wanted: Pause) -> None:
@@ -207,7 +210,7 @@ class Pauses(AskHandler):
             self._handovers.begin(0, host, WHY_RETURN)
 
     def _is_silent(self, now: Instant, host: Instance) -> bool:
-        # One that this leader has yet to hear may just be starting.
+        # Without an acknowledgement, count from the election: the host may just be starting.
         return now.reached((self._core.last_ack(host) or self._core.led_since).plus(SILENT_NS))
 
     def _is_carried_out(self, seen: Seen) -> bool:
@@ -217,7 +220,7 @@ class Pauses(AskHandler):
             return True
         if last.instance == self._own:
             return host is not None and host.pause == seen.pause.index and last.is_managed != seen.pause.is_on
-        # In a pause its host leads again soon, and knows, unless it can't lead.
+        # In a pause the application's host soon leads again and answers itself, unless it is a witness.
         return not seen.pause.is_on or self._core.why_unfit(last.instance) == WITNESS
 
 

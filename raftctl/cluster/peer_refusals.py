@@ -1,31 +1,33 @@
 """Why two nodes that connect refuse each other. Pure.
 
-Both sides ask `judge`, with the two hellos. Fresh nodes, and nodes that the configuration does not name, may
+Both sides call `judge`, with the two hellos. Fresh nodes, and nodes that the configuration does not name, may
 connect: what becomes of them is decided by founding (`bootstrap.py`) and joining (`membership.py`).
 
-`Memory` remembers what each instance showed of itself, and `judge_instance` refuses one that shows less: its
-data directory was restored from an old copy, or is used twice (P7). The table, instance → `Seen`, goes to the
-log on disk with the next batch: it has no sync of its own, so a crash forgets at most what came since.
-Members are never forgotten; of other instances the newest `STRANGERS` are kept, in memory alone.
+`Memory` remembers what each instance last reported, and `judge_instance` refuses an instance that reports
+less: its data directory was restored from an old copy, or is used twice (P7). The table, instance → `Seen`,
+is written to the log on disk with the next batch. It has no sync of its own, so a crash loses at most the
+changes since that batch. Members are never forgotten; of other instances the newest `STRANGERS` are kept, in
+memory only.
 
-A hello that was written just before an ack on another connection, and read after it, looks like one of a
-directory that went back: it is refused once, the next dial shows the present.
+A hello that is sent just before an ack on another connection, and read after it, looks as if its directory
+went back. It is refused once; the hello of the next dial is up to date.
 
-`PeerClusters` knows the cluster of a peer that had none when it connected. A hello shows the dialler's
-cluster, and a connection between two clusters is refused. But founders, and nodes that wait to be admitted,
-dial while they have none. So a node that adopts a cluster names it (BELONGS) on all its connections before
-any Raft message; Raft over a connection that showed no cluster is judged by that.
+`PeerClusters` knows the cluster of a peer that had none when it connected. A hello carries the dialler's
+cluster id, and a connection between two clusters is refused. But founders, and nodes that wait to be
+admitted, dial before they have an id. So a node that adopts a cluster announces it (BELONGS) on all its links
+before any Raft message. If the hello had no cluster id, Raft messages are judged by this announcement.
 
-Invariant: *no Raft message is taken from a node of another cluster.* That an instance is named by our
-configuration does not prove it: where `bootstrap` came beside a founding it may be named in both, and both
-logs begin with an entry (term 1, index 1) that is not the same.
+Invariant: *no Raft message is accepted from a node of another cluster.* Membership in this node's
+configuration is not enough: if `bootstrap` raced with a founding, both clusters may name the same instance,
+and their logs begin with different entries at term 1, index 1.
 
-`OwnRefusals` counts the peers that refuse this node's own data directory as an old copy. A peer that was not
-there when a vote or an ack was given can't know. So a node that one peer refuses twice in a row sends no Raft
-message to anybody, and takes none, until that peer lets it in: it could vote twice in a term, or elect one
-that lacks what it acknowledged. Once is not enough, as a hello that crossed a newer ack is refused though
-nothing went back. What a host says that the own committed configuration has removed does not count: all that
-this node acknowledged to it is older than the removal, and a host that is switched off takes nothing back.
+`OwnRefusals` counts the peers that refuse this node's data directory as an old copy. Only a peer that saw the
+lost vote or ack can detect that. So a node that any one peer refuses twice in a row neither sends nor accepts
+Raft messages until that peer accepts it: the node could vote twice in a term, or elect a candidate that lacks
+entries it had acknowledged. One refusal is not enough, as a hello that a newer ack has overtaken is refused
+though nothing went back. Refusals from a host that this node's committed configuration has removed are
+ignored: all that this node acknowledged to it is older than the removal, and a host that is switched off
+could never withdraw its refusal.
 """
 
 from __future__ import annotations
@@ -56,7 +58,8 @@ class Refusal(NamedTuple):
 
 REFUSAL_CODES = ("secret", "version", "level", "self", "cluster", "address", "list", "term", "instance",
                  "copy")
-# Of a node whose data directory may be an old copy: a peer remembers more of it; its own instance answers.
+# The codes for a data directory that may be a copy. "instance": a peer remembers a later state of it, or has
+# a link to it at another address. "copy": the peer runs the same instance.
 DISOWNING = ("instance", "copy")
 
 LEAPT = "no elections lead that far"
@@ -64,15 +67,16 @@ LEAPT_MEND = f"stop the node that is so far ahead; {REJOIN}"
 
 
 def judge(own: Hello, theirs: Hello) -> Refusal | None:
-    """Return why `own` refuses `theirs`, None where it does not; both sides of a connection ask it.
+    """Return why `own` refuses `theirs`, None if it does not; both sides of a connection call this.
 
-    `theirs` must be proven first if there is a secret (P8), and of a version that this node `speaks`.
+    `theirs` must be authenticated first if there is a secret (P8), and be of a version that this node
+    `speaks`.
     """
     return next(filter(None, (rule(own, theirs) for rule in _RULES)), None)
 
 
 def speaks(version: int) -> bool:
-    """Is `version` the own one or a neighbour of it? Those two understand each other."""
+    """Is `version` this node's protocol version, or one off? Adjacent versions understand each other."""
     return version >= 1 and abs(version - VERSION) <= 1
 
 
@@ -83,7 +87,7 @@ def refuse_version(version: Any) -> Refusal:
 
 def _judge_level(own: Hello, theirs: Hello) -> Refusal | None:
     if GUARDIAN in (own.role, theirs.role):
-        return None     # it sends what all levels have, and gets nothing
+        return None     # a guardian only sends messages that all levels have, and receives none
     for older, newer in ((own, theirs), (theirs, own)):
         if older.knows < newer.level:
             return Refusal("level", f"{newer.address} is at format level {newer.level}, the raftctl of "
@@ -97,7 +101,7 @@ def _judge_self(own: Hello, theirs: Hello) -> Refusal | None:
     if theirs.start_id == own.start_id:
         return Refusal("self",
                        f"{theirs.address} is this node itself; one address of the list leads back to it")
-    # In one cluster both would vote. Before there is one, the twin is nobody's old copy.
+    # In one cluster both would vote. Before there is a cluster, neither twin counts as an old copy.
     in_one_cluster = own.cluster_id == theirs.cluster_id != "" and theirs.role == PEER
     return Refusal(
         "copy" if in_one_cluster else "self",
@@ -143,28 +147,28 @@ def _judge_term(own: Hello, theirs: Hello) -> Refusal | None:
                            f"{LEAPT}; {LEAPT_MEND}")
 
 
-# The cluster comes before the level: what another cluster does has to be known, whatever release it runs.
+# The cluster comes before the level: another cluster must be detected, whatever release it runs.
 _RULES = (_judge_self, _judge_cluster, _judge_level, _judge_address, _judge_list, _judge_term)
 
 
 STRANGERS = 64
 
 # Messages whose term is on their sender's disk. A pre-vote asks for a term that no node has yet, and its
-# answer may show one that is still on its way to the disk.
+# answer may carry a term that is still on its way to the disk.
 _DURABLE_TERM = (Append, AppendReply, Install, InstallReply, Vote, VoteReply)
 _NUMBERS = struct.Struct("!QQQ")
 
 WENT_BACK = "data directory went back or is used twice"
-# A hello that a newer word of its node has overtaken looks the same, until the next dial.
+# A hello that a newer message of its node has overtaken gets this refusal too, until the next dial.
 _WENT_BACK_MEND = ("wait some seconds; if it lasts: if a copy of it runs, stop the copy; if it was restored, "
                    f"stop that node; {REJOIN}")
-# For as long as the end of a connection goes unnoticed, this is also said of a member that has moved.
+# A member that has moved gets this refusal too, until the end of its old connection is noticed.
 IS_ELSEWHERE = "its data directory is still connected at"
 IS_ELSEWHERE_MEND = f"wait some seconds; if it lasts, one of the two is a copy: stop that; {REJOIN}"
 
 
 class Seen(NamedTuple):
-    """The last that an instance showed. `acked`: the last committed index that it acknowledged; 0: none."""
+    """What an instance last reported. `acked`: the last committed index that it acknowledged; 0: none."""
 
     incarnation: int
     start_id: str
@@ -173,8 +177,8 @@ class Seen(NamedTuple):
 
 
 def judge_instance(theirs: Hello, seen: Seen | None) -> Refusal | None:
-    """Return why the data directory behind `theirs` is an old copy or used twice, by what it showed last."""
-    # A guardian speaks for a process that has ended: a later one may be there by now.
+    """Return why the data directory behind `theirs` is an old copy or used twice, judging by `seen`."""
+    # A guardian reports on a process that has exited: a later incarnation may have connected by now.
     if seen is None or theirs.role == GUARDIAN:
         return None
     if theirs.incarnation < seen.incarnation:
@@ -194,28 +198,28 @@ class Memory:
     """The last hello and term of each peer. One thread, or with locks (`peer_handshake.PeerMemory`)."""
 
     def __init__(self, kept: bytes = b"") -> None:
-        """`kept`: what `take` gave last before this start, or nothing; raises `Malformed`."""
+        """`kept`: the last result of `take` before this start, or empty; raises `Malformed`."""
         self._seen: dict[Instance, Seen] = decode(kept)
         self._members: tuple[Instance, ...] = tuple(self._seen)
         self._kept = kept
-        # The last committed index that each acknowledged, added to its `Seen` where that is read.
+        # The last committed index that each instance acknowledged; `_known` merges it into the `Seen`.
         self._acked: dict[Instance, int] = {instance: seen.acked for instance, seen in self._seen.items()}
         self._homes: dict[Instance, str] = {}
-        # Address → the instance that answers the own dials there, "" for none; missing: not known yet.
+        # Address → the instance that answers this node's dials there, "" for none; missing: not known yet.
         self._answers: dict[str, Instance] = {}
         # Why nobody may connect to this node now (`moved_or_copied_node.FormerAddress`); "": all may.
         self.closed = ""
 
     def judge(self, own: Hello, theirs: Hello) -> Refusal | None:
-        """Return why `own` refuses `theirs`; else remember what `theirs` shows."""
+        """Return why `own` refuses `theirs`; otherwise remember the hello `theirs`, and return None."""
         if self.closed and not own.expected_address:
             return Refusal("address", f"{own.address}: {self.closed}")
         refusal = (judge(own, theirs) or judge_instance(theirs, self._known(theirs.instance))
                    or self._judge_place(own, theirs))
-        if refusal is None and theirs.start_id:       # a guardian has none: it is no process of its node
+        if refusal is None and theirs.start_id:       # a guardian has none, and is not remembered
             self._shook_hands(theirs)
             if own.expected_address:
-                # Now, not when the node hears of it: a copy may come in the same instant.
+                # Recorded now, not in the node's next turn: a copy may connect at the same moment.
                 self.dialled(own.expected_address, theirs.instance)
         return refusal
 
@@ -224,24 +228,24 @@ class Memory:
         self._homes = {member.instance: member.address for member in configuration.members}
 
     def dialled(self, address: str, instance: Instance) -> None:
-        """Note who answers at `address`, "" for nobody."""
+        """Note which instance answers at `address`, "" for nobody."""
         self._answers[address] = instance
 
     def disconnected(self, address: str) -> None:
-        """Note that a connection to `address` has ended. Who answers there now, only the next dial shows."""
+        """Note that a connection to `address` has ended. Only the next dial shows who answers there."""
         self._answers.pop(address, None)
 
     def dials_only(self, addresses: tuple[str, ...]) -> None:
-        """Forget who answers elsewhere: nobody will say when that ends. In a turn only."""
+        """Forget the answers from all other addresses, as nothing updates them any more. In a turn only."""
         self._answers = {address: self._answers[address] for address in addresses if address in self._answers}
 
     def _judge_place(self, own: Hello, theirs: Hello) -> Refusal | None:
-        """Return why a member with another address than the configuration's is not let in (yet)."""
+        """Return why a member with another address than the configuration's is not accepted (yet)."""
         home = self._homes.get(theirs.instance)
         if home is None or theirs.role == GUARDIAN:
             return None
         answers = dict(self._answers)
-        # It may have moved before, and that is not recorded yet.
+        # Check all addresses, not just `home`: the member may have made an earlier, unrecorded move.
         there = [address for address, instance in answers.items()
                  if instance == theirs.instance and address != theirs.address]
         if there:
@@ -275,9 +279,9 @@ class Memory:
             self._seen[instance] = seen._replace(term=max(term, seen.term))
 
     def acknowledged(self, acknowledged: Iterable[tuple[Instance, int]]) -> None:
-        """Note of each instance that all up to an index is committed, and on its disk by its own word.
+        """Note, per instance, the highest committed index that it has acknowledged as durable.
 
-        Only committed entries: a newer leader may have it truncate the rest.
+        Only committed entries count: a newer leader may make the instance truncate the rest.
         """
         known = self._acked
         for instance, index in acknowledged:
@@ -285,10 +289,10 @@ class Memory:
                 known[instance] = index
 
     def take(self, members: tuple[Instance, ...], *, committed: bool) -> bytes | None:
-        """Return the bytes to go with the batch that is written now, None where they are there already.
+        """Return the encoded table to write with the present batch, None if it is unchanged.
 
-        `members` of the newest configuration are kept; others are forgotten once that is `committed`, as it
-        may yet be taken back.
+        `members` of the newest configuration are kept; others are forgotten only once that configuration is
+        `committed`, as it may be rolled back until then.
         """
         keep = members if committed else tuple(dict.fromkeys(self._members + members))
         self._members = keep
@@ -300,7 +304,7 @@ class Memory:
 
 
 def encode(table: dict[Instance, Seen]) -> bytes:
-    """Return incarnation, term, acknowledged index (u64 each), instance and start id of each, one by one."""
+    """Return incarnation, term, acknowledged index (u64 each), instance and start id for each row."""
     parts = []
     for instance, seen in table.items():
         parts.append(_NUMBERS.pack(seen.incarnation, seen.term, seen.acked))
@@ -309,7 +313,7 @@ def encode(table: dict[Instance, Seen]) -> bytes:
 
 
 def decode(data: bytes) -> dict[Instance, Seen]:
-    """Return the table that `encode` wrote; raise `Malformed` where it is none."""
+    """Return the table that `encode` wrote; raise `Malformed` for anything else."""
     table: dict[Instance, Seen] = {}
     offset = 0
     while offset < len(data):
@@ -331,7 +335,7 @@ def _take_word(data: bytes, offset: int) -> tuple[str, int]:
     return word.decode("ascii"), end
 
 
-# Connections of others that may have begun before their cluster; beyond it they must dial again.
+# The limit on peers that connected before they had a cluster; any further one must dial again.
 LIMIT = 64
 
 
@@ -340,18 +344,18 @@ class PeerClusters:
 
     def __init__(self, cluster_id: str) -> None:
         self._announced: dict[str, tuple[int, int, str]] = {}    # instance → connection, its cluster
-        # A node that had a cluster at its start has shown it in each of its hellos.
+        # A node that had a cluster at its start has sent its id in each of its hellos.
         self._must_announce = not cluster_id
         self._members: dict[str, None] = {}      # instances that a configuration named since the start
 
     def announce(self, ports: Ports, cluster_id: str, addresses: Iterable[Address]) -> None:
-        """Name the own cluster on the own connections: as they come up, and as the node adopts it."""
+        """Send BELONGS with this node's cluster id: on each new link, and on all when it adopts a cluster."""
         if self._must_announce and cluster_id:
             for address in addresses:
                 ports.send(address, BELONGS, cluster_id.encode("ascii"), True)
 
     def receive(self, hello: Hello, body: bytes) -> None:
-        """Take a BELONGS frame of the dialler of this connection. After a `PeerFault` it dials again."""
+        """Handle a BELONGS frame of this connection's dialler. After a `PeerFault` that peer dials again."""
         if hello.cluster_id:
             return
         if hello.instance not in self._announced and len(self._announced) >= LIMIT:
@@ -375,20 +379,21 @@ class PeerClusters:
 
 
 def read_cluster_id(body: bytes) -> str:
-    """Return the cluster that WELCOME or BELONGS names; raise `PeerFault` where it is none."""
+    """Return the cluster that WELCOME or BELONGS names; raise `PeerFault` if it is malformed."""
     cluster_id = body.decode("ascii", "replace")
     if not messages.is_id(cluster_id):
         raise PeerFault(f"a cluster id of {len(body)} bytes that is none")
     return cluster_id
 
 
+# After this many refusals in a row by one peer, this node stops taking part in Raft.
 TIMES = 2
-# Of so many removed hosts it is remembered that they have no say.
+# The number of removed hosts that are remembered, so that their refusals are ignored.
 REMOVED_LIMIT = 64
 
 
 class OwnRefusals:
-    """The peers that refuse this node as an old copy of itself, by its own dials. In a turn only.
+    """The peers that refuse this node as an old copy of itself when it dials them. In a turn only.
 
     `by`: the addresses of those that did so `TIMES` in a row. While there are any, this node is silent.
     """
@@ -401,7 +406,7 @@ class OwnRefusals:
 
     @property
     def why(self) -> str:
-        """Return why this node must not lead, "" where it may."""
+        """Return why this node must not lead, "" if it may."""
         return f"{self.by[0]} remembers more than this node has" if self.by else ""
 
     def accepted(self, address: str) -> None:
@@ -410,7 +415,7 @@ class OwnRefusals:
         self._look()
 
     def moved(self, former: str, address: str) -> None:
-        """Note that the peer at `former` is at `address` now: its word goes along."""
+        """Note that the peer at `former` is at `address` now: its count of refusals moves with it."""
         if former != address and former in self._refusals:
             self._refusals[address] = self._refusals.pop(former)
             self._look()
@@ -426,7 +431,7 @@ class OwnRefusals:
                         if count >= TIMES and address not in self._removed)
 
     def refused(self, address: str) -> tuple[Decision, ...]:
-        """Note that the peer at `address` calls this node an old copy; return news for the log."""
+        """Note that the peer at `address` refuses this node as an old copy; return the decisions to log."""
         known, self._refusals[address] = self.by, self._refusals.get(address, 0) + 1
         self._look()
         if self.by == known:

@@ -5,23 +5,27 @@ from __future__ import annotations
 from raftctl.base.instants import Instant
 from raftctl.base.quantities import DAY, SECOND
 
-# Of the log in memory between two snapshots; the log begins behind the older, so it has about twice as much.
+# Bytes of log between two snapshots. The log is kept from the older snapshot on, so about twice as much is in
+# memory.
 LOG_BYTES = 8 << 20
-# At least this part of the store's bytes: a large one is not written again for each few of its keys.
+# The log must also grow by the store's size divided by this, so that a large store is not rewritten often.
 STORE_SHARE = 4
-# Without many writes, so that old entries are not read for ever at each start.
+# With few writes a snapshot is still taken this often, so that old entries are not read at every start.
 EVERY_NS = DAY
-# A lost snapshot for which there was no room is tried again after this: without one the next start refuses.
+# Retry interval if the disk had no room to replace a lost snapshot: without one the next start is refused.
 AGAIN_NS = 10 * SECOND
 
 
 class SnapshotSchedule:
-    """In a turn only. `begin` follows a true `is_due`, `end` follows each `begin`."""
+    """Decides when a snapshot is due. In a turn only.
+
+    `begin` follows a true `is_due`, `end` follows each `begin`.
+    """
 
     def __init__(self, log_bytes: int = LOG_BYTES) -> None:
         self._log_bytes = log_bytes
         self._applied = 0                      # bytes since the last snapshot was begun
-        self._enough = log_bytes               # of them, for the next
+        self._enough = log_bytes               # bytes that make the next one due
         self._last: Instant | None = None
         self._is_taking = False
         self._is_lost = self._replaces_lost = self._waits = False
@@ -31,7 +35,7 @@ class SnapshotSchedule:
         self._applied += size
 
     def restart(self) -> None:
-        """The store became a snapshot of the leader's, which is on the disk already."""
+        """Note that the leader's snapshot has replaced the store; it is on the disk already."""
         self._applied = 0
 
     def lost(self) -> None:
@@ -40,7 +44,7 @@ class SnapshotSchedule:
 
     @property
     def is_near(self) -> bool:
-        """Is `is_due` worth asking, by what was applied alone? Asked after each write."""
+        """Has enough been applied to make a call of `is_due` worthwhile? Checked after each write."""
         return self._applied >= self._enough and not self._is_taking
 
     def is_due(self, now: Instant, store_bytes: int) -> bool:
@@ -57,8 +61,11 @@ class SnapshotSchedule:
         self._is_taking, self._is_lost, self._applied, self._last = True, False, 0, now
 
     def end(self, *, is_made: bool) -> None:
-        """The snapshot is durable, or could not be made: then the next is tried after as many bytes, and one
-        that replaces a lost one after `AGAIN_NS`."""
+        """Note that the snapshot is durable, or has failed.
+
+        A failed one is retried after the usual number of bytes, or after `AGAIN_NS` if it replaces a lost
+        one.
+        """
         self._is_taking, self._waits = False, not is_made
         if self._replaces_lost and not is_made:
             self._is_lost = True

@@ -3,12 +3,12 @@
 Each hour the leader appends a COMPARISON entry. Every member takes an image of its store as of that entry,
 has its digest computed outside of the turn, and sends it to all others. Equal logs make equal stores. Where
 two digests differ, a host has altered data in memory or on disk, or raftctl has a fault. Only members that
-run the same release are compared. Another release may make another store of the same entries, by a fault or
-its mend, and no host is to end for that during an upgrade.
+run the same release are compared. Another release may build a different store from the same entries, through
+a bug or its fix, and that must not stop a node during an upgrade.
 
-Only a majority can tell who is wrong. Invariant: *a node ends itself only where a majority of the voters is
-connected, and holds one and the same other store.* All of that majority go on, so the cluster has its quorum.
-Without one nobody ends, as any of them may hold the right data.
+Only a majority can tell which store is wrong. Invariant: *a node exits only if a majority of the voters is
+connected, and holds one and the same other store.* That whole majority keeps running, so the cluster keeps
+its quorum. Without such a majority no node exits, as any of them may hold the right data.
 
 etcd compares in a similar way (https://etcd.io/docs/v3.5/op-guide/data_corruption/).
 """
@@ -59,7 +59,7 @@ class Drift(NamedTuple):
     """The stores of the members `others` were found to differ from this node's, last as of entry `index`.
 
     `agreeing`: the members that hold one and the same store and have a majority of the voters among them; ()
-    where there are none, or not all digests have come.
+    if there are none, or not all digests have come.
     """
 
     index: int
@@ -75,11 +75,11 @@ class StoreComparison:
         self._own, self._send, self._every = own, send, every
         self._since: Instant | None = None               # the last comparison, or the start
         self._digests: dict[Instance, Digest] = {}
-        self.is_busy = False                             # is the digest of the own store being computed?
+        self.is_busy = False                             # is the digest of this node's store being computed?
         self.drift: Drift | None = None
 
     def is_due(self, now: Instant, *, leads: bool) -> bool:
-        """Is this node to append a COMPARISON entry now? Asked every few seconds."""
+        """Is this node to append a COMPARISON entry now? Called at least once a second."""
         self._since = self._since or now
         if not leads or now.since(self._since) < self._every:
             return False
@@ -94,26 +94,26 @@ class StoreComparison:
     def own_frame(self) -> tuple[int, bytes] | None:
         """Return kind and body of the frame with this node's last digest, for a peer that has just connected.
 
-        It may have been away when the others compared.
+        The peer may have been away when the others compared.
         """
         digest = self._digests.get(self._own)
         return (STORE_DIGEST, encode_digest(digest)) if digest else None
 
     def digested(self, digest: Digest) -> None:
-        """Take the digest of the own store, and send it to all."""
+        """Record the digest of this node's store, and send it to all."""
         self._digests[self._own], self.is_busy = digest, False
         self._send(STORE_DIGEST, encode_digest(digest))
 
     def heard(self, member: Instance, body: bytes) -> None:
-        """Take a STORE_DIGEST frame of a member that runs this release; raises `PeerFault`."""
+        """Handle a STORE_DIGEST frame of a member that runs this release; raises `PeerFault`."""
         self._digests[member] = read_digest(body)
 
     def look(self, configuration: Configuration, connected: Collection[Instance]) -> bool:
-        """Compare the digests that are known; return whether that gives another `drift` than before.
+        """Compare the digests that are known; return whether `drift` has changed.
 
-        Those of members that are not `connected` count for no majority: it could not go on without this node.
-        Digests as of other entries say nothing: a difference stands until an equal digest disproves it, or
-        its member is replaced.
+        Members that are not `connected` count towards no majority, as the cluster could not rely on them once
+        this node exits. Digests as of other entries are ignored: a difference stands until an equal digest
+        disproves it, or its member is replaced.
         """
         members, before = [member.instance for member in configuration.members], self.drift
         self._digests = {member: self._digests[member] for member in members if member in self._digests}
@@ -126,7 +126,7 @@ class StoreComparison:
         silent = [member for member in before.others if member in members and member not in checksums
                   ] if before else []
         if differing:
-            # Those who agreed may have gone on to the next entry already.
+            # The members that agreed may have moved on to the next entry already.
             seen = before.agreeing if before and before.index == own.index else ()
             there = {member: checksum for member, checksum in checksums.items()
                      if member == self._own or member in connected}
@@ -138,16 +138,14 @@ class StoreComparison:
         return self.drift != before
 
     def why_end(self, configuration: Configuration) -> str:
-        """Return why this node must end: a majority of the voters hold one and the same other store; else "".
-        """
+        """Return why this node must exit (a majority of the voters agree on another store), or ""."""
         if self.drift is None or not self.drift.agreeing or self._own in self.drift.agreeing:
             return ""
         return (f"the store of this node differs, as of entry {self.drift.index}, from the one that a "
                 f"majority holds, {_names(self.drift.agreeing, configuration)}")
 
     def decisions(self, configuration: Configuration) -> tuple[Decision, ...]:
-        """Return what is to be logged of `drift`, where this node goes on; () where there is none any more.
-        """
+        """Return the log lines about `drift` for a node that keeps running; () if there is no drift."""
         if self.drift is None:
             return ()
         index, others, agreeing = self.drift

@@ -1,8 +1,8 @@
-"""How the messages of a node find the connection to their receiver. Pure.
+"""Routes the messages of a node to the link of their receiver. Pure.
 
-Two nodes have two connections: each sends over the one that it has dialled, and only reads from the other.
-A message without a connection is lost. Raft repeats its own; the client of a lost answer hears at its time
-limit, or when the leader changes, that the outcome is unknown.
+Two nodes have two connections: each sends over the one that it has dialled, and only reads from the other. A
+message without a connection is lost. Raft resends its messages; a client whose answer is lost is told at its
+time limit, or when the leader changes, that the outcome is unknown.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftctl.raft.inputs import LEADER, View
 from raftctl.raft.messages import Instance, Message
 from raftctl.raft.wire_format import encode_message
 
-# Raft messages up to this size overtake bulk, as a late heartbeat would cause an election. Appends with
+# Raft messages up to this size overtake bulk data, as a late heartbeat would cause an election. Appends with
 # entries keep their order: a peer refuses one that has overtaken another, and would get both again.
 URGENT_BYTES = 512
 
@@ -28,15 +28,16 @@ class Transport:
 
     def __init__(self, own_address: str, send: Callable[[Address, int, bytes, bool], bool],
                  reached: dict[str, Reached], own_refusals: OwnRefusals) -> None:
-        """`send` as in `Ports`; `reached`: own dials that are up, by address."""
+        """`send` as in `Ports`; `reached`: the links that are up, by address."""
         self._own, self._send, self._reached, self._own_refusals = own_address, send, reached, own_refusals
         self._members: dict[Instance, Address] = {}      # where each instance was reached
         self._last: tuple[Message | None, bytes] = None, b""
 
     def link_up(self, address: str, found: Reached) -> None:
-        """Note that the own connection to `address` is up.
+        """Note that the link to `address` is up.
 
-        If a member has moved, the end of its former connection may come later, and counts no more.
+        If the member has moved, its previous link is dropped here, so that a later `link_down` for that link
+        has no effect.
         """
         self._reached.pop(self.place(found.hello.instance) or "", None)
         self._reached[address] = found
@@ -52,12 +53,12 @@ class Transport:
         self._members = {found.hello.instance: parse(address) for address, found in self._reached.items()}
 
     def place(self, instance: Instance) -> str | None:
-        """Return the address where `instance` is reached, None where it is not."""
+        """Return the address where `instance` is reached, None if it is not."""
         address = self._members.get(instance)
         return None if address is None else str(address)
 
     def leader_address(self, view: View) -> str | None:
-        """Return where the leader is now; the configuration may not have it yet."""
+        """Return the leader's present address, which the configuration may not have yet."""
         if view.role == LEADER:
             return self._own
         return view.leader and self.place(view.leader) or view.leader_address
@@ -76,7 +77,7 @@ class Transport:
         self._send(address, RAFT, body, len(body) <= URGENT_BYTES and not getattr(message, "entries", ()))
 
     def to_all(self, kind: int, body: bytes) -> None:
-        """Send a frame that is in no hurry to all nodes that are connected."""
+        """Send a non-urgent frame to all nodes that are connected."""
         for address in self._reached:
             self.to(address, kind, body, urgent=False)
 

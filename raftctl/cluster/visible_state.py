@@ -22,12 +22,12 @@ from raftctl.store.takeover_record import Pause
 LOG_TO_COME = "waiting for the log of its cluster"
 
 
-# The fields of an `ipc.FENCE` message where no host is to be switched off.
+# The fields of an `ipc.FENCE` message when no host is to be switched off.
 NO_FENCE: dict[str, Any] = {"term": 0, "record": 0, "member": "", "reason": ""}
 
 
 class SilentHost(NamedTuple):
-    """The host that the fence hook is to switch off. `record`: under which its work is open.
+    """The host that the fence hook is to switch off. `record`: the index of its open takeover record.
 
     `address`: "" for a former member, of which only its `instance` is known.
     """
@@ -45,8 +45,9 @@ class SilentHost(NamedTuple):
 class Wait(NamedTuple):
     """Why a leader is no LEADER to users yet, and until when at most (None: it is not known).
 
-    `is_long`: by the work of a host, not just for an entry to be applied. `needs_proof`: only proof that this
-    work has ended ends the wait. `silent`: the host that the fence hook is to switch off.
+    `is_long`: the wait is for the work of a host, not just for an entry to be applied. `needs_proof`: the
+    wait ends only with proof that this work has ended. `silent`: the host that the fence hook is to switch
+    off.
     """
 
     reason: str
@@ -57,17 +58,17 @@ class Wait(NamedTuple):
 
 
 class Shown(NamedTuple):
-    """The state of the node for other threads, swapped whole. `founding`: as `Hello` shows it.
+    """The state of the node for other threads, swapped whole. `founding`: as in `Hello`.
 
-    `wait`: why a leader is no LEADER yet (P6); `record`, `allows_processes`: `index` and the same of
-    `wait_for_former_application.Verdict`. `join_refusal`: why a cluster does not admit this node, where
-    waiting alone does not help; else "". `joining`: the request of a node to leave its cluster for
-    another; its handshakes are `shown_as` that. `has_begun`: this leader's `leader` hook has succeeded, or
-    there is none; `hook_failed`: it failed, and this host is unfit to lead. `cluster_state`, `key_count`: as
-    in `Hello`; `other_clusters`: those of listed hosts. `level`: the format level; `next_level`: the one that
-    all members know and that `upgrade --finish` would raise it to, 0 for none. `moving`: as of
-    `FormerAddress.refusal`; `refused_by`: as of `OwnRefusals.by`. `pause`: the last one that is applied;
-    `runs_at`: the host of the open takeover record, "" where none is open.
+    `wait`: why a leader is not LEADER yet (P6). `record`, `allows_processes`: `index` and `allows_processes`
+    of `wait_for_former_application.Verdict`. `join_refusal`: why a cluster does not admit this node, if
+    waiting alone does not help; otherwise "". `joining`: this node's request to leave its cluster for
+    another; `shown_as` builds its hellos from that. `has_begun`: this leader's `leader` hook has succeeded,
+    or there is none. `hook_failed`: the hook failed, and this host is unfit to lead. `cluster_state`,
+    `key_count`: as in `Hello`. `other_clusters`: the other clusters of listed hosts. `level`: the format
+    level. `next_level`: the level that all members know and that `upgrade --finish` would raise it to, 0 for
+    none. `moving`: `FormerAddress.refusal`. `refused_by`: `OwnRefusals.by`. `pause`: the last pause or resume
+    applied. `runs_at`: the host of the open takeover record, "" if none is open.
     """
 
     view: View
@@ -98,7 +99,7 @@ class Shown(NamedTuple):
     runs_at: str = ""
 
     def renewed(self, view: View) -> Shown:
-        """Return this with the lease of `view`, where that goes on; a new one is shown with all else."""
+        """Return a copy with `view` if that renews the present lease; a new lease needs a new `Shown`."""
         goes_on = view.term == self.view.term and self.view.lease_end != LONG_AGO
         return self._replace(view=view) if goes_on else self
 
@@ -115,7 +116,7 @@ class Shown(NamedTuple):
         if self.wait is None or self.wait.silent is None or not self.wait.silent.address:
             return NO_FENCE
         record, _, address = self.wait.silent
-        # Not the reason of the wait: that changes with words of other hosts, and would begin the script anew.
+        # Not `wait.reason`: that changes with messages from other hosts, which would restart the script.
         return {"term": self.view.term, "record": record, "member": address,
                 "reason": f"the application of {address} may still run"}
 

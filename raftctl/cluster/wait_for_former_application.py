@@ -1,17 +1,17 @@
 """How long a new leader waits for the former application to end, before it is LEADER to users (P6).
 
 The last takeover record names the host whose application may run. `Takeover` waits for the work of that host,
-and says which record to propose and under which one the `leader` hook may start. Elections, store and reads
-never wait for any of it. Pure. The record is in `store/takeover_record.py`; what runs on this host its
-guardian knows (`guardian/application_end.py`); a leader that hands over by will is in
+and decides which record to propose and under which one the `leader` hook may start. Elections, store and
+reads never wait for any of it. Pure. The record is in `store/takeover_record.py`; the guardian tracks what
+runs on this host (`guardian/application_end.py`); a voluntary hand-over is in
 `end_application_then_transfer.py`.
 
-A host that gives no sign of life can't say that its work has ended. So `Takeover` names it to the fence hook
-(`guardian/fence.py`). That hook's success, or an operator's word, counts as that of the host itself.
+A silent host can't report that its work has ended. So `Takeover` names it to the fence hook
+(`guardian/fence.py`). That hook's success, or an operator's `fence confirm`, counts as the host's own report.
 
 While operators have paused the cluster (`pause.py`), no leader begins an application, and none waits for its
-end. The silence of its host proves nothing then, nor after that, until this host says that its application
-ends with the lease again: `Record.is_managed`.
+end. The silence of the application's host proves nothing during the pause, nor after it until that host
+reports that its application ends with the lease again: `Record.is_managed`.
 
 `leader_and_application.py` carries out each `Verdict`, and passes on what the guardian reports of this host
 (`HostWork`).
@@ -36,30 +36,31 @@ from raftctl.raft.messages import Instance
 from raftctl.store import takeover_record
 from raftctl.store.takeover_record import Pause, Record, encode_done, encode_managed, encode_open
 
-# One of three GOES_ON may be lost.
+# How long a GOES_ON stays valid: long enough that one of three may be lost.
 GOES_ON_LASTS_NS = 1_700_000_000
-# A host whose guardian lives would have said three words by then, and its node have acknowledged many
-# heartbeats. Switching it off can't be taken back, so nothing less counts as silence.
+# In this time a live guardian would have sent three messages, and its node acknowledged many heartbeats.
+# Switching a host off can't be undone, so no shorter time counts as silence.
 SILENT_NS = GOES_ON_LASTS_NS
-# On a host that is short of memory or processors Python was seen to need more than 3 s to start: five times
-# that. It is no longer than a hook may take, and is waited out only where that process never speaks.
+# How long a LEFT_BEHIND stays valid: five times the 3 s and more that Python was seen to need to start on a
+# host short of memory or processors. This is no longer than a hook may take, and a leader waits the whole
+# time only if the next process never reports.
 LEFT_BEHIND_LASTS_NS = 15_000_000_000
-# No Python starts, reads its files and connects sooner: a word that comes earlier is still the dead
-# guardian's.
+# No new Python process can start, read its files and connect in less time. So a GOES_ON that follows
+# LEFT_BEHIND sooner still comes from the dead guardian.
 NEXT_PROCESS_NS = 30_000_000
-# A leader that waits looks so often; after a longer gap it was deaf (SIGSTOP, a busy host), and may have
-# missed words: it does not take that for silence before the next one would have come.
+# A waiting leader polls every `LOOK_EVERY_NS`. After a gap of more than `DEAF_NS` (SIGSTOP, a busy host) it
+# may have missed messages, so it waits `NEXT_WORD_NS` for the next one before it takes a host for silent.
 LOOK_EVERY_NS = 100_000_000
 DEAF_NS = 250_000_000
 NEXT_WORD_NS = 700_000_000
-# The last record where no application has ever begun.
+# Stands for the last record if no application has ever begun.
 NO_RECORD = Record(0, 0, "", 0, 0, done=True)
 
 
 class RemoteWork(NamedTuple):
-    """The work of another host under record `index`, which may go on until `until`.
+    """The work of another host under record `index`, which may continue until `until`.
 
-    `left`: when its node said that its guardian is gone (LEFT_BEHIND); None: the last word was GOES_ON.
+    `left`: when its node reported that its guardian is gone (LEFT_BEHIND); None if GOES_ON came last.
     """
 
     index: int
@@ -70,8 +71,8 @@ class RemoteWork(NamedTuple):
 class Leadership(NamedTuple):
     """The leadership of this node. `since`: its election; `is_ready`: its no-op is applied.
 
-    `is_fit`: it has the lease and does not stop. `gives_way`: why it is no LEADER by its own will, or "".
-    `pause`: the last one that is applied.
+    `is_fit`: it has the lease and is not stopping. `gives_way`: why it chooses not to be LEADER, or "".
+    `pause`: the last pause or resume applied.
     """
 
     term: int
@@ -85,12 +86,12 @@ class Leadership(NamedTuple):
 class Verdict(NamedTuple):
     """The answer of `Takeover.look`.
 
-    `waits`: why a leader is no LEADER to users yet, `until` when at most (None: not known). `index`: the open
-    record under which this host may take its virtual addresses, and start the `leader` hook if that
-    `allows_processes`; 0: it must not. `propose`: the body of a TAKEOVER entry, None for no proposal.
-    `report`: the record whose own work is over, which the leader is to be told; 0: none. `due`: when to ask
-    again. `needs_proof`: only proof that the other host's work has ended ends the wait. `fence`: the open
-    record whose host the fence hook is to switch off; 0: none.
+    `waits`: why a leader is not LEADER to users yet; `until`: the latest end of that wait (None: not known).
+    `index`: the open record under which this host may take its virtual addresses, and start the `leader` hook
+    if the record `allows_processes`; 0: it must not. `propose`: the body of a TAKEOVER entry, None for no
+    proposal. `report`: this host's record whose finished work is to be reported to the leader; 0: none.
+    `due`: when to call again. `needs_proof`: the wait ends only with proof that the other host's work has
+    ended. `fence`: the open record whose host the fence hook is to switch off; 0: none.
     """
 
     waits: str = ""
@@ -110,7 +111,7 @@ class Takeover:
     def __init__(self, own: Instance, delay: int, name: Callable[[Instance], str], *,
                  needs_proof: bool = False,
                  last_ack: Callable[[Instance], Instant | None] = lambda instance: None) -> None:
-        """`delay`: the own `takeover delay` in ns. `name` returns what people call an instance.
+        """`delay`: this node's `takeover delay` in ns. `name` returns the display name of an instance.
 
         `needs_proof`: no silence, however long, means that the work of another host has ended.
         `last_ack` returns when this leader had the last acknowledgement of an instance, None for never.
@@ -123,16 +124,17 @@ class Takeover:
         self._asked: tuple[int, int, int, bytes | None] = (0, 0, 0, None)
         self._remote_work: dict[Instance, RemoteWork] = {}
         self._ended: dict[Instance, int] = {}
-        self._term = 0               # in which this node leads, 0: it follows
+        self._term = 0               # the term in which this node leads; 0 on a follower
         # The term in which the host of a record was proved to be off, and that record. A later leader needs
-        # new proof: meanwhile that host may have come back, and gone on under the same record.
+        # new proof: meanwhile that host may have come back, and continued under the same record.
         self._off = (0, 0)
         self._reported = (0, LONG_AGO)
-        # The term of the last look of a waiting leader, when it was, and since when it was never deaf.
+        # For a waiting leader: the term and time of its last poll, and since when it has polled without a
+        # gap.
         self._looked: tuple[int, Instant, Instant] = (0, LONG_AGO, LONG_AGO)
 
     def heard(self, now: Instant, instance: Instance, body: bytes) -> None:
-        """Take an OUTGOING frame of a member, or of its guardian, about its own host; raises `PeerFault`."""
+        """Handle an OUTGOING frame of a member or its guardian about its own host; raises `PeerFault`."""
         word, index = read_word(body)
         if word == ENDED:
             self._ended[instance] = max(self._ended.get(instance, 0), index)
@@ -140,7 +142,7 @@ class Takeover:
             return
         before = self._remote_work.get(instance, RemoteWork(0, LONG_AGO))
         if index < before.index:
-            return           # overtaken by words about a later record
+            return           # overtaken by messages about a later record
         if word == LEFT_BEHIND:
             self._remote_work[instance] = RemoteWork(index, now.plus(LEFT_BEHIND_LASTS_NS), left=now)
         elif index > before.index or before.left is None or now.since(before.left) >= NEXT_PROCESS_NS:
@@ -162,7 +164,7 @@ class Takeover:
     def left_behind(self, last: Record) -> int:
         """Return the record of the work that a dead guardian leaves behind on this host; 0: there is none.
 
-        A guardian says that work is open before it begins it.
+        A guardian reports work as open before it starts that work, so the state NONE means that nothing runs.
         """
         host = self.host
         if host is not None and host.state == NONE:
@@ -182,7 +184,7 @@ class Takeover:
             return Verdict("its first entry is not applied yet")
         is_active = leadership.is_fit and not leadership.gives_way
         if is_active and last.term == leadership.term:
-            self._told = max(self._told, last.index)       # opened just now: its hook begins, nothing is over
+            self._told = max(self._told, last.index)       # just opened: its work is to begin, not over
         done = encode_done(last.index) if self._is_over(last) else None
         end = self._wait_end(now, last, leadership) if self._granted != leadership.term else None
         lacks_proof = self.awaits(last, leadership.term) and self._lacks_proof(last)
@@ -206,7 +208,8 @@ class Takeover:
             return Verdict()
         if self.host.has_work:
             return Verdict(propose=self._once(leadership, last, self._open(self.host, 0)))
-        # The work of another host counts as ended. No record replaces its own, which a pause would keep open.
+        # The other host's work counts as ended. Close its record: none replaces it, and a pause would keep it
+        # open.
         return Verdict(propose=self._once(leadership, last, None if last.done else encode_done(last.index)))
 
     def _open(self, host: HostWork, delay: int) -> bytes:
@@ -215,20 +218,20 @@ class Takeover:
         return encode_open(self._own, max(own, host.delay, delay), host.limit)
 
     def _extension(self, last: Record) -> bytes | None:
-        """Return an entry that extends the own open record, if its work may take longer by now."""
+        """Return an entry that extends this host's open record, if its work may take longer by now."""
         if self.host is None or self.host.limit <= last.limit:
             return None
         return self._open(self.host, last.delay)
 
     def _managed(self, last: Record, pause: Pause) -> bytes | None:
-        """Return an entry that the work under the own record ends with the lease again, if that is news."""
+        """Return the entry that marks this host's record `is_managed` again after a pause, if that is due."""
         host = self.host
         if last.is_managed or pause.is_on or host is None or host.pause != pause.index:
             return None
         return encode_managed(last.index, pause.index)
 
     def _follow(self, now: Instant, last: Record) -> Verdict:
-        """As a follower, tell the leader that the own work is over, until the record says so."""
+        """As a follower, tell the leader that this host's work is over, until the record says so."""
         if not self.is_own(last) or not self._is_over(last):
             return Verdict()
         index, again = self._reported
@@ -239,7 +242,7 @@ class Takeover:
         return Verdict(due=again)
 
     def is_own(self, last: Record) -> bool:
-        """Is it the open record of this host?"""
+        """Is `last` the open record of this host?"""
         return not last.done and last.instance == self._own
 
     def awaits(self, last: Record, term: int) -> bool:
@@ -247,13 +250,13 @@ class Takeover:
         return not last.done and last.instance != self._own and self._granted != term
 
     def _lacks_proof(self, last: Record) -> bool:
-        """May the work under the open record go on, however long its host is silent?"""
+        """May the work under the open record continue, however long its host is silent?"""
         return self._needs_proof or not last.is_managed
 
     def _to_fence(self, now: Instant, last: Record, leadership: Leadership, *, is_late: bool) -> int:
         """Return the open record of another host that gives no sign of life; 0: there is none.
 
-        `is_late`: the host has had all the time that its work may take, so it is no matter what it says.
+        `is_late`: the host has had all the time that its work may take, so its messages no longer count.
         """
         if not self.awaits(last, leadership.term) or self._is_over(last):
             return 0
@@ -272,7 +275,7 @@ class Takeover:
             return True
         if last.instance != self._own or self.host is None or self.host.state != NONE:
             return False
-        # Under a record of which this guardian was never told, nothing has begun.
+        # Nothing can have started under a record that this guardian was never told of.
         return last.index <= self.host.ended or self._told < last.index
 
     def _may_have_begun(self, last: Record) -> bool:
@@ -290,9 +293,10 @@ class Takeover:
         return left_end if end is None else later(end, left_end)
 
     def _left_elsewhere(self, now: Instant, last: Record) -> tuple[Instant, Instance] | None:
-        """Return until when, and on which host, work may go on under a record that is not the last one.
+        """Return until when, and on which host, work may continue under a record that is not the last one.
 
-        A leader that had just started could not know of it, and has opened the next record beside it.
+        A leader that had just started could not know of that work, and has opened the next record while it
+        ran.
         """
         return max([(work.until, instance) for instance, work in self._remote_work.items()
                     if instance != self._own and not now.reached(work.until)
@@ -308,7 +312,7 @@ class Takeover:
         if not now.reached(end):
             return end
         if last.instance == self._own and self.host and self.host.state == OPEN:
-            return None if now.reached(most) else most       # its own guardian says that it goes on
+            return None if now.reached(most) else most       # the guardian reports that it still runs
         index, until, _ = self._remote_work.get(last.instance, RemoteWork(0, now))
         if index != last.index or now.reached(until) or now.reached(most):
             return None
@@ -317,7 +321,7 @@ class Takeover:
     def _silence_counts_from(self, now: Instant, leadership: Leadership, delay: int) -> Instant:
         """Return from when on the silence of a host means that its work has ended.
 
-        That is `delay` after the election, and later where this node was deaf meanwhile.
+        That is `delay` after the election, or later if this node's polls had a gap of more than `DEAF_NS`.
         """
         term, last_look, awake = self._looked
         if term != leadership.term:
@@ -341,7 +345,7 @@ class Takeover:
         return f"waits until the work of {self._name(instance)} has ended"
 
     def _once(self, leadership: Leadership, last: Record, body: bytes | None) -> bytes | None:
-        """Return `body`, but None where this leader has proposed it already: it stays in its log."""
+        """Return `body`, but None if this leader has proposed it already: it stays in its log."""
         key = leadership.term, leadership.pause.index, last.index, body
         if body is None or key == self._asked:
             return None
@@ -354,13 +358,13 @@ class Takeover:
         return is_over and not self.is_own(last) and not self._opens(last, term)
 
     def is_settled(self, last: Record, term: int) -> bool:
-        """Is the end of the own work committed, or is there no work that has ended, nor a record to come?"""
+        """Is nothing left to commit: neither the end of this host's finished work, nor a proposed record?"""
         if self.is_own(last):
             return not self._is_over(last)
         return not self._opens(last, term)
 
     def _opens(self, last: Record, term: int) -> bool:
-        """Has the leader of `term` proposed to open a record behind `last`?"""
+        """Has the leader of `term` proposed to open a record after `last`?"""
         in_term, _, behind, body = self._asked
         is_open = body is not None and body[0] == takeover_record.OPEN
         return is_open and (in_term, behind) == (term, last.index)
