@@ -1,8 +1,8 @@
 """The data directory: its file `lock`, and its identity in the file `instance` (P7).
 
 `instance` is JSON with the ids of cluster and instance and the number of the last incarnation. No other file
-has these, so a flipped bit must be noticed: there is a checksum, and a file that differs in one byte from
-what this module writes is refused.
+has these, so a flipped bit must be detected: the file has a checksum, and a file that differs in one byte
+from what this module writes is refused.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ FORMAT = 2
 
 class Identity(NamedTuple):
     """The content of `instance`. The fields from `incarnation` to `lock_inode` are those of the last start
-    (P4). `level`: only builds that know this format level can read the data."""
+    (P4). `level`: the format level that a build must know to read the data."""
 
     cluster_id: str
     instance: str
@@ -98,7 +98,7 @@ class Directory:
 
     @property
     def same_lock(self) -> bool:
-        """Was the previous process started in this very directory, not in one that this is a copy of?"""
+        """Was the previous process started in this same directory? False if this one is a copy."""
         return _has_same_lock(self._before, self.identity)
 
     @property
@@ -118,19 +118,19 @@ class Directory:
             _write_identity(self._files, self.path, self.identity)
 
     def adopt_level(self, level: int) -> bool:
-        """Note durably that the data is at the format `level`; return False without room. In a turn only."""
+        """Record the format `level` of the data durably; return False if the disk is full. In a turn only."""
         with self._writing:
             if level > self.identity.level:
                 identity = self.identity._replace(level=level)
                 try:
                     _write_identity(self._files, self.path, identity)
                 except DiskFull:
-                    return False        # a full disk ends no node that runs
+                    return False        # a full disk must not stop a running node
                 self.identity = identity
             return True
 
     def restore_identity(self) -> bool:
-        """Write `instance` again if it is missing or was changed; return whether that was so. Disk thread.
+        """Rewrite `instance` if it is missing or was changed; return whether it was rewritten. Disk thread.
 
         Nothing is written if `lock` is another file by now: `instance` may then belong to another process.
         Raises `RaftctlError` if the file can't be written.
@@ -148,10 +148,10 @@ class Directory:
             return True
 
     def remove_data(self) -> None:
-        """Remove all data; the next open makes a new instance, and finishes a removal that was interrupted.
+        """Remove all data. The next open finishes an interrupted removal, and creates a new instance.
 
         `instance` is marked as removed first, durably, and deleted last. So a log without `instance` is
-        always damage, never the rest of a removal.
+        always damage, never the remains of a removal.
         """
         with self._writing:
             self._is_given_up = True
@@ -166,7 +166,7 @@ def open_directory(path: str, *, deadline_s: float = 2.0, new_instance: Callable
                    files: Files = SYSTEM) -> Directory:
     """Make the directory if it is missing, take its lock within `deadline_s`, and begin a new incarnation.
 
-    A directory without data gets the instance that its file `join` names, else `new_instance()`. Raises
+    A directory without data gets the instance that its file `join` names, otherwise `new_instance()`. Raises
     `NotAllowed` while another daemon has the lock; `UsageError` if the configured path is impossible or /proc
     is missing; `DiskFull`, after which the caller may try again; `DiskFault` for other errors.
     """
@@ -196,8 +196,8 @@ def switch_instance(directory: Directory, new_instance: Callable[[], str],
 class LastProcess(NamedTuple):
     """The identity of the last process of a directory, and whether it has provably ended (P4).
 
-    `has_ended`: it was started since this kernel was booted, in this very directory (not in one that this is
-    a copy of), and we have got its lock. Else `why_unknown` says which of these is not so.
+    `has_ended`: the process was started during the current boot and in this same directory (not in the
+    original of a copy), and we now hold its lock. Otherwise `why_unknown` says which condition fails.
     """
 
     identity: Identity
@@ -219,7 +219,7 @@ def locked_directory(path: str, *, deadline_s: float, files: Files = SYSTEM) -> 
     except OSError as error:
         if error.errno != errno.EROFS:
             raise
-        # As after an error of the disk: `after-stop` has to end the application all the same.
+        # A disk error may leave the file system read-only; `after-stop` must still stop the application.
         lock = files.open(name, os.O_RDONLY)
     try:
         _take_lock(files, path, lock, deadline_s)
@@ -238,9 +238,9 @@ def locked_directory(path: str, *, deadline_s: float, files: Files = SYSTEM) -> 
 
 @contextlib.contextmanager
 def locked_new_directory(path: str, *, deadline_s: float, files: Files = SYSTEM) -> Iterator[None]:
-    """Hold the lock of a directory without data of a cluster, which is made where it is missing.
+    """Hold the lock of a directory that has no data of a cluster; create the directory if it is missing.
 
-    Begins no incarnation. Raises as `open_directory`, and `UsageError` where there is such data.
+    Begins no incarnation. Raises the errors of `open_directory`, and `UsageError` if there is such data.
     """
     path = os.path.abspath(path)
     lock = _make_lock(files, path)
@@ -257,7 +257,7 @@ def locked_new_directory(path: str, *, deadline_s: float, files: Files = SYSTEM)
 
 
 def _make_lock(files: Files, path: str) -> int:
-    """Return the open file `lock` of `path`; both are made where they are missing."""
+    """Open the file `lock` in `path` and return its descriptor; create directory and file if missing."""
     _make(files, path)
     lock_path = os.path.join(path, "lock")
     with configured(lock_path, "opening the lock"):
@@ -267,19 +267,18 @@ def _make_lock(files: Files, path: str) -> int:
 def read_note(path: str) -> str | None:
     """Return the joined texts of the notes in the data directory `path`, None if there is none.
 
-    The notes are those of a `leader` hook, of `lead` commands and of virtual addresses that have not ended
-    (P6). A note that can't be read counts as "". So does one that another user may have written, as it names
-    a script to run.
+    A note is a file that records outgoing work that has not ended: a `leader` hook, `lead` commands or
+    virtual addresses (P6). An unreadable note counts as "". So does a note that another user may have
+    written, because it names a script to run.
     """
     found = [text for text in (_read_note(os.path.join(path, name)) for name in _NOTES) if text is not None]
     return "\n".join(found) if found else None
 
 
 def read_pause_note(path: str) -> str | None:
-    """Return the text of the note that the cluster was paused (guardian/pause_note.py), None if there is
-    none.
+    """Return the text of the pause note (guardian/pause_note.py), None if there is none.
 
-    One that can't be read counts as "".
+    An unreadable note counts as "".
     """
     return _read_note(os.path.join(path, _PAUSE_NOTE))
 
@@ -316,13 +315,13 @@ def _make(files: Files, path: str) -> None:
 
 
 def _parents(path: str) -> list[str]:
-    """Return all folders above `path`, the next one first."""
+    """Return all folders above `path`, the nearest first."""
     above = os.path.dirname(path)
     return [] if above == path else [above, *_parents(above)]
 
 
 def _take_lock(files: Files, path: str, lock: int, deadline_s: float) -> None:
-    # The former process may still be ending: a guardian restarts its node quickly.
+    # The previous process may still be exiting: a guardian restarts its node quickly.
     end = time.monotonic() + deadline_s
     with configured(path, "locking", needs_room=True):
         while not files.try_lock(lock):
@@ -332,8 +331,8 @@ def _take_lock(files: Files, path: str, lock: int, deadline_s: float) -> None:
                                  "or give this node a dataDir of its own")
             time.sleep(_TRY_AGAIN_S)
         said = f"{os.getpid()}\n".encode()
-        # Over the former one: on a full disk others take each block that gets free, and `after-stop` must not
-        # fail.
+        # Overwrite the previous pid before truncating: on a full disk, other programs take every freed block,
+        # and `after-stop` must not fail.
         try:
             files.write(lock, said, 0)
             files.truncate(lock, len(said))
@@ -354,8 +353,8 @@ def _begin_incarnation(files: Files, path: str, lock: int, new_instance: Callabl
         raise DiskFault(problem)
     identity = _as_of_now(before, files, path, lock)._replace(incarnation=before.incarnation + 1)
     if before.boot_id == identity.boot_id and not _has_same_lock(before, identity):
-        # This is a copy. The notes are those of its original, which may be leading now; the next start of the
-        # copy would take them for its own.
+        # This directory is a copy. Its notes belong to the original, which may be leading now; the next start
+        # of the copy would mistake them for its own.
         _remove_notes(files, path)
     _write_identity(files, path, identity)
     return identity, before
@@ -374,7 +373,7 @@ def _remove_notes(files: Files, path: str) -> None:
 
 
 def _as_of_now(identity: Identity, files: Files, path: str, lock: int) -> Identity:
-    """Return `identity` as of a start under this boot of the kernel, and with this lock."""
+    """Return `identity` with the current boot id, and with the device and inode of `lock`."""
     with guarded(path, "looking at the lock"):
         device, inode = files.device_and_inode(lock)
     try:
@@ -393,8 +392,8 @@ def _begin_fresh(files: Files, path: str) -> None:
         try:
             files.sync_directory(folder)
         except OSError as error:
-            # We can't read this parent, or its file system syncs none, as squashfs and autofs: so we have not
-            # made anything in it.
+            # This parent is unreadable, or its file system can't sync directories (squashfs, autofs). In both
+            # cases we have created nothing in it.
             if error.errno in (errno.EACCES, errno.EPERM, errno.EINVAL):
                 return
             raise disk_fault(folder, "syncing the directory", error) from error
@@ -403,7 +402,8 @@ def _begin_fresh(files: Files, path: str) -> None:
 def require_no_data(files: Files, path: str) -> None:
     """Raise `PlacedFault` if a directory without `instance` has a log or snapshots.
 
-    Raises `UsageError` if the log is another program's, as in /var: nobody is to move that away.
+    Raises `UsageError` if `log` belongs to another program, as in /var, so that the user is not advised to
+    move it away.
     """
     with guarded(path, "looking for a log"):
         found = {name: files.names(os.path.join(path, name)) for name in _DATA
@@ -443,9 +443,9 @@ def read_identity(files: Files, path: str) -> tuple[Identity, bool] | None:
 
 
 def why_too_new(place: str, level: int) -> str:
-    """Return why this build can't read data of the format level `level`, "" where it can.
+    """Return why this build can't read data of the format level `level`, "" if it can.
 
-    `place`: the directory with the data, or the service that has it.
+    `place`: the data directory or the service, to be named in the message.
     """
     if level <= FORMAT_LEVEL:
         return ""

@@ -1,6 +1,6 @@
-"""After a change of the port a start renames the data directory, which is named by it: a node keeps its data.
+"""Renames a data directory that is named after its port when the port changes, so the node keeps its data.
 
-For that, each start writes the file `origin` there: the configuration file, and the address of the node.
+To detect this, each start records the configuration file and the node's address in the file `origin` there.
 """
 
 from __future__ import annotations
@@ -20,9 +20,8 @@ from raftctl.disk.join_and_peers import read
 class Origin(NamedTuple):
     """`config`: the absolute path of the configuration file.
 
-    Without "dataDir", the name of the directory is the port. After a change of the port a node would
-    therefore start empty beside its data, and so would a whole cluster, host by host. `find_left_behind`
-    prevents that.
+    Without "dataDir", the name of the directory is the port. After a port change a node would therefore start
+    empty and ignore its data; host by host, a whole cluster could do so. `find_left_behind` prevents that.
     """
 
     config: str
@@ -52,10 +51,10 @@ def _decode_origin(raw: bytes) -> Origin:
 
 
 def take_data_along(config: str, nodes: Sequence[tuple[str, str, str]]) -> str:
-    """Rename the data directory of a node whose port has changed; return what was done, "" for nothing.
+    """Rename the data directory of a node whose port has changed; return a message, "" if nothing was done.
 
-    `nodes`: name, address and data directory of each one in the file `config`. Raises `UsageError` if it
-    can't be done, or if there are several and nobody knows which is whose: no node begins without its data.
+    `nodes`: name, address and data directory of each node in the file `config`. Raises `UsageError` if the
+    rename fails, or if several pairs of node and directory match: no node may start without its data.
     """
     addresses = [address for _, address, _ in nodes]
     found = [(node, left) for node in nodes for left in find_left_behind(node[2], config, addresses)]
@@ -78,8 +77,8 @@ def take_data_along(config: str, nodes: Sequence[tuple[str, str, str]]) -> str:
 def find_left_behind(data_dir: str, config: str, addresses: Collection[str]) -> list[tuple[str, str]]:
     """Return (directory, address) of all data that a start with the empty `data_dir` would leave behind.
 
-    Such data is in a directory beside `data_dir`, named by another port. Its node was in the file `config`,
-    and is no longer among the `addresses` there. Raises `DiskFault`.
+    Such data is in a sibling directory that is named after another port. Its `origin` names the file
+    `config`, and an address that is no longer among `addresses`. Raises `DiskFault`.
     """
     parent, name = os.path.split(os.path.abspath(data_dir))
     if not name.isdigit() or not os.path.isdir(parent) or has_data(data_dir):
@@ -98,14 +97,14 @@ def find_left_behind(data_dir: str, config: str, addresses: Collection[str]) -> 
 
 
 def find_left_by_service(former: Sequence[str], wanted: Sequence[str], config: str) -> tuple[str, str] | None:
-    """Return a directory with data and the empty one in its place; None: a start leaves no data behind.
+    """Return (directory with data, empty directory that replaces it); None if a start leaves no data behind.
 
-    `former`: the data directories of the service when it was installed, `wanted`: those in its file `config`
-    now. Where the port names both, `take_data_along` does the rest. Raises `DiskFault`.
+    `former`: the data directories of the service when it was installed; `wanted`: those that its file
+    `config` names now. Pairs that differ only in the port are left to `take_data_along`. Raises `DiskFault`.
     """
     left = [path for path in former if has_data(path) and path not in wanted]
     for path in former:
-        if not has_data(path):          # a start may have taken the data along since
+        if not has_data(path):          # a start may have renamed the directory since
             left += [other for other, _ in find_left_behind(path, config, ()) if other not in wanted]
     empty = [folder for folder in wanted if not has_data(folder)]
     pairs = [(path, folder) for path in left for folder in empty if not _differ_by_port(path, folder)]
@@ -113,8 +112,8 @@ def find_left_by_service(former: Sequence[str], wanted: Sequence[str], config: s
 
 
 def move_command(former: str, path: str) -> str:
-    """Return what to type so that the data directory `former` becomes `path`."""
-    if os.path.ismount(path):           # no directory can take its place
+    """Return the shell command that moves the data directory `former` to `path`."""
+    if os.path.ismount(path):           # a mount point can't be replaced by a rename
         return f"{shlex.join(['cp', '-aT', former, path])} && {move_away(former)}"
     parent = os.path.dirname(path)
     make = "" if os.path.isdir(parent) else f"mkdir -p {shlex.quote(parent)} && "
@@ -122,10 +121,10 @@ def move_command(former: str, path: str) -> str:
 
 
 def move_away(path: str) -> str:
-    """Return what to type to move the data directory `path` away.
+    """Return the shell command that moves the data directory `path` away.
 
-    The time in its new name keeps it apart from what was moved away before: `mv` puts a directory into one
-    that is there, where its snapshots would be taken for the older ones.
+    The new name has a time stamp, so that it is unique. If the target existed, `mv` would put the directory
+    inside it, and the older snapshots in the target would be mistaken for those just moved.
     """
     return f"mv {shlex.quote(path)} {shlex.quote(path)}.$(date +%s)"
 
@@ -141,9 +140,9 @@ def has_data(data_dir: str) -> bool:
 
 
 def rename_directory(former: str, path: str) -> None:
-    """Give the data directory `former` the name `path`, where nothing may be yet but an empty directory.
+    """Rename the data directory `former` to `path`, which must be missing or an empty directory.
 
-    Raises `NotAllowed` while a daemon uses it, `OSError` or `DiskFault` where that can't be done.
+    Raises `NotAllowed` while a daemon uses it, `OSError` or `DiskFault` if the rename fails.
     """
     with locked_directory(former, deadline_s=0.0):
         os.rename(former, path)

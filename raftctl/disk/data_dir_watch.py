@@ -1,8 +1,8 @@
-"""Looks each second, while a node runs, whether a full disk has room again, and whether all files are there.
+"""Checks each second, while a node runs, that all its files exist and whether a full disk has room again.
 
-A removed file takes writes as before, so only the next start would notice: without `instance` it refuses the
-log, without a log it begins empty. While the node has lock and log, it writes `instance` again, and a
-snapshot of its store. Without lock or log it can keep no promise, and ends.
+Writes to an open file still succeed after it was removed, so only the next start would notice: without
+`instance` it refuses the log, without a log it begins empty. While lock and log exist, the node rewrites a
+lost `instance` or snapshot. Without lock or log the node can't keep its promises, and exits.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from raftctl.disk.wal import Wal
 
 _log = logging.getLogger(__name__)
 
-# How often all this is looked at.
+# The interval between two checks.
 PERIOD_S = 1.0
-# How long `status` shows that a file was written again: the log may be the next to be removed.
+# How long `status` shows that a file was rewritten. Operators should notice, as the log may be removed next.
 _SHOWN_NS = 3600 * 1_000_000_000
 _MENDED = ("was removed or changed while this node ran, and is written anew; see who did that: without its "
            "log the node would end")
@@ -33,11 +33,11 @@ class DiskWatch:
 
     def __init__(self, directory: Directory, wal: Wal, snapshots: Snapshots,
                  take_snapshot: Callable[[], None]) -> None:
-        """`take_snapshot` has a new snapshot made of the store in memory, and returns at once."""
+        """`take_snapshot` requests a new snapshot of the store in memory, and returns at once."""
         self._directory, self._wal, self._snapshots = directory, wal, snapshots
         self._take_snapshot = take_snapshot
         self._found, self._shown_until = "", clock.now()
-        # How much this user may still write there; None: not known.
+        # The bytes that this user may still write to the data directory; None: not known.
         self.free_bytes: int | None = None
 
     @property
@@ -46,17 +46,17 @@ class DiskWatch:
         return "" if clock.now().reached(self._shown_until) else self._found
 
     def look(self) -> None:
-        """Try a full disk again, and write `instance` or a snapshot of the store again if it is gone.
+        """Check whether a full disk has room again; rewrite `instance` or a snapshot if it is gone.
 
         Raises `PlacedFault` without log or lock, and `DiskFault` for a disk that fails.
         Costs a stat(2) for each segment and reads one small file; blocks as long as the disk does.
         """
         directory = self._directory
-        self._wal.tidy()           # reserves the next segment of the log, where the disk has room for it
+        self._wal.tidy()           # reserves the next segment of the log, if the disk has room for it
         self.free_bytes = free_bytes(directory.path)
         try:
-            # Of an open segment the file must be the same. A closed one may have been replaced, as some file
-            # systems change the inode of a file.
+            # The path of an open segment must still lead to the same inode. A closed segment only has to
+            # exist, because some file systems change the inode of a file.
             lost = [path for path, opened in self._wal.segments() if not is_there(SYSTEM, path, opened)]
             is_locked = directory.is_locked
             if lost:

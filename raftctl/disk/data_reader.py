@@ -1,7 +1,7 @@
-"""Reads a data directory for people, without its lock and without changes, also beside a running node.
+"""Reads a data directory for display, without locking or changing it, even while a node runs.
 
-It uses the same code as a start (`data_dir`, `wal_recovery`, `snapshot_files`), but repairs nothing, and goes
-on after damage to show all that is sound. Like a node, it holds all entries of the log in memory.
+It uses the same code as a start (`data_dir`, `wal_recovery`, `snapshot_files`), but repairs nothing, and
+continues after damage to show all that is sound. Like a node, it holds all entries of the log in memory.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ SOUND, TORN, DAMAGED, AHEAD, UNREAD = "sound", "torn", "damaged", "made ahead", 
 SET_ASIDE, UNFINISHED = "set aside", "unfinished"
 LOCKS = "/proc/locks"
 _PID_LIMIT = 32
-# A running node changes files while we read, which looks like damage. Real damage looks the same twice.
+# A running node changes files while we read, which looks like damage. Damage counts as real if two reads in a
+# row find the same.
 _TRIES, _PAUSE_S = 6, 0.1
 
 
 class Holder(NamedTuple):
-    """Whether the lock is `held` (None: this system does not tell), and the `pid` of its holder."""
+    """Whether the lock is `held` (None: /proc/locks is unreadable), and the `pid` of its holder."""
 
     held: bool | None
     pid: int | None
@@ -98,7 +99,7 @@ def survey(path: str, files: Files = SYSTEM) -> Survey:
     """Read the data directory `path`, with all of its log and snapshots. Blocks for the disk.
 
     Raises `UsageError` if it is no data directory, `NotAllowed` if this user may not read it, `RaftctlError`
-    if the disk can't even list it, or a newer release wrote it. All other problems are in `damage`.
+    if listing it fails, or a newer release wrote it. All other problems are in `damage`.
     """
     path = os.path.abspath(path)
     before: list[str] = []
@@ -147,8 +148,8 @@ def _survey_once(path: str, files: Files) -> Survey:
 def find_holder(files: Files, lock_path: str, locks_path: str = LOCKS) -> Holder:
     """Return the process that holds the flock(2) of `lock_path`, if it is in our pid name space.
 
-    The function reads /proc/locks (proc(5)). Trying the lock would take it for a moment, and could make a
-    daemon fail that starts just then. Raises `OSError` if the lock file can't be examined.
+    The function reads /proc/locks (proc(5)). Trying to lock would hold the lock for a moment, and could make
+    a daemon fail that is starting just then. Raises `OSError` if the lock file can't be examined.
     """
     try:
         device, inode = files.device_and_inode(lock_path)
@@ -262,7 +263,7 @@ class _Reading(Replay):
 
 def _read_log(log: _Reading, folder: str, must_exist: bool, files: Files,
               faults: list[PlacedFault]) -> list[SegmentFound]:
-    """Have `log` take the segments in `folder`, up to the first that is missing or damaged; return all."""
+    """Replay the segments in `folder` into `log`, up to the first gap or damage; describe all segments."""
     names: list[str] = []
     with _collecting(folder, faults), contextlib.suppress(FileNotFoundError):
         names = files.names(folder)

@@ -1,7 +1,7 @@
-"""All file operations of `disk/`, in one object that tests can replace, and the messages for their errors.
+"""The file operations of `disk/`, in one object that tests can replace, and the messages for their errors.
 
 `Files` only calls the system, and raises `OSError`. `guarded` and `disk_fault` turn that into a `DiskFault`,
-whose message has the path, the problem and the mend.
+whose message has the path, the problem and the remedy.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ _ADVICE = {
     errno.EMFILE: "raise the limit of open files (ulimit -n), then start the node again",
     errno.ENFILE: "raise the limit of open files (fs.file-max), then start the node again",
 }
-# Errors that the configured path causes, not the disk → the mend.
+# Errors that the configured path causes, not the disk → the remedy.
 _MISPLACED = {
     errno.ENOTDIR: 'a file is in the way; name another "dataDir"',
     errno.ENOENT: 'its parent can\'t be made, or it is a link to nowhere; name another "dataDir"',
     errno.ELOOP: 'name another "dataDir"',
     errno.ENAMETOOLONG: 'name another "dataDir"',
 }
-# For root these have another cause than owner or mode.
+# If root gets one of these errors, the cause is not the file's owner or mode.
 _NO_PERMISSION = (errno.EACCES, errno.EPERM)
 
 
 class PlacedFault(DiskFault):
-    """A fault of one file, with its parts: path, problem, mend, and the byte offset if it is known."""
+    """A fault of one file: `path`, the problem (`why`), the remedy (`mend`), and the byte offset if known."""
 
     def __init__(self, path: str, why: str, mend: str, offset: int | None = None) -> None:
         super().__init__(f"{path}: {why}; {mend}")
@@ -74,7 +74,7 @@ def guarded(path: str, doing: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def configured(path: str, doing: str, *, needs_room: bool = False) -> Iterator[None]:
-    """As `guarded`, but raise `UsageError`, with the mend, for an error that the configured path causes.
+    """Like `guarded`, but raise `UsageError`, with a remedy, for an error that the configured path causes.
 
     `needs_room`: raise `DiskFull` if the disk is full, so that the node is started again later.
     """
@@ -133,7 +133,7 @@ class Files:
         return found.st_dev, found.st_ino
 
     def has_name(self, descriptor: int) -> bool:
-        """Has the open file a name? If not, it vanishes at the end of this process."""
+        """Is the open file still linked in a directory? If not, it vanishes when this process exits."""
         return os.fstat(descriptor).st_nlink > 0
 
     def names(self, path: str) -> list[str]:
@@ -171,10 +171,10 @@ _SLICE = 1 << 20
 
 
 def make_file(through: Files, path: str, flags: int, size: int) -> int:
-    """Open the file at `path`, with `size` bytes of the disk, new ones as zeros; return its descriptor.
+    """Open the file at `path` and reserve `size` bytes for it (new bytes are zeros); return the descriptor.
 
-    `flags` are added to O_RDWR and O_CREAT. If the disk has no room for the bytes or the name, it removes the
-    file and raises `DiskFull`.
+    `flags` are added to O_RDWR and O_CREAT. If the disk has no room for the bytes or the directory entry, the
+    file is removed and `DiskFull` is raised.
     """
     doing = f"making a file of {size} bytes"
     try:

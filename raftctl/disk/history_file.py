@@ -1,8 +1,8 @@
-"""The file `history` in the data directory: events of the leadership for people, one JSON object a line.
+"""The file `history` in the data directory: leadership events for display, one JSON object per line.
 
-No decision depends on it. So it is not synced, and after an error only entries are missing. When it exceeds
-`LIMIT_BYTES`, `_shorten` replaces it atomically. After a crash or a full disk the last line may be torn: the
-next writer begins a new line, and readers skip the torn one.
+No decision depends on the file, so it is not synced, and an error only loses entries. When the file exceeds
+`LIMIT_BYTES`, it is replaced atomically by a shorter one (`_shorten`). After a crash or a full disk the last
+line may be torn: the next writer begins a new line, and readers skip the torn one.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from raftctl.base.json_object import parse_object
 
 LIMIT_BYTES = 512 * 1024
 ENTRY_LIMIT = 4096
-# The begin and the end of a program of `raftctl lead`. Cron jobs may cause some each minute: these must not
-# push out the changes of leader.
+# The start and the end of a `raftctl lead` program. Cron jobs may cause such events every minute; they must
+# not push the leader changes out of the file.
 PROGRAM_EVENTS = ("lead-begun", "lead-ended")
 _OF_PROGRAM = re.compile(rb'"event": ?"lead-')
 
@@ -42,7 +42,7 @@ def append_entries(path: str, entries: list[Entry]) -> None:
 
 
 def _shorten(data: bytes) -> bytes:
-    """Return the newest quarter of a full file, and before it as much without `PROGRAM_EVENTS`."""
+    """Keep the newest quarter of a full file, and up to a quarter of older lines except `PROGRAM_EVENTS`."""
     newest = _newest_lines(data, LIMIT_BYTES // 4)
     older = data[:len(data) - len(newest)].splitlines(keepends=True)
     kept = b"".join(line for line in older if not _OF_PROGRAM.search(line))
@@ -63,8 +63,8 @@ def _line(entry: Entry) -> bytes:
 def read(path: str, count: int, *, programs: bool = True) -> list[Entry]:
     """Return the newest `count` entries, the oldest of them first; [] if there is no file.
 
-    `programs`: also those of `PROGRAM_EVENTS`. Malformed lines are skipped. Raises `OSError`. Any thread of
-    any process.
+    `programs`: include the entries of `PROGRAM_EVENTS`. Malformed lines are skipped. Raises `OSError`. Any
+    thread of any process.
     """
     try:
         with open(open_regular(path, os.O_RDONLY), "rb") as file:
@@ -89,10 +89,10 @@ def read(path: str, count: int, *, programs: bool = True) -> list[Entry]:
 
 
 def _in_order(entries: list[Entry]) -> list[Entry]:
-    """Move each `ended` entry to its time, before the start of the next process, which has written it late.
+    """Move each `ended` entry back to its place in time: the next process wrote it late, after its own start.
 
-    The other entries are not sorted by time, because the clock of the host may have been set. Those with a
-    later time from before it was set back stay before this one.
+    The other entries are not sorted by time, because the clock of the host may have been set. An `ended`
+    entry never moves past a point at which the clock was set back.
     """
     found: list[Entry] = []
     for entry in entries:

@@ -1,4 +1,4 @@
-"""The files `join` and `peers` of a data directory; and how each small file there is read.
+"""The files `join` and `peers` of a data directory, and the function that reads its small files.
 
 `instance` (data_dir.py) and `origin` (data_dir_rename.py) are read by the same function. Damage to
 `outgoing`, `outgoing.lead` and `drained` does not matter so much, because their existence is what counts.
@@ -29,8 +29,8 @@ def read(data_dir: str, name: str, decode: Callable[[bytes], Value], files: File
          mend: str = "") -> Value | None:
     """Read and decode the file `name`; return None if it is missing, or damaged and not needed.
 
-    `decode` raises `ValueError` or `RaftctlError` for damage. `mend`: what to do about it, as a start refuses
-    the file then; "" where a start can do without it. Raises `PlacedFault`.
+    `decode` raises `ValueError` or `RaftctlError` for damage. `mend`: the remedy for the error message if a
+    start must refuse a damaged file; "" if a start can do without the file. Raises `PlacedFault`.
     """
     path = os.path.join(data_dir, name)
     try:
@@ -77,8 +77,8 @@ def write_join_target(data_dir: str, target: JoinTarget, files: Files = SYSTEM) 
 def read_join_target(data_dir: str, files: Files = SYSTEM, *, in_cluster: bool = False) -> JoinTarget | None:
     """Return the content of `join`, None if there is none; raise `DiskFault`.
 
-    `in_cluster`: the node is in a cluster according to its other files. Else it would found one of its own
-    without this one, so damage is refused.
+    `in_cluster`: the node is in a cluster according to its other files. Otherwise a damaged `join` is
+    refused, because without that file the node would found a cluster of its own.
     """
     mend = "" if in_cluster else 'remove it, and name a member in the configuration, as "join"'
     return read(data_dir, "join", _decode_join_target, files, mend=mend)
@@ -94,7 +94,7 @@ def _decode_join_target(raw: bytes) -> JoinTarget:
 def remove_join_target(data_dir: str, files: Files = SYSTEM) -> None:
     """Remove `join` durably, if it is there.
 
-    If it stayed and all other data were wiped, the same instance would begin again without its votes.
+    If the file stayed and all other data were wiped, the same instance would begin again without its votes.
     """
     path = os.path.join(data_dir, "join")
     with guarded(path, "removing"):
@@ -105,14 +105,14 @@ def remove_join_target(data_dir: str, files: Files = SYSTEM) -> None:
         files.sync_directory(data_dir)
 
 
-# --- `peers`: the looked-up addresses of the other members, for `after-stop` (P4) and a start
+# --- `peers`: the resolved addresses of the other members, for `after-stop` (P4) and a start
 
 
 def write_peers(data_dir: str, endpoints: list[dict[str, Any]], files: Files = SYSTEM) -> None:
     """Replace `peers` atomically; raise `OSError`. Blocks for the disk.
 
-    A look-up after the node's death could hang, so the node stores the results. They may be outdated. Without
-    them `after-stop` can't send RELEASE, and the peers wait for their time-out.
+    A DNS look-up after the node's death could hang, so the node stores the resolved addresses. They may be
+    outdated. Without them `after-stop` can't send RELEASE, and the peers wait for their time-out.
     """
     files.write_atomic(os.path.join(data_dir, "peers"), json.dumps(endpoints).encode("ascii"))
 

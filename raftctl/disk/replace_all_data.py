@@ -1,7 +1,8 @@
-"""`recover` and `restore` replace all data of a directory, or nothing; what was there stays in `former`.
+"""Replaces all data of a directory atomically, for `recover` and `restore`; the old data moves to `former`.
 
-The new data is made in `next.new`, and gets the name `next` when it is whole and durable. From then on it
-counts, whoever is killed: every later look at the directory puts it in its place first.
+The new data is written to `next.new`, which is renamed to `next` once it is complete and durable. That rename
+is the commit point: after a crash, the next process that locks the directory first moves the new data into
+place.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ NEXT, FORMER = "next", "former"
 
 
 def replace_data(path: str, write: Callable[[str], None], files: Files = SYSTEM) -> None:
-    """Have the data directory `path` hold what `write(folder)` makes, durably, in an empty folder.
+    """Replace the data in `path` with the files that `write(folder)` creates, durably, in an empty folder.
 
     The caller holds the lock. Blocks for the disk; durable on return. Raises `DiskFull` and `DiskFault`: as
-    long as `next` is not there, nothing has changed.
+    long as `next` does not exist, nothing has changed.
     """
     new, coming, former = (os.path.join(path, name) for name in (f"{NEXT}.new", NEXT, FORMER))
     with guarded(new, "making new data"):
@@ -34,15 +35,15 @@ def replace_data(path: str, write: Callable[[str], None], files: Files = SYSTEM)
 
 
 def take_next(files: Files, path: str) -> None:
-    """Put the data in `next` in the place of what is here, which goes to `former`; the lock is held.
+    """Move the current data to `former`, and the data in `next` into its place. The caller holds the lock.
 
-    Killed half-way, the next look at the directory goes on: what is still in `next` has yet to come.
+    If the process is killed half-way, the next call continues with the files that are still in `next`.
     """
     coming, former = os.path.join(path, NEXT), os.path.join(path, FORMER)
     if not files.is_directory(coming):
         return
     with configured(path, "taking over new data", needs_room=True):
-        # `join` would give the new data up, for the cluster that the former was to join.
+        # `join` moves too. Otherwise a start would discard the new data to join the cluster named there.
         for name in ("join", *files.names(coming)):
             here = os.path.join(path, name)
             if is_there(files, here):
@@ -60,14 +61,14 @@ def take_next(files: Files, path: str) -> None:
 
 
 def remove_tree(files: Files, folder: str) -> None:
-    """Remove a directory with all that is in it, but not what links in it lead to; not there is fine."""
+    """Remove a directory recursively, without following links in it; a missing directory is no error."""
     with contextlib.suppress(FileNotFoundError):
         remove_content(files, folder)
         files.remove_directory(folder)
 
 
 def remove_content(files: Files, folder: str) -> None:
-    """Empty a directory, as `remove_tree` does. It may itself be a link to another disk."""
+    """Empty a directory, as `remove_tree` does. The directory itself may be a link to another disk."""
     for path in (os.path.join(folder, name) for name in files.names(folder)):
         try:
             files.unlink(path)

@@ -50,8 +50,8 @@ _CONFIGURATION_LIMIT = 1 << 20
 
 
 class Snapshots:
-    """The snapshots of one data directory. `marks`: those of the kept ones, newest first; `warnings`: the
-    damaged ones that `open` found.
+    """The snapshots of one data directory. `marks`: the marks of the kept snapshots, newest first;
+    `warnings`: a message for each damaged snapshot that `open` found.
 
     Only the disk thread calls `write_chunk`. One other thread at a time may write a `Draft`. Any thread may
     call `read`, which blocks for the disk, and read `marks`, which is only replaced as a whole.
@@ -113,7 +113,7 @@ class Snapshots:
             self._add(mark, descriptor)
 
     def _take_back(self, name: str) -> None:
-        """Use a snapshot again that was set aside, if it is sound: the disk may only have refused to read."""
+        """Reinstate a set-aside snapshot if it is sound now: a read error may have been temporary."""
         files, path = self._files, os.path.join(self.path, name)
         try:
             mark, descriptor = open_backup(path, files)
@@ -137,7 +137,7 @@ class Snapshots:
         """Write a chunk of a snapshot that the leader sends. After the last chunk the snapshot is durable.
 
         A chunk at offset 0 begins a new file and drops an unfinished one. An empty chunk at offset 0 only
-        reserves the room, and the next chunk, also at 0, continues it. Returns False if it finds no room.
+        reserves the room, and the next chunk, also at 0, continues it. Returns False if there is no room.
         """
         part = self._part
         is_begun = part is not None and (part.mark, part.length) == (chunk.mark, 0)
@@ -183,7 +183,7 @@ class Snapshots:
         with self._lock:
             known = sorted((*self.marks, mark), key=lambda one: one.position.index, reverse=True)
             # A displaced snapshot stays open until the next one comes, because a transfer may still read it.
-            # `mark` itself is open where its file was removed, and is made again.
+            # `mark` itself may still be open if its file was removed and has now been rewritten.
             for gone in [one for one in self._open_files if one not in self.marks or one == mark]:
                 self._files.close(self._open_files.pop(gone))
             self.marks = tuple(known[:SNAPSHOTS_KEPT])
@@ -200,7 +200,7 @@ class Snapshots:
             self._files.sync_directory(os.path.dirname(self.path))
         with self._lock:
             self.marks = tuple(mark for mark in self.marks if mark not in gone)
-            for mark in gone:           # an open file keeps its room, which the next one may need
+            for mark in gone:           # an open file holds disk space, which the next snapshot may need
                 if mark in self._open_files:
                     self._files.close(self._open_files.pop(mark))
         return self._path_of(gone[0]) if gone else ""
@@ -303,7 +303,7 @@ class Draft:
 def open_backup(path: str, files: Files = SYSTEM) -> tuple[SnapshotMark, int]:
     """Open the snapshot at `path`, whatever its name, read all of it, and return its mark and the descriptor.
 
-    Raises `Malformed` where it is none or damaged, `OSError` where it can't be opened.
+    Raises `Malformed` if the file is damaged or no snapshot, `OSError` if it can't be opened.
     """
     descriptor = files.open(path, os.O_RDONLY)
     try:
@@ -353,7 +353,7 @@ def is_name(name: str) -> bool:
 
 
 class NoSnapshot(Malformed):
-    """The file does not begin as one."""
+    """The file does not begin with a snapshot header."""
 
 
 class UnknownFormat(Malformed):
@@ -369,7 +369,7 @@ def _encode_head(mark: SnapshotMark) -> bytes:
 
 
 def encode(mark: SnapshotMark, body: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the `file_size(mark)` bytes of a snapshot whose body comes in parts: a backup, if kept elsewhere.
+    """Yield the `file_size(mark)` bytes of a snapshot file, for a backup; `body` comes in parts.
     """
     crc = 0
     for part in itertools.chain((_encode_head(mark),), body):
@@ -379,7 +379,7 @@ def encode(mark: SnapshotMark, body: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def is_whole(data: bytes | bytearray) -> bool:
-    """Is `data` what `encode` yields, by its checksum?"""
+    """Is `data` a complete output of `encode`, according to its final checksum?"""
     view = memoryview(data)
     return len(data) > _HEAD.size and view[-_WORD.size:] == _WORD.pack(zlib.crc32(view[:-_WORD.size]))
 
@@ -423,7 +423,7 @@ def _read_head(files: Files, descriptor: int) -> tuple[SnapshotMark, bytes]:
     if version != FORMAT_VERSION:
         raise UnknownFormat(f"format {version} is unknown here (this raftctl reads {FORMAT_VERSION}), or "
                             "damaged")
-    # A damaged length may be that of more than fits into memory.
+    # A damaged length field could ask for more bytes than fit into memory.
     size = length + _WORD.size if length <= _CONFIGURATION_LIMIT else 0
     rest = read_range(files, descriptor, _HEAD.size, size)
     if rest[length:] != _WORD.pack(zlib.crc32(raw + rest[:length])):

@@ -1,10 +1,10 @@
 """The write-ahead log: the thread that writes it, and its files, the segments.
 
 A batch of entries is one record, one write and one fdatasync (P3). Nothing that depends on it leaves the node
-before that. Segments have one size. Each is reserved on the disk while the one before is being filled, in
-`tidy`: so a full disk is noticed then, and not when a vote must be written. The bytes of a record are
-`wal_records.py`'s; how a start reads the log, `wal_recovery.py`'s. For how long clients' writes are held, to
-share a record, is in cluster/group_commit.py.
+before that. All segments have the same size. `tidy` reserves the next segment on the disk while the current
+one is being filled, so a full disk is noticed then, and not when a vote must be written. `wal_records.py`
+defines the bytes of a record, and `wal_recovery.py` reads the log at a start. cluster/group_commit.py decides
+how long clients' writes are held so that they share a record.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Recovered(NamedTuple):
     """The contents of the log at the start. Its first entry is the one after `base` (ORIGIN: index 1).
 
     `cut_bytes`: length of a torn tail that was cut, 0 for none, without the reserved zeros behind it.
-    `memory`: of the members (P7), b"" for none. `committed`: as in `Restored`.
+    `memory`: this node's memory of the members (P7), b"" for none. `committed`: as in `Restored`.
     """
 
     hard_state: HardState
@@ -55,9 +55,9 @@ class Recovered(NamedTuple):
 
 
 class Wal:
-    """The open log. The disk thread alone calls `append` and `tidy`; both block as long as the disk does.
+    """The open log. Only the disk thread calls `append` and `tidy`; both block as long as the disk does.
 
-    `path`: the segment that is being filled. `place`: the file of the present write; any thread may read it.
+    `path`: the segment that is being filled. `place`: the file of the current write; any thread may read it.
     """
 
     def __init__(self, log_path: str, instance: str, files: Files, snapshots: Snapshots | None) -> None:
@@ -68,7 +68,7 @@ class Wal:
         self._number = self._end = self._previous = self._size = self._seed = 0
         self._hard, self._memory, self._committed = HardState(), b"", 0
         self._last = ORIGIN
-        self._tops: list[int] = []      # of each segment, see `Replay`
+        self._tops: list[int] = []      # the highest needed index of each segment, see `Replay`
         self._drop_upto = 0
         self._failed = False
         self.full = ""
@@ -76,11 +76,11 @@ class Wal:
     @classmethod
     def open(cls, log_path: str, instance: str, files: Files = SYSTEM, *, must_exist: bool = False,
              snapshots: Snapshots | None = None) -> tuple[Wal, Recovered]:
-        """Open or make the log in the directory `log_path`; raise `DiskFault` where it can't be trusted.
+        """Open or make the log in the directory `log_path`; raise `DiskFault` if it can't be trusted.
 
-        `must_exist`: the directory belongs to a cluster, so it must have a log. All that is returned is
-        durable, even if the process before died before its sync. A log whose first entries were dropped needs
-        one of `snapshots` that reaches as far.
+        `must_exist`: the directory belongs to a cluster, so it must have a log. The returned state is
+        durable, even if the previous process died before its sync. If the first entries of the log were
+        dropped, one of `snapshots` must cover them.
         """
         wal = cls(log_path, instance, files, snapshots)
         try:
@@ -100,7 +100,7 @@ class Wal:
             names = files.names(log_path) if files.is_directory(log_path) else []
             if not names and must_exist:
                 raise missing(log_path)
-            # The names too may not be durable yet, if the process before was killed.
+            # If the previous process was killed, the directory entries may not be durable yet either.
             files.sync_directory(log_path)
             files.sync_directory(os.path.dirname(log_path))
         replay = Replay(self._instance)
@@ -135,9 +135,9 @@ class Wal:
             self._descriptor = self._files.open(self.path, os.O_RDWR)
             self._size = self._files.size(self._descriptor)
             last = read_range(self._files, self._descriptor, tail, self._end - tail)
-        # All before the last record was synced. If its own sync failed, the kernel takes its pages for clean
-        # and would never write them. Zeros replace a torn tail, so that no part of it fits behind a shorter
-        # record.
+        # Everything before the last record was synced. If the sync of that record failed, the kernel marked
+        # its pages clean and would never write them. A torn tail is overwritten with zeros, so that no part
+        # of it remains behind a shorter record.
         self._write(last + bytes(cut_bytes), tail)
 
     # --- writing
@@ -163,7 +163,7 @@ class Wal:
         return snapshots.write_chunk(chunk)   # type: ignore[union-attr]
 
     def _put(self, write: Write) -> None:
-        """Write one record, or several if no segment holds all entries. It returns when all are durable."""
+        """Write one record durably, or several if the entries don't fit into one segment."""
         self._committed = write.committed or self._committed
         while True:
             if self._end == SECTOR:
@@ -221,10 +221,10 @@ class Wal:
     # --- between writes
 
     def tidy(self, *, may_grow: bool = True) -> None:
-        """Remove segments that are no longer needed, and with `may_grow` reserve the next one; `full` has the
-        reason if the disk has no room for it.
+        """Remove segments that are no longer needed; with `may_grow`, also reserve the next segment.
 
-        To be called after a write was reported, as it may take some syncs.
+        If the disk has no room for that segment, `full` holds the reason. Call this only after a write was
+        reported, because it may need several syncs.
         """
         require(not self._failed, "work on a failed log")
         self._failed = True
@@ -246,7 +246,7 @@ class Wal:
         self._failed = False
 
     def segments(self) -> Iterator[tuple[str, int | None]]:
-        """Yield the path of each segment, and the descriptor of one that is open. Disk thread."""
+        """Yield the path of each segment, and its descriptor if it is open. Disk thread."""
         opened = {self._number: self._descriptor, self._number + 1: self._next}
         for number in range(self._number - len(self._tops) + 1, self._number + 1 + (self._next is not None)):
             yield segment_path(self._log_path, number), opened.get(number)
@@ -297,8 +297,8 @@ class WalWriter:
     """The disk thread: it takes one write at a time from the node, and reports its number once it is durable.
 
     The thread that takes the node's turn calls `submit`. The disk thread calls `persisted`, `failed` and
-    `room`. `in_flight_since`, which any thread may read, is the instant at which the present write was
-    submitted, None without one. After a failure it stays, as that write never ends.
+    `room`. `in_flight_since`, which any thread may read, is the instant at which the current write was
+    submitted, None if there is none. After a failure it stays set, as that write never ends.
     """
 
     def __init__(self, wal: Wal, persisted: Callable[[int, bool, Instant], None],
@@ -309,11 +309,12 @@ class WalWriter:
         next write.
 
         `room` gets the number of bytes of entries that still fit while the disk is full, and the reason; None
-        and "" once it is not. `look` is called every `period_s`, between writes, and at the end; an exception
-        of it is a failure of the disk. It tries a full disk again (data_dir_watch.py).
+        and "" once the disk has room again. `look` is called every `period_s`, between writes, and at the
+        end; an exception from it counts as a disk failure. `look` also retries a full disk
+        (data_dir_watch.py).
         """
         self._wal, self._persisted, self._failed, self._tell_room = wal, persisted, failed, room
-        # It holds at most one write, and None to stop after it: SimpleQueue needs no bound.
+        # The queue needs no bound: it holds at most one write, and the None that stops the thread.
         self._writes: queue.SimpleQueue[Write | None] = queue.SimpleQueue()
         self.in_flight_since: Instant | None = None
         self._room: int | None = None
@@ -322,7 +323,7 @@ class WalWriter:
 
     @property
     def place(self) -> str:
-        """Return the file of the present write, or of the last one. Any thread."""
+        """Return the file of the current write, or of the last one. Any thread."""
         return self._wal.place
 
     def start(self) -> None:
@@ -351,7 +352,7 @@ class WalWriter:
                 self._tidy()
             self._look()
             self._wal.close()
-        except BaseException as error:   # of any kind: the node must not go on without its disk
+        except BaseException as error:   # of any kind: the node must not continue without its disk
             self._failed(error)
 
     def _tidy(self) -> None:

@@ -16,8 +16,9 @@ the checksum of the one before it, so old bytes never fit behind a new record (p
 
 A batch is one record, and is synced before the next is written. So there is never a valid record behind a
 torn one, in whatever order the disk wrote its sectors. Disks write whole sectors: a torn record lacks whole
-sectors, which read as zeros. The head lies within one sector and has the number of later sectors that contain
-only zeros anyway. A record with more of them is torn; one that only has a wrong checksum is damaged.
+sectors, which read as zeros. The head lies within one sector and stores how many of the record's later
+sectors were written as all zeros. A record with more zero sectors than that is torn; a record that only has a
+wrong checksum is damaged.
 
 If the sector with the head is missing, the end of the record is unknown. A valid head further on then proves
 damage. Clients don't know the seed, so they can't store a value that looks like a valid head.
@@ -64,7 +65,7 @@ class Segment(NamedTuple):
 
 
 class Head(NamedTuple):
-    """A valid head of a record, with its checksum `crc`. `body_crc`: that of items and zeros behind it."""
+    """A valid head of a record, with its checksum `crc`. `body_crc`: the checksum of items and padding."""
 
     length: int
     zero_sectors: int
@@ -79,7 +80,7 @@ class Head(NamedTuple):
         return HEAD_SIZE + self.length + -self.length % HEAD_SIZE
 
     def is_torn(self, body: bytes, offset: int) -> bool:
-        """Return whether a sector of the record at `offset` is missing. `body`: all behind the head."""
+        """Return whether a sector of the record at `offset` is missing. `body`: the bytes after the head."""
         return zero_sectors(body, offset) > self.zero_sectors
 
 
@@ -118,8 +119,8 @@ def encode_record(
 ) -> tuple[bytes, int]:
     """Return the record of `write`, without its chunk, for `offset` in the file; and the record's checksum.
 
-    `previous`: the checksum of the record before. `seed`: that of the segment. `committed`: the commit index,
-    of an entry in an earlier record.
+    `previous`: the checksum of the record before. `seed`: the seed of the segment. `committed`: the commit
+    index, which must refer to an entry in an earlier record.
     """
     items = encode_items(write)
     length = sum(map(len, items))
@@ -185,5 +186,5 @@ def zero_sectors(body: bytes, offset: int) -> int:
 
 
 def is_zeros(data: bytes) -> bool:
-    # A comparison, as `strip` takes 30 ms for a segment of 16 MiB, and `after-stop` has to be fast.
+    # Not `strip`, which takes 30 ms for a segment of 16 MiB: `after-stop` has to be fast.
     return data == bytes(len(data))

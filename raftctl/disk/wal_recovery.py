@@ -32,14 +32,14 @@ from raftctl.raft.messages import ORIGIN, Entry, HardState, Position, SnapshotMa
 
 class Replay:
     """The state of a log: `take` each segment in order, then read the attributes. After a `PlacedFault` they
-    have the state before the damage.
+    hold the state before the damage.
 
-    `instance`: to which the log has to belong; "" for that of its first segment. `entries`: those after
-    `base`, up to `last`. `tops`: for each segment, the highest index that the log may
-    need from it, 0 for none; an entry that was replaced in the same segment does not count. The others are
-    about the last segment. `end`: the offset for the next record. `previous`: the checksum that this record
-    must repeat. `seed`: the start value of its own checksum. `tail`: the offset of the last record, 0 if
-    there is none. `cut_bytes`: the length of a torn tail, from `end` to its last byte that is not zero.
+    `instance`: the instance that must own the log; "" accepts the one in the first segment. `entries`: those
+    after `base`, up to `last`. `tops`: for each segment, the highest index that the log may need from it, 0
+    for none; an entry that was replaced in the same segment does not count. The remaining attributes describe
+    the last segment. `end`: the offset for the next record. `previous`: the checksum that this record must
+    repeat. `seed`: the start value of its own checksum. `tail`: the offset of the last record, 0 if there is
+    none. `cut_bytes`: the length of a torn tail, from `end` to its last byte that is not zero.
     """
 
     def __init__(self, instance: str) -> None:
@@ -49,7 +49,7 @@ class Replay:
         self.entries: list[Entry] = []
         self.number = self.end = self.previous = self.tail = self.cut_bytes = self.seed = 0
         self.tops: list[int] = []
-        # Earlier segments were removed. The first one left may replace entries that were in them.
+        # True if earlier segments were removed. The first remaining segment may replace entries of those.
         self._lacks_some = False
 
     def take(self, path: str, number: int, data: bytes, *, is_last: bool) -> None:
@@ -122,12 +122,12 @@ class Replay:
     def _take_entry(self, path: str, offset: int, entry: Entry) -> None:
         self.tops[-1] = entry.index
         if entry.index <= self.base.index and self._lacks_some:
-            # It replaced an entry of a removed segment, so a snapshot covers it: the log begins behind it.
+            # This entry replaced one in a removed segment, so a snapshot covers it: the log begins behind it.
             self._begin(entry.position)
             return
         if not self.base.index < entry.index <= self.last.index + 1:
             raise _damaged(path, offset, f"entry {entry.index} follows {self.last.index}")
-        # It replaces an earlier one of the same index, and all behind that.
+        # This entry replaces any earlier entry with the same index, and all entries after that.
         del self.entries[entry.index - self.base.index - 1:]
         self.entries.append(entry)
         self.last = entry.position
@@ -181,7 +181,7 @@ def segment_name(number: int) -> str:
 
 
 def segment_number(name: str) -> int:
-    """Return the number of the segment whose file has this name, 0 if it is not one's."""
+    """Return the number of the segment whose file has this name, 0 if it is no segment name."""
     number = int(name) if name.isascii() and name.isdigit() else 0
     return number if name == segment_name(number) else 0
 
@@ -216,7 +216,7 @@ def take_segments(replay: Replay, log_path: str, numbers: list[int], read: Calla
     """
     last = read(numbers[-1]) if numbers else b""
     if is_zeros(last):
-        # There is none, or the last one was made in advance and never used.
+        # There is no segment, or the last one was made in advance and never used.
         if len(numbers) < 2 and (must_exist or numbers[:1] not in ([], [1])):
             raise missing(log_path)
         numbers = numbers[:-1]
@@ -224,7 +224,8 @@ def take_segments(replay: Replay, log_path: str, numbers: list[int], read: Calla
     for number in numbers:
         path, is_last = segment_path(log_path, number), number == numbers[-1]
         replay.take(path, number, last if is_last else read(number), is_last=is_last)
-        # The last segment may have been begun just before the end, but not if all before it were removed.
+        # Only the last segment may lack records, as the process may have died just after beginning it. Even
+        # that is damage if all earlier segments were removed.
         if replay.end == SECTOR and not (is_last and (len(numbers) > 1 or number == 1)):
             raise PlacedFault(path, "holds no whole record, and what it should repeat is nowhere else",
                               REJOIN, SECTOR)
@@ -267,9 +268,9 @@ def read_term(log_path: str, instance: str, files: Files = SYSTEM) -> int:
         with guarded(path, "reading"):
             # Not `read_segment`: RELEASE needs the highest term, even one that only the cache has.
             data = read_file(files, path)
-        if not is_zeros(data):              # it was not just made in advance
+        if not is_zeros(data):              # skip an unused segment that was made in advance
             replay = Replay(instance)
             replay.take(path, number, data, is_last=True)
-            if replay.tail:                 # the node was not killed before its first record
+            if replay.tail:                 # 0 if the node was killed before the segment's first record
                 return replay.hard_state.term
     return 0
