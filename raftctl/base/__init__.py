@@ -1,1 +1,1 @@
-"""What several packages need: instants, addresses, quantities, errors, files, logs. It imports no other."""
+"""Shared basics: instants, addresses, quantities, errors, files, logs. Imports no other package."""

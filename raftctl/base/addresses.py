@@ -1,11 +1,11 @@
-"""`tcp://host:port`: the one form of an address in files, messages and output; and what a host in it means.
+"""`tcp://host:port`: the only address format in files, messages and output; and checks of its host part.
 
 Names are taken as they are written: nothing here asks the resolver.
 """
 
 from __future__ import annotations
 
-# Not `socket`, which wraps the functions that are used here in 5 ms of a start.
+# `_socket` instead of `socket`: importing the wrapper module adds 5 ms to each start.
 import _socket
 import functools
 import re
@@ -34,7 +34,7 @@ class Address(NamedTuple):
         return str(self)[len("tcp://"):]
 
     def is_called(self, name: str) -> bool:
-        """Does a user mean this address by `name`: the whole, without `tcp://`, or its host alone?"""
+        """Does the user's `name` match this address: in full, without `tcp://`, or by its host alone?"""
         return name.lower() in (str(self), self.short, self.host)
 
 
@@ -87,7 +87,7 @@ def is_canonical(text: str) -> bool:
 
 
 def is_host(text: str) -> bool:
-    """Is `text` a host name (RFC 1123, and `_` as containers have it) or an IPv4 address?
+    """Is `text` a host name (RFC 1123, plus `_`, which container names use) or an IPv4 address?
 
     No character that means something to a shell is allowed: hook scripts are given names that peers sent.
     """
@@ -99,7 +99,7 @@ def is_host(text: str) -> bool:
 
 
 def packed(host: str) -> bytes | None:
-    """Return the bytes of an IP address literal, also in the short forms of the resolver; None for a name."""
+    """Return the bytes of an IP address literal, also in the short forms of inet_aton(3); None for a name."""
     try:
         return _socket.inet_pton(_socket.AF_INET6, host.partition("%")[0])
     except (OSError, ValueError):
@@ -111,7 +111,7 @@ def packed(host: str) -> bytes | None:
 
 
 def is_wildcard(host: str) -> bool:
-    """Does a listener bound to `host` take connections to any address of its host?"""
+    """Does a listener bound to `host` accept connections to any address of its host?"""
     literal = packed(host)
     return host == "*" or (literal is not None and not any(literal))
 

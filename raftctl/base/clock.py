@@ -1,4 +1,4 @@
-"""The clocks and the random numbers of this host. Nothing else reads them, so a simulator can have its own.
+"""This host's clocks and random numbers. Pure packages never read them, so a simulator can use its own.
 
 Guardian and node measure leases and vows by the same `now` (P2).
 """
@@ -18,7 +18,7 @@ def now() -> Instant:
 
 
 def wall_text(seconds: float) -> str:
-    """Return Unix time `seconds` as RFC 3339 UTC with milliseconds, for people and JSON, never to decide."""
+    """Return Unix time `seconds` as RFC 3339 UTC with milliseconds; for output only, never for decisions."""
     whole = int(seconds)
     milliseconds = int((seconds - whole) * 1000)
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(whole)) + f".{milliseconds:03d}Z"

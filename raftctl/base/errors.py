@@ -1,9 +1,9 @@
-"""Two kinds of fault: ours ends the process, everybody else's is an exception with one line for people.
+"""Two kinds of error: a bug in raftctl ends the process; an external problem raises a one-line message.
 
-`require` guards what only a bug of ours can break; it raises `OurFault`, which nothing catches but the
-outermost handler of a process or thread (exit status 70). Bytes, files, users and peers raise a
-`RaftctlError`: its text is the whole message (what, where, what to do; one line), `exit_status` what the
-command line returns for it.
+`require` checks invariants that only a bug of ours can break. It raises `OurFault`, which only the outermost
+handler of a process or thread catches (exit status 70). Problems with bytes, files, users and peers raise a
+`RaftctlError`: its text is the whole message (what, where, what to do; one line), and `exit_status` is the
+exit status of the command.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import errno
 
 from raftctl.base.exit_status import DISK, FULL, NO, NO_LEADER, NOT_ALLOWED, UNKNOWN, UNREACHABLE, USAGE
 
-# Not from `typing`, which costs every `raftctl state` 8 ms; type checkers know the name.
+# Defined here because importing `typing` costs every `raftctl state` 8 ms; type checkers recognise the name.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-# What to do about a data directory that can't be used. The other members may need it for a majority, unless
-# they have a leader: that proves that they hold all acknowledged writes.
+# The advice for an unusable data directory. The other members may need its data for a majority, unless they
+# have a leader, which proves that they hold all acknowledged writes.
 REJOIN = ("if the other members have a leader (see raftctl status there), move the data directory away and "
           "start: the node rejoins empty; else keep it, it may be the last copy")
 
@@ -34,25 +34,25 @@ def require(condition: Any, message: str, *details: Any) -> None:
 
 
 def shortage(fault: BaseException | None) -> str:
-    """Return what this host is short of, and which limit to raise, where `fault` comes from that; else ""."""
+    """If a resource limit caused `fault`, return which resource and which limit to raise; otherwise ""."""
     number = getattr(fault, "errno", None)
     if isinstance(fault, MemoryError) or number == errno.ENOMEM:
         return "out of memory; raise its limit (ulimit -v, or MemoryMax= of a service) or end other programs"
     if number in (errno.EMFILE, errno.ENFILE):
         return "too many open files; raise their limit (ulimit -n, or LimitNOFILE= of a service)"
-    # Python has no class of its own for this one.
+    # Python has no specific exception class for this error.
     if isinstance(fault, RuntimeError) and str(fault) == "can't start new thread":
         return "no thread can be started; raise their limit (ulimit -u, or TasksMax= of a service)"
     return ""
 
 
 def fault_text(fault: BaseException | None) -> str:
-    """Return why a daemon or hook process ends, for its log, by an exception that nobody foresaw."""
+    """Return the log message for an unexpected exception that ends a daemon or hook process."""
     return shortage(fault) or f"fault of raftctl, please report it: {fault!r}"
 
 
 def shown(value: Any, limit: int = 60) -> str:
-    """Return a value that was read as JSON as it may stand in a one-line message."""
+    """Return a value as JSON, shortened to `limit` characters for a one-line message."""
     import json
 
     text = json.dumps(value)
@@ -76,7 +76,7 @@ class UsageError(RaftctlError):
 
 
 class Unreachable(RaftctlError):
-    """No daemon answered at the address. `cause`: one of those that cli/client.py gives advice for."""
+    """No daemon answered at the address. `cause`: selects the advice that cli/client.py gives."""
 
     exit_status = UNREACHABLE
 

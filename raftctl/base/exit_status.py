@@ -14,9 +14,9 @@ UNKNOWN = 5
 NOT_ALLOWED = 6
 FAULT = 70
 DISK = 74
-# From a node to its guardian only: start the node again at once, it gave up its cluster to join another.
+# Only from a node to its guardian: restart the node at once, because it left its cluster to join another.
 AGAIN = 75
-# Also for the guardian: the disk has no room for what a start writes; start the node again after a while.
+# Also for the guardian: the disk has no room for the files of a start; restart the node after a delay.
 FULL = 76
 
 # Error code of a daemon's reply (raftctl-protocol(7)) → the exit status of the command line, and the hint for

@@ -3,9 +3,9 @@
 Errors are `OSError`: only the caller knows whether it is the disk's fault or a typing mistake. The log
 has operations of its own (`disk/`).
 
-For root no path leads over a symbolic link that another user has made (`SafePath`). The owner of a folder can
-put a link there, and root would overwrite the file that it leads to, or open it to all. Other users risk only
-files of their own: for them the kernel resolves a path as always.
+When root runs them, these functions follow no symbolic link of another user (`SafePath`). Otherwise the owner
+of a folder could plant a link there, and root would overwrite its target or make it accessible to all. Other
+users can only harm their own files, so for them the kernel resolves paths as usual.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 import stat
 
 _ENTRY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
-# As many as the kernel follows (path_resolution(7)).
+# The most symbolic links in one path: the kernel's own limit (path_resolution(7)).
 _MOST_LINKS = 40
 
 
@@ -50,7 +50,7 @@ class SafePath:
                 error.filename = self._path      # the failed call knew the last part only
 
     def _walk(self) -> str:
-        """Open one folder of the path after the other; return the name that is left, "." for none."""
+        """Open the folders of the path one by one; return the last component, "." for none."""
         waiting, links = _parts(os.path.abspath(self._path)), 0
         while waiting:
             name = waiting.pop()
@@ -77,7 +77,7 @@ class SafePath:
         return "."
 
     def _read_link(self, link: int) -> list[str]:
-        """Return the `_parts` of the path in a symbolic link; an absolute one goes on from "/"."""
+        """Return the `_parts` of the path in a symbolic link; for an absolute path, continue from "/"."""
         target = os.readlink("", dir_fd=link)
         if target.startswith("/"):
             top = os.open("/", _ENTRY)
@@ -87,7 +87,7 @@ class SafePath:
 
 
 def _parts(path: str) -> list[str]:
-    """Return the names in `path`, the first of them last."""
+    """Return the components of `path` in reverse order."""
     return [part for part in reversed(path.split("/")) if part]
 
 
@@ -104,7 +104,7 @@ _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 def reason(error: OSError) -> str:
-    """Return why a file operation failed, to stand within a line."""
+    """Return why a file operation failed, as a phrase for use inside a message."""
     if error.errno == errno.ENXIO:
         return "no regular file"        # from open(2) for a FIFO or socket, from `open_regular` for the rest
     said = error.strerror or os.strerror(error.errno or errno.EIO)
@@ -112,7 +112,7 @@ def reason(error: OSError) -> str:
 
 
 def free_bytes(path: str) -> int | None:
-    """Return how much this user may still write to the file system of `path`, None if that can't be told."""
+    """Return how many bytes this user may still write to the file system of `path`, None if unknown."""
     try:
         found = os.statvfs(path)
     except OSError:
@@ -135,7 +135,7 @@ def open_regular(path: str, flags: int, mode: int = 0o600) -> int:
 
 
 def own_suffix() -> str:
-    """Return an ending for `write_atomic` that no other file has."""
+    """Return a suffix for `write_atomic` that no other file has."""
     return f".{os.urandom(8).hex()}.new"
 
 
@@ -143,8 +143,9 @@ def write_atomic(path: str, data: bytes, mode: int = 0o600, *, suffix: str = ".n
     """Replace the content of `path` with `data`, durable on return; its mode is `mode`, whatever the umask.
 
     Blocks for two fsyncs. The temporary file is `path` + `suffix`, so callers make sure that a path has one
-    writer at a time; a file that a crash left there is overwritten. After an error `path` is as it was.
-    Where a user names `path`, several may write it, and `path.new` may be theirs: `suffix` is `own_suffix()`.
+    writer at a time; a file that a crash left there is overwritten. An error leaves `path` unchanged, unless
+    only the final sync of the directory failed. If a user chose `path`, pass `own_suffix()` as `suffix`:
+    there may be several writers, and `path.new` may be a file of the user.
     """
     with SafePath(path, follows=False) as (name, folder):
         temporary = name + suffix
@@ -177,7 +178,7 @@ def write_atomic(path: str, data: bytes, mode: int = 0o600, *, suffix: str = ".n
 def make_directory(path: str, mode: int, owner: int = -1) -> None:
     """Make the directory `path` with mode `mode`, whatever the umask. `owner`: a user id, -1: this user's.
 
-    One that is there stays as it is: nodes and commands of a host that begin together miss the same one.
+    An existing directory is left unchanged: nodes and commands that start together may race to create it.
     """
     with SafePath(path, follows=False) as (name, folder):
         try:

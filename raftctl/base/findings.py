@@ -1,4 +1,4 @@
-"""What `doctor` finds out, in one form for nodes, hosts and the command line."""
+"""The findings of `doctor`, in one format for nodes, hosts and the command line."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from raftctl.base.errors import RaftctlError
 from raftctl.base.files import reason
 from raftctl.base.own_program import run_child
 
-# The results, from good to bad. A warning may be what the operator wants; unknown is not taken for good.
+# The results, from good to bad. A warning may be what the operator wants; unknown does not count as ok.
 OK, WARNING, UNKNOWN, PROBLEM = RESULTS = ("ok", "warning", "unknown", "problem")
 
 
 class Finding(NamedTuple):
-    """`check`: what was looked at, in a word; `hint`: what to type or do next, "" where all is well."""
+    """`check`: one word for what was checked; `hint`: what to type or do next, "" if all is well."""
 
     check: str
     result: str
@@ -22,14 +22,15 @@ class Finding(NamedTuple):
     hint: str = ""
 
     def as_object(self) -> dict[str, str | None]:
-        """Return what a JSON reply has of it."""
+        """Return this finding as an object for a JSON reply."""
         return {**self._asdict(), "hint": self.hint or None}
 
 
 def examine_host(words: Sequence[str], limit_s: float) -> dict[str, Any]:
-    """Return what `raftctl host-check` finds out, run with the options `words`. Blocks for `limit_s` at most.
+    """Run `raftctl host-check` with the options `words`; return its findings. Blocks for at most `limit_s`.
 
-    It is a process of its own, as a file system may hang, and as the next start would run that program.
+    The check runs in a separate process because a file system may hang, and because that process runs the
+    same program as the next start would.
     """
     try:
         return run_child([*words, "host-check"], limit_s)

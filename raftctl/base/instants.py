@@ -1,8 +1,8 @@
 """Instants on two clocks at once, because no single clock bounds elapsed time from both sides (P2).
 
-CLOCK_BOOTTIME counts suspend and is slewed by NTP; CLOCK_MONOTONIC_RAW is not slewed. What must not last too
-long (a lease) is measured by whichever ran faster, what must not end too early (a vow) by whichever ran
-slower.
+CLOCK_BOOTTIME counts suspend and is slewed by NTP; CLOCK_MONOTONIC_RAW is not slewed. A lease must not last
+too long, so it is measured by whichever clock ran faster. A vow must not end too early, so it is measured by
+whichever ran slower.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ class Instant(NamedTuple):
         return Instant(self.boot + span_ns, self.raw + span_ns)
 
     def within(self, end: Instant) -> bool:
-        """Is `end` still ahead on both clocks? The cautious question about a lease that ends there."""
+        """Is `end` still ahead on both clocks? This is the safe test for the end of a lease."""
         return self.boot < end.boot and self.raw < end.raw
 
     def reached(self, end: Instant) -> bool:
-        """Have both clocks passed `end`? The cautious question about a vow or a timer that ends there."""
+        """Have both clocks passed `end`? This is the safe test for the end of a vow or a timer."""
         return self.boot >= end.boot and self.raw >= end.raw
 
     def until(self, end: Instant) -> int:
@@ -41,9 +41,9 @@ class Instant(NamedTuple):
 
 
 def later(one: Instant, other: Instant) -> Instant:
-    """Return the instant that is reached when both are."""
+    """Return the later of two instants, on each clock separately."""
     return Instant(max(one.boot, other.boot), max(one.raw, other.raw))
 
 
-# Before every moment: an end that is over, a deadline that is due.
+# Earlier than every real instant: stands for a period that has expired, or a deadline that is due.
 LONG_AGO = Instant(0, 0)

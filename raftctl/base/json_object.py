@@ -1,9 +1,9 @@
-"""One JSON object from a stranger: strict, so that two readers can never see two things in the same bytes.
+"""Parses one untrusted JSON object, strictly, so that no two parsers can read the same bytes differently.
 
-Owns only the reading: duplicate keys, NaN and Infinity, numbers beyond 64 bits or a float's range, lone
-surrogates and nesting of more than 32 levels are refused. What the fields mean is for the callers (handshake,
-command protocol, configuration). It calls the scanner of `json`, and imports that only to explain an error:
-the import costs `raftctl state` 7 ms.
+This module only parses. It refuses duplicate keys, NaN and Infinity, integers of more than 20 characters,
+numbers beyond a float's range, lone surrogates and nesting of more than 32 levels. The callers interpret the
+fields (handshake, command protocol, configuration). The C scanner of `json` is called directly, and `json`
+itself is imported only to explain an error or to check for surrogates: the import costs `raftctl state` 7 ms.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from typing import Any
 
 _LONGEST_INTEGER = 20
-# Our messages have five levels. Far below the interpreter's recursion limit, so that no function of ours
-# that walks the object can reach it (P8).
+# Our messages have five levels. This limit is far below the interpreter's recursion limit, so that no
+# function of ours that walks the object can reach it (P8).
 _DEEPEST = 32
 # White space of JSON; `str.strip()` would remove more.
 _SPACE = " \t\n\r"
@@ -34,7 +34,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _integer(digits: str) -> int:
-    # int() of a million digits takes seconds where Python has no limit of its own.
+    # int() of a million digits takes seconds if Python has no limit of its own.
     if len(digits) > _LONGEST_INTEGER:
         raise ValueError(f"the number {digits[:12]}... is too large; write a smaller one")
     return int(digits)
@@ -66,7 +66,7 @@ _scan = make_scanner(_Rules)
 
 
 def parse_object(data: bytes) -> dict[str, Any]:
-    """Return the one JSON object that is `data` (UTF-8, white space around it allowed).
+    """Return the single JSON object in `data` (UTF-8, white space around it allowed).
 
     Raises `ValueError` with one line that says what is wrong, for wrong syntax a `json.JSONDecodeError`. Any
     thread.
@@ -81,7 +81,7 @@ def parse_object(data: bytes) -> dict[str, Any]:
     except StopIteration as error:
         raise _syntax_error("Expecting value", text, error.value) from None
     except SystemError:
-        # Before 3.12 the scanner takes the class of its errors from `json`, if that is there.
+        # Before Python 3.12 the scanner can raise `JSONDecodeError` only if `json` is already imported.
         import json
 
         json.loads(text)

@@ -1,11 +1,11 @@
-"""Logging of a daemon: `[time] [address] LEVEL text`, written by one thread that alone may wait for the sink.
+"""Logging of a daemon: `[time] [address] LEVEL text`, written by one thread, the only one that may block.
 
-Other threads put their lines into a bounded queue and go on. Lines that find it full are dropped and counted,
-so a log file that blocks never stops the node thread or the guardian. Only daemons import this.
+Other threads put their lines into a bounded queue and continue. If the queue is full, lines are dropped and
+counted, so a log file that blocks never stops the node thread or the guardian. Only daemons import this.
 
-`logging.handlers` has both halves, and neither does here. A QueueHandler that drops and counts is as long as
-`_Handler`, and imports pickle. A WatchedFileHandler loses lines while no new file can be opened, and in a
-write that hangs it holds the lock for which `logging.shutdown` waits: the process would never end.
+The two matching classes of `logging.handlers` are unsuitable. A QueueHandler that drops and counts is as long
+as `_Handler`, and imports pickle. A WatchedFileHandler loses lines while no new file can be opened, and
+during a hung write it holds the lock that `logging.shutdown` waits for, so the process would never exit.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftctl.base.files import NO_ROOM, open_regular, reason
 
 QUEUE_LIMIT = 4096
 STANDARD_ERROR = 2
-# Of a line in the journal, as syslog(3) has them.
+# Log level → the syslog(3) priority of a line in the journal.
 _PRIORITIES = {"CRITICAL": 2, "ERROR": 3, "WARNING": 4, "INFO": 6, "DEBUG": 7}
 _MENDS = {
     errno.ENOENT: "make its directory, or ",
@@ -39,7 +39,7 @@ _MENDS = {
 
 
 class NoRoomForLog(UsageError):
-    """The disk has no room for the name of a log file. With status 2, systemd would not start it again."""
+    """The disk has no room for a new log file. Avoids status 2, after which systemd would not restart."""
 
     exit_status = FULL
 
@@ -61,8 +61,8 @@ class Logs:
         self._sink, self._logger = sink, logger
         self._worker = Worker("log", QUEUE_LIMIT)
         self._handler = _Handler(self._worker, self._write)
-        self._refused = 0           # how many lines the sink did not take
-        self._reported = 0          # how many dropped lines the log mentions
+        self._refused = 0           # how many lines the sink failed to write
+        self._reported = 0          # how many dropped lines were already reported in the log
         self._former = logger.level, logger.propagate
         self._worker.start()        # before the logger changes: the host may allow no more threads
         logger.setLevel(level.upper())
@@ -79,13 +79,13 @@ class Logs:
         return self._worker.flush(deadline_s)
 
     def switch(self, path: str | None, descriptor: int | None, level: str) -> None:
-        """Change the level, and the file to `descriptor`, from `open_target(path)`; None: the same file."""
+        """Set the level, and switch to `descriptor`, from `open_target(path)`; None keeps the file."""
         self._logger.setLevel(level.upper())
         if descriptor is not None:
             self._worker.put_always(lambda: self._sink.switch(path, descriptor))
 
     def close(self, deadline_s: float = 2.0) -> None:
-        """Log no more; write the queued records, for at most `deadline_s`. A hung file keeps its thread."""
+        """Stop logging; write the queued records for at most `deadline_s`. A hung thread is left running."""
         self._logger.removeHandler(self._handler)
         level, self._logger.propagate = self._former
         self._logger.setLevel(level)
@@ -97,7 +97,7 @@ class Logs:
         lost = self.dropped - self._reported
         if lost:
             if not self._sink.write(_Line(time.time(), "WARNING", f"log lines dropped: {lost}")):
-                self._refused += 1          # no line follows a gap of which the log does not tell
+                self._refused += 1          # drop this line too: the gap must be reported first
                 return
             self._reported += lost
         self._refused += not self._sink.write(line)
@@ -111,7 +111,7 @@ def close_all(logs: Sequence[Logs], deadline_s: float = 2.0) -> None:
 
 
 class Worker:
-    """A thread that calls functions one after the other, which may block; its queue is bounded.
+    """A thread that calls queued functions in order. The functions may block; the queue is bounded.
 
     Only `flush` and `stop` wait. All methods: any thread.
     """
@@ -142,7 +142,7 @@ class Worker:
         return is_done.wait(deadline_s)
 
     def stop(self, deadline_s: float) -> bool:
-        """End the thread after the functions queued before; return False if it runs on after `deadline_s`."""
+        """End the thread after the functions queued before; return False if it outlasts `deadline_s`."""
         self._waiting.put(None)
         self._thread.join(deadline_s)
         return not self._thread.is_alive()
@@ -181,16 +181,16 @@ class _Handler(logging.Handler):
 class _Sink:
     """The log file. Each line is one write(2), unbuffered, so the lines of two processes stay whole.
 
-    A file that was moved away (logrotate) is opened anew. For the thread of one `Worker`.
+    A file that was moved away (logrotate) is reopened. Only the thread of one `Worker` uses the sink.
     """
 
     def __init__(self, address_text: str, path: str | None) -> None:
         self._label, self._path = address_text, path
         self._descriptor, self._is_journal = open_target(path), _is_journal()
-        self._is_torn = False       # a full disk took the begin of the last line only
+        self._is_torn = False       # the last line was only partly written (full disk)
 
     def write(self, line: _Line) -> bool:
-        """Write `line`; return whether the sink took the whole of it."""
+        """Write `line`; return whether all of it was written."""
         self._follow_rotation()
         mark = f"<{_PRIORITIES.get(line.level, 6)}>" if self._path is None and self._is_journal else ""
         # Continued lines are indented, so that no text can imitate a line of the log.
@@ -218,7 +218,7 @@ class _Sink:
         with contextlib.suppress(OSError):
             if os.path.samestat(os.fstat(self._descriptor), os.stat(self._path)):
                 return
-        # If no new file can be opened, lines go on into the old one, and the next line tries again.
+        # If no new file can be opened, lines still go to the old one, and the next line tries again.
         with contextlib.suppress(UsageError):
             self.switch(self._path, open_target(self._path))
 
@@ -230,13 +230,13 @@ class _Sink:
     def close(self) -> None:
         path, self._path = self._path, None
         if path is not None:
-            # On NFS an earlier write may fail only here, when the disk is full: lines are lost, no more.
+            # On NFS an earlier write may fail only here, when the disk is full: that only loses lines.
             with contextlib.suppress(OSError):
                 os.close(self._descriptor)
 
 
 def _is_journal() -> bool:
-    """Does systemd read standard error? It takes `<3>` before a line for its priority (sd-daemon(3))."""
+    """Does systemd read standard error? A prefix such as `<3>` then sets a line's priority (sd-daemon(3))."""
     try:
         found = os.fstat(STANDARD_ERROR)
     except OSError:

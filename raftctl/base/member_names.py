@@ -1,6 +1,6 @@
-"""What a node is called: by the `name` in its file, else by its host, and never as another member.
+"""The name of a node: the `name` in its configuration file, otherwise its host; never another member's name.
 
-The configuration, the handshake and `status` go by these rules.
+The configuration, the handshake and `status` follow these rules.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 
 def default_name(address: Address, known: Sequence[Address]) -> str:
-    """Return what the node at `address` is called where nobody gave it a name; `known`: it and the others.
+    """Return the name of the node at `address` if none is configured. `known`: all addresses, its own too.
 
-    That is its host, or host:port where a host has several.
+    The name is the host, or host:port if that host has several nodes.
     """
     return address.host if [one.host for one in known].count(address.host) == 1 else address.short
 
@@ -33,5 +33,5 @@ def member_names(members: Sequence[tuple[Address, str]]) -> list[str]:
 
 
 def given_name(name: str, address: Address) -> str:
-    """Return the `name` of the node at `address`, "" where others would call it so anyway."""
+    """Return the `name` of the node at `address`, "" if it is just a default name (host or host:port)."""
     return "" if name in (address.host, address.short) else name

@@ -1,6 +1,6 @@
 """This copy of raftctl: how to start it again, and the files that come with it, `units/` and `man/`.
 
-It may be a checkout, an installation or one packed file.
+The copy may be a checkout, an installation or one packed file.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def _start_folder() -> str:
         return "/"
 
 
-# Read when the program starts: a daemon changes to another one, and this one may be removed later.
+# Read at start-up, because a daemon changes its working directory, and the original may be removed later.
 _START_FOLDER = _start_folder()
 
 
@@ -38,14 +38,14 @@ def _absolute(path: str) -> str:
 
 
 def single_file() -> str | None:
-    """Return the path of the packed file that this is, absolute; None for a checkout or an installation."""
+    """Return the absolute path of the running packed file; None for a checkout or an installation."""
     archive = getattr(raftctl.__spec__.loader, "archive", None)
     return None if archive is None else _absolute(archive)
 
 
 def program() -> list[str]:
     """Return the argv prefix, absolute: interpreter and zipapp, interpreter and raftctl.py of the checkout,
-    or interpreter and `-m raftctl` where it is installed. Any thread.
+    or interpreter and `-m raftctl` for an installation. Any thread.
     """
     require(sys.executable, "no path of the interpreter")
     archive = single_file()
@@ -56,16 +56,16 @@ def program() -> list[str]:
     if os.path.isfile(launcher):
         return [sys.executable, launcher]
     script = _absolute(sys.argv[0])
-    # The script that pip wrote: `-m` would take a raftctl/ of the current folder before the installed one.
+    # Use the script that pip wrote: `-m` would prefer a raftctl/ in the current folder to the installed one.
     if os.path.basename(script) == "raftctl" and os.path.isfile(script):
         return [sys.executable, script]
     return [sys.executable, "-m", "raftctl"]
 
 
 def require_linux_calls() -> None:
-    """Raise `RaftctlError` where this Python can't run a daemon or a hook.
+    """Raise `RaftctlError` if this Python can't run a daemon or a hook.
 
-    One that is built for any Linux, as those of conda and uv are, lacks what is newer than its C library.
+    Portable builds, such as those of conda and uv, lack calls newer than the C library they were built for.
     """
     if not hasattr(os, "memfd_create"):
         raise RaftctlError(f"{sys.executable} lacks os.memfd_create, as it was built for older systems; run "
@@ -73,8 +73,8 @@ def require_linux_calls() -> None:
 
 
 def typed_program() -> list[str]:
-    """Return what a user types for this program: "raftctl" where the PATH leads there, else `program()`."""
-    import shutil  # the other functions are for every command line
+    """Return the command that a user types: "raftctl" if PATH finds this program, otherwise `program()`."""
+    import shutil  # imported late: every command loads this module
 
     found, words = shutil.which("raftctl"), program()
     return ["raftctl"] if found and os.path.realpath(found) == os.path.realpath(words[-1]) else words
@@ -91,9 +91,10 @@ def child_program() -> list[str]:
 
 
 def daemon_command(verb: str, service: str) -> str:
-    """Return what a user types to "reload" or "restart" the daemon of this node process, whose parent it is.
+    """Return the command by which a user can "reload" or "restart" the daemon, this node process's parent.
 
-    `service`: the name under which systemd would run it. In a container and after `start --local` none does.
+    `service`: the daemon's name as a systemd service. In a container and after `start --local` there is no
+    such service.
     """
     with contextlib.suppress(OSError), open("/proc/self/cgroup", encoding="utf-8") as file:
         if f"/{service}.service" in file.read():
@@ -104,8 +105,8 @@ def daemon_command(verb: str, service: str) -> str:
 def run_child(words: Sequence[str], limit_s: float) -> dict[str, Any]:
     """Run raftctl with `words` as a process of its own, and return the JSON object that it prints.
 
-    A file system that hangs holds up that process alone. Raises `RaftctlError` after `limit_s`, and where the
-    process prints no object. Any thread.
+    A hung file system blocks only that process. Raises `RaftctlError` after `limit_s`, or if the process
+    prints no object. Any thread.
     """
     import subprocess
 
@@ -121,7 +122,7 @@ def run_child(words: Sequence[str], limit_s: float) -> dict[str, Any]:
         process.kill()
         process.stdout.close()  # type: ignore[union-attr]
         process.stderr.close()  # type: ignore[union-attr]
-        # One that waits for a disk can't be killed yet: the next child that is started reaps it.
+        # A process that is blocked on a disk can't die yet; the next `Popen` reaps it.
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(_KILL_LASTS_S)
         raise RaftctlError(f"no answer within {limit_s:g} s") from None
@@ -136,7 +137,7 @@ def read_resource(name: str) -> bytes:
     Raises `RaftctlError` if this copy of raftctl lacks it. A daemon reads its resources before READY, because
     the packed file may be replaced while it runs.
     """
-    # Not `__loader__`: that of a zipapp's main module is another one.
+    # Not `__loader__`: a zipapp's main module has a different loader.
     loader = raftctl.__spec__.loader
     package = os.path.dirname(raftctl.__file__)
     for folder in (package, os.path.dirname(package)):

@@ -1,13 +1,15 @@
-"""Process groups of others, as /proc shows them: which one is it, has it ended, and how one is ended.
+"""Identifies other process groups through /proc, checks whether they have ended, and terminates them.
 
 A killed process stays in its group as a zombie until its parent reaps it, and the parent of a hook's orphan
-is process 1, which in a container may be late, or never look. So `killpg(…, 0)` alone does not tell.
+is process 1, which in a container may reap late or never. So `killpg(…, 0)` alone can't tell whether a group
+has ended.
 
-`Termination` ends a group: TERM, KILL after a grace period, then it looks until no process is left. The
-guardian, `raftctl lead` and `after-stop` end all groups so. No other function here waits.
+`Termination` ends a group: TERM, KILL after a grace period, then it polls until no process is left. The
+guardian, `raftctl lead` and `after-stop` end all groups this way. No other function here waits.
 
-Who is to end a group ends also those that its processes have begun, as `su -c` and sudo(8) do for each
-program. Such a group is found as long as its parent lives; that of a daemon is not.
+Ending a group also ends the groups of its first process's descendants, because `su -c` and sudo(8) start a
+new group for each program. Such a group is found only while its parent process lives, so a program that has
+daemonised is missed.
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ _ENDED = (b"Z", b"X")
 
 
 class Group(NamedTuple):
-    """A process group: its number, and the start of its first process in clock ticks since boot, as the
-    kernel may use the number again."""
+    """A process group: its number, and the start time of its first process in clock ticks since boot, because
+    the kernel may reuse the number."""
 
     number: int
     begun: int
@@ -59,24 +61,24 @@ def describe(pid: int) -> Process:
 
 
 def began_at(group: Group) -> float:
-    """Return when the first process of `group` began, as a Unix time in s, by the present wall clock."""
+    """Return when the first process of `group` began, as a Unix time in s, by the current wall clock."""
     return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + group.begun / os.sysconf("SC_CLK_TCK")
 
 
 def is_led(group: Group) -> bool:
-    """Is the first process of `group` still there? Else its number may belong to another group by now."""
+    """Is the first process of `group` still there? If not, another group may have its number by now."""
     return group.begun != 0 and of(group.number) == group
 
 
 def end(group: Group, number: int = signal.SIGTERM) -> bool:
-    """Send the signal `number` to `group` and to those that it has begun; False: as of `_send`."""
+    """Send the signal `number` to `group` and its descendants' groups; return the result of `_send`."""
     return _send(_with_begun(group.number), number)
 
 
 def _send(groups: Iterable[int], number: int) -> bool:
     """Send the signal `number` to all processes of `groups`; False: none is left, or they are another user's.
 
-    They are also continued, as a stopped process does not act on TERM.
+    SIGCONT is sent as well, because a stopped process does not act on TERM.
     """
     has_reached = False
     for group in groups:
@@ -89,12 +91,12 @@ def _send(groups: Iterable[int], number: int) -> bool:
 
 
 def begun_by(group: Group) -> list[Group]:
-    """Return the groups that the processes of `group` have begun; [] once its first process has ended."""
+    """Return the other groups that descendants of `group` are in; [] once its first process has ended."""
     return [of(number) for number in _with_begun(group.number)[1:]] if is_led(group) else []
 
 
 def _with_begun(group: int) -> list[int]:
-    """Return `group`, and the groups of all that its first process has started, and so on."""
+    """Return `group`, and the groups of all descendants of its first process."""
     groups, parents = {group: None}, [group]            # an ordered set
     while parents:
         for child in _children(parents.pop()):
@@ -105,7 +107,7 @@ def _with_begun(group: int) -> list[int]:
 
 
 def _children(pid: int) -> list[int]:
-    """Return the children of a process; [] where the kernel does not show them (CONFIG_PROC_CHILDREN)."""
+    """Return the children of a process; [] if the kernel does not list them (CONFIG_PROC_CHILDREN)."""
     found: list[int] = []
     with contextlib.suppress(OSError):
         for thread in os.listdir(f"/proc/{pid}/task"):
@@ -136,17 +138,18 @@ def exit_status(group: Group) -> int | None:
 
 
 def is_alive(group: int) -> bool:
-    """Does a process of `group` run, sleep or stand still? True as well if its processes can't be seen."""
+    """Is any process of `group` running, sleeping or stopped? Also True if its processes can't be seen."""
     return bool(living([group]))
 
 
 def living(groups: Iterable[int]) -> list[int]:
-    """Return those of `groups` that are alive, as of `is_alive`.
+    """Return those of `groups` that are alive, as `is_alive` defines it.
 
-    /proc is read once or twice for all of them: each session of PostgreSQL is a group of its own.
+    /proc is scanned at most twice for all groups together, because there may be many: each session of
+    PostgreSQL is a group of its own.
     """
     there = list(filter(_is_there, groups))
-    # Looked at twice: a process that forks after /proc was listed, and then ends, leaves an unlisted child.
+    # Scan twice: a process that forks after /proc was listed, and then ends, leaves an unlisted child.
     ended = _ended(_ended(there))
     return [group for group in there if group not in ended]
 
@@ -162,7 +165,7 @@ def _is_there(group: int) -> bool:
 
 
 def _ended(groups: Sequence[int]) -> list[int]:
-    """Return those of `groups` of which /proc shows nothing but processes that have ended."""
+    """Return those of `groups` for which /proc lists only processes that have ended."""
     if not groups:
         return []
     seen: dict[int, bool] = {}
@@ -205,7 +208,7 @@ _LONGEST_LOOK_NS = 160_000_000
 
 
 class Loop(Protocol):
-    """The methods of guardian/event_loop.py's `Loop` that the end of a group needs: it sets deadlines."""
+    """The methods of guardian/event_loop.py's `Loop` that `Termination` needs for its timers."""
 
     def now(self) -> int: ...
     def at(self, when_ns: int, callback: Callable[[], None]) -> Any: ...
@@ -217,8 +220,8 @@ class Termination:
 
     There is no event for an empty group, so /proc is read, at growing intervals.
 
-    `on_end()`: no process is left in the group. `on_stuck(why)`: a process has survived KILL for long;
-    `on_end` may still be called later.
+    `on_end()`: no process is left in the group. `on_stuck(why)`: a process has survived KILL for
+    `KILL_LASTS_NS`; `on_end` may still be called later.
     """
 
     def __init__(self, loop: Loop, group: Group, grace_ns: int, on_end: Callable[[], None],
@@ -247,7 +250,7 @@ class Termination:
         self._killing = self._loop.after(KILL_LASTS_NS, lambda: self._on_stuck(why))
 
     def look(self) -> None:
-        """Check again soon, because the first process has ended, and the others mostly end with it."""
+        """Poll now and at short intervals: the first process has ended, and the others usually follow."""
         self._looking.cancel()
         self._look_ns = _FIRST_LOOK_NS
         self._look()

@@ -66,7 +66,7 @@ def render_duration(span_ns: int) -> str:
 
 
 def render_age(span_ms: int) -> str:
-    """Return for people how long ago something was, rounded down: `1.5 s`, `119 min`, `2 h`, `2 d`."""
+    """Return an age for display: `1.5 s`, `119 min`, `2 h`, `2 d`. Units above seconds are rounded down."""
     if span_ms < 1000:
         return f"{span_ms} ms"
     for unit, scale in (("d", DAY), ("h", HOUR), ("min", MINUTE)):

@@ -1,4 +1,4 @@
-"""What the reply to `status` says of the cluster, in words: for `raftctl status`, and for the page `/`."""
+"""Turns the reply to `status` into phrases about the cluster, for `raftctl status` and the page `/`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def paused(answer: dict[str, Any]) -> str | None:
-    """Return since when the cluster is paused, and where the application stays; None where it is not."""
+    """Return since when the cluster is paused, and where the application stays; None if it is not paused."""
     pause = answer.get("pause")
     if not pause:
         return None
@@ -33,7 +33,7 @@ def who_leads(answer: dict[str, Any]) -> str:
 
 
 def verdict(answer: dict[str, Any]) -> str:
-    """Return how many problems there are. Nothing is well where no application may run."""
+    """Return how many problems there are. "all is well" also requires a LEADER."""
     if answer["problems"]:
         return counted(len(answer["problems"]), "problem")
     return "all is well" if has_leader(answer) else ""
@@ -46,7 +46,7 @@ def has_leader(answer: dict[str, Any]) -> bool:
 
 
 def find_leader(members: list[dict[str, Any]]) -> dict[str, Any] | None:
-    """Return the row of the member that says that it is LEADER, else of the one whom this node follows."""
+    """Return the row of the member that reports LEADER, otherwise of the leader that this node follows."""
     saying = [row for row in members if report_of(row).get("state") == "LEADER"]
     if saying:
         return max(saying, key=lambda row: row["report"]["term"])
@@ -54,12 +54,12 @@ def find_leader(members: list[dict[str, Any]]) -> dict[str, Any] | None:
 
 
 def is_leader(row: dict[str, Any]) -> bool:
-    """Is the elected leader of `row` LEADER? One that does not report, as it is of an older release, is."""
+    """Is the elected leader in `row` LEADER? A leader without a report (an older release) counts as one."""
     return report_of(row).get("state", "LEADER") == "LEADER"
 
 
 def why_not_leader(answer: dict[str, Any]) -> str | None:
-    """Return why the elected leader is not LEADER, None where it is, or where a problem says so."""
+    """Return why the elected leader is not LEADER; None if it is LEADER or there is a critical problem."""
     leader = find_leader(answer["members"])
     if leader is None or is_leader(leader) or any(one.get("critical") for one in answer["problems"]):
         return None
@@ -71,7 +71,7 @@ def report_of(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def addresses(member: dict[str, Any]) -> str | None:
-    """Return which virtual addresses the member has, and since when; all come at once."""
+    """Return which virtual addresses the member has, and since when (it takes them all at once)."""
     held = report_of(member).get("virtualAddresses")
     if not held:
         return None
@@ -79,7 +79,7 @@ def addresses(member: dict[str, Any]) -> str | None:
 
 
 def applications(members: list[dict[str, Any]]) -> list[str]:
-    """Return what runs for the leadership on which host, since when, as far as the members report."""
+    """Return a line for each running application that the members report: what, on which host, since when."""
     found = []
     for name, report in ((row["name"], report_of(row)) for row in members):
         found += [f"{one['command']} {one['state']} on {name} since {one['since']}"
