@@ -1,9 +1,9 @@
-"""Tells the hosts on the same wire who has an IP address now, and asks them who has it.
+"""Announces an IP address to the hosts on the local network, and probes whether one of them has it.
 
-An address that moves to another host is reached there only when the others have replaced the hardware address
-that they remember for it. IPv4 does that by ARP (RFC 826, announced as in RFC 5227 §2.3), IPv6 by neighbour
-advertisements (RFC 4861 §7.2.6). Both need CAP_NET_RAW. Devices without Ethernet addresses (tunnels, PPP)
-have no such memory, and nothing is sent there.
+An IP address that moves to another host is reachable there only once the neighbours have updated the hardware
+address that they cache for it. IPv4 does that by ARP (RFC 826, announced as in RFC 5227 §2.3), IPv6 by
+neighbour advertisements (RFC 4861 §7.2.6). Both need CAP_NET_RAW. Devices without Ethernet addresses
+(tunnels, PPP) have no such cache, and nothing is sent there.
 
 How often an address is announced is decided in hook_rules/virtual_address_timing.py.
 """
@@ -33,9 +33,9 @@ _IS_ROUTER, _OVERRIDE = 0x80000000, 0x20000000
 _HARDWARE_OPTION = b"\x02\x01"                # target link-layer address, 8 bytes with this head
 _ALL_NODES = socket.inet_pton(socket.AF_INET6, "ff02::1")
 _SOLICITED_NODE = socket.inet_pton(socket.AF_INET6, "ff02::1:ff00:0")
-# Receivers drop what a router has passed on, which lowers it (RFC 4861 §7.1).
+# Receivers drop packets with a lower hop limit, because a router must have forwarded them (RFC 4861 §7.1).
 _HOP_LIMIT = 255
-# linux/icmpv6.h: one bit for each type, set where it is not wanted.
+# linux/icmpv6.h: one bit for each message type; a set bit blocks that type.
 _FILTER = 1
 _ADVERTISEMENTS_ONLY = ((1 << 256) - 1 - (1 << _ADVERTISEMENT)).to_bytes(32, "little")
 # linux/sockios.h: SIOCGIFHWADDR, and its ifreq: name, kind, address.
@@ -59,12 +59,12 @@ class _Wire:
 
     @property
     def own(self) -> bytes:
-        """Its present Ethernet address, b"" for none."""
+        """The device's current Ethernet address, b"" for none."""
         _, _, _, kind, address = self.socket.getsockname()
         return address if kind == _ETHERNET else b""
 
     def drain(self) -> None:
-        """Forget what has come so far."""
+        """Discard all packets received so far."""
         with contextlib.suppress(BlockingIOError):
             while True:
                 self.socket.recv(1)
@@ -91,7 +91,7 @@ def _checksum(data: bytes) -> bytes:
 
 
 class Neighbours:
-    """The hosts on the same wires as this one; devices are given by their names. For one thread.
+    """The hosts on this host's local networks; devices are given by their names. For one thread.
 
     A socket stays open for each device, as the kernel takes 10 to 30 ms to close one.
     """
@@ -103,12 +103,12 @@ class Neighbours:
         if device not in self._wires:
             self._wires[device] = _Wire(device)
         wire = self._wires[device]
-        # Where the device was down meanwhile, the next packet would fail for it. To read the error clears it.
+        # Read the pending error to clear it: if the device was down meanwhile, the next send would fail.
         wire.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         return wire
 
     def announce(self, device: str, address: str) -> None:
-        """Say once that `address` is on this host, at its `device`. Raises `OSError`."""
+        """Announce once that `address` is on this host, at its `device`. Raises `OSError`."""
         wire = self._open(device)
         if not wire.own:
             return
@@ -119,16 +119,17 @@ class Neighbours:
             wire.send_arp(_REPLY, packed, _EVERYBODY, packed)
             return
         packed = socket.inet_pton(socket.AF_INET6, address)
-        # Who hears that a router is none any more removes its routes (RFC 4861 §7.2.5).
+        # If a router advertises without the router flag, its neighbours remove their routes through it
+        # (RFC 4861 §7.2.5).
         flags = _OVERRIDE | (_IS_ROUTER if _is_router(device) else 0)
         message = _MESSAGE.pack(_ADVERTISEMENT, 0, 0, flags, packed) + _HARDWARE_OPTION + wire.own
         wire.send_icmpv6(packed, _ALL_NODES, message)
 
     def who_has(self, wanted: Mapping[str, str], wait_s: float) -> dict[str, str]:
-        """Ask twice who has these addresses (address → its device), for `wait_s` in all. Raises `OSError`.
+        """Probe twice for these addresses (address → its device), for `wait_s` in all. Raises `OSError`.
 
-        Returns address → hardware address of another host that has it; the others are left out.
-        Nobody learns an address by the question, as it names no sender (RFC 5227 §2.1.1, RFC 4862 §5.4.2).
+        Returns address → hardware address for each address that another host has. The probe names no sender
+        IP address, so it changes no neighbour's cache (RFC 5227 §2.1.1, RFC 4862 §5.4.2).
         """
         wires = {address: self._open(device) for address, device in wanted.items()}
         found: dict[str, str] = {}
@@ -161,11 +162,11 @@ def _is_router(device: str) -> bool:
 
 
 def _own_hardware_addresses() -> list[bytes]:
-    """Return those of all devices: each that is on the same wire answers for any address of its host."""
+    """Return the hardware addresses of all local devices: each may answer for any address of this host."""
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):          # it has gone meanwhile
+            with contextlib.suppress(OSError):          # the device has gone meanwhile
                 answer = fcntl.ioctl(any_socket, _GET_HARDWARE_ADDRESS, _REQUEST_FOR.pack(name.encode(), b""))
                 found.append(_REQUEST_FOR.unpack(answer)[1])
     return found
@@ -188,7 +189,7 @@ def _ask(wire: _Wire, address: str) -> None:
 
 def _listen(listeners: Sequence[socket.socket], wanted: Mapping[str, str], own: Sequence[bytes],
             found: dict[str, str], deadline_s: float) -> None:
-    """Add to `found` who answers for a `wanted` address until the deadline, or until all are found.
+    """Record in `found` which hosts answer for `wanted` addresses, until the deadline or all are found.
 
     `own`: hardware addresses whose answers do not count.
     """
@@ -205,7 +206,7 @@ def _listen(listeners: Sequence[socket.socket], wanted: Mapping[str, str], own: 
 
 
 def _read_arp(data: bytes) -> tuple[str, bytes]:
-    """Return the IP and hardware address of the sender, whatever it asks or answers; "" for another kind."""
+    """Return the sender's IP and hardware address of an ARP request or reply; "" for other packets."""
     if len(data) < _ARP_PACKET.size or not data.startswith(_FOR_IPV4):
         return "", b""
     _, _, own, sender, _, _ = _ARP_PACKET.unpack_from(data)
@@ -213,7 +214,7 @@ def _read_arp(data: bytes) -> tuple[str, bytes]:
 
 
 def _read_advertised(data: bytes) -> tuple[str, bytes]:
-    """Return the address that a neighbour advertises, and its hardware address, b"" where it names none."""
+    """Return the address that a neighbour advertises, and its hardware address, b"" if it names none."""
     if len(data) < _MESSAGE.size:
         return "", b""
     _, _, _, _, target = _MESSAGE.unpack_from(data)

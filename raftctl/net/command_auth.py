@@ -5,10 +5,10 @@
     client  "authenticate" with its proof ->       only before a request that needs it
 
 A proof is HMAC-SHA-256 under the secret over the prover's role, both ends of the connection and both nonces.
-So it is worthless on another connection: a local user who has taken the port of a stopped node can't pass on
-the proofs of a living one. Loopback addresses are the same on all hosts, so their connections also include
-the boot id and the network name space. The rest of the connection is not protected: somebody who can change
-packets on their way can read and change the requests.
+So a proof is worthless on another connection: a local user who has taken the port of a stopped node can't
+relay the proofs of a running node. Loopback addresses are the same on all hosts, so on loopback a proof also
+covers the boot id and the network name space. The rest of the connection is not protected: somebody who can
+change packets on their way can read and change the requests.
 
 `hmac` is imported late because it loads OpenSSL, which costs 2 MiB and 3 ms a process. Without a secret
 nobody needs it.
@@ -39,7 +39,7 @@ def digest(secret: bytes, data: bytes) -> bytes:
 
 
 def new_hmac(secret: bytes) -> hmac.HMAC:
-    """Return an HMAC object. Its `copy` makes each of many digests at a third of the cost of `digest`."""
+    """Return an HMAC object. For many digests, copying it costs a third as much as calling `digest`."""
     import hmac
 
     return hmac.new(secret, digestmod="sha256")
@@ -111,7 +111,7 @@ def find_secret(context: ProofContext, role: str, proofs: Any, secrets: tuple[by
 
 
 class Challenge:
-    """The node's side of one connection: `open`, then at most one `verify`, by the present `secrets()`."""
+    """The node's side of one connection: `open`, then at most one `verify`, with the current `secrets()`."""
 
     def __init__(self, secrets: Secrets, connection: Callable[[], str]) -> None:
         self._secrets, self._connection = secrets, connection

@@ -1,8 +1,8 @@
-"""The command protocol as both ends need it: limits, states, error codes, the unix socket.
+"""The command protocol's parts that client and server share: limits, states, error codes, the unix socket.
 
-Request and reply are one JSON object a line each (raftctl-protocol(7)); an error reply is
-`{"id": …, "ok": false, "error": {"code": …, "message": …, "hint": …, …}}`. Every command line imports this
-module, and `raftctl state` has to be fast, so it imports little of the standard library.
+Each request and each reply is one JSON object on one line (raftctl-protocol(7)); an error reply is `{"id": …,
+"ok": false, "error": {"code": …, "message": …, "hint": …, …}}`. Every CLI command imports this module, and
+`raftctl state` has to be fast, so it imports little of the standard library.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from typing import Any
 
 LINE_LIMIT = 1024 * 1024
-# A client gives up on a longer reply. No daemon sends one.
+# A client rejects a longer reply. The daemon never sends one.
 REPLY_LIMIT = 8 * LINE_LIMIT
-# The longest line of a client that may change nothing, and the longest first line without a newline.
+# The longest line from a client without write permission, and the longest first line without a newline.
 STRANGER_LIMIT = 4096
 # Constants of `socket` and `stat`, which `raftctl state` does not import.
 _SOL_SOCKET, _SO_PEERCRED = _socket.SOL_SOCKET, _socket.SO_PEERCRED
 _OTHERS_WRITE = 0o002
-# How long the daemon waits before it answers "timeout": where a request does not say, and at most.
+# How long the daemon waits before it answers "timeout": the default, and the most that a request may set.
 DEFAULT_TIMEOUT_MS, LONGEST_TIMEOUT_MS = 5_000, 600_000
-# Of the entries in a reply to `history`.
+# The default and the maximum number of entries in a reply to `history`.
 DEFAULT_ENTRIES, MOST_ENTRIES = 20, 1000
 # The pause before a client connects again if the daemon's queue of new connections is full.
 _AGAIN_S = 0.02
@@ -50,15 +50,14 @@ class LineReader:
         self.has_ended = False
 
     def receive(self, data: bytes) -> None:
-        """Take bytes from the socket; none: the stream has ended."""
+        """Buffer bytes from the socket; b"" means that the stream has ended."""
         self._buffer += data
         self.has_ended = not data
 
     def next_line(self) -> bytes | None:
-        """Return the next line without its newline, None if it is not whole; raise `PeerFault` over the
-        limit.
+        """Return the next line without its newline, None if it is incomplete.
 
-        The last line of a stream needs no newline.
+        The last line of a stream needs no newline. Raises `PeerFault` for a line longer than `limit`.
         """
         end = self._buffer.find(b"\n", self._scanned)
         self._scanned = len(self._buffer) if end < 0 else end
@@ -78,15 +77,15 @@ class LineReader:
 
     @property
     def rest(self) -> bytes:
-        """The buffered bytes. To be read when there is no whole line."""
+        """The buffered bytes. Meant for use when there is no complete line."""
         return bytes(self._buffer)
 
 
 class CommandError(errors.RaftctlError):
-    """An error reply: `answer` raises it on the server, and the command line when it has got one.
+    """An error reply. The server's request handler raises it, and so does the CLI when it receives one.
 
-    `code` is a key of `ERROR_CODES`; `hint` defaults to the table's; `fields` join the "error" object
-    (`revision=7`).
+    `code` is a key of `ERROR_CODES`; `hint` defaults to the hint in that table; `fields` are added to the
+    "error" object (`revision=7`).
     """
 
     def __init__(self, code: str, message: str, hint: str = "", **fields: Any) -> None:
@@ -112,7 +111,7 @@ def from_reply(reply: dict[str, Any]) -> CommandError:
     return CommandError(code if known else "refused", message, hint, **found)
 
 
-# Exit status → code, for errors of other layers that `answer` may raise.
+# Exit status → code, for errors of other layers that the request handler may raise.
 _BY_STATUS = {
     exit_status.USAGE: "bad_request",
     exit_status.NO_LEADER: "no_leader",
@@ -132,7 +131,7 @@ def from_error(error: errors.RaftctlError) -> CommandError:
 def connect_unix(sock: socket.socket, path: str) -> None:
     """Connect to a daemon's unix socket; the path may be longer than the 107 bytes of sockaddr_un.
 
-    Raises `OSError`; `PermissionError` also if another user may have put a socket of his own there.
+    Raises `OSError`; `PermissionError` also if the socket may have been planted by another user.
     """
     parent, name = os.path.split(os.path.abspath(path))
     folder = os.open(parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -148,7 +147,7 @@ def connect_unix(sock: socket.socket, path: str) -> None:
 def _connect(sock: socket.socket, path: str) -> None:
     """Connect, and try again until the socket's time-out while the daemon's queue of connections is full.
 
-    `sock.connect` alone fails at once then if a time-out is set.
+    On a socket with a time-out, a plain `sock.connect` fails at once if that queue is full.
     """
     began_s = time.monotonic()
     while True:

@@ -1,13 +1,13 @@
 """The command server: JSON lines over TCP and a unix socket (raftctl-protocol(7)).
 
-Each connection has a thread, which reads the first request and then sleeps between two requests. One more
-thread, the `Dispatcher`, reads the later requests of all connections. To wake a thread for each of them took
-as much processor time, with 64 clients, as all else that a leader does for a write (tests/bench/write).
+Each connection has a thread, which reads the first request and then sleeps between requests. One more thread,
+the `Dispatcher`, reads the later requests of all connections. With 64 clients, waking a thread for each
+request cost as much CPU time as all the rest of a leader's work for a write (tests/bench/write).
 
-Both threads answer at once what this node knows, and post reads and writes to the node, whose turn sends the
-reply itself (`node/node_thread.py`). The dispatcher wakes the connection's thread for all that may take long:
-an action that waits, a long reply, a client that reads slowly, an error, the end. So no client waits for
-another one. The actions are in `node/command_handlers.py`.
+Both kinds of thread answer at once if this node already has the answer. They post reads and writes to the
+node, whose turn sends the reply itself (`node/node_thread.py`). The dispatcher wakes the connection's thread
+for anything that may block: an action that waits, a long reply, a slow reader, an error, the end of the
+connection. So no client waits for another. The actions are in `node/command_handlers.py`.
 """
 
 from __future__ import annotations
@@ -52,20 +52,21 @@ from raftctl.net.connection_limits import (
 from raftctl.net.permissions import Caller
 from raftctl.net.repeated_log_lines import LogLimiter
 
-# The first line of a connection has to be whole within this time, a later one within this time since its last
-# bytes came.
+# The time limit for a complete line: the first counts from the connect, a later one from its first bytes. For
+# a client with write permission the time restarts whenever more bytes arrive.
 LINE_S = 5.0
-# A client that reads nothing of its reply for so long is disconnected.
+# A client that reads nothing of its reply for this long is disconnected.
 SEND_S = 10
-# An object without a newline counts as a request after a pause of this length, if it is the first line.
+# A first line that is a JSON object without a newline counts as a request after a pause of this length.
 LONE_S = 0.2
-# The node answers a request at once when its time is over. If no answer comes within this time, it hangs.
+# The node answers an expired request at once. If no answer comes within this time, the node is hung.
 EXPIRY_S = 2.0
 # Longer replies are encoded and sent by the connection's thread: the node thread has other clients to answer.
 _AT_ONCE_BYTES = 4096
-# A client may read a reply and ask again before the thread that sent it has released the lock.
+# How long the dispatcher waits for `_under_way`: a client may send its next request before the thread that
+# sent the reply has released that lock.
 _MOMENT_S = 0.002
-# The dispatcher never waits: if it has not ended after this time, the whole process hangs.
+# The dispatcher never blocks: if its thread has not exited after this time, the whole process is hung.
 _END_S = 5.0
 _PART = 65536
 
@@ -77,7 +78,7 @@ Reply = Union[dict[str, Any], str, RaftctlError]
 
 
 class Stream(NamedTuple):
-    """The reply `head`, which says how many bytes follow its line, and these in parts."""
+    """A streamed reply: the line `head` announces a number of bytes, and `parts` yields those bytes."""
 
     head: dict[str, Any]
     parts: Iterable[bytes]
@@ -88,34 +89,34 @@ SendReply = Callable[[Callable[[], Reply], int], None]
 
 
 class Pending:
-    """A request that passed all checks, and that another thread answers."""
+    """A request that has passed all checks and that another thread answers."""
 
     __slots__ = ()
     timeout_s: float
 
     def begin(self, send: SendReply) -> None:
-        """Have another thread call `send`, once: within `timeout_s`, or soon after `expire`."""
+        """Start the request. Another thread calls `send` once: within `timeout_s`, or soon after `expire`."""
         raise NotImplementedError
 
     def expire(self) -> None:
-        """Have the reply made from what is known now."""
+        """Make the node reply now, with what it knows so far."""
         raise NotImplementedError
 
     def give_up(self) -> bool:
-        """Return whether `send` will never be called from now on; False: it is being called."""
+        """Cancel the reply. Return True if `send` will never be called, False if it is being called."""
         raise NotImplementedError
 
 
-# answer(request, caller, may_wait) returns the reply, or a `Pending`. Where it would have to wait, and
-# `may_wait` is False, it does nothing and returns None. Raises `RaftctlError`. Many threads at once.
+# answer(request, caller, may_wait) returns the reply, or a `Pending`. If it would have to wait and `may_wait`
+# is False, it does nothing and returns None. Raises `RaftctlError`. Must be thread-safe.
 RequestHandler = Callable[[dict[str, Any], Caller, bool], Union[dict[str, Any], str, Pending, Stream, None]]
 
 
 class CommandServer:
-    """Binds in the constructor (`UsageError`); accepts from `start` on.
+    """Serves clients. The constructor binds (or raises `UsageError`); `start` begins to accept.
 
     `tcp` is (host, port) or None, `unix` a path or None (the caller holds the directory's lock). `unfinished`
-    is one for all listeners of a process.
+    is shared by all listeners of a process.
     """
 
     def __init__(self, tcp: tuple[str, int] | None, unix: str | None, answer: RequestHandler,
@@ -130,19 +131,18 @@ class CommandServer:
             sockets = listening_sockets.bind_tcp(*tcp, key="command_port",
                                                  is_guarded=bool(secrets) or insecure)
             self.port = listening_sockets.place_of(sockets[0])[1]
-        # A port that other hosts can reach is not open to everybody, even if the configuration says
-        # "insecure".
+        # "insecure" does not grant write permission on a port that other hosts can reach.
         self._is_open = not secrets and all(map(listening_sockets.is_loopback, sockets))
         try:
             self._listeners = [Servers(sockets, self._serve_tcp, self._refuse, cap)]
             if unix:
-                # With a limit of its own: strangers over TCP can't keep root out.
+                # The unix socket has its own connection limit, so TCP clients can't lock root out.
                 self._listeners.append(Servers([listening_sockets.bind_unix(unix)], self._serve_unix,
                                                self._refuse, cap, permissions.is_known))
         except RaftctlError:
             self._listeners[0].close(0.0)
             raise
-        # After all that may fail, as this constructor is repeated until the address is there.
+        # Created after every step that may fail: the caller retries this constructor until the bind works.
         self.dispatcher = Dispatcher()
 
     def start(self) -> None:
@@ -154,9 +154,9 @@ class CommandServer:
             listener.start()
 
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Accept only these secrets, and end connections whose client has proven another one. Any thread.
+        """Accept only these secrets, and close connections authenticated with another one. Any thread.
 
-        There must have been secrets before, and be some now.
+        Neither the previous nor the new `secrets` may be empty.
         """
         self._secrets = secrets
         for listener in self._listeners:
@@ -167,7 +167,7 @@ class CommandServer:
         self._listeners[-1].replace(sock)
 
     def close(self, deadline_s: float) -> None:
-        """Stop accepting, let requests under way be answered, cut the rest; all within `deadline_s`."""
+        """Stop accepting, let running requests finish, then close the rest; all within `deadline_s`."""
         end_s = time.monotonic() + deadline_s
         for listener in self._listeners:
             listener.close(max(0.0, end_s - time.monotonic()))
@@ -213,7 +213,7 @@ class CommandServer:
 
 
 class Connection:
-    """One client. Its thread calls `run`; the dispatcher calls `begin`, while that thread sleeps.
+    """One client's connection. Its thread calls `run`; the dispatcher calls `begin` while that thread sleeps.
 
     Invariant: *replies are sent in the order of their requests.* The lock `_under_way` is held from the
     moment a request is taken until its reply is sent, or is left in `_rest` for the connection's thread to
@@ -229,7 +229,7 @@ class Connection:
         self._is_stranger = True
         self._lines = LineReader(LINE_LIMIT if caller.may_change else STRANGER_LIMIT)
         self._has_asked = self._is_last = False
-        # What `Dispatcher.listen` returns to the connection's thread.
+        # Carries the result of `Dispatcher.listen` to the connection's thread.
         self.heard: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         # Not an Event, which costs six times as much.
         self._under_way = threading.Lock()
@@ -274,7 +274,7 @@ class Connection:
             return time.monotonic() + LINE_S
         if self._caller.may_change and held:
             deadline_s = time.monotonic() + LINE_S
-        # Empty for a long line, which would be copied again for each byte that comes.
+        # Left empty for a long line, which would otherwise be copied again for each byte received.
         rest = self._lines.rest if not self._has_asked and held <= STRANGER_LIMIT else b""
         pause_s = min(deadline_s, time.monotonic() + LONE_S)
         if rest.rstrip().endswith(b"}") and not is_readable(self.sock, pause_s) and _is_object(rest):
@@ -292,7 +292,7 @@ class Connection:
         """Send the reply to the request in `line`; wait for it as long as its time limit allows."""
         self._has_asked = True
         if self._caller.has_left():
-            raise OSError("its client had left before the request was read")    # of a daemon that was frozen
+            raise OSError("its client had left before the request was read")    # e.g. the daemon was frozen
         try:
             request = parse_object(line)
         except ValueError as error:
@@ -313,7 +313,7 @@ class Connection:
         self._finish_reply()
 
     def _refuse(self, code: str, message: str) -> None:
-        """Send an error for a line that is no request, and end the connection."""
+        """Send an error for a line that is not a request, and close the connection."""
         self._is_last = True
         self.sock.sendall(encode(CommandError(code, message)))
 
@@ -327,7 +327,7 @@ class Connection:
         self._under_way.release()
 
     def _expire(self) -> None:
-        """End a request whose time is over, and take `_under_way`, as after its reply."""
+        """Expire a request that has timed out. On return this thread holds `_under_way`."""
         pending = self._pending
         pending.expire()  # type: ignore[union-attr]
         if self._under_way.acquire(timeout=EXPIRY_S):
@@ -360,7 +360,7 @@ class Connection:
         return True
 
     def _is_free(self) -> bool:
-        """Take `_under_way` for the next request, if the last reply is sent or just being sent."""
+        """Try to acquire `_under_way`, waiting briefly if a reply is being sent; return whether it worked."""
         return self._under_way.acquire(blocking=False) or (
             self._is_sending and self._under_way.acquire(timeout=_MOMENT_S))
 
@@ -383,8 +383,7 @@ class Connection:
         if not self._caller.may_change and action not in permissions.OPEN_ACTIONS:
             raise CommandError("not_allowed", f'"{action[:40]}" is not for {self._caller.who}')
         if self._is_stranger:
-            # Before the answer, which may take minutes: a newcomer must not push out a client that waits for
-            # it.
+            # The answer may take minutes, and a new connection must not evict a client that waits for it.
             self._trust()
         return self._answer(request, self._caller, may_wait)
 
@@ -403,7 +402,7 @@ class Connection:
             self._send(lambda: reply, 0)
 
     def _send(self, make: Callable[[], Reply], size: int) -> None:
-        """Send the reply; leave to the connection's thread what can't be sent at once. Any thread."""
+        """Send the reply; the connection's thread sends any part that can't go out at once. Any thread."""
         if size > _AT_ONCE_BYTES:
             self._rest = lambda: (self._encode(make()),)
         else:
@@ -422,8 +421,9 @@ class Connection:
     # --- permissions
 
     def _trust(self, *secrets: bytes) -> None:
-        """Protect the connection from newcomers if its client may change the store. `secrets`: those it has
-        proven.
+        """Protect the connection from eviction if its client may change the store.
+
+        `secrets`: the secrets that the client has proven.
         """
         if self._is_stranger and self._caller.may_change:
             self._connections.trust(self.sock, secrets)
@@ -444,7 +444,7 @@ class Connection:
 
 
 class Dispatcher:
-    """The threads of idle connections sleep in `listen`, while this one reads the next request of each."""
+    """Reads the next request of every idle connection, while that connection's thread sleeps in `listen`."""
 
     def __init__(self) -> None:
         self._poller = select.epoll()
@@ -454,7 +454,7 @@ class Dispatcher:
         self._asleep: dict[int, Connection] = {}
         self._to_wake: deque[Connection] = deque()
         self._due_s = math.inf           # the earliest deadline of a request that is under way
-        # Held in `listen`, and to wake a connection for which the poller has no event.
+        # Held in `listen`, and while waking a connection for which the poller has no event.
         self._lock = threading.Lock()
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name="dispatcher", daemon=True)
@@ -463,10 +463,10 @@ class Dispatcher:
         self._thread.start()
 
     def listen(self, connection: Connection) -> bytes | None:
-        """Sleep until `connection` needs its thread, which calls this.
+        """Block the calling thread, which belongs to `connection`, until there is work for it.
 
-        Returns the bytes that came, b"" at the end of the connection, None if a reply is late or the rest of
-        one has to be sent. Raises `OSError` if the kernel watches no more descriptors for this user.
+        Returns the bytes received, b"" at the end of the connection, None if a reply is overdue or its rest
+        has to be sent. Raises `OSError` if this user's limit of epoll watches is reached.
         """
         with self._lock:
             if self._is_closed:
@@ -477,8 +477,7 @@ class Dispatcher:
             except OSError:
                 del self._asleep[connection.sock.fileno()]
                 raise
-        # It needs no time limit, as the dispatcher ends only by `close`, which wakes all, or with the
-        # process.
+        # No time-out is needed: the dispatcher exits only with the process or by `close`, which wakes all.
         return connection.heard.get()
 
     def wake(self, connection: Connection) -> None:
@@ -487,7 +486,7 @@ class Dispatcher:
         self._ring()
 
     def close(self) -> None:
-        """End the dispatcher's thread, and all connections that are idle."""
+        """Stop the dispatcher's thread, and close all idle connections."""
         self._is_closed = True
         self._ring()
         if self._thread.ident is not None:
@@ -503,14 +502,14 @@ class Dispatcher:
         try:
             self._bell.send(b"\0")
         except OSError:
-            return           # the buffer is full of earlier calls, or the socket is closed
+            return           # the buffer is full of earlier wake-ups, or the socket is closed
 
     def _run(self) -> None:
         while not self._is_closed:
             left_s = self._due_s - time.monotonic()
             ready = self._poller.poll(None if left_s == math.inf else max(left_s, 0.0))
-            # All are read before the first is answered, so that the node thread gets them as one batch.
-            # Where both sides have ended it, nobody waits for an answer, whatever came before.
+            # Read all requests before answering any, so that the node thread gets them as one batch. After
+            # EPOLLHUP (closed both ways) nobody waits for an answer, so unread data is ignored.
             heard = [(one, b"" if events & select.EPOLLHUP else _receive(one.sock))
                      for one, events in [(self._asleep.get(number), events) for number, events in ready]
                      if one]
@@ -571,7 +570,7 @@ def encode(reply: Reply, head: str = "", *, begins_with_state: bool = False) -> 
 
 
 def _send_at_once(sock: socket.socket, data: bytes) -> int:
-    """Return how many bytes of `data` could be sent without waiting; none, where the client is gone."""
+    """Return how many bytes of `data` could be sent without waiting; 0 if the client is gone."""
     try:
         return sock.send(data, socket.MSG_DONTWAIT)
     except OSError:

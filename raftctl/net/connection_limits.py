@@ -1,8 +1,8 @@
-"""Accepts the connections of peers and clients, within limits of number, time and memory.
+"""Accepts the connections of peers and clients, within limits on their number, time and memory.
 
-`Server` accepts on one socket, with a thread for each connection. `OpenConnections` limits how many a
-listener has, and chooses which one is closed for a newcomer. `UnfinishedMessages` limits the memory of a
-process for messages that are not whole yet.
+`Server` accepts on one socket, with a thread for each connection. `OpenConnections` limits the connections of
+a listener, and chooses which to evict for a new one. A *stranger* is a client that is not authenticated yet.
+`UnfinishedMessages` limits the memory that a process spends on incomplete messages.
 """
 
 from __future__ import annotations
@@ -28,30 +28,31 @@ from raftctl.net.repeated_log_lines import LogLimiter
 
 # --- time limits
 
-# TCP looks after so many seconds of silence whether a client's host is still there, and how often.
+# TCP keep-alive: idle time before the first probe, interval between probes, number of probes.
 _IDLE_S, _PROBE_S, _PROBES = 60, 15, 4
-# After the last reply, unread bytes of the client are read for so long, and so many.
+# Limits on the time and bytes spent on draining a client's unread input after the last reply.
 _DRAIN_S, _DRAIN_BYTES = 1.0, 1024 * 1024
 _STOP_S = 1.0
 
 # --- limits of number and size
 
-# Open connections of one listener, for peers or commands.
+# The maximum number of open connections of one listener, for peers or commands.
 CAP = 256
-# How many connections may be open whose client has not proven itself. If such a client closes all of them at
-# once, their threads wake together and compete for the interpreter; with 256, a turn of the node took 110 ms.
+# The maximum number of strangers' connections. If a client closes all of them at once, their threads wake
+# together and compete for the interpreter lock; with 256, a turn of the node took 110 ms.
 STRANGERS = 64
-# An evicted connection takes a moment to end. Meanwhile so many may exceed either limit, then newcomers wait.
+# An evicted connection takes a moment to close, so either limit may be exceeded by this many. Beyond that, a
+# new connection waits up to `_EVICTED_S`.
 _LEEWAY = 32
 _EVICTED_S = 1.0
 UNFINISHED_LIMIT = 32 * 1024 * 1024
 # Smaller unfinished messages are not counted, so that an ordinary read takes no lock.
 _UNCOUNTED = 4096
 
-# The process has no file descriptor or memory left. If the host has none, `accept` pauses for so long.
+# Errors of `accept` for a lack of descriptors or memory, and its pause if the whole host has run out.
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _EXHAUSTED_S = 0.05
-# So many descriptors are left to log and snapshots, which end the node where there is none.
+# Descriptors reserved for the write-ahead log and snapshots: the node exits if it can't open those files.
 _KEPT = 64
 
 _log = logging.getLogger(__name__)
@@ -67,18 +68,18 @@ def knows_nobody(sock: socket.socket) -> bool:
 class OpenConnections:
     """The open connections of one listener. Any thread.
 
-    A connection is a stranger's until `trust` is called for it. At the limit, a newcomer takes the place of a
-    stranger, never that of a client that has proven itself. `is_known(sock)` tells whether the kernel vouches
-    for the client; the accepting thread calls it, so it must not wait.
+    A connection is a stranger's until `trust` is called for it. At the limit, a new connection evicts a
+    stranger, never a trusted client. `is_known(sock)` returns whether the kernel's credentials for the client
+    are enough to trust it; the accepting thread calls it, so it must not block.
     """
 
     def __init__(self, cap: int = CAP, is_known: IsKnown = knows_nobody) -> None:
         self._cap, self._is_known = cap, is_known
         self._changed = threading.Condition()
         self._open: dict[socket.socket, None] = {}
-        # Connection → whose it is, the oldest first.
+        # Connection → its source (host or user id), oldest first.
         self._strangers: dict[socket.socket, int | str] = {}
-        # Connection → the secrets that its client has proven. `_secrets` are those that count, None: all.
+        # Connection → the secrets that its client has proven. `_secrets`: the valid ones; None: all.
         self._trusted: dict[socket.socket, tuple[bytes, ...]] = {}
         self._secrets: frozenset[bytes] | None = None
         self._revoked: set[socket.socket] = set()
@@ -87,7 +88,7 @@ class OpenConnections:
         return len(self._open)
 
     def admit(self, sock: socket.socket) -> bool:
-        """Return whether a new connection may stay, perhaps in place of a stranger's. The accepting thread.
+        """Return whether a new connection is admitted; it may evict a stranger. Accepting thread only.
 
         If very many come at once, it waits up to `_EVICTED_S` for evicted connections to end.
         """
@@ -110,7 +111,7 @@ class OpenConnections:
         return len(self._open) < self._cap + _LEEWAY and (is_known or unproven < STRANGERS + _LEEWAY)
 
     def trust(self, sock: socket.socket, secrets: tuple[bytes, ...] = ()) -> None:
-        """Protect a connection from newcomers: its client has proven itself, by `secrets`."""
+        """Protect a connection from eviction, as its client is authenticated; `secrets`: those it proved."""
         with self._changed:
             if sock in self._strangers:
                 del self._strangers[sock]
@@ -118,7 +119,7 @@ class OpenConnections:
                 self._revoke(sock)
 
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Accept only these secrets from now on, and end connections whose client has proven another one."""
+        """Accept only these secrets from now on, and close connections authenticated with another one."""
         with self._changed:
             self._secrets = frozenset(secrets)
             for sock in self._trusted:
@@ -131,7 +132,7 @@ class OpenConnections:
 
     def is_revoked(self, sock: socket.socket) -> bool:
         """Return whether the secret of a connection was withdrawn. Call it after each read: even after the
-        shutdown, the kernel hands out data that goes on arriving.
+        shutdown, the kernel still delivers data that arrives.
         """
         return sock in self._revoked
 
@@ -144,9 +145,9 @@ class OpenConnections:
             self._changed.notify_all()
 
     def evict(self) -> bool:
-        """End a stranger's connection; return False if there is none.
+        """Close a stranger's connection; return False if there is none.
 
-        It is the oldest one of the host or user that has most: nobody can crowd out others.
+        The victim is the oldest connection of the host or user with the most, so nobody can crowd out others.
         """
         with self._changed:
             if not self._strangers:
@@ -165,7 +166,7 @@ class OpenConnections:
                 shut(sock, socket.SHUT_RDWR)
 
     def finish_all(self, deadline_s: float) -> None:
-        """Let each connection answer its present request; end those that are open after `deadline_s` s."""
+        """Let each connection answer its current request; close those still open after `deadline_s` s."""
         with self._changed:
             for sock in self._open:
                 shut(sock, socket.SHUT_RD)
@@ -174,7 +175,7 @@ class OpenConnections:
 
 
 def _source(sock: socket.socket) -> int | str:
-    """Return whose connection it is: the address of a host, or the number of a user of a unix socket."""
+    """Return the source of a connection: the client's IP address, or its user id on a unix socket."""
     if sock.family == socket.AF_UNIX:
         return peer_of(sock)[1]
     try:
@@ -184,7 +185,7 @@ def _source(sock: socket.socket) -> int | str:
 
 
 def keep_alive(sock: socket.socket) -> None:
-    """End the TCP connection when the client's host has vanished; by default the kernel waits two hours."""
+    """Enable TCP keep-alive to detect a vanished client host; the kernel's default waits two hours."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _IDLE_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_S)
@@ -201,11 +202,11 @@ def shut(sock: socket.socket, how: int) -> None:
 
 
 class UnfinishedMessages:
-    """Limits the bytes of all messages of a process that are not whole yet. Any thread.
+    """Limits the total size of the incomplete messages that a process buffers. Any thread.
 
     A peer may send messages of 8 MiB and a client lines of 1 MiB, so all open connections together could need
-    2 GiB. Above the limit, the connection whose message began first is ended, since honest messages are whole
-    after moments. Clients that have proven themselves are ended last.
+    2 GiB. Above the limit, the connection whose message began first is closed, since a legitimate message is
+    complete within moments. Authenticated clients are closed last.
     """
 
     def __init__(self, limit: int = UNFINISHED_LIMIT) -> None:
@@ -215,13 +216,13 @@ class UnfinishedMessages:
         self._held: dict[UnfinishedMessage, int] = {}      # bytes of each, in the order in which they began
 
     def take(self, held: UnfinishedMessage, size: int) -> None:
-        """Note that `held` has `size` bytes now."""
+        """Record that `held` now has `size` bytes; close connections while the total is over the limit."""
         with self._lock:
             if held.is_ended:
                 return
             before = self._held.get(held, 0)
             if size < before:
-                del self._held[held]           # a message became whole: the rest began later, so it goes last
+                del self._held[held]           # one message is complete: the next is newer, so it goes last
             if size:
                 self._held[held] = size
             self._size += size - before
@@ -244,14 +245,14 @@ class UnfinishedMessage:
         self._is_counted = False
 
     def count(self, size: int) -> None:
-        """Note that `size` bytes were read that make no whole message yet. Raises as `look`."""
+        """Record that `size` bytes of an incomplete message are buffered. Raises like `look`."""
         if size > _UNCOUNTED or self._is_counted:
             self.look()
             self._is_counted = size > _UNCOUNTED
             self._unfinished.take(self, size if self._is_counted else 0)
 
     def look(self) -> None:
-        """Raise `PeerFault` if the connection was ended for others. Call it at the stream's end, too."""
+        """Raise `PeerFault` if the connection was closed to free memory. Call it at end of stream, too."""
         if self.is_ended:
             raise PeerFault(f"unfinished messages take more than {UNFINISHED_LIMIT >> 20} MiB, "
                             "and its began first")
@@ -262,8 +263,9 @@ class UnfinishedMessage:
 
 
 def lingering_close(sock: socket.socket) -> None:
-    """End a connection after its last reply. First its unread bytes are read: with them the client would get
-    a reset, and lose the reply.
+    """Shut a connection down after its last reply, and drain its unread input.
+
+    Closing with unread input would send a reset, and the client would lose the reply.
     """
     sock.shutdown(socket.SHUT_WR)
     end_s = time.monotonic() + _DRAIN_S
@@ -320,7 +322,7 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         self._thread = threading.Thread(target=self._run, name=f"accept-{self.server_address}", daemon=True)
 
     def start(self) -> None:
-        if self._thread.ident is None:       # also for an address that came up before the others began
+        if self._thread.ident is None:       # `Servers.add` may have started it already
             self._thread.start()
 
     def _run(self) -> None:
@@ -328,10 +330,10 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
             self.serve_forever(poll_interval=None)
 
     def stop(self, deadline_s: float) -> None:
-        """Accept no more; returns when the accepting thread has ended, at the latest after `deadline_s`."""
+        """Stop accepting, and wait up to `deadline_s` for the accepting thread to exit."""
         if self._thread.ident is not None:
-            # `shutdown` of socketserver would need a thread, as it waits for the loop, which waits for a
-            # connection. To shut the socket down ends that wait, and `get_request` the loop.
+            # socketserver's `shutdown` would need another thread: it waits for the loop, which waits for a
+            # connection. Shutting the socket down wakes the loop, and `get_request` then ends it.
             self._is_stopping = True
             shut(self.socket, socket.SHUT_RDWR)
             self._thread.join(deadline_s)
@@ -391,7 +393,7 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
             self._connections.remove(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """End the process by the daemon's excepthook, as the exception is a fault of ours."""
+        """Terminate the process through the daemon's excepthook: an exception here is a bug in raftctl."""
         thread = threading.current_thread()
         threading.excepthook(threading.ExceptHookArgs((*sys.exc_info(), thread)))
 
@@ -424,7 +426,7 @@ class Servers:
             server.start()
 
     def add(self, sock: socket.socket) -> None:
-        """Accept on one more socket, from now on. Closes it and raises `OSError` where there is no thread."""
+        """Start accepting on one more socket. If no thread can be started, close it and raise `OSError`."""
         if self._is_closed:
             sock.close()
             return
@@ -438,7 +440,7 @@ class Servers:
             raise OSError(errno.EAGAIN, str(error)) from None
 
     def replace(self, sock: socket.socket) -> None:
-        """Accept on `sock` instead of the present sockets, whose connections go on."""
+        """Accept on `sock` instead of the current sockets, whose connections stay open."""
         former = list(self._servers)
         self.add(sock)
         for server in former:
@@ -446,7 +448,7 @@ class Servers:
             self._servers.remove(server)
 
     def close(self, deadline_s: float) -> None:
-        """Stop accepting, let connections finish, cut the rest; all within `deadline_s` seconds."""
+        """Stop accepting, let connections finish, then close the rest; all within `deadline_s` seconds."""
         end_s = time.monotonic() + deadline_s
         self._is_closed = True
         for server in self._servers:
@@ -455,5 +457,5 @@ class Servers:
 
 
 def name_of(place: Any) -> str:
-    """Return `host:port` of a connected peer for people; a unix client has no name."""
+    """Return `host:port` of a connected peer for log lines; a unix client has no name."""
     return f"{place[0]}:{place[1]}" if isinstance(place, tuple) else "a unix client"

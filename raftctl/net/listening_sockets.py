@@ -1,6 +1,6 @@
-"""Opens listening sockets: resolves host names, refuses open ports without a secret (P8), names port holders.
+"""Opens listening sockets: resolves host names, and refuses open ports without a secret (P8).
 
-net/connection_limits.py accepts the connections.
+It also finds the process that occupies a port. net/connection_limits.py accepts the connections.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from raftctl.net.peer_handshake import printable
 from raftctl.net.permissions import user_name
 
 BACKLOG = 128
-# How often a node tries again for an address or port that is not available (`NotYet`).
+# The interval at which a node retries an address or port that is not available (`NotYet`).
 RETRY_S = 0.5
-# TCP segments that every IPv6 link carries (1280 bytes, less 60 of headers), both ways. Tunnels often drop
-# larger ones without a word: heartbeats got through, and the first large value ended leadership.
+# The largest TCP segment, both ways: every IPv6 link carries 1280 bytes, less 60 of headers. Tunnels often
+# drop larger ones silently: heartbeats got through, but the first large value ended leadership.
 SEGMENT = 1220
 _PORT_TRIES = 8
 
@@ -52,8 +52,9 @@ class NotYet(UsageError):
 
 
 class _Place(NamedTuple):
-    """`more`: the parts of a socket address after host and port. For IPv6 these are flow and scope; the scope
-    is the network interface that a link-local address (fe80::...) needs."""
+    """An address to bind. `more`: the parts of a socket address after host and port. For IPv6 these are flow
+    and scope; the scope is the network interface that a link-local address (fe80::...) needs.
+    """
 
     family: int
     host: str
@@ -64,8 +65,9 @@ def bind_tcp(host: str, port: int, *, key: str, is_guarded: bool) -> list[socket
     """Return listening sockets for all addresses of `host` on one `port` (0, for tests: any free one).
 
     `localhost` is 127.0.0.1 and, where present, ::1. Without `is_guarded` (a secret, or "insecure") only
-    loopback addresses are allowed (P8). Raises `UsageError` that names `key` of the configuration; `NotYet`
-    if this host lacks the address or name so far, or another process has the port. Then nothing stays open.
+    loopback addresses are allowed (P8). Raises `UsageError`, which names the configuration key `key`; or
+    `NotYet` if this host does not have the address or name yet, or another process has the port. After an
+    error no socket stays open.
     """
     places = _places(host, key)
     for place in places:
@@ -110,7 +112,7 @@ def why_not_listen(host: str, key: str) -> str:
 
 
 def peer_listen_host(host: str, *, is_member: bool = False) -> tuple[str, str]:
-    """Return the host to listen at for peers that connect to `host`, a name of this host; and why it differs.
+    """Return the host to bind for peers that dial `host`, a name of this host, and the reason if it differs.
 
     Usually that is `host` itself, with "" as the reason. It is "*", all addresses, if the name has only a
     loopback address here, where no peer reaches it (Debian: 127.0.1.1 in /etc/hosts). It is also "*" if a
@@ -131,7 +133,7 @@ def peer_listen_host(host: str, *, is_member: bool = False) -> tuple[str, str]:
 
 
 def bind_new(host: str, port: int, bound: Sequence[str], *, is_guarded: bool) -> list[socket.socket]:
-    """Return listening sockets for peers at the present addresses of `host` that are not in `bound`."""
+    """Return listening sockets for peers at the current addresses of `host` that are not in `bound`."""
     found: list[socket.socket] = []
     if any(map(addresses.is_wildcard, bound)):
         return found
@@ -186,7 +188,7 @@ def _bind_one(place: _Place, port: int) -> socket.socket:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT)
         if place.family == socket.AF_INET6:
-            # By default, :: also takes the port of 0.0.0.0, and the second bind would fail.
+            # By default, :: also binds the port on 0.0.0.0, and the second bind would fail.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         sock.bind((place.host, port, *place.more))
         sock.listen(BACKLOG)
@@ -200,9 +202,9 @@ def _bind_one(place: _Place, port: int) -> socket.socket:
 def bind_unix(path: str, *, makes_folder: bool = True) -> socket.socket:
     """Return a listening unix socket at `path`, to which every user may connect; see net/permissions.py.
 
-    It replaces a socket that is there: the caller holds the lock of the data directory. `makes_folder`: make
-    a missing last folder (0755). The path may be longer than the 107 bytes of sockaddr_un. Raises
-    `UsageError`, and `DiskFull`, after which the caller may try again.
+    An existing socket is replaced, which is safe because the caller holds the lock of the data directory.
+    `makes_folder`: create the parent directory (0755) if it is missing. The path may be longer than the 107
+    bytes of sockaddr_un. Raises `UsageError`, and `DiskFull`, after which the caller may try again.
     """
     try:
         parent = os.path.dirname(os.path.abspath(path))
@@ -228,7 +230,7 @@ def bind_unix(path: str, *, makes_folder: bool = True) -> socket.socket:
 def _bind_at(sock: socket.socket, path: str) -> None:
     """Bind `sock`, and make it accessible to all users.
 
-    The mode is set through an open descriptor, as another file may have got the name `path` meanwhile.
+    The mode is set through an open descriptor, as `path` may refer to another file by then.
     """
     parent, name = os.path.split(os.path.abspath(path))
     folder = open_folder(parent)
@@ -287,7 +289,7 @@ def find_holder(host: str, port: int) -> str:
 
 
 def listeners(host: str, port: int) -> set[int]:
-    """Return the users whose sockets listen at the IP address `host` and `port` of this host."""
+    """Return the ids of the users whose sockets listen at the IP address `host` and `port` of this host."""
     return {user for _, user in _sockets_at(host, port, _LISTENS)}
 
 
@@ -296,7 +298,7 @@ def _sockets_at(host: str, port: int, state: str = "") -> list[tuple[int, int]]:
     if one is given."""
     own = _written(host)
     found = []
-    # A socket of IPv6 alone may stand beside one of IPv4 at the same port.
+    # The first table with a match wins: an IPv6-only socket may share its port with an IPv4 socket.
     for table in _TABLES[":" in host:]:
         if found:
             break
@@ -315,7 +317,7 @@ def _sockets_at(host: str, port: int, state: str = "") -> list[tuple[int, int]]:
 
 
 def _written(host: str) -> str:
-    """Return an IP address as /proc/net/tcp has it: 32-bit words in the byte order of this machine."""
+    """Return an IP address in the format of /proc/net/tcp: 32-bit words in the byte order of this machine."""
     literal = host.partition("%")[0]
     packed = socket.inet_pton(socket.AF_INET6 if ":" in literal else socket.AF_INET, literal)
     return "".join(f"{word:08X}" for word in struct.unpack(f"={len(packed) // 4}I", packed))

@@ -1,14 +1,14 @@
-"""IP addresses of this host, set and removed by rtnetlink(7), as `ip address` does, but without a process.
+"""Sets and removes IP addresses of this host through rtnetlink(7), like `ip address` but in-process.
 
-An address gets a lifetime, after which the kernel removes it, whatever has become of the process that set it.
-The kernel looks at lifetimes at most once a second, and each address that is added on the host, by whomever,
-begins that second anew: an address with a life of 1 s may be there for 2 s (`check_lifetime` in
-net/ipv4/devinet.c and `addrconf_verify_rtnl` in net/ipv6/addrconf.c of Linux).
+An address gets a lifetime, after which the kernel removes it, even if the process that set it has died. The
+kernel checks lifetimes at most once a second, and restarts that second whenever any program adds an address
+on the host. So an address with a lifetime of 1 s may last for 2 s (`check_lifetime` in net/ipv4/devinet.c and
+`addrconf_verify_rtnl` in net/ipv6/addrconf.c of Linux).
 
-A request may wait for a lock of the kernel that a network driver holds, and no signal ends that wait. So a
-process that must not hang leaves requests to another one. Events never wait.
+A request may block uninterruptibly on a kernel lock that a network driver holds. So a process that must not
+hang delegates requests to another process. Reading events never blocks.
 
-Who decides when an address is set: hook_rules/virtual_address_timing.py.
+hook_rules/virtual_address_timing.py decides when an address is set.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ from typing import NamedTuple, Union
 
 from raftctl.base.errors import OurFault
 
-# The kernel has answered before the request returns. Only the later parts of a long list are made when read.
+# The socket's time-out. The kernel queues its answer before `send` returns; only the later parts of a long
+# dump are generated during `recv`.
 _ANSWER_S = 5
 _BUFFER = 65536
-# How often a list is asked for that changes each time.
+# How many times a dump is requested if its content keeps changing while it is read.
 _TRIES = 20
 
 # linux/netlink.h: types and flags of messages.
@@ -42,13 +43,13 @@ _LINK_EVENTS, _IPV4_EVENTS, _IPV6_EVENTS = 0x1, 0x10, 0x100
 _SCOPE_HOST = 254
 _ROUTE_TO, _ROUTE_DEVICE, _ROUTE_GATEWAY = 1, 4, 5
 _UNICAST, _LOCAL = 1, 2
-# The route as it was written, which has the device also of an address that this host has.
+# RTM_F_FIB_MATCH: return the routing table's entry, which names the device even for a local address.
 _AS_WRITTEN = 0x2000
 # linux/if_addr.h, linux/if.h
 _PREFIX_ADDRESS, _OWN_ADDRESS, _LIFETIMES = 1, 2, 6
 _NO_DETECTION, _PERMANENT = 0x02, 0x80
 _CARRIER = 0x10000
-# linux/if_link.h, linux/ip.h: attributes of a device, of its IPv4 settings, and one of these
+# linux/if_link.h, linux/ip.h: IFLA_AF_SPEC, IFLA_INET_CONF, IPV4_DEVCONF_PROMOTE_SECONDARIES
 _PROTOCOLS, _SETTINGS, _PROMOTES = 26, 1, 20
 # linux/sockios.h, linux/if.h: SIOCGIFFLAGS, IFF_UP, IFF_RUNNING
 _GET_FLAGS, _UP_AND_RUNNING = 0x8913, 0x41
@@ -73,12 +74,12 @@ class Placed(NamedTuple):
 
     @property
     def is_in_network(self) -> bool:
-        """Is it an IPv4 address among others of its network, as its prefix says?"""
+        """Whether this is an IPv4 address with a network prefix, that is, one shorter than /32."""
         return ":" not in self.address and self.prefix < 32
 
 
 class Found(NamedTuple):
-    """An address of this host. `is_permanent`: it has no lifetime, so none of ours."""
+    """An address of this host. `is_permanent`: it has no lifetime, so raftctl did not set it."""
 
     placed: Placed
     is_permanent: bool
@@ -91,14 +92,14 @@ class Gone(NamedTuple):
 
 
 class Link(NamedTuple):
-    """A device has changed, or was removed (`has_carrier` False). A change may be none of these fields."""
+    """A device has changed, or was removed (`has_carrier` False). The fields may be unchanged."""
 
     device: int
     has_carrier: bool
 
 
 class Lost(NamedTuple):
-    """There were more events than the kernel keeps."""
+    """Events were lost because the socket's buffer in the kernel overflowed."""
 
 
 Event = Union[Gone, Link, Lost]
@@ -116,7 +117,7 @@ def is_running(device: str) -> bool:
 
 
 class RouteSocket:
-    """Requests to the kernel; needs CAP_NET_ADMIN where it changes something. For one thread."""
+    """Sends requests to the kernel; changes need CAP_NET_ADMIN. For one thread."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
@@ -126,17 +127,18 @@ class RouteSocket:
     def set(self, all_placed: Sequence[Placed], life_s: int) -> list[int]:
         """Set these addresses, or renew them, for `life_s`, all in one system call.
 
-        Returns an error number for each, 0 where it is there. An IPv6 address can be used at once, without
+        Returns an error number for each, 0 for success. An IPv6 address can be used at once, without
         duplicate address detection.
 
-        None becomes the source of connections that this host opens: IPv4 by its scope, as `link` would not
-        do where a route to a network names no source, and IPv6 as it is no preferred address (RFC 6724 §5).
+        The kernel picks none of them as the source address of outgoing connections. An IPv4 /32 address gets
+        the scope `host`; `link` would not suffice if a route to a network names no source. An IPv6 address is
+        marked as deprecated (RFC 6724 §5).
         """
         return self._change(_NEW_ADDRESS, _CREATE | _REPLACE,
                             [_place(placed, life_s) for placed in all_placed])
 
     def remove(self, all_placed: Sequence[Placed]) -> list[int]:
-        """Remove these addresses; return an error number for each, 0 also where it was not there."""
+        """Remove these addresses; return an error number for each, 0 also if it was absent."""
         answers = self._change(_DELETE_ADDRESS, 0, [_place(placed) for placed in all_placed])
         # The device may be gone, and the address with it.
         return [0 if answer in (errno.EADDRNOTAVAIL, errno.ENODEV) else answer for answer in answers]
@@ -156,7 +158,7 @@ class RouteSocket:
         return [error for error, _ in self._exchange(kind, _ACK | flags, bodies)]
 
     def _ask(self, kind: int, flags: int, body: bytes) -> list[bytes]:
-        """Return the bodies of all answers; raise `OSError`, also where they have changed at each try."""
+        """Return the bodies of all answers; raise `OSError`, also if a dump changed during every attempt."""
         for _ in range(_TRIES):
             (error, answers), = self._exchange(kind, flags, [body])
             if error != errno.EAGAIN:
@@ -194,9 +196,10 @@ class RouteSocket:
                 if body[0] in _IP]
 
     def device_towards(self, address: str) -> int | None:
-        """Return the index of the device that has `address`, or in whose network it is, by the routes.
+        """Return the index of the device that has `address` or is on its network, according to the routes.
 
-        Returns None for an address in no network of this host. Never waits for another program (Linux 4.14).
+        Returns None if the address is on no directly connected network. Since Linux 4.14 this request never
+        waits for another program.
         """
         packed = socket.inet_pton(family(address), address)
         body = _ROUTE.pack(family(address), 8 * len(packed), 0, 0, 0, 0, 0, 0, _AS_WRITTEN)
@@ -217,7 +220,7 @@ class RouteSocket:
 
 
 class RouteEvents:
-    """What changes about the addresses and devices of this host, whoever does it. Needs no right."""
+    """Reports changes to this host's addresses and devices, made by any program. Needs no privileges."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
@@ -258,8 +261,8 @@ def _place(placed: Placed, life_s: int | None = None) -> bytes:
     """Return the body of a request about an address. `life_s` None: without lifetimes."""
     is_ipv6 = family(placed.address) == socket.AF_INET6
     packed = socket.inet_pton(family(placed.address), placed.address)
-    # With the prefix of its network it is a secondary address, no source either, and Linux demands the scope
-    # of the first one.
+    # An IPv4 address with a network prefix is a secondary address, so it is never chosen as a source either,
+    # and Linux requires it to have the scope of the primary address.
     scope = _SCOPE_HOST if not is_ipv6 and placed.prefix == 32 else 0
     flags = _NO_DETECTION if is_ipv6 else 0
     body = _ADDRESS.pack(family(placed.address), placed.prefix, flags, scope, placed.device)
@@ -272,7 +275,7 @@ def _place(placed: Placed, life_s: int | None = None) -> bytes:
 def _read_address(body: bytes) -> Found:
     of, prefix, flags, _, device = _ADDRESS.unpack_from(body)
     attributes = _attributes(body[_ADDRESS.size:])
-    # With a peer at the other end (PPP) the second one is the address of that.
+    # On a point-to-point link (PPP), `_PREFIX_ADDRESS` is the address of the remote end.
     packed = attributes.get(_OWN_ADDRESS) or attributes[_PREFIX_ADDRESS]
     return Found(Placed(device, socket.inet_ntop(of, packed), prefix), bool(flags & _PERMANENT))
 
@@ -296,7 +299,7 @@ def _attributes(data: bytes) -> dict[int, bytes]:
 
 
 def _parts(data: bytes, head: struct.Struct) -> Iterator[tuple[tuple[int, ...], bytes]]:
-    """Yield head and value of parts that begin with their size, and are padded to 4 bytes."""
+    """Yield header and value of each part of `data`. A part begins with its size and is padded to 4 bytes."""
     at = 0
     while at < len(data):
         header = head.unpack_from(data, at)

@@ -1,9 +1,10 @@
 """The frames between peers: their bytes, sizes, numbers and MACs (P8). Touches no socket.
 
-A frame is: length u32 (of all that follows), kind u8, body. A message larger than `PART_SIZE` is sent as
-several frames, so that a heartbeat fits between them: each has PART in its kind, all but the last MORE. Whole
-frames may stand between the parts of a message, parts of another message not. The kinds are in
-cluster/hello_message.py. Frames are numbered (counted, not sent); the MAC of each covers its number.
+A frame is: length u32 (of all that follows), kind u8, body. A message larger than `PART_SIZE` is split into
+several frames, so that a heartbeat fits between them. Each part has the flag PART in its kind, and all but
+the last have MORE too. Unsplit frames may come between the parts of a message; parts of another message may
+not. The kinds are in cluster/hello_message.py. Both sides count the frames; a frame's number is not sent, but
+its MAC covers it.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ def encode(kind: int, body: bytes) -> bytes:
 
 
 class FrameReader:
-    """Turns a byte stream into messages. For one thread; of no use after a `PeerFault`.
+    """Turns a byte stream into messages. For one thread; unusable after a `PeerFault`.
 
     `limit` is for the body of one frame, `message_limit` for all parts of a message together. `unseal(kind,
     body)` returns the body without its MAC or raises `PeerFault`; it gets each frame once, in order.
@@ -56,14 +57,13 @@ class FrameReader:
 
     @property
     def held(self) -> int:
-        """How many bytes of an unfinished message have come."""
+        """How many bytes of an unfinished message are buffered."""
         return len(self._rest) + len(self._parts or b"")
 
     def receive(self, data: bytes | memoryview) -> Iterator[Frame]:
-        """Yield the messages that `data`, from the socket, completes; raise `PeerFault` for a malformed
-        frame.
+        """Yield the messages that the received `data` completes; raise `PeerFault` for a malformed frame.
 
-        The caller must read all of them.
+        The caller must exhaust the iterator.
         """
         if self._rest:
             data = b"".join((self._rest, data))

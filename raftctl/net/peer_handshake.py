@@ -7,12 +7,12 @@ Sans-io: peer_links.py, peer_server.py and guardian/peer_notify.py move the byte
              PROOF ->            it knows the secret; then the acceptor judges the dialler's hello
              <- PROOF            it knows the secret and accepts; then the dialler judges the acceptor's hello
 
-A proof is HMAC-SHA-256 under the secret over the prover's role and both hellos as sent. These contain nonces,
-addresses, instances, version and "secured", so a mirrored, replayed or altered hello proves nothing. A node
-signs with its first secret and accepts proofs by any, so that secrets can be rotated. Each direction gets a
-key, derived from the secret that signed, for the MACs of all later frames (peer_frames.py).
-Without secrets, proofs are empty and frames have no MAC. Refusals for the secret or the version are sent
-before the proof, without a text; all others come after it and are signed.
+A proof is HMAC-SHA-256 under the secret over the prover's role and both hellos as sent. The hellos contain
+nonces, addresses, instances, version and "secured", so a mirrored, replayed or altered hello proves nothing.
+A node signs with its first secret and accepts proofs by any, so that secrets can be rotated. Each direction
+gets a key, derived from the secret that signed, for the MACs of all later frames (peer_frames.py). Without
+secrets, proofs are empty and frames have no MAC. A refusal because of the secret or the version is unsigned
+and has no text; all other refusals come after the proof and are signed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from raftctl.raft.messages import plain
 
 Judge = Callable[[Hello, Hello], Optional[Refusal]]
 
-# On either side.
+# The time limit of a handshake, on either side.
 HANDSHAKE_S = 5.0
 _LONGEST_MESSAGE = 1000
 
@@ -61,7 +61,7 @@ class Disowned(Refused):
 class Established(NamedTuple):
     """The result of a successful handshake. `sealer` is for the frames that we send, `opener` for theirs.
 
-    `secrets`: those of the two proofs. If one of them is withdrawn, the connection must end.
+    `secrets`: the secrets that signed the two proofs. If either is withdrawn, the connection must close.
     """
 
     theirs: Hello
@@ -73,9 +73,9 @@ class Established(NamedTuple):
 class PeerMemory(Memory):
     """A thread-safe `Memory` of the incarnation and term that each instance has shown (P7).
 
-    Links and listeners judge hellos by it, and turns of the node add to it. All of them share one object,
-    else a copied data directory could connect once to each. When it is full, the instance seen longest ago is
-    forgotten.
+    Links and listeners check hellos against it, and turns of the node update it. All of them share one
+    object; otherwise a copied data directory could connect once to each. Of the instances that are not
+    members only a limited number is kept, and the least recently seen is forgotten first.
     """
 
     def __init__(self, kept: bytes = b"") -> None:
@@ -98,9 +98,9 @@ class PeerMemory(Memory):
 class Handshake:
     """One side of a handshake: send the bytes of `outgoing`, `receive` the answers, until `result` is set.
 
-    `judge(own, theirs)` is called once, after the proof, and may return a refusal. `theirs`: the hello of the
-    other side, None before it came. `result` proves it, and so does each refusal whose code is not in
-    `_UNPROVEN`.
+    `judge(own, theirs)` is called once, after the proof, and may return a refusal. `theirs`: the other side's
+    hello, None until it is received. It is authenticated once `result` is set, or after a refusal whose code
+    is not in `_UNPROVEN`.
     """
 
     def __init__(self, dialler: bool, own: Hello, secrets: tuple[bytes, ...], judge: Judge) -> None:
@@ -112,12 +112,12 @@ class Handshake:
         self._own_body = hello_message.encode_hello(self.own)
         self._their_body = b""
         self.theirs: Hello | None = None
-        # The limit holds for messages in several frames, too: else a stranger could occupy 8 MiB.
+        # The limit also covers messages of several frames; otherwise a stranger could occupy 8 MiB.
         self._reader = FrameReader(hello_message.HELLO_LIMIT, message_limit=hello_message.HELLO_LIMIT)
         self._out = peer_frames.encode(hello_message.HELLO, self._own_body) if dialler else b""
 
     def outgoing(self) -> bytes:
-        """Return, once, the bytes to send now. After a `Refused` they tell the other side the reason."""
+        """Return and clear the bytes to send now. After a `Refused` they carry the refusal to the peer."""
         out, self._out = self._out, b""
         return out
 
@@ -189,7 +189,7 @@ class Handshake:
         return self._hmac(self._secrets[0], "proof", self._dialler) if self._secrets else b""
 
     def _signer(self, use: str, mac: str, signed: bytes = b"") -> bytes | None:
-        """Return the secret by which the other side has made `mac` (hex), None if it is none of ours."""
+        """Return the secret with which the other side computed `mac` (hex), None if none of ours matches."""
         return next((secret for secret in self._secrets if command_auth.is_equal(
             self._hmac(secret, use, not self._dialler, signed).hex(), mac)), None)
 
@@ -206,7 +206,7 @@ class Handshake:
             signed = f"{refusal.code} {message}".encode("ascii")
             words["mac"] = self._hmac(self._secrets[0], "refusal", self._dialler, signed).hex()
         body = json.dumps(words).encode("ascii")
-        # An acceptor that has let us in reads sealed frames from now on.
+        # If the dialler refuses after the proofs, the acceptor has accepted it and expects sealed frames.
         seal = sealer.seal if sealer and self._dialler else peer_frames.encode
         self._out += seal(hello_message.REFUSED, body)
         raise Refused(refusal.code, refusal.message)

@@ -1,8 +1,8 @@
 """Connections that this node makes to its peers. Each has a thread that dials, backs off, pings and flushes.
 
-Two peers have two connections: the dialler only writes, the acceptor only reads (`peer_server.py`), so each
-sends its replies on its own. A turn of the node writes straight into the socket while nothing waits there;
-the link's thread does the rest. The end of a connection proves nothing about the peer (P4.4).
+Two peers have two connections: the dialler only writes, the acceptor only reads (`peer_server.py`), so
+replies travel over the other link. A turn of the node writes straight to the socket while nothing is queued;
+the link's thread sends the rest. The end of a connection proves nothing about the peer (P4.4).
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from raftctl.net.repeated_log_lines import LogLimiter
 from raftctl.net.send_queue import SendQueue
 
 CONNECT_S = 2.0
-# A peer counts as lost when nothing of it has come for so many `election max`: its connection is closed.
+# A peer's connection is closed when nothing has been received for this many times `election max`.
 SILENT_ELECTIONS = 2
-# The pause between two dials of a peer doubles from the first to the longest; a node that founds or joins a
-# cluster waits for its peers, and dials more often.
+# The pause between two dials of a peer doubles from the first value up to the longest. A node that is
+# founding or joining a cluster is waiting for its peers, so its pause grows only to `FRESH_BACKOFF_S`.
 _FIRST_BACKOFF_S, LONGEST_BACKOFF_S, FRESH_BACKOFF_S = 0.05, 1.0, 0.25
-# A connection that ends sooner counts as a failed dial, so that the pauses grow between it and the next.
+# A connection that ends sooner counts as a failed dial, so the back-off keeps growing.
 _STEADY_NS = 1_000_000_000
-# The part of the longest silence after which a connection is pinged.
+# An idle link sends a PING after this fraction of the longest allowed silence.
 _QUIET = 0.6
-# They keep few bytes in the kernel, as a heartbeat can't overtake those.
+# These two limits keep the kernel's send queue short, because a heartbeat can't overtake bytes in it.
 _SEND_BUFFER = 256 * 1024
 _NOT_SENT = 16 * 1024
 _MS_NS = 1_000_000
-# Where `struct tcp_info` of linux/tcp.h has tcpi_min_rtt, in µs, and what it is before the first measure.
+# The position of tcpi_min_rtt (µs) in `struct tcp_info` (linux/tcp.h), and its value until first measured.
 _MIN_RTT, _NOT_MEASURED = struct.Struct("148xI"), 0xFFFFFFFF
 
 _WORDS = {
@@ -84,7 +84,7 @@ class LinkDown(NamedTuple):
 
 
 class OtherClusterMet(NamedTuple):
-    """The dial of `address` was refused: the node there, which showed `hello`, is of another cluster."""
+    """The dial of `address` was refused: the node there, which sent `hello`, belongs to another cluster."""
 
     address: Address
     hello: Hello
@@ -102,12 +102,13 @@ class Links:
     """The links to all peers of a node.
 
     `own_hello(expected address, generation)` returns the `Hello` for each dial; the link's thread calls it.
-    It has no expected address where that may be another name of the node there, as when joining. `judge` is a
-    `peer_handshake.PeerMemory`, shared with the server. `post` takes `LinkUp`, `LinkDown` and
-    `OtherClusterMet` from any thread and must not block. A link pings its peer before it was silent for
-    `silence_ns`, and closes a connection on which nothing is acknowledged for so long. `last_places` returns
-    the addresses that a peer had at the last look-up, which may be of the process before, and has it looked
-    up again. Only where it has none a link's thread asks the name service, which may take a minute to fail.
+    `judge` is a `peer_handshake.PeerMemory`, shared with the server. `post` takes `LinkUp`, `LinkDown` and
+    `OtherClusterMet` from any thread and must not block.
+
+    A link sends a ping before it has been idle for `silence_ns`, and closes a connection on which TCP gets no
+    acknowledgement for that long. `last_places` returns a peer's addresses from the last look-up, possibly by
+    the previous process, and triggers a new look-up. Only if it returns none does the link's thread call the
+    resolver itself, which may take a minute to fail.
     """
 
     def __init__(
@@ -124,7 +125,7 @@ class Links:
         self.own_hello, self.secrets, self.judge, self.post = own_hello, secrets, judge, post
         self.silence_ns, self.longest_backoff_s, self.last_places = silence_ns, longest_backoff_s, last_places
         self.log_limiter = LogLimiter(_log)
-        # One counter for all peers, so that no generation comes again when a peer is removed and added.
+        # One counter for all peers, so that no generation is reused when a peer is removed and added again.
         self.generations = itertools.count(1)
         self._lock = threading.Lock()
         self._links: dict[Address, _Link] = {}
@@ -133,7 +134,7 @@ class Links:
     def set_targets(self, addresses: Iterable[Address]) -> bool:
         """Keep links to exactly these addresses from now on. The others end without a `LinkDown`.
 
-        Return False where the host allows no thread for one of them; the same call begins it later.
+        Returns False if a link's thread can't be started; a later call tries to start it again.
         """
         with self._lock:
             if self._closed:
@@ -154,7 +155,7 @@ class Links:
         return True
 
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Use these secrets; dial connections again that were proven by others. Any thread."""
+        """Use these secrets, and redial connections that were authenticated with another one. Any thread."""
         self.secrets = secrets
         for link in self._links.values():
             link.waker.wake()
@@ -165,7 +166,7 @@ class Links:
         return link is not None and link.queue.put(kind, body, urgent)
 
     def nudge(self, address: Address) -> None:
-        """End the pause before the next dial of `address`, as its node was just heard. Any thread."""
+        """Skip the pause before the next dial of `address`, as its node has just dialled us. Any thread."""
         link = self._links.get(address)
         if link is not None:
             link.nudge()
@@ -177,8 +178,8 @@ class Links:
     def round_trips(self) -> dict[Address, float]:
         """Return the shortest round trip of the last minutes, in ms, to each peer with a connection.
 
-        The kernel measures it on all that is sent anyway. Its mean would include delayed acknowledgements.
-        Any thread.
+        The kernel measures it on ordinary traffic. The kernel's mean round trip would include delayed
+        acknowledgements. Any thread.
         """
         found = {address: _round_trip_ms(link.sock) for address, link in self._links.items()}
         return {address: span_ms for address, span_ms in found.items() if span_ms is not None}
@@ -206,7 +207,7 @@ class _Link:
         self._nudged = threading.Event()
         self._since: Instant | None = None
         self._problem: str | None = None
-        self.sock: socket.socket | None = None       # of the present connection
+        self.sock: socket.socket | None = None       # of the current connection
         # The peer's last addresses, and whether to dial them before its name is looked up.
         self._last_places, self._dials_last_first = links.last_places(address), True
 
@@ -258,7 +259,7 @@ class _Link:
         sock: socket.socket | None = None
         side: Handshake | None = None
         try:
-            self.waker.clear()          # of a nudge that came during the pause
+            self.waker.clear()          # discard a nudge that came during the pause
             if self.waker.is_ended:
                 raise Woken
             last_places = self._last_places if self._dials_last_first else ()
@@ -274,9 +275,9 @@ class _Link:
         except (OSError, RaftctlError) as error:
             if side and side.theirs and isinstance(error, Refused) and error.code == "cluster":
                 links.post(OtherClusterMet(self._address, side.theirs))
-            # Next time its name is looked up, as the peer may have moved; not if the name service is down.
+            # The peer may have moved: next time resolve its name first, unless the look-up itself failed.
             self._dials_last_first = isinstance(error, socket.gaierror)
-            # A refusal or another protocol does not end by itself.
+            # A refusal or a protocol error does not go away by itself, so it is logged as a warning.
             level = logging.WARNING if isinstance(error, RaftctlError) else logging.INFO
             self._down(0, describe(error), level, error.code if isinstance(error, Disowned) else "",
                        is_up=isinstance(error, Refused))
@@ -293,7 +294,7 @@ class _Link:
                 sock.close()
 
     def _up(self, sock: socket.socket, established: Established, generation: int) -> None:
-        # The queue comes first, as the node may answer `LinkUp` with a frame.
+        # Attach the queue first, as the node may answer `LinkUp` with a frame.
         self.queue.attach(sock.send, established.sealer)
         self._since, self._problem, self.sock = clock.now(), None, sock
         self._links.log_limiter.good(
@@ -315,7 +316,7 @@ class _Link:
     def _carry(self, sock: socket.socket, established: Established) -> str:
         """Flush and ping until the connection ends; return why it ended."""
         queue, waker, secrets = self.queue, self.waker, established.secrets
-        # The peer ends a connection that is silent for longer than its own time-outs allow.
+        # The peer closes a silent connection by its own time-outs, which may be shorter than ours.
         theirs_ns = SILENT_ELECTIONS * established.theirs.election_min_ns or self._links.silence_ns
         quiet_s = min(self._links.silence_ns, theirs_ns) * _QUIET / 1e9
         poller = select.poll()
@@ -359,7 +360,7 @@ def _poll(poller: select.poll, until_s: float) -> dict[int, int]:
 
 
 def _end_of(sock: socket.socket) -> str:
-    """Return why the socket became readable: the end, or a fault, as the acceptor sends nothing."""
+    """Return why the socket became readable. The acceptor sends nothing, so it is a close or a fault."""
     try:
         data = sock.recv(4096)
     except OSError as error:
@@ -373,15 +374,15 @@ def _end_of(sock: socket.socket) -> str:
 
 
 class Woken(Exception):
-    """The waker has ended a wait, as the link is to end."""
+    """The waker has interrupted a wait because the link is being closed."""
 
 
 class Nudged(Exception):
-    """The node that is dialled was just heard: the dial begins anew, with its last address."""
+    """The node being dialled has just connected to us: the dial restarts, with its last address."""
 
 
 class Waker:
-    """Ends a wait in `poll` from another thread, also a wait that begins later. `wake` never blocks."""
+    """Interrupts a current or later `poll` from another thread. `wake` never blocks."""
 
     def __init__(self) -> None:
         self.is_ended = False
@@ -400,7 +401,7 @@ class Waker:
             return
 
     def end(self) -> None:
-        """End the present wait and all later ones."""
+        """End the current wait and all later ones."""
         self.is_ended = True
         self.wake()
 
@@ -429,9 +430,9 @@ def describe(error: Exception) -> str:
 
 
 def _wait(sock: socket.socket, mask: int, deadline_s: float, waker: Waker, *, is_dial: bool = False) -> None:
-    """Return when `sock` is ready for `mask` or has failed; `socket.timeout` at `deadline_s` (monotonic).
+    """Wait until `sock` is ready for `mask` or has failed; raise `socket.timeout` at `deadline_s`.
 
-    `is_dial`: raise `Nudged` after a nudge, unless the socket is connected by then.
+    `deadline_s` is monotonic. `is_dial`: raise `Nudged` after a nudge, unless `sock` is connected.
     """
     poller = select.poll()
     poller.register(sock, mask)
@@ -455,9 +456,9 @@ def connect(address: Address, last_places: Sequence[Place],
     """Return a connected, non-blocking socket to `address`; raise the `OSError` of the last attempt, `Woken`
     or `Nudged`.
 
-    It dials the peer's last addresses first, so that members connect while the name service is down, and then
-    those of its name: the `known_places`, as of `Links`. Only a look-up in their place can't be ended before
-    its own time-out.
+    The peer's `last_places` are dialled first, so that members connect while the name service is down. Next
+    come the addresses of its name from `known_places` (`last_places` of `Links`). If that returns none, the
+    name is resolved here; that look-up is the only step that the waker can't interrupt.
     """
     problem: OSError = OSError(errno.EHOSTUNREACH, "no address")
     for family, place in _places(address, last_places, known_places):
@@ -503,8 +504,8 @@ def _connect_one(sock: socket.socket, place: tuple, waker: Waker) -> None:
     if code:
         raise OSError(code, os.strerror(code))
     if sock.getsockname() == sock.getpeername():
-        # TCP connects a socket to itself if its random own port is the one that it dials. It is reset, as it
-        # would occupy the port that the peer is to bind.
+        # TCP connects a socket to itself if its ephemeral port equals the port that it dials. Reset that
+        # connection, as it would occupy the port that the peer needs to bind.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         raise OSError(errno.ECONNREFUSED, "connected to itself")
 

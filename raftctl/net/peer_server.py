@@ -1,8 +1,8 @@
 """Connections that peers make to this node. Each has a thread that reads frames, and gives them to the node.
 
-A peer has 5 s to prove the secret, with frames of at most 4 KiB. Then its connection is read until it ends,
-or was silent for too long. A frame that is not authentic, too large or malformed closes its connection and
-changes nothing (P8). The inbox behind `post` limits how much of a peer may wait to be processed.
+A peer has 5 s to prove the secret, with frames of at most 4 KiB. Then its connection is read until it closes
+or is silent for too long. A frame that is too large, malformed or not authentic closes its connection and
+changes nothing (P8). The inbox behind `post` limits how much data from a peer may wait to be processed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 class FrameIn(NamedTuple):
     """A message of a peer; `hello` is the one with which the peer opened the connection.
 
-    `host`: the IP address that the connection came from. Of a REFUSED `body` is only the code.
+    `host`: the IP address that the connection came from. For a REFUSED frame, `body` is only the code.
     """
 
     hello: Hello
@@ -59,13 +59,13 @@ class FrameIn(NamedTuple):
 
 
 class PeerServer:
-    """Binds in the constructor (`UsageError`: address in use, no secret …); accepts from `start` on.
+    """Serves peers. The constructor binds (`UsageError`: address in use, no secret …); `start` accepts.
 
-    `own_hello("", 0)` is called for each connection; `judge` is the `peer_handshake.PeerMemory` that the
-    links have too. The threads of the connections call `accepted(hello)` after each good handshake of a peer,
-    `pinged(hello)` for each PING and `post(FrameIn)` for other frames, which may take a turn of the node;
-    none may block for long. `silence_ns`: how long a connection may bring nothing; `unfinished` is one for
-    all listeners of a process; `is_member`: as of `listening_sockets.peer_listen_host`.
+    `own_hello("", 0)` is called for each connection; `judge` is the `peer_handshake.PeerMemory` shared with
+    the links. A connection's thread calls `accepted(hello)` after a peer's successful handshake,
+    `pinged(hello)` for each PING, and `post(FrameIn)` for other frames. `post` may run a turn of the node;
+    none of the three may block for long. `silence_ns`: how long a connection may be silent. `unfinished` is
+    shared by all listeners of a process. `is_member`: see `listening_sockets.peer_listen_host`.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class PeerServer:
         self._pinged = pinged
         self._silence = struct.pack("ll", silence_ns // _SECOND_NS, silence_ns % _SECOND_NS // 1000)
         self._log_limiter = LogLimiter(_log)
-        self._read_now: dict[int, socket.socket] = {}       # by the identity of the dialler's hello
+        self._read_now: dict[int, socket.socket] = {}       # keyed by `id()` of the dialler's hello
         self._unfinished = unfinished or UnfinishedMessages()
         self._servers = Servers(sockets, self._serve, self._refuse, cap)
 
@@ -110,9 +110,9 @@ class PeerServer:
         self._servers.start()
 
     def listen_at_new_addresses(self) -> None:
-        """Look the own host name up again, and listen also at addresses that it did not have before.
+        """Resolve this node's host name again, and also listen at any new addresses that it has.
 
-        One thread, which may wait for the resolver.
+        For one thread only; it may block on the resolver.
         """
         bound = [host for host, _ in self.addresses]
         for sock in listening_sockets.bind_new(self._host, self.port, bound, is_guarded=self._is_guarded):
@@ -121,20 +121,20 @@ class PeerServer:
                 self._servers.add(sock)
             except OSError as error:
                 self._log_limiter.bad("", str(error), f"does not listen at {place[0]} yet: {error.strerror}")
-                continue                # the next round binds it again
+                continue                # the next call binds it again
             _log.info("%s is %s by now: listens there too", self._host, place[0])
             self.addresses += (place,)
 
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Accept only these secrets, and end connections that were proven by others. Any thread.
+        """Accept only these secrets, and close connections authenticated with another one. Any thread.
 
-        There must have been secrets before, and be some now.
+        Neither the previous nor the new `secrets` may be empty.
         """
         self._secrets = secrets
         self._servers.connections.set_secrets(secrets)
 
     def disconnect(self) -> None:
-        """End all connections: the peers dial again, and get the present `own_hello`."""
+        """Close all connections, so that the peers dial again and receive the current `own_hello`."""
         self._servers.connections.end_all()
 
     def close(self, deadline_s: float) -> None:
@@ -183,14 +183,14 @@ class PeerServer:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         try:
             while side.result is None:
-                # At least a moment, so that bytes which have come already are read.
+                # At least 1 ms, so that bytes that have already arrived are read.
                 sock.settimeout(max(0.001, deadline_s - time.monotonic()))
                 data = sock.recv(4096)
                 if time.monotonic() >= deadline_s:
                     raise PeerFault(f"no handshake within {HANDSHAKE_S:.0f} s")
                 side.receive(data)
                 if side.result is not None:
-                    # Before the answer: a peer that has it must not be evicted by newcomers.
+                    # Trust before replying: a peer that has the reply must not be evicted.
                     self._servers.connections.trust(sock, side.result.secrets)
                 sock.sendall(side.outgoing())
         except PeerFault:
@@ -204,10 +204,11 @@ class PeerServer:
 
     def _read(self, sock: socket.socket, host: str, established: Established, held: UnfinishedMessage,
               log_good: Callable[[], None]) -> None:
-        """Deliver all frames until the end. Call `log_good` after the first one, as before it the peer may
-        still refuse this node.
+        """Deliver frames until the connection ends.
+
+        Calls `log_good` only after the first frame, because that frame may be the peer's refusal.
         """
-        # The kernel's time-out needs one system call for a read; with Python's, each read begins with a poll.
+        # With SO_RCVTIMEO a read is one system call; Python's time-out adds a poll before each read.
         sock.settimeout(None)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, self._silence)
         hello, frames = established.theirs, FrameReader(FRAME_LIMIT, established.opener.open)

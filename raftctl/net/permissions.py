@@ -1,8 +1,8 @@
 """Identifies the client of a command connection, and decides whether it may change anything.
 
-On the unix socket the kernel tells the user: root, the daemon's own user and the group raftctl may make
-changes. Over TCP a client has to prove the secret. If none is configured, every client of a loopback address
-may make changes. All others may ask for the `OPEN_ACTIONS` alone.
+On the unix socket the kernel reports the client's user: root, the daemon's own user and the group raftctl may
+make changes. Over TCP a client has to prove the secret. If no secret is configured and the port is bound to
+loopback only, every TCP client may make changes. All other clients are limited to `OPEN_ACTIONS`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ READING_ACTIONS = OPEN_ACTIONS | {"get", "keys", "read", "history", "backup", "d
 
 # asm-generic/socket.h; the socket module has no name for it.
 _SO_PEERGROUPS = 59
-# Python's getsockopt gives no larger buffer.
+# The largest buffer that Python's getsockopt allows.
 _GROUPS_SIZE = 1024
 
 
@@ -100,7 +100,7 @@ def is_of_group(sock: socket.socket, primary: int, wanted: int | None) -> bool:
 
 
 def group_number(name: str) -> int | None:
-    """Return the number of the group `name`, None where there is none; may wait for a directory service."""
+    """Return the number of the group `name`, None if there is none; may wait for a directory service."""
     try:
         return grp.getgrnam(name).gr_gid
     except KeyError:

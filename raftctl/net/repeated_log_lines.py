@@ -3,7 +3,7 @@
 A problem with a source (a peer, or the host of a stranger) is logged when it begins, changes and ends.
 Repeats of the same problem are counted, and logged with the count every five minutes. A source whose problems
 keep changing gets `CHANGES` lines at once, then one a minute; all new sources together get `NEWCOMERS` lines,
-then one in ten seconds. Repeated decisions of Raft are thinned out by `Repeats` of raft/core_state.py.
+then one every ten seconds. Repeated decisions of Raft are rate-limited by `Repeats` of raft/core_state.py.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ class _Allowance:
         return True
 
     def tell(self, lines: str = "lines") -> str:
-        """Return, for the end of the next line, how many were held back before it."""
+        """Return a suffix for the next line with the number of suppressed lines, and reset that number."""
         count, self.held_back = self.held_back, 0
         return f" ({count} {lines} were left out before)" if count else ""
 
 
 class _Source(_Allowance):
-    reason: str | None = None       # of the last line; "" if that said that the problem is over
+    reason: str | None = None       # of the last logged line; "" if that line reported recovery
     again_s = 0.0                   # when that line may be repeated
 
 
@@ -66,7 +66,7 @@ class LogLimiter:
         self.held_back = 0                   # how many lines were not written since the start
 
     def bad(self, source: str, reason: str, line: str, level: int = logging.WARNING) -> None:
-        """Log `line`: `source` has a problem. With an equal `reason` it is the same one as before."""
+        """Log `line` about a problem of `source`. An unchanged `reason` marks it as a repeat."""
         with self._lock:
             addition = self._judge_bad(source, reason[:_LONGEST_REASON], self._now_s())
             if addition is None:
@@ -75,7 +75,7 @@ class LogLimiter:
             self._log.log(level, "%s%s", line, addition)
 
     def good(self, source: str, line: str, *, even_first: bool = False) -> None:
-        """Log `line`: `source` has no problem any more. `even_first`: log it for a new source, too."""
+        """Log `line` about the recovery of `source`. `even_first`: log it for a new source, too."""
         with self._lock:
             addition = self._judge_good(source, even_first, self._now_s())
         if addition is not None:

@@ -1,8 +1,9 @@
-"""The queue of frames that wait to be sent to one peer: its size, and which frame goes or is dropped first.
+"""The queue of frames for one peer: its size limit, and the order in which frames are sent or dropped.
 
 Urgent frames, such as heartbeats, overtake bulk frames. The queue is bounded in bytes: over the limit the
-oldest bulk frame is dropped first, as Raft repeats it, then the oldest urgent one. A frame gets its number
-and MAC only when its bytes go to the kernel, so the numbers have no gap. The connection is `peer_links.py`'s.
+oldest bulk frame is dropped first, as Raft retransmits it, then the oldest urgent one. A frame gets its
+number and MAC only when its bytes go to the kernel, so the numbers have no gap. `peer_links.py` dials and
+owns the connection.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from raftctl.net.peer_frames import MESSAGE_LIMIT, MORE, PART, PART_SIZE, Frame,
 DEFAULT_LIMIT = 16 * 1024 * 1024
 # What an empty frame costs in memory, so that the bound holds for many small ones too.
 _FRAME_COST = 100
-# `put` seals and writes at most so many parts of a large message itself.
+# `put` seals and writes at most this many parts of a large message itself.
 _DIRECT_PARTS = 4
 
 
 class SendQueue:
-    """The frames for one peer, whatever connection it has at the moment.
+    """The outgoing frames for one peer. The same queue serves each successive connection.
 
     Any thread calls `put`, which never blocks; the link's thread alone calls `attach`, `detach` and `flush`.
     `wake` is called, under the lock, when frames begin to wait or the connection is broken; it must not
@@ -38,21 +39,21 @@ class SendQueue:
         self._sealer = Sealer(None)
         self.broken: OSError | None = None
         self.dropped = 0
-        self.last_put_s = 0.0        # monotonic: when the last frame came, or the connection began
+        self.last_put_s = 0.0        # monotonic: when the last frame was put, or the connection began
         self._clear()
 
     def _clear(self) -> None:
         self._urgent: deque[Frame] = deque()
         self._bulk: deque[Frame] = deque()
         self._queued = 0
-        # Bytes of sealed frames that the kernel has not taken yet. They go before all else.
+        # Bytes of sealed frames that the kernel has not taken yet. They are sent first.
         self._unsent = b""
         # The bulk message of which some parts are sealed, and the offset of the next part.
         self._split: Frame | None = None
         self._split_at = 0
 
     def attach(self, write: Callable[[bytes], int], sealer: Sealer) -> None:
-        """Send by `write(bytes)`: it returns how many it took, or raises BlockingIOError for no room."""
+        """Send through `write(bytes)`, which returns the count written or raises BlockingIOError if full."""
         with self._lock:
             self._clear()
             self.broken, self._write, self._sealer = None, write, sealer
@@ -91,7 +92,7 @@ class SendQueue:
     def flush(self) -> bool:
         """Write until the kernel takes no more; return whether all is written."""
         while True:
-            # The lock is released after each chunk, so `put` waits no longer than one takes.
+            # The lock is released after each chunk, so `put` waits for one chunk at most.
             with self._lock:
                 if not self._pump(1):
                     return not self.is_waiting
@@ -145,7 +146,7 @@ class SendQueue:
         return b"".join(sealed)
 
     def _next_frame(self, room: int) -> Frame | None:
-        """Return the next frame, None if there is none, or no `room` for it in a chunk that has begun."""
+        """Return the next frame; None if there is none, or if it exceeds the `room` left in a begun chunk."""
         if not self._urgent and self._split:
             return self._next_part() if room == PART_SIZE else None
         queue = self._urgent or self._bulk
