@@ -1,9 +1,10 @@
-"""Where a node has its files: the default configuration file, data directory and sockets, and those in use.
+"""Finds a node's configuration file, data directory and sockets: the defaults, and those in use.
 
 Every command begins here. `locate` reads the few keys that it needs and checks no others, so a command finds
-a running daemon even if the file was damaged since. It asks no resolver: data and sockets are named by the
-port, which `clusterNodes` and `witness` have as well. If these keys are not enough, `validate` reads the
-whole file, and reports what is wrong with it. Imports little, as that is most of what `raftctl state` costs.
+a running daemon even if the file was damaged since. It resolves no names: data directories and sockets are
+named after the port, which also appears in `clusterNodes` and `witness`. If these keys are not enough,
+`validate` reads the whole file and reports what is wrong with it. This module imports little, because imports
+are most of the run time of `raftctl state`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ DEFAULT_CONFIG = "/etc/raftctl/config.json"
 SYSTEM_DATA = "/var/lib/raftctl"
 SYSTEM_RUNTIME = "/run/raftctl"
 SYSTEM_UNITS = "/etc/systemd/system"
-# Where a file does not say it: what the command port binds, and the name of the systemd service.
+# Defaults for the host that the command port binds, and for the name of the systemd service.
 COMMAND_HOST = "127.0.0.1"
 SERVICE_NAME = "raftctl"
 
@@ -55,7 +56,7 @@ def _existing(chosen: str, mend: str) -> str:
 
 
 def _is_missing(path: str) -> bool:
-    """Is nothing there for sure? Who may not enter the folder can't know, and is told so when it is read."""
+    """Return whether `path` is certainly missing. A permission error is reported later, when it is read."""
     try:
         os.lstat(path)
     except PermissionError:
@@ -66,7 +67,7 @@ def _is_missing(path: str) -> bool:
 
 
 def data_parent(environ: Mapping[str, str], *, as_root: bool) -> str | None:
-    """Return the directory of the default data directories, one for each port; None without a home."""
+    """Return the parent of the default data directories (one per port); None without a home."""
     if as_root:
         return SYSTEM_DATA
     state = base_directory(environ, "XDG_STATE_HOME", ".local/state")
@@ -74,7 +75,7 @@ def data_parent(environ: Mapping[str, str], *, as_root: bool) -> str | None:
 
 
 def user_units(environ: Mapping[str, str]) -> str | None:
-    """Return where a user has the units of its own service manager (systemd.unit(5)); None without a home."""
+    """Return the directory of this user's systemd user units (systemd.unit(5)); None without a home."""
     settings = base_directory(environ, "XDG_CONFIG_HOME", ".config")
     return settings and os.path.join(settings, "systemd/user")
 
@@ -92,8 +93,8 @@ def base_directory(environ: Mapping[str, str], variable: str, default: str) -> s
 def default_data_dirs(config: str, port: int, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return the directories where a client looks for a node without "dataDir", the likeliest first.
 
-    They depend on the user of the daemon, which a client does not know: this user, root or that of
-    `svcinstall --run-as`, or, if this is root, the owner of the file `config`.
+    The directory depends on the daemon's user, which a client does not know. The candidates are: this user;
+    root or the user of `svcinstall --run-as`; and, if this user is root, the owner of the file `config`.
     """
     as_root = os.geteuid() == 0
     parents = [data_parent(environ, as_root=as_root), SYSTEM_DATA]
@@ -146,10 +147,10 @@ _SCHEME = "tcp://"
 
 
 class Location:
-    """The places of one node. `data_dirs` and `sockets`: those that it may have, the likeliest first."""
+    """The paths and ports of one node. `data_dirs` and `sockets` are candidates, the likeliest first."""
 
     def __init__(self, path: str, keys: dict[str, Any], data_dirs: tuple[str, ...]) -> None:
-        """`path`: the configuration file, absolute. `keys`: folded name → value, those of the node."""
+        """`path`: the configuration file, absolute. `keys`: the node's keys, folded name → value."""
         self.path, self.data_dirs, self._keys = path, data_dirs, keys
         self.sockets = tuple(socket for folder in data_dirs for socket in sockets_of(folder))
         self.command_port: int | None = keys.get("commandport")
@@ -165,12 +166,12 @@ class Location:
         return next(filter(os.path.isdir, self.data_dirs), self.data_dirs[0])
 
     def moved_to(self, data_dir: str) -> Location:
-        """Return the places of the same node with its data in `data_dir`."""
+        """Return the `Location` of the same node with its data in `data_dir`."""
         return Location(self.path, self._keys, (data_dir,))
 
 
 def locate(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> Location:
-    """Return the places of the node `choice` of the file, as for --node; None: its only node.
+    """Return the `Location` of the node `choice` (as given to --node); None selects the file's only node.
 
     Raises `UsageError` if the file can't be read, or has no such node.
     """
@@ -186,7 +187,7 @@ def locate(path: str | None, environ: Mapping[str, str], choice: str | None = No
 
 
 def choices(path: str | None, environ: Mapping[str, str]) -> list[str | None]:
-    """Return what `locate` takes as `choice` for each node of the file; [None]: for its only one."""
+    """Return the `choice` argument of `locate` for each node of the file; [None] if it has only one."""
     try:
         nodes = _nodes(read_object(config_path(path, environ)))
         return [keys["address"].rstrip("/") for keys in nodes] if len(nodes) > 1 else [None]
@@ -200,11 +201,11 @@ def secret_file(path: str) -> str | None:
         named = _nodes(read_object(path))[0].get("secretfile")
         return os.path.join(os.path.dirname(os.path.abspath(path)), named) if named else None
     except (UsageError, AttributeError, IndexError, TypeError, ValueError):
-        return None                     # another node can be asked whatever is wrong with this file
+        return None                     # a broken file must not prevent a request to another node
 
 
 def default_secret_file(directory: str) -> str | None:
-    """Return the file `secret` in `directory`, where the configuration is, if it is there."""
+    """Return the path of the file `secret` in the configuration's `directory`, None if it is missing."""
     path = os.path.join(directory, "secret")
     return path if os.path.lexists(path) else None
 
@@ -220,7 +221,7 @@ def _nodes(written: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _is_called(keys: dict[str, Any], choice: str) -> bool:
-    """Does `choice` name this node? `validate.pick` has the rule; what else that knows is left to it."""
+    """Does `choice` name this node? A simplified `validate.pick`, which `locate` falls back to."""
     address = keys["address"].rstrip("/").lower()
     place = address[len(_SCHEME):]
     host, _, port = place.rpartition(":")
@@ -243,7 +244,7 @@ def _find_one(path: str, keys: dict[str, Any], environ: Mapping[str, str]) -> Lo
         addresses = [*keys["clusternodes"], *([keys["witness"]] if "witness" in keys else [])]
     found = [Location(path, keys, _data_dirs(path, keys, port, environ))
              for port in dict.fromkeys(map(_port_of, addresses))]
-    # Of several ports, that of this host is the one with a socket.
+    # If the list has several ports, this host's port is the one whose socket exists.
     there = [one for one in found if any(map(os.path.lexists, one.sockets))]
     if len(found) > 1 and len(there) != 1:
         raise ValueError("it takes a look-up")
@@ -270,7 +271,7 @@ def _check_port(port: Any) -> int:
 
 
 def _ask_loader(path: str, environ: Mapping[str, str], choice: str | None) -> Location:
-    """Do the work of `locate` with the whole file, and with a look-up if a list has several ports."""
+    """Do the work of `locate` by loading the whole file, which may resolve host names."""
     from raftctl.config.validate import load, pick
 
     node = pick(load(path, environ=environ, for_client=True), choice)

@@ -1,6 +1,6 @@
-"""Which address of a shared `clusterNodes` list is that of this host: the one that it can bind.
+"""Finds this host's entry in a shared `clusterNodes` list: the one address that this host can bind.
 
-So the same file can lie on every host. Asks the resolver, and may take as long as that does.
+This lets every host use the same file. The search resolves names, and may block as long as the resolver does.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ UNKNOWN_NAME = "unknown name"
 
 
 def find_bind_problem(host: str) -> str | None:
-    """Return why `host` is no address of this host, None if it is one.
+    """Return why `host` is not an address of this host, None if it is one.
 
     Looks the name up, and binds a free port at each result. May take as long as the resolver does.
     """
@@ -54,7 +54,7 @@ def _binds_anything() -> bool:
 
 
 def _routes_to_itself(family: int, place: tuple) -> bool:
-    """Would the kernel send to `place` from the same address? A connected UDP socket tells."""
+    """Return whether the kernel picks `place` itself as the source address for a UDP socket sent there."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((place[0], 9, *place[2:]))
@@ -86,12 +86,12 @@ def own_address(listed: Sequence[Address], bind_problem: BindProblem) -> Address
 
 
 def assume(*hosts: str) -> BindProblem:
-    """Return a `BindProblem` without any look-up: this host is one of `hosts`. The network may be down."""
+    """Return a `BindProblem` that accepts only `hosts`. It needs no look-up, so the network may be down."""
     return lambda host: None if host in hosts else "another host's"
 
 
 def assume_first() -> BindProblem:
-    """Return a `BindProblem` that takes the first entry for this host, for work that is the same for all."""
+    """Return a `BindProblem` that accepts the first entry, for work in which the host does not matter."""
     first: list[str] = []
 
     def bind_problem(host: str) -> str | None:

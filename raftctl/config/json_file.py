@@ -1,7 +1,8 @@
-"""The text of a configuration file: its bytes and its JSON (P9).
+"""Reads a configuration file and parses its JSON (P9).
 
-`read_object` refuses what `base/json_object.py` does, two spellings of one key, control characters in text,
-and a byte order mark. The texts of syntax errors are ours: those of `json` differ from version to version.
+`read_object` refuses everything that `base/json_object.py` refuses, and also two spellings of one key,
+control characters in strings, and a byte order mark. Syntax errors get our own messages, because those of
+`json` differ between Python versions.
 """
 
 from __future__ import annotations
@@ -42,12 +43,12 @@ def read_regular(path: str, limit: int) -> bytes:
 
 
 def _open(path: str, flags: int) -> int:
-    # A FIFO without a writer must not hang us; it is then refused.
+    # O_NONBLOCK: opening a FIFO without a writer must not hang. `read_regular` then refuses the FIFO.
     return os.open(path, flags | os.O_NONBLOCK)
 
 
 class Unreadable(UsageError):
-    """This user may not read a file (a client goes on without the secret)."""
+    """This user may not read a file (a client continues without the secret)."""
 
 
 def read_object(path: str) -> dict[str, Any]:
@@ -59,7 +60,7 @@ def read_object(path: str) -> dict[str, Any]:
     try:
         value = parse_object(data)
     except ValueError as error:
-        position = getattr(error, "pos", None)          # of wrong syntax
+        position = getattr(error, "pos", None)          # set for a syntax error
         why = str(error) if position is None else _syntax(text, error.msg, position)
         raise UsageError(f"{path}: {why}") from None
     _check_texts(path, value)
@@ -77,7 +78,7 @@ def _decode(path: str, data: bytes) -> str:
 
 
 def _check_texts(path: str, value: Any) -> None:
-    """Raise `UsageError` for a control character in a text, and for two spellings of a key in an object."""
+    """Raise `UsageError` for a control character in a string, and for two spellings of a key in an object."""
     waiting = [value]
     for item in waiting:        # the list grows meanwhile
         if isinstance(item, dict):
@@ -101,7 +102,7 @@ def _is_control(character: str) -> bool:
     return character < " " or "\x7f" <= character < "\xa0" or character in "\u2028\u2029"
 
 
-# The beginning of a message of `json`, the same in all versions, and our message; {c}: the character there.
+# Pairs: how a message of `json` begins in all Python versions, and our message. {c}: the offending character.
 _SYNTAX = (
     ("Expecting property name", "expected a key in double quotes, not {c}"),
     ("Expecting ':' delimiter", 'expected ":" after the key, not {c}'),

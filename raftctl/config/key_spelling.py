@@ -1,4 +1,4 @@
-"""How the names of keys may be spelled, and which one was meant by a wrong one (P9).
+"""Normalises the spelling of key names, and suggests the nearest key for an unknown name (P9).
 
 `raftctl state` imports this module, so it imports little.
 """
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _IGNORED = str.maketrans("", "", " _-")
-# How alike two names are, from 0 to 1, where one may have been meant by the other.
+# The minimum similarity, from 0 to 1, at which a known name is suggested for an unknown one.
 _LIKENESS = 0.65
 
 

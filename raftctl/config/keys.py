@@ -1,10 +1,9 @@
 """The keys of the configuration file: `KEYS` has the name, parser, place, default and meaning of each.
 
-The checks and the test of the manual page use that table. Above it are the parsers: one for each type of
-value, and those of the scripts (`events`, `check`). A parser takes a JSON value and returns ours, or raises a
-`UsageError` that says what to mend; its caller puts file, node and key in front of that. Paths stay as
-written here, `validate` resolves them. First come the classes of a loaded configuration, whose values are
-checked and immutable.
+Validation and the test of the manual page use that table. The module begins with the immutable classes of a
+loaded configuration. The parsers follow: one for each type of value, and those for scripts (`events`,
+`check`). A parser converts a JSON value, or raises a `UsageError` that says what to fix; its caller prefixes
+file, node and key. Paths stay as written here; `validate` resolves them.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from raftctl.config.virtual_addresses import VirtualAddress
 from raftctl.hook_rules.event_names import EVENTS, OLDER_NAMES, PACKET_EVENTS
 from raftctl.version import __version__
 
-# What holds for keys that a file does not have.
+# Defaults for keys that a file omits.
 HEARTBEAT_NS = 100 * quantities.MILLISECOND
 ELECTION_MIN_NS = 500 * quantities.MILLISECOND
 ELECTION_MAX_NS = quantities.SECOND
@@ -42,15 +41,15 @@ TAKEOVER_DELAY_NS = 3 * quantities.SECOND
 LOG_LEVEL = "info"
 PRIORITY = 100
 STORE_LIMIT = 64 << 20
-# Of a hook, and of the health check.
+# Defaults for hooks and for the health check.
 HOOK_TIMEOUT_NS = 30 * quantities.SECOND
 CHECK_INTERVAL_NS, CHECK_TIMEOUT_NS, FALL, RISE = 2 * quantities.SECOND, quantities.SECOND, 3, 2
 
 
 class Units(NamedTuple):
-    """systemd units that `leader` starts before its script runs, and `follower` stops after its own.
+    """systemd units that `leader` starts before its script, and `follower` stops after its script.
 
-    `kill_ns`: they are killed so long after the end of the lease; `limit_ns`: their end takes no longer.
+    `kill_ns`: how long after the end of the lease they are killed. `limit_ns`: the time limit to stop them.
     """
 
     names: tuple[str, ...]
@@ -61,8 +60,8 @@ class Units(NamedTuple):
 class Hook(NamedTuple):
     """The script of an event. `argv[0]` is its absolute path, without an interpreter.
 
-    `retry`: how often it runs again after a failure. The file gives no hook `units`, and each hook a script:
-    guardian/service_hooks.py puts the two together.
+    `retry`: how often it runs again after a failure. A hook from the file always has a script and never
+    `units`; guardian/service_hooks.py adds those.
     """
 
     argv: tuple[str, ...]
@@ -94,7 +93,7 @@ class NodeConfig(NamedTuple):
     command_port: int | None
     name: str
     cluster_nodes: tuple[Address, ...]
-    """Sorted, unique, own address included; () when the file has no list."""
+    """Sorted, unique, this node's address included; () when the file has no list."""
     heartbeat_ns: int
     election_min_ns: int
     election_max_ns: int
@@ -107,7 +106,7 @@ class NodeConfig(NamedTuple):
     """In the order of `EVENTS`, under their canonical names."""
     secret_file: str | None
     secrets: tuple[bytes, ...]
-    """The first signs, all verify. Empty for a client that may not read the file."""
+    """The first secret signs, all verify. Empty for a client that may not read the file."""
     insecure: bool
     service_name: str
     description: str
@@ -124,7 +123,7 @@ class NodeConfig(NamedTuple):
     services: tuple[str, ...] = ()
     """systemd units, in the order of their start; () on a node that never leads."""
     virtual_addresses: tuple[VirtualAddress, ...] = ()
-    """Those that this node has while it leads."""
+    """The IP addresses that this node holds while it leads."""
     fence: Hook | None = None
     fence_is_required: bool = False
 
@@ -136,7 +135,7 @@ class NodeConfig(NamedTuple):
 
     @property
     def has_application(self) -> bool:
-        """Does something of the configuration run where this node leads?"""
+        """Whether this node starts an application when it leads: `services`, or a `leader` hook."""
         return bool(self.services) or "leader" in dict(self.events)
 
 
@@ -158,9 +157,9 @@ class Loaded(NamedTuple):
     hardened: bool = False
 
     def find(self, running: Sequence[NodeConfig]) -> tuple[NodeConfig, ...]:
-        """Return the nodes of this file for those that are `running`; raise `UsageError` if one is gone.
+        """Return this file's node for each of the `running` nodes; raise `UsageError` if one is missing.
 
-        A single node may have another address by now, which waits for its next start.
+        A single node matches even if its address has changed; that change takes effect at its next start.
         """
         if len(self.nodes) == len(running) == 1:
             return self.nodes
@@ -174,7 +173,7 @@ class Loaded(NamedTuple):
 LOG_LEVELS = ("debug", "info", "warning", "error")
 _SERVICE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@:-]{0,199}(?<!@)(?<!\.service)\Z")
 _UNIT = re.compile(r"[A-Za-z0-9:_.@\\][A-Za-z0-9:_.@\\-]{0,199}\Z")
-# Those that systemctl(1) starts and stops.
+# The unit types that systemctl(1) starts and stops.
 _UNIT_TYPES = ("service", "socket", "target", "mount", "automount", "swap", "timer", "path")
 # How many services or virtual addresses a node may have.
 LIST_LIMIT = 32
@@ -183,7 +182,7 @@ _USER = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,30}\$?\Z")
 
 @contextlib.contextmanager
 def complaints_at(where: str) -> Iterator[None]:
-    """Put `where` in front of what a `UsageError` of the block says, as a parser knows no file and no key."""
+    """Prefix `where` to any `UsageError` raised in the block, as a parser knows neither file nor key."""
     try:
         yield
     except UsageError as error:
@@ -217,7 +216,7 @@ def _check_host(bare: str, written: str) -> None:
 
 
 def address(value: Any, *, own: bool = False) -> Address:
-    """Return an address that peers can dial: `tcp://host:port`, no wildcard. `own`: that of this node."""
+    """Return an address that peers can dial: `tcp://host:port`, no wildcard. `own`: it is this node's."""
     written = text(value, '"tcp://HOST:8089"')
     parsed = canonical(addresses.parse(written))
     if is_wildcard(parsed.host):
@@ -235,7 +234,7 @@ def list_of(value: Any, example: str) -> list[Any]:
 
 
 def address_list(value: Any) -> tuple[Address, ...]:
-    """Return different addresses, sorted: at least one, and no more than a cluster may have."""
+    """Return distinct addresses, sorted: at least one, and no more than a cluster may have."""
     example = '["tcp://h1:8089", "tcp://h2:8089", "tcp://h3:8089"]'
     listed = [address(item) for item in list_of(value, example)]
     if not listed:
@@ -253,7 +252,7 @@ def _refuse_doubles(values: Sequence[Any]) -> None:
 
 
 def several(parse: Callable[[Any], Any], what: str) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a parser of what `parse` takes, or of a list of different ones; `what`: their name."""
+    """Return a parser for one value of `parse` or a list of distinct values; `what`: their plural noun."""
 
     def parse_all(value: Any) -> tuple[Any, ...]:
         written = value if isinstance(value, list) else [value]
@@ -283,7 +282,7 @@ def endpoint(value: Any) -> Address:
 
 def in_range(parse: Callable[[Any], int], show: Callable[[int], str], least: int, most: int
              ) -> Callable[[Any], int]:
-    """Return a parser as `parse`, which refuses all below `least` and above `most`; `show`: for people."""
+    """Return `parse` restricted to the range `least` to `most`; `show` formats the limits for messages."""
 
     def parse_in_range(value: Any) -> int:
         parsed = parse(value)
@@ -300,7 +299,7 @@ def _whole(value: Any) -> int:
     return value
 
 
-# Parsers of whole numbers, of spans in ns and of sizes in bytes, from a least to a most.
+# Factories of range-checked parsers: for whole numbers, durations in ns and sizes in bytes.
 whole = functools.partial(in_range, _whole, str)
 span = functools.partial(in_range, quantities.parse_duration, quantities.render_duration)
 size = functools.partial(in_range, quantities.parse_size, quantities.render_size)
@@ -385,7 +384,7 @@ def user(value: Any) -> str:
 
 _NAMES = {fold(name): event for name, event in (*zip(EVENTS, EVENTS), *OLDER_NAMES.items())}
 
-# The keys of an object for a script, beside "run": parser, and what holds without the key.
+# The keys of a script's object, other than "run": name → (parser, default).
 _HOOK_KEYS = {"timeout": (span(10 * quantities.MILLISECOND, quantities.DAY), HOOK_TIMEOUT_NS),
               "retry": (whole(0, 100), 0)}
 _CHECK_KEYS = {
@@ -422,8 +421,7 @@ def parse_fence(value: Any) -> tuple[Hook, bool]:
 
 
 def event_named(name: str, others: Sequence[str] = ()) -> str:
-    """Return the event, or the one of `others`, that `name` spells in any form; raise `UsageError` for none.
-    """
+    """Return the event, or the item of `others`, that `name` spells; raise `UsageError` if there is none."""
     if fold(name) in others:
         return fold(name)
     if fold(name) in PACKET_EVENTS:
@@ -465,14 +463,14 @@ def _argv(value: Any, example_path: str) -> tuple[str, ...]:
 
 # --- the table
 
-# The places of a key. A file of a single node is node and whole file at once: it may have all but `nodes`.
+# Where a key may appear. The top level of a single-node file may have all keys but `nodes`.
 NODE = "node"  # in a node; never at the top of a cluster file
 DEFAULT = "default"  # in a node, or at the top of a cluster file as default for all nodes
 FILE = "file"  # at the top only
 
 
 class Key(NamedTuple):
-    """One key. `parse` takes the JSON value; its `UsageError` names no key. `default` is for people."""
+    """One key. `parse` takes the JSON value; its `UsageError` names no key. `default` is descriptive text."""
 
     name: str
     parse: Callable[[Any], Any]

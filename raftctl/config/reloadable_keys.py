@@ -1,6 +1,6 @@
 """Which keys of a configuration take effect at a reload, and what differs between two configurations.
 
-`AT_RELOAD` has the keys that a running daemon takes over when it reads its file again, `AT_NEXT_START` those
+`AT_RELOAD` has the keys that a running daemon applies when it reads its file again, `AT_NEXT_START` those
 that wait for the next start of the node.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from raftctl.config.keys import NodeConfig
 
-# Field of `NodeConfig` → the key that people know it by.
+# Field of `NodeConfig` → its key in the configuration file.
 AT_RELOAD = {
     "events": "events", "check": "check", "fence": "fence", "services": "services",
     "log_file": "logFile", "log_level": "logLevel", "secrets": "secretFile",
@@ -31,7 +31,7 @@ def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]
     now, later = ([key for field, key in table.items() if getattr(before, field) != getattr(after, field)]
                   for table in (AT_RELOAD, AT_NEXT_START))
     if before.data_dir_is_default and after.data_dir_is_default and "dataDir" in later:
-        later.remove("dataDir")         # it follows the port, and a start takes the data along
+        later.remove("dataDir")         # the default depends on the port; a start moves the data
     if "secretFile" in now and _is_first_or_last_secret(before, after):
         now.remove("secretFile")
         later.append("secretFile")
@@ -47,5 +47,5 @@ def update(before: NodeConfig, after: NodeConfig) -> NodeConfig:
 
 
 def _is_first_or_last_secret(before: NodeConfig, after: NodeConfig) -> bool:
-    # It changes which addresses are bound (P8), and how handshakes begin.
+    # Such a change affects which addresses may be bound (P8), and how handshakes begin.
     return bool(before.secrets) != bool(after.secrets)

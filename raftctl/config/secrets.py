@@ -1,4 +1,4 @@
-"""The secret file (P8): one secret a line, readable by its owner only; the first signs, all verify."""
+"""The secret file (P8): one secret per line, readable by its owner only; the first signs, all verify."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _MAKE = "(umask 077; head -c 32 /dev/urandom | base64 > {path})"
 
 
 def how_to_get(path: str, data_dir: str = "") -> str:
-    """Return the advice how to make the secret file `path`, or from where to copy it.
+    """Return advice on how to create the secret file `path`, or where to copy it from.
 
-    A node with data in `data_dir` is in a cluster already, and a new secret would keep it out of that.
+    A node with data in `data_dir` is in a cluster already, and a new secret would lock it out.
     """
     if data_dir and os.path.lexists(os.path.join(data_dir, "instance")):
         return f"copy that of another host, as {data_dir} holds data of a cluster"
@@ -49,7 +49,7 @@ def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[by
     if mode & 0o077:
         raise UsageError(f"{path}: others can use it (mode {mode & 0o777:04o}); "
                          f"chmod 600 {_typed(path)}")
-    # Some editors begin a file with this mark, which nobody sees: the secrets of two hosts would differ.
+    # Strip the invisible byte order mark that some editors add, or the secrets of two hosts would differ.
     secrets = tuple(line.strip() for line in data.removeprefix(_MARK).splitlines() if line.strip())
     if not secrets:
         raise UsageError(f"{path}: is empty; {how_to_get(path, data_dir)}")

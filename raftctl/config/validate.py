@@ -1,8 +1,8 @@
 """Loads a configuration file and checks it: defaults, and the rules between keys and between nodes (P9).
 
-Each broken rule is a `UsageError` that names the keys and says what to mend. What is allowed, and looks like
-a mistake, cli/check_config.py warns of. Only this module knows the two forms of the file: one node, or a
-cluster file with "nodes". `pick` returns the node that a command is about.
+Each broken rule is a `UsageError` that names the keys and says what to fix. cli/check_config.py warns about
+settings that are allowed but look like mistakes. Only this module knows the two forms of the file: one node,
+or a cluster file with "nodes". `pick` returns the node that a command is about.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class Context(NamedTuple):
     """The surroundings on which the meaning of a file depends; tests pass their own."""
 
     path: str
-    """The file as the user named it; begins all messages."""
+    """The file as the user named it; the prefix of all error messages."""
     directory: str
-    """Absolute; relative paths of the file begin here."""
+    """Absolute; the base of relative paths in the file."""
     environ: Mapping[str, str]
     as_root: bool
     bind_problem: BindProblem
@@ -91,8 +91,8 @@ def build(fields: Fields, context: Context) -> NodeConfig:
 def _application(fields: Fields, context: Context, hosts: Sequence[str], priority: int) -> dict[str, Any]:
     """Return the fields of `NodeConfig` about the application; `hosts`: those of all nodes.
 
-    A host that never leads has none to begin or to end. It may have units of the same names for itself, and
-    be in another network.
+    A node with priority 0 never leads, so it gets no application to start or stop. Its host may run unrelated
+    units of the same names, and may be on another network.
     """
     services, addresses = fields.get("services", ()), fields.get("vip", ())
     own_unit = f"{fields.get('serviceName', SERVICE_NAME)}.service"
@@ -137,7 +137,7 @@ def _founders(fields: Fields) -> tuple[Address, ...] | None:
 
 
 def _priority(fields: Fields, address: Address, together: Sequence[Address]) -> int:
-    """Return the priority of the node at `address`; `together`: all listed ones."""
+    """Return the priority of the node at `address`; `together`: the addresses of all founders."""
     witness, found = fields.get("witness"), {}
     for host, priority in fields.get("priorities", {}).items():
         left = [one for one in together if one != witness and one not in found]
@@ -162,7 +162,7 @@ def _cluster_nodes(fields: Fields, address: Address) -> tuple[Address, ...]:
 
 
 def refuse_mixed_loopback(what: str, listed: Sequence[Address]) -> None:
-    """Raise `UsageError` for loopback addresses beside others: localhost is another host on each host."""
+    """Raise `UsageError` if loopback and other addresses are mixed: other hosts can't reach loopback."""
     inner = [one for one in listed if is_loopback(one.host)]
     outer = [one for one in listed if not is_loopback(one.host)]
     if inner and outer:
@@ -240,7 +240,7 @@ def overlap(one: str, other: str) -> bool:
 
 
 def _listeners(node: NodeConfig) -> list[tuple[str, str, int | None]]:
-    """Return (key, host, port) of each listener of a node; port None: that one is not configured."""
+    """Return (key, host, port) of each listener of a node; the port is None if it is not configured."""
     http_host, http_port = node.http or ("", None)
     return [("address", node.listen_host, node.address.port),
             ("command_port", node.command_host, node.command_port), ("http", http_host, http_port)]
@@ -258,7 +258,7 @@ def _refuse_taken(listener: tuple[str, str, int | None], others: Sequence[tuple[
 def _refuse_open_listeners(node: NodeConfig, context: Context) -> None:
     """Raise `UsageError` if other hosts reach a listener without a secret, unless "insecure" is set (P8).
 
-    `bind_tcp` of net/listening_sockets.py looks again, at the addresses that a name turns out to mean.
+    `bind_tcp` of net/listening_sockets.py checks again, with the addresses that a name resolves to.
     """
     if node.insecure or node.secret_file is not None:
         return
@@ -282,13 +282,13 @@ def default_names(nodes: Sequence[NodeConfig], given: Sequence[str | None]) -> t
 
 
 def _own_places(node: NodeConfig) -> dict[str, object]:
-    """Return key → value of what no other node of the file can have as well; None: it is not set."""
+    """Return key → value for the settings that must be unique among a file's nodes; None: not set."""
     return {"address": node.address, "dataDir": os.path.realpath(node.data_dir),
             "logFile": node.log_file and os.path.realpath(node.log_file), "name": node.name}
 
 
 def refuse_collisions(nodes: Sequence[NodeConfig]) -> None:
-    """Raise `UsageError` for the first two nodes with a value that only one can have."""
+    """Raise `UsageError` for the first two nodes that share a value that must be unique."""
     for (position, node), (other_position, other) in itertools.permutations(enumerate(nodes, 1), 2):
         theirs = _own_places(other)
         for key, value in _own_places(node).items():
@@ -300,7 +300,8 @@ def refuse_collisions(nodes: Sequence[NodeConfig]) -> None:
                 if unit in other.services:
                     raise UsageError(f'"services": {unit} is started and stopped by node {other_position}; '
                                      "take it out of one")
-            # Two addresses were compared above.
+            # Each pair of nodes comes in both orders, so one direction is enough. "address" against "address"
+            # is skipped: those were compared above.
             for number, listener in enumerate(_listeners(node)[1:], 2):
                 _refuse_taken(listener, _listeners(other)[:number], f'node {other_position}\'s "%s"')
 
@@ -311,8 +312,8 @@ def load(path: str | None, *, environ: Mapping[str, str], for_client: bool = Fal
     """Return the configuration in `path` (None: RAFTCTL_CONFIG, then /etc/raftctl/config.json).
 
     `for_client`: a secret file that this user may not read is no error. `as_root` (default: is this root?)
-    decides where data is by default. `bind_problem` finds this host in "clusterNodes" if the file has no
-    "address"; the default one asks the resolver. Raises `UsageError`: `PATH: what is wrong; mend`.
+    selects the default data directory. `bind_problem` finds this host in "clusterNodes" if the file has no
+    "address"; the default one asks the resolver. Raises `UsageError`: `PATH: what is wrong; remedy`.
     """
     chosen = default_paths.config_path(path, environ)
     context = Context(chosen, os.path.dirname(os.path.abspath(chosen)), environ,
@@ -321,20 +322,20 @@ def load(path: str | None, *, environ: Mapping[str, str], for_client: bool = Fal
 
 
 def load_for_running(hosts: Sequence[str], path: str | None, **options: Any) -> Loaded:
-    """Do as `load` for nodes that run as `hosts`. It asks the resolver only if the file has none of them."""
+    """Like `load`, for nodes running as `hosts`; resolves names only if the file lists none of those."""
     try:
         return load(path, bind_problem=find_own_address.assume(*hosts), **options)
     except NoOwnEntry:
-        return load(path, **options)        # the node is to move
+        return load(path, **options)        # the node's address is changing
 
 
 def default_node(path: str, address: str, data_dir: str) -> NodeConfig:
     """Return a node of which only `address` and `data_dir` are known, as its file `path` can't be used.
 
-    All else has its default. Its secrets are those of the file `secret` beside `path`, if that can be read.
+    All other keys have their defaults. Its secrets come from the file `secret` beside `path`, if readable.
     """
     written = {"address": address, "dataDir": data_dir, "insecure": True}
-    # `data_dir` stands for the directory of the file, so that no unusable secret file is found there.
+    # `data_dir` is passed as the file's directory, so that an unusable secret file is not picked up.
     node = _load(written, Context(path, data_dir, {}, True, find_own_address.assume(), True)).nodes[0]
     beside = os.path.join(os.path.dirname(os.path.abspath(path)), "secret")
     with contextlib.suppress(UsageError):
@@ -348,7 +349,7 @@ def _load(written: dict[str, Any], context: Context) -> Loaded:
         top = _parse_fields(written, _NOT_AT_TOP if is_cluster else {})
         parts = [top]
         if is_cluster:
-            # There "dataDir" is the parent of one directory a node, and "logFile" the log of the guardian.
+            # At the top, "dataDir" is the parent of the nodes' directories, and "logFile" the guardian's log.
             shared = {"dataParent" if name == "dataDir" else name: value for name, value in top.items()
                       if name != "logFile"}
             parts = [{**shared, **own} for own in _node_fields(top["nodes"])]
@@ -367,14 +368,14 @@ def _load(written: dict[str, Any], context: Context) -> Loaded:
                   top.get("hardened", False))
 
 
-# Place or name of a key → why it can't stand at the top of a cluster file, or in one of its nodes.
+# Place or name of a key → why it is not allowed at the top of a cluster file, or in one of its nodes.
 _NOT_AT_TOP = {keys.NODE: 'belongs to one node; move it into an object of "nodes"'}
 _NOT_IN_NODE = {"nodes": "can't stand inside a node; remove it",
                 keys.FILE: 'is for the whole file; move it beside "nodes"'}
 
 
 def _parse_fields(written: dict[str, Any], misplaced: Mapping[str, str]) -> dict[str, Any]:
-    """Return canonical name -> parsed value of the keys that stand in one object of the file."""
+    """Return canonical name -> parsed value for the keys of one object of the file."""
     parsed: dict[str, Any] = {}
     for name, value in written.items():
         key = keys.find(name)

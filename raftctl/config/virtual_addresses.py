@@ -1,11 +1,11 @@
 """The key `vip` of the configuration: the addresses that are on the leading host, and on no other.
 
-Each is written as text, or as an object where more is to be said: `{"address": …, "dev": …, "prefix": …}`.
+Each is written as a string, or as an object with more settings: `{"address": …, "dev": …, "prefix": …}`.
 """
 
 from __future__ import annotations
 
-# Not `socket`, which costs 5 ms of a start.
+# Not `socket`, whose import adds 5 ms to start-up.
 import _socket
 from typing import Any, NamedTuple
 
@@ -19,7 +19,7 @@ _DEVICE_LIMIT = 15
 
 
 class VirtualAddress(NamedTuple):
-    """An IP address in its short form, the length of its prefix, and a device; None: found by the routes."""
+    """An IP address in its short form, its prefix length, and its device (None: chosen by the routes)."""
 
     address: str
     prefix: int
@@ -37,12 +37,12 @@ def parse(value: Any) -> VirtualAddress:
             raise UsageError(why_unknown(name, "a key", _KEYS))
     written = fields.get("address")
     literal = packed(written) if isinstance(written, str) else None
-    # IPv4 has short forms, which few people know.
+    # Abbreviated IPv4 forms such as "10.1" are refused, as few people know them.
     if literal is None or len(literal) == 4 and _socket.inet_ntoa(literal) != written:
         raise UsageError(f'{shown(written)} is no IP address; write it as "10.0.0.50", or as {{"address": '
                          '"10.0.0.50", "prefix": 24, "dev": "eth0"}')
     is_ipv6 = len(literal) == 16
-    # Multicast, or no address outside this host and its wire.
+    # Refuse multicast and reserved addresses, and those that are valid only on this host or its link.
     if literal[0] in ((0, 0xFE, 0xFF) if is_ipv6 else (0, 127, *range(224, 256))):
         raise UsageError(f"{written} can't move between hosts; write one of their network")
     longest = 128 if is_ipv6 else 32
