@@ -46,11 +46,11 @@ from raftctl.store.takeover_record import encode_pause
 
 _Object = dict[str, Any]
 
-# How long the word of an operator that a host is off waits for a leader: later that host may be back.
+# How long an operator's confirmation that a host is off waits for a leader. Later the host may be back.
 OFF_WORD_S = 5.0
-# The longest wait between two looks at the node's state; most of its changes end the wait.
+# The longest wait between two polls of the node's state; most state changes end the wait early.
 _LOOK_S = 0.05
-# The part of the time limit that another node gets, so that its answer comes before the time is over here.
+# The share of the time limit that another node gets, so that its answer arrives before this node times out.
 _REMOTE_PART = 0.9
 
 
@@ -95,7 +95,8 @@ class AdminHandlers:
         self._status.check_initialized()
         address = address or self._status.member(text, timeout_s)["address"]
         try:
-            # Its address may not be recorded yet, and be that of a lost member.
+            # This node is named by its instance: its address may not be recorded yet, and may still be that
+            # of a lost member.
             whom = self._status.instance if address == self._status.address else address
             answer = self._pending.ask(CHANGE, encode_removal(whom, forced=forced), timeout_s)
         except CommandError as error:
@@ -107,7 +108,7 @@ class AdminHandlers:
                               f"{address} and remove it at another node")
             raise
         if address == self._status.address:
-            # Before this node knows of its removal it refuses `join`, which may come next.
+            # `join` may come next, and this node refuses it until it has learnt of its removal.
             _wait(self._status, lambda shown: shown.view.removed != ORIGIN, deadline_s)
         return {"address": address, "members": (answer.value or b"").decode("ascii").split("\n")}
 
@@ -141,7 +142,7 @@ class AdminHandlers:
         return {"leader": leader}
 
     def rerun(self, request: _Object, timeout_s: float, caller: Caller) -> _Object:
-        """End the application of this leader, and begin it anew with the hooks of now (P6)."""
+        """End this leader's application, and start it again with the current hooks (P6)."""
         self._status.check_initialized()
         try:
             self._pending.ask(RERUN, b"", timeout_s)
@@ -151,7 +152,7 @@ class AdminHandlers:
                                    f"whether it has begun was not known within {timeout_s:g} s",
                                    hint="raftctl status says what runs, or why nothing does") from error
             if error.code == "refused":
-                # In a pause the reason has the next command.
+                # In a pause the message already names the command to run.
                 hint = "" if "raftctl " in error.message else "raftctl status says why"
                 raise CommandError(error.code, error.message, hint=hint) from error
             if error.message == LOST:
@@ -165,7 +166,7 @@ class AdminHandlers:
         return {"leader": self._status.address}
 
     def fenced(self, request: _Object, timeout_s: float, caller: Caller) -> _Object:
-        """Take the caller's word that a host is off, or its application has ended (P6)."""
+        """Accept the caller's confirmation that a host is off, or that its application has ended (P6)."""
         name = _text(request, "member", "is the name or address of the host that is off")
         self._status.check_initialized()
         try:
@@ -173,7 +174,7 @@ class AdminHandlers:
         except CommandError as error:
             if error.code != "not_found":
                 raise
-            host = name             # a former member, which has a part of its instance id as name
+            host = name             # a former member, named by a part of its instance id
         try:
             self._pending.ask(FENCED, host.encode("utf-8", "replace"), min(timeout_s, OFF_WORD_S))
         except CommandError as error:
@@ -183,16 +184,16 @@ class AdminHandlers:
         return {"member": host}
 
     def hand_over(self, instance: str, timeout_s: float) -> str:
-        """Return the instance that was told to lead; raise `CommandError` where the leader leads on."""
+        """Return the instance that was told to lead; raise `CommandError` if the hand-over fails."""
         try:
             answer = self._pending.ask(TRANSFER, instance.encode("ascii"), timeout_s)
         except CommandError as error:
             if error.code in ("refused", "timeout"):
-                # In a pause the reason has the next command.
+                # In a pause the message already names the command to run.
                 hint = "" if "raftctl " in error.message else (
                     "raftctl status says who could lead; one that was drained: raftctl undrain NAME")
                 raise CommandError("refused", f"not handed over: {error.message}", hint=hint) from error
-            if error.code == "no_leader":       # at once: this request is for the leader of now
+            if error.code == "no_leader":       # at once: this request does not wait for a new leader
                 raise _lost() if error.message == LOST else CommandError(
                     "no_leader", "nobody leads just now; nothing was changed") from error
             raise
@@ -204,12 +205,15 @@ class AdminHandlers:
 
 
 def _lost() -> CommandError:
-    """Not "no_leader", which says that nothing was changed: the application was told to end."""
+    """Return the error for a leadership that was lost after the application was told to end.
+
+    Its code is not "no_leader", which would mean that nothing was changed.
+    """
     return CommandError("unknown_outcome", LOST, hint="raftctl status says what runs now")
 
 
 def _wait(status: Status, is_met: Callable[[Shown], Any], deadline_s: float) -> Shown:
-    """Return what the node shows once `is_met` of it, or at `deadline_s` of the monotonic clock."""
+    """Return the node's visible state once it satisfies `is_met`, or at `deadline_s` (monotonic clock)."""
     while True:
         shown, left_s = status.shown, deadline_s - time.monotonic()
         if is_met(shown) or left_s <= 0:
@@ -218,7 +222,7 @@ def _wait(status: Status, is_met: Callable[[Shown], Any], deadline_s: float) -> 
 
 
 def _text(request: _Object, name: str, what: str) -> str:
-    """Return the field `name`; raise `CommandError`, which says `what` it is, where that is no text."""
+    """Return the text field `name`; if it is missing or invalid, raise `CommandError` with `what`."""
     value = request.get(name)
     if not isinstance(value, str) or not value:
         raise CommandError("bad_request", f'"{name}" {what}')
@@ -238,7 +242,7 @@ def flag(request: _Object, name: str) -> bool:
 
 
 class Admission(NamedTuple):
-    """Another cluster admits this node. `discards`: the keys in the store of the old one are given up."""
+    """This node's admission to another cluster. `discards`: the keys in its present store may be lost."""
 
     target: JoinTarget
     discards: bool
@@ -262,10 +266,10 @@ class Joining:
 
     def __init__(self, status: Status, call: Callable[[Callable], Any], leave: Callable[[Admission], None],
                  told: str | None) -> None:
-        """`call` runs a function of node and instant on the node thread, and returns its result.
+        """`call` runs a function of `(node, now)` on the node thread, and returns its result.
 
-        `leave` is called after the admission: it ends this process, and the next one is a member over there.
-        `told`: the address that a node without a cluster was told to join before this start.
+        `leave` is called after the admission: it ends this process, and the next process is a member of the
+        other cluster. `told`: the address that a node without a cluster was told to join before this start.
         """
         self._status, self._call, self._leave, self._told = status, call, leave, told
 
@@ -273,15 +277,17 @@ class Joining:
              discards: bool) -> None:
         """Return once the cluster of the member `address` has admitted this node.
 
-        Raises `CommandError`, with nothing changed, where it is refused or not admitted within `timeout_s`.
+        Raises `CommandError`, with nothing changed, if this node is refused or not admitted within
+        `timeout_s`.
         """
         target = JoinTarget(_parse_target(address, self._status.address), draw_id())
         if target.address == self._told and not self._status.shown.view.configuration.members:
-            return      # a repeated command: as another instance, it would have to wait for its own silence
+            return      # a repeated command: a new instance would have to wait until this one is silent
         refusal = self._call(
             lambda node, now: node.ask_to_join(now, target.address, target.instance, discards=discards))
         if refusal:
-            # What the command wants is so, perhaps since a former try: scripts repeat it until it succeeds.
+            # `isMember`: the node has joined already, perhaps in an earlier attempt. Scripts repeat `join`
+            # until it succeeds.
             raise CommandError("refused", refusal, **({"isMember": True} if IS_MEMBER in refusal else {}))
         found = _wait(self._status, lambda shown: has_left() or _is_decided(shown.joining),
                       time.monotonic() + timeout_s).joining
@@ -301,11 +307,11 @@ def _is_decided(found: JoinProgress | None) -> bool:
 
 
 class DrainHandlers:
-    """The requests `drain` and `undrain`, for this node or another one, as `AdminHandlers` does."""
+    """Handles `drain` and `undrain`, for this node or another one, as `AdminHandlers` does."""
 
     def __init__(self, status: Status, pending: PendingRequests, eligibility: Eligibility,
                  hand_over: Callable[[str, float], str]) -> None:
-        """`hand_over`: as of `AdminHandlers`."""
+        """`hand_over` is `AdminHandlers.hand_over`."""
         self._status, self._pending, self._eligibility = status, pending, eligibility
         self._hand_over = hand_over
 
@@ -363,7 +369,7 @@ class DrainHandlers:
 
 
 class PauseHandlers:
-    """Handles `pause` and `resume` as `AdminHandlers` does. When they are carried out: `cluster/pause.py`."""
+    """Handles `pause` and `resume` as `AdminHandlers` does. `cluster/pause.py` carries them out."""
 
     def __init__(self, status: Status, pending: PendingRequests) -> None:
         self._status, self._pending = status, pending
@@ -384,7 +390,7 @@ class PauseHandlers:
             if error.code not in ("no_leader", "unknown_outcome") or error.message.startswith(OVERTAKEN):
                 raise
             done, shown = "paused" if is_on else "resumed", self._status.shown
-            is_committed = shown.pause.is_on == is_on           # it is only to be carried out
+            is_committed = shown.pause.is_on == is_on           # committed, but not carried out yet
             leader = shown.leader_address
             why = ("there is no leader" if leader is None else
                    f"{shown.runs_at or leader} has yet to confirm it" if is_committed else

@@ -1,7 +1,7 @@
 """The sockets at which clients reach a node: unix socket, command port and HTTP port.
 
-They are bound here, again and again while a port is taken. So is the unix socket for `lead` commands, which
-the guardian serves. A unix socket whose file was removed is made anew.
+A port that is in use is retried until it can be bound. The unix socket for `lead` commands is bound here too,
+and served by the guardian. A unix socket whose file was removed is created again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftctl.node.status_report import Status
 
 _log = logging.getLogger(__name__)
 
-# How often it is checked whether the files of the unix sockets are still there.
+# The interval between checks that the files of the unix sockets still exist.
 LOOK_S = 2.0
 
 
@@ -42,7 +42,7 @@ class ClientListeners:
         self._log_lines_dropped, self._unfinished = log_lines_dropped, unfinished
         path = command_socket(node)
         self._open: list[Any] = [CommandServer(None, path, handlers.answer, unfinished=unfinished)]
-        # Key of the configuration → the function that binds its port, as long as that has not succeeded.
+        # Configuration key → the function that binds its port, for each port that is not bound yet.
         self._missing: dict[str, Callable[[], Any]] = {}
         if node.command_port:
             self._missing["command_port"] = self._command_listener
@@ -51,15 +51,14 @@ class ClientListeners:
         self._lock, self._ended = threading.Lock(), threading.Event()
         self._log_limiter = LogLimiter(_log)
         self._lead_path = lead_socket(path)
-        # Path of a unix socket → the function that takes a new one over.
+        # Path of a unix socket → the function that passes a newly bound socket to its server.
         self._takers: dict[str, Callable[[socket.socket], None]] = {path: self._open[0].replace_unix}
 
     def start(self, hand_over: Callable[[int], None]) -> None:
-        """Serve the unix socket. `hand_over` gets the descriptor of another one, at which the guardian serves
-        `lead` commands.
+        """Serve the unix socket, and pass the descriptor of the socket for `lead` commands to `hand_over`.
 
-        The guardian can't make that one: it must not wait for a disk, and has not got the lock under which a
-        stale socket may be replaced.
+        The guardian serves that socket, but can't create it: the guardian must not wait for a disk, and does
+        not hold the lock under which a stale socket may be replaced.
         """
         def take(sock: socket.socket) -> None:
             with sock:
@@ -73,7 +72,7 @@ class ClientListeners:
     def bind(self) -> None:
         """Bind and serve the command port and the HTTP port. To be called once.
 
-        For a port that is taken a thread goes on trying, as a node can join its cluster without it. Raises
+        A thread retries a port that is in use, as a node can join its cluster without that port. Raises
         `UsageError` for a port that can never be bound.
         """
         for key in list(self._missing):
@@ -87,8 +86,9 @@ class ClientListeners:
                 self._try_to_serve(key, UsageError)
 
     def _keep_sockets(self) -> None:
-        """Make a unix socket anew whose file is gone: after a clean-up of /run no command would reach this
-        node. No port is bound here, as a resolver may take minutes to answer.
+        """Recreate each unix socket whose file is gone, so that commands still work after a clean-up of /run.
+
+        This thread binds no ports, as a resolver may take minutes to answer.
         """
         made = {path: file_at(path) for path in self._takers}
         while not self._ended.wait(LOOK_S):
@@ -112,7 +112,7 @@ class ClientListeners:
         _log.warning("%s was removed while this node ran, and is made anew; see who did that", path)
 
     def _try_to_serve(self, key: str, obstacle: type[UsageError]) -> None:
-        """Bind and serve the port of `key`; show why not, where an error of the kind `obstacle` says it."""
+        """Bind and serve the port of `key`; log an error of type `obstacle`, and show it in the status."""
         try:
             listener = self._missing[key]()
         except obstacle as problem:
@@ -137,7 +137,7 @@ class ClientListeners:
                                node.secrets, insecure=node.insecure, unfinished=self._unfinished)
 
     def _web_listener(self) -> Any:
-        # Not at the top: http.server and what it imports cost 5 MiB, and most nodes have no pages.
+        # Imported late: http.server and what it imports cost 5 MiB, and most nodes have no pages.
         from raftctl.node.http_server import HttpServer, Pages
 
         host, port = self._node.http  # type: ignore[misc]
@@ -153,7 +153,7 @@ class ClientListeners:
                     listener.set_secrets(secrets)
 
     def close(self, deadline_s: float) -> None:
-        """Close all within `deadline_s` seconds; requests under way are answered where that suffices."""
+        """Close all listeners within `deadline_s` seconds; answer requests under way if time allows."""
         end_s = time.monotonic() + deadline_s
         with self._lock:
             self._ended.set()

@@ -46,12 +46,12 @@ _Object = dict[str, Any]
 _Reply = Union[_Object, str, Pending, Stream, None]
 _Found = TypeVar("_Found")
 
-# Of the keys in a request or reply. So many of the longest make a line of 6 MiB; REPLY_LIMIT of
-# net/command_protocol.py is 8 MiB.
+# The most keys in a request or reply. This many keys of the greatest length make a line of 6 MiB; REPLY_LIMIT
+# of net/command_protocol.py is 8 MiB.
 MOST_KEYS = 1000
-# A reply to `read` ends with the entry that reaches this. As JSON, text has up to six times as many bytes.
+# A reply to `read` ends with the entry that reaches this size. As JSON, text grows up to sixfold.
 _PAGE_BYTES = 512 * 1024
-# `history` waits so long for the newest entries, as their disk may hang.
+# How long `history` waits for the newest entries to be written; the disk may hang.
 _FLUSH_S = 1.0
 # The pause between two checks whether this node has caught up with its leader.
 _CATCH_UP_LOOK_S = 0.01
@@ -63,7 +63,7 @@ class Handler(NamedTuple):
     """`run(request, timeout_s, caller)` may wait for minutes.
 
     A thread that must not wait calls `run_at_once` instead, which returns None if it would have to wait. An
-    action without it always has to.
+    action without `run_at_once` always has to wait.
     """
 
     run: Callable[[_Object, float, Caller], _Reply]
@@ -81,13 +81,12 @@ class CommandHandlers:
     A stale read takes no turn of the node: `find(key)` reads the dictionary of the store, to which a turn may
     write meanwhile. Two invariants hold.
 
-    *No stale answer is older than one before it, nor than a write that this leader has answered.* Entries are
-    applied in order, and before they are answered. An entry replaces value and revision of a key together, a
-    snapshot replaces the whole store.
+    *A stale answer is never older than an earlier one, nor than a write that this leader has answered.*
+    Entries are applied in order, and before they are answered. An entry replaces the value and revision of a
+    key together; a snapshot replaces the whole store.
 
-    *"Not known yet" is never answered as "no".* If the key is missing, a turn of the node looks again:
-    another turn may just be replacing the key, and only in a turn can be read which entries are not committed
-    yet.
+    *"Not known yet" is never answered as "no".* A missing key is looked up again in a turn of the node:
+    another turn may just be replacing the key, and the uncommitted entries can only be read in a turn.
     """
 
     def __init__(self, inbox: Inbox, status: Status, joining: Joining, history: History,
@@ -150,10 +149,10 @@ class CommandHandlers:
         return run(request, timeout_ms / 1000, caller)
 
     def _check_served(self, handler: Handler, caller: Caller) -> None:
-        """Raise `CommandError` where the node stops, or can't listen yet, and does not serve this request.
+        """Raise `CommandError` if the node is stopping, or can't listen yet, and does not serve this request.
 
-        A node that stops serves the store to its own host until it ends: the `follower` hook and `lead`
-        commands, for which it waits, may leave there what the next leader has to know.
+        A stopping node serves store requests from its own host until it exits. It waits for the `follower`
+        hook and `lead` commands, and these may write data that the next leader needs.
         """
         if self.stopping and not (caller.is_here and handler.is_store):
             raise CommandError("stopping", "this node is stopping; nothing was changed")
@@ -164,12 +163,12 @@ class CommandHandlers:
     # --- the node
 
     def _state_at_once(self, request: _Object, timeout_s: float, caller: Caller) -> _Object | None:
-        """Return None where this node is LEADER, which a quorum has to confirm."""
+        """Return the state, or None if it is LEADER, which a quorum has to confirm first."""
         found = self._status.state(with_output=caller.may_change)
         return None if found["state"] == "LEADER" else found
 
     def _state(self, request: _Object, timeout_s: float, caller: Caller) -> _Object:
-        """Return the state; LEADER only after a majority has answered a message sent since (P2)."""
+        """Return the state; LEADER only once a majority has answered a round sent after the request (P2)."""
         with_output = caller.may_change
         found = self._status.state(with_output=with_output)
         if found["state"] != "LEADER":
@@ -194,7 +193,7 @@ class CommandHandlers:
             ask=lambda addresses: ask_members(self._pending, STATUS, addresses, min(left_s(), ANSWER_S)))
 
     def _examine(self, request: _Object, timeout_s: float, caller: Caller) -> _Object:
-        """Return the status, without output of scripts, and what the reports of all members come to."""
+        """Return the status, without output of scripts, and the findings from all members' reports."""
         end_s = time.monotonic() + timeout_s
         found = self._cluster_status(request, timeout_s / 2, caller._replace(may_change=False))
         own, others = found["state"]["address"], [
@@ -202,7 +201,7 @@ class CommandHandlers:
         reports: _Object = {}
         here = threading.Thread(target=lambda: reports.update({own: self._report()}), daemon=True)
         try:
-            here.start()                # all hosts at once
+            here.start()                # in parallel with the other hosts
         except RuntimeError as error:
             raise CommandError("busy", f"this host allows no more threads: {error}") from error
         left_s = min(max(end_s - time.monotonic(), 0.001), HOST_LIMIT_S + ANSWER_S)
@@ -212,7 +211,7 @@ class CommandHandlers:
             entries, unread = self._history.read(MOST_ENTRIES, programs=False), []
         except RaftctlError as error:
             entries, unread = [], [Finding("leadership", UNKNOWN, str(error)).as_object()]
-        # A copy: a report that comes too late must not change it meanwhile.
+        # A copy: a report that comes too late must not change the dictionary while it is read.
         reply = doctor_cluster_findings.judge(found, dict(reports), entries, time.time())
         return {**reply, "findings": [*reply["findings"], *unread]}
 
@@ -269,7 +268,7 @@ class CommandHandlers:
         return f'{reply},"undecided":{to_json(undecided["undecided"])}' if undecided else reply
 
     def _undecided(self, prefix: bytes, after: bytes, wanted: list[bytes] | None = None) -> _Object:
-        """Return as `undecided` the keys that this node lacks, and of which only a leader knows more."""
+        """Return as `undecided` the absent keys whose last write only a leader can commit or discard."""
         found = _first(self._status.undecided_keys(), prefix, after)
         told = [key.decode("utf-8") for key in found[:MOST_KEYS] if wanted is None or key in wanted]
         return {"undecided": told} if told else {}
@@ -283,15 +282,16 @@ class CommandHandlers:
         return Stream(head, encode(mark, image.slices()))
 
     def _look_up(self, pick: Callable[[Store], Any], timeout_s: float, *, is_stale: bool) -> Any:
-        """Return `pick` of the store, as `_read_copy`."""
+        """Return `pick(store)`, with the guarantee of `_read_copy`."""
         return self._read_copy(lambda least: self._status.read(least, pick), timeout_s, is_stale=is_stale)
 
     def _read_copy(self, read: Callable[[int], Optional[_Found]], timeout_s: float, *, is_stale: bool
                    ) -> _Found:
-        """Return what `read` finds in the copy of this node, with all that was written before this question.
+        """Return what `read` finds in this node's store, once that has all writes from before this request.
 
-        ReadIndex (dissertation §6.4): this node waits until it has applied as much as the leader had then.
-        `read` gets that index, and returns None for an older copy. `is_stale`: any copy will do.
+        ReadIndex (dissertation §6.4): this node gets an index from the leader, and waits until it has applied
+        that index. `read` is called with the index, and returns None for an older copy. `is_stale`: any copy
+        will do.
         """
         end_s = time.monotonic() + timeout_s
         least = 0 if is_stale else self._pending.ask(READ, b"", timeout_s).revision
@@ -325,7 +325,7 @@ def _first(keys: Iterable[bytes], prefix: bytes, after: bytes) -> list[bytes]:
 
 
 def _keys(request: _Object) -> list[bytes] | None:
-    """Return the field `keys`, None where it is missing."""
+    """Return the field `keys`, None if it is missing."""
     named = request.get("keys")
     if named is None:
         return None
@@ -338,7 +338,7 @@ def _keys(request: _Object) -> list[bytes] | None:
 
 
 def _pick_of(wanted: list[bytes] | None) -> Callable[[Store], dict[bytes, tuple[bytes, int]]]:
-    """Return what reads the `wanted` keys of a store, None: all. In a turn only."""
+    """Return a function that reads the `wanted` keys of a store (None: all). Call that in a turn only."""
     if wanted is None:
         return Store.items
     return lambda store: {key: found for key, found in zip(wanted, map(store.get, wanted)) if found}
@@ -387,7 +387,7 @@ def _show_revision(key: str, value: bytes, revision: int) -> str:
 
 
 def _show_value(key: str, value: bytes, revision: int) -> str:
-    """Return the value as text where the bytes are UTF-8, else as base64 with "encoding"."""
+    """Return the value as text if the bytes are UTF-8, otherwise as base64 with "encoding"."""
     encoding = ""
     try:
         text = value.decode("utf-8")

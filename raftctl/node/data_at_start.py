@@ -31,7 +31,7 @@ class Data(NamedTuple):
 
 
 def open_data(directory: Directory, files: Files = SYSTEM) -> Data:
-    """Open log and snapshots in `directory`; raise `DiskFault` for what can't be trusted. Blocks."""
+    """Open log and snapshots in `directory`; raise `DiskFault` if their data can't be trusted. Blocks."""
     identity = directory.identity
     snapshots = Snapshots.open(directory.snapshots_path, files)
     for warning in snapshots.warnings:
@@ -42,7 +42,8 @@ def open_data(directory: Directory, files: Files = SYSTEM) -> Data:
         _log.warning("%s: cut a torn tail of %d bytes: a write that was under way when this host or node "
                      "died and that nobody was told of", wal.path, found.cut_bytes)
     if found.entries and not identity.cluster_id:
-        # Killed between entry 1 and the cluster's id: before that there is no snapshot.
+        # The last process died after writing entry 1 and before writing the cluster id. No snapshot is taken
+        # before the id is written, so the log still begins with entry 1.
         directory.adopt_cluster(decode(found.entries[0].body).cluster_id)
     try:
         peer_memory = PeerMemory(found.memory)
@@ -53,7 +54,7 @@ def open_data(directory: Directory, files: Files = SYSTEM) -> Data:
 
 
 def load_store(snapshots: Snapshots) -> Store:
-    """Return the store as of the newest snapshot, an empty one without any."""
+    """Return the store as of the newest snapshot, or an empty store if there is no snapshot."""
     if not snapshots.marks:
         return Store()
     mark = snapshots.marks[0]

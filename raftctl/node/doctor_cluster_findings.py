@@ -1,7 +1,7 @@
-"""`doctor` in a node: what each member reports, and what that comes to: a `Finding` for each thing looked at.
+"""The node's part of `doctor`: the report of each member, and a `Finding` for each check of the reports.
 
-A report has only what was measured before, on what the node sends and writes anyway. What a member did not
-report is unknown, never well.
+A report contains only earlier measurements of the node's normal messages and writes. Anything that a member
+did not report counts as unknown, never as OK.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftctl.raft.priority import WITNESS
 from raftctl.version import __version__
 
 DOCTOR = "doctor"
-# Each host gets so long for its files; one that is only busy needs far less.
+# The time limit for a host to examine its files; a host that is merely busy needs far less.
 HOST_LIMIT_S = 8.0
 
 # The time to send a message, to write it and to answer is to be an order of magnitude less than the election
@@ -39,14 +39,15 @@ ELECTION_TO_BROADCAST = 10
 # Recommended values are multiples of this.
 _STEP_MS = 100
 DAY_S = 86_400
-# So often in a day a leader may fall silent before that is worth a word: hosts are restarted.
+# This many silences of a leader in a day cause a warning. Fewer are normal, as hosts get restarted.
 SILENCES_A_DAY = 3
-# Clocks that differ by less agree: a report may be `HOST_LIMIT_S` old, as somebody else had asked for it.
+# Clocks that differ by less than this count as agreeing. A report may be `HOST_LIMIT_S` old, if it was begun
+# for an earlier request.
 CLOCKS_S = 20
 _SECRETS = "secretFile"
-# A member's report as of `in_form`, with what its host said of itself; times in ms. `settings`: key → value
-# for people; `contents`: key → digest, of what nobody else may read; `clockS`: when the report was begun.
-# Without the first three lines a host counts as not examined.
+# The form (see `in_form`) of a member's report, merged with the results of its host check; times in ms.
+# `settings`: key → value for people; `contents`: key → digest of content that others must not read; `clockS`:
+# when the report was begun. Without the fields of the first three lines, a host counts as not examined.
 _FORM: Row = {
     "version": str, "electionMinMs": float, "writes": int, "writeMeanMs": float, "writeLongestMs": float,
     "peers": {"": {"problem": (str, None), "roundTripMs": (float, None)}},
@@ -64,20 +65,20 @@ class DoctorReport:
         self.reloaded(node)
 
     def reloaded(self, node: NodeConfig) -> None:
-        """Take `node`, and its file as it is now, for the configuration that runs. Main thread."""
+        """Record `node`, and the present state of its file, as the running configuration. Main thread."""
         self._node = node
         self._file = self._look_at_file()
 
     def _look_at_file(self) -> tuple[int, int] | None:
-        """Return what is another number once somebody has written the file; None where there is none."""
+        """Return the configuration file's mtime and inode, which show an edit; None if it can't be found."""
         try:
             found = os.stat(self._node.path or "")
         except OSError:
-            return None          # the examination of the host says so
+            return None          # the host check reports the error
         return found.st_mtime_ns, found.st_ino
 
     def make(self) -> dict[str, Any]:
-        """Return the report on the topic `DOCTOR`. Blocks for up to `HOST_LIMIT_S`, and a moment."""
+        """Return the report on the topic `DOCTOR`. May block for a little over `HOST_LIMIT_S`."""
         node, syncs = self._node, self._counters.recent_syncs
         changed, waiting = self._changed_keys()
         return {
@@ -99,8 +100,11 @@ class DoctorReport:
                 for address, link in self._links.status().items()}
 
     def _changed_keys(self) -> tuple[list[str], list[str]]:
-        """Return the keys that wait for a reload, of which this node knows its log and secrets alone, and
-        those that wait for its next start."""
+        """Return the changed keys of the file: those that wait for a reload, and those for the next start.
+
+        The first list is reliable only for the log settings and the secrets: a reload passes no other values
+        on to the node in full.
+        """
         node = self._node
         try:
             (after,) = load_for_running([node.address.host], node.path, environ=os.environ).find([node])
@@ -108,13 +112,13 @@ class DoctorReport:
             now, later = compare(node, after)
             return now, [key for key in later if key != "join"]
         except UsageError:
-            return [], []        # the examination of the host says so
+            return [], []        # the host check reports the error
 
 
 def judge(status: Row, reported: Mapping[str, Any], history: Sequence[Row], now_s: float) -> Row:
     """Return the reply to `doctor`: the `status`, the `findings`, and what was `measured` by each member.
 
-    `reported`: address → report, this node's own included; `history`: of this node; `now_s`: a Unix time.
+    `reported`: address → report, this node's own included; `history`: this node's; `now_s`: a Unix time.
     """
     names = {row["address"]: row["name"] for row in status["members"]}
     own = status["state"]["address"]
@@ -140,7 +144,7 @@ def _measured(report: Row) -> Row:
 
 
 def read(row: Row) -> Row | None:
-    """Return the report of a member in the form `_FORM`; None where it is none."""
+    """Return the report of a member in the form `_FORM`; None if it does not fit that form."""
     try:
         return in_form({**row["host"], **row, "program": row["host"].get("version")}, _FORM)
     except (KeyError, TypeError, ValueError):
@@ -158,7 +162,7 @@ def _missing(names: Sequence[str]) -> list[Finding]:
 
 def _connections(rows: Sequence[Row], own: str, names: Mapping[str, str], reports: Mapping[str, Row]
                  ) -> list[Finding]:
-    """Judge whether each member reaches each other. The status already names those not reached by `own`."""
+    """Judge whether the members reach each other. The status already names those that `own` can't reach."""
     away = {row["address"] for row in rows if row["problem"]}
     failed: dict[tuple[str, str], list[str]] = {}
     for source, report in reports.items():
@@ -205,7 +209,7 @@ def _raise_to(span_ms: int) -> str:
 
 def _silences(history: Sequence[Row], now_s: float, reports: Mapping[str, Row], timing: list[Finding]
               ) -> list[Finding]:
-    """Judge how often leaders fell silent in the last day, as this node saw it. `timing`: of `_timing`."""
+    """Judge how often leaders fell silent in the last day, as this node saw it. `timing`: from `_timing`."""
     found = [entry for entry in lately(history, now_s, DAY_S)
              if entry["event"] in ("leaderless", "lost") and "silent for" in str(entry.get("cause"))]
     if len(found) < SILENCES_A_DAY:
@@ -256,7 +260,7 @@ def _versions(reports: Mapping[str, Row]) -> list[Finding]:
 
 
 def _files(rows: Sequence[Row], reports: Mapping[str, Row]) -> list[Finding]:
-    """Judge the configurations on the disks: against what runs, and against each other."""
+    """Compare each member's configuration file with its running configuration, and with the other files."""
     found = []
     for name, report in reports.items():
         if report["waiting"]:
@@ -264,7 +268,8 @@ def _files(rows: Sequence[Row], reports: Mapping[str, Row]) -> list[Finding]:
             # svcinstall prints the command that moves the data, and writes the user into the unit.
             is_in_unit = {"dataDir", "user"} & set(report["waiting"])
             command = "svcinstall && raftctl svcrestart" if is_in_unit else "svcrestart"
-            # A host that is restarted before the others would be cut off, and keep its turn.
+            # A host that restarts with the secret before the others would be refused by them, and would block
+            # the rolling restart.
             hint = ("raftctl help secret: all hosts are restarted at once" if _SECRETS in report["waiting"]
                     else f"on {name}: raftctl {command}")
             found.append(Finding("files", WARNING, f"{name}: {keys} changed in its file, and it runs as "
@@ -285,7 +290,7 @@ def _differences(rows: Sequence[Row], reports: Mapping[str, Row]) -> list[Findin
     witnesses = [row["name"] for row in rows if row["unfit"] == WITNESS]
     contents = _by_key({name: one["contents"] for name, one in reports.items()})
     if len(set(contents.get(_SECRETS, {}).values())) > 1:
-        # The secret is the key of all other digests.
+        # All other digests are keyed with the secret, so they can't be compared.
         return [*found, Finding("files", WARNING, f"the secrets differ: {_sides(contents[_SECRETS])}",
                                 "copy one secret file to all hosts, then: systemctl reload raftctl")]
     may_lead = [name for name, one in reports.items() if one["contents"] and name not in witnesses]
@@ -299,13 +304,13 @@ def _differences(rows: Sequence[Row], reports: Mapping[str, Row]) -> list[Findin
 
 
 def _by_key(found: Mapping[str, Mapping[str, str]]) -> dict[str, dict[str, str]]:
-    """Return key → name → value, of name → key → value."""
+    """Turn name → key → value into key → name → value."""
     keys = dict.fromkeys(key for values in found.values() for key in values)
     return {key: {name: values[key] for name, values in found.items() if key in values} for key in keys}
 
 
 def _hosts(reports: Mapping[str, Row]) -> list[Finding]:
-    """Return what the hosts found out about themselves: a line for each check that is well on all."""
+    """Return the findings of the host checks; a check that is OK on all hosts gets a single line."""
     said = [(name, one) for name, report in reports.items() for one in report["findings"]
             if one["result"] in RESULTS]
     found: list[Finding] = []
@@ -321,7 +326,7 @@ def _hosts(reports: Mapping[str, Row]) -> list[Finding]:
 # --- words
 
 def _grouped(values: Mapping[str, str]) -> str:
-    """Return each value with the names that have it; the value alone where all have the same."""
+    """Return each value with the names that have it; the value alone if all have the same."""
     found = _holders(values)
     if len(found) == 1:
         return next(iter(found))

@@ -1,8 +1,8 @@
 """Whether a node may lead: not while an operator has drained it, nor while its host's check fails.
 
-A node that may not lead votes and stores, campaigns later than the others, and is no LEADER. If it is elected
-all the same, as no other node could be, it is caretaker. The drain is a file in the data directory, so it
-lasts over restarts.
+A node that may not lead votes and stores, campaigns later than the others, and is never LEADER. If it is
+elected all the same, because no other node could be, it is a caretaker. The drain is a file in the data
+directory, so it survives restarts.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Drain:
         self.is_on = _may_be_there(self._path)
 
     def set(self, is_on: bool) -> None:
-        """Write or remove the file, durably; raise `OSError` where the disk may not have done it."""
+        """Write or remove the file, durably; raise `OSError` if the change may not be on disk."""
         with self._lock:
             if is_on:
                 write_atomic(self._path, b"")
@@ -42,7 +42,7 @@ class Drain:
 
 
 def _may_be_there(path: str) -> bool:
-    """Is there a file at `path`? True as well where that can't be told: an operator's word counts."""
+    """Is there a file at `path`? Also True if `stat` fails otherwise, so that no drain is ignored."""
     try:
         os.stat(path)
     except FileNotFoundError:
@@ -53,7 +53,7 @@ def _may_be_there(path: str) -> bool:
 
 
 class Eligibility:
-    """Drain and check together. Any thread; `take` the main thread alone.
+    """Combines the drain and the health check. Any thread may use it; only the main thread calls `take`.
 
     `checked`: the verdict that the guardian reported last.
     """
@@ -65,7 +65,7 @@ class Eligibility:
 
     @property
     def why_not(self) -> str:
-        """The reason why this node may not lead, for people; "" where it may."""
+        """The reason why this node may not lead, for people; "" if it may."""
         drained = ["drained by an operator"] if self.drain.is_on else []
         return ", and ".join(drained + ([] if self.checked.is_fit else [self.checked.cause]))
 
@@ -74,7 +74,7 @@ class Eligibility:
         return self.checked.state != NONE
 
     def take(self, checked: Checked) -> bool:
-        """Take the guardian's report of a check; return whether its verdict differs from the last one."""
+        """Record the guardian's report of a check; return whether the verdict has changed."""
         before, self.checked = self.checked, checked
         if (before.state, before.yields) == (checked.state, checked.yields):
             return False
@@ -82,7 +82,7 @@ class Eligibility:
         return True
 
     def apply_drain(self) -> None:
-        """Tell the node that it was drained, after its leadership was handed over, or undrained."""
+        """Pass the drain state on to the node: after the hand-over for a drain, or after an undrain."""
         self._apply("undrained by an operator", outgoing_first=False)
 
     def _apply(self, why: str, *, outgoing_first: bool) -> None:

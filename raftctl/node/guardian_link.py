@@ -1,12 +1,12 @@
 """The node's end of the socket to the guardian, and what a node does when its guardian has died or hangs.
 
-`node/node_process.py` handles the guardian's messages. When the guardian is gone, the node ends what that
-ran on this host (P6), in this order: `end_groups` signals the process groups on the lease board; `resign`
-tells the peers that work is left behind, and releases the term; `become` replaces the process by
+`node/node_process.py` handles the guardian's messages. When the guardian is gone, the node ends the
+guardian's work on this host (P6), in this order: `end_groups` signals the process groups on the lease board;
+`resign` tells the peers that work is left behind, and releases the term; `become` replaces the process by
 `after-stop`, which runs `follower` and kills what is left. On a busy host `after-stop` needs seconds to
-start, and the next leader waits for it, as it was told of the work. If it can't be executed, the next start
-here does the same. Virtual addresses go without it: where nothing else ran, the peers are told that the work
-has ended.
+start; the next leader knows of the work, and waits for it. If `after-stop` can't be executed, the next start
+on this host does its job. Virtual addresses are removed without `after-stop`: if nothing else ran, the peers
+are told that the work has ended.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ from raftctl.net.permissions import peer_of
 
 _log = logging.getLogger(__name__)
 
-# The guardian hangs when so many pings in a row did not come in time. They are counted, not timed: after a
+# The guardian counts as hung after this many missed pings in a row. Pings are counted, not timed: after a
 # pause of the host only one is missing, as the guardian was paused too.
 SILENCES = 4
-# The wall clock was set back if it lost so much. NTP slews it by less between two looks.
+# The wall clock counts as set back if it lost this much against the monotonic clock. NTP slews it by less
+# between two checks.
 _SET_BACK_S = 0.1
-# How long to wait for the end of the process that renews the virtual addresses, and how often to look.
+# How long to wait for the end of the process that renews the virtual addresses, and how often to poll.
 ADDRESSES_S, _LOOK_S = 0.4, 0.005
 
 
@@ -50,17 +51,18 @@ class GuardianLink:
 
     def __init__(self, fd: int, take: Callable[[dict[str, Any]], None], unread: Callable[[], None]) -> None:
         """Own `fd`. `take` gets each message that `wait_for` does not return. `unread` is called when the
-        guardian has not read for long."""
+        socket's buffer is full, as the guardian has stopped reading.
+        """
         self._socket = socket.socket(fileno=fd)
         self._socket.set_inheritable(False)
         self._take, self._unread = take, unread
         self._lock = threading.Lock()
         self._line = ipc.MessageReader()
-        # Messages that came behind the last one that `wait_for` returned.
+        # Messages that arrived after the last one that `wait_for` returned.
         self._unheard: collections.deque[dict[str, Any]] = collections.deque()
         self._guardian = peer_of(self._socket)[0]       # its process number
         self._is_asked, self._silences = False, 0
-        self._wall_ahead_s = -math.inf                  # of the monotonic clock, at the last look
+        self._wall_ahead_s = -math.inf                  # wall minus monotonic clock, at the last check
 
     def tell(self, message: dict[str, Any], *descriptors: int) -> None:
         """Send a message, with `descriptors`, to the guardian, without waiting.
@@ -81,14 +83,14 @@ class GuardianLink:
             self._unread()
 
     def tell_ready(self) -> None:
-        """Say that this node is ready. From then on the guardian sends pings, and counts as hung without."""
+        """Send READY. From then on the guardian sends pings, and counts as hung if they stop."""
         self._is_asked = True
         self.tell({"kind": ipc.READY})
 
     def wait_for(self, *kinds: str, timeout_s: float | None = None) -> str | None:
         """Return which of `kinds` the guardian sent, "" when it is gone, None after `timeout_s`.
 
-        Without a time limit it waits as long as the guardian sends pings; one that hangs is killed.
+        Without a time limit, the wait lasts as long as pings arrive; a guardian that hangs is killed.
         """
         interval_s = ipc.PING_EVERY_NS / 1e9
         while True:
@@ -114,15 +116,15 @@ class GuardianLink:
             self._unheard.extend(self._line.receive(data))
 
     def _see_wall_clock(self) -> None:
-        """Interrupt the waits of all threads where the wall clock was set back.
+        """Interrupt the waits of all threads if the wall clock was set back.
 
-        Python before 3.11, or built without sem_clockwait(3), as for musl, ends the timed wait for a lock by
-        the wall clock. Set back by an hour, that kept pauses between dials and election timers for an hour.
-        After a signal Python waits for the rest by the monotonic clock.
+        Python before 3.11, or built without sem_clockwait(3), as for musl, measures the time-out of a lock by
+        the wall clock. Setting that clock back by an hour thus delayed redials and election timers by an
+        hour. After a signal, Python computes the rest of the wait from the monotonic clock.
         """
         before_s, self._wall_ahead_s = self._wall_ahead_s, time.time() - time.monotonic()
         if self._wall_ahead_s < before_s - _SET_BACK_S:
-            signal.signal(signal.SIGURG, lambda number, frame: None)        # one that is ignored ends no wait
+            signal.signal(signal.SIGURG, lambda number, frame: None)        # an ignored signal ends no wait
             # A signal to a thread that has ended is a SIGSEGV here (pthread_kill(3)). No thread ends while
             # this lock is held; `threading` has no public one.
             with threading._active_limbo_lock:  # type: ignore[attr-defined]
@@ -130,13 +132,15 @@ class GuardianLink:
                     signal.pthread_kill(thread, signal.SIGURG)
 
     def _is_silent(self) -> bool:
-        """Count one missing ping. Kill a guardian that hangs: it could go on later, and run hooks beside
-        those of another host (P6)."""
+        """Count one missed ping; kill the guardian if it hangs, and return whether it does.
+
+        A hung guardian could continue later, and run hooks at the same time as another host (P6).
+        """
         self._silences += 1
         if not self._is_asked or self._silences < SILENCES:
             return False
         _log.error("the guardian, process %d, is silent", self._guardian)
-        # While it is the parent of this process, its number can't be another process's.
+        # While the guardian is this process's parent, its process number can't have been reused.
         if os.getppid() == self._guardian:
             os.kill(self._guardian, signal.SIGKILL)
         return True
@@ -148,7 +152,8 @@ def end_groups(board: LeaseBoard, spared: Sequence[Group] = ()) -> None:
     `spared`: the groups of an application that is left alone, as the cluster is paused.
     """
     work, others = board.groups()
-    # Once a shell has ended by the signal, nobody finds what it has begun, and the next leader would begin.
+    # Put the groups that the work has started on the board first. Once the signal has ended a shell, its
+    # children can't be found, and the next leader would begin while they run.
     begun = [each for group in work for each in process_groups.begun_by(group)]
     board.name_groups([*work, *begun][:board.limit - len(others) - 1], others)
     for group in (*work, *others):
@@ -157,7 +162,7 @@ def end_groups(board: LeaseBoard, spared: Sequence[Group] = ()) -> None:
 
 
 def _lives(group: Group) -> bool:
-    """Does the first process of `group` still run? It is init's to reap, which may take its time."""
+    """Does the first process of `group` still run? A zombie does not: init may be slow to reap it."""
     try:
         return process_groups.describe(group.number).begun == group.begun
     except OSError:
@@ -165,9 +170,9 @@ def _lives(group: Group) -> bool:
 
 
 def have_addresses_gone(wanted: Sequence[VirtualAddress], board: LeaseBoard) -> bool:
-    """Return whether the virtual addresses have left this host, for which this waits a moment.
+    """Return whether the virtual addresses have left this host; wait up to `ADDRESSES_S` for that.
 
-    The process that renews them removes them when the guardian has ended. While it lives it may set them.
+    The address process removes them when the guardian has ended, but may set them as long as it lives.
     """
     deadline_s = time.monotonic() + ADDRESSES_S
     while any(map(_lives, board.groups()[0])):

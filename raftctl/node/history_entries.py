@@ -1,8 +1,8 @@
-"""The history of a node: changes of leader, lease and members, and why; and who led when, by these entries.
+"""The history of a node: changes of leader, lease and members, with their causes; and who led when.
 
-`History` enters them. A thread writes the file (`disk/history_file.py`), so that neither the node thread nor
-a client waits for that disk. Entries that do not fit into its queue are lost; the next entry has their
-number. `Leaderships` says who led in which term, from when to when: the page `/` draws that.
+`History` records the entries. A thread writes the file (`disk/history_file.py`), so that neither the node
+thread nor a client waits for that disk. Entries that do not fit into its queue are lost; the next entry says
+how many. `Leaderships` derives who led in which term, from when to when, for the page `/`.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from raftctl.raft.messages import ORIGIN
 from raftctl.store.takeover_record import Pause
 
 QUEUE_LIMIT = 256
-# More than the file holds.
+# More entries than the file holds.
 _ALL = 10_000
-# So many entries are in memory: those of the last minutes where the leader changes again and again.
+# How many entries are kept in memory: enough for the last minutes if the leader keeps changing.
 RECENT_LIMIT = 64
-# Characters of a cause, and of the name of an operator: both come from outside.
+# The longest cause and the longest name of an operator, in characters: both come from outside.
 CAUSE_LIMIT, BY_LIMIT = 1024, 256
 # How many leaders are remembered, for events that are reported late.
 LED_LIMIT = 8
-# No page shows more leaderships. The oldest are forgotten.
+# How many leaderships are kept for the page `/`. The oldest are dropped.
 LEADERSHIPS_LIMIT = 200
 _LEADER = "LEADER"
 # The cause of a lost lease, as raft/lease.py gives it. It does not name the peers that were silent.
@@ -42,8 +42,8 @@ LEASE_OVER = "lease over"
 _ELECTED = "a majority voted for it"
 WHILE_OFF = "while this node did not run"
 
-# A decision has a cause in Raft's terms, for the log and the scenarios. Words of its effect → the cause in an
-# operator's terms.
+# A decision has a cause in Raft's terms, for the log and the scenarios. This table maps a part of its effect
+# to the cause in an operator's terms.
 _IN_PLAIN_WORDS = {
     "follows ": _ELECTED,
     "votes ": "another node asked for its vote",
@@ -58,9 +58,9 @@ class History:
     """`see` and `note` never wait. `silent()` names the voters that are silent, "" for none."""
 
     def __init__(self, path: str, silent: Callable[[], str], term: int = 0, last_index: int = 0) -> None:
-        """`term`: the one on disk, in which the events of the process before this one happened.
+        """`term`: the term on disk, in which the events of the previous process happened.
 
-        `last_index`: that of the last entry on disk. What the log says up to there, that process has noted.
+        `last_index`: the last log index on disk. The previous process has recorded the events up to there.
         """
         self._path, self._silent = path, silent
         self._worker = worker = Worker("history", QUEUE_LIMIT)
@@ -75,14 +75,14 @@ class History:
         self._configuration: Configuration | None = None
         self._pause, self._last_index = Pause(), last_index
         self._leaderships: Leaderships | None = None
-        # The newest entries, also those of the process before, without `PROGRAM_EVENTS`. Any thread; asks no
-        # disk.
+        # The newest entries, including those of the previous process, without `PROGRAM_EVENTS`. Any thread
+        # may read them without disk access.
         self.recent: tuple[Entry, ...] = ()
 
     # --- the choice of events
 
     def see(self, shown: Shown, state: str, decisions: Sequence[Decision]) -> None:
-        """Enter what has changed since the last call; `decisions`: of the turn between. In a turn only."""
+        """Record the changes since the last call; `decisions`: those made since then. In a turn only."""
         view, leader = shown.view, shown.leader_address
         (_, term, former), had_led, was_removed = self._led[-1], self._leads, self._removed
         is_other = (term, former) != (view.term, leader)
@@ -131,12 +131,12 @@ class History:
 
     def note(self, event: str, cause: str, by: str | None = None, at_s: float | None = None,
              handed_over: int = 0) -> None:
-        """Enter an event that `see` can't find: an operator's command, a start, an end. `at_s`: Unix time.
+        """Record an event that `see` can't find: an operator's command, a start, an end. `at_s`: Unix time.
 
         `handed_over`: as in `View`, for the events that may name a new leader.
         """
         led, now_s = self._led, time.time()
-        # A leader since a time to come was seen before the clock of this host was set back.
+        # A leader with a time in the future was seen before this host's clock was set back.
         _, term, leader = led[-1] if at_s is None else next(
             (one for one in reversed(led) if one[0] <= at_s or one[0] > now_s), led[0])
         self._keep({"time": clock.wall_text(now_s if at_s is None else at_s), "term": term,
@@ -157,7 +157,7 @@ class History:
         if self._leaderships:
             self._leaderships.add(entry)
         if not self.recent:
-            with contextlib.suppress(OSError):      # `append` tells of it
+            with contextlib.suppress(OSError):      # a failure of the append below is logged
                 self.recent = tuple(read(self._path, RECENT_LIMIT, programs=False))
         if entry["event"] not in PROGRAM_EVENTS:
             self.recent = (*self.recent[1 - RECENT_LIMIT:], entry)
@@ -172,7 +172,7 @@ class History:
             self._failed = False
 
     def keep_leaderships(self) -> None:
-        """Keep `leaderships` from now on, which costs memory and a look at the whole file."""
+        """Keep `leaderships` from now on, which costs memory and one read of the whole file."""
         self._worker.put_always(lambda: self._read_leaderships(Leaderships()))
 
     def _read_leaderships(self, found: Leaderships) -> None:
@@ -186,7 +186,7 @@ class History:
 
     @property
     def leaderships(self) -> tuple[Leadership, ...]:
-        """The newest ones, the newest last. Any thread; asks no disk."""
+        """The latest leaderships, the newest last. Any thread; no disk access."""
         return self._leaderships.found if self._leaderships else ()
 
     def read(self, count: int, *, programs: bool = True) -> list[Entry]:
@@ -200,16 +200,16 @@ class History:
 def lately(entries: Sequence[Entry], now_s: float, span_s: float) -> list[Entry]:
     """Return the `entries` of the last `span_s` before the Unix time `now_s`.
 
-    Those with a time to come were made before the clock of this host was set back.
+    Entries with a time in the future are left out: they were made before this host's clock was set back.
     """
     since, now = clock.wall_text(now_s - span_s), clock.wall_text(now_s)
     return [entry for entry in entries if since <= entry["time"] <= now]
 
 
 def was_lost(led: int, term: int, handed_over: int | None) -> bool:
-    """Was the leader of the term `led` lost, rather than gave way by itself, before that of `term`?
+    """Return whether the leader of term `led` was lost before `term`, rather than handing over.
 
-    `handed_over`: of the `View` in which the new leader was seen first.
+    `handed_over`: from the `View` in which the new leader was seen first.
     """
     return handed_over is None or not led <= handed_over < term
 
@@ -217,7 +217,7 @@ def was_lost(led: int, term: int, handed_over: int | None) -> bool:
 def _why_elected(decisions: Sequence[Decision]) -> str:
     """Return the cause of the decision that made a leader known.
 
-    A new member follows a leader some turns before it knows the leader's address: no decision tells of that.
+    A new member follows a leader some turns before it knows the leader's address: no decision records that.
     """
     return next((_explain(decision) for decision in decisions
                  if decision.effect.startswith(("leader term", "caretaker term", "follows "))), _ELECTED)
@@ -230,7 +230,7 @@ def _explain(decision: Decision) -> str:
 def _changes(before: Configuration, after: Configuration) -> list[str]:
     old: dict[str, Any] = {member.instance: member for member in before.members}
     new: dict[str, Any] = {member.instance: member for member in after.members}
-    # An empty disk at the address of a member is another member, which comes in its place.
+    # An empty disk at the address of a member is another member, which replaces the old one.
     gone = [f"{member.address} is removed" for member in before.members if member.instance not in new]
     return gone + [f"{member.address} is {'a voter' if member.voter else 'a learner'}"
                    for member in after.members
@@ -240,7 +240,7 @@ def _changes(before: Configuration, after: Configuration) -> list[str]:
 class Leadership(NamedTuple):
     """`leader` (an address) led in `term`. `ended_s` is None while it does.
 
-    From `seen_until_s` to `ended_s` this node did not run, so nobody knows here whether the leader still led.
+    From `seen_until_s` to `ended_s` this node did not run, so it does not know whether the leader still led.
     """
 
     leader: str
@@ -253,7 +253,7 @@ class Leadership(NamedTuple):
 
 def read_time(text: str) -> float | None:
     """Return the Unix time, in s, that `clock.wall_text` has written; None for any other text."""
-    # Not at the top: it costs 7 ms at each start, and most nodes have no pages.
+    # Imported late: it costs 7 ms at each start, and most nodes have no pages.
     import datetime
 
     try:
@@ -263,21 +263,22 @@ def read_time(text: str) -> float | None:
 
 
 class Leaderships:
-    """Takes the entries of a history one after the other. One thread calls `add`, any may read `found`."""
+    """Derives leaderships from history entries, in order. One thread calls `add`, any may read `found`."""
 
     def __init__(self) -> None:
         self.found: tuple[Leadership, ...] = ()     # the newest last; replaced whole
         self._cause = ""                            # why the last one ended
 
     def add(self, entry: dict[str, Any]) -> None:
-        """Take an entry as `disk/history_file.py` has it. One that is malformed changes nothing."""
+        """Process an entry in the format of `disk/history_file.py`. A malformed entry changes nothing."""
         at_s = read_time(entry["time"])
         if at_s is None:
             return
         event, leader, term = entry["event"], entry.get("leader"), entry.get("term")
         last = self.found[-1] if self.found else None
         if event == "started":
-            # What the process before saw last is known, not when it ended: that comes later, if at all.
+            # The last entry of the previous process is known, but not when that process ended. An "ended"
+            # entry may supply that later.
             self._end(at_s, is_seen=False)
             self._cause = self._cause or (WHILE_OFF if last else "")
         elif event == "ended":
@@ -286,7 +287,7 @@ class Leaderships:
         elif not isinstance(leader, str) or not isinstance(term, int):
             self._end(at_s, is_seen=True)
         elif last and (last.leader, last.term) == (leader, term):
-            # A term has one leader (P1.1): it led all the while, also where this node did not see it.
+            # A term has one leader (P1.1): it led all the time, even while this node did not see it.
             self._replace_last(last._replace(seen_until_s=at_s, ended_s=None))
             if event in ("elected", "leading"):
                 self._cause = ""

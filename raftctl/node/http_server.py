@@ -2,8 +2,8 @@
 
 One GET or HEAD for each connection. The whole head of a request is read, at most 8 KiB within a time limit,
 before http.server parses it. Each page answers within `TURN_S`, also while the node thread hangs: a load
-balancer decides sooner after a bad answer than without one. Pages change nothing and hold no secret, so a
-client needs none; when a connection exceeds `HTTP_CAP`, the oldest one ends.
+balancer reacts sooner to an error than to a time-out. Pages change nothing and hold no secret, so clients are
+not authenticated. When a new connection exceeds `HTTP_CAP`, the oldest one is closed.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftctl.node.status_advice import YET_TO_BEGIN
 from raftctl.node.status_report import Status
 
 HEAD_LIMIT = 8192
-# For a request, and for its reply.
+# The time limit for reading a request, and for sending its reply.
 HTTP_S = 5.0
 # How many connections may be open.
 HTTP_CAP = 64
@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 
 class Page(NamedTuple):
-    """A reply: HTTP status, content type, body, and headers of its own."""
+    """A reply: HTTP status, content type, body, and extra headers."""
 
     status: int
     kind: str
@@ -62,8 +62,8 @@ class HttpServer(Servers):
     """Binds its port in the constructor, which may raise `UsageError`; accepts connections from `start` on.
 
     `answer(path, host)` returns the page, or None if there is none; `path` comes without the query, `host` is
-    the name by which the client asks, as in `host_of`. It is called in many threads at once and must limit
-    its own time.
+    the name in the `Host` header, as `host_of` returns it. It is called in many threads at once and must
+    limit its own time.
     """
 
     def __init__(self, host: str, port: int, answer: Answer, *, cap: int = HTTP_CAP) -> None:
@@ -91,7 +91,7 @@ class HttpServer(Servers):
 def read_head(sock: socket.socket, deadline_s: float) -> bytes:
     """Return the head of a request with its empty line, b"" if the stream ends before.
 
-    `deadline_s` is on the monotonic clock. Raises `PeerFault` if it is too slow, too long or no HTTP.
+    `deadline_s` is on the monotonic clock. Raises `PeerFault` for a slow, overlong or non-HTTP request.
     """
     head = b""
     while not any(end in head for end in _ENDS):
@@ -153,7 +153,7 @@ class _Request(BaseHTTPRequestHandler):
             return
         self.send_response(page.status)
         self.send_header("Content-Type", page.kind)
-        # HEAD tells the length that GET would send, OPTIONS the one of its own, empty body.
+        # HEAD reports the length that GET would send, OPTIONS that of its own, empty body.
         self.send_header("Content-Length", str(len(page.body) if self.command != "OPTIONS" else 0))
         self.send_header("Cache-Control", "no-store")
         self.send_header("X-Content-Type-Options", "nosniff")
@@ -179,8 +179,8 @@ TURN_S = 2.0
 OK, MISDIRECTED, UNAVAILABLE = 200, 421, 503
 # Everybody may read the pages, so they are made from what a stranger may ask: state and status.
 _STRANGER = Caller(False, "http", "tcp")
-# A web page elsewhere may have its own name resolve to this host (DNS rebinding), and then read in the
-# browser of a visitor what that browser can reach. These pages are for none but the names of this cluster.
+# Another web site can make its own name resolve to this host (DNS rebinding), and then read these pages
+# through a visitor's browser. So they are served only under IP addresses and the names of this cluster.
 _FOR_KNOWN_NAMES = ("/", "/status")
 _UNKNOWN_NAME = ('this page is not shown under this name: add it to "httpHosts" in the configuration of this '
                  "node and restart that, or ask for an IP address")
@@ -201,7 +201,7 @@ class Pages:
         history.keep_leaderships()
 
     def answer(self, path: str, host: str) -> Page | None:
-        """Return the page at `path`, None where there is none. `host`: the name that the client asked for."""
+        """Return the page at `path`, None if there is none. `host`: the name that the client asked for."""
         page = _PAGES.get(path)
         if page is None:
             return None
@@ -213,12 +213,12 @@ class Pages:
             return text_page(UNAVAILABLE, str(error))
 
     def _is_known(self, host: str) -> bool:
-        """Is `host` an IP address or a name of this cluster? Only a program sends none, no browser does."""
+        """Is `host` an IP address or a name of this cluster? "" passes too: a browser always sends a name."""
         return (host in ("", "localhost", *self._node.http_hosts) or packed(host) is not None
                 or host in self._status.member_names())
 
     def _overview(self) -> Page:
-        """The page for people, who see also in HTML that the node hangs: their browser asks again then."""
+        """Return the page for people. It is HTML even if the node hangs, so the browser keeps reloading."""
         now_s = time.time()
         try:
             found = self._ask_status()
@@ -229,19 +229,19 @@ class Pages:
         return Page(OK, "text/html; charset=utf-8", overview_page.render(seen), _HTML_HEADERS)
 
     def _leader(self) -> Page:
-        """200 where this node holds the lease at this instant (P2), and its `leader` hook has succeeded."""
+        """Return 200 if this node holds the lease right now (P2) and its `leader` hook has succeeded."""
         state = self._status.state()["state"]
         if state == "LEADER" and not self._status.shown.has_begun:
             return text_page(UNAVAILABLE, f"LEADER, but {YET_TO_BEGIN}")
         return text_page(OK if state == "LEADER" else UNAVAILABLE, state)
 
     def _live(self) -> Page:
-        """200 where the node thread takes a turn in time."""
+        """Return 200 if the node thread takes a turn in time."""
         self._status.wait_for_turn(TURN_S)
         return text_page(OK, "LIVE")
 
     def _ready(self) -> Page:
-        """200 where this node would serve requests: it takes turns, is a member and knows a leader."""
+        """Return 200 if this node would serve requests: it takes turns, is a member and knows a leader."""
         self._status.wait_for_turn(TURN_S)
         problem = self._why_not_ready()
         return text_page(UNAVAILABLE if problem else OK, problem or "READY")

@@ -1,12 +1,12 @@
-"""The inbox of the node thread: the requests of other threads, and the way of its answers back to them.
+"""The inbox of the node thread: requests from other threads, and how the answers get back to them.
 
-`Inbox` is the queue. Frames of peers are bounded in bytes a peer, and the oldest is dropped, as Raft repeats
-everything. All else is never dropped: ends of writes, changes of links, and requests of clients, whose number
-is bounded by that of their connections.
+`Inbox` is the queue. The frames of each peer are bounded in bytes; beyond the bound the oldest is dropped, as
+Raft retransmits. Nothing else is ever dropped: ends of writes, changes of links, and client requests, whose
+number is bounded by the number of connections.
 
-A `Call` runs a function on the node thread. `PendingRequests` are those of clients: the answers to reads and
-writes of one key are sent by the thread that takes the node's turn (`node/node_thread.py`); for all others a
-thread of the command server waits.
+A `Call` runs a function on the node thread. `PendingRequests` holds the requests of clients. The thread that
+takes the node's turn (`node/node_thread.py`) sends the replies to reads and writes of one key; for all other
+requests a thread of the command server waits.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ TURN_LIMIT = 1024
 
 
 class RoomChange(NamedTuple):
-    """The disk is full: `room` more bytes of entries fit, and `why` says what to do. None, "": it is not
-    full.
+    """Reports whether the disk is full.
+
+    If so, `room` more bytes of entries fit, and `why` says what to do. Otherwise they are None and "".
     """
 
     room: int | None
@@ -140,11 +141,11 @@ class Call:
             self._done.set()
 
     def drop(self) -> None:
-        """Do not run the function, unless it has begun, as nobody waits for it any more."""
+        """Do not run the function, unless it has begun, because the caller has stopped waiting."""
         self._function = None
 
     def wait(self, timeout_s: float) -> Any:
-        """Return the result; raise `NoLeader` where the node thread has not got to it in `timeout_s`."""
+        """Return the result; raise `NoLeader` if the node thread has not run it within `timeout_s`."""
         if not self._done.wait(timeout_s):
             raise NoLeader(f"the node was too busy to answer within {timeout_s:g} s; try again")
         return self._result
@@ -157,7 +158,7 @@ Show = Callable[[str, bytes, int], str]
 
 
 class _Waiter:
-    """Where a thread waits for an answer. Not an Event, which costs six times as much."""
+    """A slot in which a thread waits for an answer. Not an Event, which costs six times as much."""
 
     __slots__ = ("_done", "answer")
 
@@ -212,7 +213,7 @@ class KeyRequest(Pending):
 
 
 def error_of(answer: Answer, timeout_s: float) -> CommandError:
-    """Return the error for the client of an `answer` that has a code."""
+    """Return the error that the client gets for an `answer` with an error code."""
     extra = {"revision": answer.revision} if answer.code == "compare_failed" else {}
     absent = "" if answer.revision else " (it is absent)"
     words = MESSAGES.get(answer.code or "", "refused by the leader")
@@ -228,8 +229,8 @@ class PendingRequests:
 
     def __init__(self, inbox: Inbox, lease_left_s: Callable[[], float]) -> None:
         self._inbox, self._lease_left_s = inbox, lease_left_s
-        # Tokens go to the leader and come back with its answer. A random start keeps apart the answers to the
-        # process that ran before, and strangers can't guess them.
+        # Tokens go to the leader and come back with its answer. The first token is random, so that answers
+        # meant for the previous process match no request, and strangers can't guess a token.
         self._tokens = itertools.count(1 + int(draw() * 2**53))
         # The thread that takes a waiter out of the table answers it, so that none is answered twice.
         self._waiters: dict[int, Union[_Waiter, KeyRequest]] = {}
@@ -254,7 +255,7 @@ class PendingRequests:
         self._inbox.post(Expiry(token))
 
     def give_up(self, token: int) -> bool:
-        """Return whether the request will never be answered from now on; False: it is being answered."""
+        """Abandon the request. Return True if it will never be answered, False if it is being answered."""
         return self._waiters.pop(token, None) is not None
 
     def deliver(self, ask: Ask, answer: Answer) -> None:
@@ -277,7 +278,7 @@ class PendingRequests:
         return answer  # type: ignore[return-value]
 
     def ask_all(self, kind: int, bodies: Sequence[bytes], timeout_s: float) -> list[Answer | None]:
-        """Ask the node several things at once; return the answer to each, None where none came in time."""
+        """Ask the node several things at once; return the answer to each, None if none came in time."""
         deadline_s = time.monotonic() + timeout_s
         found: list[Answer | None] = []
         for waiter, token in [self._ask(kind, body) for body in bodies]:

@@ -26,8 +26,8 @@ class Syncs(NamedTuple):
 
 
 class Counters:
-    """Counts since the process began. Each method is one thread's, as it says; any thread may read the
-    fields.
+    """Counters since the process began. Each method names the thread that may call it; any thread may read
+    the fields.
     """
 
     def __init__(self) -> None:
@@ -35,18 +35,18 @@ class Counters:
         self.syncs = 0
         self.sync_ns = 0
         self.longest_sync_ns = 0
-        # A heartbeat may be late by as much, as nothing else is done during a turn.
+        # A heartbeat may be late by this much, as nothing else is done during a turn.
         self.longest_turn_ns = 0
         self._led: tuple[int, str] | None = None
-        # When the present `SYNC_PERIOD_NS` began, on the clock `boot`; `syncs` and `sync_ns` at the begin of
-        # the one before and of this one; the longest sync in each of them. A write begins the next one, so an
-        # idle node keeps the last measures that there are.
+        # `_period`: when the current period of `SYNC_PERIOD_NS` began, on the clock `boot`. `_marks`: `syncs`
+        # and `sync_ns` at the start of the previous and of the current period. Then the longest sync in each
+        # of the two. Only a write starts a new period, so an idle node keeps its last measurements.
         self._period = 0
         self._marks = (0, 0), (0, 0)
         self._longest_before = self._longest_lately = 0
 
     def see_leader(self, term: int, leader: str | None, handed_over: int) -> None:
-        """Count a new leader, or a new term of the same; None is not counted. In a turn only."""
+        """Count a new leader, or a new term of the same leader; None is not counted. In a turn only."""
         if leader is not None and (term, leader) != self._led:
             led = self._led[0] if self._led else term
             self.leaders_lost += led < term and was_lost(led, term, handed_over)
@@ -65,7 +65,7 @@ class Counters:
 
     @property
     def recent_syncs(self) -> Syncs:
-        """Those of the last one or two `SYNC_PERIOD_NS` in which there were any. Any thread."""
+        """The syncs of the last one or two periods (`SYNC_PERIOD_NS`) that had any. Any thread."""
         count, total_ns = self._marks[0]
         return Syncs(self.syncs - count, self.sync_ns - total_ns,
                      max(self._longest_lately, self._longest_before))
@@ -79,8 +79,8 @@ class Counters:
 class Seen(NamedTuple):
     """The sources of the page. `state` and `cluster` are the replies to `state` and `status`.
 
-    `hook_failures`: event → how many hooks failed, as the guardian says. `free_bytes`: as the disk thread saw
-    it last, None: not known. The page must not wait for a disk.
+    `hook_failures`: event → how many hooks failed, as the guardian reports. `free_bytes`: the disk thread's
+    last measurement (None: not known), as the page must not wait for a disk.
     """
 
     state: dict[str, Any]

@@ -1,10 +1,10 @@
-"""Host names are looked up again and again: those of the peers, and this node's own.
+"""Periodic look-up of host names: those of the peers, and this node's own.
 
-A name may be unknown while a host boots, and mean another host later. This needs a thread of its own, as a
-look-up may hang: the links take its last results, and wait for no name server. The peers' addresses are told
-to the guardian, which may have to release this node's term (P4). They are also kept in the data directory,
-for `after-stop` and for the next start. After each round the node listens also at the new addresses of its
-own name.
+A name may be unknown while a host boots, and resolve to another host later. A look-up may hang, so it has a
+thread of its own: the links use the last results, and do not wait for a name server. The peers' addresses are
+sent to the guardian, which may have to release this node's term (P4). They are also kept in the data
+directory, for `after-stop` and for the next start. After each pass the node also listens at any new addresses
+of its own name.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ class PeerAddresses:
 
     def __init__(self, tell: Callable[[dict[str, Any]], None], own: str, data_dir: str,
                  look_up_own: Callable[[], None] = lambda: None) -> None:
-        """`look_up_own` is called after each round; it is `PeerServer.listen_at_new_addresses`."""
+        """`look_up_own` is called after each pass; it is `PeerServer.listen_at_new_addresses`."""
         self._tell, self._own, self._data_dir, self._look_up_own = tell, own, data_dir, look_up_own
         self._known = _read_known(data_dir)
-        # Address → where the peer was when its name was looked up last, perhaps by the process before.
+        # Address → the peer's socket addresses at the last look-up, perhaps that of the previous process.
         self._places = {address: _places_of(parse(address), endpoint["ip"])
                         for address, endpoint in self._known.items()}
         self._log_limiter = LogLimiter(_log)
@@ -55,7 +55,7 @@ class PeerAddresses:
     def last_places(self, address: Address) -> list[Place]:
         """Return the socket addresses that the peer had at the last look-up, and begin the next one.
 
-        There are none where its name was not looked up yet, or is unknown by now. Any thread; never waits.
+        The list is empty if the name was not looked up yet, or no longer resolves. Any thread; never waits.
         """
         self._changed.set()
         return self._places.get(str(address), [])
@@ -71,7 +71,7 @@ class PeerAddresses:
         while not self._ended:
             self._changed.clear()
             others = self._others
-            # Names of former members are looked up no more, and may come back with other addresses.
+            # Forget former members: their names are no longer looked up, and may return with other addresses.
             self._places = {address: places for address, places in self._places.items() if address in others}
             # A member whose name can't be looked up now keeps its last address.
             looked = [self._look_up(address, found.get(address)) for address in others]
@@ -88,13 +88,13 @@ class PeerAddresses:
             self._changed.wait(AGAIN_S)
 
     def _look_up(self, address: str, known: dict[str, Any] | None) -> dict[str, Any] | None:
-        """Return the IP addresses that the host of `address` has now, or `known` where the look-up fails."""
+        """Return the IP addresses that the host of `address` has now, or `known` if the look-up fails."""
         host, port = parse(address)
         try:
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except (OSError, ValueError) as error:
             if getattr(error, "errno", None) != socket.EAI_AGAIN:
-                self._places.pop(address, None)         # the name is unknown: the link is to say so
+                self._places.pop(address, None)         # the name is unknown: the link must report that
             if known is None:
                 self._log_limiter.bad(address, str(error), f"{address} can't be looked up ({error}): the "
                                                            "guardian can't release to it")

@@ -1,6 +1,6 @@
 """The node process: builds all parts of a node, starts their threads, and handles the guardian's messages.
 
-The main thread owns the socket to the guardian. A fault of ours in any thread ends the process with 70, a
+The main thread owns the socket to the guardian. A bug in any thread ends the process with exit status 70, a
 failed disk with 74 (P3).
 """
 
@@ -76,16 +76,16 @@ _log = logging.getLogger(__name__)
 # How many new objects start a garbage collection. Nearly all are freed by their reference counts; with the
 # default of 700 an idle follower spent 13 % of its time in the collector (perf).
 YOUNG = 20_000
-# Python's default of 5 ms lets one busy thread delay heartbeats by as much (p50 5.5 against 0.2 ms).
+# Python's default of 5 ms lets one busy thread delay heartbeats by that long (p50 5.5 against 0.2 ms).
 SWITCH_INTERVAL_S = 0.0005
 CLOSE_S = 2.0
 RESIGN_LOOK_S = 0.003
-# A node without a guardian releases its term within this time, else `after-stop` does it.
+# A node without a guardian releases its term within this time; otherwise `after-stop` does.
 ORPHAN_S = 0.3
-# The limit for a turn that must not be given up half-way, however busy the host is. Before that, the guardian
-# ends a node thread that hangs.
+# The time limit for a call on the node thread that must not be abandoned, however busy the host is. If the
+# node thread hangs, the guardian ends the process sooner.
 BUSY_S = 60.0
-# When the look-up of its own name takes longer, the node reports that it waits for it.
+# If the look-up of its own name takes longer than this, the node reports that it is waiting.
 SLOW_LOOK_UP_S = 1.0
 _STANDARD_INPUT = 0
 
@@ -147,9 +147,9 @@ def run(node: NodeConfig, guardian_fd: int, board_fd: int, after_stop: Sequence[
 def _show_threads(number: int, frame: Any) -> None:
     """Write the stack of each thread to standard error, to find out what hangs. A signal handler.
 
-    The next signal may interrupt it anywhere, so it imports nothing, as `traceback.format_stack` does for the
-    lines of the source, and has no buffer, as `sys.stderr` does: either raised an error that ended the node.
-    `faulthandler` reads stacks that change meanwhile, and ended nodes by SIGSEGV.
+    The next signal may interrupt this handler anywhere. So it avoids `traceback.format_stack`, which imports
+    a module to read source lines, and the buffered `sys.stderr`: each raised an error that ended the node.
+    `faulthandler` reads stacks while they change, and crashed nodes with SIGSEGV.
     """
     lines = []
     for thread, top in sys._current_frames().items():
@@ -161,7 +161,7 @@ def _show_threads(number: int, frame: Any) -> None:
 
 
 def _die(logs: Logs, error: BaseException | None) -> None:
-    """Log `error` and end the process at once, so that no thread dies alone."""
+    """Log `error` and end the process at once, so that it never runs on without one of its threads."""
     is_expected = isinstance(error, errors.RaftctlError)
     if is_expected:
         _log.error("%s", error)
@@ -349,7 +349,7 @@ class RunningNode:
         return self._end()
 
     def _end_as_orphan(self) -> int:
-        """The guardian is gone, or hangs: end what it ran, release the term, and become `after-stop` (P6)."""
+        """End the work of a dead or hung guardian, release the term, and become `after-stop` (P6)."""
         _log.error("the guardian is gone: this node ends")
         self._history.note("ended", "its guardian is gone")
         is_paused = read_pause_note(self._directory.path) is not None
@@ -368,9 +368,9 @@ class RunningNode:
         self._wait_for_release(ORPHAN_S, turn_s=ORPHAN_S)
 
     def _listen(self) -> str | None:
-        """Bind all sockets for clients and peers; wait as long as the peers' address or port can't be had.
+        """Bind all sockets for clients and peers; retry while the address or port for peers is unavailable.
 
-        Return None when all is bound, else the guardian's message that ended the wait, as `wait_for`.
+        Return None when all is bound, otherwise the result of `wait_for` that ended the wait.
         """
         try:
             self._listeners.bind()
@@ -383,8 +383,8 @@ class RunningNode:
             raise
 
     def _try_to_bind_for_peers(self) -> bool:
-        """Bind the peers' address; return False, and show why, if it is not available yet."""
-        # A resolver may take minutes to say that nobody answers it.
+        """Bind the address for peers; return False, and report why, if it is not available yet."""
+        # A resolver may take minutes to time out.
         slow = threading.Timer(SLOW_LOOK_UP_S, lambda: self._show_waiting(
             f"the name {self._config.listen_host} is looked up"))
         slow.start()
@@ -412,7 +412,7 @@ class RunningNode:
         self._handlers.cannot_listen = self._status.not_listening["address"] = problem
         self._on_node_thread(lambda node, now: self._status.show(
             node.shown()._replace(waiting_for=problem), "UNINITIALIZED"))
-        # One source for all problems: each time another process may have the port.
+        # All problems share one key of the log limiter: each time another process may hold the port.
         self._log_limiter.bad("", problem, f"waits to listen: {problem}")
         self._tell({"kind": ipc.WAITS, "text": f"waits to listen: {problem}"})
 
@@ -427,7 +427,7 @@ class RunningNode:
     def _wait_for_release(self, timeout_s: float, turn_s: float = BUSY_S) -> None:
         """Return once the RELEASE has left, or after `timeout_s`. `turn_s`: the limit for a turn."""
         deadline_s = time.monotonic() + timeout_s
-        # A call is answered in the turn after that in which the node has resigned, so the RELEASE has left.
+        # A call sees `has_resigned` only in a turn after the resignation, when the RELEASE has left.
         while (self._loop.is_going and time.monotonic() < deadline_s
                and not self._on_node_thread(lambda node, now: node.has_resigned, turn_s)):
             time.sleep(RESIGN_LOOK_S)
@@ -440,7 +440,7 @@ class RunningNode:
             self._peers.close(CLOSE_S)
         self._loop.end()
         self._node_thread.join(CLOSE_S)
-        # The last write may have a piece of a snapshot.
+        # The writer stops first, as its last write may contain a piece of a snapshot.
         if self._writer.stop(CLOSE_S):
             self._snapshotter.stop(CLOSE_S)
         self._history.stop(CLOSE_S)
@@ -500,7 +500,7 @@ class RunningNode:
             _log.error("%s; this node's log goes on as it was", error)
             log_file, descriptor = self._config.log_file, None
         self._logs.switch(log_file, descriptor, log_level)
-        # A node runs no hooks; it tells people which there are.
+        # A node runs no hooks; it keeps their events only to report them.
         self._config = self._config._replace(
             log_file=log_file, log_level=log_level, secrets=secrets, services=tuple(message["services"]),
             events=tuple((event, Hook((), 0, 0)) for event in message["events"]))

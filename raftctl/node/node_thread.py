@@ -1,11 +1,13 @@
 """The node thread: feeds the inbox to `cluster/node.py`, and carries out what follows. Decides nothing.
 
-A *turn* takes in what has come and does all that follows (`TurnLoop`). One thread at a time takes it: the
-node thread, or while that sleeps the one that brings a frame of a peer or the end of a write. "In a turn
-only" in a docstring means this thread. `NodePorts` connects the node to disk, peers, clients and guardian.
+A *turn* processes the inputs that have arrived, and carries out their effects (`TurnLoop`). One thread at a
+time takes a turn: the node thread or, while that sleeps, the thread that brings a peer's frame or the end of
+a write. "In a turn only" in a docstring means that only the thread taking the turn may make the call.
+`NodePorts` connects the node to disk, peers, clients and guardian.
 
-`Alarm` is one deadline on a `threading.Timer`. A later deadline is only noted: the timer that fires early
-looks at it, and waits on. So a follower that hears a heartbeat every 100 ms starts no thread for each.
+`Alarm` is one deadline on a `threading.Timer`. A later deadline is only recorded: the timer fires early,
+reads the new deadline, and waits again. So a follower, whose deadline moves with each heartbeat (every 100
+ms), does not start a thread each time.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ class Alarm:
     def set(self, deadline: Instant | None) -> None:
         """Ring at `deadline` (None: never) instead of at the last one that was set.
 
-        Raises `RuntimeError` where the host allows no more threads. Then it does not ring.
+        Raises `RuntimeError` if the host allows no more threads. The alarm then does not ring.
         """
         if deadline is None is self._deadline:
             return               # the usual case of a leader, at each heartbeat
@@ -112,20 +114,21 @@ class Alarm:
 
 
 class TurnLoop:
-    """Takes the node's turns. The node thread alone calls `run`: that runs calls until `go`, then turns until
-    `end`.
+    """Takes the node's turns.
+
+    Only the node thread calls `run`, which serves `Call`s until `go`, and then takes turns until `end`.
     """
 
     def __init__(self, node: Node, inbox: Inbox, counters: Counters,
                  hang_up: Callable[[FrameIn, PeerFault], None]) -> None:
-        """`hang_up` closes the connection of a peer that sent what no node sends (`PeerServer`)."""
+        """`hang_up` closes the connection of a peer that violated the protocol (`PeerServer`)."""
         self.node, self._inbox, self._counters, self._hang_up = node, inbox, counters, hang_up
         self._alarm = Alarm(lambda: inbox.post(Wake()))
-        # Whether it takes turns. Before that, this process leads nothing that could be released.
+        # Whether turns have begun. Before that, this process has no leadership that could be released.
         self.is_going = False
         self._ended = False
         self._turning = threading.Lock()
-        self._next_turn: Instant | None = None     # of the node thread, at the latest; None: it took none yet
+        self._next_turn: Instant | None = None     # the node thread's deadline; None before its first turn
 
     def begin(self) -> None:
         """Take the first turn, within a `Call`: the node shows its state, and dials its peers."""
@@ -151,8 +154,8 @@ class TurnLoop:
     def turn_or_post(self, item: Persisted | FrameIn) -> None:
         """Take a turn with `item` in the calling thread if the node thread sleeps, else post it to the inbox.
 
-        This saves waking a thread, and gives a fifth more linearizable reads a second. The caller must hold
-        no lock.
+        This saves waking a thread, and yields a fifth more linearizable reads per second. The caller must
+        hold no lock.
         """
         if not (self._next_turn and self._inbox.is_awaited and self._turning.acquire(blocking=False)):
             if isinstance(item, FrameIn):
@@ -163,7 +166,7 @@ class TurnLoop:
         try:
             is_early = self._turn([item]) < self._next_turn
         except Exception:
-            # It ends the process, as in any turn: the caller might take it for the fault of a connection.
+            # End the process, as in any turn: the caller might mistake the error for a connection fault.
             threading.excepthook(threading.ExceptHookArgs((*sys.exc_info(), threading.current_thread())))
             raise
         finally:
@@ -192,7 +195,7 @@ class TurnLoop:
         try:
             self._alarm.set(due)
         except RuntimeError:
-            return due           # no thread can be had: this one waits, as a leader's does
+            return due           # no thread is available: the node thread times its own wait, as on a leader
         return ended.plus(LONGEST_WAIT_NS)
 
     def _serve_calls(self) -> list[Any]:
@@ -249,7 +252,7 @@ class HangLog:
 
     def __init__(self, writer: WalWriter) -> None:
         self._writer = writer
-        self._since: Instant | None = None      # of the write that hangs
+        self._since: Instant | None = None      # when the hanging write began
 
     def see(self, now: Instant, *, is_hung: bool) -> None:
         """Log a change. `is_hung` as in `View`."""
@@ -366,7 +369,7 @@ class NodePorts(Ports):
         self._state = state
 
     def _tell_service_manager(self, shown: Shown, state: str) -> None:
-        """Tell the guardian the text behind "Status:" in `systemctl status`."""
+        """Tell the guardian the text after "Status:" in `systemctl status`."""
         leader = shown.leader_address or "unknown"
         text = shown.waiting_for or f"{state} in term {shown.view.term}, leader {leader}"
         self._tell({"kind": "status", "text": text})

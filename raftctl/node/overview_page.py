@@ -1,8 +1,8 @@
 """The page `/`: who leads, what is wrong, the members and the leaderships of the last day, in HTML and SVG.
 
-It has no script and loads nothing. The browser asks for it again every `REFRESH_S`. ElementTree escapes all
-that is put in. What a colour says, a shape or a word says as well. Its letters grow with the screen, so that
-a wall is read from five metres.
+It has no script and loads nothing. The browser reloads it every `REFRESH_S`. ElementTree escapes all inserted
+text. Colour never carries a meaning alone: a shape or a word repeats it. The font grows with the screen, so
+that a wall display can be read from five metres.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DAY_S = 86_400
 CHANGES_LIMIT = 6
 # In characters. `raftctl history` has the whole cause; a longer headline has smaller letters.
 CAUSE_LIMIT, SHORT_HEADLINE = 120, 16
-# Of the width of a time line, in %: so that a leadership of a second can be seen.
+# The least width of a bar, in % of the time line, so that a leadership of a second can be seen.
 _NARROWEST = 0.4
 
 # Paths of 16 × 16 units.
@@ -91,7 +91,7 @@ def render(seen: Seen) -> bytes:
 
 
 def render_failure(name: str, problem: str, at_s: float) -> bytes:
-    """Return the page of a node that can't say how it is; the browser asks on."""
+    """Return the page for a node that can't report its status; the browser keeps reloading it."""
     headline = f"{name} does not answer"
     page, body = _begin(headline)
     _add_header(body, headline, problem, "wrong", [], is_wrong=True)
@@ -124,9 +124,9 @@ def _facts(seen: Seen) -> list[str]:
 
 
 def _present_s(seen: Seen) -> float | None:
-    """Return for how many s there has been this leader, or none; None where that is not known."""
+    """Return for how many seconds the present leader has led, or none has; None if that is not known."""
     report = status_in_words.report_of(status_in_words.find_leader(seen.answer["members"]) or {})
-    if report.get("state") == "LEADER" and report["stateMs"]:   # it knows best: this node may be younger
+    if report.get("state") == "LEADER" and report["stateMs"]:   # this node may have started later
         return report["stateMs"] / 1000
     last = seen.leaderships[-1] if seen.leaderships else None
     since_s = last and (last.began_s if last.leader == seen.answer["state"]["leader"] else last.ended_s)
@@ -192,7 +192,7 @@ _UNFIT = {UNHEALTHY: "drained or unhealthy", WITNESS: "is a witness"}
 
 
 def _standing(row: dict[str, Any], *, has_leader: bool) -> tuple[str, str]:
-    """Return the icon of a member, and what it is in words."""
+    """Return the icon of a member, and its state in words."""
     if row["problem"]:
         return "idle" if row["problem"] == NOT_TRIED else "wrong", row["problem"]
     if row["diskFull"]:
@@ -231,7 +231,7 @@ def _begin(title: str) -> tuple[Element, Element]:
     head = _add(page, "head")
     SubElement(head, "meta", {"charset": "utf-8"})
     SubElement(head, "meta", {"name": "viewport", "content": "width=device-width, initial-scale=1"})
-    # Without it the page flashes white in the dark, each time that it is renewed.
+    # Without this tag the page flashes white at each reload in dark mode.
     SubElement(head, "meta", {"name": "color-scheme", "content": "light dark"})
     SubElement(head, "meta", {"http-equiv": "refresh", "content": str(REFRESH_S)})
     _add(head, "title", "", title)

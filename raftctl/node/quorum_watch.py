@@ -1,7 +1,7 @@
-"""When each peer was last heard, and whether a majority of the voters is: hooks are told when that changes.
+"""Tracks when each peer was last heard, and whether a majority of the voters is heard, for the hooks.
 
-A follower has no progress of the others in its Raft state, so every frame and handshake counts here. What
-counts is the instance, not the address: an emptied disk is another member.
+A follower's Raft state does not track the other members, so every frame and handshake counts here. Contacts
+are kept by instance, not by address: an emptied disk is another member.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Contacts:
             self._heard[hello.instance] = now, hello.name
 
     def age_ms(self, instance: str, now: Instant) -> int | None:
-        """Return how long ago `instance` was heard, None where it never was."""
+        """Return how long ago `instance` was heard, None if it never was."""
         heard = self._heard.get(instance)
         return None if heard is None else max(now.since(heard[0]), 0) // MILLISECOND
 
@@ -53,17 +53,19 @@ class Contacts:
                 for address, age_ms in ages.items() if age_ms is None or age_ms * MILLISECOND >= limit_ns}
 
     def name(self, instance: str) -> str:
-        """Return what `instance` called itself, "" where it never did."""
+        """Return what `instance` called itself, "" if it never did."""
         heard = self._heard.get(instance)
         return "" if heard is None else heard[1]
 
 
 class Quorum:
-    """Whether a majority of the voters is heard, each within the last `SILENT_ELECTIONS`, as a connection
-    may be silent for as long. In a turn only.
+    """Tracks whether a majority of the voters is heard. In a turn only.
 
-    A node that hears a leader has that leader's quorum: a leader without one steps down
-    (`alarm` of raft/leader.py).
+    A voter counts if it was heard within `SILENT_ELECTIONS` × `election max`, as a sound connection may be
+    silent for that long.
+
+    A node that hears a leader counts as having a quorum, because a leader without one steps down (`alarm` of
+    raft/leader.py).
     """
 
     def __init__(self, own: str, contacts: Contacts, election_max_ns: int) -> None:
@@ -72,20 +74,21 @@ class Quorum:
         self._voter_since: dict[str, Instant] = {}
         self._looked: Instant | None = None
         self._lacked = False
-        # None: it can't be told yet, or this node is in no cluster.
+        # None: not known yet, or this node is in no cluster.
         self.is_there: bool | None = None
         self.reason = ""
 
     def look(self, now: Instant, shown: Shown) -> bool:
-        """Judge anew; return whether `is_there` has changed.
+        """Check the quorum again; return whether `is_there` has changed.
 
-        It is lost at two looks that are `_LOOK_NS` apart, and regained at the first.
+        The quorum is lost after two failed checks at least `_LOOK_NS` apart, and regained at the first check
+        that succeeds.
         """
         if self._looked and self.is_there is not False and now.since(self._looked) < _LOOK_NS:
             return False
         self._looked = now
         before, found = self.is_there, self._judge(now, shown)
-        # A process that was paused has yet to read what came meanwhile: one look is not enough.
+        # A process that was paused has yet to read the waiting frames: one check is not enough.
         is_new_lack = found is False and not self._lacked
         self._lacked = found is False
         if not is_new_lack:
@@ -107,7 +110,7 @@ class Quorum:
         self.reason = f"{heard} of {len(voters)} voters are heard, {needed} are needed{said}"
         if heard >= needed or shown.leader_address not in (None, own.address, *silent):
             return True
-        # A new voter had no time to be heard.
+        # New voters that have had no time to be heard yet do not count against the quorum.
         young = sum(1 for voter in others if now.since(self._voter_since[voter.instance]) < self._silence_ns
                     and self._contacts.age_ms(voter.instance, now) is None)
         return self.is_there if heard + young >= needed else False

@@ -1,9 +1,9 @@
-"""What a node does for an operator who has asked another one: report on itself, drain or undrain itself.
+"""Actions that a node carries out at the request of another member: report on itself, drain, undrain.
 
 A *topic* names what a report is about, and a function makes it: a JSON object of at most `REPORT_LIMIT`
 bytes, without secrets, as everybody may ask for the status. To add a topic, add its function to the table in
 `RunningNode._build` (node/node_process.py); `ask_members` asks others for it. A member that does not know the
-topic refuses, and one whose program is too old to be asked is left out by its `Hello.release`.
+topic refuses, and a member whose release is too old (by `Hello.release`) is not asked.
 """
 
 from __future__ import annotations
@@ -22,33 +22,34 @@ from raftctl.node.inbox import Call, Inbox, PendingRequests
 from raftctl.raft.messages import plain
 
 STATUS = "status"
-# `status` waits so long for what the other members say of themselves; one that hangs must not hold it up.
+# How long `status` waits for the reports of the other members; a hung member must not hold it up.
 ANSWER_S = 0.5
 REPORT_LIMIT = 64 * 1024
-# So many may wait for one report; a cluster has fewer members.
+# How many requests may wait for one report; a cluster has fewer members.
 _WAITING_LIMIT = 16
-# Of a list in a report; a sound one has fewer.
+# The most elements that are read of a list in a report; a valid report has fewer.
 LIST_LIMIT = 32
 
 Report = dict[str, Any]
 
 
 class RemoteActions:
-    """Carries out what other members ask of this one, each topic in one thread at a time: it may read files,
-    write one or hand leadership over, for which the node thread must not wait.
+    """Carries out the requests of other members, with at most one thread for each topic.
 
-    Who asks while a report is being made gets that one. `drain` and `undrain` have the topic "", and who asks
-    meanwhile is told "busy".
+    An action may read or write files or hand leadership over, and the node thread must not wait for that.
+
+    A request that arrives while its report is being made gets that report. `drain` and `undrain` share the
+    topic "": while one of them runs, another is answered "busy".
     """
 
     def __init__(self, inbox: Inbox, answer: Callable[[dict[str, Any], Caller], Any],
                  topics: Mapping[str, Callable[[], Report]]) -> None:
-        """`answer`: of `CommandHandlers`. `topics`: name → function that makes the report.
+        """`answer` is `CommandHandlers.answer`. `topics`: name → function that makes the report.
 
-        What they raise as `RaftctlError` or `OSError` is told to who asked.
+        A `RaftctlError` or `OSError` from these functions is sent to the requester as a refusal.
         """
         self._inbox, self._answer, self._topics = inbox, answer, topics
-        self._waiting: dict[str, list[int]] = {}       # topic that is under way → tokens of who asked
+        self._waiting: dict[str, list[int]] = {}       # topic under way → tokens of the waiting requests
 
     def carry_out(self, ask: Ask, wanted: RemoteAction) -> None:
         """Begin `wanted`, and answer `ask` with the report, or the problem of a drain, when it is done. In a
@@ -64,7 +65,7 @@ class RemoteActions:
             self._end(lambda: [ask.token], Answer("busy", 0, None))
 
     def _begin(self, ask: Ask, wanted: RemoteAction) -> bool:
-        """Return False where the host allows no more threads."""
+        """Start a thread for `wanted`; return False if the host allows no more threads."""
         try:
             threading.Thread(target=self._run, args=(ask, wanted), name=f"remote-{wanted.action}",
                              daemon=True).start()
@@ -91,7 +92,7 @@ class RemoteActions:
         return report
 
     def _end(self, tokens: Callable[[], list[int]], answer: Answer) -> None:
-        """Give `answer` to those who asked: `tokens()`, read on the node thread."""
+        """Send `answer` to the requests with `tokens()`, which is called on the node thread."""
         self._inbox.post(Call(lambda node, now: [node.requests.ended(token, answer) for token in tokens()]))
 
 
@@ -109,11 +110,11 @@ def ask_members(pending: PendingRequests, topic: str, addresses: Sequence[str], 
 
 
 def in_form(value: Any, form: Any) -> Any:
-    """Return what `form` has of `value`, which another member has sent, texts on one line each.
+    """Return the parts of `value`, sent by another member, that `form` describes; texts become one line.
 
     In a form `str` is a text, `{"": int}` an object with any names, and `[str]` a list, of which elements of
-    another type are left out. Raises `ValueError` where `value` has another form; but `(str, "")` is "" then,
-    so a field that another release lacks, or shapes differently, costs that field only.
+    another type are left out. Raises `ValueError` if `value` has another form. A pair like `(str, "")` gives
+    a default instead, so a field that another release lacks, or shapes differently, costs that field only.
     """
     if isinstance(form, tuple):
         try:
@@ -141,4 +142,4 @@ def _read(answer: Answer | None) -> Report | None:
     try:
         return parse_object(answer.value or b"")
     except ValueError:
-        return None          # of a member that is broken: it has no report, and its row stays
+        return None          # a broken member: its row is shown without a report

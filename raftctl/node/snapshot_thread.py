@@ -1,7 +1,7 @@
 """The thread that writes snapshots, reads the pieces that followers get, and computes digests of the store.
 
-So none of that holds up the log's writes or the node thread. Snapshots and digests are made in slices, with
-reads between them. A failed disk ends the node here too (P3).
+This work thus never holds up the log's writes or the node thread. Snapshots and digests are made in slices,
+with reads between them. A failed disk ends the node here too (P3).
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class Snapshotter:
     def __init__(self, snapshots: Snapshots, post: Callable[[Any], None],
                  failed: Callable[[BaseException], None]) -> None:
         self._snapshots, self._post, self._failed = snapshots, post, failed
-        # There is one own snapshot and one digest at a time, and one read for each peer: SimpleQueue needs no
-        # bound.
+        # At most one snapshot, one digest and one read for each peer are pending at a time, so the
+        # SimpleQueue needs no bound.
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         # The snapshot and the digest that are being made: each step does a slice.
         self._under_way: list[Generator[None, None, None]] = []
@@ -54,11 +54,11 @@ class Snapshotter:
         self._thread.start()
 
     def take(self, mark: SnapshotMark, image: Image) -> None:
-        """Make a snapshot durable; the one before must have been answered."""
+        """Make a snapshot durable; `Taken` must have been posted for the previous one."""
         self._jobs.put(lambda: self._under_way.append(self._write(mark, image)))
 
     def digest(self, index: int, image: Image) -> None:
-        """Compute the digest of the store as of entry `index`; the one before must have been answered."""
+        """Compute the digest of the store as of entry `index`; the previous one must have been posted."""
         self._jobs.put(lambda: self._under_way.append(self._compute(index, image)))
 
     def read(self, peer: str, wanted: Install) -> None:

@@ -1,4 +1,4 @@
-"""The problems that `raftctl status` shows, each with advice what to do about it.
+"""The problems that `raftctl status` shows, each with advice on what to do about it.
 
 Pure functions of what `status_report.py` has collected: rows of members, and the last error of each link.
 """
@@ -36,12 +36,12 @@ Row = dict[str, Any]
 OTHER_INSTANCE = "another data directory is there than the member's"
 FULL = "its disk is full, it takes no new writes"
 OTHER_CLUSTER = "belongs to cluster"
-# Of a member that is being dialled for the first time: whether it has a problem is not known yet.
+# The "problem" of a member that is being dialled for the first time, so its state is not known yet.
 NOT_TRIED = "not reached yet"
 HANGS = "its disk hangs"
-# Of a node that is LEADER.
+# Describes a node that is LEADER, and whose `leader` hook has not succeeded yet.
 YET_TO_BEGIN = "its application has yet to begin"
-# In a command, where no member is known.
+# The placeholder in a suggested command if no member's address is known.
 NO_MEMBER = "ADDRESS"
 # A write on a sound disk takes far less, however busy it is.
 SLOW_WRITE_MS = 1000
@@ -71,7 +71,7 @@ _ADVICE: tuple[tuple[str, str], ...] = (
                      f"{REPLACED_AFTER_ELECTIONS} × election max; where the other voters are no majority, as "
                      "in a cluster of two, put its data back, or if that is lost: raftctl help majority"),
 )  # fmt: skip
-# So many changes of leader within so many minutes are a problem.
+# `UNSTEADY` lost leaders or leases within `_LATELY_MIN` minutes are a problem.
 UNSTEADY, _LATELY_MIN = 5, 10
 _REFUSED = "connection refused"
 # The problems that a host shows when it is gone for good.
@@ -88,7 +88,8 @@ _ADVICE_OUTSIDE = {
               f"silent for {REPLACED_AFTER_ELECTIONS} × election max; if it lasts, run raftctl status on a "
               "member",
 }
-# Hook → what its failure means, and what to do. Its verb stands for the command that does so to the daemon.
+# Hook → (what its failure means, verb, hint). `%s` in the hint becomes the command that applies the verb to
+# the daemon.
 HOOK_FAILURES = {
     "leader": ("this host gives leadership away, and tries again where no other can lead",
                "reload", "mend it, then: %s"),
@@ -99,10 +100,10 @@ HOOK_FAILURES = {
 
 
 class Problem(NamedTuple):
-    """`text`: what is wrong, and with which node; `hint`: what to do, "" where another hint has it.
+    """`text`: what is wrong, and with which node; `hint`: what to do, "" if another hint covers it.
 
-    `critical`: no application runs, two may run, or nobody knows whose data is right. `status --check` wakes
-    somebody up for that.
+    `critical`: no application runs, two may run, or nobody knows whose data is right. `status --check`
+    reports such a problem as critical, so that monitoring raises an alarm.
     """
 
     text: str
@@ -110,12 +111,12 @@ class Problem(NamedTuple):
     critical: bool = False
 
     def as_object(self) -> dict[str, Any]:
-        """Return what a reply to `status` has of it."""
+        """Return the problem as it appears in a reply to `status`."""
         return {"problem": self.text, "hint": self.hint or None, "critical": self.critical}
 
 
 class Diagnosis(NamedTuple):
-    """`problems` is empty where nothing is wrong; `reachable` and `needed` count voters."""
+    """`problems` is empty if nothing is wrong; `reachable` and `needed` count voters."""
 
     problems: tuple[Problem, ...]
     reachable: int = 0
@@ -143,8 +144,8 @@ def judge(rows: list[Row], leader: str | None, heard_within_ms: int = 0, *, last
           ) -> Diagnosis:
     """Return the state of a cluster. `rows` have "name" and "problem"; `leader`: its address, None for none.
 
-    Who was heard within the last `heard_within_ms` is up, whatever problem its link has. `lasting`: there has
-    been no leader for longer than an election takes.
+    A member that was heard within the last `heard_within_ms` counts as up, whatever problem its link has.
+    `lasting`: there has been no leader for longer than an election takes.
     """
     voters = [row for row in rows if row["role"] == "voter"]
     reachable, needed = sum(1 for row in voters if not row["problem"]), quorum_size(voters)
@@ -180,9 +181,10 @@ def _no_votes(rows: list[Row], counted: str) -> Problem:
 
 
 def without_application(rows: list[Row]) -> list[Problem]:
-    """Return a problem for each member that leads, or may lead, and has nothing to begin, where others have.
+    """Return a problem for each member that leads or may lead, and lacks an application that others have.
 
-    A host that only lacks the `lead` command of the others is one once it leads: it may begin any moment.
+    A host that only lacks the others' `lead` command is a problem only once it leads, as that command may be
+    started at any moment.
     """
     found = [row for row in rows if row["report"] and row["unfit"] != WITNESS]
     hooked = [row["name"] for row in found if row["report"]["hasLeaderHook"]]
@@ -212,10 +214,10 @@ def _have(names: Sequence[str]) -> str:
 
 
 def _without_successor(voters: list[Row]) -> list[Problem]:
-    """Return a problem where no voter could take over from the leader; where that one is not fit either, it
-    is a caretaker, and no application runs.
+    """Return a problem if no voter could take over from the leader.
 
-    Where all others are witnesses, which never lead, the cluster is as its users wanted it.
+    If the leader is not fit either, it is a caretaker, and no application runs. If all other voters are
+    witnesses, which never lead, the cluster is as its users wanted it, and there is no problem.
     """
     fit = [row for row in voters
            if not row["unfit"] and (row["isLeader"] or row["problem"] in (None, NOT_TRIED))]
@@ -239,7 +241,7 @@ _FITNESS_ADVICE = {
 
 
 def _by_cause(rows: list[Row]) -> dict[str, list[str]]:
-    """Return cause → names of those members that are not fit to lead for it."""
+    """Return cause → names of the members that are unfit to lead for that cause."""
     found: dict[str, list[str]] = {}
     for row in rows:
         cause = "not reached" if row["problem"] and not row["isLeader"] else row["unfit"]
@@ -254,7 +256,7 @@ def _cut_off(row: Row, rows: list[Row], heard_within_ms: int) -> Problem | None:
     """Return the problem of a member that is up, and only not reached from here; None for any other."""
     by = [one["name"] for one in rows if one["report"] and row["address"] in one["report"]["reaches"]]
     heard_ms = row["lastContactMs"]
-    # A process that has just ended was heard a moment ago, and its host refuses.
+    # A process that has just ended was heard a moment ago, but its host now refuses connections.
     is_heard = (not row["connected"] and heard_ms is not None and heard_ms < heard_within_ms
                 and _REFUSED not in row["problem"])
     if not (by or is_heard) or not any(sign in row["problem"] for sign in _MAY_BE_DEAD):
@@ -277,7 +279,7 @@ def _problem_of(row: Row, *, is_removable: bool) -> Problem:
 
 
 def unsteady(entries: Sequence[Row], now_s: float) -> list[Problem]:
-    """Return a problem where leaders are lost again and again. `entries`: of this node's history."""
+    """Return a problem if leaders are lost again and again. `entries`: from this node's history."""
     losses = lately(_losses(entries), now_s, 60 * _LATELY_MIN)
     # A leader may lose its lease and get it again: nobody is elected, and its application ends each time.
     lapses = [entry for entry in lately(entries, now_s, 60 * _LATELY_MIN)
@@ -303,7 +305,7 @@ def _losses(entries: Sequence[Row]) -> list[Row]:
         if event == "stopping":
             was_stopped = True
         elif event == "started" and was_stopped:
-            led, was_stopped = 0, False         # nobody knows here how the leaders in between ended
+            led, was_stopped = 0, False         # this node did not see how the leaders in between ended
         elif event in ("lost", "leaderless", "ended"):
             cause = str(entry.get("cause"))
         if event in ("elected", "lost") and entry.get("leader") and isinstance(term, int) and term != led:
@@ -341,7 +343,8 @@ def judge_outside(waiting_for: str, waiting: list[tuple[str, str]], is_configure
     """Return the state of a node that is no member. `waiting`: address and problem of each node it can't
     reach.
 
-    `is_configured`: it has a configuration, which does not name its instance. `member`: the address of one.
+    `is_configured`: it has a configuration, which does not name its instance. `member`: the address of a
+    member, for the commands in hints.
     """
     if is_configured:
         return Diagnosis((Problem("the configuration that this node has does not name its data directory",
@@ -362,12 +365,12 @@ def _give_up(node: NodeConfig, folder: str) -> str:
 
 
 def other_cluster(found: OtherCluster, now: Instant, shown: Shown, node: NodeConfig) -> Problem:
-    """Return the problem that a listed host belongs to another cluster than `node`, which shows `shown`.
+    """Return the problem that a listed host belongs to another cluster. `shown`: this node's state.
 
-    Only an operator can say which data counts, so the hint has the command for both.
+    Only an operator can decide which data to keep, so the hint has the commands for both choices.
     """
     place, folder = parse(found.address), node.data_dir
-    if node.data_dir_is_default:        # then it ends in the port
+    if node.data_dir_is_default:        # the default directory is named after the port
         folder = os.path.join(os.path.dirname(folder), str(place.port))
     there, here = _give_up(node, folder), _give_up(node, node.data_dir)
     keys = f"keys there: {found.key_count}, here: {shown.key_count}"
@@ -419,11 +422,11 @@ def full_peers(rows: list[Row], own: str) -> list[Problem]:
 
 def judge_disk(name: str, folder: str, write_ms: int | None, free_bytes: int | None, *, is_full: bool
                ) -> list[Problem]:
-    """Return the problems of this node's disk with which it still counts as a voter.
+    """Return the problems of this node's disk that do not stop the node from voting.
 
-    `write_ms`: for how long the present write has been at the disk; None without one. `free_bytes`: None
-    where that is not known. A disk without room for the next segment of the log is full once the present
-    ones are.
+    `write_ms`: for how long the present write has been at the disk; None without one. `free_bytes`: None if
+    that is not known. A disk without room for the next log segment counts as full once the existing segments
+    are full.
     """
     found = []
     if is_full:
@@ -438,7 +441,7 @@ def judge_disk(name: str, folder: str, write_ms: int | None, free_bytes: int | N
 
 
 def misplaced_units(name: str, active: Sequence[str], enabled: Sequence[str]) -> list[Problem]:
-    """Return a problem for each unit of `services` that somebody else started on the node `name`, or will."""
+    """Return a problem for each unit of `services` that is or will be started on `name` by others."""
     return [Problem(f"{name}: {unit} is active, and this host does not lead, so it may run twice",
                     f"systemctl disable --now {unit}", critical=True) for unit in active] + [
         Problem(f"{name}: {unit} starts at boot, whoever leads", f"systemctl disable {unit}")
@@ -455,12 +458,12 @@ def refused_file(node: NodeConfig) -> Problem:
                    + daemon_command("reload", node.service_name))
 
 
-# What a user who has configured `services` alone calls these hooks.
+# How messages name these hooks if the user has configured `services` and no script.
 _WITHOUT_SCRIPT = {"leader": "its services", "follower": "the end of its services"}
 
 
 def failed_hooks(node: NodeConfig, found: Sequence[Row]) -> list[Problem]:
-    """Return a problem for each failed hook of `node`; `found`: by `hook_rows`."""
+    """Return a problem for each failed hook of `node`; `found`: the result of `hook_rows`."""
     problems = []
     for row in found:
         meaning, verb, hint = HOOK_FAILURES[row["hook"]]
@@ -482,9 +485,9 @@ def of_virtual_addresses(name: str, told: Row) -> list[Problem]:
 
 
 def lacks_proof(name: str, wait: Wait | None, last: Row, with_output: bool) -> list[Problem]:
-    """Return a problem where only proof that another host is off lets the application begin at `name`.
+    """Return a problem if the application on `name` waits for proof that another host is off.
 
-    `last`: how the last fence hook ended, as of `ipc.FENCED`.
+    `last`: how the last fence hook ended, as reported in `ipc.FENCED`.
     """
     if wait is None or wait.silent is None or not wait.needs_proof:
         return []
@@ -498,7 +501,7 @@ def lacks_proof(name: str, wait: Wait | None, last: Row, with_output: bool) -> l
 
 
 def paused(pause: Pause, runs_at: str, rows: Sequence[Row]) -> Problem:
-    """Return the problem that operators have paused the cluster: forgotten, it outlasts the next failure.
+    """Return the problem that operators have paused the cluster: a forgotten pause prevents failover.
 
     `runs_at`: the address of the host whose application stays there, "" for none. `rows`: the members.
     """
@@ -517,7 +520,7 @@ def paused(pause: Pause, runs_at: str, rows: Sequence[Row]) -> Problem:
 
 
 def unfit_host(name: str, checked: Checked, with_output: bool, *, leads: bool) -> list[Problem]:
-    """Return a problem where the check of this host fails, or its guardian says that it should not lead."""
+    """Return a problem if the check of this host fails, or its guardian reports that it should not lead."""
     if checked.state != FAILING:
         return []
     why = checked.full_cause if with_output else checked.cause
@@ -535,7 +538,7 @@ def unfinished_takeover(node: NodeConfig, span_s: float) -> Problem:
 def advise(address: Address, problem: str, *, is_up: bool = False) -> str:
     """Return what to do about the `problem` that a node has with the one at `address`.
 
-    `is_up`: others reach that one, so that it is not dead, whatever it looks like.
+    `is_up`: other members reach the node at `address`, so it is not dead, whatever `problem` suggests.
     """
     if is_up and any(sign in problem for sign in _MAY_BE_DEAD):
         way = f"let port {address.port} through the firewalls between here and {address.host}"

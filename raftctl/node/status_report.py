@@ -1,9 +1,9 @@
 """The replies to `state` and `status`: a node's report on itself and its cluster, with a row for each member.
 
-Neither needs a leader. `state` is made from `Shown`, the state of this node after its last change. `status`
-also takes a turn of the node, for what its core knows of the members. The problems, and what to do about
-each, are `status_advice.py`'s; `remote_actions.py` asks the members. One that hangs, or whose program is too
-old to be asked, has no report: its row has all that this node knows by itself.
+Neither needs a leader. `state` is built from `Shown`, the state of this node after its last change. `status`
+also needs a turn of the node, to read what its core knows of the members. `status_advice.py` finds the
+problems and their remedies; `remote_actions.py` asks the members for their reports. A member that hangs, or
+whose release is too old to be asked, has no report: its row holds only what this node knows of it.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ from raftctl.raft.messages import ORIGIN
 from raftctl.store.state_machine import Store
 from raftctl.version import __version__
 
-# Of `lead` commands; no guardian reports more.
+# The most `lead` commands that `status` shows.
 ROWS_LIMIT = 16
-# The messages of the guardian that are shown, as they are before the first of each kind.
+# The kinds of guardian messages that `status` shows, each with its default until the first message arrives.
 _UNTOLD: dict[str, Row] = {
     ipc.HOOKS: {"failures": {}, "failed": {}, "last": {}}, ipc.LEAD_COMMANDS: {"commands": []},
     ipc.VIRTUAL_ADDRESSES: {"since": 0.0, "problem": "", "others": {}}, ipc.FENCED: {"record": 0},
     ipc.SERVICES: {"active": [], "enabled": []}, ipc.CONFIG_REFUSED: {"isRefused": False},
 }
 
-# What `Status.report` returns, as of `in_form`. Without the first four a member counts as one that has not
-# reported.
+# The schema of `Status.report`, in the notation of `in_form`. A report that lacks one of the first four
+# fields counts as no report.
 _TEXT, _TEXTS, _FLAG = (str, ""), ([str], []), (bool, False)
 _FORM: Row = {
     "state": str, "term": int, "commitIndex": int, "lastApplied": int,
@@ -67,29 +67,30 @@ _FORM: Row = {
 
 
 class Status:
-    """`show` in a turn of the node, everything else from any thread."""
+    """Builds the replies. Call `show` in a turn of the node, everything else from any thread."""
 
     def __init__(self, node: NodeConfig, identity: Identity, inbox: Inbox, shown: Shown,
                  links: Callable[[], dict[Address, LinkStatus]], contacts: Contacts,
                  write_since: Callable[[], Instant | None], eligibility: Eligibility) -> None:
-        """`write_since()` returns when the present write went to the disk, None without one."""
+        """`write_since()` returns when the disk write in progress began, None if there is none."""
         self.counters, self._eligibility = Counters(), eligibility
-        # Kind → the guardian's last message of it; the main thread swaps them.
+        # Kind → the guardian's last message of it; the main thread replaces the values.
         self.told = dict(_UNTOLD)
-        # Key of the configuration → why the node can't listen there yet.
+        # Configuration key → why the node can't listen there yet.
         self.not_listening: dict[str, str] = {}
         self.file_problem: Callable[[], str] = str        # `DiskWatch.problem`, "" for none
         self.free_bytes: Callable[[], int | None] = lambda: None        # `DiskWatch.free_bytes`
         self.recent_history: Callable[[], Sequence[Row]] = tuple        # `History.recent`
-        # Commit and applied index of this moment; `Shown` has them a heartbeat later.
+        # Returns the current commit index and applied index; those in `Shown` lag by up to a heartbeat.
         self.indexes: Callable[[], tuple[int, int]] = lambda: (
             self.shown.view.commit_index, self.shown.applied)
-        # The log index of the pause in which the application of this host has ended with it, "" for none.
+        # The log index of the pause during which this host's application ended (by a reboot, for example) or
+        # failed to start; "" for none.
         self.ended_in_pause = ""
         self._contacts, self._write_since = contacts, write_since
         self._identity, self._inbox, self._links = identity, inbox, links
         self.address, self.instance = identity.address, identity.instance
-        self.node = node          # the configuration that people are told of
+        self.node = node          # the configuration that replies describe; a reload replaces it
         self.shown = shown
         self._state = "UNINITIALIZED"
         self._since = time.time()
@@ -97,7 +98,7 @@ class Status:
         self._changed = threading.Condition()
 
     def show(self, shown: Shown, state: str) -> bool:
-        """Replace what is shown; return whether users see another state, term or leader than before."""
+        """Replace `shown`; return whether the state, term or leader that users see has changed."""
         before, self.shown = self.shown, shown
         if shown.leader_address is None and before.leader_address is not None:
             self._leaderless_since = clock.now()
@@ -113,24 +114,26 @@ class Status:
         return differs
 
     def renew_lease(self, view: View) -> None:
-        """Show that the lease which is shown ends later."""
+        """Update `shown` with the later lease end of `view`."""
         self.shown = self.shown.renewed(view)
 
     def end_lease(self) -> None:
-        """Show no LEADER from now on. It comes before any message that lets another node lead (P2)."""
+        """Stop reporting LEADER. Call this before sending any message that lets another node lead (P2)."""
         self.shown = self.shown._replace(view=self.shown.view._replace(lease_end=Instant(0, 0)))
 
     def wait_for_change(self, timeout_s: float) -> Shown:
-        """Return what is shown after the next change, or after `timeout_s`: of state, term, leader or
-        configuration, or of a request to join another cluster."""
+        """Wait at most `timeout_s` for the next change, then return `shown`.
+
+        Changes of state, term, leader or configuration count, and of a request to join another cluster.
+        """
         with self._changed:
             self._changed.wait(timeout_s)
         return self.shown
 
     def silent_voters(self) -> str:
-        """Return which other voters were not heard for half of election min, in words; "" for none.
+        """Return a text that names the other voters that were silent for half of `election min`; "" for none.
 
-        A leader's heartbeats, which they acknowledge, are closer together than that.
+        Voters acknowledge the leader's heartbeats, which come more often than that.
         """
         others = [member for member in self.shown.view.configuration.members
                   if member.voter and member.instance != self.instance]
@@ -144,11 +147,11 @@ class Status:
         return {name.lower() for name in (*names, *(parse(address).host for address in addresses)) if name}
 
     def lease_left_s(self) -> float:
-        """Return for how many s from now on this node still holds the lease; 0 where it does not."""
+        """Return how many seconds are left of this node's lease; 0 if it has none."""
         return clock.now().left_within(self.shown.view.lease_end) / 1e9
 
     def check_initialized(self, *, removed_too: bool = False) -> None:
-        """Raise `CommandError` where this node is in no cluster. `removed_too`: allow a removed node."""
+        """Raise `CommandError` if this node is in no cluster. `removed_too`: allow a removed node."""
         view = self.shown.view
         if not view.configuration.members or view.removed != ORIGIN and not removed_too:
             raise CommandError("not_initialized", f"this node is in no cluster: {self.shown.waiting_for}",
@@ -157,7 +160,7 @@ class Status:
     def state(self, *, unconfirmed: bool = False, with_output: bool = False) -> dict[str, Any]:
         """Return what `state --json` prints, "state" first. `unconfirmed`: no quorum confirmed this LEADER.
 
-        `with_output`: with output of hooks and checks, which may hold a secret. So it is in `cluster`.
+        `with_output`: include the output of hooks and checks, which may hold a secret; the same in `cluster`.
         """
         now, shown = clock.now(), self.shown
         view = shown.view
@@ -185,7 +188,7 @@ class Status:
         }
 
     def _reason(self, now: Instant, state: str) -> tuple[str, int | None]:
-        """Return the reason for the state, and after how many ms at most a leader will be LEADER (P6)."""
+        """Return the reason for the state, and the longest wait in ms until this leader is LEADER (P6)."""
         shown = self.shown
         wait, unfit = shown.wait, self._why_unfit()
         if wait is None or wait.until is None or state != "CANDIDATE":
@@ -199,7 +202,7 @@ class Status:
         return ", and ".join(filter(None, reasons))
 
     def _check(self, with_output: bool) -> dict[str, Any] | None:
-        """Return the results of the health check, None where there is none."""
+        """Return the results of the health check, None if no check is configured."""
         checked = self._eligibility.checked
         if not self._eligibility.has_check:
             return None
@@ -211,7 +214,7 @@ class Status:
         }
 
     def member(self, name: str, timeout_s: float) -> Row:
-        """Return the row of a member by its name or address; raise `CommandError` where there is none."""
+        """Return the row of a member by its name or address; raise `CommandError` if there is none."""
         row = find_member(self.cluster({}, timeout_s)["members"], name)
         if row is None:
             raise CommandError("not_found", f"no member is called {name}",
@@ -219,15 +222,15 @@ class Status:
         return row
 
     def read(self, least: int, pick: Callable[[Store], Any]) -> Any:
-        """As `ClientRequests.read`."""
+        """Call `ClientRequests.read` in a turn of the node."""
         return self._call(lambda node, now: node.requests.read(least, pick), 1.0)
 
     def copy_store(self, least: int) -> Copy | None:
-        """As `Applier.copy`."""
+        """Call `Applier.copy` in a turn of the node."""
         return self._call(lambda node, now: node.copy_store(least), 1.0)
 
     def undecided_keys(self) -> tuple[bytes, ...]:
-        """As `Applier.undecided_keys`."""
+        """Call `Applier.undecided_keys` in a turn of the node."""
         return self._call(lambda node, now: node.undecided_keys(), 1.0)
 
     def bootstrap(self, timeout_s: float) -> str | None:
@@ -239,19 +242,19 @@ class Status:
         try:
             return call.wait(timeout_s)
         except NoLeader:
-            call.drop()     # else strangers leave more work there than they have connections (P8.4)
+            call.drop()     # else strangers could queue more calls than they have connections (P8.4)
             raise
 
     def cluster(self, state: dict[str, Any], timeout_s: float, *, with_output: bool = False,
                 ask: Callable[[list[str]], dict[str, Row]] = lambda addresses: {}) -> dict[str, Any]:
         """Return what `status --json` prints: the state, a row for each member, and the problems.
 
-        `ask(addresses)` returns the reports of those members that give one; by itself nobody is asked.
+        `ask(addresses)` returns the reports of those members that answer; the default asks nobody.
         """
         rows = self._call(
             lambda node, now: member_rows(now, node.identity.instance, node.core, node.reached), timeout_s)
         if self.shown.view.removed != ORIGIN:
-            rows = []          # they are of the time before its removal
+            rows = []          # they date from before this node's removal
         rows.sort(key=lambda row: parse(row["address"]))
         links = self._links()
         self._complete(rows, links)
@@ -260,7 +263,7 @@ class Status:
         add_reports(rows, {**ask(others), self.address: self.report(state)})
         waiting = status_advice.unreached(links) if not rows else []
         found = self._diagnose(rows, waiting)
-        shown = self.shown          # once: a turn of the node may replace it at any moment
+        shown = self.shown          # read once: a turn of the node may replace it at any moment
         view, pause, runs_at = shown.view, shown.pause, shown.runs_at
         clusters = [status_advice.other_cluster(other, clock.now(), shown, self.node)
                     for other in shown.other_clusters]
@@ -275,7 +278,7 @@ class Status:
                         *status_advice.without_application(rows),
                         *problems_of_others(rows, self.address),
                         *status_advice.full_peers(rows, self.address)):
-            # Why a node that is no member waits is among the first two, a full disk among the last two.
+            # Drop duplicates: several sources report why a non-member waits, or that a disk is full.
             problems.setdefault(problem.text, problem)
         return {
             "state": state, "members": rows,
@@ -298,9 +301,9 @@ class Status:
         }
 
     def report(self, state: Row | None = None) -> Row:
-        """Return what this member tells others of itself, for their `status`. Needs no turn of the node.
+        """Return this member's report for the `status` of other members. Needs no turn of the node.
 
-        `state`: the answer to `state` where it is known already.
+        `state`: the answer to `state`, if the caller has it already.
         """
         state, view = state or self.state(), self.shown.view
         return {
@@ -317,7 +320,7 @@ class Status:
         }
 
     def _services(self) -> list[str]:
-        """Return the units that the `leader` hook has started; the file may name others since a reload."""
+        """Return the units that the `leader` hook has started; a reload may have configured others."""
         return [*self.told[ipc.HOOKS]["last"].get("services", self.node.services)]
 
     def _last_hook(self, *, with_output: bool = False) -> Row | None:
@@ -325,10 +328,10 @@ class Status:
         return next(iter(hook_rows({last.get("hook"): last}, with_output=with_output)), None)
 
     def _reached(self) -> list[str]:
-        """Return the addresses of the other members that are up for sure: connected, and heard lately.
+        """Return the addresses of the other members that are certainly up: connected, and heard recently.
 
-        Within `election max` each sends something. Who asks counts a member as silent later than that, so one
-        that hangs is in no list by then.
+        Each member sends something within `election max`. The asking node needs longer than that to count a
+        member as silent, so by then a hung member is missing from every member's list.
         """
         now, links, limit_ms = clock.now(), self._links(), self.node.election_max_ns // MILLISECOND
         found = []
@@ -346,7 +349,7 @@ class Status:
                 for each in self.node.virtual_addresses] if told["since"] else []
 
     def _own_problems(self, *, with_output: bool = False) -> list[Problem]:
-        """Return the problems of this host with which it still counts as a voter."""
+        """Return those problems of this host that do not stop it from counting as a voter."""
         node, shown, told = self.node, self.shown, self.told
         view, leads = shown.view, shown.state(clock.now(), self.instance) == "LEADER"
         found = status_advice.judge_disk(node.name, node.data_dir,
@@ -364,7 +367,7 @@ class Status:
         if told[ipc.CONFIG_REFUSED]["isRefused"]:
             found.append(status_advice.refused_file(node))
         units = told[ipc.SERVICES]
-        # The guardian looks every few seconds; a node that leads by now has started them itself.
+        # The guardian polls only every few seconds; if this node leads by now, it started the units itself.
         found += status_advice.misplaced_units(node.name, [] if leads else units["active"],
                                                units["enabled"])
         found += [Problem(text) for text in (self.file_problem(), *list(self.not_listening.values())) if text]
@@ -373,15 +376,15 @@ class Status:
         return found
 
     def _state_ms(self) -> int:
-        """Return for how long this node has been in its state. Wall clocks differ, and are set."""
+        """Return how many ms this node has been in its state. Wall clocks differ between hosts, and jump."""
         return clock.now().since(self._state_began) // MILLISECOND
 
     def wait_for_turn(self, timeout_s: float) -> None:
-        """Return once the node thread has taken a turn; raise `NoLeader` where it does not in time."""
+        """Return once the node thread has taken a turn; raise `NoLeader` after `timeout_s`."""
         self._call(lambda node, now: None, timeout_s)
 
     def _disk_write_ms(self) -> int | None:
-        """Return for how long the present write has been at the disk, None without one."""
+        """Return how many ms the disk write in progress has taken so far, None if there is none."""
         since = self._write_since()
         return None if since is None else clock.now().since(since) // MILLISECOND
 
@@ -437,7 +440,7 @@ class Status:
         return status_advice.judge_outside(self.shown.waiting_for, waiting, bool(rows), self._a_member())
 
     def _a_member(self) -> str:
-        """Return the address, for a command, of another member: one that this node reaches, if it does."""
+        """Return another member's address for use in a suggested command; prefer a connected member."""
         links = self._links()
         members = [parse(member.address) for member in self.shown.view.configuration.members]
         known = [address for address in (*members, *map(parse, self._identity.listed))
@@ -459,7 +462,7 @@ def lead_rows(commands: Sequence[Any]) -> list[Row]:
 
 
 def hook_rows(ended: Mapping[Any, Any], *, with_output: bool = False) -> list[Row]:
-    """Return what `status` shows of hooks that ended, by the guardian's report, as `lead_rows`."""
+    """Return the `status` rows for the ended hooks in the guardian's report, without malformed ones."""
     return [{"hook": hook, "time": clock.wall_text(found["at"]), "status": str(found.get("status")),
              "lastLine": with_output and str(found.get("line") or "") or None}
             for hook, found in ended.items()
@@ -472,9 +475,9 @@ def hook_rows(ended: Mapping[Any, Any], *, with_output: bool = False) -> list[Ro
 def member_rows(now: Instant, own: str, core: Core, reached: dict[str, Reached]) -> list[dict[str, Any]]:
     """Return one row of `raftctl status` for each member: address, instance, role, connection and log.
 
-    `own` is this node's instance, `reached` its own connections by address. `isOther`: another instance than
-    the member's answers there. `place`: where the member is reached, which may be elsewhere. `version`: None
-    if the member is cut off or too old.
+    `own` is this node's instance, `reached` its links by address. `isOther`: an instance other than the
+    member's answers at its address. `place`: the address at which the member is reached, which may differ
+    from the configured one. `version`: None if the member is cut off or too old.
     """
     view = core.view()
     found = []
@@ -482,7 +485,7 @@ def member_rows(now: Instant, own: str, core: Core, reached: dict[str, Reached])
         progress = core.progress.get(member.instance)
         link, place = reached.get(member.address), place_of(member.instance, reached)
         last = progress.last_ack if progress else None
-        # A new leader begins with 0 for everybody, which is no news of the member.
+        # A new leader starts with match index 0 for every member, so 0 means "unknown".
         known = progress.match_index if progress else 0
         is_own = member.instance == own
         found.append({
@@ -502,7 +505,7 @@ def member_rows(now: Instant, own: str, core: Core, reached: dict[str, Reached])
 def add_reports(rows: list[Row], reported: Mapping[str, Mapping[str, Any]]) -> None:
     """Add to each row its member's `report`, by address, or None; and how many entries it is `behind`.
 
-    An entry counts until it is applied; where there is no report, until it is on the member's disk.
+    A committed entry counts until the member has applied it or, without a report, has it on disk.
     """
     reports = {address: in_form(report, (_FORM, None)) for address, report in reported.items()}
     committed = max((report["commitIndex"] for report in reports.values() if report), default=0)
@@ -515,7 +518,7 @@ def add_reports(rows: list[Row], reported: Mapping[str, Mapping[str, Any]]) -> N
 
 
 def problems_of_others(rows: list[Row], own: str) -> list[Problem]:
-    """Return what the members report as wrong with themselves, without the one at the address `own`."""
+    """Return the problems that the other members report about themselves; `own` is this node's address."""
     found = []
     for row in rows:
         name, report = row["name"], row["report"]

@@ -1,8 +1,8 @@
 """The conditions of `raftctl wait`: leader, quorum, member, state.
 
-Each is a function in one table, which returns "" where the condition is met, else what is missing. They are
-asked after each change of state, term, leader or configuration, and every `WAIT_LOOK_S`: no event tells that
-a peer falls silent.
+Each condition is a function in `_CONDITIONS` that returns "" if it is met, and otherwise what is missing. It
+is checked after each change of state, term, leader or configuration, and also every `WAIT_LOOK_S`, because a
+peer that falls silent causes no event.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Waiting:
                  is_stopping: Callable[[], bool], has_left: Callable[[], bool]) -> None:
         """`ask_state(timeout_s)` returns the reply of the action `state`, with LEADER confirmed (P2).
 
-        `has_left()` tells whether the client has closed its connection.
+        `has_left()` returns whether the client has closed its connection.
         """
         self._status, self._ask_state, self._is_stopping = status, ask_state, is_stopping
         self._has_left = has_left
@@ -47,7 +47,7 @@ class Waiting:
             try:
                 missing = condition(self, request, max(left_s, WAIT_LOOK_S))
             except NoLeader as error:
-                # The node is too busy to answer. The reason of the check before is a better one than that.
+                # The node is too busy to answer. Keep the previous check's reason, which is more useful.
                 missing = missing or str(error)
             if not missing:
                 state = self._status.state()
@@ -62,7 +62,8 @@ class Waiting:
     def _leader(self, request: _Object, timeout_s: float) -> str:
         state = self._status.state()
         if state["leader"] is None:
-            # Only the last look asks why: that takes a turn of the node, which has an election to hold.
+            # Only the last check asks for the problems: that costs a turn of the node, which is busy with an
+            # election.
             problems = _problems_of(self._status.cluster({}, timeout_s)) if timeout_s <= WAIT_LOOK_S else ""
             return problems or state["reason"] or "this node knows no leader"
         if state["leader"] == state["address"] and state["state"] != "LEADER":
