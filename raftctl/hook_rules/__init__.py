@@ -1,1 +1,1 @@
-"""What a guardian decides about hooks and checks, without running any: which is next, what an end means."""
+"""The guardian's rules for hooks and checks, without I/O: which hook runs next, and what a result means."""

@@ -18,9 +18,9 @@ class Checked(NamedTuple):
     """The state of the health check, and since when (Unix time, s).
 
     `passed`, `status` and `line` describe the last run: whether it passed, how it ended, its last line of
-    output. `count`: how many runs in a row ended like that, 0 before the first. `cause`: why `state` is what
-    it is; everybody may read it. `said`: the last line of the run that decided it, "" if that passed; it may
-    hold a secret, so not everybody may read it. `yields`: as of `Stuck`.
+    output. `count`: how many runs in a row ended like that, 0 before the first. `cause`: the reason for
+    `state`; everybody may read it. `said`: the last output line of the run that decided `state`, "" if that
+    run passed; it may hold a secret, so not everybody may read it. `yields`: see `Stuck`.
     """
 
     state: str = NONE
@@ -47,7 +47,7 @@ class Checked(NamedTuple):
 class Stuck(NamedTuple):
     """Why this host should not lead, and since when (Unix time, s).
 
-    `yields`: it gives way to a fit host alone. Where there is none, its application goes on.
+    `yields`: the host hands over only to a fit host. If there is none, its application keeps running.
     """
 
     why: str
@@ -61,7 +61,7 @@ def unknown(at: float) -> Checked:
 
 
 def after_change(before: Checked, at: float) -> Checked:
-    """Return the state after the configuration got another check: the same, with its runs counted anew."""
+    """Return the state after a reload changed the check: the verdict stays, the count of runs restarts."""
     if before.state == NONE:
         return Checked(PASSING, at, cause="the check is new")
     return before._replace(count=0)

@@ -1,13 +1,13 @@
-"""Which hook runs next: the two queues (P5), and which events are news.
+"""Which hook runs next: the two queues (P5), and which changes cause events.
 
 **The first queue**, `Plan`: `leader`, `follower`, `start` and `stop` run one at a time, for the role that the
 node has now, not for each change on the way to it. A new term passes through `follower`, and a lost lease
-ends a running `leader` hook. `next` returns what to do, one thing at a time, which guardian/node_hooks.py
-carries out. That module looks at role and lease before each step, and runs, times and ends the processes.
+ends a running `leader` hook. `next` returns one step at a time, which guardian/node_hooks.py carries out.
+That module checks role and lease before each step, and runs, times and ends the processes.
 
 **The second queue**, `EventQueue`: events for changes of state, leader, members and quorum. `Changes` finds
-them: it compares the present facts of a node with the former ones, over all its processes. A full queue
-leaves out the oldest event that a newer one about the same subject supersedes, so the last news of each
+them: it compares the present facts of a node with the previous ones, across restarts of the node. A full
+queue drops the oldest event that a newer one about the same subject supersedes, so the latest event of each
 subject stays.
 """
 
@@ -52,9 +52,10 @@ NEXT_HOOK = {
     (None, PAUSED): None, (LEADER_HOOK, PAUSED): None, (FOLLOWER_HOOK, PAUSED): None,
 }
 
-# Between the tries of one run. When a host tries anew after all have failed: cluster/leader_hook_retry.py.
+# The delay between the tries of one hook. cluster/leader_hook_retry.py decides when a host tries again after
+# the `leader` hook has failed on all hosts.
 RETRY_DELAY_NS = 1_000_000_000
-# So many wait in the second queue.
+# The capacity of the second queue.
 EVENTS_LIMIT = 32
 
 
@@ -113,7 +114,7 @@ Effect = Union[Run, EndRunning, OutgoingDone, WorkEnded]
 
 
 class Plan:
-    """The order of the hooks of one node, over all its processes. One thread. `now`: ns of a steady clock."""
+    """The order of the hooks of one node, across its restarts. One thread. `now`: ns of a steady clock."""
 
     def __init__(self, scripts: Mapping[str, Script]) -> None:
         """`scripts`: hook → its configured script."""
@@ -122,32 +123,32 @@ class Plan:
         self._last: str | None = None
         self._last_term = 0
         self.configure(scripts)
-        # The scripts that were configured when the leadership began. They end it as well: a newer `follower`
-        # script may not know what the older `leader` script has started.
+        # The scripts that were configured when the leadership began. They are also used to end it: a newer
+        # `follower` script may not know what the older `leader` script has started.
         self.led_with: Mapping[str, Script] = {}
         self._role, self._facts = UNKNOWN, Facts()
-        # The last facts without leadership, which `follower` is told between two terms of this node.
+        # The last facts from a time when this node did not lead; `follower` gets them between two terms.
         self._between: Facts | None = None
         self.running: Run | None = None         # the hook that runs now
-        # Is it a `leader` hook that is being ended? Then its exit status says nothing about it.
+        # Whether the running hook is a `leader` hook that is being ended; then its exit status is ignored.
         self.is_ending = False
-        self._retry: Run | None = None           # the last run, which has failed; when it is tried again
+        self._retry: Run | None = None           # the failed run to be retried, at `_retry_at`
         self._retry_at = 0
-        self._work_ended: WorkEnded | None = None       # has yet to be said
+        self._work_ended: WorkEnded | None = None       # `next` has yet to return it
         self._start_due = self._started = self._stop_due = False
-        self._owes_done = False         # `OutgoingDone`
+        self._owes_done = False         # `next` has yet to return `OutgoingDone`
 
     def configure(self, scripts: Mapping[str, Script]) -> None:
-        """Take over other scripts. A present leadership keeps those with which it began, until its end."""
+        """Switch to `scripts`. A current leadership keeps the scripts with which it began, until it ends."""
         self._scripts = dict(scripts)
         if self._last == LEADER_HOOK and LEADER_HOOK in scripts and LEADER_HOOK not in self.led_with:
-            self._last_term = 0         # nothing has begun here yet that a change could disturb
+            self._last_term = 0         # this leadership ran no `leader` script: restart it with the new one
 
     def led_before(self, term: int, led_with: Mapping[str, Script] | None = None) -> None:
-        """Go on after a former guardian, whose `leader` hook ran in `term`: `follower` is due.
+        """Note that a previous guardian ran the `leader` hook in `term`, so that `follower` is due.
 
-        After a pause it is not, if this node leads then, and `term` is not 0.
-        `led_with`: the scripts of that leadership; None: they are not known, so the configured ones count.
+        `follower` is not due if this node leads at the end of a pause, and `term` is not 0. `led_with`: the
+        scripts of that leadership; None if they are unknown, and then the configured ones are used.
         """
         require(self._last is None, "led before, but it began already", self._last)
         self._last, self._last_term = LEADER_HOOK, term
@@ -178,7 +179,7 @@ class Plan:
         """Is a `leader` hook being ended, or does `follower` run or wait for a retry?"""
         return self.is_ending or self.runs(FOLLOWER_HOOK) or self.will_retry(FOLLOWER_HOOK)
 
-    # --- what happens; `next` is to be called after each
+    # --- inputs; call `next` after each
 
     def tell_ready(self) -> None:
         """Note that a process of the node is ready: `start` is due."""
@@ -187,26 +188,26 @@ class Plan:
     def outgoing(self, *, orderly: bool) -> None:
         """Note that the node's process stops, or has ended for good: if that is `orderly`, `stop` is due.
 
-        The caller gives no role of a leader from now on, so `follower` runs if it led. `OutgoingDone` answers
-        each call.
+        From now on the caller never passes the role LEADS, so `follower` runs if the node led. `next` answers
+        each call with `OutgoingDone`.
         """
         self._owes_done, self._start_due, self._stop_due = True, False, orderly and self._started
         if self.will_retry(START_HOOK):
             self._retry = None
 
     def skip_stop(self) -> None:
-        """Begin no `stop` hook, and no retry that waits, as the user has asked again to stop.
+        """Cancel the `stop` hook and any pending retry, because the user has asked a second time to stop.
 
-        `follower` still runs, also again if it is killed now and has tries left.
+        `follower` still runs, and is retried if it is killed now and has tries left.
         """
         self._stop_due, self._started, self._retry = False, False, None
 
     def ended(self, now: int, *, succeeded: bool, has_begun: bool = True) -> None:
-        """Note that the running hook has ended. `has_begun` False: there was no process for it."""
+        """Note that the running hook has ended. `has_begun` False: its process could not be created."""
         require(self.running is not None, "a hook ended that did not run")
         run, self.running = self.running, None
         if run.hook == FOLLOWER_HOOK and not has_begun:
-            run = run._replace(attempt=run.attempt - 1)         # no try: what it is to end goes on
+            run = run._replace(attempt=run.attempt - 1)         # not counted: the application still runs
         is_in_vain = self.is_ending or (run.hook == START_HOOK and self._owes_done)      # the node stops
         if not succeeded and not is_in_vain and run.attempt <= run.script.retry:
             self._retry, self._retry_at = run, now + RETRY_DELAY_NS
@@ -214,12 +215,12 @@ class Plan:
             self._work_ended = WorkEnded(succeeded)
         self.is_ending = False
 
-    # --- what follows
+    # --- effects
 
     def next(self, now: int, role: str, facts: Facts) -> Effect | None:
         """Return what to do now that the node has this `role`, one of the four; None: nothing.
 
-        Carry it out and call again, as it may have changed the role.
+        Carry out the effect and call again with the current role, which the effect may have changed.
         """
         self._see(role, facts)
         if self.running:
@@ -247,7 +248,7 @@ class Plan:
         if self._role == PAUSED and role == LEADS and self._last_term:
             self._last_term = facts.term          # the application has outlived its leadership
         if role == PAUSED and self.will_retry(LEADER_HOOK):
-            self._retry, self._last_term = None, 0      # after the pause `follower` is due, then a new begin
+            self._retry, self._last_term = None, 0      # after the pause: `follower`, then `leader` again
         self._role, self._facts = role, facts
         if role != LEADS:
             self._between = facts
@@ -260,14 +261,14 @@ class Plan:
 
     def _choose(self, now: int) -> Run | None:
         due, retry = self._due(), self._retry
-        # `start` would replace a retry. Outgoing work ends with the last one of `follower` (P6), and nothing
-        # runs where one of `leader` is lost.
+        # `start` waits for pending retries, which it would cancel. Outgoing work only ends with the last try
+        # of `follower` (P6), and a lost retry of `leader` would leave the application stopped.
         waits = (self.will_retry(FOLLOWER_HOOK) or self.will_retry(LEADER_HOOK)
                  or (due == FOLLOWER_HOOK and self._last == LEADER_HOOK))
         if self._start_due and not waits:
             return self._first_try(START_HOOK)
-        # `leader` waits for the retries of `start`, and for a `follower` that has yet to begin. A hook
-        # that is due replaces any other retry.
+        # `leader` waits for the retries of `start`, and for a `follower` that has yet to begin. Any other
+        # retry is cancelled by a hook that is due.
         if due and not (retry and (retry.hook == START_HOOK or retry.attempt == 0)):
             return self._first_try(due)
         if retry:
@@ -312,7 +313,7 @@ class HookEvent(NamedTuple):
 
 
 class Changes:
-    """Finds the events of the node with the address `own`: each method returns those that its facts cause."""
+    """Derives events from the changes at the node `own` (an address); each method returns the new events."""
 
     def __init__(self, own: str) -> None:
         self._own = own
@@ -386,7 +387,7 @@ class EventQueue:
         return len(self._waiting)
 
     def put(self, happened: HookEvent) -> HookEvent | None:
-        """Append `happened`; return the event that is left out for it, None for none."""
+        """Append `happened`; return the event that was dropped to make room, if any."""
         self._waiting.append(happened)
         if len(self._waiting) <= EVENTS_LIMIT:
             return None

@@ -1,8 +1,8 @@
 """When a leading host renews, announces and gives up its addresses, and when another host may take them.
 
-An address has a short life in the kernel and is renewed under the lease. So it goes in any case: it is
-removed when the lease ends, and where nobody is left to do that, its life ends. The kernel may be late with
-it, as net/netlink.py says. Pure; guardian/address_process.py carries it out.
+An address has a short lifetime in the kernel and is renewed under the lease. So it always disappears: raftctl
+removes it when the lease ends, and if no process is left to do that, its lifetime expires. The kernel may
+remove it late (see net/netlink.py). Pure; guardian/address_process.py carries out the decisions.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ from typing import NamedTuple
 from raftctl.base.instants import Instant
 
 LIFE_S = 1
-# Of an address that stays without a lease, as the cluster is paused: 136 years. The longest number means that
-# an address is permanent, and then it is none of ours.
+# The lifetime of an address that stays without a lease during a pause: 136 years. The highest value,
+# 0xffffffff, means "permanent", and raftctl treats a permanent address as another program's.
 KEPT_LIFE_S = 0xfffffffe
 RENEW_EVERY_NS = 250_000_000
-# The longest time from the look at the lease to the request in the kernel.
+# The longest time allowed from the check of the lease until the kernel has the request.
 SEND_LIMIT_NS = 100_000_000
 
-# How late the kernel removes an address, as net/netlink.py says, and how late a busy host does what is due.
+# The margin for a kernel that removes an address late (see net/netlink.py), and for delays on a busy host.
 _LATE_NS = 1_100_000_000
 
-# After its election a leader takes no address before this time, if the old host says nothing. Clocks of two
+# If the old host is silent, a new leader takes no address until this long after its election. Clocks of two
 # hosts differ in rate by at most 10 % (P2).
 TAKEOVER_DELAY_NS = (LIFE_S * 1_000_000_000 + SEND_LIMIT_NS + _LATE_NS) * 11 // 10
-# Then it asks the wire who has the address, and asks again for so long while a host answers: the kernel of a
-# host without time to spare may be later still.
+# The leader then probes for each address (ARP or NDP), and repeats that for at most this long while another
+# host answers: the kernel of an overloaded host may be later still.
 ASK_LIMIT_NS = 1_000_000_000
 
-# As keepalived does: so often at once, and again after a pause, as switches may not listen at first.
+# Like keepalived, send this many announcements at once, and again later: switches may miss the first ones.
 ANNOUNCEMENTS = 5
 _ANNOUNCE_AGAIN_NS = 5_000_000_000
-# Renewals between two questions: 10 s.
+# The number of renewals between two probes for other hosts: 10 s.
 _ASK_EVERY = 40
 
 
@@ -44,8 +44,11 @@ def in_words(others: Mapping[str, str]) -> list[str]:
 
 
 class Turn(NamedTuple):
-    """What to do now. `ends`: remove the addresses, for good. `asks`: look whether another host has them too.
-    `wait_ns`: until the next look, at most."""
+    """What to do now.
+
+    `ends`: remove the addresses for good. `asks`: probe whether another host has them too. `wait_ns`: the
+    longest wait until the next call of `Holding.look`.
+    """
 
     ends: bool = False
     renews: bool = False
@@ -55,18 +58,18 @@ class Turn(NamedTuple):
 
 
 class Holding:
-    """The addresses of one leadership, from the first look on. One thread."""
+    """The schedule for the addresses of one leadership, from the first call of `look`. One thread."""
 
     def __init__(self) -> None:
         self._renewed: Instant | None = None
         self._renewals = 0
-        self._announcements: tuple[Instant, ...] = ()       # when those are due that were not made yet
+        self._announcements: tuple[Instant, ...] = ()       # when the pending announcements are due
 
     def look(self, now: Instant, left_ns: int, *, has_moved: bool = False) -> Turn:
         """Return what is due. `left_ns`: what is left of the lease.
 
-        `has_moved`: an address has gone, or its device was away. It comes back with the next renewal, not at
-        once: there may be a program that removes it each time.
+        `has_moved`: an address has disappeared, or its device has its carrier again. The address is restored
+        at the next renewal, not at once, because another program may remove it every time.
         """
         if not left_ns:
             return Turn(ends=True)
