@@ -1,16 +1,17 @@
 """The process that holds the virtual addresses of a leading host: a fork of the guardian (P6).
 
-It is a process of its own, as a request to the kernel may wait for a network driver, and the guardian never
-waits. It reads the lease from the lease board, so the addresses go with the lease also where node and
-guardian hang. hook_rules/virtual_address_timing.py decides what is due.
+A separate process is needed because a netlink request may wait for a network driver, and the guardian must
+never block. The process reads the lease board, so it removes the addresses at the end of the lease even if
+node and guardian hang. hook_rules/virtual_address_timing.py decides what is due.
 
-It ends when its socket does: the guardian has closed it, or has died. Exit status 0 means that the addresses
-are off this host. After any other end they may be there for a while, and the guardian starts the next one,
-which removes them if the lease is over. When it is told to, as the cluster is paused, it gives them a life
-without end, and ends with status `KEPT`.
+The process exits at the end of its socket's stream: the guardian has closed the socket, or has died. Exit
+status 0 means that the addresses are off this host. After any other exit they may remain for a while, and the
+guardian starts a new process, which removes them if the lease is over. In a pause the guardian tells the
+process to keep the addresses: it gives them a practically endless lifetime, and exits with status `KEPT`.
 
-Where the guardian has died, it waits a moment first: systemd kills it then too, and nobody tells the next
-leader anything until `after-stop` has started. So long the addresses stay, and clients have an answer.
+If the guardian has died, the process waits `KILLED_WITHIN_S` before it removes the addresses. Under systemd
+it is killed in that time, so the addresses stay and clients are served while the next leader waits for
+`after-stop`.
 """
 
 from __future__ import annotations
@@ -43,14 +44,14 @@ from raftctl.hook_rules.virtual_address_timing import (
 from raftctl.net.arp_and_ndp import Neighbours
 from raftctl.net.netlink import Gone, Link, Lost, Placed, RouteEvents, RouteSocket, is_running
 
-# How long another host may take to answer.
+# How long another host may take to answer a probe.
 _ANSWER_S = 0.03
 _LEFT_THERE = 1
 KEPT = 2
 _KEEP = b"k"
-# When the process is killed that was told to end.
+# The process is killed this long after it was told to end.
 END_NS = 2_000_000_000
-# systemd kills what is left of a service within a few ms of the death of its main process, if it is not busy.
+# systemd kills what is left of a service within a few ms of the death of its main process, unless it is busy.
 KILLED_WITHIN_S = 0.1
 _REASONS = {
     errno.EPERM: "the service lacks CAP_NET_ADMIN or CAP_NET_RAW; raftctl svcinstall writes a unit with both",
@@ -60,17 +61,17 @@ _REASONS = {
 
 def start(wanted: Sequence[VirtualAddress], left_ns: Callable[[], int], note: tuple[str, str] = NO_NOTE
           ) -> tuple[int, socket.socket]:
-    """Start the process; return its id, and the socket by which it speaks and is ended.
+    """Start the process; return its pid, and the socket over which it reports and is told to end.
 
     `left_ns`, called in that process, returns how many ns are left of the lease. `note`: path and text of the
     note of outgoing work to write. Raises `OSError`. Main thread.
     """
     def act(word: socket.socket) -> int:
-        # Nothing of the guardian may be closed later, when another file has its number.
+        # Otherwise the garbage collector could close a file of the guardian after its descriptor was reused.
         gc.freeze()
         os.closerange(3, word.fileno())
         os.closerange(word.fileno() + 1, max(map(int, os.listdir("/proc/self/fd"))) + 1)
-        # Sent by a node whose guardian has died; the end of the socket says so as well.
+        # A node whose guardian has died sends SIGTERM; the closed socket already tells this process so.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         # Nobody waits for the process that writes the note.
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -80,14 +81,13 @@ def start(wanted: Sequence[VirtualAddress], left_ns: Callable[[], int], note: tu
 
 
 class AddressProcess:
-    """The process, as the guardian's thread sees it. `on_news` gets each of its messages, of `ipc.ADDRESSES`.
-    """
+    """The guardian's handle on the process. `on_news` is called with each of its `ipc.ADDRESSES` messages."""
 
     start = staticmethod(start)
 
     def __init__(self, loop: Loop, wanted: Sequence[VirtualAddress], left_ns: Callable[[], int],
                  note: tuple[str, str], on_news: Callable[[dict[str, Any]], None]) -> None:
-        """Start it; raise `OSError`."""
+        """Start the process; raise `OSError`."""
         self._loop, self._on_news = loop, on_news
         self._killing = Timer()
         self._line = ipc.MessageReader(ipc.FROM_ADDRESS_PROCESS, "address process")
@@ -98,19 +98,19 @@ class AddressProcess:
     def _read(self) -> None:
         messages = ipc.receive_messages(self._word, self._line, [])
         if messages is None:
-            self._loop.forget(self._word)       # it has ended: `reap` is next
+            self._loop.forget(self._word)       # the process has exited; `reap` follows
         for message in messages or ():
             self._on_news(message)
 
     def end(self) -> None:
-        """Have it remove the addresses and end, within `END_NS`. Harmless when repeated."""
+        """Tell the process to remove the addresses and exit; kill it after `END_NS`. Idempotent."""
         if not self._killing.is_set:
             self._word.shutdown(socket.SHUT_WR)
             self._killing = self._loop.after(END_NS, self._kill)
 
     def keep(self) -> None:
-        """Have it leave the addresses on this host for good, and end with status `KEPT`."""
-        # It has ended, and `reap` is next; or it hangs, and has been told again and again.
+        """Tell the process to leave the addresses on this host for good, and to exit with status `KEPT`."""
+        # The process has exited, and `reap` follows; or it hangs, and repeated requests filled the socket.
         with contextlib.suppress(BrokenPipeError, ConnectionResetError, BlockingIOError):
             ipc.send_nowait(self._word, _KEEP)
 
@@ -118,9 +118,9 @@ class AddressProcess:
         os.kill(self.pid, signal.SIGKILL)
 
     def reap(self) -> int | None:
-        """Return its exit status, negative for a signal, None while it lives. One that is stopped is killed.
+        """Return the exit status (negative for a signal), None while the process lives; kill it if stopped.
 
-        Call `close` next, once it has ended.
+        Call `close` once the process has exited.
         """
         pid, status = os.waitpid(self.pid, os.WNOHANG | os.WUNTRACED)
         if pid and os.WIFSTOPPED(status):
@@ -129,7 +129,7 @@ class AddressProcess:
         return os.waitstatus_to_exitcode(status) if pid else None
 
     def close(self) -> None:
-        """Hear it no more. It removes the addresses and ends by itself, if it has not ended yet."""
+        """Close the socket. If the process still runs, it removes the addresses and exits by itself."""
         self._killing.cancel()
         self._loop.forget(self._word)
         self._word.close()
@@ -137,11 +137,11 @@ class AddressProcess:
 
 @contextlib.contextmanager
 def _deadline() -> Iterator[None]:
-    """Have the kernel end this process if what is done here takes longer than `SEND_LIMIT_NS`.
+    """Have SIGALRM kill this process if the `with` block takes longer than `SEND_LIMIT_NS`.
 
-    The kernel makes an address that it does not know, also by a renewal. A renewal that is decided under the
-    lease, and sent after a SIGSTOP, would bring the address back beside that of the next leader. As the
-    signal has its default action, a process that is stopped for longer never runs its next instruction.
+    A renewal creates the address if the kernel does not have it. So a renewal that is decided under the
+    lease, but sent after a SIGSTOP, would bring the address back while the next leader has it. SIGALRM has
+    its default action, so a process that was stopped for longer never runs its next instruction.
     """
     signal.setitimer(signal.ITIMER_REAL, SEND_LIMIT_NS / 1e9)
     try:
@@ -151,7 +151,7 @@ def _deadline() -> Iterator[None]:
 
 
 def _reason(number: int | None) -> str:
-    """Return an error of the kernel in words, with what to do where that is known."""
+    """Return an errno in words, with the remedy if one is known."""
     return _REASONS.get(number or 0) or os.strerror(number or 0).lower()
 
 
@@ -170,7 +170,7 @@ class _Renewal:
         self._placed: tuple[Placed, ...] = ()          # (): the devices have yet to be found
         self._cut: dict[int, None] = {}                # devices without a carrier, an ordered set
         self._others: dict[str, str] = {}
-        self._unheard = ""                             # why the wire could not be told or asked
+        self._unheard = ""                             # why announcing or probing failed
         self._told: dict[str, Any] = {}
         self._keeps = False
 
@@ -196,7 +196,7 @@ class _Renewal:
         return _LEFT_THERE if any(self._kernel.set(self._placed, KEPT_LIFE_S)) else KEPT
 
     def _write_note(self) -> None:
-        """Have the note written, once, by another process: the next renewal must not wait for a disk."""
+        """Write the note, once, in a child process: the next renewal must not wait for a disk."""
         (path, text), self._note = self._note, NO_NOTE
         own = process_groups.of(os.getpid())
         if path and not os.fork():
@@ -206,42 +206,43 @@ class _Renewal:
                 os._exit(0)
 
     def _wait(self, span_s: float) -> None:
-        """Wait. If the guardian ends this process, or is gone, that counts as the end of the lease."""
+        """Sleep for `span_s`. If the guardian writes, closes the socket or dies, treat the lease as over."""
         line = select.poll()
         line.register(self._word, select.POLLIN)
         for _, event in line.poll(1000 * span_s):
             with contextlib.suppress(ConnectionResetError):
                 self._keeps = self._word.recv(1) == _KEEP
-            if event & select.POLLHUP:          # closed on both ways: the guardian is gone
+            if event & select.POLLHUP:          # closed in both directions: the guardian is gone
                 time.sleep(KILLED_WITHIN_S)
             self._left_ns = lambda: 0
 
     def _prepare(self) -> tuple[bool, str]:
-        """Return whether to announce the addresses anew, and why they can't be set, "" if they can."""
+        """Return whether to announce the addresses again, and why they can't be set, "" if they can."""
         has_moved = self._has_moved()
         if self._placed or not self._left_ns():
             return has_moved, ""
-        self._neighbours.close()          # devices of the same names may be others
+        self._neighbours.close()          # a device may have been replaced under the same name
         try:
             placed = self._find_places()
             for device in {each.device: None for each in placed if each.is_in_network}:
-                # Else the end of the virtual address may take that of the host along.
+                # Otherwise removing the virtual address may also remove the host's own address.
                 self._kernel.promote_secondaries(device)
             self._wait_for_others(placed)
         except NoPlace as error:
             return False, str(error)
         except OSError as error:
             return False, f"{', '.join(self._names)}: {_reason(error.errno)}"
-        # Kept in a pause, in which the file gave them another device or prefix, they would stay for good.
+        # Remove addresses that were kept in a pause if their device or prefix has been reconfigured since:
+        # they would never expire.
         self._kernel.remove([each for each in self._find_ours() if each not in placed])
         self._placed = placed
-        # Of a device that has no carrier now, no event tells that it has lost it.
+        # Record the devices that already lack a carrier: no event will report that loss.
         self._cut.update((each.device, None) for each in placed
                          if not is_running(socket.if_indextoname(each.device)))
         return True, ""
 
     def _has_moved(self) -> bool:
-        """Read what has changed; return whether an address has gone, or its device has its carrier again."""
+        """Read netlink events; return whether an address has disappeared, or a carrier has come back."""
         has_moved = False
         for event in self._events.read():
             if isinstance(event, Lost) or (isinstance(event, Gone) and event.placed in self._placed):
@@ -267,9 +268,9 @@ class _Renewal:
         return [each.address for each in self._wanted]
 
     def _wait_for_others(self, placed: Sequence[Placed]) -> None:
-        """Wait while another host answers for an address: the kernel of a host that led may be late.
+        """Wait while another host answers for an address: the previous leader's kernel may be late.
 
-        After `ASK_LIMIT_NS` it is no such host, and the addresses are taken all the same.
+        A host that still answers after `ASK_LIMIT_NS` is no previous leader; the addresses are taken anyway.
         """
         until = clock.now().plus(ASK_LIMIT_NS)
         while True:
@@ -279,7 +280,7 @@ class _Renewal:
             self._wait(_ANSWER_S)
 
     def _problem_of(self, answers: Sequence[int]) -> str:
-        """Return what the kernel says against the addresses, "" for nothing; their devices may be others."""
+        """Return the kernel's first error, "" for none. After an error the devices are looked up again."""
         for placed, answer in zip(self._placed, answers):
             if answer:
                 self._placed = ()
@@ -287,14 +288,13 @@ class _Renewal:
         return ""
 
     def _speak(self, announcements: int) -> str:
-        """Announce each address so often, and ask who has it too; return why that fails, "" if it does not.
-        """
+        """Announce each address `announcements` times, and probe for other holders; return any error."""
         try:
             devices = _devices(self._placed)
             for address, device in list(devices.items()) * announcements:
                 self._neighbours.announce(device, address)
             others, self._others = self._others, self._neighbours.who_has(devices, _ANSWER_S)
-            # Who has heard another host takes it for the owner.
+            # Neighbours that heard the other host still take it for the owner, so announce again.
             for address in set(others).difference(self._others):
                 self._neighbours.announce(devices[address], address)
         except OSError as error:
@@ -302,18 +302,18 @@ class _Renewal:
         return ""
 
     def _tell(self, problem: str) -> None:
-        """Tell the guardian how things are, if that is news."""
+        """Send the state of the addresses to the guardian, if it has changed."""
         told = {"kind": ipc.ADDRESSES, "areHeld": bool(self._placed), "problem": problem,
                 "others": self._others}
-        # Where the guardian has just ended, the end of the socket is seen next.
+        # If the guardian has just exited, the send fails, and `_wait` sees the closed socket.
         if told != self._told and ipc.send_message(self._word, told, ipc.FROM_ADDRESS_PROCESS):
             self._told = told
 
     def _remove(self) -> int:
-        """Remove the addresses, also those that a former process has set; return the exit status."""
+        """Remove the addresses, also those that a previous process has set; return the exit status."""
         return _LEFT_THERE if any(self._kernel.remove(self._find_ours())) else 0
 
     def _find_ours(self) -> list[Placed]:
-        """Return where the addresses are on this host, set by this process or a former one."""
+        """Return where the addresses are on this host, set by this process or a previous one."""
         return [found.placed for found in self._kernel.addresses()
                 if found.placed.address in self._names and not found.is_permanent]

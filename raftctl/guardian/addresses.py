@@ -1,15 +1,15 @@
 """The virtual addresses of one node: when this host takes them, and when it gives them up (P6).
 
-They are the first to come and the last to go. They come when the node is LEADER and its takeover record is
-open; hooks and `lead` commands begin when they are there. In an orderly end they go when `follower` and the
-commands have ended, so that clients are disconnected by the application. The node has its lease until then.
-When the lease is over they go at once.
+The addresses are set first and removed last. They are set when the node is LEADER and its takeover record is
+open; only then do hooks and `lead` commands begin. In an orderly end they are removed after `follower` and
+the commands have ended, so that the application itself disconnects its clients; the node keeps its lease
+until then. When the lease is over they are removed at once.
 
-Another process sets, renews and removes them (guardian/address_process.py). It alone knows whether they are
-off: when it ends with status 0. After any other end another one is started, which goes on, or removes them.
+Another process sets, renews and removes them (guardian/address_process.py). Only its exit status 0 proves
+that they are off this host. After any other exit a new process is started, which renews or removes them.
 
-While the cluster is paused there is no such process. The last one has given them a life without end, and
-after the pause the next one takes them under the lease, or removes them.
+While the cluster is paused there is no such process. The last one has given the addresses a practically
+endless lifetime; after the pause a new one renews them under the lease, or removes them.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from raftctl.guardian.node_reports import NodeContext
 from raftctl.hook_rules.virtual_address_timing import in_words
 
 _NAME = "addresses"
-# Before the next process, which may find what the last one died of.
+# The delay before the process is restarted, as the cause of its death may persist.
 _AGAIN_NS = 100_000_000
-# Without its addresses for so long, a host counts as one whose `leader` hook has failed.
+# A host that can't set its addresses for this long counts as one whose `leader` hook has failed.
 _PATIENCE_NS = 3_000_000_000
 
 
 class HeldAddresses:
-    """The virtual addresses of one node, over all its processes. For the guardian's thread.
+    """The virtual addresses of one node, across its restarts. For the guardian's thread.
 
-    `on_off` is called each time they are off this host.
+    `on_off` is called each time the addresses have been removed from this host.
     """
 
     process_type = AddressProcess
@@ -53,10 +53,10 @@ class HeldAddresses:
         self._wanted, self._lease, self._work, self._on_off = node.virtual_addresses, lease, work, on_off
         # The term of the leadership for which they are held, and the note for its process.
         self._term, self._note = 0, NO_NOTE
-        # What is to be removed before any is taken.
+        # Leftover addresses, which must be removed before any address is set.
         self._left: tuple[VirtualAddress, ...] = ()
         self._process: AddressProcess | None = None
-        # In a pause: what a former run has left, None for nothing.
+        # In a pause: the addresses in the note of a previous run, None if there is nothing to clean up.
         self._noted: Sequence[str] | None = None
         # What `status` shows: since when (Unix time, s) all are here, and what is wrong with them.
         self._since = 0.0
@@ -66,12 +66,12 @@ class HeldAddresses:
 
     @property
     def are_off(self) -> bool:
-        """Is it sure that none is on this host?"""
+        """Is it certain that no virtual address is on this host?"""
         return self._work.addresses == OFF
 
     @property
     def longest_outgoing_ns(self) -> int:
-        """How many ns `outgoing` may take beside hooks and commands."""
+        """How many ns `outgoing` may take in addition to hooks and commands."""
         return 0 if self.are_off else 2 * END_NS
 
     def look(self) -> None:
@@ -93,12 +93,12 @@ class HeldAddresses:
             self._process.end()
 
     def _end_pause(self, *, leads: bool) -> None:
-        """Hold the kept addresses under the lease from now on, or remove what may be here."""
+        """After a pause: renew the kept addresses under the lease, or remove any that may be here."""
         noted, self._noted = self._noted, None
         are_kept = self._work.addresses == KEPT
         if are_kept:
             self._work.tell_addresses(RETURNING)
-        # The file may have changed in the pause.
+        # The configuration file may have changed in the pause.
         are_wanted = noted is None or set(noted) == {each.address for each in self._wanted}
         if are_kept and are_wanted and leads:
             self._term = self._lease.facts.term
@@ -107,10 +107,11 @@ class HeldAddresses:
             self.left_behind(noted or ())
 
     def left_behind(self, noted: Sequence[str], *, goes_on: bool = False, since: float = 0.0) -> None:
-        """Remove what a former run may have left here, after the pause if there is one.
+        """Remove the addresses that a previous run may have left here; in a pause, only once it has ended.
 
-        That is what it has `noted`, as the file may have changed since, and the own addresses, as it may have
-        had no time for a note. `goes_on`: as of `LeftOpen`; then they have been here `since` that Unix time.
+        Both the `noted` and the configured addresses are removed: the configuration may have changed since,
+        and that run may have died before it wrote its note. `goes_on`: see `LeftOpen`; if it is true, the
+        addresses have been here since the Unix time `since`.
         """
         if self._work.pause.is_on:
             self._noted = noted
@@ -118,7 +119,7 @@ class HeldAddresses:
                 self._since = since
                 self._work.tell_addresses(KEPT)
             return
-        # Of what is only removed, the prefix does not matter.
+        # The prefix does not matter for a removal.
         self._left = (*self._wanted, *(VirtualAddress(address, 0) for address in noted))
         if self._left:
             self._term = 0
@@ -129,7 +130,8 @@ class HeldAddresses:
     # --- the process
 
     def _start(self) -> None:
-        # Until it is told to keep them, a process that replaces one in a pause must not remove them.
+        # In a pause a restarted process gets a dummy lease, so that it does not remove the addresses before
+        # it is told to keep them.
         is_spared = self._work.pause.is_on and not self._left
         left_ns = (lambda: _AGAIN_NS) if is_spared else self._lease.reader(self._term)
         try:
@@ -144,7 +146,7 @@ class HeldAddresses:
 
     def _start_again(self) -> None:
         self._start()
-        # There was no process that could be told to remove them.
+        # The addresses may have become due for removal while there was no process to tell.
         self.look()
 
     def _take(self, told: dict[str, Any]) -> None:
@@ -201,12 +203,12 @@ class HeldAddresses:
         if self._since:
             self._reports.add_to_history("vip-ended", self._names)
         self._note, self._since, self._left = NO_NOTE, 0.0, ()
-        # A problem stays in sight until they are here.
+        # `status` keeps showing a problem until the addresses have been set.
         self._told = {**self._told, "others": {}}
         self._reports.send_soon(ipc.VIRTUAL_ADDRESSES)
         self._work.tell_addresses(OFF)
         self._on_off()
-        # Not now: the caller goes on with the ends of other processes.
+        # Deferred, because the caller still has other processes to reap.
         self._loop.after(0, self._lease.look)
 
     def _let_go(self) -> None:
@@ -216,7 +218,7 @@ class HeldAddresses:
             self._process = None
 
     def close(self) -> None:
-        """Have them removed, because the guardian ends. Their process needs no guardian for that."""
+        """Have the addresses removed, because the guardian exits. Their process does that on its own."""
         self._patience.cancel()
         self._let_go()
 

@@ -1,10 +1,10 @@
 """The application of this host under its takeover records: may it begin, does it run, has it ended (P6)?
 
 This module decides whether a `leader` hook, a `lead` command or the virtual addresses may begin. It owns the
-notes `outgoing`, `outgoing.lead` and `outgoing.vip` in the data directory: by them a later start knows of
-work that was left open. Child processes write and remove the notes, because the guardian must not wait for a
-disk. guardian/node_hooks.py runs the hooks, guardian/lead_commands.py the `lead` commands,
-guardian/addresses.py has the addresses; cluster/wait_for_former_application.py has the leader's side.
+*notes*, the files `outgoing`, `outgoing.lead` and `outgoing.vip` in the data directory, from which a later
+start learns of work that was left open. Child processes write and remove the notes, because the guardian must
+not wait for a disk. guardian/node_hooks.py runs the hooks, guardian/lead_commands.py the `lead` commands, and
+guardian/addresses.py manages the addresses; cluster/wait_for_former_application.py is the leader's side.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ from raftctl.hook_rules.virtual_address_timing import TAKEOVER_DELAY_NS
 _NOTES = ("outgoing", "outgoing.lead", "outgoing.vip")
 _REMOVE = ("/bin/sh", "-c", 'exec rm -f -- "$@"', "sh")
 
-# Where the virtual addresses are, as guardian/addresses.py says.
+# Where the virtual addresses are, as guardian/addresses.py reports.
 OFF = "off"                  # surely not on this host
 COMING = "coming"            # they may be here
 HERE = "here"                # all of them, under the lease
 KEPT = "kept"                # in a pause: here for good, without a lease
-RETURNING = "returning"      # as KEPT, but the pause is over: they have yet to be held under the lease, or go
+RETURNING = "returning"      # as KEPT, but after the pause: yet to be renewed under the lease, or removed
 
 
 class Note(NamedTuple):
@@ -61,7 +61,7 @@ class Note(NamedTuple):
     `index` and `term` are those of its takeover record; unreadable fields are 0 or "". `groups`: the process
     groups of the work. `led_with`: the `follower` hook that ends it, {} for none; None if that is not known.
     `addresses`: the virtual addresses that may be on this host. `begun_at`: when the work began, a Unix time
-    in s for people; 0 if that is not known.
+    in s, only for display; 0 if that is not known.
     """
 
     instance: str
@@ -89,7 +89,7 @@ def parse_note(text: str) -> Note:
                 number, begun = map(int, line.split())
                 found.append(Group(number, begun))
         except (ValueError, KeyError, TypeError):
-            continue        # even an unreadable note says that work was left open
+            continue        # even an unreadable note means that work was left open
     last = max(notes, key=lambda note: note.index, default=Note("", 0, 0))
     begun_at = min((note.begun_at for note in notes if note.index == last.index), default=0.0)
     return last._replace(groups=tuple(found), led_with=led_with, addresses=addresses, begun_at=begun_at)
@@ -116,9 +116,9 @@ def _write_follower(hook: Hook | None) -> dict[str, Any] | None:
 
 
 class LeftOpen(NamedTuple):
-    """Work that a former run left open. `names_record`: `note.index` is a record of this instance.
+    """Work that a previous run left open. `names_record`: `note.index` is a record of this instance.
 
-    `goes_on`: it may still run, as the cluster was paused and this host was not booted since.
+    `goes_on`: the work may still run, because the cluster was paused and this host has not rebooted since.
     """
 
     note: Note
@@ -133,11 +133,11 @@ def read_pause(message: dict[str, Any]) -> Noted | None:
 
 
 def end_left_open(message: dict[str, Any], log: logging.Logger) -> LeftOpen | None:
-    """Return the work that a former run left open, from the `opened` message of a node.
+    """Return the work that a previous run left open, from the `opened` message of a node.
 
-    Process groups that this run left are killed, unless the cluster was paused. Returns None if no work is
-    open, and also in a copy of a data directory, whose original may be leading now. If the directory came
-    from another host, its work is ended here, but no takeover record is closed.
+    Process groups that the previous run left are killed, unless the cluster was paused. Returns None if no
+    work is open, and also in a copy of a data directory, whose original may be leading now. If the directory
+    came from another host, its work is ended here, but no takeover record is closed.
     """
     same_lock, same_boot = message["sameLock"], message["sameBoot"]
     if message["note"] is None:
@@ -151,7 +151,7 @@ def end_left_open(message: dict[str, Any], log: logging.Logger) -> LeftOpen | No
     goes_on = same_boot and pause is not None and pause.is_whole
     for group in () if pause else note.groups:
         if process_groups.is_led(group):
-            # Guardian and node of that run were killed. KILL without TERM: its time limit is long over.
+            # Guardian and node of that run were killed. No TERM first: the time limit is long over.
             log.warning("process group %d has outlived its guardian and is killed", group.number)
             process_groups.end(group, signal.SIGKILL)
     # On another host the path of the `follower` hook may lead to no script, or to another one.
@@ -165,9 +165,9 @@ def kill_ns(takeover_delay_ns: int) -> int:
 
 
 def patience_ns(node: NodeConfig) -> int:
-    """Return how long the application may take to end while this host has the lease: as a `follower` script.
+    """Return how long the application may take to end under the lease: as long as a `follower` script.
 
-    No other node can lead before, so nobody waits but who has asked for the move.
+    No other node can lead during the lease, so only the client that asked for the hand-over has to wait.
     """
     follower = dict(node.events).get(FOLLOWER_HOOK)
     return max(follower.timeout_ns if follower else HOOK_TIMEOUT_NS, kill_ns(node.takeover_delay_ns))
@@ -193,7 +193,7 @@ def limit_ns(hooks: Mapping[str, Hook]) -> int:
 
 
 class OutgoingWork:
-    """The outgoing work of one node, over all its processes. For the guardian's thread."""
+    """The outgoing work of one node, across its restarts. For the guardian's thread."""
 
     pause_type = HostPause
 
@@ -211,11 +211,12 @@ class OutgoingWork:
         # The hooks of the leadership whose work is open, if known. A reload may have changed `_hooks` since.
         self._led_with: Mapping[str, Hook] | None = None
         self._instance = ""
-        # Takeover records by their log index, 0 for none. Last: the newest that the node has reported; own:
-        # the same, but only while the node leads; open: whose work is open; ended: it and all earlier ones.
+        # Takeover records by their log index, 0 for none. `_last_record`: the newest that the node has
+        # reported. `_own_record`: the same, but only while the node leads. `_open_record`: the one whose work
+        # is open. `_ended_record`: the work of this one and of all earlier ones has ended.
         self._last_record = self._own_record = self._open_record = self._ended_record = 0
         self._record_allows_processes = False
-        # Does the node stop, or has it ended for good? Then nothing begins any more.
+        # Whether the node is stopping, or has exited for good. Then no work begins any more.
         self.stops = False
         self._state = NONE      # state of the hooks' work: NONE, OPEN or FAILED
         self._begun, self._begun_well, self._ends = 0, True, 0
@@ -224,16 +225,16 @@ class OutgoingWork:
         # `lead` commands: how many there are, how many of them run, and how long they may take to end.
         self._commands, self._running_commands, self._commands_limit_ns = 0, 0, commands_limit_ns(node)
         self._hooks_go_out = self._commands_go_out = self._hook_runs = False
-        self._is_given_up = False       # then nobody is to wait for it any more
-        # As `LeadCommands` knows: has each `raftctl lead` heard of a pause, or of its end?
+        self._is_given_up = False       # then no GOES_ON asks the peers to wait
+        # Set by `LeadCommands`: does each `raftctl lead` know whether the cluster is paused?
         self.do_commands_know_pause: Callable[[], bool] = lambda: True
         self.addresses = OFF
         self._wanted_addresses = [each.address for each in node.virtual_addresses]
-        # How long the kernel may take to remove them, 0 for none.
+        # How long the kernel may take to remove the addresses, 0 if there are none.
         self._addresses_last_ns = TAKEOVER_DELAY_NS if self._wanted_addresses else 0
 
     def left_behind(self, note: Note, *, names_record: bool) -> None:
-        """Take over the open work of `note`, which a former run left. See `LeftOpen` for `names_record`."""
+        """Take over the open work in `note`, left by a previous run. See `LeftOpen` for `names_record`."""
         self._state, self._led_with = OPEN, note.led_with
         self._begun = note.index if self.pause.is_on else 0
         self._open_record = note.index if names_record else 0
@@ -251,8 +252,8 @@ class OutgoingWork:
 
     def message(self) -> dict[str, Any]:
         """Return the fields of a `work` message to the node."""
-        # A record of a former run, which no node has reported to this guardian, is continued after a pause
-        # alone.
+        # A previous run's record that no node has reported to this guardian can only be continued after a
+        # pause. Otherwise its index is reported as 0, which means unknown.
         is_known = self._open_record <= self._last_record or self.pause.is_on
         index = self._open_record if is_known else 0
         hooks = self._hooks if self._state == NONE or self._led_with is None else self._led_with
@@ -268,7 +269,7 @@ class OutgoingWork:
 
     @property
     def _has_begun(self) -> bool:
-        """Has the application of an open record, if there is one, begun well, and not ended since?"""
+        """Has the application of the open record started successfully and not ended? True without one."""
         has_ended = self._hooks_go_out or (self._state != OPEN and LEADER_HOOK in self._hooks)
         return self._open_record == 0 or (
             self._begun_well and self._begun == self._open_record and not has_ended)
@@ -288,8 +289,7 @@ class OutgoingWork:
     # --- records
 
     def leads(self, index: int, *, allows_processes: bool) -> None:
-        """Note that the node leads, and that its record `index` is open, at least for addresses (0: not yet).
-        """
+        """Note that the node leads, with the record `index` open at least for addresses (0: none yet)."""
         self._record_allows_processes = allows_processes
         self._last_record = max(self._last_record, index)
         # The node may be LEADER before its record is open. An older record does not allow new work.
@@ -344,9 +344,10 @@ class OutgoingWork:
         return self._path, note
 
     def _note(self, term: int, **more: Any) -> str:
-        """Make the last reported record the open one, and return the JSON line for it in a note.
+        """Make the last reported record the open one, and return its JSON line for a note.
 
-        Tell the node only then that work is open: without a record, a leader takes it for a former run's.
+        Report open work to the node only after this call: a leader attributes work without a record to a
+        previous run.
         """
         self._open_record = self._last_record
         note = {"instance": self._instance, "index": self._open_record, "term": term, "at": time.time(),
@@ -370,7 +371,7 @@ class OutgoingWork:
             return
         self._state = NONE
         if self._is_running:
-            self._tell()        # the last command, or the end of the addresses, will end the record
+            self._tell()        # the last command to end, or the removal of the addresses, ends the record
         else:
             self._end_record()
 
@@ -403,7 +404,7 @@ class OutgoingWork:
         return self._commands_path, "\n".join((self._note(term), *lines, ""))
 
     def lapse(self) -> None:
-        """End the record if nothing runs under it, as the lease is over. A hung node never reports that.
+        """End the record if nothing runs under it, as the lease is over; a hung node never reports that.
 
         If the node gets a new lease in the same term, it opens another record.
         """
@@ -424,7 +425,7 @@ class OutgoingWork:
 
     @property
     def has_ended_but_for_addresses(self) -> bool:
-        """Is all over that the addresses have to wait for? They are the last to go."""
+        """Have hooks and `lead` commands ended? The addresses are removed only after them."""
         return self._state != OPEN and not self._running_commands
 
     def begin_addresses(self, term: int) -> tuple[str, str]:
@@ -441,23 +442,24 @@ class OutgoingWork:
         self._tell()
 
     def tell_pause(self, index: int, *, is_on: bool) -> None:
-        """As `HostPause.tell`."""
+        """Call `HostPause.tell`, and report to the node if the pause, or its end, is carried out now."""
         if self.pause.tell(index, is_on=is_on):
             self._tell()
 
     @property
     def _has_carried_out_pause(self) -> bool:
-        # Who hears of the pause takes the application for running, or for ended: not for something between.
+        # Not while a hook runs or is being ended: the receiver of this report assumes that the application is
+        # either fully running or fully stopped.
         if self._hook_runs or self._hooks_go_out:
             return False
-        # RETURNING ones outlive a guardian that ends before the next process has them under the lease.
+        # RETURNING addresses would stay for good if the guardian exited before a new process renews them.
         as_told = (OFF, KEPT) if self.pause.is_on else (OFF, COMING, HERE)
         return self.addresses in as_told and self.do_commands_know_pause()
 
     # --- GOES_ON messages to the peers
 
     def watch(self, *, is_outgoing: bool, runs: bool = False) -> None:
-        """Tell the peers at intervals that work still ends here, while hooks do so (`is_outgoing`).
+        """Send GOES_ON to the peers at intervals while the hooks end the application (`is_outgoing`).
 
         `runs`: the `leader` or the `follower` hook runs now.
         """
@@ -484,7 +486,7 @@ class OutgoingWork:
 
     def _remove(self) -> None:
         if self._remover:
-            return          # it removes all notes, and no note is written before it has ended
+            return          # the running remover deletes all notes, and none is written until it exits
         try:
             self._remover = subprocess.Popen([*_REMOVE, *self._paths], stdin=subprocess.DEVNULL)
         except OSError as error:
@@ -509,6 +511,6 @@ class OutgoingWork:
         return True
 
     def close(self) -> None:
-        """Say GOES_ON no more, because the work was killed, or the guardian ends."""
+        """Stop sending GOES_ON, because the work was killed, or the guardian exits."""
         self._is_given_up = True
         self._watch()

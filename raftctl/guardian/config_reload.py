@@ -1,8 +1,8 @@
-"""Reads the configuration again after SIGHUP; config/reloadable_keys.py says what of it takes effect then.
+"""Reads the configuration again after SIGHUP; config/reloadable_keys.py lists the keys that take effect.
 
 The guardian must not wait for a disk, so a thread reads and checks the file, and opens the log files that it
 names. The loop then gets a `Fresh`, or one line that names the problem; so a file is applied as a whole or
-not at all. There is only one reading at a time, even if it hangs. guardian/guardian.py and
+not at all. Only one read runs at a time, even if it hangs. guardian/guardian.py and
 guardian/node_supervisor.py apply the changes.
 """
 
@@ -23,8 +23,11 @@ DEADLINE_NS = 10_000_000_000
 
 
 class Fresh(NamedTuple):
-    """A configuration without errors. `opened`: descriptors of the newly opened log files, the guardian's
-    first, then one for each node; None where the file is the same as before."""
+    """A configuration without errors.
+
+    `opened`: descriptors of the newly opened log files, the guardian's first, then one for each node; None if
+    the file is the same as before.
+    """
 
     loaded: Loaded
     nodes: tuple[NodeConfig, ...]
@@ -32,10 +35,10 @@ class Fresh(NamedTuple):
 
 
 class ConfigReload:
-    """Reads the file once for each `begin`; requests during a reading cause one more after it. Loop's thread.
+    """Reads the file once for each `begin`; requests during a read cause one more read. Loop's thread.
 
-    `done(fresh, problem)` is called after each reading with one of the two. It is also called at once for a
-    request that comes while an earlier reading, past its deadline, still hangs.
+    `done(fresh, problem)` is called after each read, with either a configuration or a problem. It is also
+    called at once for a request that arrives while an earlier read still hangs past its deadline.
     """
 
     def __init__(self, loop: Loop, loaded: Loaded, nodes: Sequence[NodeConfig],
@@ -43,7 +46,7 @@ class ConfigReload:
         self._loop, self._path, self._done = loop, loaded.path, done
         self._nodes = tuple(nodes)
         self._log_files = [loaded.log_file, *(node.log_file for node in nodes)]
-        # `_is_reading`: a thread reads the file. `_deadline` is not set once that thread is too late.
+        # `_is_reading`: a thread reads the file. `_deadline` is unset once that thread has timed out.
         self._is_reading = self._again = False
         self._deadline = Timer()
 

@@ -20,7 +20,7 @@ _OTHERS_S = 60.0
 
 
 def fork_if_pid_1() -> None:
-    """Return in a child if this is process 1, which stays as init and exits with the status of the child.
+    """If this is process 1, fork and return in the child; the parent is init, and exits with its status.
 
     Main thread, before any other thread exists.
     """

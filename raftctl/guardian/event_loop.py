@@ -35,7 +35,7 @@ class Timer:
 
     @property
     def is_set(self) -> bool:
-        """Has it yet to fire?"""
+        """Is the timer still pending?"""
         return self._callback is not None
 
     def cancel(self) -> None:
@@ -70,7 +70,7 @@ class Loop:
         return time.monotonic_ns()
 
     def watch(self, source: Any, events: int, callback: Callable[[], None]) -> None:
-        """From now on call only `callback` when `source`, a descriptor or object with one, is ready."""
+        """Call `callback` when `source` (descriptor or file object) is ready; replace any earlier watch."""
         if self.is_watched(source):
             self._selector.modify(source, events, callback)
         else:
@@ -94,8 +94,9 @@ class Loop:
         return self.at(self.now() + span_ns, callback)
 
     def in_thread(self, name: str, call: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
-        """Run `call` in a new thread, then `on_done` with its result in the loop, which also raises its
-        exception. Raises `RuntimeError` if no thread can be made. The end of the process ends the thread.
+        """Run `call` in a new daemon thread, then `on_done` with its result in the loop.
+
+        An exception of `call` is raised in the loop. Raises `RuntimeError` if no thread can be created.
         """
         def work() -> None:
             try:
@@ -113,7 +114,7 @@ class Loop:
         self._former_wakeup = signal.set_wakeup_fd(self._wake_out.fileno(), warn_on_full_buffer=False)
         for number in numbers:
             self._former[number] = signal.signal(number, self._note)
-        # The parent may have blocked signals, which is inherited: the end of a hook would go unnoticed.
+        # The signal mask is inherited; if the parent blocked SIGCHLD, the end of a hook would go unnoticed.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, self._former)
 
     def _note(self, number: int, frame: Any) -> None:
@@ -153,7 +154,7 @@ class Loop:
         return max(0, self._timers[0][0] - self.now()) / 1e9
 
     def close(self) -> None:
-        """Restore the former signal handlers and drop all watches and timers."""
+        """Restore the previous signal handlers and drop all watches and timers."""
         if self._former:
             for number, handler in self._former.items():
                 signal.signal(number, handler)

@@ -1,11 +1,11 @@
 """The fence hook of one node: it switches off the silent host for whose application a new leader waits (P6).
 
 The node names that host (`ipc.FENCE`), as cluster/wait_for_former_application.py decides. Exit status 0 means
-that the host is surely off, and the node then takes its application for ended (`ipc.FENCED`). A script that
-fails runs again, after pauses that grow.
+that the host is certainly off, and the node then treats that host's application as ended (`ipc.FENCED`). A
+script that fails is retried, with growing pauses.
 
-Switching a host off can't be taken back, and that host may lead again soon. So the script begins under the
-lease of this node alone, and is killed at once when that lease ends or the host has spoken: a deposed leader
+Switching a host off can't be undone, and that host may lead again soon. So the script begins only under this
+node's lease, and is killed at once when the lease ends or the host shows a sign of life: a deposed leader
 must not switch off its successor.
 """
 
@@ -22,12 +22,12 @@ from raftctl.guardian.lease_watch import LAPSED, LeaseWatch
 from raftctl.guardian.node_reports import NodeContext
 
 EVENT = "fence"
-# From one look to the next while the board does not show the lease yet.
+# The polling interval while the board does not show the lease yet.
 _POLL_NS = 50_000_000
 
 
 class Target(NamedTuple):
-    """The host to be off, for the leader of `term`. `record`: its takeover record, 0 where there is none."""
+    """The host to switch off for the leader of `term`. `record`: its takeover record; 0: no such host."""
 
     term: int = 0
     record: int = 0
@@ -36,13 +36,13 @@ class Target(NamedTuple):
 
 
 class Fence:
-    """The fence hook of one node, over all its processes. For the guardian's thread."""
+    """The fence hook of one node, across its restarts. For the guardian's thread."""
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch) -> None:
         self._loop, self._reports, self._lease, self._hook = context.loop, context.reports, lease, node.fence
         self.runner = HookRunner(context, node, EVENT, self._ended)
         self._target = Target()
-        self._running: Target | None = None         # for which the present script was begun
+        self._running: Target | None = None         # the target of the running script
         self._pause_ns = self._not_before_ns = 0
         self._timer = Timer()
         # How the last script ended: fields of `ipc.FENCED`.
@@ -55,7 +55,7 @@ class Fence:
         self._aim(Target(*(message[name] for name in Target._fields)))
 
     def end(self) -> None:
-        """Kill the script, as the node's process has ended. To be called before anybody hears of that end."""
+        """Kill the script, as the node's process has exited. Call this before the peers learn of that."""
         self._aim(Target())
 
     def _aim(self, target: Target) -> None:
@@ -64,7 +64,7 @@ class Fence:
             self._look()
 
     def reload(self, node: NodeConfig) -> None:
-        """Use the fence hook of `node` from now on, at once where the former one has failed."""
+        """Use the fence hook of `node` from now on; a pending retry runs at once."""
         self._hook, self._pause_ns, self._not_before_ns = node.fence, 0, 0
         self._look()
 
@@ -72,7 +72,7 @@ class Fence:
         return self._lease.reader(self._target.term)() if self._target.record else 0
 
     def _look(self) -> None:
-        """Begin the script, let it go on, or kill it, as lease and target demand."""
+        """Start the script, leave it running, or kill it, as lease and target demand."""
         self._timer.cancel()
         left_ns = self._left_ns()
         if self._running:
@@ -95,7 +95,7 @@ class Fence:
     def _run(self) -> None:
         target = self._running = self._target
         facts = self._lease.reported._replace(member=target.member, reason=target.reason)
-        # The process looks at the shared lease board again when all that may wait for a disk is done.
+        # The script's process checks the lease board again after all steps that may wait for a disk.
         self.runner.run(EVENT, facts, self._hook, 1, may_begin=lambda: self._left_ns() > 0)
         self._timer = self._loop.after(self._left_ns(), self._look)
 

@@ -1,9 +1,10 @@
 """A daemon that runs as root trusts only files that nobody but root can write.
 
-Anybody who can write its configuration, secrets, program or scripts becomes root at the next start, and who
-can write the data changes the store. `why_untrusted` is the rule for all of them. `svcinstall`, a service and
-its reload refuse an untrusted file; a start by hand, as from a checkout in a home directory, only warns. An
-untrusted script does not stop a service: the node starts and votes, and refuses to run that script.
+Anybody who can write its configuration, secrets, program or scripts becomes root at the next start, and
+anybody who can write the data can change the store. `why_untrusted` is the rule for all of them.
+`svcinstall`, a service and its reload refuse an untrusted file; a start by hand, as from a checkout in a home
+directory, only warns. An untrusted script does not stop a service: the node starts and votes, and refuses to
+run that script.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ def untrusted_scripts(loaded: Loaded) -> list[str]:
 
 
 def require_trusted(loaded: Loaded, program: Sequence[str] = ()) -> list[str]:
-    """Return the `faults`; in a service, raise `UsageError` for the first. Only root has any."""
+    """Return the `faults` ([] unless run as root); in a service, raise `UsageError` for the first."""
     found = faults(loaded, program) if os.geteuid() == 0 else []
     if found and is_service(os.environ):
         raise UsageError(found[0])
@@ -140,13 +141,13 @@ def _data_files(folder: str) -> Iterator[str]:
 
 
 def _first_fault(paths: Iterable[str], folder: str = "") -> str:
-    """Return the first fault with its mend, "" for none. The data directory `folder` is mended as a whole."""
+    """Return the first fault and its remedy, "" for none. A data directory `folder` is fixed as a whole."""
     seen: set[str] = set()
     for path in paths:
         try:
             why = why_untrusted(path, 0, seen)
         except FileNotFoundError:
-            continue                # a temporary file of a Python that writes its cache of modules
+            continue                # a temporary file, while Python writes its bytecode cache
         except OSError as error:
             raise UsageError(f"{path}: {reason(error)}") from None
         if why:

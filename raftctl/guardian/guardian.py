@@ -1,9 +1,9 @@
-"""The guardian, foreground process of `start`: keeps nodes alive, runs their hooks, vouches for their death.
+"""The guardian, foreground process of `start`: restarts nodes, runs their hooks, and reports their death.
 
 This module owns signals, the log targets and the exit status; guardian/node_supervisor.py does the work for
-each node, and guardian/systemd_notify.py tells systemd of it. All of that runs in the main thread, which
-waits only in guardian/event_loop.py. Other threads read the configuration and the scripts, as a file system
-may hang.
+each node, and guardian/systemd_notify.py reports to systemd. All of that runs in the main thread, which waits
+only in guardian/event_loop.py. Other threads read the configuration and the scripts, as a file system may
+hang.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ def run(
     message of a node after the guardian has handled it, with the "pid" of the node, and `{"kind": "ended",
     "status": n}` for each end of a node process; it must not block. SIGTERM and SIGINT stop all nodes in
     order, a second one kills what still runs. SIGHUP reopens the log files and reads the configuration again;
-    if the terminal has hung up, it stops. Raises `UsageError`, before anything starts, when a log file can't
-    be opened. Guardian, nodes and hooks work in "/", so that the folder of the start can be unmounted.
+    if the terminal has hung up, SIGHUP stops the nodes instead. Raises `UsageError`, before anything starts,
+    when a log file can't be opened. Guardian, nodes and hooks work in "/", so that the folder in which they
+    were started can be unmounted.
     """
     os.chdir("/")
     logs: list[Logs] = []
@@ -184,7 +185,7 @@ class Guardian:
     def _changed(self) -> None:
         self._status.tell_changes()
         left = [node for node in self._nodes if node.given_up is None]
-        # All nodes have been given up: the guardian ends with their status (units don't restart 2 and 74).
+        # All nodes have been given up: exit with their status (systemd does not restart after 2 or 74).
         if not left and not self._stopping:
             self._exit_status = max(node.given_up or DONE for node in self._nodes)
 

@@ -1,8 +1,8 @@
 """Runs the health check of one node at every interval, and kills a run at its time limit.
 
-hook_rules/health_verdict.py decides what the results say of the host; guardian/hook_process.py has the
-process. The check continues while the node restarts, until the node is stopped. Runs never overlap: one that
-KILL does not end (a dead file system) counts as a failed run in every interval.
+hook_rules/health_verdict.py turns the results into a verdict on the host; guardian/hook_process.py runs the
+process. The check continues while the node restarts, until the node is stopped. Runs never overlap: a run
+that survives KILL (on a dead file system) counts as a failed run in every interval.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ class HealthCheck:
         self._counts = False            # whether the exit status of this process is a result
         self._next_at = 0               # when the next run is due, if the present one has ended by then
         self._runs_on = False
-        # The end of the process's time; once it is killed, when it counts as failed again; then the next run.
+        # Fires at the run's time limit; after KILL, when the next failure is counted; between runs, when the
+        # next one is due.
         self._timer = Timer()
         context.reports.add(ipc.CHECK, lambda: health_verdict.override(self.checked, hooks.stuck)._asdict())
 
@@ -66,7 +67,7 @@ class HealthCheck:
             return
         self._set_checked(health_verdict.after_change(self.checked, time.time()))
         if self._runs_on and self._process:
-            self._next_at = 0           # as soon as it has ended
+            self._next_at = 0           # the next run begins as soon as the killed one has exited
             self._wait_for_end()
         elif self._runs_on:
             self._begin()

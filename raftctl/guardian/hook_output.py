@@ -56,7 +56,8 @@ class Output:
         gained = (now_ns - self._looked_ns) * _BYTES_A_SECOND // SECOND
         if gained:
             self._may_log_bytes, self._looked_ns = min(self._may_log_bytes + gained, _BURST_BYTES), now_ns
-        # After a gap it waits for a second's worth of bytes, so that several lines in a row are logged.
+        # After dropping lines, wait for a second's worth of budget, so that several lines in a row are
+        # logged.
         if self._may_log_bytes < (_BYTES_A_SECOND if self._left_out else len(line) + _HEAD):
             self._left_out, self._newest = self._left_out + 1, line
             return

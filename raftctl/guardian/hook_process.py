@@ -39,7 +39,7 @@ from raftctl.guardian.start_and_stop_services import ACTIONS, Due
 from raftctl.hook_rules.health_verdict import Stuck
 from raftctl.hook_rules.hook_order_and_retries import Facts
 
-# The time between TERM and KILL for a hook, and for all else that the guardian ends without hurry.
+# The time between TERM and KILL for a hook, and for all else that the guardian ends gracefully.
 GRACE_NS = 2_000_000_000
 
 # --- the process
@@ -54,7 +54,7 @@ _IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 
 
 def complain(text: str) -> None:
-    """Write a line to standard error. `sys.stderr` may be locked for ever by a thread that the fork lacks."""
+    """Write a line to standard error. After a fork, the lock of `sys.stderr` may be held for ever."""
     os.write(2, f"{text}\n".encode("utf-8", "backslashreplace"))
 
 
@@ -73,10 +73,9 @@ def launch(argv: Sequence[str], note: tuple[str, str] = NO_NOTE,
     """Execute the hook `argv` in this process; if that fails, print the reason and return an exit status.
 
     `note` is a path and a text. The text, with a line that names this process, is synced to that file before
-    the script runs. `may_begin` is called last, because the steps before it may wait for a disk.
-    Instead of a script, `argv` may begin with one of `start_and_stop_services.ACTIONS`, which is carried out
-    here. One that ends units kills them at `kill_at`, in ns of CLOCK_MONOTONIC, which is asked again and
-    again.
+    the script runs. `may_begin` is called last, because the steps before it may wait for a disk. Instead of a
+    script, `argv` may begin with one of `start_and_stop_services.ACTIONS`, which is carried out here. An
+    action that stops units polls `kill_at()`, and kills them at that time (ns of CLOCK_MONOTONIC).
     """
     (path, text), (script, *arguments) = note, argv
     own = process_groups.of(os.getpid())
@@ -116,7 +115,7 @@ def fork(act: Callable[[socket.socket], int], *, keeps_ignored: bool = False) ->
     ignored = [number for number in _SIGNALS if signal.getsignal(number) == signal.SIG_IGN
                and number not in _IGNORED_BY_PYTHON]
     ours, theirs = socket.socketpair()
-    # Signals stay blocked until the child has removed our handlers, else one could get lost.
+    # Signals stay blocked until the child has removed our handlers, so that no signal is lost.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
         pid = os.fork()
@@ -175,7 +174,7 @@ class Forked:
 
         self.pid, ours = fork(run)
         with ours:
-            # The stream ends when the child has closed inherited descriptors. It can't hang before.
+            # The stream ends when the child has closed inherited descriptors. Nothing before that can hang.
             ours.recv(1)
 
     def poll(self) -> int | None:
@@ -197,8 +196,8 @@ _OPEN_OUTPUTS_LIMIT = 16
 class Outcome(NamedTuple):
     """How a hook ended. `text` is for people: `status 1`, `signal 9 (SIGKILL), time limit of 30 s`.
 
-    `line` is the last line of its output, as `status` shows it. `has_begun` False: there was no process for
-    it, as this host is out of memory, processes or descriptors.
+    `line` is the last line of its output, as `status` shows it. `has_begun` False: its process could not be
+    created, as this host is out of memory, processes or descriptors.
     """
 
     succeeded: bool
@@ -225,10 +224,10 @@ def exit_text(returncode: int) -> str:
 
 
 class HookProcess:
-    """One run of a hook script. `on_end` is called once, from the loop or `reap`, also where none starts.
+    """One run of a hook script. `on_end` is called once, from the loop or `reap`, even if it can't start.
 
-    `on_stuck` is called if the process survives KILL; then `on_end` may never be called. `line` is that of
-    `Outcome`, so far.
+    `on_stuck` is called if the process survives KILL; then `on_end` may never be called. `line` is the last
+    line of output so far, as in `Outcome`.
     """
 
     def __init__(self, loop: Loop, on_line: Callable[[str], None], on_end: Callable[[Outcome], None],
@@ -249,7 +248,7 @@ class HookProcess:
     ) -> None:
         """Start `script` in a session of its own, with the JSON of `told` on standard input.
 
-        With `timeout_ns` None the caller enforces the time limit. See `launch` for what stands behind it.
+        With `timeout_ns` None the caller enforces the time limit. See `launch` for the remaining arguments.
         """
         def become() -> int:
             os.environ.clear()
@@ -289,7 +288,7 @@ class HookProcess:
         return self._process.pid if self._process else None
 
     def end(self, why: str) -> None:
-        """Send TERM to the group, and KILL 2 s later; `why` joins the outcome. Harmless when repeated."""
+        """Send TERM to the group, and KILL 2 s later; `why` is added to the outcome. Idempotent."""
         self._terminate(why, GRACE_NS)
 
     def kill(self, why: str) -> None:
@@ -347,7 +346,7 @@ class HookProcess:
             self._termination.cancel()
 
     def abandon(self) -> None:
-        """Kill the group and call nobody back, because the guardian ends."""
+        """Kill the group without any callback, because the guardian ends."""
         if not self._is_over and self._process:
             self._settle()
             process_groups.end(Group(self.pid, 0), signal.SIGKILL)

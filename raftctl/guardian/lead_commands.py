@@ -1,34 +1,37 @@
 """The `lead` commands of one node: admits them, lets them begin, and ends them in time (P6).
 
-CMD is the program that `raftctl lead CMD` runs. That command (cli/lead.py) and the guardian talk by the
-messages in ipc.py. `raftctl lead` connects and waits. When this node leads, PREPARE asks it for a process;
-it forks one and offers that (OFFER), and at GO that process executes CMD. guardian/lead_process.py has one
-connection, and its process group. `LeadCommands` owns their socket and their number, and has the note
-`outgoing.lead` written, which guardian/application_end.py makes. The invariants, in the order of time:
+CMD is the program that `raftctl lead CMD` runs. `raftctl lead` (cli/lead.py) and the guardian exchange the
+messages in ipc.py. `raftctl lead` connects and waits. When this node leads, PREPARE asks it for a process; it
+forks one and offers that (OFFER), and at GO that process executes CMD. guardian/lead_process.py handles one
+connection and its process group. `LeadCommands` owns the listening socket, limits the number of commands, and
+has a child process write the note `outgoing.lead`, whose text guardian/application_end.py builds. The
+invariants, in the order of time:
 
 1. CMD begins only after the message GO, which is sent once for each offer. The guardian sends it only if, at
    that instant, the lease board shows the lease of the term in which the node is LEADER, the takeover record
    is open, and no stop has begun.
 2. Before GO, the process group of CMD is on the board and, synced, in `outgoing.lead`. So if the guardian
    dies, the node ends the group; if both die, `after-stop` or the next start does.
-3. The takeover record stays open until the group is empty, so that no successor starts before (P6).
+3. The takeover record stays open until the group is empty, so that no successor starts earlier (P6).
 4. When the node is LEADER no more, or in another term, TERM goes to the group at once. KILL follows after
    `patience_ns`, and at the latest 0.8 × `takeover delay` after the end of the lease. This needs neither the
    node nor `raftctl lead`. The end of the connection ends the group too.
-5. No command begins while a group is left whose `raftctl lead` was killed. A service manager restarts that
-   at once, and the same program would run twice on this host.
+5. No command begins while a group is left whose `raftctl lead` was killed. A service manager restarts
+   `raftctl lead` at once, and the same program would run twice on this host.
 6. There are at most LIMIT commands. Nothing here blocks, and a refused client costs one accept.
 
 While the cluster is paused (guardian/pause_note.py), only the last sentence of 4 holds, and besides:
 
-7. The guardian sends no PREPARE. When it ends, `raftctl lead` keeps its CMD, and connects to the next
-   guardian. That finds the groups in `outgoing.lead`, and the `raftctl lead` of each by its parent process.
-8. `raftctl lead` keeps CMD only as long as it was told PAUSE last. The pause counts as carried out when each
-   CMD that had been asked for has begun, and its `raftctl lead` has heard. The end of the pause counts when
-   each has heard of that, or its group is empty: until then no silence of this host means that CMD has ended.
+7. The guardian sends no PREPARE. When the guardian exits, `raftctl lead` keeps its CMD and connects to the
+   next guardian, which finds the groups in `outgoing.lead`, and recognises each `raftctl lead` as the parent
+   of its CMD.
+8. `raftctl lead` keeps CMD only if the last PAUSE message said that the pause is on. The pause counts as
+   carried out when each CMD that PREPARE had asked for has begun, and its `raftctl lead` has been told. The
+   end of the pause counts when each `raftctl lead` has been told of it, or its group is empty: until then,
+   silence from this host does not mean that CMD has ended.
 
-A message needs no answer: once sent, it is in the socket of `raftctl lead`, which reads it before the end of
-the connection.
+A message needs no acknowledgement: once sent, it is in the socket of `raftctl lead`, which reads it before
+the end of the connection.
 """
 
 from __future__ import annotations
@@ -62,9 +65,9 @@ from raftctl.guardian.node_reports import NodeContext
 from raftctl.hook_rules.health_verdict import Stuck
 from raftctl.net import permissions
 
-# Why no command runs any more.
+# The reason that commands are given when the node stops.
 STOPS = "this node stops"
-# Cron begins many in the same second. Each needs one of the places on the lease board.
+# The most commands at a time. Cron starts many in the same second, and each needs a place on the lease board.
 LIMIT = 32
 _ACCEPT_AGAIN_NS = 5_000_000_000
 _ACCEPTS_A_TURN = 16
@@ -89,7 +92,8 @@ class LeadCommands:
         self._names: dict[LeadProcess, str] = {}
         self._note = ("", "")             # path and text of `outgoing.lead`
         self._note_writer: Forked | None = None
-        # Commands that wait for the present writer. One that ends meanwhile is dropped after it.
+        # Commands that wait for the running writer. A command that ends meanwhile is dropped once the writer
+        # has exited.
         self._in_note: list[LeadProcess] = []
         context.reports.add(ipc.LEAD_COMMANDS, self.rows)
         work.do_commands_know_pause = self._know_pause
@@ -116,7 +120,7 @@ class LeadCommands:
     # --- new connections
 
     def listen(self, listener: socket.socket | None) -> None:
-        """Accept commands at `listener`, which a new process of the node has bound, not at the old one."""
+        """Accept commands at `listener`, which a new node process has bound, and close the old socket."""
         if listener is None:
             return
         if self._listener:
@@ -179,7 +183,7 @@ class LeadCommands:
     # --- a pause
 
     def left_behind(self, note: Note) -> None:
-        """Take charge of the groups in `note`, which a former run left in a pause."""
+        """Take charge of the groups in `note`, which a previous run left in a pause."""
         for group in note.groups:
             try:
                 pidfd = os.pidfd_open(group.number)
@@ -198,7 +202,7 @@ class LeadCommands:
         self._tell_work()
 
     def _see_pause(self, *, is_on: bool) -> None:
-        """Tell each `raftctl lead` with a running CMD of a pause, or of its end, unless it knows."""
+        """Tell each `raftctl lead` with a running CMD that a pause has begun or ended, unless it knows."""
         news = [each for each in self._all if each.phase == (RUNNING if is_on else KEPT)]
         for each in news:
             each.see_pause(is_on=is_on, term=self._lease.facts.term)
@@ -265,7 +269,7 @@ class LeadCommands:
             self._write_note()
 
     def _may_go_on(self, one: LeadProcess) -> bool:
-        """May `one`, which has yet to begin, run at this instant? Else it is ended."""
+        """Return whether `one`, which has yet to begin, may run at this instant; if not, end it."""
         obstacle = self._obstacle()
         if obstacle:
             one.end(obstacle, self._time_ns)
@@ -290,7 +294,7 @@ class LeadCommands:
             self._take_noted(reason(error))
 
     def _take_noted(self, why: str) -> None:
-        """Let the commands in the note begin, or refuse them: `why` says that it could not be written."""
+        """Let the commands in the note begin, or refuse them if `why` names an error in writing it."""
         noted, self._in_note = self._in_note, []
         for each in noted:
             if each.group is None:
@@ -330,7 +334,7 @@ class LeadCommands:
         self._tell_work()
         if self.is_idle:
             self._on_idle()
-        # Not now: `look` may be the caller.
+        # Deferred, because `look` may be the caller.
         self._loop.after(0, self._lease.look)
 
     def hurry(self) -> None:

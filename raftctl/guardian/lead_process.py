@@ -1,8 +1,8 @@
 """One `lead` command, as the guardian sees it: its connection, and the process group that it offers.
 
-When it may begin and has to end, guardian/lead_commands.py decides, which has the invariants too.
+guardian/lead_commands.py decides when a command may begin and must end, and lists the invariants.
 
-Texts that go on to `status` and `history` are shortened here, and have no control characters.
+Texts for `status` and `history` are shortened here, and their control characters are escaped.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ _SHOWN = {WAITING: WAITS, ASKED: WAITS, OFFERED: WAITS, RUNNING: "runs", KEPT: "
           ENDING: "ends"}
 # Limits in characters: of `runs`, of the program in it, and of a reason in the history.
 RUNS_LIMIT, _PROGRAM_LIMIT, _WHY_LIMIT = 80, 50, 300
-# What `status` shows of a group whose `raftctl lead` has yet to say what it runs.
+# What `status` shows of a group whose `raftctl lead` has yet to reconnect and send HELLO.
 _OF_FORMER_RUN = "left by a former run"
 # A connection without a HELLO is closed after this time.
 _HELLO_NS = 5_000_000_000
-# A `raftctl lead` that takes longer to offer a process hangs, and no pause waits for it.
+# A `raftctl lead` that takes longer to offer a process counts as hung; a pause does not wait for it.
 _OFFER_NS = 2_000_000_000
 _NOT_ALLOWED = "the daemon may not end what it runs: let both have the same user"
 
@@ -75,8 +75,8 @@ class Peer(NamedTuple):
 def read_offer(descriptor: int, peer: Peer) -> Group:
     """Return the group of the process behind the pidfd `descriptor`; raise `PeerFault` if it is unacceptable.
 
-    The process must be a child of `peer`, of the same user, and lead a session of its own. Else a client
-    could have the guardian kill processes of others. Reads only /proc.
+    The process must be a child of `peer`, of the same user, and lead a session of its own. Otherwise a client
+    could make the guardian kill other people's processes. Reads only /proc.
     """
     try:
         if os.readlink(f"/proc/self/fd/{descriptor}") != "anon_inode:[pidfd]":
@@ -100,7 +100,7 @@ def read_offer(descriptor: int, peer: Peer) -> Group:
 
 
 def _parent(group: Group) -> int:
-    """Return the process whose child leads `group`; 0: that has ended."""
+    """Return the pid of the parent of the leader of `group`; 0 if that leader is gone."""
     try:
         return process_groups.describe(group.number).parent
     except OSError:
@@ -110,9 +110,9 @@ def _parent(group: Group) -> int:
 class LeadProcess:
     """One command, for the guardian's thread. `group` is None while it has no process.
 
-    After `connect` it waits for the leadership; after `take_up` it has a CMD of a former run.
-    `on_wait` is called when it has said what it runs, `on_offer` when it has a process that waits for GO, and
-    `on_end` when its process group, or a connection without one, has ended.
+    After `connect` the command waits for the leadership; after `take_up` it has the CMD of a previous run.
+    `on_wait` is called after its HELLO, `on_offer` when it has a process that waits for GO, and `on_end` when
+    its process group, or a connection without one, has ended.
     """
 
     def __init__(self, context: NodeContext, on_wait: Callable[[LeadProcess], None],
@@ -133,8 +133,8 @@ class LeadProcess:
         self.runs, self._why, self._lost = "", "", False
         self._termination: Termination | None = None
         self._hello = Timer()                      # set while HELLO has yet to come
-        self._offers_by = 0                        # when it hangs, if it is still ASKED
-        self._back_by = 0                          # when the `raftctl lead` of a former run counts as gone
+        self._offers_by = 0                        # when it counts as hung, if it is still ASKED
+        self._back_by = 0                          # when a previous run's `raftctl lead` counts as gone
 
     def __str__(self) -> str:
         return f"lead command, process {self.peer.pid} ({self.runs})"
@@ -151,7 +151,7 @@ class LeadProcess:
 
     @property
     def is_about_to_begin(self) -> bool:
-        """Does CMD begin in a moment, unless the leadership ends or `raftctl lead` hangs?"""
+        """Is CMD about to begin, unless the leadership ends or `raftctl lead` hangs?"""
         return self.phase == OFFERED or (self.phase == ASKED and self._loop.now() < self._offers_by)
 
     # --- the connection, and a pause
@@ -166,7 +166,7 @@ class LeadProcess:
             self._tell_pause()
 
     def take_up(self, group: Group, pidfd: int, term: int) -> None:
-        """Go on with `group`, which a former run left in a pause; `pidfd`, of its first process, is ours."""
+        """Adopt `group`, which a previous run left in a pause, and take over `pidfd` of its first process."""
         self.group, self._pidfd, self.term, self.runs = group, pidfd, term, _OF_FORMER_RUN
         self.peer, self._back_by = Peer(_parent(group), 0, 0), self._loop.now() + _HELLO_NS
         self._enter(KEPT)
@@ -174,7 +174,7 @@ class LeadProcess:
         self._loop.watch(pidfd, READ, self._exited)
 
     def is_left_by(self, peer: Peer) -> bool:
-        """Is `peer` the `raftctl lead` whose CMD this is, and which has yet to connect again?"""
+        """Is `peer` the disconnected `raftctl lead` that started this CMD?"""
         return self.phase in (KEPT, RUNNING) and self.is_abandoned and _parent(self.group) == peer.pid
 
     def see_pause(self, *, is_on: bool, term: int) -> None:
@@ -224,13 +224,14 @@ class LeadProcess:
             self._log.info("%s: goes on", self)
             self._report()
             return
-        # Now, not when this node leads: the application would run nowhere then.
+        # Check the permission to signal it now: a refusal once this node leads would leave the application
+        # running nowhere.
         try:
             os.kill(self.peer.pid, 0)
         except PermissionError:
             raise PeerFault(_NOT_ALLOWED) from None
         except ProcessLookupError:
-            pass                       # its connection ends
+            pass                       # it has exited; the end of its connection follows
         self._enter(WAITING)
         self._send({"kind": ipc.WAIT})
         self._on_wait(self)
@@ -279,7 +280,7 @@ class LeadProcess:
 
     def _send(self, message: dict[str, Any]) -> None:
         if self._sock and not ipc.send_message(self._sock, message, ipc.TO_LEAD_COMMAND):
-            # `raftctl lead` hangs or has ended. Not now: the caller may be iterating over all commands.
+            # `raftctl lead` hangs or has ended. Deferred: the caller may be iterating over all commands.
             self._loop.after(0, lambda: self.hang_up("its lead command does not answer"))
 
     # --- the end of the group

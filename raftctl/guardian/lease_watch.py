@@ -1,4 +1,4 @@
-"""Is the node LEADER at this instant? By its last `state` message, its lease board and the clock (P2).
+"""Decides whether the node is LEADER at this instant, from its last `state`, lease board and clock (P2).
 
 A timer compares them again when the lease ends: a change of shared memory wakes nobody, and a node that hangs
 sends no message. guardian/node_hooks.py acts on the changes.
@@ -16,7 +16,7 @@ from raftctl.hook_rules.hook_order_and_retries import Facts
 from raftctl.lease_board import LeaseBoard
 
 LEADER = "LEADER"
-# Why a lease is over where the node has not said so yet.
+# The reason given for the end of a lease that the node has not reported yet.
 LAPSED = "the lease is over"
 # How often to read the board while the node reports LEADER and the board shows no lease yet.
 _POLL_NS = 100_000_000
@@ -35,7 +35,7 @@ class LeaseWatch:
         self._loop, self._on_look, self._now = loop, on_look, now
         # The last state that the node reported, or that followed from its end.
         self.reported = Facts()
-        # Whether event hooks may hear of `reported`: the present process sent it, or a leader has died.
+        # Whether `reported` may trigger event hooks: the current process sent it, or a leader has died.
         self.is_known = False
         self._board: LeaseBoard | None = None
         self._timer = Timer()
@@ -51,7 +51,7 @@ class LeaseWatch:
         self.look()
 
     def tell_members(self, members: Sequence[str]) -> None:
-        """Take over the members that the node reports."""
+        """Store the members that the node reports."""
         self.reported = self.reported._replace(members=tuple(members))
         self.look()
 
@@ -76,15 +76,14 @@ class LeaseWatch:
     def reader(self, term: int) -> Callable[[], int]:
         """Return a function that returns how many ns are left of the lease in `term`.
 
-        It goes on to read the board of this process of the node, whatever becomes of that.
+        The function stays bound to the board of the current node process, even after a later `attach`.
         """
         board, now = self._board, self._now
         return lambda: board.left_ns(term, now) if board else 0
 
     @property
     def left_ns(self) -> int:
-        """How many ns are left of the lease, also where the node hands over or stops: nobody else leads yet.
-        """
+        """The ns left of the lease, even during a hand-over or a stop: no other node leads yet."""
         return self._board.left_ns(self.reported.term, self._now) if self._board else 0
 
     def look(self) -> None:

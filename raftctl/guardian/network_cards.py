@@ -1,8 +1,8 @@
-"""The network devices of the virtual addresses: which one has an address, and whether it could (P6.8).
+"""Finds the network device for each virtual address, and watches whether that device is usable (P6.8).
 
-A host whose device is gone, down, without a carrier or without an address of its own is unfit to lead, also
-where the members talk over another card. A thread asks the kernel, which tells nobody the addresses of the
-host while a driver holds its lock: the guardian has an application to end just then.
+A host whose device is gone, down, without a carrier or without an address of its own is unfit to lead, even
+if the members communicate over another card. The check runs in a thread, because the kernel blocks queries
+for the host's addresses while a driver holds its lock, and just then the guardian has an application to end.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from raftctl.guardian.node_reports import NodeContext
 from raftctl.hook_rules.health_verdict import Stuck
 from raftctl.net.netlink import RouteEvents, RouteSocket, family, is_running
 
-# A restart of the network, or a cable that is put into another port, costs no change of leader.
+# A new problem counts only after this time, so that a network restart or a replugged cable keeps the leader.
 _PATIENCE_NS = 1_000_000_000
-# Without a problem for so long, a host that does not lead is fit again: a loose cable, or a switch that
-# restarts, does not send the addresses to and fro. No longer: a witness may lead by then, and wait for it.
+# A host that does not lead is fit again after this time without a problem, so that a loose cable or a
+# restarting switch does not move the addresses to and fro. It is short because a witness may have been
+# elected meanwhile, and be waiting for a fit host.
 _CALM_NS = 3_000_000_000
 _BACK = "the network of its virtual addresses is back for less than 3 s"
 # The kernel answers within a millisecond, unless a driver resets its card.
@@ -31,7 +32,7 @@ _HANGS = "a network driver hangs"
 
 
 class NoPlace(Exception):
-    """An address can't be on this host as it is; the text says why, and what to do."""
+    """An address can't be assigned on this host; the text says why, and what to do."""
 
 
 def find_device(kernel: RouteSocket, wanted: VirtualAddress) -> int:
@@ -56,12 +57,12 @@ class AddressDevices:
 
     def __init__(self, context: NodeContext, wanted: Sequence[VirtualAddress],
                  is_leader: Callable[[], bool]) -> None:
-        """`is_leader`: has this host the lease, and so the addresses?"""
+        """`is_leader`: does this host hold the lease, and so the addresses?"""
         self._loop, self._log, self._reports = context.loop, context.log, context.reports
         self._wanted, self._is_leader = wanted, is_leader
         self.stuck: Stuck | None = None
         self._was_well, self._since_ns = True, self._loop.now()
-        # Until the next look; while one lasts, until it has lasted too long.
+        # The timer for the next check or, during a check, for its time limit.
         self._timer = Timer()
         self._is_looking = self._again = False
         if wanted:
@@ -74,7 +75,7 @@ class AddressDevices:
             self._look()
 
     def _look(self) -> None:
-        """Look now, or once more after the present look."""
+        """Check the devices now or, if a check is running, once more after it."""
         self._again = self._is_looking
         if self._is_looking:
             return
@@ -82,7 +83,8 @@ class AddressDevices:
         try:
             self._loop.in_thread("cards", self._find_problem, self._take)
         except RuntimeError:
-            # The user has reached the limit of processes. A dead card is likelier than a driver that hangs.
+            # No thread, as the user's process limit is reached. Check here, although that may block: a dead
+            # card is likelier than a hung driver.
             self._take(self._find_problem())
             return
         self._is_looking = True
@@ -90,8 +92,7 @@ class AddressDevices:
         self._timer = self._loop.after(_ANSWER_NS, lambda: self._judge(hangs))
 
     def _take(self, problem: Stuck | None, *, is_first: bool = False) -> None:
-        """Judge what a look has found. Look again while something is or was wrong: new routes are no events.
-        """
+        """Handle the result of a check. Poll while there is or was a problem: new routes cause no events."""
         self._is_looking, now_ns = False, self._loop.now()
         if (problem is None) != self._was_well:
             self._was_well, self._since_ns = problem is None, now_ns
@@ -114,7 +115,7 @@ class AddressDevices:
             self._reports.send_soon(ipc.CHECK)
 
     def _find_problem(self) -> Stuck | None:
-        """Return why this host should not have one of the addresses, None where it may have all."""
+        """Return why this host should not have one of the addresses, None if it may have all."""
         for wanted in self._wanted:
             why = ""
             try:
@@ -133,9 +134,9 @@ class AddressDevices:
         return None
 
     def _has_own_address(self, device: int, of: int) -> bool:
-        """Has `device` an address of the family `of` beside the virtual ones?
+        """Return whether `device` has an address of the family `of` besides the virtual ones.
 
-        Where a virtual address is on this host, the routes name its device, whatever network that is in.
+        `find_device` can't tell: while a virtual address is on this host, the routes always name its device.
         """
         virtual = [each.address for each in self._wanted]
         return any(placed.device == device and family(placed.address) == of and placed.address not in virtual

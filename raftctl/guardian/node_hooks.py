@@ -51,17 +51,17 @@ from raftctl.hook_rules.hook_order_and_retries import (
 from raftctl.lease_board import LeaseBoard
 
 _FOLLOWER = "FOLLOWER"
-# How long the second queue may go on after the end of the node; events that still wait then are left out.
+# How long the second queue may run after the node has ended; events that still wait then are dropped.
 END_NS = 5_000_000_000
-# Hook → the hooks whose failures are no problem any more once it succeeds.
+# Hook → the hooks whose recorded failures its success clears.
 _CLEARS = {LEADER_HOOK: (LEADER_HOOK, FOLLOWER_HOOK), FOLLOWER_HOOK: (FOLLOWER_HOOK,)}
 
 
 class LeaderHooks:
     """The first queue of one node, for the guardian's thread.
 
-    It looks at lease and takeover record in the instant in which a `leader` hook starts (P2, P6), and keeps
-    the failures that `status` shows.
+    It checks the lease and the takeover record at the instant a `leader` hook starts (P2, P6), and keeps the
+    failures that `status` shows.
     `on_outgoing_done` is called once for each call of `outgoing`, perhaps before that returns.
     """
 
@@ -73,15 +73,15 @@ class LeaderHooks:
         # `leader` or `follower` → when it failed (Unix time, s), how, and its last line of output. `status`
         # shows these as problems until a hook succeeds that clears them.
         self.failed: dict[str, dict[str, Any]] = {}
-        self.last: dict[str, Any] = {}            # the same of the one that ended last, with its name
+        self.last: dict[str, Any] = {}            # the same for the last of the two to end, and its name
         self._plan = Plan({})
         self._own = str(node.address)
-        # The running hook: its parts that have yet to begin, whether all that have ended succeeded, whether
-        # there was a process for each, and the note that each part writes.
+        # For the running hook: the parts not yet started, whether all finished parts succeeded, whether a
+        # process could be started for each, and the note that each part writes.
         self._parts: list[Hook] = []
         self._succeeds, self._has_begun, self._note = True, True, NO_NOTE
-        self.lacks: Stuck | None = None            # a unit that the `leader` hook is to start
-        # When the lease ended, or would end now, on the loop's clock; None while no units have to end.
+        self.lacks: Stuck | None = None            # why a unit of the `leader` hook can't be started
+        # When the lease ended, or will end unless renewed (loop's clock); None while no units have to stop.
         self._ends_since: int | None = None
         self._began = self._loop.now()
         self._configure(node)
@@ -107,14 +107,14 @@ class LeaderHooks:
     @property
     def longest_outgoing_ns(self) -> int:
         """How many ns `outgoing` may take: a running hook, `follower`, `stop`, each with all its tries."""
-        # The configuration may have another script than that which runs.
+        # After a reload, the running script may differ from the configured one.
         running = [self._plan.running.script] if self._plan.running else []
         return sum(map(tries_ns, [*self._hooks.values(), *self._plan.led_with.values(), *running]))
 
     def left_behind(self, note: Note, *, goes_on: bool = False) -> None:
-        """Run `follower` first, as a former run left the work of `note` open. Call it before `tell_ready`.
+        """Run `follower` first, as a previous run left the work of `note` open. Call before `tell_ready`.
 
-        `goes_on`: as of `LeftOpen`; then `follower` runs after the pause, unless this node leads by then.
+        `goes_on`: see `LeftOpen`. If true, `follower` runs after the pause, unless this node leads by then.
         """
         self._lease.reported = Facts(reason="a former run left its work open", term=note.term)
         is_paused = self._work.pause.is_on
@@ -122,7 +122,7 @@ class LeaderHooks:
             self._ends_since = self._began
         if goes_on and note.led_with is not None and note.begun_at:
             self.last = {"hook": LEADER_HOOK, "at": note.begun_at, "status": exit_text(0), "line": ""}
-        # After a pause, term 0 is ended in any case.
+        # Term 0 makes `follower` run after the pause even if this node leads then.
         term = 0 if is_paused and not goes_on else note.term
         self._plan.led_before(term, note.led_with)
         self.look()
@@ -144,7 +144,7 @@ class LeaderHooks:
         self.runner.kill("killed in a hurry")
 
     def look(self) -> None:
-        """Do what is due, after the node's state may have changed, and look at that anew before each step."""
+        """Do what is due, as the node's state may have changed. Read the state again before each step."""
         while True:
             effect = self._plan.next(self._loop.now(), *self._see_role())
             if isinstance(effect, EndRunning):
@@ -152,7 +152,7 @@ class LeaderHooks:
                 self.runner.end(effect.reason or LAPSED)
             elif isinstance(effect, WorkEnded):
                 self._work.end(succeeded=effect.succeeded)
-                # The virtual addresses go after the hooks.
+                # The virtual addresses are removed after the hooks have ended.
                 self._loop.after(0, self._lease.look)
             elif isinstance(effect, OutgoingDone):
                 self._on_outgoing_done()
@@ -191,7 +191,7 @@ class LeaderHooks:
     def _kill_at(self, units: Units) -> int:
         """Return when `units` have to be killed, as a new leader may begin soon after that (P6.7).
 
-        While the lease lasts, nobody else leads, and the time has yet to begin.
+        The time counts from the end of the lease, because no other node can lead before.
         """
         now_ns, left_ns = self._loop.now(), self._lease.left_ns
         if left_ns or self._ends_since is None or self._ends_since > now_ns:
@@ -199,7 +199,7 @@ class LeaderHooks:
         return self._ends_since + units.kill_ns
 
     def _end_script(self, units: Units, waiting: list[Hook]) -> None:
-        """Kill the script of `follower` in time if the end of `units` is still `waiting` for it."""
+        """Kill the `follower` script at the deadline of `units` if their stop is still `waiting` for it."""
         kill_at = self._kill_at(units)
         if waiting and self._loop.now() >= kill_at:
             self.runner.kill("its services have to end now")
@@ -228,14 +228,15 @@ class LeaderHooks:
             self._reports.send_soon(ipc.HOOKS)
         if not outcome.succeeded and not was_ended:
             self._note_failure(hook, outcome)
-        # Units are stopped whatever the script did, and started only where all goes well.
+        # `follower` runs all its parts whatever fails; `leader` continues only while its parts succeed.
         if self._parts and (hook == FOLLOWER_HOOK or (self._succeeds and not was_ended)):
             self._run_part()
             return
         if self._succeeds:
             self._clear_failures(*_CLEARS.get(hook, ()))
         self._plan.ended(self._loop.now(), succeeded=self._succeeds, has_begun=self._has_begun)
-        # `look` may drop the next try, in a pause for example. This host can still run its application then.
+        # Read before `look`, which may drop the retry, in a pause for example. The hook is then not reported
+        # as failed, so this host may still run its application.
         will_retry = self._plan.will_retry(hook)
         if will_retry:
             self._loop.after(RETRY_DELAY_NS, self.look)
@@ -246,26 +247,26 @@ class LeaderHooks:
     @property
     def units_led_with(self) -> tuple[str, ...]:
         """The units with which the last leadership began here; others may be configured by now."""
-        # `follower` has the same as `leader`, and is known also where a former run has started them.
+        # `follower` has the same units as `leader`, and is known even if a previous run started them.
         hook = self._plan.led_with.get(FOLLOWER_HOOK)
         return hook.units.names if hook and hook.units else ()
 
     @property
     def active_units(self) -> tuple[str, ...] | None:
-        """The units that are active if all is well; None while that changes, after a failure, in a pause."""
+        """The units that should be active; None while a hook runs, after a failure, and in a pause."""
         last = LEADER_HOOK if self._plan.began_leading else FOLLOWER_HOOK
         if self._plan.running or last in self.failed or self._work.pause.is_on:
             return None
         return self.units_led_with if last == LEADER_HOOK else ()
 
     def units_lack(self, why: str) -> None:
-        """Note why this host can't start its units, "" where it can. Then it is not fit to lead."""
+        """Record why this host can't start its units, which makes it unfit to lead; "" if it can."""
         if why != (self.lacks.why if self.lacks else ""):
             self.lacks = Stuck(why, time.time()) if why else None
             self._reports.send_soon(ipc.CHECK)
 
     def units_ended(self, text: str) -> None:
-        """Take the `leader` hook for failed after all; `text` says which of the `active_units` have ended."""
+        """Mark the finished `leader` hook as failed; `text` says which of the `active_units` have ended."""
         self._note_failure(LEADER_HOOK, Outcome(False, text))
         self._work.leader_hook_ended(well=False)
 
@@ -284,7 +285,7 @@ _KILL_LASTS_NS = 1_000_000_000
 
 
 class EventHooks:
-    """The second queue of one node, for the guardian's thread; only the end of that waits for it."""
+    """The second queue of one node, for the guardian's thread. Only the guardian's exit waits for it."""
 
     def __init__(self, context: NodeContext, node: NodeConfig) -> None:
         self._loop, self._log = context.loop, context.log
@@ -295,13 +296,13 @@ class EventHooks:
         self._current: HookEvent | None = None     # the event whose hook runs, or will be tried again
         self._attempt = 1
         self._retry = Timer()
-        # `end` was called; the last hook has ended since.
+        # Whether `end` was called, and whether the last hook has ended since.
         self._ends = self.is_over = False
         self._may_run = False
         self.reload(node)
 
     def reload(self, node: NodeConfig) -> None:
-        """Use the hooks of `node` from now on. Events that wait for a removed hook are left out later."""
+        """Use the hooks of `node` from now on. Queued events of a removed hook are dropped later."""
         self._hooks = {event: hook for event, hook in node.events if event in SECOND_QUEUE}
 
     # --- what happens
@@ -432,10 +433,10 @@ class NodeHooks:
         self.lease.attach(board)
 
     def left_behind(self, found: LeftOpen | None, pause: Noted | None = None) -> None:
-        """End first what a former run left open. To be called once, before `tell_ready`.
+        """End the work that a previous run left open, before anything else. Call once, before `tell_ready`.
 
-        A run that was killed may have left addresses also where it had no time for a note. `pause`: that
-        which this host has carried out, None for none. Then nothing ends before the pause does.
+        A killed run may have left addresses even without having written a note. `pause`: the pause that this
+        host has carried out, None for none. During a pause nothing is ended.
         """
         if pause:
             self.work.pause.left_behind(pause, goes_on=found is None or found.goes_on)
@@ -493,7 +494,7 @@ class NodeHooks:
 
     @property
     def stuck(self) -> Stuck | None:
-        """A hook or command that survives KILL, a unit that is not there, or an address without a network.
+        """Why the host is unfit: a hook or command survives KILL, a unit or an address's network is missing.
 
         `ipc.CHECK` reports a change of it.
         """
@@ -538,7 +539,7 @@ class NodeHooks:
         return self.leader_hooks.reload(node)
 
     def hurry(self) -> None:
-        """Kill what runs, because the user has asked a second time to stop."""
+        """Kill all running hooks and commands, because the user has asked a second time to stop."""
         for part in (self.commands, self.leader_hooks, self.event_hooks):
             part.hurry()
 

@@ -1,9 +1,9 @@
 """What the guardian tells a node: reports on hooks, checks and `lead` commands, and running process groups.
 
-The groups stand on the lease board of the node, so that the node, or `after-stop`, can end those that outlive
-the guardian (P6). Each part of the guardian registers its own report. The guardian never waits for the node.
-A lost report is made up for by the next one; the newest entries for the history wait until a process of the
-node takes them.
+The groups are written to the node's lease board, so that the node, or `after-stop`, can end those that
+outlive the guardian (P6). Each part of the guardian registers its own report. The guardian never waits for
+the node. The next report replaces a lost one; the newest history entries are queued until a node process
+accepts them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class RunningGroups:
         self._show()
 
     def name(self, runner: str, pid: int | None, *, is_work: bool = False) -> None:
-        """Note that `runner` runs the group that the process `pid` leads; None: it runs nothing.
+        """Record that `runner` runs the process group led by `pid`; None: it runs nothing.
 
         `is_work`: the group is outgoing work, for whose end the next leader waits (P6).
         """
@@ -60,7 +60,7 @@ class RunningGroups:
     def _show(self) -> None:
         if self._board:
             work = tuple(self._work.values())
-            # There may be one place too few, where the fence hook ends while all else begins.
+            # The board may be one slot short if the fence hook is still ending while everything else starts.
             self._board.name_groups(work, tuple(self._others.values())[:GROUPS_LIMIT - 1 - len(work)])
 
 
@@ -98,7 +98,7 @@ class NodeReports:
         self._wake_soon()
 
     def add_to_history(self, event: str, text: str) -> None:
-        """Have an entry written to the history, by this process of the node or the next one."""
+        """Queue a history entry, which the current or the next process of the node writes."""
         self.queue({"kind": ipc.HISTORY, "event": event, "at": time.time(), "text": text})
 
     def queue(self, message: dict[str, Any]) -> None:

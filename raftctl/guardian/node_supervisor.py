@@ -1,5 +1,4 @@
-"""One node of the guardian over all its processes: starts them, again and again, talks to them, and ends
-them.
+"""Supervises one node: starts and restarts its processes, exchanges messages with them, and stops them.
 
 `TRANSITIONS` is the table of phases. `NodeProcess` is one process, with the socket to it and the lease board.
 `Pinger` finds a process that hangs. `decide_restart` and `Backoff` say whether and when a process that has
@@ -44,7 +43,7 @@ STARTING = "starting"    # the process is not ready yet
 UP = "up"
 STOPPING = "stopping"    # the process was told to stop, and has not answered
 OUTGOING = "outgoing"    # the process leads no more and waits for the outgoing work: hooks, `lead` commands
-ENDING = "ending"        # the process knows that this work has ended, and ends itself
+ENDING = "ending"        # the process was told that this work has ended, and exits
 LEAVING = "leaving"      # there is no process and there will be none; outgoing work still runs
 GONE = "gone"            # nothing is left to do
 
@@ -79,18 +78,18 @@ _BY_SHELL = ("/bin/sh", "-c", 'exec "$0" "$@"')
 # mallopt(3): buffers of 1 MiB or more go back to the system when they are freed. By default glibc raises this
 # threshold after the first one, and each connection's thread would keep 8 MiB for good.
 _MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(1024 * 1024)}
-# How often the socket of a dead node is read: each time ends with a descriptor, or after 64 KiB.
+# How many times the socket of a dead node is read. Each read stops at a passed descriptor, or after 64 KiB.
 _LAST_READS = 16
-# After so many unanswered pings, one every `ipc.PING_EVERY_NS`, a node is killed. Systemd's watchdog
-# hears of it before (`UNWELL`).
+# A node is killed after this many unanswered pings, one every `ipc.PING_EVERY_NS`. The guardian stops feeding
+# systemd's watchdog earlier (`UNWELL`).
 HUNG = 8
 
 
 class Pinger:
     """Pings a node process, and reports one that does not answer. For the guardian's thread.
 
-    It counts pings without an answer instead of measuring time: if the host was suspended, that counts as
-    one. A hung node loses its lease long before it is killed here, and the end of the lease ends its hooks.
+    It counts unanswered pings instead of measuring time, so a suspend of the host counts as a single ping. A
+    hung node loses its lease long before it is killed here, and the end of the lease ends its hooks.
     """
 
     def __init__(self, loop: Loop, on_hung: Callable[[], None]) -> None:
@@ -135,8 +134,8 @@ class NodeProcess:
     def __init__(self, program: Sequence[str], config: NodeConfig, environ: Mapping[str, str]) -> None:
         """Start the process; raise `OSError`. It inherits only two descriptors and standard error.
 
-        On its standard input it gets `config`: the file may have changed since, so that it can't be used, or
-        names another data directory or port.
+        It reads `config` from standard input, because the file may have changed since: it may be unusable, or
+        name another data directory or port.
         """
         self.socket, theirs = socket.socketpair()
         self.board = LeaseBoard.create()     # after the sockets: nothing would close it if those failed
@@ -165,7 +164,7 @@ class NodeProcess:
         return self._process.pid
 
     def receive(self) -> list[dict[str, Any]] | None:
-        """Return the messages that are there, None at the end of the stream. Raises `PeerFault`."""
+        """Return the messages that have arrived, None at the end of the stream. Raises `PeerFault`."""
         return ipc.receive_messages(self.socket, self._line, self._passed)
 
     def take_socket(self) -> socket.socket | None:
@@ -180,11 +179,11 @@ class NodeProcess:
         self._process.send_signal(number)
 
     def send(self, message: dict[str, Any]) -> bool:
-        """Send a message without waiting; return False if the node does not take it."""
+        """Send a message without waiting; return False if the socket does not accept it."""
         return ipc.send_message(self.socket, message)
 
     def close(self) -> None:
-        """Close socket and board. A process that still lives ends itself then."""
+        """Close socket and board. A process that is still alive then exits."""
         for descriptor in self._passed:
             os.close(descriptor)
         self.socket.close()
@@ -206,8 +205,9 @@ def decide_restart(status: int, was_ready: bool, ever_ready: bool) -> str:
     """Return GIVE_UP, AT_ONCE or BACK_OFF for a node that has ended unasked with exit `status`.
 
     `was_ready`: this process was ready once; `ever_ready`: any process of this node was. A directory that is
-    locked at the first start belongs to another daemon; later, our own former process is still ending. A bad
-    configuration at the first start needs the user; later, it was changed, and is tried until it is mended.
+    locked at the first start belongs to another daemon; at a later start, this node's previous process is
+    still exiting. A bad configuration at the first start needs the user; at a later start it has been
+    changed, and the start is retried until it is fixed.
     """
     if status == DISK or (status in (USAGE, NOT_ALLOWED) and not ever_ready):
         return GIVE_UP
@@ -221,7 +221,7 @@ class Backoff:
         self._failures = 0
 
     def next_ns(self, up_ns: int) -> int:
-        """Count one end after `up_ns` of life, and return the delay. 10 s of life reset the count."""
+        """Count an exit after `up_ns` of uptime, and return the delay. 10 s of uptime reset the count."""
         if up_ns >= _STEADY_NS:
             self._failures = 0
         self._failures += 1
@@ -265,13 +265,13 @@ class NodeSupervisor:
         self._presence = ipc.show_guardian(node.data_dir)
         self._process: NodeProcess | None = None
         self._timer = Timer()
-        # `locked` message, cluster and peers of the last process that had the lock.
+        # The `locked` message, cluster id and peers of the last process that had the lock.
         self._locked: dict[str, Any] | None = None
         self._cluster_id = ""
         self._endpoints: tuple[Endpoint, ...] = ()
         self._stop_asked = self._was_opened = self._is_file_refused = False
         self.phase, self.ever_ready = DOWN, False
-        # The node was ready, or waits for an address: `systemctl start` may return.
+        # Whether the node was ready once, or waits for an address; `systemctl start` may return then.
         self.has_begun = False
         self.status_text = "starting"
         # The exit status with which the node was given up, None while it was not.
@@ -404,7 +404,7 @@ class NodeSupervisor:
         self._hooks.work.of_instance(message["instance"])
 
     def _receive_ready(self, message: dict[str, Any]) -> None:
-        # Even if the node has to stop by now: without pings it would take the guardian for hung.
+        # Ping even a node that is being stopped: without pings it would consider the guardian hung.
         self._pinger.begin(self._process.send)
         if self._move(READY):
             self._process.was_ready = self.ever_ready = self.has_begun = True
@@ -438,7 +438,7 @@ class NodeSupervisor:
             self._hooks.event_hooks.end()
         if self.phase == ENDING:
             self._pinger.end()
-            self._reports.flush()        # what has just ended is to be in the history
+            self._reports.flush()        # so that the history records the work that has just ended
             self._send(ipc.OUTGOING_DONE)
             self._kill_after(_END_NS, "it did not end itself")
         self._guardian.changed()
@@ -484,7 +484,7 @@ class NodeSupervisor:
             self._leave()
 
     def _read_last_words(self, process: NodeProcess) -> None:
-        """Read the messages that RELEASE needs from a dead node. All others are void, above all LEADER."""
+        """Read from a dead node the messages that RELEASE needs. Ignore all others, above all LEADER."""
         try:
             for _ in range(_LAST_READS):
                 for message in process.receive() or ():

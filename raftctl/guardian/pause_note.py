@@ -1,8 +1,8 @@
-"""Whether this host leaves its application alone, as operators have paused the cluster (cluster/pause.py).
+"""Tracks whether the cluster is paused (cluster/pause.py), so that this host leaves its application alone.
 
-The note `paused` in the data directory says so to the next start, and to `after-stop`. Invariant: *while the
-application may outlive the lease, the note is there*, so that no process of ours ends it. Child processes
-write and remove the note, because the guardian must not wait for a disk.
+The note `paused` in the data directory records the pause for the next start and for `after-stop`. Invariant:
+*while the application may outlive the lease, the note is there*, so that no process of ours ends it. Child
+processes write and remove the note, because the guardian must not wait for a disk.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _AGAIN_NS = 1_000_000_000
 
 
 class Noted(NamedTuple):
-    """The content of the note. `index`: that of the pause in the log of `instance`; 0 and "" if unreadable.
+    """The content of the note. `index`: the pause's index in the log of `instance`; 0 and "" if unreadable.
 
-    `is_whole`: no `leader` hook had failed, and the host was not booted since, so the application may go on
-    after the pause as it is.
+    `is_whole`: no `leader` hook had failed, and the host was not rebooted since, so the application may keep
+    running after the pause.
     """
 
     index: int = 0
@@ -36,7 +36,7 @@ class Noted(NamedTuple):
 
 
 def parse(text: str | None) -> Noted | None:
-    """Parse the text of the note, None for no note. One that can't be read says that there was a pause."""
+    """Parse the text of the note, None for no note. An unreadable note still counts as a pause."""
     if text is None:
         return None
     index, instance, word = [*text.split(), "", "", ""][:3]
@@ -45,36 +45,36 @@ def parse(text: str | None) -> Noted | None:
     return Noted(int(index), instance, word == _WHOLE)
 
 
-# What the note says while a child process writes or removes it, and after one that has failed.
+# Stands for the unknown content of the note while a child process writes or removes it, or has failed to.
 _UNSURE = Noted(-1)
 
 
 class HostPause:
     """The pause on this host, over all processes of the node. For the guardian's thread.
 
-    `is_on`: raftctl neither starts nor stops anything here. `index`: that of the pause, or of its end, that
-    this host has carried out. It is 0 for none, and while the note has yet to say so: a leader compares it
-    with the pause in its log, so 0 only has it wait.
+    `is_on`: raftctl neither starts nor stops anything here. `index`: the log index of the pause or resume
+    that this host has carried out. It is 0 for none, and until the note is up to date. A leader compares it
+    with the pause in its log, so 0 only makes the leader wait.
     """
 
     def __init__(self, context: NodeContext, node: NodeConfig, is_whole: Callable[[], bool]) -> None:
-        """`is_whole`: as of `Noted`."""
+        """`is_whole` returns the present value for `Noted.is_whole`."""
         self._loop, self._log, self._is_whole = context.loop, context.log, is_whole
         self._path = os.path.join(node.data_dir, _NAME)
         self.is_on, self.index = False, 0
-        # The last word of the node, and in whose log its index is.
+        # The (index, is_on) that the node reported last, and the instance whose log the index refers to.
         self._wanted, self._instance = (0, False), ""
         # Whether the application has ended with its host since the pause began.
         self._has_ended = False
-        # The note, None for none; and what the child makes of it.
+        # The note on disk, None for none; and the note that the child process is writing.
         self._note: Noted | None = None
         self._next: Noted | None = None
         self._child: Forked | None = None
 
     def left_behind(self, noted: Noted, *, goes_on: bool) -> None:
-        """Go on with the pause that a former run has noted. Call it before anything may run.
+        """Continue the pause that a previous run has noted. Call it before anything may run.
 
-        `goes_on`: as of `LeftOpen`. Where the application has ended with the host, the next run has to know.
+        `goes_on`: see `LeftOpen`. If a reboot has ended the application, record that for the next run.
         """
         self.is_on, self.index, self._instance = True, noted.index, noted.instance
         self._wanted, self._has_ended, self._note = (noted.index, True), not goes_on, noted
@@ -82,16 +82,16 @@ class HostPause:
             self.look()
 
     def of_instance(self, instance: str) -> None:
-        """Forget the pause of another cluster, which this node has left: the next one counts its log anew."""
+        """Forget the pause if the node has a new instance: the log indexes of its new cluster start again."""
         was_of, self._instance = self._instance, instance
         if was_of not in ("", instance):
             self._wanted = 0, False
             self.look()
 
     def tell(self, index: int, *, is_on: bool) -> bool:
-        """Take the last pause that the node has applied, or its end; return whether that is carried out now.
+        """Handle the last pause or resume that the node has applied; return whether it is carried out now.
 
-        A node that has just started may tell an older one, before it has the whole log.
+        A node that has just started may report an older one, before it has the whole log.
         """
         if index <= self._wanted[0]:
             return False
@@ -99,7 +99,9 @@ class HostPause:
         return self.look()
 
     def look(self) -> bool:
-        """Have the note say what holds now; return whether it does. The application may have ended or begun.
+        """Start to update the note if it is stale; return whether it is up to date.
+
+        Also to be called when the application may have ended or begun.
         """
         if self._child:
             return False

@@ -1,4 +1,4 @@
-"""Sends RELEASE (P4) and messages about outgoing work (P6) to all peers of a node, by the guardian itself.
+"""Sends RELEASE (P4) and messages about outgoing work (P6) from the guardian to all peers of a node.
 
 The guardian opens its own connections for that. The caller must make sure that RELEASE is sent only for a
 process that has ended, with the incarnation and the last term of that process (P4.2, P4.3). Nothing blocks;
@@ -95,7 +95,7 @@ class Delivery:
         self, loop: Loop, own: Hello, secrets: tuple[bytes, ...], kind: int, body: bytes,
         endpoints: tuple[Endpoint, ...], on_done: Callable[[dict[str, str]], None],
     ) -> None:
-        """`own` is the node's, role guardian; the expected address is filled in for each endpoint."""
+        """`own`: the node's hello, with the role guardian. Each endpoint's expected address is filled in."""
         self._loop, self._on_done = loop, on_done
         self._results = {endpoint.address: "no numeric address is known" for endpoint in endpoints}
         self._open: dict[socket.socket, str] = {}          # connection → address of its peer
@@ -143,7 +143,7 @@ def _talk(sock: socket.socket, peer: tuple[str, int], shake: Handshake, frame: t
           ) -> Iterator[int]:
     """Connect `sock`, do the handshake, send `frame`, and return once the peer has read all and closes.
 
-    Yields each time the events to wait for. Raises `OSError` and `PeerFault`, but not before the first event.
+    Yields the events to wait for. Raises `OSError` and `PeerFault`, but not before the first yield.
     """
     begun = sock.connect_ex(peer)
     yield WRITE
@@ -188,7 +188,7 @@ class PeerNotifier:
         self._send(sender, term, (hello_message.RAFT, body), endpoints, logging.INFO, f"released term {term}")
 
     def tell_work(self, sender: Sender, term: int, body: bytes, endpoints: tuple[Endpoint, ...]) -> None:
-        """Send a message about outgoing work (`encode_word`); `term`: the last one that is known."""
+        """Send a message about outgoing work (`encode_word`); `term`: the last known term."""
         self._send(sender, term, (hello_message.OUTGOING, body), endpoints, logging.DEBUG, "outgoing work")
 
     def _send(self, sender: Sender, term: int, frame: tuple[int, bytes], endpoints: tuple[Endpoint, ...],

@@ -1,4 +1,4 @@
-"""Why the script of a hook or check would not run: for `check-config`, `svcinstall`, and the log of a daemon.
+"""Finds out why a hook or check script would not run, for `check-config`, `svcinstall` and the daemon's log.
 
 guardian/hook_process.py applies the same rules when it runs the script. Reading a script can hang with its
 file system, so the guardian examines hooks in a thread (`ScriptCheck`).
@@ -40,7 +40,7 @@ def runs_as_root(user: str | None) -> bool:
 
 
 def examine(event: str, hook: Hook, *, as_root: bool) -> Script:
-    """Return how a daemon would run `hook` now. `as_root`: as root, who only runs trusted files."""
+    """Return how a daemon would run `hook` now. `as_root`: it is root, and runs only trusted files."""
     path = hook.argv[0]
     mode = owner = interpreter = problem = None
     try:
@@ -65,7 +65,7 @@ def examine(event: str, hook: Hook, *, as_root: bool) -> Script:
 
 
 def problems(node: NodeConfig, *, as_root: bool) -> list[str]:
-    """Return a line for each hook of `node` that would not run. A health check soon shows that itself."""
+    """Return a line for each hook of `node` that would not run. A broken check soon reports itself."""
     hooks = (*node.events, *([("fence", node.fence)] if node.fence else []))
     found = [examine(event, hook, as_root=as_root) for event, hook in hooks]
     return [f"the script for {script.event} would not run: {script.problem}" for script in found
@@ -73,7 +73,10 @@ def problems(node: NodeConfig, *, as_root: bool) -> list[str]:
 
 
 class ScriptCheck:
-    """Warns of hooks that would not run, from a thread. If one hangs, there are no more. Loop's thread."""
+    """Warns, from a thread, of hooks that would not run. For the loop's thread.
+
+    While one such thread hangs, no other is started.
+    """
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None

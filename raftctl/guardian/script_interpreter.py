@@ -1,6 +1,6 @@
-"""By which interpreter the script of a hook is run, and which other files that executes.
+"""Finds the interpreter for the script of a hook, and the other files that the script executes.
 
-A script is run by the interpreter for its ending, directly if it is executable, or by its #! line.
+A script is run by the interpreter for its file extension, directly if it is executable, or by its #! line.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 
-# The kernel reads so many bytes of a file to find its interpreter (execve(2)).
+# The kernel reads this many bytes of a file to find its interpreter (execve(2)).
 _HEAD_SIZE = 256
 # Programs that execute a file named by an argument, without the version number at the end of the name.
 _INTERPRETERS = ("ash bash busybox dash env ksh lua mksh node nodejs perl php pypy python ruby sh tclsh zsh "

@@ -1,10 +1,10 @@
 """The systemd units of the key `services`, as parts of the hooks `leader` and `follower` (P6.7).
 
 `leader` first starts the units in order, then runs its script. `follower` runs its script, then stops the
-units in reverse order; a script that still runs when they have to be killed is killed itself. So what holds
-for these hooks holds for the units: they start under a lease and an open takeover record, a failure moves the
-leadership, and what a killed daemon leaves behind is ended by the next process that cleans up. Each part is a
-process: the script, or an action of guardian/start_and_stop_services.py.
+units in reverse order; a script that still runs at the units' kill deadline is killed too. So the rules for
+these hooks also hold for the units: they start under a lease and an open takeover record, a failure moves the
+leadership, and the next process that cleans up stops the units of a killed daemon. Each part is a process:
+the script, or an action of guardian/start_and_stop_services.py.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from raftctl.guardian.start_and_stop_services import START, START_LIMIT_NS, STOP
 from raftctl.hook_rules.event_names import FOLLOWER_HOOK, LEADER_HOOK
 from raftctl.hook_rules.hook_order_and_retries import FIRST_QUEUE
 
-# How long systemd may take to say that killed processes have ended.
+# How long systemd may take to report that killed processes have ended.
 _KILL_LASTS_NS = 2 * KILL_LASTS_NS
 
 
 def first_queue(node: NodeConfig) -> dict[str, Hook]:
-    """Return the hooks of the first queue; `leader` and `follower` with the units, also without a script."""
+    """Return the hooks of the first queue. `leader` and `follower` carry the units, even without a script."""
     hooks = {event: hook for event, hook in node.events if event in FIRST_QUEUE}
     if node.services:
         units = Units(node.services, kill_ns(node.takeover_delay_ns), patience_ns(node) + _KILL_LASTS_NS)
@@ -31,9 +31,9 @@ def first_queue(node: NodeConfig) -> dict[str, Hook]:
 
 
 def parts(event: str, hook: Hook, *, is_late: bool) -> list[Hook]:
-    """Return what `hook` runs for `event`, one after the other: its script, and the action for its units.
+    """Return the parts that `hook` runs for `event`, in order: its script, and the action for its units.
 
-    `is_late`: the units of `follower` have no time left to end.
+    `is_late`: the units of `follower` have no time left, so they are stopped before the script runs.
     """
     script = [hook._replace(units=None)] if hook.argv else []
     units = hook.units
@@ -46,7 +46,7 @@ def parts(event: str, hook: Hook, *, is_late: bool) -> list[Hook]:
 
 
 def time_ns(units: Units) -> int:
-    """Return how long the end of `units` may take before they are killed, also while the lease lasts."""
+    """Return how long `units` may take to stop before they are killed, even while the lease lasts."""
     return units.limit_ns - _KILL_LASTS_NS
 
 

@@ -1,10 +1,10 @@
-"""Looks whether the systemd units of the key `services` are active where this node leads, and there only.
+"""Checks that the systemd units of the key `services` are active while this node leads, and only then.
 
-systemd starts a unit again as its own settings say. Where it has given up, or somebody has stopped the unit,
-the `leader` hook counts as failed after all, and another host takes over (P5.5). A unit that is active where
-no `leader` hook has started it was started by somebody else: `status` names it, and it is left alone. A host
-without one of the units is not fit to lead. Each look is a process, as systemd may hang; where it does not
-answer, nothing follows.
+systemd restarts a unit according to the unit's settings. If systemd has given up, or somebody has stopped the
+unit, the finished `leader` hook counts as failed, and another host takes over (P5.5). A unit that is active
+although no `leader` hook has started it is listed by `status`, and left alone. A host without one of the
+units is not fit to lead. Each poll runs in a process, as systemd may hang; a poll without an answer changes
+nothing.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from raftctl.guardian.node_reports import NodeContext
 from raftctl.guardian.start_and_stop_services import SHOW, read_states
 
 _EVERY_NS, _ELSEWHERE_EVERY_NS = 5 * SECOND, 60 * SECOND
-# A unit that somebody restarts is inactive for a moment, so one that has ended is looked at twice.
+# A unit that somebody restarts is inactive for a moment, so an ended unit is polled a second time.
 _AGAIN_NS = SECOND
 _LIMIT_NS = 4 * SECOND
-# A unit that systemd starts again and again, or that does not end, counts as ended after this time. systemd
-# gives a unit 90 s to start, and as much to stop.
+# A unit that keeps restarting, or never finishes stopping, counts as ended after this time. systemd gives a
+# unit 90 s to start, and as much to stop.
 _LONG_NS = 200 * SECOND
 # LoadState= of systemd → why a unit can't start.
 _LACKS = {"not-found": "is not installed", "masked": "is masked"}
@@ -36,27 +36,27 @@ _BY_SHELL = ("/bin/sh", "-c", 'exec "$0" "$@"')
 
 
 class ServiceWatch:
-    """The looks at the units of one node, for the guardian's thread."""
+    """Polls the units of one node, for the guardian's thread."""
 
     process_type = HookProcess
 
     def __init__(self, context: NodeContext, node: NodeConfig, hooks: LeaderHooks) -> None:
-        """`hooks` of the same node say which units should be active."""
+        """`hooks`: the node's first queue, which knows which units should be active."""
         self._loop, self._log, self._reports, self._hooks = context.loop, context.log, context.reports, hooks
         self._process: HookProcess | None = None
         self._timer = Timer()
-        self._elsewhere_at = 0          # when to look next where no unit should be active
+        self._elsewhere_at = 0          # when to poll next while no unit should be active
         self._away: dict[str, int] = {}         # unit that should be active → since when it is not
-        self._has_ended = False         # at the last look, one that should be active
+        self._has_ended = False         # whether the last poll found that such a unit has ended
         self._misplaced: dict[str, list[str]] = {"active": [], "enabled": []}
         context.reports.add(ipc.SERVICES, lambda: self._misplaced)
         self.reload(node)
 
     def reload(self, node: NodeConfig) -> None:
-        """Look at the units of `node` from now on."""
+        """Poll the units of `node` from now on."""
         self._configured = node.services
         self._tell({"active": [], "enabled": []})
-        # At once: `svcrestart` asks whether this host is as fit to lead as before.
+        # Poll at once: `svcrestart` asks whether this host is as fit to lead as before.
         self._elsewhere_at = 0
         self._look_after(0)
 
@@ -79,7 +79,7 @@ class ServiceWatch:
 
     def _judge(self, units: tuple[str, ...], lines: Sequence[str], expected: tuple[str, ...],
                outcome: Outcome) -> None:
-        """Take in what systemd said of `units`. `expected`: those that had to be active at that time."""
+        """Handle systemd's answer about `units`. `expected`: the units that had to be active at the poll."""
         process, self._process = self._process, None
         if process.output:
             process.output.close()
@@ -116,11 +116,11 @@ class ServiceWatch:
             self._reports.send_soon(ipc.SERVICES)
 
     def reap(self) -> None:
-        """After SIGCHLD: take in the answer, if there is one."""
+        """After SIGCHLD: handle the answer, if the poll has ended."""
         if self._process:
             self._process.reap()
 
     def close(self) -> None:
-        """Ask no more, because the guardian ends."""
+        """Abandon a running poll, because the guardian ends."""
         if self._process:
             self._process.abandon()

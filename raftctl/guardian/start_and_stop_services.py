@@ -1,8 +1,8 @@
 """Starts and stops systemd units, and asks for their state, by systemctl(1).
 
-`ACTIONS` are parts of the hooks `leader` and `follower` (guardian/service_hooks.py). They run in a process of
-their own, a fork of the guardian, which ends that at its time limit. Where systemd does not answer, it is not
-known whether a unit is active: neither a start nor a stop has succeeded then.
+`ACTIONS` are parts of the hooks `leader` and `follower` (guardian/service_hooks.py). Each runs in a fork of
+the guardian, and the guardian ends that process at its time limit. If systemd does not answer, the state of a
+unit is unknown, so neither a start nor a stop counts as successful.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from raftctl.base.exit_status import DONE, NO
 from raftctl.base.quantities import HOUR, SECOND
 
 START, STOP = "start units", "stop units"
-# systemd has a time limit for the start of each unit (TimeoutStartSec=, systemd.service(5)), and a host where
-# it has none waits for a database that recovers.
+# Long, because systemd limits the start of each unit itself (TimeoutStartSec=, systemd.service(5)). A unit
+# without that limit may be a database that needs the time to recover.
 START_LIMIT_NS = HOUR
 _PROPERTIES = ("LoadState", "ActiveState", "UnitFileState", "Type")
-# Its output is for `read_states`.
+# The command whose output `read_states` parses.
 SHOW = ("systemctl", "show", f"--property={','.join(_PROPERTIES)},ConsistsOf,Triggers,TriggeredBy", "--")
 # systemd answers within milliseconds, unless it hangs.
 _ANSWER_NS = 5 * SECOND
 _PAUSE_S = 0.05
-# How often to look whether a time limit is another one by now.
+# How often to check whether a deadline has moved.
 _LOOK_S = 0.2
-# Returns when the time is over, in ns of CLOCK_MONOTONIC; that may change.
+# A function that returns a deadline in ns of CLOCK_MONOTONIC. The deadline may move between calls.
 Due = Callable[[], float]
 
 
 class State(NamedTuple):
     """The properties LoadState, ActiveState, UnitFileState and Type of a unit; "" for one that is not known.
 
-    `parts`: the units that systemd stops with it, by their PartOf= (systemd.unit(5)), and those that it
-    starts, as a timer or a socket does. `triggers`: the timers, sockets and the like that start it.
+    `parts`: the units that systemd stops with this one (their PartOf=, systemd.unit(5)), and those that this
+    one starts if it is a timer or a socket. `triggers`: the timers, sockets and the like that start it.
     """
 
     load: str
@@ -72,7 +72,7 @@ def read_states(units: Sequence[str], text: str) -> dict[str, State]:
 
 
 def ask(units: Sequence[str]) -> dict[str, State]:
-    """Return the state of each of `units`; raise `RaftctlError` if systemd does not tell within 5 s."""
+    """Return the state of each of `units`; raise `RaftctlError` if systemd does not answer within 5 s."""
     if not units:
         return {}
     printed, said = _run(_soon(), *SHOW, *units)
@@ -83,10 +83,10 @@ def ask(units: Sequence[str]) -> dict[str, State]:
 
 
 def _ask_with_parts(units: Sequence[str]) -> dict[str, State]:
-    """As `ask`, also for the parts of `units`, which may go on when these have ended.
+    """Like `ask`, but include the parts of `units`, which may keep running after `units` have ended.
 
-    So postgresql.service of Debian has no process: postgresql@15-main.service is a part of it. And what a
-    timer has started outlives that.
+    For example, Debian's postgresql.service has no process: postgresql@15-main.service is a part of it. And a
+    unit that a timer has started outlives the timer.
     """
     found = ask(units)
     while True:
@@ -115,7 +115,7 @@ def _stop(units: Sequence[str], report: Callable[[str], None], kill_at: Due) -> 
     reported = ""
     while True:
         said, mode = "", _mode()
-        # Also those that are inactive: their start may wait for another unit.
+        # Stop inactive units too: their start job may be waiting for another unit.
         for unit in reversed(units):
             if time.monotonic_ns() < kill_at():
                 said = _order(kill_at, "stop", *mode, unit) or said
@@ -138,7 +138,7 @@ def _stop(units: Sequence[str], report: Callable[[str], None], kill_at: Due) -> 
 
 
 def _mode() -> Sequence[str]:
-    """Return the option with which a unit stops now.
+    """Return the option, if any, that `systemctl stop` needs now.
 
     When the host shuts down, systemd stops a mount only after all services, and raftctl is one of them: each
     would wait for the other.
@@ -156,12 +156,12 @@ def _soon() -> Due:
 
 
 def _order(due: Due, *words: str) -> str:
-    """Have systemd do something until `due`; return why it failed, "" also if it goes on."""
+    """Run systemctl with `words`, until `due` at most; return why it failed, "" on success or time-out."""
     return _run(due, "systemctl", "--no-ask-password", *words)[1]
 
 
 def _run(due: Due, *words: str) -> tuple[str, str]:
-    """Run `words`, until `due` at most; return the output, and what was said of a failure, on one line."""
+    """Run `words`, until `due` at most; return the output, and the error message of a failure as one line."""
     try:
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                                    stderr=subprocess.PIPE)

@@ -2,8 +2,8 @@
 
 Each message of this protocol, sd_notify(3), opens a new socket, so that it also reaches a systemd that was
 re-executed. systemd accepts messages only from the main process of the unit (NotifyAccess=main), so nodes and
-hooks do not get NOTIFY_SOCKET. Without WATCHDOG=1 for WatchdogSec= systemd restarts the service: a guardian
-that hangs can't send it, and one whose node hangs does not.
+hooks do not get NOTIFY_SOCKET. systemd restarts the service if no WATCHDOG=1 arrives for WatchdogSec=. A hung
+guardian can't send it, and a guardian whose node hangs withholds it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def notify(text: str) -> bool:
     """Send the `NAME=value` lines of `text` to $NOTIFY_SOCKET; return whether systemd has got them.
 
     It never blocks and never raises. It returns False without the variable, without a listener, and if the
-    queue, which all services share, is full. A STATUS may get lost so; the caller repeats READY=1.
+    queue, which all services share, is full. A STATUS may get lost that way; the caller repeats READY=1.
     """
     path = os.fsencode(os.environ.get("NOTIFY_SOCKET", ""))
     if not path:
@@ -48,12 +48,12 @@ class ServiceStatus:
         self._has_sent_ready = self._is_stopping = False
 
     def tell_stopping(self) -> None:
-        """Send STOPPING=1; READY=1 never follows."""
+        """Send STOPPING=1; from then on READY=1 no longer becomes due."""
         self._is_stopping = True
         notify("STOPPING=1")
 
     def tell_changes(self) -> None:
-        """Send STATUS if it is another one than before, and READY=1 when that is due."""
+        """Send STATUS if it has changed, and READY=1 when that is due."""
         texts = {node.config.name: node.status_text for node in self._nodes}
         text = "; ".join(texts.values() if len(texts) == 1 else map(": ".join, texts.items()))
         if text != self._sent_status and notify("STATUS=" + text.replace("\n", " ")):
@@ -76,7 +76,7 @@ class ServiceStatus:
             self._loop.after(_AGAIN_NS, self._tell_ready)
 
 
-# A node that has left so many pings unanswered is not well. The guardian kills it later (`HUNG`).
+# WATCHDOG=1 is withheld once a node has this many unanswered pings. The guardian kills it later (`HUNG`).
 UNWELL = 3
 # How many messages are sent within the limit of the watchdog.
 _TIMES = 4
