@@ -1,9 +1,9 @@
-"""The hidden command `after-stop`: for a unit whose service has ended, and a node whose guardian died (P6).
+"""The hidden command `after-stop`: cleans up when the service has ended, or a node's guardian has died (P6).
 
-`_prove_ended` makes sure that no process is that node any more (P4.3); without this proof nothing is done.
-Then `clean_up` does the rest, side by side: it sends RELEASE, ends the process groups that still run, and
-runs `follower` when those of `leader` hooks and `lead` commands have ended. Where the cluster is paused it
-only sends RELEASE, and ends what belongs to no application.
+`_prove_ended` makes sure that no process runs as that node any more (P4.3); without this proof nothing is
+done. Then `clean_up` does the rest concurrently: it sends RELEASE, ends the process groups that still run,
+and runs `follower` once the groups of `leader` hooks and `lead` commands have ended. If the cluster is
+paused, it only sends RELEASE and ends the groups that belong to no application.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from raftctl.guardian.peer_notify import Endpoint, PeerNotifier, Sender, read_en
 from raftctl.lease_board import LeaseBoard
 
 _LOCK_S = 1.0
-# A disk that takes longer to read 16 MiB hangs.
+# The time limit for reading the log. A disk that needs longer for 16 MiB counts as hung.
 _READ_NS = 10_000_000_000
 
 
@@ -74,8 +74,8 @@ def _nodes(options: argparse.Namespace) -> tuple[NodeConfig, ...]:
     """Return the nodes of the file, and those that left outgoing work in another directory of the service.
 
     The file may have changed since the start, so that it is unusable, or names other directories. The
-    applications have to end all the same (P6). A data directory says which node it belongs to, and the note
-    of outgoing work in it has the `follower` hook.
+    applications have to end all the same (P6). A data directory records which node it belongs to, and its
+    note of outgoing work contains the `follower` hook.
     """
     found: tuple[NodeConfig, ...] = ()
     problem: UsageError | None = None
@@ -181,10 +181,10 @@ def _endpoints(node: NodeConfig, log: logging.Logger) -> tuple[Endpoint, ...]:
 class EndedNode(NamedTuple):
     """A node whose last process, that of `sender`, is proved to have ended.
 
-    `read_term` returns the last term in which it may have led, 0: none. It reads the log, which can take
-    longer than a quarter of a second: a thread calls it, while all else begins.
-    `note`: of open outgoing work, None for none. `groups`: the process groups that this work has to wait for;
-    `others`: those of other hooks, and of the check. `is_paused`: the application is left alone.
+    `read_term` returns the last term in which the node may have led, 0: none. It reads the log, which can
+    take longer than a quarter of a second, so a thread calls it while the rest of the clean-up starts.
+    `note`: the note of open outgoing work, None for none. `groups`: the process groups that this work has to
+    wait for; `others`: the groups of other hooks and of the check. `is_paused`: leave the application alone.
     """
 
     sender: Sender
@@ -222,7 +222,7 @@ def clean_up(found: Sequence[EndedNode]) -> None:
 
 
 class Cleanup:
-    """The clean-up after one node. All from the loop's thread."""
+    """The clean-up after one node. For the loop's thread."""
 
     def __init__(self, loop: Loop, ended: EndedNode) -> None:
         self._loop, self._ended, self._log = loop, ended, ended.log
@@ -239,21 +239,22 @@ class Cleanup:
         self._released = 0
         if ended.note:
             if self._names_record:
-                # The next leader is elected now, and not when the log is read, which may name a later term.
+                # Release the note's term now, so that the election does not wait until the log is read. A
+                # later term found in the log is released then.
                 self._release(ended.note.term)
             # The end of the groups is outgoing work as well: a new leader waits for it.
             self._work.of_instance(ended.sender.instance)
             self._work.left_behind(ended.note, names_record=self._names_record)
             self._work.watch(is_outgoing=True)
             if self._names_record and ended.note.index:
-                # Sent at once: the node may have said LEFT_BEHIND, and no other message follows if `follower`
+                # Sent at once: the node may have sent LEFT_BEHIND, and no other message follows if `follower`
                 # fails.
                 self._deliver_work(encode_word(GOES_ON, ended.note.index))
         if not ended.is_paused:
             self._addresses.left_behind(ended.note.addresses if ended.note else ())
         if not self._addresses.are_off:
             self._left.add("addresses")
-            # The next start is not held up: the kernel removes them.
+            # Wait only for a limited time, not to delay the next start: the kernel removes them anyway.
             self._give_up_after(self._addresses.longest_outgoing_ns, "addresses",
                                 "virtual addresses can't be removed in time (a network driver that hangs?)")
         self._end_groups(ended.groups, self._run_outgoing)
@@ -273,13 +274,13 @@ class Cleanup:
         return not (self._left or self._peers.under_way or self._work.is_removing)
 
     def reap(self) -> None:
-        """Look whether a hook has ended (SIGCHLD)."""
+        """After SIGCHLD: handle the end of each child process that has ended."""
         self._hooks.runner.reap()
         self._addresses.reap()
         self._work.reap()
 
     def close(self) -> None:
-        """End all that still runs, with the loop."""
+        """End everything that still runs, because the loop ends."""
         self._hooks.runner.close()
         self._addresses.close()
         self._work.close()
@@ -291,7 +292,7 @@ class Cleanup:
             self._peers.release(self._ended.sender, term, self._ended.endpoints)
 
     def _take_term(self, term: int | None) -> None:
-        """Release the term in the log. None: that could not be read in time."""
+        """Release `term`, which was read from the log. None: the log could not be read in time."""
         if "term" not in self._left:
             return
         self._left.remove("term")
@@ -306,7 +307,7 @@ class Cleanup:
         self._peers.tell_work(self._ended.sender, term, body, self._ended.endpoints)
 
     def _end_groups(self, given: Sequence[Group], on_done: Callable[[], None]) -> None:
-        """End those of `given` that are still there; `on_done` is called from the loop."""
+        """End the groups of `given` that still exist; `on_done` is called from the loop."""
         left = [group for group in given if process_groups.is_led(group)]
 
         def let_go(group: Group, why: str = "") -> None:
@@ -330,13 +331,13 @@ class Cleanup:
             self._left.discard("work")
             return
         self._hooks.left_behind(note)
-        # Only now the `follower` hook of the note is known, whose time limit counts.
+        # The limit depends on the note's `follower` hook, which `_hooks` knows only after `left_behind`.
         self._give_up_after(self._hooks.longest_outgoing_ns, "work",
                             "outgoing work does not end; it is killed", self._hooks.runner, self._work)
         self._hooks.outgoing(orderly=False)
 
     def _give_up_after(self, span_ns: int, part: str, why: str, *to_close: Any) -> None:
-        """After `span_ns` wait no longer for `part`, and close what works at it."""
+        """After `span_ns`, stop waiting for `part`: log `why`, and close the objects `to_close`."""
         def give_up() -> None:
             if part in self._left:
                 self._log.error(why)

@@ -2,7 +2,8 @@
 one that runs.
 
 A backup has the bytes of a snapshot (`disk/snapshot_files.py`), so a snapshot that was saved from a broken
-host can be restored as well. It is whole in memory, and its checksum right, before anything is written.
+host can be restored as well. The whole backup is read into memory, and its checksum verified, before anything
+is written.
 """
 
 from __future__ import annotations
@@ -55,18 +56,18 @@ class Progress:
         return self
 
     def show(self, done: int) -> None:
-        """Say that `done` of the whole are done."""
+        """Show that `done` of the total are finished."""
         if self._is_seen and time.monotonic() >= self._next_s:
             self._next_s = time.monotonic() + _SHOW_EVERY_S
             print(f"\r{done} of {self._total} {self._unit}", end="\x1b[K", file=sys.stderr, flush=True)
 
     def __exit__(self, *_: object) -> None:
-        if self._is_seen:           # what was shown is removed
+        if self._is_seen:           # erase the progress line
             print("\r", end="\x1b[K", file=sys.stderr, flush=True)
 
 
 def back_up(options: argparse.Namespace) -> int:
-    """Write the backup to FILE, which is replaced whole or not at all, or to standard output for "-"."""
+    """Write the backup to FILE, which is replaced atomically, or to standard output for "-"."""
     if options.file == "-":
         if output.is_terminal():
             raise UsageError("a backup is no text for a terminal; redirect it, or name a FILE")
@@ -111,7 +112,8 @@ def _fetch(options: argparse.Namespace) -> tuple[dict[str, Any], bytearray]:
 def read_backup(path: str) -> tuple[SnapshotMark, Contents]:
     """Return what the backup at `path` holds.
 
-    Raises `UsageError` where there is none, `NotAllowed` for one of others, `RaftctlError` for a damaged one.
+    Raises `UsageError` if there is none, `NotAllowed` if this user may not read it, `RaftctlError` if it is
+    damaged.
     """
     try:
         mark, descriptor = open_backup(path)
@@ -157,19 +159,19 @@ def inspect(options: argparse.Namespace) -> int:
     return DONE
 
 
-# So many writes are under way at a time: the leader puts them into one batch. A connection has so many keys.
+# The number of concurrent writes, which the leader puts into one batch; and the keys written per connection.
 _WRITERS, _PART = 16, 100
 # The identity of a directory without data.
 NO_DATA = Identity("", "", 0, "", 0, 0)
 
 
 def restore(options: argparse.Namespace) -> int:
-    """Restore FILE, and print what there is now."""
+    """Restore FILE, and print the result."""
     if not options.into_running:
         refuse_options(options, ["replace", "timeout"], "restore", "it goes with --into-running")
     options.timeout = options.timeout or ANSWER_S
     mark, contents = read_backup(options.file)
-    # Whoever restarted its service when the backup was made would keep the turn for ever.
+    # Drop the turn of `svcrestart`: a node that held it at the time of the backup would keep it for ever.
     turn = contents.items.pop(TURN.encode(), None)
     if turn:
         contents = contents._replace(bytes=contents.bytes - len(TURN) - len(turn[0]))
@@ -185,8 +187,7 @@ def restore(options: argparse.Namespace) -> int:
             raise NotAllowed(f"{error}; or, to write the backup into the cluster that runs, let it run and "
                              "add --into-running") from error
         _require_no_cluster(node)
-        # Whose application ran when the backup was made says nothing of those that run now (P6). Nor does a
-        # pause of then.
+        # Drop the backup's takeover record and pause: they say nothing of the applications running now (P6).
         store = Store(contents._replace(takeover=None, pause=Pause()))
         begin_cluster(node, NO_DATA, store, mark.position, f"restore {options.file}", as_json=options.json)
     if len(node.cluster_nodes) > 1:
@@ -208,7 +209,7 @@ def _locked(node: NodeConfig) -> Iterator[None]:
 
 
 def _require_no_cluster(node: NodeConfig) -> None:
-    """Raise `RaftctlError` where a host of the configuration runs and belongs to a cluster, or may do so."""
+    """Raise `RaftctlError` if another configured host runs and belongs, or may belong, to a cluster."""
     listed = {address for address in (*node.cluster_nodes, node.join) if address and address != node.address}
     for address, found in sorted(probe(sorted(listed), node.address, node.secrets, PROBE_S).items()):
         if found.hello and found.hello.cluster_id:
@@ -227,7 +228,7 @@ _Item = tuple[bytes, tuple[bytes, int]]
 
 
 def _write_into(options: argparse.Namespace, contents: Contents) -> int:
-    """Write the keys that the store lacks, or all; where that ends half-way, say how far it came."""
+    """Write the missing keys, or all with --replace; if interrupted, report how many were written."""
     daemon = client.find_any(options)
     present = set() if options.replace else _keys(daemon, options.timeout)
     items = [(key, held) for key, held in contents.items.items() if key.decode() not in present]
@@ -276,7 +277,7 @@ def _write(daemon: client.Daemon, items: Sequence[_Item], written: list[bytes], 
             try:
                 connection.ask(request if options.replace else {**request, "ifAbsent": True})
             except CommandError as error:
-                if error.code != "compare_failed":      # else somebody has written it meanwhile
+                if error.code != "compare_failed":      # compare_failed: the key was written meanwhile
                     raise
             else:
                 written.append(key)

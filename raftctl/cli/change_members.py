@@ -1,4 +1,4 @@
-"""`join`, `bootstrap`, `remove`, `leave`: who is a member."""
+"""`join`, `bootstrap`, `remove`, `leave`: the commands that change the members of a cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftctl.config.keys import NodeConfig
 from raftctl.config.validate import load, pick
 from raftctl.net.command_protocol import CommandError
 
-# `join` polls the node: that restarts when it gives up its former cluster, so no connection would last.
+# `join` polls, because no connection would last: the node restarts when it gives up its previous cluster.
 _LOOK_EVERY_S = 0.2
 _ONE_QUESTION_S = 2.0
 _PATIENCE_S = 1.0
@@ -31,8 +31,7 @@ _TEMPORARY = (exit_status.UNREACHABLE, exit_status.NO_LEADER, exit_status.UNKNOW
 
 
 def join(options: argparse.Namespace) -> int:
-    """Make the node join the cluster of ADDRESS. When it votes, print the `clusterNodes` that its file lacks.
-    """
+    """Make the node join the cluster of ADDRESS. Once it votes, print `clusterNodes` if its file needs it."""
     address = str(canonical(complete(options.address)))
     daemon = client.find(options)
     deadline = time.monotonic() + options.timeout
@@ -77,7 +76,7 @@ def _report_waits(daemon: client.Daemon, is_over: threading.Event) -> None:
 def _await_voter(
     daemon: client.Daemon, former_cluster: str, address: str, deadline: float, timeout_s: float
 ) -> None:
-    """Return once the node votes in another cluster than `former_cluster`, by `deadline` (monotonic, s).
+    """Wait until the node votes in a cluster other than `former_cluster`, or `deadline` (monotonic, s).
 
     A longer wait is reported with its reason. Raises `RaftctlError` if the node leads its former cluster
     again, or the leader there has refused it for good, `OutcomeUnknown` at the deadline.
@@ -125,9 +124,9 @@ class _WaitReports:
 
 
 def _show_joined(options: argparse.Namespace, answer: dict[str, Any], *, keeps_list: bool) -> None:
-    """Show the members for the file, with those that it lists already where it `keeps_list`.
+    """Print the `clusterNodes` for the node's file: the members, plus its present entries if `keeps_list`.
 
-    A node that was removed from another cluster may list the hosts of that one still.
+    A node that was removed from another cluster may still list the hosts of that cluster.
     """
     state, node = answer["state"], _read_file(options)
     listed = set(map(str, node.cluster_nodes)) if node else set()
@@ -149,9 +148,9 @@ def _show_joined(options: argparse.Namespace, answer: dict[str, Any], *, keeps_l
 
 
 def _read_file(options: argparse.Namespace) -> NodeConfig | None:
-    """Return what is in the file of the node now, None where it can't be used."""
+    """Return the node's configuration as its file has it now, None if the file can't be used."""
     try:
-        # Its list is wanted, not which entry is this host: that would take a look-up.
+        # Only `clusterNodes` is needed. Finding out which entry is this host would take a name look-up.
         loaded = load(options.config, environ=os.environ, for_client=True, bind_problem=assume_first())
         return pick(loaded, options.node)
     except UsageError:
@@ -178,7 +177,7 @@ def leave(options: argparse.Namespace) -> int:
     daemon = client.find(options)
     state = daemon.ask({"action": "state"}, options.timeout)
     address = state["address"]
-    if state.get("removed"):            # a former try may have ended too early
+    if state.get("removed"):            # an earlier `leave` may have ended before its answer
         output.show({"address": address, "members": []}, f"{address} was removed before",
                     as_json=options.json)
         return DONE
@@ -195,11 +194,11 @@ def _remove(options: argparse.Namespace, daemon: client.Daemon, address: str) ->
 
 
 def _report_turn(daemon: client.Daemon, removed: str) -> None:
-    """Say so where a `removed` node has the turn of `svcrestart`: it can't give that back any more.
+    """Report if the `removed` node holds the turn of `svcrestart`, which it can no longer give back.
 
-    An operator frees it: other hosts may wait for it with the very release that did not come up there.
+    An operator has to free it: the waiting hosts may have the very release that failed to start on that node.
     """
-    with contextlib.suppress(RaftctlError):         # mostly there is none; and `svcrestart` says it as well
+    with contextlib.suppress(RaftctlError):         # usually no such key; `svcrestart` reports it too
         if daemon.ask({"action": "get", "key": TURN}, _ONE_QUESTION_S)["value"] == removed:
             output.report("it still has the turn of svcrestart; when the other hosts may restart: "
                           f"raftctl del {TURN}")

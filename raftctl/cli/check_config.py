@@ -1,9 +1,9 @@
-"""`check-config`: what each node of a file will use, and its scripts, looked at as the daemon does.
+"""`check-config`: prints the values that each node of a file will use, and checks scripts as a daemon does.
 
-Exit status 0 if a daemon would start with the file and find its scripts, else `UsageError`. The output also
-names who can change the data of a node over its ports (P8). With a secret, peers and clients over TCP must
-prove it. Without one, any program that reaches the peer port may speak as a member, and a command port serves
-everybody, but only on loopback.
+Exit status 0 if a daemon would start with the file and find its scripts, otherwise `UsageError`. The output
+also names who can change the data of a node over its ports (P8). With a secret, peers and clients over TCP
+must prove it. Without one, any program that reaches the peer port may speak as a member, and a command port
+serves everybody, but only on loopback.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ CHECK, FENCE = "check", "fence"
 
 
 def run(options: argparse.Namespace) -> int:
-    """Check the file of --config (or the argument FILE) and print what holds; --json for one object."""
+    """Check the file of --config (or the argument FILE) and print its values; with --json as one object."""
     if options.file is not None and options.config is not None:
         raise UsageError("the file is named twice; leave --config out")
     loaded = load(options.config if options.file is None else options.file, environ=os.environ)
@@ -81,7 +81,7 @@ def refuse_what_is_missing(loaded: Loaded, nodes: tuple[NodeConfig, ...]) -> Non
 
 
 def nearest(path: str) -> str:
-    """Return `path`, or the nearest folder above it that is there."""
+    """Return `path`, or the nearest folder above it that exists."""
     while not os.path.lexists(path):
         path = os.path.dirname(path)
     return path
@@ -97,7 +97,7 @@ def examine_scripts(node: NodeConfig) -> list[Script]:
 # --- warnings
 
 def all_warnings(node: NodeConfig) -> list[str]:
-    """Return the warnings about the values of `node`, and about what this host can't listen at now."""
+    """Return the warnings about the values of `node`, and about addresses where it can't listen now."""
     return [*_value_warnings(node), *_listener_warnings(node), *services_check.warnings(node),
             *vip_check.warnings(node)]
 
@@ -132,7 +132,7 @@ def _value_warnings(node: NodeConfig) -> list[str]:
 def _outlasting_ns(node: NodeConfig) -> int:
     """Return the time limit of a `follower` hook that may still run here when another host begins, 0: none.
 
-    That host is a leader that hears nothing of this one.
+    That happens if the new leader receives nothing from this host, and so waits only for `takeover delay`.
     """
     follower = dict(node.events).get("follower")
     is_longer = node.has_application and follower and follower.timeout_ns > node.takeover_delay_ns
@@ -162,7 +162,7 @@ def _move_warnings(loaded: Loaded, node: NodeConfig) -> list[str]:
         origin = read_origin(node.data_dir)
         former = [address for _, address in find_left_behind(node.data_dir, node.path, addresses)]
     except (OSError, RaftctlError):
-        return []           # of another user
+        return []           # the directory belongs to another user
     if origin and origin.config == node.path and origin.address != str(node.address):
         former.append(origin.address)
     return [f"was {address} at its last start, and keeps its data with the next; if other nodes move too, "

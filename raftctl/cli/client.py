@@ -1,7 +1,8 @@
 """The client of the command protocol: it finds the daemon of a command, and asks it.
 
-A `Daemon` is where it may answer: the unix sockets of the node of --config, and then its command port. Over
-TCP both sides prove the secret. Imports little, as each command of a cron job or a hook pays for it.
+A `Daemon` lists the endpoints to try: the unix sockets of the node of --config, and then its command port.
+Over TCP both sides prove the secret. The module imports little, because imports slow down every command that
+a cron job or a hook runs.
 """
 
 from __future__ import annotations
@@ -31,20 +32,20 @@ from raftctl.net.permissions import OPEN_ACTIONS, READING_ACTIONS
 _GRACE_S = 1.0
 # The pause before a command of a hook tries again to reach its daemon.
 _RETRY_S = 0.1
-# How long each node of a cluster file may take to say in which cluster it is.
+# How long each node of a cluster file may take to report which cluster it is in.
 _LOOK_S = 0.5
 # The order in which the nodes of one file are asked.
 _IN_CLUSTER, _ANSWERS, _BUSY, _AWAY = range(4)
-# Values of SO_LINGER: how the end of a connection leaves, see socket(7).
+# Values of SO_LINGER: whether closing a connection sends a reset or a FIN, see socket(7).
 _RESET, _FIN = struct.pack("ii", 1, 0), struct.pack("ii", 0, 0)
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "*": "127.0.0.1"}
-# Why no daemon was reached: this user may not connect; a program of another user listens; the one that does
-# can't prove the secret; nothing listens, or the host refuses; it does not answer in time.
+# Why no daemon was reached, in order: this user may not connect; a program of another user listens; the
+# listener can't prove the secret; nothing is there; the connection is refused; no answer comes in time.
 _DENIED, _STRANGER, _UNPROVEN, _ABSENT, _REFUSED, _SILENT = (
     "denied", "stranger", "unproven", "absent", "refused", "silent")
 _STARTS = ("it starts the node just now, or stops: try again in some seconds; if it lasts, the log of the "
            "node says why")
-# Cause → what happens where a guardian keeps the node.
+# Cause → the explanation if the node's guardian is running.
 _KEPT = {
     _ABSENT: _STARTS, _REFUSED: _STARTS,
     _SILENT: "the node hangs, or is too busy; one that hangs is started again within seconds: try again then",
@@ -66,9 +67,9 @@ _MENDS_ELSEWHERE = {
     _UNPROVEN: _PROOF, _SILENT: _MENDS[_SILENT],
     "": "name the command_port of the node, not the port of its address",
 }
-# This user or its secret is not let in: nothing is known of the daemon.
+# The causes that leave the daemon's state unknown: this user or its secret was not accepted.
 NOT_ASKED = (_DENIED, _UNPROVEN)
-# Error of a connection → cause; the first one counts.
+# Errno of a failed connect → cause. If endpoints fail differently, the earlier entry wins.
 _CAUSES = {errno.EACCES: _DENIED, errno.ECONNREFUSED: _REFUSED}
 # ("tcp", host, port) or ("unix", path)
 Endpoint = tuple[Any, ...]
@@ -77,9 +78,9 @@ Endpoint = tuple[Any, ...]
 class Daemon(NamedTuple):
     """A daemon: its `endpoints` in the order to try, and the command that starts it, "" if unknown.
 
-    `secrets` and `may_answer` are those of `CommandClient`. Where the file has several nodes, `node`: its
-    address; `cluster`: that of the node, "" for none, or if it does not answer.
-    `data_dirs`: those that its node may have, () for one of another host.
+    `secrets` and `may_answer` are those of `CommandClient`. If the file has several nodes, `node` is this
+    node's address, and `cluster` its cluster id: "" if it has none, or does not answer.
+    `data_dirs`: the data directories that the node may have, () for a node on another host.
     """
 
     endpoints: tuple[tuple, ...]
@@ -108,7 +109,7 @@ class Daemon(NamedTuple):
 
     @contextlib.contextmanager
     def open(self, timeout_s: float) -> Iterator[CommandClient]:
-        """Yield a client for several requests; errors say what to do, as those of `ask`."""
+        """Yield a client for several requests; its errors include advice, like those of `ask`."""
         try:
             with CommandClient(
                 self.endpoints, secrets=self.secrets, timeout_s=timeout_s + _GRACE_S,
@@ -119,7 +120,7 @@ class Daemon(NamedTuple):
             raise Unreachable(self._explain(str(error), error.cause), error.cause) from None
 
     def _explain(self, problem: str, cause: str) -> str:
-        """Return `problem` and what to do; or what is under way, where its guardian is there."""
+        """Return `problem` with advice; or, if the node's guardian is running, what is under way."""
         from raftctl import ipc
 
         if cause in _KEPT and any(map(ipc.has_guardian, self.data_dirs)):
@@ -136,9 +137,9 @@ def find(options: argparse.Namespace) -> Daemon:
 def find_all(options: argparse.Namespace, patience_s: float = 0.0) -> list[Daemon]:
     """Return the daemon of --node, or without it those of all nodes of the file.
 
-    Of several, those that are in a cluster come first, then others that answer, then those that are busy. All
-    are asked at once: one that hangs holds nobody up for long. Where several are busy and none has named its
-    cluster, they get `patience_s` more.
+    Nodes that are in a cluster come first, then others that answer, then busy ones. All are asked
+    concurrently, so a hung node causes little delay. If several are busy and none has reported a cluster, all
+    are asked again, with `patience_s` as the time limit.
     """
     chosen = (default_paths.choices(options.config, os.environ) if options.node is None
               else [options.node])             # an unset shell variable, "", means no node
@@ -159,7 +160,7 @@ def find_all(options: argparse.Namespace, patience_s: float = 0.0) -> list[Daemo
 def find_any(options: argparse.Namespace) -> Daemon:
     """Return a daemon for a request that any node of a cluster can answer: the first of `find_all`.
 
-    Raises `UsageError` where the nodes of the file are not in one cluster.
+    Raises `UsageError` if the nodes of the file are not in one cluster.
     """
     found = find_all(options, options.timeout)
     if len({daemon.cluster for daemon in found if daemon.cluster}) > 1:
@@ -169,13 +170,13 @@ def find_any(options: argparse.Namespace) -> Daemon:
 
 
 def _look(daemon: Daemon, limit_s: float) -> tuple[int, str]:
-    """Return the place of the node among those to ask, and its cluster, "" for none or unknown."""
+    """Return the node's rank in the order of asking, and its cluster, "" for none or unknown."""
     try:
         with CommandClient(daemon.endpoints, secrets=daemon.secrets, timeout_s=limit_s,
                            may_answer=daemon.may_answer) as client:
             state = client.request({"action": "state", "timeoutMs": int(_LOOK_S * 500)})
     except RaftctlError as error:
-        # Who is silent may just be busy, and answer a request that waits longer.
+        # A silent node may just be busy, and answer a request with a longer time limit.
         return (_BUSY if getattr(error, "cause", "") == _SILENT else _AWAY), ""
     cluster = "" if state.get("state") in (None, "UNINITIALIZED") else state.get("clusterId") or ""
     return (_IN_CLUSTER if cluster else _ANSWERS), cluster
@@ -185,7 +186,7 @@ def _daemon_at(found: Location) -> Daemon:
     endpoints: list[tuple] = [("unix", path) for path in found.sockets]
     if found.command_port is not None:
         endpoints.append(("tcp", _WILDCARDS.get(found.command_host, found.command_host), found.command_port))
-    # The secrets are read for TCP only. On the unix socket the kernel tells who asks.
+    # The secrets are read for TCP only. On the unix socket the kernel identifies the client.
     return Daemon(tuple(endpoints), lambda: secrets.read_for_client(found.path, found.secret_file),
                   advise_start(found), lambda user: _may_run(found, user), data_dirs=found.data_dirs)
 
@@ -209,7 +210,7 @@ def _may_run(found: Location, user: int) -> bool:
 def locate_daemon(options: argparse.Namespace) -> Location:
     """Return where the node of --config and --node is.
 
-    If its port or "dataDir" was changed in the file, it is at its former place until it is started again.
+    If its port or "dataDir" was changed in the file, the node keeps its old location until it restarts.
     """
     return _locate(options.config, options.node)
 
@@ -230,11 +231,11 @@ def _at_former_place(found: Location) -> Location:
         listed = [str(parse(address)) for address in default_paths.choices(found.path, os.environ) if address]
         left = [path for folder in found.data_dirs
                 for path, _ in find_left_behind(folder, found.path, listed)]
-        # The unit of the service has the former "dataDir".
+        # The unit of the service still has the previous "dataDir".
         left = left or [path for unit in read_units(default_paths.SYSTEM_UNITS, found.path).values()
                         for path in data_dirs_of(unit) if has_data(path)]
     except (OSError, RaftctlError):
-        return found                    # what can't be read belongs to somebody else
+        return found                    # an unreadable directory belongs to another user
     return found.moved_to(left[0]) if len(left) == 1 else found
 
 
@@ -282,7 +283,7 @@ class CommandClient:
         self._timeout_s = timeout_s
         self._sock: socket.socket | None = None
         self.where = ""                     # the endpoint that answered, for people
-        # The node has proven `_secret` about `_context`; the client has yet to prove it.
+        # The secret that the node has proven and the client has yet to prove, and the context of the proofs.
         self._context: ProofContext | None = None
         self._secret: bytes | None = None
         self._lines = LineReader(command_protocol.REPLY_LIMIT)
@@ -300,9 +301,9 @@ class CommandClient:
             self._sock = None
 
     def ask(self, request: dict[str, Any]) -> dict[str, Any]:
-        """As `request`, with a time limit for the node; return the fields of the reply, without `ok`.
+        """Like `request`, with a time limit for the node; return the fields of the reply, without `ok`.
 
-        Raises `CommandError` where the node refuses.
+        Raises `CommandError` if the node refuses.
         """
         limit_ms = max(1, round((self._timeout_s - _GRACE_S) * 1000))
         reply = self.request(dict(request, timeoutMs=limit_ms))
@@ -311,9 +312,9 @@ class CommandClient:
         return {name: value for name, value in reply.items() if name not in ("ok", "id")}
 
     def receive(self, size: int) -> Iterator[bytes]:
-        """Yield the `size` bytes behind the last reply, in parts, each within the time limit.
+        """Yield the `size` bytes that follow the last reply, in parts, each within the time limit.
 
-        Raises `Unreachable` where they end before.
+        Raises `Unreachable` if the stream ends early or stalls.
         """
         left, part = size, self._lines.rest[:size]
         while True:
@@ -410,8 +411,8 @@ class CommandClient:
 
     def _exchange(self, request: dict[str, Any], deadline_s: float, *, may_repeat: bool) -> dict[str, Any]:
         data = json.dumps(request).encode("ascii") + b"\n"
-        # A client that ends before its answer sends a reset, so the node knows that nobody waits. After a FIN
-        # somebody may still read.
+        # If the client exits before the answer, the kernel sends a reset, so the node knows that nobody
+        # waits. A FIN would not show that: a client that has sent one may still read.
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         problem, cause = None, ""
         try:
@@ -459,9 +460,9 @@ def _left(deadline_s: float) -> float:
 
 
 def look_up(host: str, port: int, deadline_s: float) -> list[tuple[Any, ...]]:
-    """As `getaddrinfo`, but raise `OSError` at `deadline_s` of the monotonic clock.
+    """Like `getaddrinfo`, but raise `OSError` at `deadline_s` of the monotonic clock.
 
-    The resolver knows no deadline, so it has a thread that may be left behind.
+    The resolver has no deadline, so it runs in a thread that may be abandoned.
     """
     import threading  # only here: most commands use the unix socket
 

@@ -20,14 +20,14 @@ from raftctl.cli import output
 from raftctl.net.command_protocol import LONGEST_TIMEOUT_MS, MOST_ENTRIES, STATES
 from raftctl.version import __version__
 
-# How long a command waits for the answer of a daemon, unless --timeout says so.
+# How long a command waits for the answer of a daemon, unless --timeout is given.
 ANSWER_S = 5.0
 # The longest time limit of one answer, and that of commands that ask repeatedly.
 LONGEST_ANSWER_S, LONGEST_WAIT_S = LONGEST_TIMEOUT_MS / 1000, 86400.0
 
-# Options in front of a command, ours or one to run, that take the next word as their value.
+# Options before a command (raftctl's own, or the CMD of `lead`) that take the next word as their value.
 _WITH_VALUE = ("-c", "--config", "--node", "--join", "--timeout")
-# Those of each command, which stand behind it.
+# Options that belong to a command, and so must follow it.
 _OF_A_COMMAND = ("--join", "--timeout", "--json")
 
 # The name in etcdctl or another tool → our command.
@@ -47,7 +47,7 @@ Argument = tuple[tuple[str, ...], dict[str, Any]]
 
 
 class Command(NamedTuple):
-    """A command. `module` is one of raftctl.cli, its `function(options)` returns the exit status.
+    """A command. `module` names a module of raftctl.cli, whose `function(options)` returns the exit status.
 
     A command without `summary` is hidden.
     """
@@ -85,7 +85,7 @@ def long_timeout(text: str) -> float:
 def refuse_options(options: argparse.Namespace, names: Sequence[str], beside: str, why: str) -> None:
     """Raise `UsageError` if an option of `names` is given, which would have no effect in `beside`.
 
-    Each of them is None or False unless it is given.
+    `beside` names the command in the message. An option that is not given must be None or False.
     """
     for name in names:
         if getattr(options, name) not in (None, False):
@@ -102,7 +102,7 @@ def count(text: str) -> int:
 
 
 def filled(text: str) -> str:
-    """Return a name, of a member or a file; an unset shell variable must not mean this node, or no file."""
+    """Return `text` unless it is empty: an unset shell variable must not mean this node, or no file."""
     if not text:
         raise argparse.ArgumentTypeError("it is empty, an unset variable perhaps; nothing was done")
     return text
@@ -476,7 +476,7 @@ class Parser(argparse.ArgumentParser):
 
 
 def find_command(arguments: Sequence[str]) -> str | None:
-    """Return the `first_word`; raise `UsageError` when it is no command, or its options stand before it."""
+    """Return the `first_word`; raise `UsageError` if it is no command, or its options precede it."""
     found = first_word(arguments)
     if found is None:
         return None
@@ -511,7 +511,7 @@ def _words(arguments: Sequence[str]) -> Iterator[int]:
 
 
 def require_command(name: str) -> None:
-    """Raise `UsageError`, with the nearest command, unless `name` is one."""
+    """Raise `UsageError`, which suggests the nearest command, unless `name` is a command."""
     if name in COMMANDS:
         return
     if name in _SERVICE_COMMANDS:
@@ -528,7 +528,7 @@ def require_command(name: str) -> None:
 
 def build(chosen: str | None) -> tuple[Parser, Parser]:
     """Return the whole parser and that of the command `chosen`; None: all commands, for the help only."""
-    # With a width, or argparse would import shutil to find it.
+    # Pass a width; otherwise argparse would import shutil to find it.
     as_written = functools.partial(argparse.RawDescriptionHelpFormatter, width=_terminal_width() - 2)
     parser = Parser(prog="raftctl", allow_abbrev=False, description=_DESCRIPTION, epilog=_EPILOG,
                     formatter_class=as_written)
@@ -562,6 +562,6 @@ def _add(parser: Parser, arguments: tuple[Argument, ...]) -> None:
 
 
 def version(options: argparse.Namespace) -> int:
-    """Print the bare number."""
+    """Print only the version number."""
     output.line(__version__)
     return DONE

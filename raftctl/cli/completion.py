@@ -1,8 +1,8 @@
 """`completion` prints the script by which a shell completes a command; `complete` answers that script.
 
 The scripts only pass on the words before the cursor, so all shells offer the same, and an upgrade changes
-nothing in them. `complete` prints a candidate in each line, with a tab and its meaning; where it prints none,
-the shell offers files.
+nothing in them. `complete` prints one candidate a line, with a tab and its meaning; if it prints none, the
+shell offers files.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from raftctl.cli.commands import COMMANDS, CONFIG, NODE, Argument
 from raftctl.hook_rules.event_names import EVENTS
 from raftctl.net.command_protocol import STATES
 
-# Keys and names come from others: what a shell would take for more than a word is never put into a line.
+# Keys and names are untrusted input: a candidate that a shell could take for more than a word is left out.
 _PLAIN = re.compile(r"[\w@%+=:,./-]+\Z", re.ASCII)
-# Somebody waits at the prompt.
+# The time limit for a request is short, because the user waits at the prompt.
 _ANSWER_S = 1.0
 
 SCRIPTS = {
-    # bash replaces only what stands behind the last "=" or ":".
+    # bash replaces only the text after the last "=" or ":".
     "bash": r"""# raftctl completion bash
 _raftctl() {
     local words word
@@ -65,7 +65,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def complete(options: argparse.Namespace) -> int:
-    """Print what may stand in the place of the last of the words."""
+    """Print the completions of the last word."""
     *before, begun = options.words or [""]
     for word, meaning in candidates(before, begun):
         if word.startswith(begun) and _PLAIN.match(word):
@@ -74,10 +74,10 @@ def complete(options: argparse.Namespace) -> int:
 
 
 def candidates(before: Sequence[str], begun: str) -> Iterator[tuple[str, str]]:
-    """Yield what may follow the words `before`, each with its meaning; `begun` is what is typed of it."""
+    """Yield the words that may follow `before`, each with its meaning; `begun` is the part typed so far."""
     if "--" in before:
         return
-    # As the parser would take the words: those that are no options, and an option whose value comes next.
+    # Split as the parser would: `words` are the positional arguments, `option` still lacks its value.
     node = argparse.Namespace(config=None, node=None, timeout=_ANSWER_S)
     words: list[str] = []
     option: Argument | None = None
@@ -110,14 +110,14 @@ def _arguments(words: Sequence[str]) -> tuple[Argument, ...]:
 
 
 def _values(settings: dict[str, Any], node: argparse.Namespace, begun: str) -> Iterable[tuple[str, str]]:
-    """Return the values of an argument, nothing where it is a file or up to the user."""
+    """Return the possible values of an argument; none if it is a file or free text."""
     if "choices" in settings:
         return [(choice, settings["help"]) for choice in settings["choices"]]
     find = _FOUND.get(settings.get("metavar", ""))
     try:
         return find(node, begun) if find else ()
     except RaftctlError:
-        return ()               # no daemon, or no right to ask it: a prompt is no place for a message
+        return ()               # no daemon, or no permission; a message would garble the prompt
 
 
 def _commands(*_: object) -> list[tuple[str, str]]:
@@ -154,7 +154,7 @@ def _keys(node: argparse.Namespace, begun: str) -> list[tuple[str, str]]:
     return [(key, "key") for key in client.find_any(node).ask(request, _ANSWER_S)["keys"]]
 
 
-# By the name that the help gives an argument.
+# The metavar of an argument → the function that returns its candidates.
 _FOUND: dict[str, Callable[[argparse.Namespace, str], list[tuple[str, str]]]] = {
     "TOPIC": _topics, "EVENT": _events, "S[,S]": _states, "CONDITION": _conditions, "NAME": _members,
     "KEY": _keys, "PREFIX": _keys,

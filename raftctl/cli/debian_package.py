@@ -1,6 +1,6 @@
 """`pack --deb`: a package for Debian and its relatives, with the packed file, manual pages and completions.
 
-The same bytes from every Python: fixed dates and owners, and gzip without compression, as each version of
+Every Python builds the same bytes: dates and owners are fixed, and gzip does not compress, as each version of
 zlib compresses in its own way. See deb(5) and deb-control(5).
 
 The package starts no service, as there is no configuration yet; `svcinstall` makes the unit. An upgrade
@@ -30,7 +30,8 @@ _PROGRAM = PACKAGED_PROGRAM.lstrip("/")
 _DOC = "usr/share/doc/raftctl/"
 _STORED_BLOCK = 0xFFFF
 
-# passwd has groupadd. It and python3 are on nearly every host, so the package can be installed offline.
+# The package passwd provides groupadd. It and python3 are on nearly every host, so the package can be
+# installed offline.
 _CONTROL = """\
 Package: raftctl
 Version: {version}
@@ -51,7 +52,7 @@ set -e
 # There may be another raftctl in /usr/local/bin.
 PATH=/usr/sbin:/usr/bin:/sbin:/bin
 """
-# An upgrade goes on if a service could not be restarted: it runs the former release until it is.
+# An upgrade continues if a service can't be restarted; the service runs the old release until its restart.
 _SCRIPTS = {
     "postinst": f"""\
 {_BEGIN}\
@@ -95,7 +96,7 @@ def package() -> bytes:
     for name, content in shared_files(zsh="zsh/vendor-completions").items():
         is_page = name.startswith("man/")
         files[f"usr/share/{name}{'.gz' * is_page}"] = _gzip(content) if is_page else content
-    # Hosts in FIPS mode refuse MD5 for all that it might protect.
+    # Hosts in FIPS mode refuse MD5 unless it is marked as not used for security.
     sums = "".join(f"{hashlib.md5(files[name], usedforsecurity=False).hexdigest()}  {name}\n"
                    for name in sorted(files))
     size = sum(-(-len(content) // 1024) for content in files.values())
@@ -109,7 +110,7 @@ def package() -> bytes:
 
 
 def _release_date(page: str) -> int:
-    """Return the date of the manual page, in seconds since 1970; a release renews it."""
+    """Return the date of the manual page, in seconds since 1970; each release updates it."""
     month, day, year = re.findall(r"^\.Dd (\w+) (\d+), (\d+)$", page, re.MULTILINE)[0]
     return calendar.timegm((int(year), list(calendar.month_name).index(month), int(day), 0, 0, 0))
 
@@ -133,7 +134,7 @@ def _member(name: str, content: bytes, date_s: int) -> bytes:
 
 
 def _tar(files: dict[str, bytes], executable: object, date_s: int) -> bytes:
-    """Return a compressed archive of `files` and the folders above them, all root's."""
+    """Return a compressed archive of `files` and the folders above them, all owned by root."""
     whole = io.BytesIO()
     folders = {"/".join(name.split("/")[:depth]) for name in files for depth in range(name.count("/") + 1)}
     with tarfile.open(fileobj=whole, mode="w", format=tarfile.GNU_FORMAT) as archive:
@@ -156,6 +157,6 @@ def _gzip(content: bytes) -> bytes:
     last = len(blocks) - 1
     body = b"".join(struct.pack("<BHH", number == last, len(block), len(block) ^ 0xFFFF) + block
                     for number, block in enumerate(blocks))
-    # No name, no date; "2": as small as this writer makes it; from Unix.
+    # No file name and no date; XFL 2 (this writer's best compression); OS 3 (Unix).
     header = b"\x1f\x8b\x08\x00" + bytes(4) + b"\x02\x03"
     return header + body + struct.pack("<II", zlib.crc32(content), len(content))

@@ -1,7 +1,7 @@
-"""`doctor`: a line for each thing that may ail a cluster: ok, or what is wrong and what to type next.
+"""`doctor`: prints one line per health check of a cluster: ok, or what is wrong and what to type next.
 
-The daemon asks all members (node/doctor_cluster_findings.py). Where none answers, or it refuses, this host is
-examined without it, and the other hosts are dialled.
+The daemon asks all members (node/doctor_cluster_findings.py). If no daemon answers, or the daemon refuses,
+this command examines this host by itself. If none answers, it also dials the other hosts.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ _HOST_LIMIT_S = 10.0
 _DIAL_S = 2.0
 _STATUS_S = 5.0
 _TRY = "    try: "
-# The guardian says so of a node that has just said why it ended (guardian/node_supervisor.py).
+# Skipped log lines: the guardian writes them after a node has logged the real cause of its exit
+# (guardian/node_supervisor.py).
 _OF_THE_GUARDIAN = ("] ERROR node ended, ", ": see above what is wrong")
 
 
@@ -58,7 +59,7 @@ def _lines(findings: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _load(options: argparse.Namespace) -> Loaded | None:
-    """Return the configuration, without any look-up; None where it can't be used: `host-check` says so."""
+    """Load the configuration without a name look-up; None if it is unusable (`host-check` reports that)."""
     try:
         return load(options.config, environ=os.environ, for_client=True, bind_problem=assume_first())
     except UsageError:
@@ -83,7 +84,7 @@ def examine(options: argparse.Namespace, loaded: Loaded | None) -> dict[str, Any
             asked = {"action": "status", "noOutput": True}           # the bundle will have it
             answer["status"] = daemon.ask(asked, min(options.timeout, _STATUS_S))
             found = [*_cluster(answer["status"]), *found]
-        except RaftctlError as fault:              # its node hangs
+        except RaftctlError as fault:              # the node hangs
             found.append(Finding("cluster", UNKNOWN, str(fault), "look into the log of this node"))
     return {**answer, "findings": [*_objects(found), *examine_host(words, _HOST_LIMIT_S)["findings"]]}
 
@@ -93,7 +94,7 @@ def _objects(findings: Sequence[Finding]) -> list[dict[str, Any]]:
 
 
 def _cluster(answer: dict[str, Any]) -> list[Finding]:
-    """Return what `status` says of the cluster."""
+    """Return the findings about the cluster that follow from the reply to `status`."""
     found = [Finding("cluster", PROBLEM, one["problem"], one["hint"] or "") for one in answer["problems"]]
     why = why_not_leader(answer)
     if why:
@@ -114,19 +115,22 @@ def _last_error(loaded: Loaded | None) -> list[Finding]:
     try:
         lines = doctor_bundle.read_log(loaded).split("\n") if loaded else []
     except (RaftctlError, OSError, subprocess.SubprocessError):
-        return []                # its first start has yet to write one, or this user may not read it
+        return []                # there is no log before the first start, or this user may not read it
     errors = [line for line in lines if ("] ERROR " in line or "] CRITICAL " in line or _is_refusal(line))
               and not any(words in line for words in _OF_THE_GUARDIAN)]
     return [Finding("log", WARNING, f"its last error: {errors[-1]}")] if errors else []
 
 
 def _is_refusal(line: str) -> bool:
-    """Was it written by a `start` that began nothing? It has no log yet, and the journal takes its error."""
+    """Return whether `line` is the error of a `start` that failed before it opened its log.
+
+    Such an error goes to standard error, and so to the journal.
+    """
     return line.startswith("raftctl: ") and ": warning: " not in line
 
 
 def _dial(loaded: Loaded | None) -> list[Finding]:
-    """Return which other nodes of the list accept a connection. Their names may take long to look up."""
+    """Dial the other nodes of `clusterNodes`; return a finding for each. Threads bound slow look-ups."""
     addresses = sorted({address for node in (loaded.nodes if loaded else ())
                         for address in node.cluster_nodes})
     problems: dict[Address, str | None] = dict.fromkeys(addresses, "timed out")

@@ -1,7 +1,7 @@
-"""`doctor --bundle`: one file for a maintainer with what a report of a fault needs, and without secrets.
+"""`doctor --bundle`: writes one file with what a maintainer needs for a bug report, without secrets.
 
-Left out are the store, secrets, the content, arguments and output of scripts, and the environment in a unit.
-What can't be read is left out with the reason; the list in the file, and on the terminal, says so.
+The bundle omits the store, secrets, the content, arguments and output of scripts, and the environment in a
+unit. A part that can't be read is omitted too; the list in the file and on the terminal gives the reason.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from raftctl.hook_rules.event_names import EVENTS
 from raftctl.net.command_protocol import MOST_ENTRIES
 from raftctl.version import __version__
 
-# The last bytes of a log, and the last entries of the history.
+# How many bytes of the end of a log the bundle includes.
 _LOG_LIMIT = 256 * 1024
 _JOURNAL_S = 10.0
-# What a line of a log begins with, behind time and label, where it may quote a script or its output.
+# A log line that contains one of these markers may quote a script or its output.
 _OF_SCRIPTS = ("[Event:", "[Check]", "the script for")
 # Events of the history whose cause may quote the output of a script.
 _WITH_OUTPUT = ("hook-failed", "fence-failed", "check")
-# Shorter words of a command line stand elsewhere as well, and hide nothing.
+# Shorter arguments of a script are not hidden: they occur in other text as well, and hold no secret.
 _SECRET_LENGTH = 6
 _LEFT_OUT = "(left out)"
 
 
 def write(path: str, options: argparse.Namespace, answer: dict[str, Any], loaded: Loaded | None) -> None:
-    """Write the bundle to `path`, readable by this user alone, and say what is in it.
+    """Write the bundle to `path`, readable by this user alone, and list its contents.
 
-    `answer`: of `doctor.examine`; `loaded`: None where the configuration can't be used.
+    `answer`: the result of `doctor.examine`. `loaded`: None if the configuration can't be used.
     """
     def usable() -> Loaded:
         if loaded is None:
@@ -86,7 +86,7 @@ def _hide(text: str, loaded: Loaded | None) -> str:
     """Return `text` without the secrets and the arguments of scripts, wherever they are quoted."""
     for word in _hidden_words(loaded):
         for quoted in (word, json.dumps(word, ensure_ascii=False)[1:-1]):
-            # An argument may be the name of a field as well, which stays.
+            # An argument may equal the name of a JSON field; the field name is kept.
             text = re.sub(rf'{re.escape(quoted)}(?!":)', lambda _: _LEFT_OUT, text)
     return text
 
@@ -95,7 +95,7 @@ def _hidden_words(loaded: Loaded | None) -> list[str]:
     found: list[str] = []
     for node in loaded.nodes if loaded else ():
         found += [secret.decode("utf-8", "backslashreplace") for secret in node.secrets]
-        # A command line that was written as a path has its arguments behind the first blank.
+        # If a whole command line was configured as the path, argv[0] holds the arguments after a space.
         found += [word for _, (argv, *_) in node.scripts for word in (*argv[0].split()[1:], *argv[1:])
                   if len(word) >= _SECRET_LENGTH and word not in EVENTS]
     return sorted(set(found), key=len, reverse=True)
@@ -118,7 +118,7 @@ def _configuration(loaded: Loaded) -> str:
 
 
 def read_log(loaded: Loaded) -> str:
-    """Return the end of the log, of each file or of the journal, without what scripts have written.
+    """Return the end of each log file, or of the journal, without the output of scripts.
 
     Raises `RaftctlError`, `OSError` or `SubprocessError`.
     """
@@ -149,7 +149,7 @@ def _last_lines(log: bytes) -> str:
 
 
 def _without_scripts(text: str) -> str:
-    """Return a log without what scripts have written.
+    """Return the log `text` without the lines that may quote a script or its output.
 
     A line that begins with blanks continues the one before, which may not be in `text`.
     """

@@ -1,7 +1,7 @@
-"""`host-check`, which is hidden: what `doctor` wants to know of a host, found out without its daemon.
+"""`host-check` (a hidden command): examines this host for `doctor`, without asking the daemon.
 
-It prints JSON. Each node runs it, as its own user, when `doctor` asks, and `doctor` itself where no daemon
-answers. The values of scripts and secrets are digests, keyed with the secret: members compare them.
+It prints JSON. Each node runs it as its own user when `doctor` asks; `doctor` runs it itself if no daemon
+answers. Scripts and secrets appear only as digests, keyed with the secret, so that members can compare them.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ def run(options: argparse.Namespace) -> int:
 def examine(config: str | None, choice: str | None) -> dict[str, Any]:
     """Return the `findings` about this host, and `settings` and `contents` for the comparison of members.
 
-    `choice`: as --node; an address is taken for this host's without a look-up.
+    `choice`: as --node; an address is assumed to be this host's, without a look-up.
     """
     hosts = [choice[len(_SCHEME):].rpartition(":")[0]] if choice and choice.startswith(_SCHEME) else []
     try:
         loaded = load_for_running(hosts, config, environ=os.environ, for_client=True)
-        # A daemon names the address that its node has; the file may have another one for its next start.
+        # A daemon passes its node's current address; the file may already hold another for the next start.
         node = pick(loaded, None if hosts and len(loaded.nodes) == 1 else choice)
     except UsageError as error:
-        # The reason is left out, as it may quote a secret, and other hosts are told of this.
+        # The reason is omitted: it may quote a secret, and this finding is sent to other hosts.
         path = config or os.environ.get("RAFTCTL_CONFIG") or DEFAULT_CONFIG
         said = f"{path} can't be used: raftctl would not start with it"
         if isinstance(error, NoOwnEntry):
@@ -67,7 +67,7 @@ def _command(path: str) -> str:
 
 
 def _configuration(node: NodeConfig) -> list[Finding]:
-    if node.secret_file and not node.secrets:      # else it would be taken for a node that has none
+    if node.secret_file and not node.secrets:      # otherwise it would look like a node without a secret
         return [Finding("configuration", UNKNOWN, f"this user may not read {node.secret_file}",
                         f"sudo {_command(node.path or '')} doctor")]
     return [Finding("configuration", WARNING, warning) for warning in check_config.all_warnings(node)] or [
@@ -76,7 +76,7 @@ def _configuration(node: NodeConfig) -> list[Finding]:
 
 def _scripts(node: NodeConfig) -> list[Finding]:
     scripts = check_config.examine_scripts(node)
-    # A command line that was written as a path has its arguments in it, and other hosts are told of this.
+    # Arguments are cut off: argv[0] may hold a whole command line, and the finding is sent to other hosts.
     found = [Finding("hooks", PROBLEM, f"the script for {script.event} would not run: "
                      + script.problem.replace(script.argv[0], script.argv[0].partition(" ")[0]),
                      f"{_command(node.path or '')} check-config")
@@ -89,7 +89,7 @@ def _scripts(node: NodeConfig) -> list[Finding]:
 
 
 def _space(node: NodeConfig) -> Finding:
-    """Judge whether the next snapshot fits beside the last one, and the next segments of the log."""
+    """Check that the disk has room for the next snapshot beside the last, and for two log segments."""
     folder, needed = check_config.nearest(node.data_dir), node.store_limit + 2 * SEGMENT_SIZE
     try:
         found = os.statvfs(folder)
@@ -105,7 +105,7 @@ def _space(node: NodeConfig) -> Finding:
 # --- the service
 
 def _service(loaded: Loaded, node: NodeConfig) -> Finding:
-    """Judge whether systemd starts this node at boot, by the unit that `svcinstall` would write today."""
+    """Check that systemd starts this node at boot, with the unit that `svcinstall` would write today."""
     if not os.path.isdir(svcinstall.BOOTED):
         return Finding("service", OK, "this host does not run systemd")
     for for_user, folder in ((False, SYSTEM_UNITS), (True, user_units(os.environ))):
@@ -124,7 +124,7 @@ def _compare_unit(loaded: Loaded, node: NodeConfig, path: str, text: str, *, for
     install = f"{_command(loaded.path)} svcinstall{' --user' if for_user else ''}"
     _, choice = installed_unit.split_origin(installed_unit.origin_of(text))
     user = None if for_user else installed_unit.service_user(node)
-    # With the options that it was given, as the unit has them.
+    # Reconstruct the options of the original `svcinstall` from the installed unit.
     options = argparse.Namespace(config=loaded.path, node=choice and str(node.address), run_as=user,
                                  hardened=systemd_unit.is_hardened(text), force=False)
     try:
@@ -152,11 +152,11 @@ def _settings(node: NodeConfig) -> dict[str, str]:
              "election max": node.election_max_ns, "takeover delay": node.takeover_delay_ns}
     found = {key: quantities.render_duration(span_ns) for key, span_ns in spans.items()}
     found["storeLimit"] = quantities.render_size(node.store_limit)
-    if node.priority:          # who never leads has none
+    if node.priority:          # a witness never leads, so it has none of these
         fence = "required" if node.fence_is_required else "not required"
         found.update(services=" ".join(node.services) or "none", fence=fence if node.fence else "none",
                      vip=" ".join(sorted(each.address for each in node.virtual_addresses)) or "none")
-    if len(node.cluster_nodes) > 1:        # who has joined a cluster need not list it
+    if len(node.cluster_nodes) > 1:        # a node that has joined need not list the members
         found["clusterNodes"] = " ".join(map(str, node.cluster_nodes))
     return found
 
@@ -166,7 +166,7 @@ def _contents(node: NodeConfig) -> dict[str, str]:
     key = node.secrets[0] if node.secrets else b""
     found = {"secretFile": _digest(key, *sorted(node.secrets))}
     for event, hook in node.scripts:
-        # A hook of the file has no `units`, and one of an older release no such field.
+        # None is skipped so that releases agree: `units` is None here, and older releases lack that field.
         settings = repr((hook.argv[1:], *(value for value in hook[1:] if value is not None))).encode()
         found[f'"{event}"'] = _digest(key, settings, _read_script(hook))
     return found
@@ -178,7 +178,7 @@ def _digest(key: bytes, *parts: bytes) -> str:
 
 
 def _read_script(hook: Hook | Check) -> bytes:
-    """Return what the members compare of a script, b"" where it can't be read: `_scripts` reports that."""
+    """Return the bytes of a script that members compare; b"" if unreadable (`_scripts` reports that)."""
     with contextlib.suppress(OSError), open(open_regular(hook.argv[0], os.O_RDONLY), "rb") as file:
         return file.read(_SCRIPT_LIMIT)
     return b""

@@ -1,4 +1,4 @@
-"""`history`: who led, when that changed and why, as one node saw it; without a daemon, from its file."""
+"""`history`: who led, and when and why that changed, as one node saw it. Works without a daemon too."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def run(options: argparse.Namespace) -> int:
 
 
 def find(options: argparse.Namespace, limit: int) -> list[dict[str, Any]]:
-    """Return the newest `limit` entries, of the daemon, or of its file where it does not answer."""
+    """Return the newest `limit` entries from the daemon, or from its history file if it does not answer."""
     try:
         return client.find_any(options).ask({"action": "history", "limit": limit}, options.timeout)["entries"]
     except Unreachable as unreachable:
         if len(client.find_all(options)) > 1:
-            raise               # each has a file of its own: --node chooses one
+            raise               # each node has its own file: --node chooses one
         path = os.path.join(client.locate_daemon(options).data_dir, "history")
         try:
             entries = history_file.read(path, limit)

@@ -1,9 +1,9 @@
 """`hook test EVENT`: runs the script of a hook, or the check, as the daemon does, and shows its output.
 
 This process first adopts what a hook of the daemon would inherit: user, groups, environment, folder, umask
-and limits, as the running daemon has them, or as its service would. Then it runs the script in an event loop;
-launcher, time limit and end of the process group are those of guardian/hook_process.py. For `hook rerun` it
-runs nothing itself: the daemon ends the application, and begins it anew.
+and limits, as the running daemon has them, or as its service would. Then it runs the script in an event loop,
+with the launcher, time limit and process group termination of guardian/hook_process.py. For `hook rerun` this
+process runs nothing: the daemon stops the application and starts it again.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from raftctl.hook_rules.event_names import JOIN, LEAVE
 from raftctl.hook_rules.hook_order_and_retries import Facts
 from raftctl.net.permissions import user_name
 
-# systemd.exec(5): what a system service has without an Environment= of its own.
+# systemd.exec(5): the PATH of a system service that sets none with Environment=.
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _LIMITS = {getattr(resource, name): name for name in dir(resource)
            if name.startswith("RLIMIT_") and name != "RLIMIT_OFILE"}        # BSD's name for RLIMIT_NOFILE
 _ASK_S = 2.0
 _RERUN_S, _RERUNS = 60.0, "it runs follower on the leader, then leader"
 
-# The leader, in the facts that a hook is told.
+# Which node is named as the leader in the facts that are passed to a hook.
 _NOBODY, _SELF, _ANOTHER = "nobody", "this node", "another"
-# Event → state, former state and leader in its facts; `_FOLLOWS` for all other events.
+# Event → state, previous state and leader in its facts; `_FOLLOWS` for all other events.
 _EVENT_FACTS = {
     "leader": ("LEADER", "CANDIDATE", _SELF), "candidate": ("CANDIDATE", "FOLLOWER", _NOBODY),
     "quorum lost": ("CANDIDATE", "FOLLOWER", _NOBODY), "quorum regained": ("CANDIDATE", "FOLLOWER", _NOBODY),
@@ -54,7 +54,7 @@ _EVENT_FACTS = {
     FENCE: ("CANDIDATE", "FOLLOWER", _SELF),
 }
 _FOLLOWS = ("FOLLOWER", "CANDIDATE", _ANOTHER)
-# The state of the daemon on this host. `_PAUSED`: the cluster is, and its application is not here.
+# The state of the daemon on this host. `_PAUSED`: the cluster is paused, and its application is not here.
 _LEADS, _RUNS, _PAUSED = "leads", "runs", "paused"
 # (event, state of the daemon) → the lasting harm that the script would do.
 _HARM = {
@@ -79,7 +79,7 @@ def run(options: argparse.Namespace) -> int:
     refuse_options(options, ["timeout"], "hook test",
                    'the script has its own time limit, "timeout" in the configuration')
     answer = _ask_daemon(options)
-    # The daemon says which entry of a list this host is, as the name service may be down.
+    # The daemon's address selects this host's entry in `clusterNodes`, as the name service may be down.
     hosts = [parse(answer["state"]["address"]).host] if answer else []
     node = pick(load_for_running(hosts, options.config, environ=os.environ, for_client=True), options.node)
     event, hook = _choose(node, options.event)
@@ -99,7 +99,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _test(event: str, hook: Hook, inherited: Inherited, told: dict[str, Any], *, as_json: bool) -> int:
-    """Run the script and show all about it; return the exit status."""
+    """Run the script and print its environment, output and outcome; return the exit status."""
     lines: list[str] = []
 
     def say(line: str) -> None:
@@ -125,7 +125,7 @@ def _test(event: str, hook: Hook, inherited: Inherited, told: dict[str, Any], *,
 
 
 def _rerun(options: argparse.Namespace) -> int:
-    """Have this leader end the application, and begin it anew with the present scripts."""
+    """Ask this leader to stop the application and start it again with the current scripts."""
     if options.event is not None:
         raise UsageError(f"hook rerun takes no EVENT: {_RERUNS}")
     refuse_options(options, ["member", "term", "force"], "hook rerun", _RERUNS)
@@ -136,7 +136,7 @@ def _rerun(options: argparse.Namespace) -> int:
 
 
 def _ask_daemon(options: argparse.Namespace) -> dict[str, Any] | None:
-    """Return what the daemon answers to `status`, None if it is down, or can't be found by the file."""
+    """Return the daemon's reply to `status`; None if it is down or the configuration does not locate it."""
     try:
         return client.find(options).ask({"action": "status"}, _ASK_S)
     except NotAllowed:
@@ -156,7 +156,7 @@ def _choose(node: NodeConfig, name: str) -> tuple[str, Hook]:
 
 
 def _facts(event: str, own: str, members: tuple[str, ...], term: int) -> Facts:
-    """Return facts that a daemon could tell a hook of `event`."""
+    """Return plausible facts for a hook of `event`, such as a daemon would pass to it."""
     state, previous, leads = _EVENT_FACTS.get(event, _FOLLOWS)
     another = next((member for member in members if member != own), None)
     leader = {_NOBODY: None, _SELF: own, _ANOTHER: another}[leads]
@@ -165,7 +165,7 @@ def _facts(event: str, own: str, members: tuple[str, ...], term: int) -> Facts:
 
 
 def _find(name: str, members: tuple[str, ...]) -> str:
-    """Return the one of the addresses `members` that `name` means: the whole, without tcp://, or its host."""
+    """Return the address in `members` that `name` matches: in full, without tcp://, or by host."""
     for member in map(parse, members):
         if member.is_called(name):
             return str(member)
@@ -176,10 +176,10 @@ def _look_at_daemon(answer: dict[str, Any] | None, node: NodeConfig
                     ) -> tuple[tuple[str, ...], Inherited, str]:
     """Return the members that the daemon knows, what its hooks inherit, and its state, "" if it is down."""
     listed = tuple(map(str, node.cluster_nodes)) or (str(node.address),)
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):        # it has just ended
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):        # the daemon has just exited
         if answer:
             state, pause = answer["state"], answer.get("pause")
-            # In a pause, who leads may have nothing to do with where the application is.
+            # In a pause, the application may run on another host than the leader.
             is_leader = (pause["runsAt"] if pause else state.get("leader")) == str(node.address)
             # Hooks are children of the guardian, which is the parent of the node.
             inherited = of_process(process_groups.describe(state["pid"]).parent)
@@ -189,7 +189,7 @@ def _look_at_daemon(answer: dict[str, Any] | None, node: NodeConfig
 
 
 def _harm(event: str, state: str, data_dir: str, member: str | None) -> str:
-    """Return what the script of `event` would do to the application of the cluster, "" for nothing known."""
+    """Return the harm that the script of `event` would do to the application; "" if none is known."""
     if event == FENCE:
         return f"it is to switch off {member}"
     if (event, state) == ("leader", "") and _is_used(data_dir):
@@ -242,7 +242,7 @@ def _show(described: dict[str, Any], lacking: list[str]) -> None:
 
 def _run_script(event: str, hook: Hook, environment: dict[str, str], told: dict[str, Any],
                 say: Callable[[str], None]) -> Outcome:
-    """Run the script to its end. Ctrl-C ends it as a time limit does, a second one kills it."""
+    """Run the script to its end. Ctrl-C terminates it as its time limit would; a second one kills it."""
     loop, outcomes, interrupts = Loop(), [], []
     process = HookProcess(loop, say, outcomes.append)
 
@@ -256,7 +256,7 @@ def _run_script(event: str, hook: Hook, environment: dict[str, str], told: dict[
 
     loop.on_signal = receive
     loop.catch((signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
-    is_check = event == CHECK           # killed at its time limit, without a grace: guardian/health_check.py
+    is_check = event == CHECK           # killed at its time limit, no grace period: guardian/health_check.py
     limit = f"time limit of {quantities.render_duration(hook.timeout_ns)}"
     try:
         if is_check:
@@ -290,7 +290,7 @@ class Inherited(NamedTuple):
 def of_process(pid: int) -> Inherited:
     """Return what the children of process `pid` inherit.
 
-    Raises `NotAllowed` if this user may not look at the process, `ProcessLookupError` if it has ended.
+    Raises `NotAllowed` if this user may not inspect the process, `ProcessLookupError` if it has ended.
     """
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
@@ -318,8 +318,8 @@ def of_process(pid: int) -> Inherited:
 def of_service(user: str | None) -> Inherited:
     """Return what the hooks of the service inherit if it runs as `user` (None: root).
 
-    Only root can start a daemon as another user; for all others it is their own daemon. Raises `UsageError`
-    for an unknown user.
+    Only root can start a daemon as another user; any other caller is assumed to run the daemon itself. Raises
+    `UsageError` for an unknown user.
     """
     origin = "as a systemd service has them, for no daemon answers"
     environ = {"PATH": SERVICE_PATH}

@@ -1,4 +1,4 @@
-"""`inspect`: what a data directory holds, read only, whether its node runs, is stopped or can't start.
+"""`inspect`: shows a data directory, read-only, whether its node runs, is stopped or can't start.
 
 Values are never shown, they may be secret; keys only with --log.
 """
@@ -43,7 +43,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _lines(found: Survey, *, with_log: bool, as_json: bool) -> Iterator[str]:
-    """Yield the output, each entry by itself: the texts of all would take many times the room of the log."""
+    """Yield the output entry by entry: all the text at once would need many times the log's memory."""
     entries, last = found.log.entries if with_log else [], found.log.last
     if as_json:
         text = output.json_text(to_object(found))
@@ -64,7 +64,7 @@ def _lines(found: Survey, *, with_log: bool, as_json: bool) -> Iterator[str]:
 
 
 def _with_memory(found: Survey) -> Survey:
-    """Add the damage in the memory of the members (P7), which `disk` does not decode."""
+    """Return `found` plus any damage in the node's memory of members (P7), which `disk` does not decode."""
     try:
         Memory(found.log.memory)
     except Malformed as error:
@@ -77,7 +77,7 @@ def _with_memory(found: Survey) -> Survey:
 
 
 def to_object(found: Survey) -> dict[str, Any]:
-    """Return the object without the entries. None: there is none, or it is not known."""
+    """Return the JSON object, without the log entries. A field is None if it is absent or unknown."""
     own, hard = found.identity, found.log.hard_state
     members = found.members and {
         "index": found.members.index, "committed": found.members.is_committed,
@@ -124,7 +124,7 @@ def to_object(found: Survey) -> dict[str, Any]:
 
 
 def describe_entry(entry: Entry) -> tuple[dict[str, Any], str]:
-    """Return what is shown of an entry: the fields for programs, `size` in bytes, and a text for people."""
+    """Describe an entry: return its fields for programs (`size` in bytes), and a text for people."""
     try:
         more, text = _describe_body(entry)
     except Malformed as error:

@@ -1,4 +1,4 @@
-"""The unit that `svcinstall` wrote for a configuration file, and what starts or stops its service.
+"""Reads the units that `svcinstall` wrote, and names the commands that start or stop their services.
 
 `cli/systemd_unit.py` makes the text. Every command line imports this module, so it imports little.
 """
@@ -14,7 +14,7 @@ TYPE_CHECKING = False  # errors.py says why
 if TYPE_CHECKING:
     from raftctl.config.keys import NodeConfig
 
-# How such a unit begins: a line that says so, and one with the file, and with the node if it is for one only.
+# Such a unit begins with two lines: the marker, then the configuration file (and the node, if only one).
 MARKER = "# written by raftctl svcinstall"
 ORIGIN, NODE_OF_ORIGIN = "# for ", " --node "
 _USER = "User="
@@ -54,20 +54,20 @@ def read_units(folder: str, config: str | None = None) -> dict[str, str]:
 
 
 def unit_of(config: str | None, service_name: str) -> str:
-    """Return the unit of the system that `svcinstall` wrote for the file `config`, "" if there is none."""
+    """Return the system unit that `svcinstall` wrote for the file `config`, "" if there is none."""
     text = read_unit(os.path.join(default_paths.SYSTEM_UNITS, f"{service_name}.service"))
     return text if split_origin(origin_of(text))[0] == os.path.abspath(config or "") else ""
 
 
 def advise_start(found: Location) -> str:
-    """Return what starts the daemon of `found`, and for a service also what shows why it does not run."""
+    """Return the command that starts the daemon; for a service, also one that shows why it is down."""
     command, name = start_command(found), found.service_name
     is_service = unit_of(found.path, name)
     return f"{command}, or see what it waits for: systemctl status {name}" if is_service else command
 
 
 def start_command(node: NodeConfig | Location) -> str:
-    """Return what starts the daemon of `node`: its service, if `svcinstall` made one for its file."""
+    """Return the command that starts the daemon of `node`: systemctl, if `svcinstall` wrote a unit."""
     import shlex  # each client imports this module, and few need advice
 
     is_service = unit_of(node.path, node.service_name)
@@ -76,13 +76,13 @@ def start_command(node: NodeConfig | Location) -> str:
 
 
 def stop_command(node: NodeConfig) -> str:
-    """Return what stops the daemon of `node`."""
+    """Return advice on how to stop the daemon of `node`."""
     is_service = unit_of(node.path, node.service_name)
     return f"systemctl stop {node.service_name}" if is_service else "Ctrl-C, or SIGTERM, to its raftctl start"
 
 
 def service_user(node: NodeConfig) -> str | None:
-    """Return the user of the service of `node`: by its unit if it has one, else by its file; None: root."""
+    """Return the user of the service of `node`: from its unit, or else its configuration; None: root."""
     unit = unit_of(node.path, node.service_name)
     named = [line[len(_USER):] for line in unit.split("\n") if line.startswith(_USER)]
     return named[0] if named else None if unit else node.user

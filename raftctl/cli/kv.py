@@ -1,6 +1,6 @@
 """`get`, `put`, `del`, `keys`: the store from the shell. Values are any bytes, keys UTF-8 text.
 
-Where a file has several nodes, any of them will do, as each passes on what only the leader can answer.
+If a file has several nodes, any of them will do: each forwards the requests that need the leader.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _TEXT_LIMIT = VALUE_LIMIT // 2
 
 
 def get(options: argparse.Namespace) -> int:
-    """Print the value's bytes; with --json the whole reply. Of several keys, print a line each.
+    """Print the value's bytes; with --json the whole reply. For several keys, print one line each.
 
-    A terminal gets a newline behind a value, and no control characters.
+    On a terminal, a newline follows the value, and control characters are escaped.
     """
     if options.prefix or options.null or len(options.key) > 1:
         return _get_several(options)
@@ -41,7 +41,7 @@ def get(options: argparse.Namespace) -> int:
 
 
 def _get_several(options: argparse.Namespace) -> int:
-    """Print key, tab and value of each, in the order of the keys; with -0 a NUL behind key and value."""
+    """Print key, tab and value for each key, sorted; with -0, a NUL follows each key and each value."""
     if options.prefix and len(options.key) > 1:
         raise UsageError("--prefix takes one KEY, with which the keys begin")
     wanted = [_key(key) for key in options.key if key or not options.prefix]
@@ -61,7 +61,7 @@ def _get_several(options: argparse.Namespace) -> int:
 
 
 def _on_one_line(value: bytes) -> str:
-    """Return `value` as `output.escape` does, and of what is no UTF-8 each byte as \\xff."""
+    """Return `value` escaped by `output.escape`; if it is not UTF-8, each non-ASCII byte appears as \\xff."""
     try:
         return output.escape(value.decode())
     except UnicodeDecodeError:
@@ -69,7 +69,7 @@ def _on_one_line(value: bytes) -> str:
 
 
 def _pages(options: argparse.Namespace, request: dict[str, Any], name: str) -> tuple[list[Any], list[str]]:
-    """Return the whole list `name` of a reply that may be in parts, and the `undecided` keys, reported."""
+    """Fetch all pages of a reply; return the list `name`, and the `undecided` keys, which are reported."""
     if options.json:
         refuse_options(options, ["null"], "--json", "JSON divides the keys itself")
     daemon, found, undecided = client.find_any(options), [], []
@@ -77,7 +77,7 @@ def _pages(options: argparse.Namespace, request: dict[str, Any], name: str) -> t
     while True:
         answer = daemon.ask(request, options.timeout)
         found += answer[name]
-        undecided = undecided or answer.get("undecided", [])       # the first has those of all
+        undecided = undecided or answer.get("undecided", [])       # page 1 lists them for all pages
         if not answer["more"]:
             break
         request["after"] = found[-1] if name == "keys" else found[-1]["key"]
@@ -145,7 +145,7 @@ def _value(text: str) -> bytes:
 
 
 def _read_input(limit: int) -> bytes:
-    """Return standard input up to its end, or `limit` bytes of it, also where it does not block."""
+    """Read standard input to its end, or up to `limit` bytes, even if it is in non-blocking mode."""
     found = b""
     try:
         while len(found) < limit:

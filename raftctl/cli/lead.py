@@ -1,9 +1,9 @@
 """`lead -- CMD`: CMD runs while this node leads, and is dead before another node starts one (P6).
 
-The guardian decides when CMD begins and ends (guardian/lead_commands.py), and can end it without this
-process. This module has the connection to the guardian, and ends CMD if that is lost, unless the cluster is
-paused: then it connects to the next guardian. The process of CMD is forked beforehand (`Prefork`), and
-executes CMD when the guardian says so. One thread.
+The guardian decides when CMD begins and ends (guardian/lead_commands.py), and can end CMD without this
+process. This module holds the connection to the guardian, and ends CMD if the connection is lost. In a pause
+it keeps CMD running instead, and connects to the next guardian. The process of CMD is forked beforehand
+(`Prefork`), and executes CMD on the guardian's message GO. One thread.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class _Done(Exception):
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run CMD while this node leads; return the exit status. Raises `UsageError`. The only thread."""
+    """Run CMD while this node leads; return the exit status. Raises `UsageError`. Single-threaded."""
     if not options.cmd[0]:
         raise UsageError("CMD is empty, an unset variable perhaps; nothing was run")
     found = client.locate_daemon(options)
@@ -81,7 +81,8 @@ def run(options: argparse.Namespace) -> int:
 class Waiter:
     """One run of `raftctl lead`: the connection to the guardian, the signals, and the process of CMD.
 
-    `grace_ns`: the time between TERM and KILL. Callbacks of `loop` do all, and end it by raising.
+    `grace_ns`: the time between TERM and KILL. All work happens in callbacks of `loop`, which end the loop by
+    raising an exception.
     """
 
     def __init__(self, options: argparse.Namespace, grace_ns: int, loop: Loop) -> None:
@@ -92,8 +93,8 @@ class Waiter:
         self._command: Prefork | None = None
         self._is_running = False                # CMD was released
         self._is_kept = False                   # CMD outlives the connection: the cluster is paused
-        self._exit_status = 0                   # of this command after a signal, 0: none came
-        # Until CMD begins: the end of --timeout, and when to report that it waits.
+        self._exit_status = 0                   # exit status due to a received signal; 0: none came
+        # Timers that run until CMD begins: for --timeout, and for the message that this command waits.
         self._timeout = self._telling = Timer(lambda: None)
 
     def run(self) -> int:
@@ -122,9 +123,10 @@ class Waiter:
 
     def _connect(self) -> None:
         """Connect to the guardian, or try again soon."""
-        # Before it asks a daemon: one that answers may have ended CMD, after a pause.
+        # Checked before connecting: after a pause, a daemon that is back may itself have ended CMD.
         has_ended = self._command is not None and self._command.has_ended()
-        # A daemon with another port has another socket. While the file can't be used, none starts with it.
+        # Reread the file: a new port means a new socket. If the file is unusable, no daemon can start with
+        # it, so the old paths stay.
         with contextlib.suppress(UsageError):
             self._paths = [default_paths.lead_socket(path)
                            for path in client.locate_daemon(self._options).sockets]
@@ -158,7 +160,7 @@ class Waiter:
             self._sock = None
 
     def _lost_daemon(self) -> None:
-        """End CMD, unless the cluster is paused: the guardian, which has died or hung up, watches no more."""
+        """Handle a guardian that has died or hung up: end the unsupervised CMD, except in a pause."""
         self._disconnect()
         if self._is_running and self._is_kept:
             output.report("the daemon is gone: CMD goes on, as the cluster is paused")
@@ -169,7 +171,7 @@ class Waiter:
         self._loop.after(0, self._connect)
 
     def _lose_command(self, why: str) -> None:
-        """End CMD if there is one, and this command too, unless CMD may begin again."""
+        """End CMD if there is one; then exit, unless CMD may begin again."""
         had_begun = self._is_running
         self._end_command()
         if self._exit_status:
@@ -185,7 +187,7 @@ class Waiter:
             data = self._sock.recv(65536)  # type: ignore[union-attr]
             messages = self._reader.receive(data)
         except ConnectionResetError:
-            pass                # as the end of the stream
+            pass                # treated as the end of the stream
         except PeerFault as error:
             output.report(str(error))
             data = b""
@@ -198,7 +200,7 @@ class Waiter:
         if self._is_running and self._command:
             self._command.signal(number)
             if number == signal.SIGHUP and not _has_terminal():
-                return           # a service reloads by it
+                return           # without a terminal, SIGHUP means reload
         if number in _ENDING:
             if not self._is_running:
                 raise _Done(128 + number)
@@ -207,7 +209,7 @@ class Waiter:
     # --- messages of the guardian
 
     def _receive_wait(self, message: dict[str, Any]) -> None:
-        """Wait. The guardian knows of no CMD: one that was kept in a pause is ended first."""
+        """Keep waiting. The guardian knows of no CMD, so end a CMD that was kept running in a pause."""
         self._lose_command("the daemon knows of no CMD")
         self._telling.cancel()
         self._telling = self._loop.after(_PATIENCE_NS, lambda: output.report("waits until this node leads"))
@@ -261,11 +263,11 @@ class Waiter:
     # --- the end of CMD without the guardian
 
     def _end_command(self) -> int:
-        """Send TERM to the process group, and KILL after the grace; return the status when all has ended."""
+        """Send TERM to the process group, and KILL after the grace; wait, and return CMD's exit status."""
         if self._command is None:
             return 0
         command, self._command, self._is_running = self._command, None, False
-        ends: list[str] = []                # "", or why it does not end
+        ends: list[str] = []                # "", or why the group does not end
         with contextlib.closing(Loop()) as loop:        # signals and messages have to wait
             Termination(loop, process_groups.of(command.pid), self._grace_ns, lambda: ends.append(""),
                         ends.append)
@@ -277,7 +279,7 @@ class Waiter:
 
 
 def _has_terminal() -> bool:
-    """Has this process a controlling terminal, whose end is told by SIGHUP?"""
+    """Return whether this process has a controlling terminal, so that SIGHUP means a hang-up."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
     except OSError:
@@ -310,8 +312,8 @@ class Prefork:
     """
 
     def __init__(self, argv: Sequence[str], to_close: Iterable[int]) -> None:
-        """Fork; raise `OSError`. The process inherits all our descriptors but those in `to_close`."""
-        # If it is ignored, the kernel reaps children itself: the status is lost, and the pid is used again.
+        """Fork; raise `OSError`. The process inherits all our descriptors except those in `to_close`."""
+        # If SIGCHLD is ignored, the kernel reaps children itself: the status is lost, and the pid reused.
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
         def wait_and_become(channel: socket.socket) -> int:

@@ -1,7 +1,7 @@
 """From the command line to an exit status: runs the command and reports its errors.
 
-Only the chosen command's module is imported. No traceback ever reaches the user: errors of users, files and
-peers are one line, a fault of ours is one line with the place to report.
+Only the chosen command's module is imported. No traceback ever reaches the user: an error of a user, a file
+or a peer is one line, and a bug in raftctl is one line with the source location to report.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ TYPE_CHECKING = False  # errors.py says why
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# As a shell shows a command that SIGINT or SIGPIPE ended.
+# The exit statuses that a shell shows for a command killed by SIGINT or SIGPIPE.
 INTERRUPTED = 130
 BROKEN_PIPE = 141
 # Only the hidden command `node` has this option.
@@ -35,7 +35,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if arguments is None and sys.getfilesystemencoding() != "utf-8":
             _begin_in_utf8(words)
         if "state" in words:
-            # The fast way for cron jobs, in a third of the time; None: the command line needs the parser.
+            # The fast path for cron jobs, in a third of the time; None: the command line needs the parser.
             from raftctl.cli import state
 
             status = state.answer(words)
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 return status
         return run(words)
     except RaftctlError as error:
-        # The error of a refused request has a hint what to do (net/command_protocol.py).
+        # The error of a refused request carries a hint on what to do (net/command_protocol.py).
         hint = getattr(error, "hint", "")
         return _fail(words, f"{error}; {hint}" if hint else str(error), error.exit_status)
     except KeyboardInterrupt:
@@ -60,11 +60,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _fail_unforeseen(words: Sequence[str], fault: Exception) -> int:
     if isinstance(fault, ZipImportError):
-        # Nothing else is imported from that file now, so a monitor gets this status as well.
+        # `_fail` would import from the unreadable file, so even `status --check` exits with this status.
         output.report(f"{fault}: the program was replaced while this command ran, or is damaged; see what "
                       "the command has done, and repeat it")
         return UNKNOWN
-    if isinstance(fault, FileNotFoundError) and not os.stat(".").st_nlink:     # for a relative name
+    if isinstance(fault, FileNotFoundError) and not os.stat(".").st_nlink:     # a relative path failed
         return _fail(words, "this directory was removed; cd to another one", USAGE)
     if shortage(fault):
         return _fail(words, f"{shortage(fault)}; see what the command has done, and repeat it", UNKNOWN)
@@ -72,7 +72,7 @@ def _fail_unforeseen(words: Sequence[str], fault: Exception) -> int:
 
 
 def _fail(words: Sequence[str], text: str, status: int) -> int:
-    """Report an error; return `status`, or for a monitor, to which 2 means CRITICAL, what that expects."""
+    """Report an error and return `status`; under `status --check`, where 2 means CRITICAL, return 3."""
     if "--check" in words:
         from raftctl.cli.commands import first_word
         from raftctl.cli.status import fail_check
@@ -109,7 +109,7 @@ def run(arguments: list[str]) -> int:
 def _begin_in_utf8(words: list[str]) -> None:
     """Execute the same command again with UTF-8 for paths, arguments and output, whatever the locale.
 
-    Else the daemon and a command could understand one path in the configuration as two directories.
+    Otherwise the daemon and a command could decode one path in the configuration as two directories.
     """
     from raftctl.base.own_program import child_program
 

@@ -1,7 +1,7 @@
 """`help`: explains a command by its arguments, and a topic by its section of a manual page.
 
 The pages come with the program, so this works on hosts without man. `_render` knows the few macros of mdoc(7)
-that these pages use; a test holds the pages to them.
+that these pages use; a test checks that they use no others.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftctl.cli.commands import COMMANDS, build, require_command
 # The pages whose sections are the topics.
 _PAGES = ("man/raftctl-operations.7", "man/raftctl-recipes.7")
 _WIDEST = 100
-# Macros for a word in the text: what stands before and behind it.
+# Inline macros → the text printed before and after their argument.
 _WORDS = {"Ic": ("", ""), "Cm": ("", ""), "Pa": ("", ""), "Li": ("", ""), "Ar": ("", ""), "Dv": ("", ""),
           "Ev": ("", ""), "Nm": ("", ""), "Fl": ("-", ""), "Ql": ("\"", "\""), "Dq": ("\"", "\"")}
 _ESCAPES = {r"\-": "-", r"\(aq": "'", r"\(dq": '"', r"\e": "\\", r"\&": ""}
@@ -30,7 +30,7 @@ _CLOSING = "[.,;:)?!]"
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the help of the program, or of a command and the topics that have the words in their title."""
+    """Print the program's help, or a command's help and the topics whose titles contain the words."""
     words = [word.lower() for word in options.topic]
     titles = [title for title in topics() if set(words) <= set(re.findall(r"\w+", title.lower()))]
     if options.example:
@@ -68,7 +68,7 @@ def _render(source: str) -> str:
     """Return the text of a topic, wrapped for this terminal; examples are indented and never wrapped."""
     width = min(shutil.get_terminal_size().columns, _WIDEST)
     blocks: list[str] = []
-    # The texts between the examples, and the examples, by turns.
+    # The parts alternate: text, example, text, and so on.
     parts = re.split(r"^\.Bd .*\n((?:.*\n)*?)\.Ed\n", source, flags=re.MULTILINE)
     for text, example in itertools.zip_longest(parts[::2], parts[1::2]):
         blocks += _paragraphs(text, width)
@@ -87,14 +87,14 @@ def _paragraphs(source: str, width: int) -> Iterator[str]:
             indent = "  " if macro == "It" else ""
         words = " ".join(word for line in text.splitlines() for word in _words(line))
         if words:
-            # A closing character stands alone behind a macro.
+            # mdoc writes closing punctuation after a macro as a separate word; join it to the previous one.
             words = re.sub(rf" ({_CLOSING})(?= |$)", r"\1", words)
             yield textwrap.fill(words, width, initial_indent="- " if macro == "It" else indent,
                                 subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
 
 
 def _words(line: str) -> list[str]:
-    """Return the words of a line, with a macro and what it marks as one of them."""
+    """Return the words of a line, where a macro with its arguments counts as one word."""
     if not line.startswith("."):
         return _unescape(line).split()
     macro, *found = _unescape(line[1:]).split()

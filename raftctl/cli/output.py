@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def write(data: bytes) -> None:
     """Write `data` to standard output, flushed; raise `OutcomeUnknown` if that fails (disk full, closed).
 
-    What the command did is done then, and its answer is lost: any other exit status could be wrong.
+    By then the command has taken effect and only its answer is lost, so any other exit status could be wrong.
     Control characters are escaped on a terminal: values, names and reasons may come from other users.
     """
     if sys.stdout is None:
@@ -40,16 +40,16 @@ def write(data: bytes) -> None:
 
 
 def require_file(path: str) -> None:
-    """Raise `UsageError` if `path` is there, and no regular file: root would replace /dev/null by one.
+    """Raise `UsageError` if `path` exists and is not a regular file: root could replace /dev/null.
 
-    So for "-", standard output, which is no name of a file either.
+    "-" is refused too: it means standard output, not a file.
     """
     if path == "-" or (os.path.lexists(path) and not stat.S_ISREG(os.lstat(path).st_mode)):
         raise UsageError(f"{path}: is no regular file; name one")
 
 
 def write_file(path: str, data: bytes, mode: int = 0o600) -> None:
-    """Replace the file `path`, which a user named, whole or not at all; raise what `not_written` returns."""
+    """Replace the file `path`, which a user named, atomically; raise the error from `not_written`."""
     from raftctl.base.files import own_suffix, write_atomic
 
     require_file(path)
@@ -62,7 +62,7 @@ def write_file(path: str, data: bytes, mode: int = 0o600) -> None:
 def not_written(path: str, error: OSError, mend: str = "") -> RaftctlError:
     """Return the error of a command for a file or directory that can't be written.
 
-    `mend`: what to do where the disk is not full, and this user has the permission.
+    `mend`: the advice to give if the cause is neither a full disk nor a missing permission.
     """
     from raftctl.base.files import NO_ROOM, reason
 
@@ -79,7 +79,7 @@ def line(text: str) -> None:
 
 
 def json_text(value: Any) -> str:
-    """Return `value` as JSON on one line; what UTF-8 or a terminal can't take is escaped as JSON has it."""
+    """Return `value` as JSON on one line; if it has unprintable characters, all non-ASCII is escaped."""
     import json
 
     text = json.dumps(value, ensure_ascii=False)
@@ -105,9 +105,10 @@ def columns(rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def escape(text: str, spared: str = "") -> str:
-    """Return `text`, which other users may have chosen, with all unprintable characters escaped but `spared`.
+    """Return the untrusted `text` with all unprintable characters escaped, except those in `spared`.
 
-    A line feed becomes `\\n` and a backslash two, so no two texts look alike, and `printf %b` decodes them.
+    A line feed becomes `\\n` and a backslash is doubled, so texts stay distinct, and `printf %b` decodes
+    them.
     """
     return "".join(c if c in spared or (c.isprintable() and c != "\\") else
                    c.encode("unicode_escape").decode("ascii") for c in text)
@@ -132,7 +133,7 @@ def report(text: str) -> None:
 def open_standard_streams() -> None:
     """Open /dev/null for those of the descriptors 0, 1 and 2 that are closed.
 
-    Else the next socket may get the number 2, and messages for standard error would go there.
+    Otherwise the next socket may get the number 2, and messages for standard error would go there.
     """
     for descriptor in range(3):
         try:
@@ -142,7 +143,7 @@ def open_standard_streams() -> None:
 
 
 def redraw(lines: Sequence[str]) -> None:
-    """Write `lines` over those of the last call, as many as the terminal shows; elsewhere, below those."""
+    """Redraw the terminal with as many of `lines` as fit; without a terminal, append them."""
     if not is_terminal():
         line("\n".join([*lines, ""]))
         return
@@ -162,12 +163,12 @@ def silence(descriptor: int) -> None:
 
 
 def can_ask() -> bool:
-    """Is somebody there to answer a question?"""
+    """Return whether standard input is a terminal, so that a user can answer a question."""
     return sys.stdin is not None and sys.stdin.isatty()
 
 
 def confirm(warning: str, word: str, *, is_given: bool) -> None:
-    """Return once `word` is typed after the `warning`, or `is_given` (--yes); else raise `RaftctlError`."""
+    """Unless `is_given` (--yes), print `warning` and raise `RaftctlError` if `word` is not typed."""
     if is_given:
         return
     if not can_ask():

@@ -1,8 +1,8 @@
 """`pack`: raftctl as one file that any Python from 3.9 on runs.
 
-The same bytes from every Python, and from a checkout, an installation or a packed file: sorted names, a fixed
-date, nothing compressed. `--compile` adds byte code of the running version beside the source; another version
-ignores it.
+The output is the same from every Python, and from a checkout, an installation or a packed file: names are
+sorted, the date is fixed, and nothing is compressed. `--compile` adds byte code of the running version beside
+the source; another version ignores it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftctl.base.exit_status import DONE
 from raftctl.base.own_program import single_file
 from raftctl.cli import output
 
-# Without `site`: some site-packages import more at each start than raftctl itself, which needs none of it.
+# -S skips `site`: some site-packages import more at each start than raftctl itself, which needs none of them.
 # The kernel passes only one word of a #! line, hence sh. To run a zip file, Python first imports runpy, 4 ms
 # of the 16 that `state` takes in a cron job: so for `state` the main module is run without it.
 START = b"""#!/bin/sh
@@ -39,7 +39,7 @@ EARLIEST_DATE = (1980, 1, 1, 0, 0, 0)
 REGULAR_644 = 0o100644 << 16
 UNIX = 3
 
-# Old syntax, as raftctl.py: a Python that is too old must get as far as the line that says so.
+# Old syntax, as in raftctl.py: a Python that is too old must still reach the version check.
 ENTRY = b'''"""Entry point of the packed file."""
 
 import sys
@@ -117,10 +117,10 @@ def _files() -> dict[str, bytes]:
             return {name: file.read(name) for name in file.namelist()}
     package = Path(os.path.abspath(raftctl.__file__)).parent
     beside = package.parent
-    # The files beside an installed package belong to others.
+    # The files beside an installed package belong to other packages.
     is_checkout = (beside / "raftctl.py").is_file()
     folders = [package, beside / "units", beside / "man"] if is_checkout else [package]
-    # Editors leave broken links; our files are no links.
+    # Editors leave broken links; none of our files is a link.
     found = {str(path.relative_to(beside)): path.read_bytes() for folder in folders
              for path in folder.rglob("*") if path.is_file() and not path.is_symlink()}
     return {**found, "LICENSE": (beside / "LICENSE").read_bytes() if is_checkout else _installed_licence()}
@@ -138,8 +138,8 @@ def _installed_licence() -> bytes:
 def _byte_code(name: str, source: bytes) -> bytes:
     """Return the .pyc of `source`, hash-based and unchecked (PEP 552).
 
-    A date can't serve: zipimport compares it in local time, so it would hold in one time zone only. The hash
-    need not be verified at each start: source and byte code come in one file.
+    A timestamp would not work: zipimport compares it in local time, so it would match in one time zone only.
+    The hash need not be verified at each start: source and byte code come in one file.
     """
     code = compile(source, name, "exec", dont_inherit=True, optimize=0)
     flags = (1).to_bytes(4, "little")

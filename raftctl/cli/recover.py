@@ -1,13 +1,13 @@
-"""`recover`: after the loss of a majority for good, a survivor begins a new cluster with its data.
+"""`recover`: after the permanent loss of a majority, a survivor begins a new cluster with its data.
 
-The node is stopped. Nothing changes before all other members were asked, and an operator has confirmed it.
-All of the log counts, also what is not known here to be committed: a majority may have had it. `restore`
-begins its cluster in the same way.
+The node is stopped. Nothing changes until all other members have been probed and an operator has confirmed.
+The whole log is kept, including entries not known here to be committed: a majority may have had them.
+`restore` begins its cluster in the same way.
 
-Nobody can lead the former cluster, nor change its members. Whether the others are lost for good no host can
-see, as a cut network looks the same: that an operator says. All that can be seen is judged by pure functions,
-which the simulator runs too: every other member is either named as lost, and silent, or it answers, and its
-log is no newer. "Newer" is that of elections (Raft §5.4.1): of several survivors, the one with the newest log
+The old cluster can neither elect a leader nor change its members. No host can tell a permanent loss from a
+network partition, so the operator names the lost members. Pure functions, which the simulator runs too, check
+the rest: every other member must either be named as lost and be silent, or answer with a log that is no
+newer. "Newer" is defined as in elections (Raft §5.4.1): of several survivors, the one with the newest log
 holds every committed entry that any of them holds.
 """
 
@@ -52,22 +52,25 @@ from raftctl.store.snapshot_format import load
 from raftctl.store.state_machine import Store
 from raftctl.store.takeover_record import Pause
 
-# So long the other members have to answer.
+# How long the other members have to answer.
 PROBE_S = 3.0
 _CHUNK = 4096
-# For the last word of a thread whose own time is over.
+# Extra time for a probing thread to store its result after its own deadline.
 _GRACE_S = 0.2
 
 # 2020-01-01, as Unix time.
 _BEGIN_S = 1_577_836_800
-# On average over the years no cluster writes more, nor elects more than one leader a second.
+# Assumed long-term bounds: no cluster averages more writes than this, or more than one election a second.
 _WRITES_A_SECOND = 10_000
 _TERMS_MORE, _INDEXES_MORE = 10**6, 10**9
 
 
 class Found(NamedTuple):
-    """What is at an address. `hello`: of the node that has proven itself there; None: none has, and `problem`
-    says why. `is_up`: something accepts connections there."""
+    """The result of probing one address.
+
+    `hello`: from the node that completed the handshake there; None if none did, and `problem` says why.
+    `is_up`: something accepts connections there.
+    """
 
     hello: Hello | None
     problem: str = ""
@@ -98,10 +101,10 @@ def run(options: argparse.Namespace) -> int:
         _warn(node, survivor, lost, found)
         output.confirm(f"{node.address.short} begins a new cluster now", node.address.short,
                        is_given=options.yes)
-        if not options.yes:         # hosts may have come up, and have a leader, before somebody had typed it
+        if not options.yes:         # during the prompt, hosts may have come up and elected a leader
             found = _ask_others(node, left.identity, survivor, lost)
         time.sleep(longest_lease_ns(found) / SECOND)
-        # What its guardian left to be ended is still that of this directory, and of this boot.
+        # Outgoing work that the guardian left behind still belongs to this directory and this boot.
         begin_cluster(node, left.identity, survivor.store, survivor.last, f"recover --lost {options.lost}",
                       as_json=options.json)
     if node.fence_is_required:
@@ -110,7 +113,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _name_awaited(store: Store, lost: Sequence[Member]) -> None:
-    """Say which of the `lost` members has to be proved off, as the new cluster knows no name of it."""
+    """Print the `fence confirm` command for a `lost` member that may still run the application.
+
+    The command names the instance, as the new cluster does not know that member's address.
+    """
     last = store.takeover
     for member in lost:
         if last and not last.done and last.instance == member.instance:
@@ -119,7 +125,7 @@ def _name_awaited(store: Store, lost: Sequence[Member]) -> None:
 
 
 def read_survivor(node: NodeConfig, identity: Identity, files: Files = SYSTEM) -> Survivor:
-    """Return what the directory holds, whose lock is held; raise `RaftctlError` where a start would.
+    """Read the data directory, whose lock the caller holds; raise `RaftctlError` if a start would.
 
     As a start does, it cuts a torn tail and sets a damaged snapshot aside.
     """
@@ -132,7 +138,7 @@ def read_survivor(node: NodeConfig, identity: Identity, files: Files = SYSTEM) -
         return _read(node, identity, files)
     except PlacedFault as fault:
         if isinstance(fault.__cause__, OSError):
-            raise               # the disk refuses; what is on it may be sound
+            raise               # an I/O error; the data itself may be sound
         raise RaftctlError(f"{fault.path}: {fault.why}; if no other host has sound data, begin anew with the "
                            f"newest snapshot: {move_away(node.data_dir)}, then raftctl "
                            "restore with the last file in its folder snapshots") from fault
@@ -145,7 +151,7 @@ def _read(node: NodeConfig, identity: Identity, files: Files) -> Survivor:
         wal.close()
         restored = Restored(found.hard_state, found.entries, found.base, snapshots.marks[::-1],
                             found.committed)
-        # It only reads its log: no time passes for it.
+        # This core only reads its log, so its time and randomness are dummies.
         core = Core(identity.instance, identity.incarnation,
                     Timing(node.heartbeat_ns, node.election_min_ns, node.election_max_ns), restored,
                     Instant(0, 0), lambda: 0.0)
@@ -160,8 +166,7 @@ def _read(node: NodeConfig, identity: Identity, files: Files) -> Survivor:
 
 def _ask_others(node: NodeConfig, own: Identity, survivor: Survivor, lost: tuple[Member, ...]
                 ) -> dict[str, Found]:
-    """Return what is at the addresses of the others; raise `RaftctlError` where that forbids a new cluster.
-    """
+    """Probe the other hosts and return the results; raise `RaftctlError` if they forbid a new cluster."""
     others = {parse(member.address) for member in survivor.configuration.members
               if member.instance != own.instance}
     listed = {address for address in node.cluster_nodes if address != node.address}
@@ -196,10 +201,10 @@ def _warn(node: NodeConfig, survivor: Survivor, lost: tuple[Member, ...], found:
 
 def probe(addresses: Sequence[Address], own: Address, secrets: tuple[bytes, ...],
           timeout_s: float) -> dict[str, Found]:
-    """Return what is at each address, asked all at once; blocks for `timeout_s` at most, also for look-ups.
+    """Probe all addresses in parallel; block for `timeout_s` at most, name look-ups included.
 
-    `own`: what to call ourselves. We come as a guardian does, which speaks for a node that has ended: so
-    nobody takes this for a member that is back, and remembers it (P7).
+    `own`: the address in our hello. The hello is that of a guardian, which speaks for a node that has ended.
+    So no peer mistakes the probe for a returning member and records it in its memory (P7).
     """
     hello = Hello(VERSION, GUARDIAN, "", str(own), "", clock.draw_id(), 1, "")
     deadline_s = time.monotonic() + timeout_s
@@ -210,7 +215,7 @@ def probe(addresses: Sequence[Address], own: Address, secrets: tuple[bytes, ...]
         try:
             found[str(address)] = _ask(address, hello, secrets, deadline_s)
         except BaseException as fault:
-            faults.append(fault)                        # raised below: nobody is silent for a fault of ours
+            faults.append(fault)                        # raised below: our bug must not pass for silence
 
     threads = [threading.Thread(target=ask, args=(address,), daemon=True) for address in addresses]
     for thread in threads:
@@ -252,7 +257,7 @@ def _left(deadline_s: float) -> float:
 def find_members(configuration: Configuration, own: Instance, names: Sequence[str]) -> tuple[Member, ...]:
     """Return the members that an operator calls `names`: by address, host:port or host.
 
-    Raises `UsageError` for one that fits no other member than `own`, or several.
+    Raises `UsageError` unless each name matches exactly one member other than `own`.
     """
     others = [member for member in configuration.members if member.instance != own]
     if not others:
@@ -270,10 +275,10 @@ def find_members(configuration: Configuration, own: Instance, names: Sequence[st
 
 def why_not(configuration: Configuration, own: Instance, last: Position, lost: Sequence[Member],
             found: Mapping[str, Found]) -> str:
-    """Return why the member `own`, whose log ends at `last`, must not begin a new cluster; "" where it may.
+    """Return why the member `own`, whose log ends at `last`, must not begin a new cluster; "" if it may.
 
-    `found`: by address, for each other member, and for hosts of the file's list. A host that missed the last
-    changes of members may not know another survivor as one.
+    `found`: the probe results by address, for each other member and each host in `clusterNodes`. The list is
+    included because a host that missed the last membership changes may not know another survivor as a member.
     """
     left = [member for member in configuration.members if member not in lost]
     if is_quorum([member.instance for member in left], configuration.voters):
@@ -300,7 +305,7 @@ def why_not(configuration: Configuration, own: Instance, last: Position, lost: S
 
 
 def _answer_of(member: Member, cluster_id: str, found: Mapping[str, Found]) -> Found:
-    """Return what `member` says: it may have moved, and another one be at its address since."""
+    """Return the probe result for `member`, which may have moved and left its address to another member."""
     there = found[member.address]
     if there.hello and there.hello.cluster_id == cluster_id and there.hello.instance != member.instance:
         there = Found(None, "another member is there")
@@ -338,8 +343,10 @@ def _judge_other_cluster(hello: Hello) -> str:
 
 
 def longest_lease_ns(found: Mapping[str, Found]) -> int:
-    """Return for how long one of those that answer may still be LEADER, by what the lost ones acknowledged
-    just before they were (P2.1)."""
+    """Return how long a node that answered may still be LEADER.
+
+    Its lease may rest on acknowledgements that the lost members sent just before they were lost (P2.1).
+    """
     return max((one.hello.election_min_ns for one in found.values() if one.hello), default=0)
 
 
@@ -347,7 +354,7 @@ def longest_lease_ns(found: Mapping[str, Found]) -> int:
 
 def begin_cluster(node: NodeConfig, former: Identity, store: Store, last: Position, command: str, *,
                   as_json: bool) -> None:
-    """Make the node the only member of a new cluster; print its id, and what starts it.
+    """Make the node the only member of a new cluster; print the cluster id and the start command.
 
     `command`: what `raftctl history` is to show. For the rest see `write_data`.
     """
@@ -366,12 +373,12 @@ def begin_cluster(node: NodeConfig, former: Identity, store: Store, last: Positi
 
 
 def first_position(last: Position, now_s: int) -> Position:
-    """Return behind which place the log of a new cluster begins that goes on with data up to `last` (P7.6).
+    """Return the position after which a new cluster's log begins, given data up to `last` (P7.6).
 
-    Terms are fencing tokens, and indexes revisions. Both must be larger than all that the former cluster gave
-    after `last`, and than those of an earlier recovery or restore, of whatever backup. Only time orders all
-    of these: `now_s` is the Unix time of this host. Where that clock is behind what is there, or absurdly
-    ahead, the numbers go on above `last` by a step.
+    Terms are fencing tokens, and indexes revisions. Both must exceed all that the old cluster issued after
+    `last`, and those of any earlier recovery or restore, from whatever backup. Only time orders all of these,
+    so they are derived from `now_s`, the Unix time of this host. If the clock gives numbers no larger than
+    `last`, or is absurdly far ahead, a large step is added to `last` instead.
     """
     seconds = now_s - _BEGIN_S if now_s - _BEGIN_S < TERM_JUMP else 0
     # Part of a step follows the clock, so that two restores of one backup don't give the same tokens.
@@ -386,18 +393,19 @@ def _above(last: int, by_clock: int, step: int) -> int:
 
 def write_data(node: NodeConfig, former: Identity, store: Store, last: Position, now_s: int,
                draw_id: Callable[[], str] = clock.draw_id, files: Files = SYSTEM) -> tuple[str, Position]:
-    """Write the data of a new cluster of one, which goes on with `store`; return its id, and where it begins.
+    """Write the data of a new one-member cluster that holds `store`; return its id and first position.
 
-    `former`: the identity that the directory had, whose lock is held. `last`: the last place in the log of
-    the former cluster. `now_s`: Unix time. `draw_id`: for cluster and instance, in this order (P7.6).
+    `former`: the previous identity of the directory, whose lock the caller holds. `last`: the last log
+    position of the old cluster. `now_s`: Unix time. `draw_id`: for cluster and instance, in this order
+    (P7.6).
     """
     identity = former._replace(cluster_id=draw_id(), instance=draw_id(), incarnation=1)
     first = first_position(last, now_s)
     store.applied = first.index
-    if store.pause.is_on:           # of the former cluster, whose other hosts are off, as an operator says
+    if store.pause.is_on:           # end the old cluster's pause: the operator says its other hosts are off
         store.pause = Pause(first.index, False, now_s)
     if store.takeover:
-        # Work of this host stays its own. As that of a stranger it would have to be proved off (P6.9).
+        # Move this host's record to its new instance. Otherwise the old one would need fencing (P6.9).
         runs_at = store.takeover.instance
         runs_at = identity.instance if runs_at == former.instance else runs_at
         store.takeover = store.takeover._replace(instance=runs_at, is_managed=True)
@@ -412,9 +420,9 @@ def write_data(node: NodeConfig, former: Identity, store: Store, last: Position,
 
 def write_new_cluster(path: str, identity: Identity, mark: SnapshotMark, body: Iterable[bytes],
                       files: Files = SYSTEM) -> None:
-    """Have the data directory `path` be `identity`, whose log begins behind the snapshot `mark`.
+    """Replace the data in `path` with `identity`, the snapshot `mark`, and an empty log that follows it.
 
-    The caller holds the lock. `body`: that of the snapshot, in parts. For the rest see `replace_data`.
+    The caller holds the lock. `body`: the snapshot's body, in parts. For the rest see `replace_data`.
     """
     def write(folder: str) -> None:
         _write_log(folder, identity.instance, mark, body, files)
@@ -432,5 +440,5 @@ def _write_log(folder: str, instance: str, mark: SnapshotMark, body: Iterable[by
         draft.finish()
         wal, _ = Wal.open(os.path.join(folder, "log"), instance, files, snapshots=snapshots)
         with contextlib.closing(wal):
-            # Nobody was voted for in that term, nor acknowledged (P2.4): this instance is new.
+            # No vote and no `promise` (P2.4): this new instance has neither voted nor acknowledged.
             wal.append(Write(1, HardState(mark.position.term), (), b"", base=mark.position))

@@ -1,11 +1,10 @@
-"""An upgrade, host by host: `svcrestart` restarts the service when it is its turn, `upgrade --finish` ends
-it.
+"""Rolling upgrade: `svcrestart` restarts one host at a time, and `upgrade --finish` completes the upgrade.
 
-So an upgrade never stops two hosts at once. The turn is a key of the store, with the address of the node that
-has it. The node gives it back when it has caught up after the restart, and is as fit to lead as before. So
-the turn stays where it is after a release that does not start, and after a configuration with which no host
-could lead. The other hosts go on with what they run. All commands of a host have this one turn: a lock puts
-them in order.
+A host restarts only while it has the turn: a key of the store that holds the address of its node. So an
+upgrade never stops two hosts at once. The node gives the turn back when it has caught up after the restart,
+and is as fit to lead as before. A release that does not start, or a configuration with which no host could
+lead, therefore keeps the turn taken, and the other hosts keep running unchanged. All `svcrestart` commands on
+a host share one turn, so a lock serialises them.
 """
 
 from __future__ import annotations
@@ -35,21 +34,21 @@ from raftctl.hook_rules import health_verdict
 from raftctl.net.command_protocol import CommandError
 
 TURN = "raftctl/restart"
-# A leader lets the others go first for so long: then the application moves once, not from host to host.
+# A leader waits until the turn has been free this long: so it restarts last, and the application moves once.
 _AFTER_YOU_S = 5.0
 _ANSWER_S = 5.0
 _PAUSE_S = 0.2
 # A health check that fails at first may pass soon.
 _FIT_S = 30.0
-# These pass by themselves when the other host is back.
+# Transient errors, which are retried: they end when the other host is back.
 _PASSING = (UNREACHABLE, NO_LEADER, UNKNOWN)
-# What `systemctl is-active` says of a service that somebody has stopped, or that is not there.
+# What `systemctl is-active` prints for a service that was stopped or does not exist.
 _STOPPED = ("inactive", "deactivating", "unknown")
 Found = TypeVar("Found")
 
 
 def restart(options: argparse.Namespace, host: svcinstall.Host | None = None) -> int:
-    """Restart the service of the configuration, or with --all each that runs this program; return 0."""
+    """Restart the service of the configuration, or with --all every service of this program; return 0."""
     if options.all:
         refuse_options(options, ["config", "node"], "svcrestart --all", "it finds services by their units")
     host = host or svcinstall.this_host(options.user)
@@ -69,7 +68,7 @@ def restart(options: argparse.Namespace, host: svcinstall.Host | None = None) ->
 def _restart(options: argparse.Namespace, host: svcinstall.Host, limit_s: float) -> None:
     how = {"as_root": not host.for_user, "for_client": True}
     try:
-        # For this very host: in the file that all hosts share, a witness needs none of the scripts.
+        # Load this host's own entry: in a file that all hosts share, a witness needs none of the scripts.
         loaded = find_as_started(options.config, **how) or load(options.config, environ=os.environ, **how)
     except NoOwnEntry:
         loaded = load(options.config, environ=os.environ, bind_problem=assume_first(), **how)
@@ -79,7 +78,7 @@ def _restart(options: argparse.Namespace, host: svcinstall.Host, limit_s: float)
     except UsageError as error:
         if not options.all:
             raise UsageError(f"{error}; nothing was restarted") from None
-        # An upgrade of the package: an old fault must not keep a host from a new release.
+        # --all is used by package upgrades: an existing fault must not keep a host from a new release.
         output.report(f"warning: {error}")
     unit = f"{loaded.service_name}.service"
     together: set[str] = set()
@@ -89,7 +88,7 @@ def _restart(options: argparse.Namespace, host: svcinstall.Host, limit_s: float)
         options.node = str(loaded.nodes[0].address)
     with _locked(client.locate_daemon(options).data_dir) as lock:
         done = _restart_in_turn(lambda: client.find(options), lock, together, unit, host, limit_s)
-    # After a change of "serviceName" the file's service has its former name until svcinstall.
+    # After a change of "serviceName" the file's service keeps its old name until `svcinstall` runs.
     former = next((name for name in read_units(host.units, loaded.path) if name != unit), "")
     still = f"; the service of this file is still {former}; to rename it: raftctl svcinstall --now"
     output.report(f"{unit}: restarted" if done else
@@ -98,9 +97,9 @@ def _restart(options: argparse.Namespace, host: svcinstall.Host, limit_s: float)
 
 @contextlib.contextmanager
 def _locked(folder: str) -> Iterator[Callable[[], bool]]:
-    """Yield what tries to take the lock of the directory `folder`, which ends with the block or the process.
+    """Yield a function that tries to lock `folder`; the lock ends with the block or the process.
 
-    Nobody restarts a node that has never made its directory.
+    A missing directory needs no lock: no other command is restarting a node that has never created it.
     """
     try:
         descriptor = open_folder(folder)
@@ -117,27 +116,27 @@ def _locked(folder: str) -> Iterator[Callable[[], bool]]:
 
 def _restart_in_turn(find: Callable[[], Daemon], lock: Callable[[], bool], together: set[str], unit: str,
                      host: svcinstall.Host, limit_s: float) -> bool:
-    """Return whether the service ran, and was restarted.
+    """Take the turn, restart the service and give the turn back; return False if it was stopped.
 
-    Raises `NoLeader` if that was not so in time, and `UsageError` where this release can't use the data.
+    Raises `NoLeader` if a step does not finish in time, and `UsageError` if this release can't use the data.
     """
     command = shlex.join([*host.systemctl, "restart", unit])
     end_s = time.monotonic() + limit_s
     try:
         _retry(lock, end_s, "another svcrestart on this host is not done")
-        # Not before: while the other command restarts the service, it does not run either.
-        # One that is "activating" may have begun with the former release: it is waited for.
+        # Check only under the lock: during another command's restart the service looks stopped. An
+        # "activating" service may have begun with the previous release, so it is awaited and restarted.
         state = svcinstall.call_systemctl(host, ["is-active", unit]).stdout.strip()
         if state in _STOPPED:
             return False
         if state == "failed":
-            # What it ran before did not come up here, and this node may still have the turn.
+            # The previous release or configuration failed to start, and this node may still have the turn.
             svcinstall.run_systemctl(host, ["start", unit])
         status = _retry(lambda: find().ask({"action": "status"}, _ANSWER_S), end_s, "no answer")
         too_new = why_too_new(unit, status["formatLevel"])
         if too_new:
             raise UsageError(f"{too_new}; nothing was restarted")
-        # Nobody needs a node that is in no cluster yet.
+        # A node that is in no cluster yet needs no turn: no other node depends on it.
         turn = _Turn(find, status["state"]["address"], _unfit(status)) if status["members"] else None
         if turn:
             turn.take({turn.name, *together}, end_s)
@@ -162,32 +161,32 @@ class _Turn:
     """
 
     def __init__(self, find: Callable[[], Daemon], name: str, unfit: str) -> None:
-        """`unfit`: why the node is not fit to lead before the restart, "" where it is."""
+        """`unfit`: why the node is not fit to lead before the restart, "" if it is fit."""
         self.name, self._unfit_before = name, unfit
         self._find = find
         self._revision = 0
         self._free_since = time.monotonic()
 
     def take(self, own: set[str], end_s: float) -> None:
-        """Return when this node has the turn, and the cluster can do without the nodes `own`.
+        """Block until this node has the turn, and the cluster can do without the nodes `own`.
 
-        Raises `NoLeader` if that is not so in time; then this node does not have the turn.
+        Raises `NoLeader` on a time-out; then this node does not have the turn.
         """
         _retry(self._try, end_s, f"a leader lets the others go first for {_AFTER_YOU_S:.0f} s")
         try:
             _retry(lambda: _can_do_without(own, self._ask("status")), end_s,
                    "too few of the other voters are connected")
-        except BaseException:       # also Ctrl-C: this host is not restarted, and keeps no other one waiting
+        except BaseException:       # also Ctrl-C: this host is not restarted, so it must not block others
             with contextlib.suppress(RaftctlError):
                 self._remove()
             raise
 
     def give_back(self, end_s: float) -> None:
-        """Return when the restarted node is as well as before, and has no turn; raise `NoLeader` otherwise.
+        """Wait until the restarted node is as healthy as before, then free the turn; or raise `NoLeader`.
 
         An operator may have removed the turn meanwhile, and another node may have taken it.
         """
-        # What is written now comes after all that the node has missed.
+        # Rewrite the key: once the node has applied this revision, it has all entries that it missed.
         _retry(lambda: self._holder() != self.name or self._write(ifRev=self._revision), end_s,
                f"{TURN} changes again and again")
         _retry(lambda: self._ask("state")["lastApplied"] >= self._revision, end_s, "it has not caught up")
@@ -201,7 +200,8 @@ class _Turn:
             is_early = time.monotonic() < self._free_since + _AFTER_YOU_S
             return not (is_early and self._ask("state")["state"] == "LEADER") and self._write(ifAbsent=True)
         if holder == self.name:
-            # A former try was ended half-way, or its answer was lost; or this host can't lead since then.
+            # An earlier attempt was interrupted, lost its answer, or left this host unfit to lead. In the
+            # last case a second attempt must keep the turn too, so the node counts as fit before.
             self._unfit_before = ""
             return True
         self._free_since = time.monotonic()
@@ -209,7 +209,7 @@ class _Turn:
                        f"raftctl del {TURN}")
 
     def _is_as_fit(self) -> bool:
-        """Raise `NoLeader` where only the restart has made this node unfit to lead."""
+        """Return True, or raise `NoLeader` if this node was fit to lead before the restart and is not now."""
         unfit = _unfit(self._ask("status"))
         if unfit and not self._unfit_before:
             raise NoLeader(f"it could lead before, and can't now: {unfit}")
@@ -228,7 +228,7 @@ class _Turn:
         return bool(answer)
 
     def _remove(self) -> bool:
-        """Free the turn unless another has it by now."""
+        """Free the turn unless another node has taken it meanwhile."""
         self._ask("del", ("not_found", "compare_failed"), key=TURN, ifRev=self._revision)
         return True
 
@@ -243,7 +243,7 @@ class _Turn:
 
 
 def _unfit(status: dict[str, Any]) -> str:
-    """Return why the host that gave `status` can't lead, by its check and the like; "" where it can."""
+    """Return why the host that gave `status` can't lead, according to its health check; "" if it can."""
     check = status["state"]["check"] or {}
     return check["cause"] if check.get("state") == health_verdict.FAILING else ""
 
@@ -254,7 +254,7 @@ def _has_checked(status: dict[str, Any]) -> bool:
 
 
 def _can_do_without(own: set[str], status: dict[str, Any]) -> bool:
-    """Do the other voters that are connected make a majority, or are all there, in a cluster of two?"""
+    """Return whether the connected voters outside `own` are a majority, or (in a cluster of two) all."""
     others = [member for member in status["members"]
               if member["role"] == "voter" and member["address"] not in own]
     there = [member for member in others if member["connected"] and not member["problem"]]
@@ -279,7 +279,7 @@ def _retry(attempt: Callable[[], Found], end_s: float, otherwise: str) -> Found:
 
 
 def finish_upgrade(options: argparse.Namespace) -> int:
-    """Raise the format level, once an operator has confirmed it; print the one that holds then."""
+    """Raise the format level, once an operator has confirmed it; print the resulting level."""
     if not options.yes and _may_be_due(client.ask(options, {"action": "status"}, of_any=True)):
         output.confirm("afterwards no host of this cluster can go back to the former release", "finish",
                        is_given=False)
@@ -289,5 +289,5 @@ def finish_upgrade(options: argparse.Namespace) -> int:
 
 
 def _may_be_due(status: dict[str, Any]) -> bool:
-    """Could the leader finish an upgrade now? It may reach a member that this node does not."""
+    """Could the leader finish an upgrade now? The leader may reach a member that this node can't."""
     return bool(status["nextFormatLevel"]) or not all(row["connected"] for row in status["members"])

@@ -1,4 +1,4 @@
-"""Whether raftctl can start the systemd units of the key `services`, and whether it alone does so."""
+"""Checks that raftctl can start the systemd units of the key `services`, and that nothing else does."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def warnings(node: NodeConfig) -> list[str]:
         states = ask(node.services)
         triggers = _triggers(states)
     except RaftctlError:
-        return []               # `why_not_there` says it
+        return []               # `why_not_there` reports the error
     is_ours = _has_begun(node)
     strange = [unit for unit, state in states.items() if state.is_active and not is_ours]
     return [f"{unit} is active, and raftctl has not started it: systemctl disable --now {unit}"
@@ -54,18 +54,18 @@ def warnings(node: NodeConfig) -> list[str]:
 
 
 def _has_begun(node: NodeConfig) -> bool:
-    """Has raftctl begun an application here? A note of outgoing work is there as long as that."""
+    """Return whether raftctl has begun an application here: its note of outgoing work exists meanwhile."""
     try:
-        # A node whose port changed in the file runs at its former place until its next start.
+        # A node whose port changed in the file uses its previous data directory until its next start.
         former = [path for path, _ in find_left_behind(node.data_dir, node.path, ())]
     except (OSError, RaftctlError):
-        return True             # of another user: nobody knows
+        return True             # the directory is another user's, so this can't be known
     return any(read_note(path) is not None for path in (node.data_dir, *former))
 
 
 def _triggers(states: dict[str, State]) -> dict[str, str]:
-    """Return the timers, sockets and the like that may start a unit of `states` now → that unit."""
-    # Those that stop with their unit start nothing.
+    """Return trigger → unit for the timers, sockets and the like that may now start a unit of `states`."""
+    # Triggers that are stopped together with their unit are skipped: they start nothing.
     found = {trigger: unit for unit, state in states.items() for trigger in state.triggers
              if trigger not in states and trigger not in state.parts}
     return {trigger: found[trigger] for trigger, state in ask(tuple(found)).items()

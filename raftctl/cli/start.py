@@ -39,11 +39,11 @@ from raftctl.guardian import container_init, files_others_can_write, guardian
 from raftctl.guardian.systemd_notify import notify
 
 _LOOK_AGAIN_S = 0.5
-# When the configuration takes longer to load, the service manager is told why, and need not wait.
+# If loading the configuration takes longer, the service manager gets READY and the reason for the delay.
 _SLOW_S = 2.0
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-# These end no daemon, also not one that waits for its network and has no guardian yet.
+# These signals must not kill a daemon, even one that waits for its network and has no guardian yet.
 _NOT_YET = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 _ENDS = {
     USAGE: "status 2, the configuration can't be used",
@@ -55,7 +55,7 @@ _ENDS = {
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run until told to stop and return the exit status: those of `start` in raftctl(1)."""
+    """Run until told to stop and return the exit status, as listed for `start` in raftctl(1)."""
     require_linux_calls()
     container_init.fork_if_pid_1()
     if options.local is not None:
@@ -91,16 +91,16 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _has_come_early(number: int, frame: object) -> None:
-    """Do nothing for a reload, as the file is read again and again; end with a terminal that has hung up."""
+    """Ignore an early reload signal, as the file is being polled anyway; exit if the terminal hung up."""
     if number == signal.SIGHUP and guardian.has_lost_terminal():
         raise KeyboardInterrupt
 
 
 def _load(options: argparse.Namespace) -> Loaded:
-    """Return the configuration; while no entry of its list is this host, wait until the network comes up.
+    """Return the configuration; while no entry of `clusterNodes` is this host, wait for the network.
 
-    Not an exit with status 2: systemd would not start the service again. A thread reads the file, as a
-    look-up takes minutes if no name server answers, and systemd must hear of the start before.
+    An exit with status 2 would be wrong here: systemd would not start the service again. A thread loads the
+    file, as a look-up takes minutes if no name server answers, and systemd must receive READY before that.
     """
     answers: queue.SimpleQueue[Loaded | Exception] = queue.SimpleQueue()
     thread = threading.Thread(target=_look, args=(options.config, answers.put), name="load", daemon=True)
@@ -125,7 +125,7 @@ def _load(options: argparse.Namespace) -> Loaded:
 
 
 def _look(config: str | None, answer: Callable[[Any], None]) -> None:
-    """Load the file until an entry of its list is this host; call `answer` with each error and the result."""
+    """Reload the file until an entry of its list is this host; pass each error or result to `answer`."""
     while True:
         try:
             found: Loaded | Exception = _load_once(config)
@@ -138,7 +138,7 @@ def _look(config: str | None, answer: Callable[[Any], None]) -> None:
 
 
 def _load_once(config: str | None) -> Loaded:
-    """Load the file. If the name of this host can't be looked up now, it has the address of its last start.
+    """Load the file. If this host's name can't be resolved now, assume the address of its last start.
 
     So a node can restart while the name service is down.
     """
@@ -158,7 +158,7 @@ def _ended(status: int) -> str:
 
 
 def _name_log(status: int, loaded: Loaded, nodes: tuple[NodeConfig, ...]) -> None:
-    """Report which log files say why the daemon ended, unless this terminal was its log."""
+    """After a failure, name the log files that say why the daemon ended, if it logs to files."""
     files = [loaded.log_file, *(node.log_file for node in nodes)]
     named = " ".join(dict.fromkeys(file for file in files if file is not None))
     if status != DONE and named:
@@ -168,8 +168,7 @@ def _name_log(status: int, loaded: Loaded, nodes: tuple[NodeConfig, ...]) -> Non
 # --- --local
 
 def _take_port(held: contextlib.ExitStack) -> int:
-    """Return a free port of 127.0.0.1, reserved by a bound socket that never listens; a node can bind it too.
-    """
+    """Reserve a free port of 127.0.0.1 with a socket that never listens, so a node can still bind it."""
     sock = held.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
     sock.bind(("127.0.0.1", 0))
     # Set after the bind: before, the kernel might choose a port that another such socket holds.
@@ -180,15 +179,15 @@ def _take_port(held: contextlib.ExitStack) -> int:
 def run_local(options: argparse.Namespace) -> int:
     """Run the cluster until Ctrl-C or SIGTERM. Main thread only.
 
-    Nothing is left behind, but for the logs of a cluster that ended by itself.
+    Nothing is left behind, except the logs of a cluster that ended by itself.
     """
     events = _read_options(options)
-    # Not tempfile.gettempdir(): it tries the directory out with a file of its own.
+    # Not tempfile.gettempdir(): that tests the directory by creating a file in it.
     parent = os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
     folder = os.path.join(parent, f"raftctl-{os.urandom(6).hex()}")
     held = contextlib.ExitStack()
-    # Blocked until the guardian handles them, and again during the clean-up, which they must not interrupt.
-    # An exception from a handler would not do: Python drops those in callbacks of weak references.
+    # The signals are blocked until the guardian handles them, and again during the clean-up. An exception
+    # from a handler would not do: Python drops those in callbacks of weak references.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     former = {number: signal.signal(number, lambda *_: None) for number in _SIGNALS}
     status = DONE
@@ -205,7 +204,7 @@ def run_local(options: argparse.Namespace) -> int:
 
 
 def _read_options(options: argparse.Namespace) -> dict[str, str]:
-    """Return event name -> absolute path of its script; `UsageError` where the options don't go together."""
+    """Return event name -> absolute path of its script; raise `UsageError` for invalid options."""
     if not 1 <= options.local <= MEMBER_LIMIT:
         raise UsageError(f"--local {options.local} is out of range; 1 to {MEMBER_LIMIT} nodes")
     refuse_options(options, ["config", "node", "join"], "start --local", "it needs no configuration")
@@ -279,12 +278,13 @@ def describe(loaded: Loaded, folder: str) -> list[str]:
 
 
 def leader_printer(show: Callable[[list[str]], None]) -> Callable[[NodeConfig, dict[str, Any]], None]:
-    """Return the guardian's observer: a line at each new (leader, term), and for a node that can't go on."""
-    said: dict[tuple[str, str], object] = {}            # of a node and a kind of message
+    """Return the guardian's observer: it prints a line for each new (leader, term) and each failed node."""
+    said: dict[tuple[str, str], object] = {}            # (node, kind of message) → last value printed
 
     def observe(node: NodeConfig, message: dict[str, Any]) -> None:
         kind = message.get("kind", "")
-        # Who tries kill -9 knows. A node without room for its files starts again and again.
+        # Death by a signal is not reported: the user sent it. An exit is reported only once, as a node
+        # without room for its files restarts again and again.
         if kind == "ended" and message["status"] > 0:
             what, text = True, (f"{node.name} ended by itself, {_ended(message['status'])}; "
                                 f"see {node.log_file}")

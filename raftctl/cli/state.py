@@ -1,8 +1,8 @@
-"""`state`: what is this node? The word LEADER stands in the output of the leader only (P2).
+"""`state`: prints the state of this node. The word LEADER appears only in the leader's output (P2).
 
-Cron jobs run it often. So `answer` does the plain forms of this command without argparse, json and socket,
+Cron jobs run it often. So `answer` handles the plain forms of this command without argparse, json and socket,
 whose imports triple the time. For any other form, after any error, and if the daemon takes longer than
-`PATIENCE_S`, it prints nothing and returns None; then the parser and `run` do the command, and report errors.
+`PATIENCE_S`, it prints nothing and returns None; then the parser and `run` take over, and report errors.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _QUESTION = b'{"action": "state", "timeoutMs": 5000}\n'
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print `{ "state": "…" }`, with --json all that the daemon says, with --is neither."""
+    """Print `{ "state": "…" }`, with --json the daemon's whole reply, with --is neither."""
     from raftctl.cli import client
     from raftctl.cli.commands import refuse_options
 
@@ -47,7 +47,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _show(state: str, wanted: Sequence[str] | None) -> int:
-    """Print `state`; or, if some are `wanted`, return by exit status whether it is one of them."""
+    """Print `state`; or, if `wanted` lists states, only return an exit status: is `state` among them?"""
     if wanted:
         return DONE if state in wanted else NO
     output.line(f'{{ "state": "{state}" }}')
@@ -55,11 +55,11 @@ def _show(state: str, wanted: Sequence[str] | None) -> int:
 
 
 class NotPlain(Exception):
-    """The parser must see this command line."""
+    """Raised for a command line that needs the full parser."""
 
 
 def answer(arguments: Sequence[str]) -> int | None:
-    """Do the command `state` in `arguments`, and return its exit status; None: nothing was done."""
+    """Execute the command `state` in `arguments`, and return its exit status; None: nothing was done."""
     try:
         config, wanted = read(arguments)
         state = _ask(default_paths.locate(config, os.environ).sockets)
@@ -78,7 +78,7 @@ def read(arguments: Sequence[str]) -> tuple[str | None, tuple[str, ...]]:
         if word.startswith("-"):
             option = "-c" if word == "--config" else word
             value = next(rest, "-")
-            # `--is` belongs to the command and stands behind it.
+            # `--is` belongs to the command and must follow it.
             known = option == "-c" or (option == "--is" and words)
             if not known or option in found or value.startswith("-"):
                 raise NotPlain
@@ -92,7 +92,7 @@ def read(arguments: Sequence[str]) -> tuple[str | None, tuple[str, ...]]:
 
 
 def _ask(sockets: Sequence[str]) -> str:
-    """Ask the daemon at the first socket that takes a connection, as `cli/client.py` does; return its state.
+    """Ask the daemon at the first socket that accepts, as `cli/client.py` does; return its state.
 
     Raises `OSError` or `ValueError` for any other answer.
     """

@@ -1,7 +1,7 @@
 """`status`: the cluster at a glance, as one of its nodes sees it. Every member has a row.
 
-`--watch` draws it again and again, with the last changes of leader. `--check` prints one line, and returns an
-exit status, for Nagios, Icinga and all that runs such plug-ins.
+`--watch` redraws it every second, with the last changes of leader. `--check` prints one line, and returns an
+exit status, for Nagios, Icinga and other monitors that run such plug-ins.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from raftctl.cli import client, history, output
 # Followers seldom send each other a PING; above this time the table shows "connected" instead of the time.
 _LATELY_MS = 1000
 _WATCH_PERIOD_S = 1.0
-# Below the table of --watch stand so many changes of leader, of the newest entries of the history.
+# --watch shows this many changes of leader below the table, found in this many of the newest history entries.
 _CHANGES, _ENTRIES = 5, 200
 _WITNESS = "witness"
 _CHANGING = ("elected", "leading", "lost", "leaderless")
@@ -52,10 +52,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def ask(options: argparse.Namespace, **fields: Any) -> list[dict[str, Any]]:
-    """Return what a daemon answers; of a file with several nodes so many answers that each node is in one.
+    """Return replies to `status`, from as many daemons as it takes to cover every node of the file.
 
-    One is enough where all are members of one cluster. Those that don't answer either are problems. `fields`
-    join the request.
+    One reply is enough if all are members of one cluster. An uncovered node that does not answer is added as
+    a problem. `fields` are added to the request.
     """
     end_s, answers, problems = time.monotonic() + options.timeout, [], []
     shown: set[str] = set()
@@ -66,7 +66,7 @@ def ask(options: argparse.Namespace, **fields: Any) -> list[dict[str, Any]]:
             answer = daemon.ask({"action": "status", **fields}, max(end_s - time.monotonic(), 0.1))
         except RaftctlError as error:
             if not answers:
-                raise           # those that answer come first
+                raise           # `find_all` lists answering daemons first, so none answers
             problems.append({"problem": f"{daemon.node}: {error}", "hint": None, "critical": False})
             continue
         answers.append(answer)
@@ -76,7 +76,7 @@ def ask(options: argparse.Namespace, **fields: Any) -> list[dict[str, Any]]:
 
 
 def _picture(options: argparse.Namespace) -> list[str]:
-    """Return the lines of --watch. While no daemon answers they say so: it may just be restarted."""
+    """Return the lines of --watch. If no daemon answers, they show the error: it may just be restarting."""
     lines = [clock.wall_text(time.time()), ""]            # in UTC, as all that follows
     try:
         for answer in ask(options):
@@ -86,7 +86,7 @@ def _picture(options: argparse.Namespace) -> list[str]:
         changes = [entry for entry in entries if entry["event"] in _CHANGING]
         return lines + history.describe(changes[-_CHANGES:])
     except NotAllowed:
-        return lines            # everybody may see the status, and not the history
+        return lines            # every user may read the status, but not the history
     except UsageError:
         raise
     except RaftctlError as error:
@@ -94,7 +94,7 @@ def _picture(options: argparse.Namespace) -> list[str]:
 
 
 def describe(answer: dict[str, Any], *, verbose: bool = False) -> list[str]:
-    """Return the lines for people. `verbose`: also what Raft decided, and how far the log is."""
+    """Return the lines for people. `verbose`: also Raft's last decision and the log indexes."""
     state, members = answer["state"], answer["members"]
     lines = list(filter(None, (paused(answer), headline(answer))))
     if members:
@@ -111,7 +111,7 @@ _TWO = "neither leads while the other is silent; any third machine mends that: r
 
 
 def _notes(answer: dict[str, Any]) -> list[str]:
-    """Return notes about what is no problem, because a user wanted it, or it passes by itself."""
+    """Return notes on conditions that are not problems, because they are intended or transient."""
     drained = [row["name"] for row in answer["members"] if report_of(row).get("drained")]
     return _labelled(
         *(("address", text) for text in map(addresses, answer["members"])),
@@ -192,7 +192,7 @@ def _number(value: int | None) -> str:
 def _flags(member: dict[str, Any]) -> list[str]:
     """Return in a few words what keeps a member from leading or from storing."""
     report = report_of(member)
-    # The role says it of a witness; "is unhealthy", "is stopping".
+    # A witness shows in the role column. Otherwise drop the first word of "is unhealthy", "is stopping".
     unfit = "" if _role(member) == _WITNESS else (member["unfit"] or "").partition(" ")[2]
     flags = ["drained" if report.get("drained") else unfit, "disk full" if member["diskFull"] else "",
              "disk hangs" if report.get("diskHangs") else "",
@@ -229,14 +229,14 @@ def _labelled(*pairs: tuple[str, str | None]) -> list[str]:
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)
 _WORDS = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
-# In front of the performance data. An agent may cut a longer line (NRPE 2: 1024 bytes), and them with it.
+# Limit of the text before the performance data, as an agent may cut a long line (NRPE 2: 1024 bytes).
 _TEXT_LIMIT = 800
 
 
 def _check(options: argparse.Namespace) -> int:
-    """Print the line. What the plug-in can't do, as it is not set up well, is left to `fail_check`."""
+    """Print the plug-in's line. Errors of its own set-up are raised, and end up in `fail_check`."""
     try:
-        # The line leaves the host, and what scripts have written may hold a secret.
+        # The line leaves the host, and the output of scripts may hold a secret.
         answers = ask(options, noOutput=True)
         found, text, data = max(map(judge, answers), key=lambda judged: judged[0])
     except RaftctlError as error:
@@ -248,16 +248,16 @@ def _check(options: argparse.Namespace) -> int:
 
 
 def fail_check(text: str) -> int:
-    """Say why nothing is known of the cluster, on standard output: a plug-in has no standard error."""
+    """Print UNKNOWN and the reason on standard output, as monitors ignore a plug-in's standard error."""
     try:
         _show_check(UNKNOWN, text)
-    except RaftctlError as error:               # standard output is what fails
+    except RaftctlError as error:               # standard output itself has failed
         output.report(str(error))
     return UNKNOWN
 
 
 def _show_check(found: int, text: str, data: str = "") -> None:
-    # What stands behind a "|" is performance data.
+    # Monitors read everything after a "|" as performance data.
     plain = " ".join(text.replace("|", "/").split())[:_TEXT_LIMIT]
     output.line(f"RAFTCTL {_WORDS[found]} - {plain}" + (f" | {data}" if data else ""))
 

@@ -1,7 +1,7 @@
-"""What commands share that work on the data directory of a node that does not run.
+"""Helpers for commands that work on the data directory of a stopped node.
 
-They are `recover` and `restore`, which change it, and `after-stop`; `start` and `svcrestart` ask for its last
-address.
+These commands are `recover` and `restore`, which change the directory, and `after-stop`. `start` and
+`svcrestart` only look up the node's last address here.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftctl.config.keys import Loaded, NodeConfig
 from raftctl.config.validate import load, pick
 from raftctl.disk.data_dir_rename import read_origin
 
-# Its last process may still be ending.
+# How long to wait for the lock of the directory: the node's last process may still be exiting.
 LOCK_S = 2.0
 
 
@@ -31,7 +31,7 @@ def load_as_started(options: argparse.Namespace) -> Loaded:
     elsewhere waits, so the application would run twice; and this host may have lost the address.
     """
     own = None
-    with contextlib.suppress(UsageError):               # it may be a name or a port
+    with contextlib.suppress(UsageError):               # --node may also be a name or a port
         own = parse(options.node) if options.node else None
     if own is not None:
         return _load_as(options.config, own.host)
@@ -39,9 +39,9 @@ def load_as_started(options: argparse.Namespace) -> Loaded:
 
 
 def find_as_started(config: str | None, **how: bool) -> Loaded | None:
-    """Return the file for the address that the data directory had at its last start, None if that is unknown.
+    """Load the file for the address that the data directory had at its last start; None if unknown.
 
-    Asks no resolver. `how`: `as_root` and `for_client`, as of `load`.
+    Asks no resolver. `how`: `as_root` and `for_client`, as for `load`.
     """
     hosts: list[str] = []
     with contextlib.suppress(NoOwnEntry):
@@ -49,9 +49,9 @@ def find_as_started(config: str | None, **how: bool) -> Loaded | None:
     found, problems = [], []
     for host in hosts:
         try:
-            # A host with two entries has a file that says which one each node is.
+            # A host with two entries is skipped: its file must itself say which entry each node is.
             found += [_load_as(config, host, **how)] if hosts.count(host) == 1 else []
-        except UsageError as error:         # no wonder where the file is that of another host
+        except UsageError as error:         # to be expected if the entry is another host's
             problems.append(error)
     if problems and not found:
         raise problems[0]
@@ -64,7 +64,7 @@ def _load_as(config: str | None, own: str, **how: bool) -> Loaded:
 
 
 def _was_started_as(node: NodeConfig) -> bool:
-    """Did the last start in the node's directory have its address? Every start writes that there."""
+    """Return whether the last start in the node's directory used its address. Every start records it."""
     with contextlib.suppress(RaftctlError):
         origin = read_origin(node.data_dir)
         return origin is not None and origin.address == str(node.address)
@@ -72,15 +72,16 @@ def _was_started_as(node: NodeConfig) -> bool:
 
 
 def find_node(options: argparse.Namespace) -> NodeConfig:
-    """Return the node of --config and --node, with its address, also while no name can be looked up."""
+    """Return the node of --config and --node, with its address, even while names can't be resolved."""
     return pick(load_as_started(options), options.node)
 
 
 @contextlib.contextmanager
 def explained(node: NodeConfig) -> Iterator[None]:
-    """Have the errors of the block, which locks or writes the data directory, say what to do.
+    """Add advice to the errors of a block that locks or writes the data directory.
 
-    Those of a disk get the exit statuses of a command: others tell a guardian whether to start a node again.
+    A `DiskFault` becomes an ordinary command error: its own exit statuses are meant for a guardian, which
+    decides by them whether to restart a node.
     """
     try:
         yield
@@ -106,9 +107,9 @@ def _not_written(node: NodeConfig, error: OSError) -> RaftctlError:
 
 
 def become_owner(node: NodeConfig) -> None:
-    """Go on as the user of the node, where this is root: the node has to read what is written there.
+    """If running as root, switch to the node's user: the node must be able to read what is written.
 
-    Makes the data directory where it is missing and root's user can't.
+    If the data directory is missing and the service has a user, root first creates it for that user.
     """
     if os.geteuid() != 0:
         return

@@ -1,7 +1,7 @@
 """`svcinstall` and `svcuninstall`: the systemd service of a configuration.
 
-Owns the files in /etc/systemd/system that raftctl wrote, and no other: each begins with a marker and says
-which configuration it is for. Anything that can be refused is refused before the first change.
+This module manages the files in /etc/systemd/system that raftctl wrote, and no other: each begins with a
+marker and says which configuration it is for. Every refusal comes before the first change.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ OTHER_UNITS = (
 )
 BOOTED = "/run/systemd/system"
 SYSTEM_SHARE = "/usr/local/share"
-# Where needrestart(1) looks for another way to restart a service, by the name of its unit. Else it restarts
-# the services of all hosts at once when the package manager has renewed a library on all of them.
+# needrestart(1) runs the script here that is named after a unit, instead of restarting that unit. Without
+# one, a library update on all hosts would restart the services of all hosts at once.
 RESTART_SCRIPTS = "/etc/needrestart/restart.d"
 # Where the Debian package has the program.
 PACKAGED_PROGRAM = "/usr/bin/raftctl"
 _QUICK_S = 60.0
-# These wait for READY, or for the stop; systemd has time limits of its own for both.
+# These systemctl commands wait for READY, or for the stop; systemd has time limits of its own for both.
 _SLOW, _SLOW_S = ("start", "restart", "disable"), 3600.0
 
 
@@ -64,7 +64,7 @@ class Host(NamedTuple):
     other_units: tuple[str, ...] = OTHER_UNITS
     booted: str = BOOTED
     systemctl: tuple[str, ...] = ("systemctl",)
-    # The folder for manual pages and completions; None: they are none of svcinstall's business.
+    # The folder for manual pages and completions; None: `svcinstall` does not manage them.
     share: str | None = None
     restart_scripts: str = RESTART_SCRIPTS
     add_group: tuple[str, ...] = ("groupadd", "--system", GROUP)
@@ -80,7 +80,7 @@ class Host(NamedTuple):
 
 def this_host(for_user: bool) -> Host:
     is_root = os.geteuid() == 0
-    # A package has brought the pages already, and its files are its own.
+    # A package installs and owns its manual pages, so only a standalone packed file installs them here.
     brings_pages = single_file() not in (None, PACKAGED_PROGRAM)
     if not for_user:
         return Host(is_root, share=SYSTEM_SHARE if brings_pages else None)
@@ -98,7 +98,7 @@ def this_host(for_user: bool) -> Host:
 
 
 def require_host(options: argparse.Namespace, host: Host) -> None:
-    """Raise `RaftctlError` where this command can't change the services of `host`, with what to do."""
+    """Raise `RaftctlError`, with advice, if this command can't change the services of `host`."""
     if not (host.is_root or host.for_user):
         # sudo drops RAFTCTL_CONFIG, so the file is named.
         is_named = options.config is not None or getattr(options, "all", False)
@@ -116,7 +116,7 @@ def require_host(options: argparse.Namespace, host: Host) -> None:
 
 
 def install(options: argparse.Namespace, host: Host | None = None) -> int:
-    """Write, enable and with --now start the unit; return the exit status. The same again changes nothing."""
+    """Write, enable and with --now start the unit; return the exit status. Idempotent."""
     require_linux_calls()        # the unit names this Python
     host = host or this_host(options.user)
     changes_nothing = options.dry_run or options.diff
@@ -143,7 +143,7 @@ def install(options: argparse.Namespace, host: Host | None = None) -> int:
     output.report(f"{path}: {done}")
     if os.path.isdir(host.restart_scripts):
         _write(os.path.join(host.restart_scripts, unit.file_name), _restart_script(unit), 0o755)
-    # Also for an unchanged file: a former try may have ended half-way.
+    # Also for an unchanged file: an earlier attempt may have been interrupted.
     for words in enabling:
         run_systemctl(host, words)
     _sync(host)
@@ -159,10 +159,10 @@ def install(options: argparse.Namespace, host: Host | None = None) -> int:
 
 def prepare(options: argparse.Namespace, host: Host, *, for_client: bool
             ) -> tuple[Loaded, Unit, str | None]:
-    """Return the configuration, its unit as `svcinstall` would write it, and the present text of that.
+    """Return the configuration, its unit as `svcinstall` would write it, and the installed unit's text.
 
-    Raises `NotAllowed` without --force for a unit of somebody else, and for data that would be left behind.
-    `for_client`: what changes nothing works without the right to read the secret.
+    Raises `NotAllowed` without --force for a unit that is not this configuration's, and for data that would
+    be left behind. `for_client`: for callers that change nothing, and so need not read the secret.
     """
     loaded = _load(options, host, for_client=for_client)
     unit = _render(options, host, loaded)
@@ -174,7 +174,7 @@ def prepare(options: argparse.Namespace, host: Host, *, for_client: bool
 
 
 def _load(options: argparse.Namespace, host: Host, **how: Any) -> Loaded:
-    """Return the configuration, with the options of the command in the place of its keys."""
+    """Return the configuration, with the command's options overriding its keys."""
     loaded = load(options.config, environ=os.environ, as_root=not host.for_user, **how)
     run_as = getattr(options, "run_as", None)           # only svcinstall has these two
     loaded = loaded._replace(user=loaded.user if run_as is None else run_as,
@@ -208,7 +208,7 @@ def _show_difference(path: str, before: str | None, text: str) -> int:
 
 
 def _show_steps(host: Host, steps: list[list[str]]) -> None:
-    """Say what an installation does beside the unit; `steps`: for systemctl."""
+    """Print what an installation would do besides writing the unit; `steps`: arguments for systemctl."""
     if host.share:
         output.report(f"  write manual pages and completions into {host.share}")
         if _lacks_group(host):
@@ -219,7 +219,7 @@ def _show_steps(host: Host, steps: list[list[str]]) -> None:
 
 def _next_steps(options: argparse.Namespace, host: Host, loaded: Loaded, unit: Unit, *,
                 runs_as_before: bool) -> Iterator[str]:
-    """Yield what the operator types next; `runs_as_before`: the service began with the former unit."""
+    """Yield what the operator types next; `runs_as_before`: the service runs with the previous unit."""
     words = [*typed_program(), *([] if options.config is None else ["-c", loaded.path])]
     if len(loaded.nodes) > 1:
         node = loaded.nodes[0] if options.node is None else pick(loaded, options.node)
@@ -230,7 +230,7 @@ def _next_steps(options: argparse.Namespace, host: Host, loaded: Loaded, unit: U
         # Not done here: a restart may move the leadership, so the operator chooses the moment.
         yield shlex.join([*words, "svcrestart", *["--user"] * host.for_user])
     if host.for_user:
-        yield "loginctl enable-linger"      # else the services of a user end at logout
+        yield "loginctl enable-linger"      # otherwise a user's services end at logout
     yield shlex.join([*words, "status"])
 
 
@@ -249,7 +249,7 @@ def _refuse_foreign(host: Host, before: str | None, unit: Unit) -> None:
 
 
 def _whose(before: str | None, unit: Unit) -> str:
-    """Return whose the present text of `unit` is, "" if it is this configuration's, or there is none."""
+    """Return why the installed unit `before` is foreign; "" if it is this configuration's, or absent."""
     origin = unit.origin if before is None else origin_of(before)
     if origin == unit.origin:
         return ""
@@ -264,7 +264,7 @@ def _refuse_to_begin_anew(host: Host, unit: Unit) -> None:
         if origin_of(text) != unit.origin:
             continue
         path = os.path.join(host.units, name)
-        # Before its name is looked at: only the former unit knows where the data is.
+        # Checked before the name, whose remedy removes the old unit: only that unit knows where the data is.
         advice = systemd_unit.advise_to_take_along(text, systemd_unit.data_dirs_of(unit.text), config,
                                                    f"{systemctl} stop {name}")
         if advice:
@@ -279,7 +279,7 @@ def _refuse_to_begin_anew(host: Host, unit: Unit) -> None:
 def _examine(loaded: Loaded, host: Host) -> list[str]:
     """Return warnings about what the user of the service can't read or write, and about scripts and units.
 
-    Raises `UsageError` where the service could not do its work, or another user change what root runs.
+    Raises `UsageError` if the service could not do its work, or if another user could change what root runs.
     """
     why = next(filter(None, (services_check.why_not_allowed(node, loaded.user) for node in loaded.nodes)), "")
     if why:
@@ -311,14 +311,14 @@ def _user_warnings(loaded: Loaded) -> list[str]:
         raise UsageError(f"there is no user {name} on this host; make it: useradd --system {name}") from None
 
     def others(paths: Sequence[str]) -> dict[str, str]:
-        """Return those of `paths` that belong to another user, with its name."""
+        """Return those of `paths` that belong to another user, each with the name of its owner."""
         owners = {path: os.stat(path).st_uid for path in paths}
         return {path: user_name(owner) for path, owner in owners.items() if owner != user}
 
     parents = dict.fromkeys(os.path.dirname(node.data_dir) for node in loaded.nodes)
     closed = [folder for folder in parents
               if os.path.isdir(folder) and not os.stat(folder).st_mode & stat.S_IXOTH]
-    # systemd gives the default directories to the user.
+    # systemd makes the service's user the owner of default directories, so those need no warning.
     own = [node.data_dir for node in loaded.nodes if not node.data_dir_is_default and has_data(node.data_dir)]
     return [
         *(f"{folder} can't be entered by {name}: chmod 755 {shlex.quote(folder)}"
@@ -334,7 +334,7 @@ def _user_warnings(loaded: Loaded) -> list[str]:
 def uninstall(options: argparse.Namespace, host: Host | None = None) -> int:
     """Stop, disable, remove the unit; return the exit status, 1 for no unit. Data and configuration stay.
 
-    With --all it is each unit that starts this program.
+    With --all this applies to each unit that starts this program.
     """
     if options.all:
         refuse_options(options, ["config", "node"], "svcuninstall --all", "it finds services by their units")
@@ -385,11 +385,11 @@ def _find_own(options: argparse.Namespace, host: Host) -> dict[str, str]:
 
 
 def _require_end(units: dict[str, str]) -> None:
-    """Raise `NotAllowed` where the application would outlive its service, as the cluster is paused."""
+    """Raise `NotAllowed` if the application would outlive its service because the cluster is paused."""
     for name, text in units.items():
         config, _ = split_origin(origin_of(text))
         folders = systemd_unit.data_dirs_of(text)
-        # A start may have taken the data along to another port since the installation.
+        # A start may have moved the data to the directory of a new port since the installation.
         moved = [path for folder in folders for path, _ in find_left_behind(folder, config, ())]
         if any(read_pause_note(path) is not None and read_note(path) is not None
                for path in (*folders, *moved)):
@@ -402,7 +402,7 @@ def _uninstall(host: Host, name: str) -> None:
     for path in host.files_of(name):
         _remove(path)
     run_systemctl(host, ["daemon-reload"])
-    # Else a failed service stays in `systemctl list-units`. The command fails if there is nothing to reset.
+    # Otherwise a failed service stays in `systemctl list-units`. This fails if there is nothing to reset.
     call_systemctl(host, ["reset-failed", name])
     _sync(host)
     output.report(f"{os.path.join(host.units, name)}: stopped and removed")
@@ -413,8 +413,8 @@ def _uninstall(host: Host, name: str) -> None:
 def shared_files(zsh: str = "zsh/site-functions") -> dict[str, bytes]:
     """Return manual pages and completions: path in a folder such as /usr/local/share → content.
 
-    It is one of the XDG base directory specification: man, bash and fish look into each of these, and zsh
-    into the folder `zsh` of that one.
+    That folder is an XDG base directory, which man, bash and fish search. `zsh`: the subfolder in which zsh
+    looks for completions.
     """
     pages = {name.rpartition("/")[2]: content for name, content in pack.contents().items()
              if name.startswith("man/")}
@@ -439,7 +439,7 @@ def _lacks_group(host: Host) -> bool:
 
 
 def _remove_for_people(host: Host, share: str) -> None:
-    """Remove them; a group with members stays, as they would lose their right over a new installation."""
+    """Remove pages, completions and the group. A group with members stays, for a later installation."""
     with _failure_as_warning():
         for name in shared_files():
             _remove(os.path.join(share, name))      # the folders stay, as others use them
@@ -450,7 +450,7 @@ def _remove_for_people(host: Host, share: str) -> None:
 
 @contextlib.contextmanager
 def _failure_as_warning() -> Iterator[None]:
-    """The service does without what a step of this block installs."""
+    """Report a `RaftctlError` of the block as a warning: the service works without that step."""
     try:
         yield
     except RaftctlError as error:
@@ -490,7 +490,7 @@ def _read(path: str) -> str | None:
 
 
 def _write(path: str, content: bytes, mode: int = 0o644) -> bool:
-    """Write the file if it is missing or differs; return whether it was."""
+    """Write the file if it is missing or differs; return whether it was written."""
     try:
         with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
             if file.read() == content:
@@ -504,10 +504,10 @@ def _write(path: str, content: bytes, mode: int = 0o644) -> bool:
 
 
 def _sync(host: Host) -> None:
-    """Make durable what systemctl changed, and the program, which may have been copied here just before.
+    """Sync the changes of systemctl to disk, and the program too, which may just have been copied here.
 
-    After a power loss, an empty program would end with status 0, and `raftctl state --is leader` say yes.
-    Other file systems are left out: one whose server is down would hold this up.
+    After a power loss, an empty program would exit with status 0, which `raftctl state --is leader` uses for
+    yes. Other file systems are left out: one whose server is down would block the sync.
     """
     with _failure_as_warning():
         program_files = single_file() or os.path.dirname(raftctl.__file__)
@@ -524,12 +524,12 @@ def _remove(path: str) -> None:
 
 
 def run_systemctl(host: Host, words: Sequence[str]) -> None:
-    """Run systemctl; raise `RaftctlError` if it fails, with what it said."""
+    """Run systemctl; raise `RaftctlError` with its error output if it fails."""
     _require_success(call_systemctl(host, words))
 
 
 def call_systemctl(host: Host, words: Sequence[str]) -> subprocess.CompletedProcess[str]:
-    """Run systemctl, whose exit status may be an answer."""
+    """Run systemctl without checking its exit status, which may be the answer to a query."""
     return _call([*host.systemctl, *words], _SLOW_S if words[0] in _SLOW else _QUICK_S)
 
 

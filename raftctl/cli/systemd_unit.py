@@ -1,8 +1,8 @@
 """Renders systemd units from `units/raftctl.service`, and recognises them again. It writes no file.
 
 `--hardened` removes permissions that the service does not need (systemd.exec(5)). Scripts run with the limits
-of their node, so a service with scripts keeps more. Quoting follows systemd.syntax(7) and systemd.service(5),
-"COMMAND LINES".
+of their node, so a service with scripts keeps more permissions. Quoting follows systemd.syntax(7) and
+systemd.service(5), "COMMAND LINES".
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ _OF_THE_SYSTEM = "Wants=network-online.target\nAfter=network-online.target"
 _OF_A_USER = "# A user's manager starts when the network is up, and can't wait for units of the system."
 # Time to end a leader hook, hand over the leadership, and close listeners, disk and links.
 STOP_MARGIN_S = 30
-# With it, scripts and services that `systemctl reload` brings later need no other unit, unless their own
-# limits are long.
+# The minimum stop time-out. Scripts and services that a later `systemctl reload` adds fit into it without a
+# new unit, unless their own time limits are long.
 USUAL_STOP_S = 100
 _SECOND_NS = 1_000_000_000
 _INSTALL = ", with the options that it was given before: raftctl svcinstall --now"
@@ -88,7 +88,7 @@ def render(loaded: Loaded, chosen: NodeConfig | None, program: Sequence[str], *,
     selection = [] if chosen is None else ["--node", str(chosen.address)]
     origin = loaded.path + (f"{NODE_OF_ORIGIN}{chosen.address}" if chosen else "")
     data_dirs = [node.data_dir for node in nodes]
-    # Only root can make directories in /var/lib: systemd does it for others, and for a hardened service.
+    # Only root can make directories in /var/lib: systemd does it for other users, and for a hardened service.
     is_made = not for_user and (loaded.hardened or not _is_root(loaded.user))
     made = [node.data_dir for node in nodes if is_made and node.data_dir_is_default]
     folders = [folder for folder in data_dirs if folder not in made]
@@ -105,7 +105,7 @@ def render(loaded: Loaded, chosen: NodeConfig | None, program: Sequence[str], *,
         "description": _description(loaded.description),
         "paths": " ".join(_quote(path) for path in dict.fromkeys(paths) if path.startswith("/")),
         "command": command_line([*program, "-c", loaded.path, "start", *selection]),
-        # It gets the directories as well: the configuration may have changed by the end of the service.
+        # `after-stop` also gets the directories: the configuration may change while the service runs.
         "after_stop": command_line([*program, "-c", loaded.path, "after-stop", *selection,
                                     *(word for folder in data_dirs for word in ("--data-dir", folder))]),
         "identity": "\n".join(["# It runs as the user who installed it."] if for_user
@@ -131,7 +131,7 @@ def data_dirs_of(text: str) -> tuple[str, ...]:
 
 
 def missing_program(text: str) -> str:
-    """Return the interpreter or program that the unit `text` starts and that is not there; "" for none."""
+    """Return the interpreter or program that the unit `text` starts, if it is missing; otherwise ""."""
     return next((word for word in _words(text, "ExecStart=")[:2]
                  if word.startswith("/") and not os.path.exists(word)), "")
 
@@ -142,16 +142,16 @@ def is_hardened(text: str) -> bool:
 
 
 def _words(text: str, key: str) -> list[str]:
-    """Return the command line behind `key` in the unit `text`, which `render` wrote."""
+    """Return the command line after `key` in the unit `text`, which `render` wrote."""
     line = next((line[len(key):] for line in text.split("\n") if line.startswith(key)), "")
     return shlex.split(line.replace("%%", "%").replace("$$", "$"))
 
 
 def refuse_to_begin_anew(loaded: Loaded) -> None:
-    """Raise `UsageError` if "dataDir" was changed since `svcinstall`, and the data is where it was.
+    """Raise `UsageError` if "dataDir" was changed since `svcinstall`, but the data was not moved.
 
-    The unit has the former directory. So a daemon that runs without one is not stopped here. The same for a
-    changed port, where the start may not take the data along.
+    The previous directory is read from the unit, so this check misses a daemon that runs without one. Also
+    raises for a changed port, if the service's user lacks the permission to rename the data directory.
     """
     wanted = [node.data_dir for node in loaded.nodes]
     for folder, systemctl in ((default_paths.SYSTEM_UNITS, "systemctl"),
@@ -173,10 +173,10 @@ def refuse_to_begin_anew(loaded: Loaded) -> None:
 
 
 def advise_to_take_along(text: str, wanted: Sequence[str], config: str, stop: str) -> str:
-    """Return where the service with the unit `text` has data that a start of `config` would do without.
+    """Return advice if the service of the unit `text` has data that a start of `config` would not use.
 
-    The rest of the line takes it along to one of the directories `wanted`. "": there is no such data. `stop`:
-    the command that stops the service.
+    The advice ends with the command that moves the data to one of the directories `wanted`. "": there is no
+    such data. `stop`: the command that stops the service.
     """
     left = find_left_by_service(data_dirs_of(text), wanted, config)
     if left is None:
@@ -193,7 +193,7 @@ def runs(text: str, program: Sequence[str]) -> bool:
 
 
 def stop_seconds(nodes: Sequence[NodeConfig]) -> int:
-    """Return how many s an orderly stop may take. Nodes stop at the same time, so the slowest counts."""
+    """Return how many seconds an orderly stop may take. Nodes stop in parallel: the slowest counts."""
     limits = [sum((1 + hook.retry) * (hook.timeout_ns + (hook.units.limit_ns if hook.units else 0))
                   + hook.retry * (RETRY_DELAY_NS + 2 * GRACE_NS)
                   for event, hook in first_queue(node).items() if event in _WAITED_FOR) for node in nodes]
@@ -247,17 +247,17 @@ def _quote(word: str) -> str:
 def _one_line(what: str, text: str) -> str:
     if any(ord(character) < 32 or ord(character) == 127 for character in text):
         raise UsageError(f"the {what} {text!r} has a control character, which a systemd unit can't say")
-    if any("\udc80" <= character <= "\udcff" for character in text):       # how Python shows other bytes
+    if any("\udc80" <= character <= "\udcff" for character in text):       # Python's non-UTF-8 bytes
         raise UsageError(f"the {what} {text!r} is not UTF-8, as a systemd unit must be; rename what it names")
     return text
 
 
 def _sandbox(user: str | None, nodes: Sequence[NodeConfig], files: Sequence[str], writable: Sequence[str]
              ) -> tuple[list[str], list[str]]:
-    """Return the lines of a hardened service, and one for each consequence that may surprise the operator.
+    """Return the lines of a hardened service, and a warning for each effect that may surprise.
 
-    `files`: all that the service uses, beside scripts; `writable`: the folders in which it writes, but for
-    those that systemd makes.
+    `files`: all paths that the service uses, except scripts; `writable`: the folders in which it writes,
+    except those that systemd makes.
     """
     # All words of the command lines: a script may be an interpreter's argument.
     scripts = [word for node in nodes for _, script in node.scripts for word in script.argv]

@@ -1,4 +1,4 @@
-"""`transfer`, `drain`, `undrain`, `pause`, `resume`, `fence`: which member leads, or may."""
+"""`transfer`, `drain`, `undrain`, `pause`, `resume`, `fence`: control which member leads, or may lead."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftctl.cli import client, output
 
 
 def transfer(options: argparse.Namespace) -> int:
-    """Hand leadership over to NAME, or to the best; print who leads then."""
+    """Hand leadership over to NAME, or to the best member; print the new leader."""
     named = {"to": options.name} if options.name else {}
     answer = client.ask(options, {"action": "transfer", **named}, of_any=True)
     output.show(answer, f"{answer['leader']} leads", as_json=options.json)
@@ -53,7 +53,7 @@ def resume(options: argparse.Namespace) -> int:
 
 
 def fence(options: argparse.Namespace) -> int:
-    """Pass on the word of the user that the host NAME is off, once he has confirmed it."""
+    """Report to the cluster that the host NAME is off, once the user has confirmed it."""
     output.confirm(f"if {options.name} still runs the application, two will run at once", options.name,
                    is_given=options.yes)
     answer = client.ask(options, {"action": "fenced", "member": options.name}, of_any=True)

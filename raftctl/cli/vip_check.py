@@ -1,7 +1,7 @@
-"""What `check-config` and `doctor` warn of where a configuration has virtual addresses (the key `vip`).
+"""The warnings of `check-config` and `doctor` about virtual addresses (the key `vip`).
 
-Another program that sets the same address does so on every host, or on another one than raftctl. Most clouds
-send packets where their own interface says, whatever a host announces.
+Another program may set the same address, on every host or on a different host than raftctl does. Most clouds
+route packets by their own API, and ignore what a host announces.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftctl.config.virtual_addresses import VirtualAddress
 from raftctl.guardian.network_cards import NoPlace, find_device
 from raftctl.net.netlink import RouteSocket
 
-# The files in which Linux distributions and programs of the same purpose have addresses.
+# The files in which Linux distributions and other failover programs configure addresses.
 FILES = (
     "/etc/keepalived/*.conf", "/etc/keepalived/*/*.conf", "/etc/network/interfaces",
     "/etc/network/interfaces.d/*", "/etc/netplan/*.yaml", "/etc/systemd/network/*.network",
@@ -27,9 +27,9 @@ FILES = (
     "/etc/sysconfig/network/ifcfg-*", "/var/lib/pacemaker/cib/cib.xml", "/etc/ucarp/*.conf",
 )  # fmt: skip
 _FILE_LIMIT = 1 << 20
-# For the names of all members together: `doctor` has a few seconds for a whole host.
+# Time limit for resolving the names of all members together: `doctor` has a few seconds for a whole host.
 _LOOK_UP_S = 1.0
-# File of the firmware → its text → the cloud that says so there.
+# Firmware (DMI) file → its text → the cloud that this text identifies.
 CLOUDS = {
     "/sys/class/dmi/id/sys_vendor": {
         "Amazon EC2": "Amazon EC2", "Google": "Google Cloud", "DigitalOcean": "DigitalOcean",
@@ -40,18 +40,21 @@ CLOUDS = {
 
 
 def warnings(node: NodeConfig) -> list[str]:
-    """Return what may keep the virtual addresses of `node` from being on the leading host alone."""
+    """Return warnings about anything that may keep the virtual addresses from being on the leader alone."""
     if not node.virtual_addresses:
         return []
     of_nodes = _of_nodes(node)
     if of_nodes:
-        return of_nodes         # before anybody is told to remove the address of a host
+        return of_nodes         # the other warnings would advise removing a host's own address
     found = [*_on_this_host(node.virtual_addresses), *_written_elsewhere(node.virtual_addresses)]
     return found if "leader" in dict(node.events) else found + _in_a_cloud()
 
 
 def _of_nodes(node: NodeConfig) -> list[str]:
-    """Return which addresses a host of "clusterNodes" has, by its name; a plain address is refused before."""
+    """Warn of virtual addresses to which a name in `clusterNodes` resolves.
+
+    A literal address in that list is already refused when the configuration is loaded.
+    """
     found, deadline_s = [], time.monotonic() + _LOOK_UP_S
     for host in dict.fromkeys(address.host for address in node.cluster_nodes):
         with contextlib.suppress(OSError, UnicodeError):
@@ -62,7 +65,7 @@ def _of_nodes(node: NodeConfig) -> list[str]:
 
 
 def _on_this_host(wanted: tuple[VirtualAddress, ...]) -> list[str]:
-    """Return which addresses this host could not have, or has already."""
+    """Warn of virtual addresses that this host could not set, or that another program has set here."""
     found = []
     try:
         with contextlib.closing(RouteSocket()) as kernel:
@@ -71,7 +74,7 @@ def _on_this_host(wanted: tuple[VirtualAddress, ...]) -> list[str]:
                     find_device(kernel, each)
                 except NoPlace as problem:
                     found.append(f'"vip": this host could not lead: {problem}')
-            # One without a lifetime is none of raftctl's.
+            # raftctl always sets a lifetime, so a permanent address belongs to another program.
             there = {one.placed.address: one.placed.device for one in kernel.addresses() if one.is_permanent}
         return found + [f'"vip": {each.address} is set on {socket.if_indextoname(there[each.address])} by '
                         "another program; remove it there, as only one host may have it"
@@ -87,7 +90,7 @@ def _written_elsewhere(wanted: tuple[VirtualAddress, ...]) -> list[str]:
 
 
 def _has(text: str, address: str) -> bool:
-    """Is it there as a whole, not as a part of a longer one?"""
+    """Return whether `text` contains `address` as a whole, not as part of a longer address."""
     return re.search(rf"(?<![\w.:]){re.escape(address)}(?![\w:]|\.\d)", text) is not None
 
 
@@ -98,7 +101,7 @@ def _in_a_cloud() -> list[str]:
 
 
 def _read(path: str) -> str:
-    """Return the text of a file, "" where this user may not read it."""
+    """Return the text of a file, "" if this user may not read it."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read(_FILE_LIMIT)

@@ -1,6 +1,6 @@
 """`wait CONDITION`: returns when the condition is true.
 
-The daemon does the waiting. It is asked again after a very long wait, and while it is down.
+The daemon does the waiting. The request is repeated in a very long wait, and while the daemon is down.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _in_time(error: RaftctlError, timeout_s: float) -> RaftctlError:
-    """Return `error` with the whole time limit. The daemon knows that of the last question."""
+    """Restate a time-out `error` with the total time limit; the daemon knows only the last request's."""
     if getattr(error, "code", "") != "timeout":
         return error
     return CommandError("timeout", f"not within {timeout_s:g} s: {str(error).partition(' s: ')[2] or error}")
 
 
 def _is_down(error: RaftctlError) -> bool:
-    """Does no daemon run, or one that is stopping? The next one may answer."""
+    """Return whether the daemon is down or stopping, so that its successor may still answer."""
     return isinstance(error, Unreachable) or getattr(error, "code", "") == "stopping"
 
 
