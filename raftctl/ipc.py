@@ -1,12 +1,12 @@
-"""What the processes of one daemon say to each other: JSON lines over unix sockets.
+"""The messages between the processes of one daemon: JSON lines over unix sockets.
 
-Guardian and node talk over a socketpair, guardian and `raftctl lead` over a socket in the data directory. The
-tables of messages stand here; both sides check what they send and get against them. The end of a stream is a
-message too: a node that sees it ends, and a guardian that sees it ends the node (P6). What a message makes a
-side do is in guardian/node_supervisor.py, node/node_process.py, guardian/lead_commands.py and cli/lead.py.
+Guardian and node talk over a socketpair, guardian and `raftctl lead` over a socket in the data directory.
+Both sides check what they send and receive against the tables in this module. The end of the stream is a
+signal too: a node that sees it exits, and a guardian that sees it ends the node (P6). The messages are
+handled in guardian/node_supervisor.py, node/node_process.py, guardian/lead_commands.py and cli/lead.py.
 
-While a guardian keeps a node, it holds a socket with the name of that data directory (`show_guardian`). By it
-a command sees that the node will answer again, also while that hangs or has no process.
+While a guardian supervises a node, it binds a socket named after the node's data directory (`show_guardian`).
+From that socket a command learns that a node which hangs or is being restarted will answer again.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ VIRTUAL_ADDRESSES = "virtual_addresses"
 FENCED = "fenced"
 HISTORY = "history"
 
-# In the note of a pause, where the application has ended with the host, or had failed to begin.
+# Stands in the note of a pause if the application ended with a reboot, or had failed to start.
 NOT_WHOLE = "failed"
 
 # Kind → its fields and their types. Each side checks what it sends and what it receives. A node that dies
-# between an upgrade and the restart of the service comes back newer than its guardian; once that upgrade is
-# taken back, older. So unknown kinds and fields are ignored, and `_LATER` has those that may be missing.
+# between an upgrade and the restart of the service comes back newer than its guardian, or older after a
+# rollback. So unknown kinds and fields are ignored, and `_LATER` has the fields that may be missing.
 MESSAGES: dict[str, dict[str, tuple[type, ...]]] = {
-    # The node has locked its data directory. `note`: of outgoing work that a former run left there, if any;
-    # `sameLock`, `sameBoot`: was that run in this very directory, and since this host was booted? `pause`:
-    # the note of a pause that this host had carried out, null for none.
+    # The node has locked its data directory. `note`: the note of outgoing work that a previous run left
+    # there, if any. `sameLock`, `sameBoot`: whether that run used this very directory, and ran since the last
+    # boot. `pause`: the note of a pause that this host had carried out, null for none.
     OPENED: {"instance": (str,), "note": (str, type(None)), "sameLock": (bool,), "sameBoot": (bool,),
              "pause": (str, type(None))},
     LOCKED: {"instance": (str,), "incarnation": (int,), "term": (int,), "clusterId": (str,)},
@@ -82,22 +82,21 @@ MESSAGES: dict[str, dict[str, tuple[type, ...]]] = {
     # application may run there, 0: there is no such host. `member`: its address.
     FENCE: {"term": (int,), "record": (int,), "member": (str,), "reason": (str,)},
     STOP: {},
-    # PING every PING_EVERY_NS; a node answers from the thread that leads.
+    # PING every PING_EVERY_NS; the node answers with PONG from a turn, which proves that it does not hang.
     PING: {},
     PONG: {},
-    # `failures`: how often each hook failed since the guardian began; `failed`, `last`: of `LeaderHooks`.
+    # `failures`: how often each hook failed since the guardian began; `failed`, `last`: see `LeaderHooks`.
     HOOKS: {"failures": (dict,), "failed": (dict,), "last": (dict,)},
-    # How and when (Unix time, s) the process before this one ended, if it was not told to stop.
+    # How and when (Unix time, s) the previous node process ended, if it was not told to stop.
     FORMER_ENDED: {"at": (float,), "text": (str,)},
-    # What a running node takes over from a changed file: secrets in hexadecimal, the names of the events that
-    # have a hook, and those of units.
+    # The settings that a running node gets after a reload: among them the secrets in hexadecimal, the names
+    # of the events that have a hook, and the names of the systemd units.
     RELOAD: {"logFile": (str, type(None)), "logLevel": (str,), "secrets": (list,), "events": (list,),
              "services": (list,)},
-    # Was the configuration file unusable when the guardian last read it anew?
+    # Was the configuration file unusable when the guardian last reloaded it?
     CONFIG_REFUSED: {"isRefused": (bool,)},
     OUTGOING_DONE: {},
-    # How far the outgoing work of this host is (P6): the fields of `HostWork` in
-    # cluster/outgoing_work.py.
+    # The state of this host's outgoing work (P6): the fields of `HostWork` in cluster/outgoing_work.py.
     WORK: {"state": (str,), "index": (int,), "ended": (int,), "hasWork": (bool,), "limit": (int,),
            "begun": (int,), "begunWell": (bool,), "ends": (int,), "delay": (int,), "pause": (int,)},
     # The state of this host's health check: the fields of hook_rules/health_verdict.py's `Checked`.
@@ -108,23 +107,24 @@ MESSAGES: dict[str, dict[str, tuple[type, ...]]] = {
     SERVICES: {"active": (list,), "enabled": (list,)},
     # The `lead` commands that are connected now: the rows of guardian/lead_commands.py.
     LEAD_COMMANDS: {"commands": (list,)},
-    # Since when (Unix time, s) this host has its virtual addresses, 0 while it has not; the other fields are
+    # Since when (Unix time, s) this host has its virtual addresses, 0 while it has none; the other fields are
     # those of ADDRESSES below.
     VIRTUAL_ADDRESSES: {"since": (float,), "problem": (str,), "others": (dict,)},
-    # How the last fence hook ended, which the leader of `term` had started: at what time (Unix time, s), and
+    # The result of the last fence hook, started by the leader of `term`: when it ended (Unix time, s), and
     # whether the host of `record` is off.
     FENCED: {"term": (int,), "record": (int,), "isOff": (bool,), "at": (float,), "status": (str,),
              "line": (str,)},
     # An entry for the history about an event that only the guardian sees, and its time (Unix time, s).
     HISTORY: {"event": (str,), "at": (float,), "text": (str,)},
 }
-# Kind → the fields that an older release does not send, with what holds there.
+# Kind → the fields that an older release does not send, with their defaults.
 _LATER: dict[str, dict[str, Any]] = {
     OPENED: {"pause": None}, STATE: {"allowsProcesses": True, "pause": 0, "isPaused": False},
     HOOKS: {"last": {}}, WORK: {"delay": 0, "pause": 0}, RELOAD: {"events": [], "services": []},
     CHECK: {"yields": False},
 }
-# Each side also checks this often whether the other is silent. Half of what an idle guardian costs.
+# Each side also checks at this interval whether the other is silent. The pings are half the cost of an idle
+# guardian.
 PING_EVERY_NS = 1_250_000_000
 
 # From `raftctl lead` to the guardian.
@@ -153,7 +153,7 @@ TO_LEAD_COMMAND: dict[str, dict[str, tuple[type, ...]]] = {
     OVER: {"lost": (bool,)},
     REFUSED: {"reason": (str,)},
 }
-# From the process that holds the virtual addresses to the guardian, which says nothing to it.
+# From the process that holds the virtual addresses to the guardian; no JSON goes the other way.
 ADDRESSES = "addresses"
 
 FROM_ADDRESS_PROCESS: dict[str, dict[str, tuple[type, ...]]] = {
@@ -193,7 +193,7 @@ class MessageReader:
     """Splits the bytes of a stream into messages; it never reads a socket itself. One thread."""
 
     def __init__(self, messages: Messages = MESSAGES, name: str = "ipc") -> None:
-        """`messages`: as `MESSAGES`; `name`: what people call the stream."""
+        """`messages`: a table like `MESSAGES`; `name`: the name of the stream in error messages."""
         self._messages, self._name = messages, name
         self._rest = b""
 
@@ -226,13 +226,13 @@ _DESCRIPTOR = array.array("i").itemsize
 
 
 def send_nowait(sock: socket.socket, data: bytes, descriptors: Sequence[int] = ()) -> int:
-    """Send what the socket takes at once, with `descriptors`; return how many bytes. Raises `OSError`."""
+    """Send without blocking, with `descriptors`; return how many bytes were sent. Raises `OSError`."""
     rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
     return sock.sendmsg([data], rights, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
 
 def send_message(sock: socket.socket, message: dict[str, Any], messages: Messages = MESSAGES) -> bool:
-    """Send `message` without waiting; return False if the other side has ended, or reads nothing."""
+    """Send `message` without waiting; return False if the other side has closed, or does not read."""
     data = encode(message, messages)
     try:
         return send_nowait(sock, data) == len(data)
@@ -244,37 +244,37 @@ def receive_messages(sock: socket.socket, reader: MessageReader, descriptors: li
                      ) -> list[dict[str, Any]] | None:
     """Return the messages that have come, without waiting; None at the end of the stream.
 
-    What `reader` raises goes to the caller. A descriptor that came along is added to `descriptors`, which the
-    caller closes. No child process inherits it; `socket.recv_fds` can't do that, as it ignores its flags.
+    Exceptions of `reader` propagate. A descriptor that came along is added to `descriptors`, which the caller
+    closes. No child process inherits it; `socket.recv_fds` can't do that, as it ignores its flags.
     """
     flags = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
     try:
         data, rights, _, _ = sock.recvmsg(_CHUNK, socket.CMSG_LEN(_DESCRIPTOR), flags)
     except BlockingIOError:
         return []
-    except ConnectionResetError:        # the other side has ended before it had read all
+    except ConnectionResetError:        # the other side closed with unread data
         return None
     for _, _, body in rights:
         descriptors += array.array("i", body)
     return reader.receive(data) if data else None
 
 
-# --- the sign of a guardian
+# --- the socket that shows that a guardian is running
 #
-# It is a name of a socket in the memory of the kernel, unix(7): it needs no disk, ends with the guardian, and
-# takes no message. Any user may take such a name, so it only decides what a message advises.
+# The socket has an abstract name (unix(7)): it needs no disk, disappears with the guardian, and accepts no
+# message. Any user can bind such a name, so it only affects the advice in error messages.
 
 def show_guardian(data_dir: str) -> socket.socket:
-    """Show the sign for the node with this data directory, until the returned socket is closed."""
+    """Bind the abstract name for this data directory; it stays until the returned socket is closed."""
     sign = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     sign.shutdown(socket.SHUT_RD)
-    with contextlib.suppress(OSError):          # another guardian has it; its node has the lock as well
+    with contextlib.suppress(OSError):          # another guardian has bound it; its node has the lock as well
         sign.bind(_guardian_name(data_dir))
     return sign
 
 
 def has_guardian(data_dir: str) -> bool:
-    """Does a guardian in this network namespace keep the node with this data directory?"""
+    """Does a guardian in this network namespace supervise the node with this data directory?"""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as looking:
         return looking.connect_ex(_guardian_name(data_dir)) == 0
 

@@ -1,8 +1,8 @@
 """The lease board: memory that a node and its guardian share (P2, P6).
 
-The node shows its lease there, so that the guardian sees the end of it without a message, even from a node
-that hangs or was killed. The guardian shows the process groups that it runs, so that they can be ended if it
-dies.
+The node publishes its lease there, so that the guardian sees the lease end without a message, even if the
+node hangs or was killed. The guardian publishes the process groups that it runs, so that they can be ended if
+the guardian dies.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftctl.base.process_groups import Group
 class BoardState(NamedTuple):
     """The lease of a node. `term`: the last one in which this process led, 0: none.
 
-    `lease_end` counts only while `leading`. It is that of `View.holds_until`.
+    `lease_end` counts only while `leading`. Its value is `View.holds_until`.
     """
 
     incarnation: int = 0
@@ -47,7 +47,7 @@ class _SharedValue:
     """A value in shared memory that one process writes and others read, without any lock.
 
     The writer fills two slots in turn, each with its sequence number and a checksum, and then sets a counter
-    that names the newest. So a writer that is killed half-way leaves the former value whole, and a reader
+    that names the newest. So a writer that is killed half-way leaves the previous value intact, and a reader
     detects a torn value in whatever order the processor stores the bytes.
     """
 
@@ -56,8 +56,8 @@ class _SharedValue:
     def __init__(self, memory: mmap.mmap, at: int, slots: tuple[int, int], layout: struct.Struct) -> None:
         """`at`: the byte offset of the counter, a multiple of 8; `slots`: those of the slots."""
         self._memory, self._layout = memory, layout
-        # The counter is written by one aligned store of 8 bytes, which other processes never see torn. Not by
-        # `struct.pack_into`, which fills the place with zeros first: a writer may be stopped just then.
+        # The counter is written by one aligned store of 8 bytes, which other processes never see torn.
+        # `struct.pack_into` would write zeros first, and the writer may be stopped at that moment.
         self._sequence = memoryview(memory)[at:at + 8].cast("Q")
         self._body = self._NUMBER.size + layout.size
         self._slots = slots
@@ -89,14 +89,15 @@ class _SharedValue:
 class LeaseBoard:
     """The lease board: the node publishes its lease, and the guardian the process groups that it runs.
 
-    Only turns of the node call `publish`, only the guardian `name_groups`, or the node once that is dead; all
-    else: any thread of either. `limit`: how many places there are for groups.
+    Only turns of the node call `publish`. Only the guardian calls `name_groups`, or the node once the
+    guardian is dead. Any thread of either may call the rest. `limit`: the number of places for groups.
     """
 
     def __init__(self, fd: int, memory: mmap.mmap) -> None:
         self.fd = fd
         self._memory = memory
-        # By its size, as the guardian of another release (ipc.py) has another `GROUPS_LIMIT`.
+        # The layout follows from the size: a guardian of another release (see ipc.py) may have another
+        # `GROUPS_LIMIT`.
         room = (len(memory) - _SLOTS_AT) // 4
         first, second, third, fourth = range(_SLOTS_AT, len(memory), room)
         self._state = _SharedValue(memory, _STATE_AT, (first, second), _STATE)
@@ -108,7 +109,7 @@ class LeaseBoard:
     def create(cls) -> LeaseBoard:
         """Make a board that shows `BoardState()`. The node gets its `fd`, which is close-on-exec here."""
         fd = os.memfd_create("raftctl-board", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-        # A slot has its number and checksum beside the groups.
+        # Each slot needs one more place, for its sequence number and checksum.
         size = _SLOTS_AT + 4 * _GROUP_SIZE * (GROUPS_LIMIT + 1)
         os.ftruncate(fd, size)
         # A truncated mapping would kill its readers by SIGBUS.
@@ -121,7 +122,7 @@ class LeaseBoard:
 
     @classmethod
     def attach(cls, fd: int) -> LeaseBoard:
-        """Map the guardian's board, which then owns `fd`. Raises `OurFault` if `fd` is another file."""
+        """Map the guardian's board; the result owns `fd`. Raises `OurFault` if `fd` is another file."""
         require(os.fstat(fd).st_size > _SLOTS_AT, "not a lease board", fd)
         memory = mmap.mmap(fd, 0)
         require(memory[:len(_MAGIC)] == _MAGIC, "not a lease board", fd)
@@ -129,14 +130,14 @@ class LeaseBoard:
         return cls(fd, memory)
 
     def publish(self, state: BoardState) -> None:
-        """Show `state` to the guardian, which may act on its `lease_end` until that has passed.
+        """Publish `state` to the guardian, which may act on its `lease_end` until that has passed.
 
         Call this at each change of the lease, and before the first message of a new leadership leaves (P4).
         """
         self._state.write(state.incarnation, state.term, state.leading, *state.lease_end)
 
     def read(self) -> BoardState:
-        """Return the state that `publish` showed last."""
+        """Return the state that was published last."""
         incarnation, term, leading, boot, raw = self._state.read()
         return BoardState(incarnation, term, bool(leading), Instant(boot, raw))
 
@@ -145,11 +146,11 @@ class LeaseBoard:
         shown = self.read()
         if not shown.leading or shown.term != term:
             return 0
-        # The clock is read last, as SIGSTOP may come between.
+        # The clock is read last, as this process may be stopped (SIGSTOP) between the two reads.
         return now().left_within(shown.lease_end)
 
     def name_groups(self, work: Sequence[Group], others: Sequence[Group] = ()) -> None:
-        """Show the process groups that run, to be ended if the guardian dies (P6).
+        """Publish the running process groups, to be ended if the guardian dies (P6).
 
         `work`: the groups that outgoing work waits for. An empty place divides them from `others`; all in all
         there are `limit` places.
@@ -160,7 +161,7 @@ class LeaseBoard:
         self._groups.write(*flat, *[0] * (2 * self.limit - len(flat)))
 
     def groups(self) -> tuple[tuple[Group, ...], tuple[Group, ...]]:
-        """Return the groups that `name_groups` showed last: those of outgoing work, and the others."""
+        """Return the groups that `name_groups` published last: those of outgoing work, and the others."""
         flat = self._groups.read()
         places = [*(Group(*pair) for pair in zip(flat[::2], flat[1::2])), _NO_GROUP]
         end = places.index(_NO_GROUP)

@@ -1,6 +1,6 @@
 """The version, and the highest format level that this release knows (store/format_level.py).
 
-Nothing else: setuptools reads it without importing anything of ours.
+Keep this module to these constants: setuptools reads it without importing anything of raftctl.
 """
 
 __version__ = "0.1.0"
