@@ -48,7 +48,7 @@ class ServiceStatus:
         self._has_sent_ready = self._is_stopping = False
 
     def tell_stopping(self) -> None:
-        """Send STOPPING=1; from then on READY=1 no longer becomes due."""
+        """Send STOPPING=1; READY=1 never follows it."""
         self._is_stopping = True
         notify("STOPPING=1")
 
@@ -72,7 +72,7 @@ class ServiceStatus:
         return bool(left) and not self._is_stopping and all(node.has_begun for node in left)
 
     def _tell_ready(self) -> None:
-        if os.environ.get("NOTIFY_SOCKET") and not notify("READY=1"):
+        if os.environ.get("NOTIFY_SOCKET") and not self._is_stopping and not notify("READY=1"):
             self._loop.after(_AGAIN_NS, self._tell_ready)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftctl.guardian import systemd_notify
 from raftctl.guardian.event_loop import Loop
-from raftctl.guardian.systemd_notify import feed_watchdog, notify
+from raftctl.guardian.systemd_notify import ServiceStatus, feed_watchdog, notify
 
 
 @pytest.fixture(params=["path", "abstract"])
@@ -61,6 +61,22 @@ def test_a_socket_that_cannot_be_reached_is_no_fault(name, monkeypatch, tmp_path
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NOTIFY_SOCKET", name)
     assert notify("READY=1") is False
+
+
+def test_ready_that_met_a_full_queue_is_not_sent_after_stopping(manager):
+    later = []
+    node = SimpleNamespace(config=SimpleNamespace(name="n1"), status_text="follows", given_up=None, phase="",
+                           has_begun=True)
+    status = ServiceStatus(SimpleNamespace(after=lambda _, call: later.append(call)), [node])
+    queued = sum(1 for _ in iter(lambda: notify("STATUS=again"), False))
+    status.tell_changes()
+    for _ in range(queued):
+        manager.recv(4096)
+    status.tell_stopping()
+    later.pop()()
+    assert manager.recv(4096) == b"STOPPING=1"
+    with pytest.raises(BlockingIOError):
+        manager.recv(4096)
 
 
 # --- the watchdog
