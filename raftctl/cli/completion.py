@@ -83,7 +83,8 @@ def candidates(before: Sequence[str], begun: str) -> Iterator[tuple[str, str]]:
     option: Argument | None = None
     for word in before:
         if option:
-            setattr(node, option[0][-1].lstrip("-"), word)
+            if option in (CONFIG, NODE):
+                setattr(node, option[0][-1].lstrip("-"), word)
             option = None
         elif word.startswith("-"):
             option = next((argument for argument in _arguments(words) if word in argument[0]

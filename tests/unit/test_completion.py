@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from fake_daemon import FakeDaemon
@@ -66,6 +67,14 @@ def test_names_and_keys_come_from_the_daemon_and_never_more_than_a_word(tmp_path
         assert offered(capfd, "--config", config, "wait", "member=") == ["member=h1", "member=h2"]
         assert offered(capfd, "get", "-c", config, "") == ["motd", "more"]
     assert offered(capfd, "-c", config, "transfer", "") == []
+
+
+def test_a_time_limit_in_the_line_is_for_the_command_and_not_for_its_completion(capfd, monkeypatch):
+    asked = []
+    daemon = SimpleNamespace(ask=lambda *_: {"keys": ["motd"]})
+    monkeypatch.setattr(completion.client, "find_any", lambda options: asked.append(vars(options)) or daemon)
+    assert offered(capfd, "get", "--timeout", "60", "--node", "n2", "") == ["motd"]
+    assert asked == [{"config": None, "node": "n2", "timeout": completion._ANSWER_S}]
 
 
 @pytest.mark.parametrize("name", SHELLS)
