@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import pwd
 import resource
 import signal
 import time
@@ -35,7 +34,7 @@ from raftctl.guardian.hook_environment import document, variables
 from raftctl.guardian.hook_process import HookProcess, Outcome
 from raftctl.hook_rules.event_names import JOIN, LEAVE
 from raftctl.hook_rules.hook_order_and_retries import Facts
-from raftctl.net.permissions import user_name
+from raftctl.net.permissions import find_user, user_name
 
 # systemd.exec(5): the PATH of a system service that sets none with Environment=.
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -325,10 +324,7 @@ def of_service(user: str | None) -> Inherited:
     environ = {"PATH": SERVICE_PATH}
     if user in (None, "root") or os.geteuid() != 0:
         return Inherited(origin, os.geteuid(), os.getegid(), tuple(os.getgroups()), environ, "/", 0o022, ())
-    try:
-        found = pwd.getpwnam(user)  # type: ignore[arg-type]
-    except KeyError:
-        raise UsageError(f'"user": there is no user {user} on this host') from None
+    found = find_user(user)  # type: ignore[arg-type]
     environ.update(HOME=found.pw_dir, LOGNAME=found.pw_name, USER=found.pw_name, SHELL=found.pw_shell)
     groups = tuple(os.getgrouplist(found.pw_name, found.pw_gid))
     return Inherited(origin, found.pw_uid, found.pw_gid, groups, environ, "/", 0o022, ())

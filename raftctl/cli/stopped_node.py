@@ -19,6 +19,7 @@ from raftctl.config.find_own_address import NoOwnEntry, assume
 from raftctl.config.keys import Loaded, NodeConfig
 from raftctl.config.validate import load, pick
 from raftctl.disk.data_dir_rename import read_origin
+from raftctl.net.permissions import find_user
 
 # How long to wait for the lock of the directory: the node's last process may still be exiting.
 LOCK_S = 2.0
@@ -113,8 +114,6 @@ def become_owner(node: NodeConfig) -> None:
     """
     if os.geteuid() != 0:
         return
-    import pwd
-
     with explained(node):
         name = installed_unit.service_user(node)
         if os.path.isdir(node.data_dir):
@@ -123,7 +122,7 @@ def become_owner(node: NodeConfig) -> None:
         elif name is None:
             return
         else:
-            owner, group = pwd.getpwnam(name)[2:4]
+            owner, group = find_user(name)[2:4]
             make_parents(node.data_dir)
             make_directory(node.data_dir, 0o711, owner)
         if owner != 0:

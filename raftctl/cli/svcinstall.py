@@ -10,7 +10,6 @@ import argparse
 import contextlib
 import grp
 import os
-import pwd
 import shlex
 import shutil
 import stat
@@ -35,7 +34,7 @@ from raftctl.config.validate import load, pick
 from raftctl.disk.data_dir import read_note, read_pause_note
 from raftctl.disk.data_dir_rename import find_left_behind, has_data
 from raftctl.guardian import files_others_can_write, script_check
-from raftctl.net.permissions import GROUP, group_number, user_name
+from raftctl.net.permissions import GROUP, find_user, group_number, user_name
 
 # A unit in SYSTEM_UNITS hides one of the same name here.
 OTHER_UNITS = (
@@ -305,10 +304,7 @@ def _user_warnings(loaded: Loaded) -> list[str]:
     name = loaded.user
     if name is None or name == "root":
         return []
-    try:
-        user = pwd.getpwnam(name).pw_uid
-    except KeyError:
-        raise UsageError(f"there is no user {name} on this host; make it: useradd --system {name}") from None
+    user = find_user(name).pw_uid
 
     def others(paths: Sequence[str]) -> dict[str, str]:
         """Return those of `paths` that belong to another user, each with the name of its owner."""
@@ -472,7 +468,7 @@ def _make_folders(unit: Unit, user: str | None) -> None:
             continue
         try:
             make_parents(folder)
-            make_directory(folder, 0o711, pwd.getpwnam(user).pw_uid if user is not None else -1)
+            make_directory(folder, 0o711, find_user(user).pw_uid if user is not None else -1)
         except OSError as error:
             raise output.not_written(folder, error) from None
         output.report(f"{folder}: made")

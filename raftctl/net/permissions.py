@@ -16,6 +16,7 @@ import struct
 from typing import Any, Callable, NamedTuple
 
 from raftctl.base.addresses import is_loopback
+from raftctl.base.errors import UsageError
 
 GROUP = "raftctl"
 
@@ -105,6 +106,14 @@ def group_number(name: str) -> int | None:
         return grp.getgrnam(name).gr_gid
     except KeyError:
         return None
+
+
+def find_user(name: str) -> pwd.struct_passwd:
+    """Return the user `name`, or raise `UsageError`; may wait for a directory service."""
+    try:
+        return pwd.getpwnam(name)
+    except KeyError:
+        raise UsageError(f"there is no user {name} on this host; make it: useradd --system {name}") from None
 
 
 def user_name(number: int) -> str:

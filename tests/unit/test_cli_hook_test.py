@@ -271,7 +271,7 @@ def test_of_a_service_is_what_systemd_gives(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     named = hook_test.of_service("nobody")
     assert named.environ["USER"] == "nobody" and "HOME" in named.environ
-    with pytest.raises(UsageError, match='"user": there is no user nix on this host'):
+    with pytest.raises(UsageError, match="there is no user nix on this host; make it: useradd --system nix"):
         hook_test.of_service("nix")
 
 

@@ -16,7 +16,7 @@ from fake_daemon import FakeDaemon
 from test_bootstrap import fresh, node
 
 from raftctl.base.errors import UsageError
-from raftctl.cli import check_config, output, rolling_restart, svcinstall
+from raftctl.cli import check_config, output, rolling_restart, stopped_node, svcinstall
 from raftctl.cli.main import main
 from raftctl.net.command_protocol import CommandError
 from raftctl.node.admin_handlers import AdminHandlers
@@ -131,6 +131,14 @@ def test_sudo_is_advised_for_all_services_too(command, monkeypatch, capfd):
     monkeypatch.setattr(sys, "argv", ["raftctl", command, "--all"])
     assert main() == 6
     assert capfd.readouterr().err.rstrip().endswith(f"{command} --all")
+
+
+def test_restore_on_a_host_without_the_user_of_the_service_says_how_to_make_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(stopped_node.installed_unit, "service_user", lambda _: "nix")
+    with pytest.raises(UsageError, match="there is no user nix on this host; make it: useradd --system nix"):
+        stopped_node.become_owner(SimpleNamespace(data_dir=str(tmp_path / "data" / "8089")))
+    assert not (tmp_path / "data").exists()
 
 
 def test_transfer_to_a_drained_member_names_undrain():
