@@ -199,6 +199,8 @@ class Snapshots:
             self._files.make_directory(self.path, 0o700)
             self._files.sync_directory(os.path.dirname(self.path))
         with self._lock:
+            # `_publish` may have displaced a snapshot and removed its file since: that one is not lost.
+            gone = [mark for mark in gone if mark in self.marks]
             self.marks = tuple(mark for mark in self.marks if mark not in gone)
             for mark in gone:           # an open file holds disk space, which the next snapshot may need
                 if mark in self._open_files:

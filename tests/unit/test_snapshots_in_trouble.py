@@ -78,6 +78,22 @@ def test_removed_snapshots_give_their_room_back(tmp_path):
     assert not held
 
 
+def test_a_snapshot_that_a_newer_one_displaces_during_the_check_is_not_lost(tmp_path, monkeypatch):
+    snapshots = Snapshots.open(str(tmp_path / "snapshots"))
+    keep(snapshots, 5)
+    keep(snapshots, 9)
+
+    def is_there_after_the_snapshot_thread(*arguments):
+        monkeypatch.undo()
+        keep(snapshots, 12)
+        return snapshot_files.is_there(*arguments)
+
+    monkeypatch.setattr(snapshot_files, "is_there", is_there_after_the_snapshot_thread)
+    assert snapshots.forget_lost() == ""
+    assert snapshots.marks == (mark_of(12), mark_of(9))
+    snapshots.close()
+
+
 def test_a_peer_whose_snapshot_is_removed_on_its_way_gets_the_next_one():
     world = three()
     world.chunk_bytes = 3
