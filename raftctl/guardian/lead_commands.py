@@ -18,7 +18,7 @@ invariants, in the order of time:
    node nor `raftctl lead`. The end of the connection ends the group too.
 5. No command begins while a group is left whose `raftctl lead` was killed. A service manager restarts
    `raftctl lead` at once, and the same program would run twice on this host.
-6. There are at most LIMIT commands. Nothing here blocks, and a refused client costs one accept.
+6. There are at most `ipc.LEAD_LIMIT` commands. Nothing here blocks, and a refused client costs one accept.
 
 While the cluster is paused (guardian/pause_note.py), only the last sentence of 4 holds, and besides:
 
@@ -67,8 +67,6 @@ from raftctl.net import permissions
 
 # The reason that commands are given when the node stops.
 STOPS = "this node stops"
-# The most commands at a time. Cron starts many in the same second, and each needs a place on the lease board.
-LIMIT = 32
 _ACCEPT_AGAIN_NS = 5_000_000_000
 _ACCEPTS_A_TURN = 16
 
@@ -161,8 +159,8 @@ class LeadCommands:
         left = next((each for each in self._all if each.is_left_by(peer)), None)
         if not permissions.may_change_here(sock, tuple(peer), self._allowed):
             reason = "only root, the daemon's user and the group raftctl may run lead commands"
-        elif left is None and len(self._all) >= LIMIT:
-            reason = f"{LIMIT} lead commands are there already"
+        elif left is None and len(self._all) >= ipc.LEAD_LIMIT:
+            reason = f"{ipc.LEAD_LIMIT} lead commands are there already"
         if reason:
             self._turn_away(sock, reason)
             return

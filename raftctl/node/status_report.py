@@ -42,8 +42,6 @@ from raftctl.raft.messages import ORIGIN
 from raftctl.store.state_machine import Store
 from raftctl.version import __version__
 
-# The most `lead` commands that `status` shows.
-ROWS_LIMIT = 16
 # The kinds of guardian messages that `status` shows, each with its default until the first message arrives.
 _UNTOLD: dict[str, Row] = {
     ipc.HOOKS: {"failures": {}, "failed": {}, "last": {}}, ipc.LEAD_COMMANDS: {"commands": []},
@@ -457,7 +455,7 @@ def lead_rows(commands: Sequence[Any]) -> list[Row]:
     return [{"command": str(told.get("command")), "state": str(told.get("state")),
              "since": clock.wall_text(told["since"]), "pid": told.get("pid"), "term": told.get("term"),
              "waiterPid": told.get("waiter")}
-            for told in commands[:ROWS_LIMIT]
+            for told in commands[:ipc.LEAD_LIMIT]
             if isinstance(told, dict) and isinstance(told.get("since"), float)]
 
 

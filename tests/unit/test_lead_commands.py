@@ -21,7 +21,7 @@ from raftctl.config.keys import NodeConfig
 from raftctl.guardian import lead_commands, lead_process
 from raftctl.guardian.application_end import OutgoingWork, parse_note
 from raftctl.guardian.event_loop import Loop
-from raftctl.guardian.lead_commands import LIMIT, LeadCommands
+from raftctl.guardian.lead_commands import LeadCommands
 from raftctl.guardian.node_reports import NodeContext
 from raftctl.hook_rules.hook_order_and_retries import Facts
 from raftctl.lease_board import GROUPS_LIMIT, LeaseBoard
@@ -527,12 +527,12 @@ def test_p8_a_stranger_is_turned_away(world, monkeypatch):
 
 
 def test_as_many_run_at_once_as_cron_begins_and_no_more_than_there_is_room_for(world):
-    clients = [world.client() for _ in range(LIMIT)]
+    clients = [world.client() for _ in range(ipc.LEAD_LIMIT)]
     world.lead()
     for client in clients:
         client.runs()
     assert len(clients) == len(world.board.groups()[0]) == 32
-    assert f"{LIMIT} lead commands" in refused(world.client(hello=False))
+    assert f"{ipc.LEAD_LIMIT} lead commands" in refused(world.client(hello=False))
 
 
 def test_who_says_nothing_is_sent_away(world, monkeypatch):
@@ -573,4 +573,4 @@ def test_hurry_kills_at_once(world):
 def test_the_board_has_room_for_all_of_them():
     """Beside them: the leader hook, a hook of the second queue, the check, and the place between the two
     kinds."""
-    assert lead_commands.LIMIT + 4 <= GROUPS_LIMIT
+    assert ipc.LEAD_LIMIT + 4 <= GROUPS_LIMIT

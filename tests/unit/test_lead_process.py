@@ -10,7 +10,6 @@ from test_lead_commands import World
 
 from raftctl import ipc
 from raftctl.guardian import lead_process
-from raftctl.guardian.lead_commands import LIMIT
 from raftctl.guardian.lead_process import RUNS_LIMIT, brief
 
 
@@ -118,11 +117,11 @@ def test_one_that_never_began_is_in_no_history_and_was_not_ended(world):
 
 
 def test_what_is_not_admitted_or_has_not_said_hello_is_not_shown(world):
-    for _ in range(LIMIT):
+    for _ in range(ipc.LEAD_LIMIT):
         world.client()
-    assert len(rows(world)) == LIMIT
+    assert len(rows(world)) == ipc.LEAD_LIMIT
     assert world.client(hello=False).hear() == "refused"
-    assert len(rows(world)) == LIMIT
+    assert len(rows(world)) == ipc.LEAD_LIMIT
 
 
 @pytest.mark.parametrize("argv, shown", [
@@ -143,6 +142,6 @@ def test_the_longest_words_fit_a_message_many_times_over(world):
     client = world.client(hello=False)
     client.say("hello", version=1, runs="\x1b\U0001f600" * 1000)
     world.turn(lambda: rows(world), "it is there")
-    word = ipc.encode({"kind": ipc.LEAD_COMMANDS, "commands": rows(world) * LIMIT})
+    word = ipc.encode({"kind": ipc.LEAD_COMMANDS, "commands": rows(world) * ipc.LEAD_LIMIT})
     assert len(word) < ipc.LINE_LIMIT // 4
     assert json.loads(word)["commands"][0]["command"] == rows(world)[0]["command"]

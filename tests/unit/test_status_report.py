@@ -23,13 +23,15 @@ from raftctl.cluster.membership import Reached, encode_removal
 from raftctl.cluster.outgoing_work import NONE, HostWork
 from raftctl.cluster.store_comparison import Drift
 from raftctl.config import virtual_addresses
+from raftctl.guardian.lead_process import RUNS_LIMIT
 from raftctl.hook_rules.health_verdict import FAILING, Checked
 from raftctl.net.command_protocol import CommandError
 from raftctl.net.peer_links import SILENT_ELECTIONS, LinkStatus
 from raftctl.node.eligibility import Eligibility
 from raftctl.node.node_thread import NodePorts
 from raftctl.node.quorum_watch import Contacts
-from raftctl.node.status_report import ROWS_LIMIT, Status, lead_rows
+from raftctl.node.remote_actions import REPORT_LIMIT
+from raftctl.node.status_report import Status, lead_rows
 from raftctl.raft.inputs import FOLLOWER
 from raftctl.store.takeover_record import Pause
 from raftctl.version import __version__
@@ -581,8 +583,11 @@ def test_what_is_no_row_is_left_out(told):
     assert lead_rows([told, ROW]) == lead_rows([ROW])
 
 
-def test_there_is_a_bound():
-    assert len(lead_rows([ROW] * (ROWS_LIMIT + 5))) == ROWS_LIMIT
+def test_all_commands_that_a_guardian_takes_are_shown_and_fit_a_report():
+    longest = {**ROW, "command": "\U0001f600" * RUNS_LIMIT, "pid": 1 << 22, "term": 1 << 62}
+    shown = lead_rows([longest] * 40)
+    assert len(shown) == 32
+    assert len(json.dumps(shown)) < REPORT_LIMIT * 0.6
 
 
 @pytest.fixture
