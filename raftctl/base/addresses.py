@@ -47,7 +47,7 @@ def parse(text: str) -> Address:
         raise UsageError(f'"{text}" is no address; write it as tcp://host:port')
     # Peers compare addresses as the ASCII that they send, and refuse anything else.
     if not (text.isascii() and text.isprintable()):
-        raise UsageError(f'"{text}": a host is written in ASCII, another name as the DNS has it: xn--...')
+        raise UsageError(f'"{text}": a host must be written in ASCII; use its punycode form: xn--...')
     if found.group(2) and not is_host(found.group(2)):
         raise UsageError(f'"{text}": "{found.group(2)}" is no host name or IP address')
     port = int(found.group(3))

@@ -95,7 +95,7 @@ def _require_trusted(owner: int, links: int) -> None:
     if links > _MOST_LINKS:
         raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
     if owner != 0:
-        raise OSError(errno.ELOOP, f"there is a symbolic link of user {owner}, root follows none but its own")
+        raise OSError(errno.ELOOP, f"root refuses to follow a symbolic link owned by user {owner}")
 
 
 # The errors of a full file system.

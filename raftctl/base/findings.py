@@ -38,4 +38,4 @@ def examine_host(words: Sequence[str], limit_s: float) -> dict[str, Any]:
         why = reason(error) if isinstance(error, OSError) else str(error)
         return {"findings": [Finding(
             "host", UNKNOWN, f"its files were not examined: {why}",
-            "raftctl host-check; where that hangs, df shows which file system does").as_object()]}
+            "raftctl host-check; if it hangs, use df to find the hung file system").as_object()]}

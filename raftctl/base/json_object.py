@@ -28,7 +28,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         seen = set()
         for key, _ in pairs:
             if key in seen:
-                raise ValueError(f'"{key[:40]}" stands there twice; remove one')
+                raise ValueError(f'"{key[:40]}" appears twice; remove one')
             seen.add(key)
     return found
 

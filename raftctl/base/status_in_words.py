@@ -97,7 +97,7 @@ def _outside(cluster: str, applied: int) -> str:
     if not cluster:
         return "in no cluster yet"
     if applied:
-        return f"in cluster {cluster} no more"
+        return f"no longer in cluster {cluster}"
     return f"admitted to cluster {cluster}, its log has yet to come"
 
 

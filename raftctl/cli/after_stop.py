@@ -90,7 +90,7 @@ def _nodes(options: argparse.Namespace) -> tuple[NodeConfig, ...]:
     if problem and not left:
         raise problem
     if problem:
-        output.report(f"{problem}; running applications are ended by the notes in "
+        output.report(f"{problem}; running applications are ended as recorded in "
                       f"{', '.join(node.data_dir for node in left)}")
     return (*found, *left)
 

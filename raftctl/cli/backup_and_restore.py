@@ -70,7 +70,7 @@ def back_up(options: argparse.Namespace) -> int:
     """Write the backup to FILE, which is replaced atomically, or to standard output for "-"."""
     if options.file == "-":
         if output.is_terminal():
-            raise UsageError("a backup is no text for a terminal; redirect it, or name a FILE")
+            raise UsageError("a backup can't be written to a terminal; redirect it, or name a FILE")
         refuse_options(options, ["json"], "backup -", "standard output is for the backup")
     else:
         output.require_file(options.file)
@@ -78,8 +78,8 @@ def back_up(options: argparse.Namespace) -> int:
     if not is_whole(data):
         raise RaftctlError("the backup was damaged on its way, nothing was written; try again")
     if answer["undecided"]:
-        output.report(f"it lacks the last {answer['undecided']} entries of this node's log: only a leader "
-                      "knows whether they are committed")
+        output.report(f"the backup lacks the last {answer['undecided']} entries of this node's log: only a "
+                      "leader knows whether they are committed")
     if options.file == "-":
         output.write(data)
         return DONE
@@ -104,7 +104,7 @@ def _fetch(options: argparse.Namespace) -> tuple[dict[str, Any], bytearray]:
                     progress.show(len(data))
     except CommandError as error:
         if error.code in ("no_leader", "timeout") and not options.stale:
-            error.hint = "what this node itself holds, which may be old, is written by raftctl backup --stale"
+            error.hint = "to back up this node's own copy, which may be old: raftctl backup --stale"
         raise
     return answer, data
 
@@ -246,7 +246,8 @@ def _write_into(options: argparse.Namespace, contents: Contents) -> int:
                 stopping.set()
                 pool.shutdown(cancel_futures=True)
     except BaseException:               # Ctrl-C as well
-        output.report(f"{len(written)} of {len(items)} keys were written; the same command goes on")
+        output.report(f"{len(written)} of {len(items)} keys were written; run the same command again to "
+                      "continue")
         raise
     kept = len(contents.items) - len(written)
     output.show({"written": len(written), "kept": kept},

@@ -87,8 +87,8 @@ def _await_voter(
         left = deadline - time.monotonic()
         if left <= 0:
             raise OutcomeUnknown(
-                f"no voter of the cluster of {address} after {timeout_s:g} s: {last}; it goes on trying, "
-                "see: raftctl status"
+                f"this node is not a voter in the cluster of {address} after {timeout_s:g} s: {last}; "
+                "it goes on trying, see: raftctl status"
             )
         try:
             answer = daemon.ask({"action": "state"}, min(left, _ONE_QUESTION_S))
@@ -200,5 +200,5 @@ def _report_turn(daemon: client.Daemon, removed: str) -> None:
     """
     with contextlib.suppress(RaftctlError):         # usually no such key; `svcrestart` reports it too
         if daemon.ask({"action": "get", "key": TURN}, _ONE_QUESTION_S)["value"] == removed:
-            output.report("it still has the turn of svcrestart; when the other hosts may restart: "
-                          f"raftctl del {TURN}")
+            output.report("the removed node still holds the turn of svcrestart; once it is safe for the "
+                          f"other hosts to restart: raftctl del {TURN}")

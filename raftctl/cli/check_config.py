@@ -113,8 +113,8 @@ def _value_warnings(node: NodeConfig) -> list[str]:
                      "any third machine, mends that")
     delay = quantities.render_duration(node.takeover_delay_ns)
     if 0 < node.takeover_delay_ns < quantities.SECOND // 2:
-        found.append(f'"takeover delay" is {delay}, in which no application ends; a number without a unit '
-                     f'means ms: write "{delay.replace("ms", "s")}"')
+        found.append(f'"takeover delay" is {delay}, too short for an application to end; a number without '
+                     f'a unit means ms: write "{delay.replace("ms", "s")}"')
     follower_ns = _outlasting_ns(node)
     # No warning for the default limit, which no user wrote: the line "takeover" mentions it.
     if follower_ns not in (0, keys.HOOK_TIMEOUT_NS):
@@ -124,7 +124,7 @@ def _value_warnings(node: NodeConfig) -> list[str]:
     fence_has_ns = max(node.takeover_delay_ns - SILENT_NS, 0)
     if node.fence and not node.fence_is_required and fence_has_ns < node.fence.timeout_ns:
         found.append(f'"fence" has {quantities.render_duration(fence_has_ns)} to switch a host off, then the '
-                     f'application begins without that, as "takeover delay" is {delay}; raise it, or write '
+                     f'application begins anyway, as "takeover delay" is {delay}; raise it, or write '
                      '"required": true')
     return found
 
@@ -196,7 +196,7 @@ def _as_text(loaded: Loaded, nodes: tuple[NodeConfig, ...]) -> list[str]:
 def _rows(node: NodeConfig) -> list[tuple[str, str]]:
     together = " ".join(map(str, node.cluster_nodes)) or "a cluster of one, until it joins another"
     election = map(quantities.render_duration, (node.election_min_ns, node.election_max_ns))
-    takeover = f"after {quantities.render_duration(node.takeover_delay_ns)} where nothing is heard"
+    takeover = f"after {quantities.render_duration(node.takeover_delay_ns)} if the old host is silent"
     follower_ns = _outlasting_ns(node)
     if follower_ns:
         takeover += (f", though the follower hook there may take {quantities.render_duration(follower_ns)}: "
@@ -236,7 +236,7 @@ def _pages(node: NodeConfig) -> str:
         return "none"
     host, port = node.http
     who = "every user of this host" if is_loopback(host) else f"every host that reaches port {port}"
-    names = f"; the names {', '.join(node.http_hosts)} lead to them, too" if node.http_hosts else ""
+    names = f"; also served under the names {', '.join(node.http_hosts)}" if node.http_hosts else ""
     return f"port {port} on {host}: state, members and metrics, read-only, for {who}{names}"
 
 

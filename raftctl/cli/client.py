@@ -43,21 +43,21 @@ _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "*": "127.0.0.1"}
 # listener can't prove the secret; nothing is there; the connection is refused; no answer comes in time.
 _DENIED, _STRANGER, _UNPROVEN, _ABSENT, _REFUSED, _SILENT = (
     "denied", "stranger", "unproven", "absent", "refused", "silent")
-_STARTS = ("it starts the node just now, or stops: try again in some seconds; if it lasts, the log of the "
-           "node says why")
+_STARTS = ("it is starting the node, or shutting down: try again in some seconds; if it lasts, the log of "
+           "the node says why")
 # Cause → the explanation if the node's guardian is running.
 _KEPT = {
     _ABSENT: _STARTS, _REFUSED: _STARTS,
     _SILENT: "the node hangs, or is too busy; one that hangs is started again within seconds: try again then",
 }
-_PROOF = "a node takes its first secret at its next start, and NAT, proxy or tunnel break the proof"
+_PROOF = "a node that started without a secret needs a restart, and NAT, proxy or tunnel break the proof"
 # Cause → what to do about a node of this host, which {start} starts.
 _MENDS = {
-    _DENIED: "this user may not go there: use sudo, chmod o+x the directories on the way, or give the node a "
+    _DENIED: "this user has no access: use sudo, chmod o+x the parent directories, or give the node a "
              "command_port",
     _STRANGER: "start the node: {start}", _ABSENT: "start one: {start}", _REFUSED: "start one: {start}",
     _UNPROVEN: "where the node is not up, start it: {start}; " + _PROOF,
-    _SILENT: "something is there and says nothing: look into the node's log, or wait longer: --timeout",
+    _SILENT: "no reply in time: look into the node's log, or wait longer: --timeout",
 }
 # The same for `state HOST PORT`.
 _MENDS_ELSEWHERE = {
@@ -427,7 +427,7 @@ class CommandClient:
             if isinstance(reply, dict):
                 self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _FIN)
                 return reply
-            why = "its answer is no object"
+            why = "its answer is not a JSON object"
         except (OSError, PeerFault, ValueError, RecursionError) as error:
             fault = problem or error
             why = _reason(fault) if isinstance(fault, (OSError, PeerFault)) else "its answer is no JSON"

@@ -95,7 +95,7 @@ def refuse_options(options: argparse.Namespace, names: Sequence[str], beside: st
 def count(text: str) -> int:
     """Return a revision or a number of nodes; the command checks its range."""
     if not (text.isascii() and text.isdigit()):
-        raise argparse.ArgumentTypeError(f'"{text}" is no whole number from 0')
+        raise argparse.ArgumentTypeError(f'"{text}" is not an integer >= 0')
     if len(text) > 19 or int(text) >= 1 << 63:
         raise argparse.ArgumentTypeError(f"{text} is out of range; it is less than 2^63")
     return int(text)
@@ -197,7 +197,7 @@ COMMANDS: dict[str, Command] = {
                    help="show at most N entries (20)"),
          JSON, TIMEOUT)),
     "doctor": Command("doctor", "run", "examine all members, and say what to do",
-        "Prints a line for each thing that may ail a cluster: ok, or what is wrong, with the next command. "
+        "Prints a line for each check of the cluster: ok, or what is wrong, with the next command. "
         "The members tell how they reach each other, how fast their disks are, and what differs in their "
         "files. "
         "Nothing is changed, and no disk is put under load. Where no daemon answers, this host alone is "
@@ -338,9 +338,9 @@ COMMANDS: dict[str, Command] = {
         "transfer_drain_pause", "undrain", "let a drained node lead again", "", (MEMBER, JSON, TIMEOUT)),
     "fence": Command(
         "transfer_drain_pause", "fence", "confirm that a silent host is off, so that the next leader begins",
-        "Where a fence hook is required, and can't succeed, the next leader waits for your word. status says "
-        "so, and for which host. Look at that host first: if its application still runs, there will be two. "
-        "Exit status 1: no leader waits for that host.",
+        "Where a fence hook is required, and can't succeed, the next leader waits for this command. status "
+        "says so, and for which host. Look at that host first: if its application still runs, there will be "
+        "two. Exit status 1: no leader waits for that host.",
         (_argument("action", metavar="ACTION", choices=("confirm",), help="confirm: the host NAME is off"),
          _argument("name", metavar="NAME", type=filled, help="name or address of the host, as status has it"),
          _argument("--yes", action="store_true", help="do not ask for a confirmation"),
@@ -351,13 +351,13 @@ COMMANDS: dict[str, Command] = {
         "leader or follower hook runs, no service or lead command begins or ends, and a virtual address "
         "stays, also while daemons are stopped. What ends with its host begins again after resume. Returns "
         "when the host of the application leaves it alone, and prints its address. Exit status 4: not in "
-        "time, nothing was changed; 5: it may yet come.",
+        "time, nothing was changed; 5: it may still take effect.",
         (JSON, _argument("--timeout", metavar="SECONDS", type=timeout, default=60.0,
                          help="how long to wait for an application that is just beginning (60 s)"))),
     "resume": Command(
         "transfer_drain_pause", "resume", "end a pause: raftctl manages the application again",
         "The application goes on as it is. Exit status 1: its host does not answer, so nobody else may begin "
-        "it; 4: not in time, nothing was changed; 5: it may yet come.",
+        "it; 4: not in time, nothing was changed; 5: it may still take effect.",
         (JSON, _argument("--timeout", metavar="SECONDS", type=timeout, default=60.0,
                          help="how long to wait (60 s)"))),
     "hook": Command("hook_test", "run", "test the script of an event, or apply changed scripts on the leader",
@@ -483,7 +483,7 @@ def find_command(arguments: Sequence[str]) -> str | None:
     require_command(found)
     for word in arguments[:arguments.index(found)]:
         if word.partition("=")[0] in _OF_A_COMMAND:
-            raise UsageError(f"{word} stands behind the command; see: raftctl help {found}")
+            raise UsageError(f"{word} must come after the command; see: raftctl help {found}")
     return found
 
 

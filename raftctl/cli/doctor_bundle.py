@@ -34,7 +34,7 @@ _JOURNAL_S = 10.0
 _OF_SCRIPTS = ("[Event:", "[Check]", "the script for")
 # Events of the history whose cause may quote the output of a script.
 _WITH_OUTPUT = ("hook-failed", "fence-failed", "check")
-# Shorter arguments of a script are not hidden: they occur in other text as well, and hold no secret.
+# Shorter arguments of a script are not hidden: they occur in other text too, and are assumed to be no secret.
 _SECRET_LENGTH = 6
 _LEFT_OUT = "(left out)"
 

@@ -57,13 +57,13 @@ _FOLLOWS = ("FOLLOWER", "CANDIDATE", _ANOTHER)
 _LEADS, _RUNS, _PAUSED = "leads", "runs", "paused"
 # (event, state of the daemon) → the lasting harm that the script would do.
 _HARM = {
-    ("follower", _LEADS): "this node leads, so it would end the application, and nothing begins that again; "
+    ("follower", _LEADS): "this node leads, so it would end the application, and nothing would restart it; "
                           "test it on a host that does not lead, or hand over: raftctl transfer",
     ("leader", _RUNS): "this node does not lead, so it would begin the application beside that of the "
                        "leader; test it there, or hand over to this node: raftctl transfer",
     ("leader", _PAUSED): "the cluster is paused, and the application is not on this host, so it may soon run "
                          "twice; raftctl resume ends the pause",
-    **{("stop", state): "the daemon goes on, and what the script ends nothing begins again"
+    **{("stop", state): "the daemon goes on, and would not restart what the script stops"
        for state in (_LEADS, _RUNS, _PAUSED)},
 }
 
@@ -320,7 +320,7 @@ def of_service(user: str | None) -> Inherited:
     Only root can start a daemon as another user; any other caller is assumed to run the daemon itself. Raises
     `UsageError` for an unknown user.
     """
-    origin = "as a systemd service has them, for no daemon answers"
+    origin = "those of a systemd service, as no daemon answers"
     environ = {"PATH": SERVICE_PATH}
     if user in (None, "root") or os.geteuid() != 0:
         return Inherited(origin, os.geteuid(), os.getegid(), tuple(os.getgroups()), environ, "/", 0o022, ())
@@ -344,7 +344,7 @@ def adopt(inherited: Inherited) -> list[str]:
         try:
             resource.setrlimit(number, (soft, hard))
         except (ValueError, OSError):
-            lacking.append(f"resource limit {_LIMITS[number]} is another one here")
+            lacking.append(f"resource limit {_LIMITS[number]} can't be set to the daemon's value")
     if inherited.umask is not None:
         os.umask(inherited.umask)
     if os.geteuid() == 0:

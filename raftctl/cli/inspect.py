@@ -32,7 +32,7 @@ _OPERATIONS = {command_format.PUT: "put", command_format.DELETE: "delete"}
 def run(options: argparse.Namespace) -> int:
     """Print the content of the data directory; return NO if something in it is damaged."""
     if options.dir is not None:
-        refuse_options(options, ["node"], "inspect DIR", "the directory says all")
+        refuse_options(options, ["node"], "inspect DIR", "DIR already selects the node")
     path = client.locate_daemon(options).data_dir if options.dir is None else options.dir
     if os.path.isfile(path):
         return backup_and_restore.inspect(options)
@@ -224,7 +224,7 @@ def _identity_rows(found: Survey) -> list[tuple[str, str]]:
 def _state_rows(found: Survey) -> list[tuple[str, str]]:
     hard, base, last, members = found.log.hard_state, found.log.base, found.log.last, found.members
     upto = ", as far as it is sound" if any(one.state == DAMAGED for one in found.segments) else ""
-    log = (f"no entries behind {base.index}" if last == base else
+    log = (f"no entries after {base.index}" if last == base else
            f"entries {base.index + 1} to {last.index}, the last of term {last.term}")
     rows = [
         ("term", f"{hard.term}{upto}"), ("vote", hard.vote or "nobody"),

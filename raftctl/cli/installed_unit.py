@@ -14,7 +14,8 @@ TYPE_CHECKING = False  # errors.py says why
 if TYPE_CHECKING:
     from raftctl.config.keys import NodeConfig
 
-# Such a unit begins with two lines: the marker, then the configuration file (and the node, if only one).
+# Such a unit begins with two lines: the marker, then the configuration file, followed by the node if the unit
+# is for only one of the nodes of that file.
 MARKER = "# written by raftctl svcinstall"
 ORIGIN, NODE_OF_ORIGIN = "# for ", " --node "
 _USER = "User="

@@ -71,7 +71,7 @@ def _on_one_line(value: bytes) -> str:
 def _pages(options: argparse.Namespace, request: dict[str, Any], name: str) -> tuple[list[Any], list[str]]:
     """Fetch all pages of a reply; return the list `name`, and the `undecided` keys, which are reported."""
     if options.json:
-        refuse_options(options, ["null"], "--json", "JSON divides the keys itself")
+        refuse_options(options, ["null"], "--json", "JSON output needs no separator")
     daemon, found, undecided = client.find_any(options), [], []
     request["stale"] = options.stale
     while True:
@@ -82,7 +82,7 @@ def _pages(options: argparse.Namespace, request: dict[str, Any], name: str) -> t
             break
         request["after"] = found[-1] if name == "keys" else found[-1]["key"]
     if undecided:
-        output.report("written here last, and not known to be committed before there is a leader: "
+        output.report("keys left out, as their last write is unconfirmed until there is a leader: "
                       + " ".join(map(output.escape, undecided)))
     return found, undecided
 

@@ -210,7 +210,7 @@ class Waiter:
 
     def _receive_wait(self, message: dict[str, Any]) -> None:
         """Keep waiting. The guardian knows of no CMD, so end a CMD that was kept running in a pause."""
-        self._lose_command("the daemon knows of no CMD")
+        self._lose_command("the daemon does not track CMD")
         self._telling.cancel()
         self._telling = self._loop.after(_PATIENCE_NS, lambda: output.report("waits until this node leads"))
 

@@ -172,7 +172,7 @@ def confirm(warning: str, word: str, *, is_given: bool) -> None:
     if is_given:
         return
     if not can_ask():
-        raise UsageError(f"{warning}; nothing was changed, as nobody is there to confirm it: repeat it with "
+        raise UsageError(f"{warning}; nothing was changed, as there is no terminal to ask on: repeat it with "
                          "--yes")
     report(f"{warning}; type {word} to go on:")
     if sys.stdin.readline().strip() != word:

@@ -189,8 +189,8 @@ def _warn(node: NodeConfig, survivor: Survivor, lost: tuple[Member, ...], found:
         f"term {last.term}, keys: {survivor.store.count}",
         f"what {names} acknowledged after that is lost; raftctl history says until when this host had a "
         "leader",
-        f"{names} must be off now: where they only can't be reached from here, they lead on, and there are "
-        "two clusters",
+        f"{names} must be off now: if they are only unreachable from here, they keep their own leader, and "
+        "there are two clusters",
         "before raftctl starts on any other host again, move its data directory away there, as in: "
         f"{move_away(node.data_dir)}; it then joins this host by itself",
     ):
@@ -330,8 +330,8 @@ def _judge_survivor(cluster_id: str, last: Position, found: Found) -> str:
     if found.hello.cluster_id != cluster_id:
         return _judge_other_cluster(found.hello)
     if found.hello.last > last:
-        return (f"has the newer log, up to {found.hello.last}, this host up to {last}: recover that one, and "
-                "nothing is lost that only it has")
+        return (f"has the newer log, up to {found.hello.last}, this host up to {last}: run recover there, so "
+                "that its newer entries are not lost")
     return ""
 
 

@@ -58,7 +58,7 @@ def restart(options: argparse.Namespace, host: svcinstall.Host | None = None) ->
         chosen = [split_origin(origin_of(text)) for text in svcinstall.find_installed(host).values()]
     if not chosen:
         others = ", ".join(read_units(host.units))
-        goes_on = f"; {others} goes on with another raftctl: see raftctl help upgrade" if others else ""
+        goes_on = f"; {others} uses another copy of raftctl: see raftctl help upgrade" if others else ""
         output.report(f"no service runs {shlex.join(program())}; nothing was restarted{goes_on}")
     for config, node in chosen:
         _restart(argparse.Namespace(config=config, node=node, all=options.all), host, options.timeout)
@@ -243,7 +243,7 @@ class _Turn:
 
 
 def _unfit(status: dict[str, Any]) -> str:
-    """Return why the host that gave `status` can't lead, according to its health check; "" if it can."""
+    """Return why the host that gave `status` can't lead (its check fails, or it is `Stuck`); "" if it can."""
     check = status["state"]["check"] or {}
     return check["cause"] if check.get("state") == health_verdict.FAILING else ""
 

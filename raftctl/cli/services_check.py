@@ -49,7 +49,7 @@ def warnings(node: NodeConfig) -> list[str]:
         for unit, state in states.items() if state.starts_at_boot and unit not in strange] + [
         f'{trigger} starts {unit}, whoever leads: systemctl disable --now {trigger}, and add it to "services"'
         for trigger, unit in triggers.items()] + [
-        f"{unit} stays active when {' or '.join(state.parts)} fails; write that name in its place"
+        f"{unit} stays active when {' or '.join(state.parts)} fails; list that unit instead"
         for unit, state in states.items() if state.type == "oneshot" and state.parts]
 
 

@@ -110,17 +110,17 @@ def _load(options: argparse.Namespace) -> Loaded:
         try:
             answer = answers.get(timeout=_SLOW_S)
         except queue.Empty:
-            answer = NoOwnEntry(said or "the hosts of the configuration are looked up")
+            answer = NoOwnEntry(said or "the host names of the configuration are not resolved yet")
         if isinstance(answer, Loaded):
             thread.join()
             return answer
         if isinstance(answer, NoConfiguration):
-            raise UsageError(f"{answer}; a first look without any: raftctl start --local 3") from None
+            raise UsageError(f"{answer}; to try it without one: raftctl start --local 3") from None
         if not isinstance(answer, NoOwnEntry):
             raise answer
         if str(answer) != said:
             said = str(answer)
-            output.report(f"{said}; waits for it")
+            output.report(f"{said}; waiting")
         notify(f"READY=1\nSTATUS=waits: {said}\nWATCHDOG=1")
 
 
@@ -283,8 +283,8 @@ def leader_printer(show: Callable[[list[str]], None]) -> Callable[[NodeConfig, d
 
     def observe(node: NodeConfig, message: dict[str, Any]) -> None:
         kind = message.get("kind", "")
-        # Death by a signal is not reported: the user sent it. An exit is reported only once, as a node
-        # without room for its files restarts again and again.
+        # Death by a signal is not reported: a user who tries kill -9 knows of it. An exit is reported only
+        # once, as a node without room for its files restarts again and again.
         if kind == "ended" and message["status"] > 0:
             what, text = True, (f"{node.name} ended by itself, {_ended(message['status'])}; "
                                 f"see {node.log_file}")

@@ -215,7 +215,7 @@ def _dropped(unread: int, members: list[dict[str, Any]]) -> str | None:
     unsent = sum(member["framesDropped"] for member in members)
     if not unread and not unsent:
         return None
-    return f"{unread} messages of peers unread, {unsent} to them unsent, since the node started"
+    return f"{unread} messages from peers, {unsent} to peers, since the node started"
 
 
 def _labelled(*pairs: tuple[str, str | None]) -> list[str]:

@@ -185,8 +185,7 @@ def _load(options: argparse.Namespace, host: Host, **how: Any) -> Loaded:
         raise UsageError(f"a service of {own} can't run as {loaded.user}; leave "
                          + ("--run-as" if run_as else f'"user" in {loaded.path}') + " or --user out")
     if loaded.hardened:
-        raise UsageError("a user's service manager can't take anything from a service; leave --user out, "
-                         "or --hardened")
+        raise UsageError("a user's service manager can't sandbox a service; leave --user out, or --hardened")
     return loaded._replace(user=own)
 
 

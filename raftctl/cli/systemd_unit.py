@@ -206,7 +206,7 @@ def command_line(argv: Sequence[str]) -> str:
     if "$" in argv[0]:
         # systemd uses the path as it is, but expands variables in the argv[0] that it passes on.
         raise UsageError(f'the path of the interpreter, {argv[0]}, has a "$", '
-                         "which a systemd unit can't say")
+                         "which a systemd unit can't hold")
     return " ".join(_quote(word).replace("$", "$$") for word in argv)
 
 
@@ -231,8 +231,8 @@ def _identity(loaded: Loaded, nodes: Sequence[NodeConfig], made: Sequence[str]) 
 def _description(text: str) -> str:
     """Return the value of Description=. It can't be quoted, so a final backslash would join the next line."""
     if text.endswith("\\"):
-        raise UsageError(f'the description "{text}" ends with a backslash, which a systemd unit can\'t say; '
-                         "take it out")
+        raise UsageError(f'the description "{text}" ends with a backslash, which a systemd unit '
+                         "can't hold; take it out")
     return _one_line("description", text).replace("%", "%%")
 
 
@@ -246,7 +246,7 @@ def _quote(word: str) -> str:
 
 def _one_line(what: str, text: str) -> str:
     if any(ord(character) < 32 or ord(character) == 127 for character in text):
-        raise UsageError(f"the {what} {text!r} has a control character, which a systemd unit can't say")
+        raise UsageError(f"the {what} {text!r} has a control character, which a systemd unit can't hold")
     if any("\udc80" <= character <= "\udcff" for character in text):       # Python's non-UTF-8 bytes
         raise UsageError(f"the {what} {text!r} is not UTF-8, as a systemd unit must be; rename what it names")
     return text
@@ -283,8 +283,8 @@ def _sandbox(user: str | None, nodes: Sequence[NodeConfig], files: Sequence[str]
     ]
     kept = f"; {' and '.join(_TO_MOVE_ADDRESSES)} stay" if _is_root(user) else ""
     warnings = [
-        *(f"{path} is in a home directory: those stay readable" for path in at_home),
-        *(f"{path} is in a directory for temporary files: the service has none of its own"
+        *(f"{path} is in a home directory: home directories stay readable" for path in at_home),
+        *(f"{path} is in a directory for temporary files: the service gets no private /tmp"
           for path in temporary),
         "the scripts run inside the same limits: /usr, /boot and /etc are read-only to them, there are no "
         f"devices, no mounts, no sudo, no change of the clock{kept}; what they start by systemctl is not "
@@ -292,7 +292,7 @@ def _sandbox(user: str | None, nodes: Sequence[NodeConfig], files: Sequence[str]
         if scripts else "",
         "the /tmp of the scripts is their own, and gone with the service"
         if scripts and not temporary else "",
-        "MemoryDenyWriteExecute is left out: node makes its machine code as it runs" if makes_code else "",
+        "MemoryDenyWriteExecute is left out: Node.js compiles machine code at run time" if makes_code else "",
     ]
     return list(filter(None, lines)), list(filter(None, warnings))
 

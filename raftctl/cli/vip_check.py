@@ -95,8 +95,8 @@ def _has(text: str, address: str) -> bool:
 
 
 def _in_a_cloud() -> list[str]:
-    return [f'"vip": the network of {cloud} sends packets where its own interface says; have a leader hook '
-            "move the address there too: raftctl help virtual address"
+    return [f'"vip": the network of {cloud} routes only addresses assigned through its API; have a leader '
+            "hook move the address there too: raftctl help virtual address"
             for path, clouds in CLOUDS.items() for cloud in [clouds.get(_read(path).strip())] if cloud]
 
 

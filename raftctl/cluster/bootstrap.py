@@ -144,7 +144,7 @@ class Holder:
 
 ALONE_AFTER_NS = 2 * SECOND
 # `bootstrap` is refused until all listed nodes were dialled: one of them may have a cluster.
-NOT_TRIED = "this node has yet to try whether the other listed nodes are there"
+NOT_TRIED = "this node has not yet tried to reach all other listed nodes"
 # Limits on the unlisted addresses that are tracked, and on the addresses remembered as having a cluster.
 STRANGER_LIMIT = 64
 CLUSTER_LIMIT = 16
@@ -364,7 +364,7 @@ class Founding:
         if self._join or self._clusters:
             return self._admission_text()
         if self._is_alone():
-            return "waiting whether a cluster knows this address, then founding a cluster of one"
+            return "waiting in case a cluster knows this address, then founding a cluster of one"
         return self._list_text()
 
     # Decisions.
@@ -425,8 +425,8 @@ class Founding:
         if self._adopting is not None:
             return "the founding has begun already; ask again"
         if self._join:
-            return (f'this node is told to join {self._join}; take "join" out of its file first, or where '
-                    'the command join said so, stop it and remove the file "join" from its data directory')
+            return (f'this node is told to join {self._join}; remove "join" from its configuration, or, '
+                    'after raftctl join, stop the node and remove the file "join" from its data directory')
         if self._clusters:
             address, (cluster_id, _) = min(self._clusters.items())
             return (f"{address} has data of cluster {cluster_id}; this node joins it instead; if that is "
@@ -517,7 +517,7 @@ class Founding:
 
     def _twins_text(self) -> str:
         twins = " and ".join(self._twins())
-        return f"{twins} run on an instance that another node has: one data directory is a copy"
+        return f"{twins} have the same instance id as another node: one data directory is a copy"
 
     def _admission_text(self) -> str:
         seen = sorted(self._clusters.items())

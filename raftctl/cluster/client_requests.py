@@ -161,7 +161,8 @@ class ClientRequests:
     def forwarded(self, now: Instant, address: str, body: bytes) -> int:
         """Handle a FORWARD frame from `address`, and return the kind of request.
 
-        A request is never forwarded twice: if this node does not lead, the sender gets "no_leader".
+        A request is never forwarded twice: if it is for the leader and this node does not lead, the sender
+        gets "no_leader".
         """
         if len(body) < _FORWARD.size:
             raise PeerFault(f"forwarded request of {len(body)} bytes")

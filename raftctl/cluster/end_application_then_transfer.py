@@ -131,9 +131,9 @@ class Handovers(AskHandler):
         if current and not current.is_asked:
             is_clear, reason = takeover.is_clear(last, current.term), ""
             if takeover.has_failed:
-                reason = "the follower hook of the leader failed, see its log; it leads on"
+                reason = "the follower hook of the leader failed, see its log; that node remains the leader"
             elif now.reached(current.deadline):
-                reason = "the outgoing work of the leader does not end; it leads on"
+                reason = "the leader's application did not stop in time; that node remains the leader"
             if is_clear and current.to == self._own:
                 self._current = None
                 self._watches.append(current.token)

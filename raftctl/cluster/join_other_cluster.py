@@ -60,7 +60,7 @@ def why_not_join(view: View, target: str, store: Store, *, is_busy: bool, has_li
     `applied`.
     """
     if is_busy:
-        return "this node founds a cluster, joins one or stops at this moment; try again"
+        return "this node is founding a cluster, joining one or stopping at this moment; try again"
     is_member = view.removed == ORIGIN
     has_peers = is_member and len(view.configuration.members) > 1
     if has_peers and view.configuration.at_address(target):
@@ -71,15 +71,15 @@ def why_not_join(view: View, target: str, store: Store, *, is_busy: bool, has_li
         return (f"this node is in a cluster of {len(view.configuration.members)} members; have it leave "
                 "that one first: raftctl leave")
     if has_list and is_member:
-        return ('this node has a "clusterNodes" list, it joins those by itself; take the list out of its '
-                "file first")
+        return ('this node has a "clusterNodes" list and joins those nodes by itself; remove the list '
+                "from its configuration first")
     if discards:
         return ""
     if store.count:
         return "this node's store holds data that joining would lose; repeat with --discard-data"
     if view.last_index > applied and view.role != LEADER:
-        return (f"what this node's store holds is not known: from entry {applied + 1} on its log may or may "
-                "not be committed; where that may be lost, repeat with --discard-data")
+        return (f"this node's store may hold data: its log entries from {applied + 1} on may or may not be "
+                "committed; if losing them is acceptable, repeat with --discard-data")
     return ""
 
 
@@ -101,7 +101,7 @@ class Applicant:
     def shown(self) -> JoinProgress:
         problem = self._asking.waiting_for()
         if self._is_admitted:
-            problem = f"admitted by the cluster of {self._target}; ends its own work first"
+            problem = f"admitted by the cluster of {self._target}; ending its own application first"
         return JoinProgress(self._instance, self._target, self._is_admitted,
                             self._refusal or self._asking.refusal, problem)
 
@@ -124,7 +124,7 @@ class Applicant:
             self._is_admitted = True
         elif kind == JOIN and read_join(body).address == self._target and self._own < self._target:
             # The two nodes ask to join each other: the one with the lower address gives up.
-            self._refusal = f"{self._target} asks at the same time to join this node, and that goes on"
+            self._refusal = f"{self._target} asks at the same time to join this node; its request wins"
 
     def deadline(self) -> int | None:
         """Return when `look` is due, None for never; 0: at once."""

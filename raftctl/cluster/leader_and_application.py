@@ -109,7 +109,7 @@ class Leading:
         if self._takeover.awaits(last, self._core.term) and self._silent(last).name == name:
             self._takeover.proved_off(self._core.term, last.index)
             return Answer(None, 0, None)
-        why = f"no leader waits for the work of {name}; nothing was changed"
+        why = f"no leader waits for the application of {name}; nothing was changed"
         return Answer("refused", 0, why.encode("ascii", "backslashreplace"))
 
     def resign(self, now: Instant, election_max: int) -> None:

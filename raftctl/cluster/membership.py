@@ -151,7 +151,7 @@ class JoinAttempt:
             return ""
         if self._was_heard:         # the dialler may itself be a removed node
             return "no leader has answered yet; raftctl status there says why"
-        return f"no member has connected to {self._address} yet; is there a leader, and can it reach that?"
+        return f"no member has connected to {self._address} yet; is there a leader, and can it connect there?"
 
 
 # A member that was silent for so many `election max` may be replaced by another instance at its address.

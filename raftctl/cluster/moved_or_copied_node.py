@@ -58,7 +58,7 @@ class FormerAddress:
         if self.is_copy:
             return f"its data directory is a copy of that at {self.address}"
         if self.address:
-            return f"looks first whether {self.address} still answers with its data directory"
+            return f"first checks whether {self.address} still runs with the same data directory"
         return ""
 
     @property

@@ -40,10 +40,10 @@ def encode_word(word: int, index: int) -> bytes:
 def read_word(body: bytes) -> tuple[int, int]:
     """Return (word, index); raise `PeerFault` for anything that `encode_word` does not write."""
     if len(body) != _WORD.size or body[0] not in (GOES_ON, ENDED, LEFT_BEHIND):
-        raise PeerFault(f"word about outgoing work of {len(body)} bytes")
+        raise PeerFault(f"malformed report on outgoing work, {len(body)} bytes")
     word, index = _WORD.unpack(body)
     if index not in INDEX.values:
-        raise PeerFault(f"word about outgoing work of record {index}")
+        raise PeerFault(f"report on outgoing work with the invalid record index {index}")
     return word, index
 
 

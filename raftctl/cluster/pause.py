@@ -102,7 +102,7 @@ class Pauses(AskHandler):
             raise PeerFault(f"request to pause: {error}") from error
         limit_ms, = _LIMIT.unpack_from(ask.body)
         if not isinstance(wanted, Pause) or limit_ms > _LONGEST_MS:
-            raise PeerFault("a request to pause is something else")
+            raise PeerFault("request to pause with a wrong entry type or time limit")
         self._asks[ask.token] = _Asked(wanted, limit_ms * MILLISECOND)
 
     def withdraw(self, token: int) -> bool:
@@ -168,7 +168,7 @@ class Pauses(AskHandler):
             return None              # an entry with the opposite effect is not applied yet
         if wanted.is_on and elsewhere and self._is_silent(now, elsewhere):
             return _refuse(f"the cluster is paused, but {seen.runs_at}, where the application was last, does "
-                           "not answer: whether that leaves it alone is not known")
+                           "not answer: whether that host has paused too is not known")
         if not self._is_carried_out(seen):
             return None
         return Answer(None, seen.pause.index if has_changed else 0, seen.runs_at.encode("ascii"))
@@ -186,7 +186,7 @@ class Pauses(AskHandler):
         if wanted.is_on:
             return has_settled and not elsewhere
         if elsewhere:
-            # That host must lead again first. A witness never leads, so its application moves instead.
+            # That host must lead again first. A witness is never LEADER, so its application moves instead.
             return self._core.why_unfit(elsewhere) == WITNESS
         # No resume while this host stops: it leaves its application running, and the next leader waits.
         return self._core.why_no_transfer(now, None)[0] != "stopping"

@@ -62,7 +62,7 @@ REFUSAL_CODES = ("secret", "version", "level", "self", "cluster", "address", "li
 # a link to it at another address. "copy": the peer runs the same instance.
 DISOWNING = ("instance", "copy")
 
-LEAPT = "no elections lead that far"
+LEAPT = "the gap between the terms is too large to come from elections"
 LEAPT_MEND = f"stop the node that is so far ahead; {REJOIN}"
 
 
@@ -252,8 +252,8 @@ class Memory:
             return Refusal("instance", f"{theirs.address}: {IS_ELSEWHERE} {there[0]}; {IS_ELSEWHERE_MEND}")
         if home in (theirs.address, own.address) or home in answers:
             return None
-        return Refusal("address", f"{theirs.address}: is the member {home}, by its data directory; "
-                                  "whether that still answers is not known yet")
+        return Refusal("address", f"{theirs.address}: has the data directory of the member {home}; "
+                                  "whether that address still answers is not known yet")
 
     def _known(self, instance: Instance) -> Seen | None:
         seen = self._seen.get(instance)
@@ -382,7 +382,7 @@ def read_cluster_id(body: bytes) -> str:
     """Return the cluster that WELCOME or BELONGS names; raise `PeerFault` if it is malformed."""
     cluster_id = body.decode("ascii", "replace")
     if not messages.is_id(cluster_id):
-        raise PeerFault(f"a cluster id of {len(body)} bytes that is none")
+        raise PeerFault(f"invalid cluster id of {len(body)} bytes")
     return cluster_id
 
 
@@ -407,7 +407,7 @@ class OwnRefusals:
     @property
     def why(self) -> str:
         """Return why this node must not lead, "" if it may."""
-        return f"{self.by[0]} remembers more than this node has" if self.by else ""
+        return f"{self.by[0]} refuses this node's data as outdated or copied" if self.by else ""
 
     def accepted(self, address: str) -> None:
         """Note that the peer at `address` has accepted a connection."""
@@ -437,4 +437,4 @@ class OwnRefusals:
         if self.by == known:
             return ()
         return (Decision(f"{address} says that this data directory went back or is used twice",
-                         "neither votes nor acknowledges nor leads, until it is let in there"),)
+                         "neither votes nor acknowledges nor leads, until that peer accepts it"),)

@@ -127,7 +127,7 @@ def _syntax(text: str, message: str, position: int) -> str:
     elif text.startswith(("//", "/*", "#"), position):
         complaint = "JSON has no comments; remove it"
     elif text.startswith("'", position):
-        complaint = "text stands in double quotes, not single ones"
+        complaint = "JSON needs double quotes, not single ones"
     here = text[position : position + 1]
     line = text.count("\n", 0, position) + 1
     column = position - (text.rfind("\n", 0, position) + 1) + 1

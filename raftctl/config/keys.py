@@ -166,7 +166,7 @@ class Loaded(NamedTuple):
         by_address = {node.address: node for node in self.nodes}
         for node in running:
             if node.address not in by_address:
-                raise UsageError(f"{self.path}: no node has the address {node.address} any more, which runs")
+                raise UsageError(f"{self.path}: the running node {node.address} is no longer in this file")
         return tuple(by_address[node.address] for node in running)
 
 
@@ -248,7 +248,7 @@ def _refuse_doubles(values: Sequence[Any]) -> None:
     names = list(map(str, values))
     for name in names:
         if names.count(name) > 1:
-            raise UsageError(f"{name} stands twice; remove one")
+            raise UsageError(f"{name} is listed twice; remove one")
 
 
 def several(parse: Callable[[Any], Any], what: str) -> Callable[[Any], tuple[Any, ...]]:
@@ -350,8 +350,8 @@ def name(value: Any) -> str:
     written = text(value, '"h1"')
     is_word = written.isprintable() and " " not in written
     if len(written) > NAME_LIMIT or not is_word or written.isdigit() or "://" in written:
-        raise UsageError(f"{shown(written)} is no name; at most {NAME_LIMIT} characters, no blanks, no bare "
-                         "number, no address")
+        raise UsageError(f"{shown(written)} is not a valid name; at most {NAME_LIMIT} characters, no blanks, "
+                         "no bare number, no address")
     return written
 
 
@@ -509,7 +509,7 @@ KEYS = (
         "longest time without a leader before an election"),
     Key("takeover delay", span(0, LONGEST_TAKEOVER_DELAY), DEFAULT,
         quantities.render_duration(TAKEOVER_DELAY_NS),
-        "how long a new leader waits for the outgoing work of the former one's host, where it hears nothing"),
+        "how long a new leader waits for the former leader's application to end, if that is not reported"),
     Key("join", address, DEFAULT, "none",
         "address of any member: join its cluster instead of founding one"),
     Key("dataDir", path, DEFAULT,
@@ -545,7 +545,7 @@ KEYS = (
         "raftctl node ADDRESS, or raftctl cluster of N nodes",
         "description of the systemd service"),
     Key("user", user, FILE, "root", "user that the systemd service runs as"),
-    Key("hardened", flag, FILE, "false", "take from the systemd service what it can do without"),
+    Key("hardened", flag, FILE, "false", "deny the systemd service the privileges that it does not need"),
     Key("nodes", lambda value: value, FILE, "none",
         "makes the file a cluster file: a list of objects, one a node of this host"),
 )  # fmt: skip

@@ -20,7 +20,7 @@ def how_to_get(path: str, data_dir: str = "") -> str:
     A node with data in `data_dir` is in a cluster already, and a new secret would lock it out.
     """
     if data_dir and os.path.lexists(os.path.join(data_dir, "instance")):
-        return f"copy that of another host, as {data_dir} holds data of a cluster"
+        return f"copy the secret of another member, as {data_dir} holds data of a cluster"
     return f"make one, the same on all hosts: {_MAKE.format(path=_typed(path))}"
 
 

@@ -91,8 +91,8 @@ def build(fields: Fields, context: Context) -> NodeConfig:
 def _application(fields: Fields, context: Context, hosts: Sequence[str], priority: int) -> dict[str, Any]:
     """Return the fields of `NodeConfig` about the application; `hosts`: those of all nodes.
 
-    A node with priority 0 never leads, so it gets no application to start or stop. Its host may run unrelated
-    units of the same names, and may be on another network.
+    A node with priority 0 is never LEADER, so it gets no application to start or stop. Its host may run
+    unrelated units of the same names, and may be on another network.
     """
     services, addresses = fields.get("services", ()), fields.get("vip", ())
     own_unit = f"{fields.get('serviceName', SERVICE_NAME)}.service"
@@ -131,8 +131,8 @@ def _founders(fields: Fields) -> tuple[Address, ...] | None:
     if witness is None:
         return listed
     if listed is None:
-        raise UsageError(f'"witness": {witness} has nobody to vote for; list the hosts that may run the '
-                         'application in "clusterNodes"')
+        raise UsageError(f'"witness": {witness} needs "clusterNodes"; list there the hosts that may run '
+                         'the application')
     return (*listed, witness) if witness not in listed else listed
 
 
@@ -144,7 +144,8 @@ def _priority(fields: Fields, address: Address, together: Sequence[Address]) -> 
         meant = [one for one in left if one.is_called(host)]
         if len(meant) != 1:
             known = ", ".join(one.short for one in left) or "none is left"
-            raise UsageError(f'"priorities": "{host}" has to mean one more host of "clusterNodes": {known}')
+            raise UsageError(f'"priorities": "{host}" must match exactly one host of "clusterNodes" that '
+                             f'has no priority yet: {known}')
         found[meant[0]] = priority
     return 0 if address == witness else found.get(address, fields.get("priority", keys.PRIORITY))
 
@@ -167,7 +168,7 @@ def refuse_mixed_loopback(what: str, listed: Sequence[Address]) -> None:
     outer = [one for one in listed if not is_loopback(one.host)]
     if inner and outer:
         raise UsageError(
-            f"{what} names {inner[0]} beside {outer[0]}, whose host can't reach that; "
+            f"{what} names {inner[0]} and {outer[0]}, whose host can't reach a loopback address; "
             f"write a name or IP of this host instead of {inner[0].host}"
         )
 
@@ -370,7 +371,7 @@ def _load(written: dict[str, Any], context: Context) -> Loaded:
 
 # Place or name of a key → why it is not allowed at the top of a cluster file, or in one of its nodes.
 _NOT_AT_TOP = {keys.NODE: 'belongs to one node; move it into an object of "nodes"'}
-_NOT_IN_NODE = {"nodes": "can't stand inside a node; remove it",
+_NOT_IN_NODE = {"nodes": "is not allowed inside a node; remove it",
                 keys.FILE: 'is for the whole file; move it beside "nodes"'}
 
 
@@ -417,4 +418,4 @@ def pick(loaded: Loaded, choice: str | None) -> NodeConfig:
         return found[0]
     if found:
         raise UsageError(f'{loaded.path}: --node "{choice}" fits several nodes; choose one of {names}')
-    raise UsageError(f'{loaded.path}: no node is "{choice}"; choose one of {names}')
+    raise UsageError(f'{loaded.path}: no node matches "{choice}"; choose one of {names}')

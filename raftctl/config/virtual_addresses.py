@@ -48,8 +48,8 @@ def parse(value: Any) -> VirtualAddress:
     longest = 128 if is_ipv6 else 32
     prefix, device = fields.get("prefix", longest), fields.get("dev")
     if type(prefix) is not int or not 1 <= prefix <= longest:
-        raise UsageError(f'"prefix": {shown(prefix)} is no length of a prefix; write 1 to {longest}')
+        raise UsageError(f'"prefix": {shown(prefix)} is not a prefix length; write 1 to {longest}')
     if device is not None and not (isinstance(device, str) and 0 < len(device) <= _DEVICE_LIMIT):
-        raise UsageError(f'"dev": {shown(device)} is no name of a device; write one that `ip link` shows')
+        raise UsageError(f'"dev": {shown(device)} is not a device name; write one that `ip link` shows')
     shortest = _socket.inet_ntop(_socket.AF_INET6, literal) if is_ipv6 else written
     return VirtualAddress(shortest, prefix, device)

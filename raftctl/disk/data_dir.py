@@ -365,7 +365,7 @@ def _has_same_lock(one: Identity, other: Identity) -> bool:
 
 
 def _remove_notes(files: Files, path: str) -> None:
-    with guarded(path, "removing the notes of its original"):
+    with guarded(path, "removing state files copied from another directory"):
         for name in _NOTES:
             with contextlib.suppress(FileNotFoundError):
                 files.unlink(os.path.join(path, name))
@@ -493,7 +493,8 @@ def decode_identity(raw: bytes) -> tuple[Identity, bool]:
         raise Malformed("its checksum is wrong")
     wrong = [name for name, kind in _FIELDS.items() if type(found.get(name)) is not kind]
     if wrong or not found["instance"] or found["incarnation"] < 1:
-        raise Malformed(f"its checksum fits, but {wrong[0] + ' is missing' if wrong else 'it names nobody'}")
+        raise Malformed("its checksum is correct, but "
+                        + (f"{wrong[0]} is missing" if wrong else "its instance or incarnation is invalid"))
     return Identity(*(found[name] for name in Identity._fields)), found["removed"]
 
 

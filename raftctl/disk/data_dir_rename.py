@@ -69,8 +69,8 @@ def take_data_along(config: str, nodes: Sequence[tuple[str, str, str]]) -> str:
         except (OSError, RaftctlError) as error:
             why = reason(error) if isinstance(error, OSError) else str(error)
     raise UsageError(
-        f'{config}: "address": {address} has no data, and that of {former}, which this '
-        f"file had before, is in {path} and was not taken along ({why}); do it, with the node stopped: "
+        f'{config}: "address": {address} has no data; the data of {former}, which this '
+        f"file had before, is in {path} and was not moved ({why}); stop the node and move it: "
         f"{move_command(path, data_dir)}; or, to begin anew, move it elsewhere")
 
 

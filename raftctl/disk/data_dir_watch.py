@@ -24,8 +24,8 @@ _log = logging.getLogger(__name__)
 PERIOD_S = 1.0
 # How long `status` shows that a file was rewritten. Operators should notice, as the log may be removed next.
 _SHOWN_NS = 3600 * 1_000_000_000
-_MENDED = ("was removed or changed while this node ran, and is written anew; see who did that: without its "
-           "log the node would end")
+_MENDED = ("was removed or changed while this node ran, and is written anew; find out who did that: "
+           "the node exits if its Raft log is removed too")
 
 
 class DiskWatch:
@@ -63,9 +63,9 @@ class DiskWatch:
                 raise removed(lost[0])
             self._restore_identity()
             if not is_locked:
-                raise PlacedFault(directory.lock_path, "was removed or replaced while this node ran, so that "
-                                  "another raftctl could use the directory beside it, and the node ends",
-                                  "start it again: it goes on with the data that is there")
+                raise PlacedFault(directory.lock_path, "was removed or replaced while this node ran; the "
+                                  "node exits, as a second raftctl could now use the same directory",
+                                  "start it again: it continues with the data that is there")
             snapshot = self._snapshots.forget_lost()
         except OSError as error:
             # The files may still be there. If nothing can be written any more, the next write ends the node.
@@ -80,7 +80,7 @@ class DiskWatch:
             if self._directory.restore_identity():
                 self._tell(f"{self._directory.identity_path} {_MENDED}")
         except RaftctlError as error:
-            self._tell(f"{error}; until then the data directory lacks it, and no start takes the data")
+            self._tell(f"{error}; until then that file is missing, and a restart would refuse the data")
 
     def _tell(self, found: str) -> None:
         if found != self.problem:

@@ -53,7 +53,7 @@ class PlacedFault(DiskFault):
 
 def removed(path: str) -> PlacedFault:
     """Return the fault for a file of the log that was removed or replaced while the node ran."""
-    return PlacedFault(path, "was removed or replaced while this node ran, so that the node ends",
+    return PlacedFault(path, "was removed or replaced while this node ran, so the node exits",
                        f"put back what was there; or {REJOIN}")
 
 

@@ -77,7 +77,7 @@ class Replay:
             self._lacks_some = segment.number > 1
         elif (segment.before, segment.previous) != (self.last, self.previous):
             raise PlacedFault(path, "does not follow the end of the segment before it, which is damaged or "
-                              "of another time", REJOIN, 0)
+                              "from another point in time", REJOIN, 0)
 
     def _replay(self, path: str, data: bytes, is_last: bool) -> None:
         while True:
@@ -87,7 +87,7 @@ class Replay:
                 self._finish(path, data, is_last)
                 return
             if offset + head.size > len(data):
-                raise _damaged(path, offset, "the file ends within it, so that was cut short, as by a copy")
+                raise _damaged(path, offset, "the file ends inside it, perhaps after an incomplete copy")
             body = data[offset + HEAD_SIZE:offset + head.size]
             if zlib.crc32(body) != head.body_crc:
                 if not head.is_torn(body, offset):
@@ -106,9 +106,8 @@ class Replay:
         if offset == SECTOR and (write.hard_state is None or write.memory is None):
             raise _damaged(path, offset, "it is a segment's first and does not repeat the hard state")
         if write.hard_state and is_spent(write.hard_state.term):
-            raise PlacedFault(path, f"holds term {write.hard_state.term}, which no elections led to: a "
-                              "stranger said it. It stays, or this node could vote twice in a term", REJOIN,
-                              offset)
+            raise PlacedFault(path, f"holds term {write.hard_state.term}, too high to come from elections; "
+                              "it can't be reset, or this node could vote twice in a term", REJOIN, offset)
         if write.base is not None:
             self._lacks_some = False
             self._begin(write.base)
@@ -227,8 +226,8 @@ def take_segments(replay: Replay, log_path: str, numbers: list[int], read: Calla
         # Only the last segment may lack records, as the process may have died just after beginning it. Even
         # that is damage if all earlier segments were removed.
         if replay.end == SECTOR and not (is_last and (len(numbers) > 1 or number == 1)):
-            raise PlacedFault(path, "holds no whole record, and what it should repeat is nowhere else",
-                              REJOIN, SECTOR)
+            raise PlacedFault(path, "holds no complete record, and the term and vote can't be recovered "
+                              "from another segment", REJOIN, SECTOR)
 
 
 def missing(log_path: str) -> PlacedFault:
@@ -240,7 +239,7 @@ def missing(log_path: str) -> PlacedFault:
 def check_base(log_path: str, base: Position, marks: Sequence[SnapshotMark]) -> None:
     """Raise `PlacedFault` if entries between the newest snapshot (`marks[0]`) and the log are missing."""
     if base.index > (marks[0].position.index if marks else 0):
-        raise PlacedFault(log_path, f"the log begins behind entry {base.index}, and no sound snapshot "
+        raise PlacedFault(log_path, f"the log begins after entry {base.index}, and no sound snapshot "
                           "reaches as far", f"put the snapshots back; or {REJOIN}")
 
 

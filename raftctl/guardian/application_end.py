@@ -143,7 +143,7 @@ def end_left_open(message: dict[str, Any], log: logging.Logger) -> LeftOpen | No
     if message["note"] is None:
         return None
     if same_boot and not same_lock:
-        log.warning("the data directory is a copy; the work that its original left open is let alone")
+        log.warning("the data directory is a copy; the application of the original is not stopped")
         return None
     note, pause = parse_note(message["note"]), read_pause(message)
     if not same_boot:
@@ -448,8 +448,8 @@ class OutgoingWork:
 
     @property
     def _has_carried_out_pause(self) -> bool:
-        # Not while a hook runs or is being ended: the receiver of this report assumes that the application is
-        # either fully running or fully stopped.
+        # Not while a hook runs or is being ended, or `follower` waits for a retry: the receiver of this
+        # report assumes that the application is either fully running or fully stopped.
         if self._hook_runs or self._hooks_go_out:
             return False
         # RETURNING addresses would stay for good if the guardian exited before a new process renews them.
@@ -490,8 +490,8 @@ class OutgoingWork:
         try:
             self._remover = subprocess.Popen([*_REMOVE, *self._paths], stdin=subprocess.DEVNULL)
         except OSError as error:
-            self._log.error("%s is not removed (%s): follower will run at the next start", self._path,
-                            reason(error))
+            self._log.error("%s can't be removed (%s): the follower hook will run at the next start",
+                            self._path, reason(error))
 
     @property
     def is_removing(self) -> bool:
@@ -505,7 +505,7 @@ class OutgoingWork:
         if self._remover is None or self._remover.poll() is None:
             return is_news
         if self._remover.returncode:
-            self._log.error("%s is not removed: follower will run at the next start", self._path)
+            self._log.error("%s can't be removed: the follower hook will run at the next start", self._path)
         self._remover = None
         self._begin_without_hook()
         return True

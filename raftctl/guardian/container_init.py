@@ -20,7 +20,7 @@ _OTHERS_S = 60.0
 
 
 def fork_if_pid_1() -> None:
-    """If this is process 1, fork and return in the child; the parent is init, and exits with its status.
+    """If this is process 1, fork and return in the child; the parent, init, exits with the child's status.
 
     Main thread, before any other thread exists.
     """

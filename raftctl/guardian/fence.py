@@ -80,7 +80,7 @@ class Fence:
                 self._timer = self._loop.after(left_ns, self._look)
             else:
                 is_wanted = self._running == self._target
-                self.runner.kill(LAPSED if is_wanted else "its host is not waited for any more")
+                self.runner.kill(LAPSED if is_wanted else "this fence attempt is no longer needed")
         elif self._hook and self._target.record and not self._is_off:
             wait_ns = max(self._not_before_ns - self._loop.now(), 0 if left_ns else _POLL_NS)
             if wait_ns:

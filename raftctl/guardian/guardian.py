@@ -133,12 +133,12 @@ class Guardian:
     def _stop(self, number: int) -> None:
         name = signal.Signals(number).name
         if self._stopping:
-            self._log.warning("%s again: kills what still runs", name)
+            self._log.warning("%s again: killing what still runs", name)
             for node in self._nodes:
                 node.hurry()
             return
         self._stopping = True
-        self._log.info("%s: stops all nodes", name)
+        self._log.info("%s: stopping all nodes", name)
         self._status.tell_stopping()
         for node in self._nodes:
             node.stop()
@@ -148,7 +148,7 @@ class Guardian:
         if has_lost_terminal():
             self._stop(number)
             return
-        self._log.info("SIGHUP: reads the configuration again")
+        self._log.info("SIGHUP: reloading the configuration")
         self._config_reload.begin()
 
     def _ignore(self, number: int) -> None:
@@ -172,7 +172,7 @@ class Guardian:
                 self._log.warning("%s: %s can't change while the node runs, and waits for the next start",
                                   node.config.name, ", ".join(waits))
             later = node.reload(update(node.config, after))
-            what = f"with other {', '.join(changed)}" if changed else "nothing else than before"
+            what = f"changed: {', '.join(changed)}" if changed else "no change applied"
             self._log.info("%s: reloaded, %s", node.config.name, "; ".join(filter(None, (what, later))))
         # A key that waits for the next start is compared, and named in the log, again at each reload.
         self._in_file = [update(before, after) for before, after in zip(self._in_file, fresh.nodes)]

@@ -160,7 +160,7 @@ class LeadCommands:
         if not permissions.may_change_here(sock, tuple(peer), self._allowed):
             reason = "only root, the daemon's user and the group raftctl may run lead commands"
         elif left is None and len(self._all) >= ipc.LEAD_LIMIT:
-            reason = f"{ipc.LEAD_LIMIT} lead commands are there already"
+            reason = f"the limit of {ipc.LEAD_LIMIT} lead commands is reached"
         if reason:
             self._turn_away(sock, reason)
             return
@@ -298,7 +298,7 @@ class LeadCommands:
             if each.group is None:
                 self._drop_group(each)
             elif why:
-                each.refuse(f"its note could not be written: {why}")
+                each.refuse(f"the command's process group can't be recorded on disk: {why}")
             elif each.phase == OFFERED and self._may_go_on(each):
                 each.go(document("lead", str(self._node.address), self._node.path, self._lease.facts))
 
@@ -339,7 +339,7 @@ class LeadCommands:
         """Kill all commands but those that outlive the guardian."""
         for each in list(self._all):
             if each.phase != KEPT:
-                each.end("killed in a hurry", 0)
+                each.end("killed without a grace period", 0)
 
     def close(self) -> None:
         """Kill all commands that do not outlive the guardian, which ends, and close all connections."""

@@ -44,7 +44,7 @@ _OF_FORMER_RUN = "left by a former run"
 _HELLO_NS = 5_000_000_000
 # A `raftctl lead` that takes longer to offer a process counts as hung; a pause does not wait for it.
 _OFFER_NS = 2_000_000_000
-_NOT_ALLOWED = "the daemon may not end what it runs: let both have the same user"
+_NOT_ALLOWED = "the daemon has no permission to signal the command: run both as the same user"
 
 
 def brief(argv: Sequence[str]) -> str:
@@ -80,7 +80,7 @@ def read_offer(descriptor: int, peer: Peer) -> Group:
     """
     try:
         if os.readlink(f"/proc/self/fd/{descriptor}") != "anon_inode:[pidfd]":
-            raise PeerFault("what it offers is no process")
+            raise PeerFault("the offered file descriptor is not a pidfd")
         with open(f"/proc/self/fdinfo/{descriptor}", "rb", buffering=0) as file:
             fields = dict(line.split(b":", 1) for line in file.read(4096).splitlines() if b":" in line)
         pid = int(fields[b"Pid"])
@@ -90,12 +90,13 @@ def read_offer(descriptor: int, peer: Peer) -> Group:
     except PermissionError:
         raise PeerFault(_NOT_ALLOWED) from None
     except FileNotFoundError:
-        raise PeerFault("the daemon does not see what it runs: that has ended, or its service "
+        raise PeerFault("the daemon can't see the command's process: it has ended, or the daemon's service "
                         "is hardened") from None
     except (OSError, KeyError, ValueError) as error:
-        raise PeerFault(f"what it offers is gone: {error}") from None
+        raise PeerFault(f"the offered process can't be inspected: {error}") from None
     if (found.parent, found.group, found.session, user) != (peer.pid, pid, pid, peer.user):
-        raise PeerFault("what it offers is no child of its own that leads a session")
+        raise PeerFault("the offered process must be a child of raftctl lead, of the same user, and a "
+                        "session leader")
     return Group(pid, found.begun)
 
 
@@ -160,7 +161,7 @@ class LeadProcess:
         """Take over `sock`, which must be non-blocking."""
         self._sock, self.peer = sock, peer
         self._hello.cancel()
-        self._hello = self._loop.after(_HELLO_NS, lambda: self.refuse("it says nothing"))
+        self._hello = self._loop.after(_HELLO_NS, lambda: self.refuse("the client sent no hello in time"))
         self._loop.watch(sock, READ, self._read)
         if self.group:
             self._tell_pause()
@@ -217,11 +218,11 @@ class LeadProcess:
 
     def _receive_hello(self, message: dict[str, Any]) -> None:
         if not self._hello.is_set:
-            raise PeerFault("hello twice")
+            raise PeerFault("the client sent a second hello")
         self._hello.cancel()
         self.runs = plain(message["runs"])
         if self.group:
-            self._log.info("%s: goes on", self)
+            self._log.info("%s: reconnected", self)
             self._report()
             return
         # Check the permission to signal it now: a refusal once this node leads would leave the application
@@ -294,7 +295,7 @@ class LeadProcess:
             return
         self._why, self._lost = reason, not self._has_exited
         self._enter(ENDING)
-        self._log.info("%s: is ended: %s", self, reason)
+        self._log.info("%s: is being stopped: %s", self, reason)
         self._send({"kind": ipc.END, "reason": reason})
         self._termination = Termination(self._loop, self.group, kill_after_ns, self._finish,
                                         self._report_stuck)
@@ -320,7 +321,7 @@ class LeadProcess:
         if self.term:
             # The status is gone once OVER has let `raftctl lead` reap the process.
             status = process_groups.exit_status(self.group)
-            cause = f"ended by raftctl, {self._why[:_WHY_LIMIT]}" if self._lost else "its own end"
+            cause = f"ended by raftctl, {self._why[:_WHY_LIMIT]}" if self._lost else "ended by itself"
             said = "exit status unknown" if status is None else exit_text(status)
             text = f"{self.runs}, process {self.group.number}: {cause}; {said}"
             self._reports.add_to_history("lead-ended", text)

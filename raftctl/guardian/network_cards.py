@@ -25,7 +25,7 @@ _PATIENCE_NS = 1_000_000_000
 # restarting switch does not move the addresses to and fro. It is short because a witness may have been
 # elected meanwhile, and be waiting for a fit host.
 _CALM_NS = 3_000_000_000
-_BACK = "the network of its virtual addresses is back for less than 3 s"
+_BACK = "the network of its virtual addresses came back less than 3 s ago"
 # The kernel answers within a millisecond, unless a driver resets its card.
 _ANSWER_NS = 3_000_000_000
 _HANGS = "a network driver hangs"

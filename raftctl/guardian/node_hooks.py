@@ -99,8 +99,8 @@ class LeaderHooks:
         if self._plan.uses_former_scripts:
             script = self._plan.led_with.get(FOLLOWER_HOOK)
             ends = f"{service_hooks.in_words(script)} as its follower hook" if script else "no follower hook"
-            said = (f"this leadership ends as it began, with {ends}; other leader and follower hooks hold "
-                    "from the next one on; raftctl hook rerun begins it anew now")
+            said = (f"the current leadership still ends with {ends}; the new leader and follower hooks apply "
+                    "from the next one; to restart the application with them now: raftctl hook rerun")
         self.look()
         return said
 
@@ -116,7 +116,8 @@ class LeaderHooks:
 
         `goes_on`: see `LeftOpen`. If true, `follower` runs after the pause, unless this node leads by then.
         """
-        self._lease.reported = Facts(reason="a former run left its work open", term=note.term)
+        self._lease.reported = Facts(reason="the previous daemon run did not stop the application",
+                                     term=note.term)
         is_paused = self._work.pause.is_on
         if not is_paused:
             self._ends_since = self._began
@@ -141,7 +142,7 @@ class LeaderHooks:
         """Kill the running hook and leave out `stop`, because the user has asked a second time to stop."""
         self._plan.skip_stop()
         self.look()
-        self.runner.kill("killed in a hurry")
+        self.runner.kill("killed after a second stop signal")
 
     def look(self) -> None:
         """Do what is due, as the node's state may have changed. Read the state again before each step."""
@@ -202,7 +203,7 @@ class LeaderHooks:
         """Kill the `follower` script at the deadline of `units` if their stop is still `waiting` for it."""
         kill_at = self._kill_at(units)
         if waiting and self._loop.now() >= kill_at:
-            self.runner.kill("its services have to end now")
+            self.runner.kill("the deadline for stopping the services has passed")
         elif waiting:
             self._loop.at(kill_at, lambda: self._end_script(units, waiting))
 
@@ -325,10 +326,10 @@ class EventHooks:
         for one in happened:
             left_out = self._queue.put(one) if one.event in self._hooks and not self.is_over else None
             if left_out:
-                self._log.warning("[Event: %s] left out: %d others wait for hooks to end", left_out.event,
-                                  len(self._queue))
+                self._log.warning("[Event: %s] dropped: the queue is full, %d events are waiting",
+                                  left_out.event, len(self._queue))
         if self._retry.is_set and self._queue.is_superseded(self._current):
-            self._log.info("[Event: %s] not tried again: a newer one waits", self._current.event)
+            self._log.info("[Event: %s] not tried again: a newer event is queued", self._current.event)
             self._give_up_retry()
         self._go_on()
 
@@ -353,7 +354,7 @@ class EventHooks:
         if hook:
             self.runner.run(event, facts, hook, self._attempt)
         else:
-            self._log.info("[Event: %s] left out: it has no hook any more", event)
+            self._log.info("[Event: %s] dropped: its hook is no longer configured", event)
             self._current = None
             self._go_on()
 
@@ -383,13 +384,13 @@ class EventHooks:
     def hurry(self) -> None:
         """Drop all waiting events and kill the running hook: the user has asked a second time to stop."""
         self._drop_all()
-        self.runner.kill("killed in a hurry")
+        self.runner.kill("killed after a second stop signal")
         self._go_on()
 
     def _drop_all(self) -> None:
         self._give_up_retry()
         while len(self._queue):
-            self._log.warning("[Event: %s] left out: the node ends", self._queue.take().event)
+            self._log.warning("[Event: %s] dropped: the node is shutting down", self._queue.take().event)
 
     def _cut_short(self) -> None:
         if not self.is_over:

@@ -343,7 +343,7 @@ class NodeSupervisor:
         """Kill hooks, and soon the node, because the user has asked a second time to stop."""
         self._hooks.hurry()
         if self.phase in (STOPPING, ENDING):
-            self._kill_after(_HURRY_NS, "stopped in a hurry")
+            self._kill_after(_HURRY_NS, "a second stop signal was received")
 
     def reap(self) -> None:
         """After SIGCHLD: handle the end of node, hooks, `lead` commands and check, if they have ended."""
@@ -428,7 +428,7 @@ class NodeSupervisor:
     def _receive_stopping(self, message: dict[str, Any]) -> None:
         if self._move(SAID_STOPPING):
             self.status_text = "stopping"
-            self._kill_after(self._hooks.longest_outgoing_ns, "its outgoing work does not end")
+            self._kill_after(self._hooks.longest_outgoing_ns, "its hooks or application did not stop in time")
             self._hooks.outgoing(orderly=self._stop_asked)
 
     def _outgoing_done(self) -> None:
@@ -440,7 +440,7 @@ class NodeSupervisor:
             self._pinger.end()
             self._reports.flush()        # so that the history records the work that has just ended
             self._send(ipc.OUTGOING_DONE)
-            self._kill_after(_END_NS, "it did not end itself")
+            self._kill_after(_END_NS, "it did not exit in time")
         self._guardian.changed()
 
     # --- the end of the process
@@ -491,7 +491,7 @@ class NodeSupervisor:
                     if message["kind"] in (ipc.LOCKED, ipc.PEERS):
                         _RECEIVE[message["kind"]](self, message)
         except PeerFault as error:
-            self.log.error("last words of the node: %s", error)
+            self.log.error("the last messages of the ended node are invalid: %s", error)
 
     def _leave(self) -> None:
         """End the outgoing work, within a time limit, as the node will not be started again."""
@@ -543,7 +543,7 @@ class NodeSupervisor:
 
     def _send(self, kind: str) -> None:
         if not self._process.send({"kind": kind}):
-            self.log.error("node takes no messages any more")
+            self.log.error("a message can't be sent to the node process")
 
     def _kill_after(self, span_ns: int, why: str) -> None:
         self._timer.cancel()

@@ -195,7 +195,7 @@ class PeerNotifier:
               level: int, what: str) -> None:
         def finish(results: dict[str, str]) -> None:
             self.under_way.remove(delivery)
-            told = (f"{address} {problem or 'has got it'}" for address, problem in sorted(results.items()))
+            told = (f"{address} {problem or 'was notified'}" for address, problem in sorted(results.items()))
             self._log.log(level, "%s: %s", what, ", ".join(told) or "there is no peer")
             self._on_end()
 

@@ -36,7 +36,7 @@ def read_interpreter(script: str) -> list[str]:
                "it begins with a byte order mark, so its #! line does not count; save it without one"
                if head[:3] == b"\xef\xbb\xbf" else
                "its #! line is not the first; remove what stands before it" if b"#!" in head.lstrip()[:2] else
-               "it has no #! line; let it begin with #!/bin/sh, or what else is to run it")
+               "it has no #! line; let it begin with #!/bin/sh, or another interpreter")
         raise ValueError(why)
     first = head.split(b"\n")[0]
     if first[-1:] == b"\r":

@@ -104,7 +104,7 @@ class ServiceWatch:
         ended = ", ".join(f"{unit} is {states[unit].active}" for unit, since in self._away.items()
                           if states[unit].has_ended or now - since >= _LONG_NS)
         if ended and self._has_ended:
-            self._log.error("[Event: leader] failed after its end: %s", ended)
+            self._log.error("[Event: leader] failed: a service is no longer active: %s", ended)
             self._hooks.units_ended(ended)
         elif ended:
             self._look_after(_AGAIN_NS)

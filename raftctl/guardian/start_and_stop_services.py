@@ -121,7 +121,7 @@ def _stop(units: Sequence[str], report: Callable[[str], None], kill_at: Due) -> 
                 said = _order(kill_at, "stop", *mode, unit) or said
         if time.monotonic_ns() >= kill_at():
             said = (_order(_soon(), "stop", "--no-block", *mode, *units)
-                    or "killed, as its time to end is over")
+                    or "killed, as the deadline for stopping has passed")
             _order(_soon(), "kill", "--signal=KILL", *units)
         try:
             states = _ask_with_parts(units)

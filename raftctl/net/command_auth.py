@@ -136,7 +136,7 @@ class Challenge:
         if context is None:
             raise CommandError("bad_request", "authenticate without a challenge before it")
         if not isinstance(proof, str):
-            raise CommandError("bad_request", '"proof" is missing or no text')
+            raise CommandError("bad_request", '"proof" is missing or not a string')
         secret = find_secret(context, CLIENT, [proof], self._secrets())
         if secret is None:
             raise PeerFault("the secret differs")

@@ -139,7 +139,7 @@ def connect_unix(sock: socket.socket, path: str) -> None:
         _connect(sock, f"/proc/self/fd/{folder}/{name}")
         user = int.from_bytes(sock.getsockopt(_SOL_SOCKET, _SO_PEERCRED, 12)[4:8], sys.byteorder)
         if user not in (0, os.geteuid()) and not is_owned_by(folder, user):
-            raise PermissionError(errno.EPERM, f"the socket there belongs to user {user}, who may be anybody")
+            raise PermissionError(errno.EPERM, f"the socket there belongs to user {user}, who is not trusted")
     finally:
         os.close(folder)
 

@@ -375,13 +375,13 @@ class Connection:
             raise PeerFault("its secret is no longer in the file")
         action = request.get("action")
         if not isinstance(action, str):
-            raise CommandError("bad_request", '"action" is missing or no text')
+            raise CommandError("bad_request", '"action" is missing or not a string')
         if not isinstance(request.get("id", ""), (str, int)):
             raise CommandError("bad_request", '"id" is neither text nor a number')
         if action in ("challenge", "authenticate"):
             return self._prove_secret(request) if may_wait else None
         if not self._caller.may_change and action not in permissions.OPEN_ACTIONS:
-            raise CommandError("not_allowed", f'"{action[:40]}" is not for {self._caller.who}')
+            raise CommandError("not_allowed", f'"{action[:40]}" is not allowed for {self._caller.who}')
         if self._is_stranger:
             # The answer may take minutes, and a new connection must not evict a client that waits for it.
             self._trust()

@@ -255,7 +255,7 @@ class UnfinishedMessage:
         """Raise `PeerFault` if the connection was closed to free memory. Call it at end of stream, too."""
         if self.is_ended:
             raise PeerFault(f"unfinished messages take more than {UNFINISHED_LIMIT >> 20} MiB, "
-                            "and its began first")
+                            "so this connection is closed to free memory")
 
     def close(self) -> None:
         """Note that the connection has ended."""

@@ -125,11 +125,11 @@ def peer_listen_host(host: str, *, is_member: bool = False) -> tuple[str, str]:
     except NotYet:
         if not is_member:
             raise
-        return "*", f"the name {host} is unknown here by now, so it listens at all addresses"
+        return "*", f"the name {host} does not resolve here, so the node listens at all addresses"
     if not all(map(addresses.is_loopback, found)):
         return host, ""
     return "*", (f"{host} is {' '.join(found)} on this host (/etc/hosts), where no peer reaches it, so it "
-                 'listens at all addresses; "listen" names one alone')
+                 'listens at all addresses; set "listen" to choose one')
 
 
 def bind_new(host: str, port: int, bound: Sequence[str], *, is_guarded: bool) -> list[socket.socket]:
@@ -255,7 +255,7 @@ def remove_stale(path: str) -> None:
         except FileNotFoundError:
             return
         if not stat.S_ISSOCK(mode):
-            raise OSError(errno.EEXIST, "something that is no socket stands there; move it away")
+            raise OSError(errno.EEXIST, "the path exists and is not a socket; move it away")
         os.unlink(name, dir_fd=folder)
 
 

@@ -216,7 +216,7 @@ class Handshake:
         if code in _UNPROVEN:
             return Refused(code, _UNPROVEN[code])
         if self.theirs is None:
-            return PeerFault("refused before the handshake, without a reason that counts")
+            return PeerFault("refused before the handshake, for a reason that can't be verified")
         if self._secrets and self._signer("refusal", mac, f"{code} {message}".encode()) is None:
             return PeerFault("refused by somebody without the secret")
         return (Disowned if code in peer_refusals.DISOWNING else Refused)(code, printable(message))

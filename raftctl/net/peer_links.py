@@ -367,7 +367,7 @@ def _end_of(sock: socket.socket) -> str:
         return describe(error)
     if not data:
         return "connection closed"
-    return f"{len(data)} bytes came on a connection that only carries ours"
+    return f"{len(data)} unexpected bytes arrived on a send-only connection"
 
 
 # --- dialling: look up, connect, shake hands; each has a deadline, and a waker ends it at once

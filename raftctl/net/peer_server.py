@@ -122,7 +122,7 @@ class PeerServer:
             except OSError as error:
                 self._log_limiter.bad("", str(error), f"does not listen at {place[0]} yet: {error.strerror}")
                 continue                # the next call binds it again
-            _log.info("%s is %s by now: listens there too", self._host, place[0])
+            _log.info("%s now resolves to %s: this node listens there too", self._host, place[0])
             self.addresses += (place,)
 
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
@@ -151,7 +151,7 @@ class PeerServer:
 
     def _refuse(self, sock: socket.socket) -> None:
         count = len(self._servers.connections)
-        self._log_limiter.bad("", "cap", f"a connection is closed, {count} are open already")
+        self._log_limiter.bad("", "cap", f"a new connection was rejected, {count} are open already")
 
     def _serve(self, sock: socket.socket, place: Any) -> None:
         who = name_of(place)

@@ -160,9 +160,9 @@ class AdminHandlers:
             if error.code != "no_leader":
                 raise
             leader = self._status.shown.leader_address
-            raise CommandError("refused", "this node does not lead, so none of its hooks has begun anything"
+            raise CommandError("refused", "this node does not lead, so it has no application to restart"
                                + (f"; {leader} leads" if leader else ""),
-                               hint="its present scripts run when it leads") from error
+                               hint="its current hooks run when it becomes the leader") from error
         return {"leader": self._status.address}
 
     def fenced(self, request: _Object, timeout_s: float, caller: Caller) -> _Object:
@@ -323,16 +323,18 @@ class DrainHandlers:
         try:
             self._eligibility.drain.set(True)
         except OSError as error:
-            raise CommandError("refused", f"the data directory takes no file: {error}") from error
+            raise CommandError("refused", f"the drain can't be recorded in the data directory: "
+                               f"{error}") from error
         problem = None
         if self._status.shown.pause.is_on:
-            problem = "the cluster is paused: this counts after raftctl resume"
+            problem = "the cluster is paused: the drain takes effect after raftctl resume"
         elif self._status.shown.view.role == LEADER:
             try:
                 self._hand_over("", timeout_s)
             except CommandError as error:
                 why = error.message.partition("; nothing was changed")[0]
-                problem = (f"it leads on as caretaker, without hooks: {why}" if error.code == "refused" else
+                problem = (f"it remains the leader, as a caretaker that runs no application: {why}"
+                           if error.code == "refused" else
                            f"whether it has handed over is not known yet: {why}")
         self._eligibility.apply_drain()
         if not self._eligibility.drain.is_on:
@@ -347,7 +349,8 @@ class DrainHandlers:
         try:
             self._eligibility.drain.set(False)
         except OSError as error:
-            raise CommandError("refused", f"the file in the data directory stays: {error}") from error
+            raise CommandError("refused", f"the drain record can't be removed from the data directory: "
+                               f"{error}") from error
         self._eligibility.apply_drain()
         return {"drained": False}
 
@@ -369,7 +372,10 @@ class DrainHandlers:
 
 
 class PauseHandlers:
-    """Handles `pause` and `resume` as `AdminHandlers` does. `cluster/pause.py` carries them out."""
+    """Handles `pause` and `resume` as `AdminHandlers` does.
+
+    `cluster/pause.py` decides when they count as carried out.
+    """
 
     def __init__(self, status: Status, pending: PendingRequests) -> None:
         self._status, self._pending = status, pending
@@ -394,13 +400,13 @@ class PauseHandlers:
             leader = shown.leader_address
             why = ("there is no leader" if leader is None else
                    f"{shown.runs_at or leader} has yet to confirm it" if is_committed else
-                   f"{shown.runs_at}, which has the application, is to lead again first"
+                   f"{shown.runs_at}, which has the application, must become the leader again first"
                    if not is_on and shown.runs_at not in ("", leader) else
-                   f"{leader}, which leads, takes it up once its application has begun")
+                   f"the leader {leader} handles the request once its application has started")
             if error.code == "unknown_outcome" or is_committed:
                 raise CommandError("unknown_outcome", f"not {done} yet: {why}",
-                                   hint="it may yet come: raftctl status says whether the cluster is paused"
-                                   ) from error
+                                   hint="it may still take effect: raftctl status says whether the cluster "
+                                        "is paused") from error
             raise CommandError("timeout", f"not {done} within {timeout_s:g} s: {why}; nothing was changed",
                                hint="raftctl status says more; then try again") from error
         return {"paused": is_on, "changed": answer.revision > 0,

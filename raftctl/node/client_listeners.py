@@ -109,7 +109,7 @@ class ClientListeners:
                 sock.close()
                 return
             self._takers[path](sock)
-        _log.warning("%s was removed while this node ran, and is made anew; see who did that", path)
+        _log.warning("%s was removed while this node ran, and was recreated; find out what removed it", path)
 
     def _try_to_serve(self, key: str, obstacle: type[UsageError]) -> None:
         """Bind and serve the port of `key`; log an error of type `obstacle`, and show it in the status."""

@@ -348,7 +348,7 @@ def _text(request: dict[str, Any], name: str) -> bytes:
     try:
         return request.get(name, "").encode("utf-8")
     except (AttributeError, UnicodeError):
-        raise CommandError("bad_request", f'"{name}" is no text') from None
+        raise CommandError("bad_request", f'"{name}" is not a valid string') from None
 
 
 def _revision(request: _Object) -> int | None:
@@ -364,7 +364,7 @@ def _revision(request: _Object) -> int | None:
 def _key(request: _Object) -> bytes:
     text = request.get("key")
     if not isinstance(text, str):
-        raise CommandError("bad_request", '"key" is missing or no text')
+        raise CommandError("bad_request", '"key" is missing or not a string')
     return text.encode("utf-8", "surrogatepass")
 
 
@@ -372,7 +372,7 @@ def _value(request: _Object) -> bytes:
     text, encoding = request.get("value"), request.get("encoding")
     if not isinstance(text, str):
         raise CommandError("bad_request",
-                           '"value" is missing or no text; other bytes go with "encoding": "base64"')
+                           '"value" is missing or not a string; binary data needs "encoding": "base64"')
     if encoding not in (None, "base64"):
         raise CommandError("bad_request",
                            f'"encoding" {encoding!r} is unknown; leave it out or send "base64"')

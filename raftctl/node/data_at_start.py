@@ -40,7 +40,7 @@ def open_data(directory: Directory, files: Files = SYSTEM) -> Data:
                           must_exist=bool(identity.cluster_id), snapshots=snapshots)
     if found.cut_bytes:
         _log.warning("%s: cut a torn tail of %d bytes: a write that was under way when this host or node "
-                     "died and that nobody was told of", wal.path, found.cut_bytes)
+                     "died and was never acknowledged", wal.path, found.cut_bytes)
     if found.entries and not identity.cluster_id:
         # The last process died after writing entry 1 and before writing the cluster id. No snapshot is taken
         # before the id is written, so the log still begins with entry 1.

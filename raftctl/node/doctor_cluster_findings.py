@@ -239,7 +239,7 @@ def _clocks(own: str, reports: Mapping[str, Row]) -> list[Finding]:
     if own not in known or len(known) < 2:
         return []
     ahead = {name: clock - known[own] for name, clock in known.items()}
-    return [Finding("clocks", WARNING, f"that of {name} is {render_age(int(abs(span_s) * 1000))} "
+    return [Finding("clocks", WARNING, f"the clock of {name} is {render_age(int(abs(span_s) * 1000))} "
                     f"{'ahead of' if span_s > 0 else 'behind'} that of {own}: so are its times in status, "
                     "history and log", "on both: timedatectl")
             for name, span_s in ahead.items() if abs(span_s) >= CLOCKS_S] or [
@@ -249,7 +249,7 @@ def _clocks(own: str, reports: Mapping[str, Row]) -> list[Finding]:
 # --- versions and files
 
 def _versions(reports: Mapping[str, Row]) -> list[Finding]:
-    found = [Finding("versions", WARNING, f"{name} runs {report['version']}, but its file is "
+    found = [Finding("versions", WARNING, f"{name} runs {report['version']}, but the installed program is "
                      f"{report['program']}", f"on {name}: raftctl svcrestart")
              for name, report in reports.items() if report["program"] not in (None, report["version"])]
     running = {name: report["version"] for name, report in reports.items()}
@@ -272,8 +272,8 @@ def _files(rows: Sequence[Row], reports: Mapping[str, Row]) -> list[Finding]:
             # the rolling restart.
             hint = ("raftctl help secret: all hosts are restarted at once" if _SECRETS in report["waiting"]
                     else f"on {name}: raftctl {command}")
-            found.append(Finding("files", WARNING, f"{name}: {keys} changed in its file, and it runs as "
-                                 "before", hint))
+            found.append(Finding("files", WARNING, f"{name}: {keys} changed in its configuration file, but "
+                                 "the node still runs with the old settings", hint))
         elif report["isFileNewer"]:
             found.append(Finding("files", WARNING, f"{name}: its file, or its secret, was changed after "
                                  "raftctl read it", f"on {name}: systemctl reload raftctl"))

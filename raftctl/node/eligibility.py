@@ -1,8 +1,8 @@
 """Whether a node may lead: not while an operator has drained it, nor while its host's check fails.
 
-A node that may not lead votes and stores, campaigns later than the others, and is never LEADER. If it is
-elected all the same, because no other node could be, it is a caretaker. The drain is a file in the data
-directory, so it survives restarts.
+A node that may not lead votes and stores, campaigns later than the others, and as a rule is not LEADER
+(`_judge` in cluster/leader_and_application.py has the exceptions). If it is elected all the same, because no
+other node could be, it is a caretaker. The drain is a file in the data directory, so it survives restarts.
 """
 
 from __future__ import annotations

@@ -158,7 +158,7 @@ def end_groups(board: LeaseBoard, spared: Sequence[Group] = ()) -> None:
     board.name_groups([*work, *begun][:board.limit - len(others) - 1], others)
     for group in (*work, *others):
         if group not in spared and process_groups.is_led(group) and process_groups.end(group):
-            _log.warning("process group %d was the guardian's and is ended", group.number)
+            _log.warning("process group %d, left behind by the guardian, is being terminated", group.number)
 
 
 def _lives(group: Group) -> bool:

@@ -105,7 +105,7 @@ def read_head(sock: socket.socket, deadline_s: float) -> bytes:
         head += data
         if not head[:1].isalpha():
             # TLS, a raftctl peer or a port scan gets no reply.
-            raise PeerFault("what it sends is no HTTP")
+            raise PeerFault("the request is not valid HTTP")
     return head
 
 

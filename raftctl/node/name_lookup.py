@@ -97,10 +97,10 @@ class PeerAddresses:
                 self._places.pop(address, None)         # the name is unknown: the link must report that
             if known is None:
                 self._log_limiter.bad(address, str(error), f"{address} can't be looked up ({error}): the "
-                                                           "guardian can't release to it")
+                                                           "guardian can't notify it if this node dies")
             return known
         self._places[address] = [(item[0], item[4]) for item in found]
-        self._log_limiter.good(address, f"{address} is looked up again")
+        self._log_limiter.good(address, f"{address} can be looked up again")
         return {"address": address, "ip": sorted({item[4][0] for item in found}), "port": port}
 
     def _keep(self, endpoints: list[dict[str, Any]]) -> None:
@@ -108,8 +108,8 @@ class PeerAddresses:
             if read_peers(self._data_dir) != endpoints:
                 write_peers(self._data_dir, endpoints)
         except (OSError, RaftctlError) as error:
-            self._log_limiter.bad("", str(error), f"{self._data_dir}/peers is not written ({error}): after a "
-                                                  "death of the guardian nobody is told")
+            self._log_limiter.bad("", str(error), f"{self._data_dir}/peers can't be written ({error}): if "
+                                                  "the guardian dies, peers may not be notified")
 
 
 def _read_known(data_dir: str) -> dict[str, dict[str, Any]]:

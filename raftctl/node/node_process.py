@@ -186,7 +186,7 @@ class RunningNode:
         self._config, self._logs, self._after_stop = config, logs, after_stop
         self._board = LeaseBoard.attach(board_fd)
         self._guardian = GuardianLink(guardian_fd, self._take, lambda: _die(
-            logs, errors.RaftctlError("the guardian has not read for long: this node ends")))
+            logs, errors.RaftctlError("the guardian has stopped reading messages: this node ends")))
         self._tell = self._guardian.tell
         self._inbox = Inbox()
         self._contacts, self._log_limiter = Contacts(), LogLimiter(_log)
@@ -283,8 +283,8 @@ class RunningNode:
         try:
             write_origin(config.data_dir, Origin(config.path, str(config.address)))
         except (OSError, errors.DiskFault) as error:
-            _log.warning("%s takes no file, so a start with another port will not find it: %s",
-                         config.data_dir, error)
+            _log.warning("the node's address can't be recorded in %s, so a start with another port will not "
+                         "find that data directory: %s", config.data_dir, error)
 
     def _synced(self, number: int, has_room: bool, since: Instant) -> None:
         self._status.counters.see_sync(since, clock.now())
@@ -386,7 +386,7 @@ class RunningNode:
         """Bind the address for peers; return False, and report why, if it is not available yet."""
         # A resolver may take minutes to time out.
         slow = threading.Timer(SLOW_LOOK_UP_S, lambda: self._show_waiting(
-            f"the name {self._config.listen_host} is looked up"))
+            f"the name {self._config.listen_host} is still being looked up"))
         slow.start()
         problem = ""
         try:
@@ -462,7 +462,8 @@ class RunningNode:
         try:
             write_join_target(self._directory.path, admission.target)
         except OSError as error:
-            _log.error("stays in its own cluster: the data directory takes no file: %s", error)
+            _log.error("stays in its own cluster: the join can't be recorded in the data directory: %s",
+                       error)
 
     def _on_node_thread(self, function: Any, timeout_s: float = BUSY_S) -> Any:
         call = Call(function)
@@ -497,7 +498,7 @@ class RunningNode:
         try:
             descriptor = None if log_file == self._config.log_file else open_target(log_file)
         except errors.UsageError as error:
-            _log.error("%s; this node's log goes on as it was", error)
+            _log.error("%s; this node keeps logging to the previous destination", error)
             log_file, descriptor = self._config.log_file, None
         self._logs.switch(log_file, descriptor, log_level)
         # A node runs no hooks; it keeps their events only to report them.

@@ -263,7 +263,8 @@ class HangLog:
                        "neither leads nor campaigns; see the kernel log (dmesg)", place,
                        now.since(since) / 1e9)
         elif not is_hung and self._since is not None:
-            _log.warning("%s: the disk goes on, a write took %.1f s", place, now.since(self._since) / 1e9)
+            _log.warning("%s: the disk responds again, a write took %.1f s", place,
+                         now.since(self._since) / 1e9)
             self._since = None
 
 

@@ -103,7 +103,7 @@ class Snapshotter:
         self._post(Taken(mark))
 
     def _give_up(self, fault: Exception) -> None:
-        _log.warning("no snapshot, the log grows on: %s", fault)
+        _log.warning("the snapshot failed, so the log keeps growing: %s", fault)
         self._post(Taken(None))
 
     def _compute(self, index: int, image: Image) -> Generator[None, None, None]:

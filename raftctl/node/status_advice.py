@@ -33,13 +33,13 @@ from raftctl.store.takeover_record import Pause
 
 Row = dict[str, Any]
 
-OTHER_INSTANCE = "another data directory is there than the member's"
+OTHER_INSTANCE = "the node there has a different data directory than the member had"
 FULL = "its disk is full, it takes no new writes"
 OTHER_CLUSTER = "belongs to cluster"
 # The "problem" of a member that is being dialled for the first time, so its state is not known yet.
 NOT_TRIED = "not reached yet"
 HANGS = "its disk hangs"
-# Describes a node that is LEADER, and whose `leader` hook has not succeeded yet.
+# Describes a node that is LEADER, and still waits for its virtual addresses or for its `leader` hook.
 YET_TO_BEGIN = "its application has yet to begin"
 # The placeholder in a suggested command if no member's address is known.
 NO_MEMBER = "ADDRESS"
@@ -67,7 +67,7 @@ _ADVICE: tuple[tuple[str, str], ...] = (
     (IS_ELSEWHERE, IS_ELSEWHERE_MEND),
     (LEAPT, LEAPT_MEND),
     ("one data directory is a copy", "move the copy away and start that node: it joins again, empty"),
-    (OTHER_INSTANCE, "wait: the leader admits it in place of the member when that was silent for "
+    (OTHER_INSTANCE, "wait: the leader admits it as a replacement once the old member has been silent for "
                      f"{REPLACED_AFTER_ELECTIONS} × election max; where the other voters are no majority, as "
                      "in a cluster of two, put its data back, or if that is lost: raftctl help majority"),
 )  # fmt: skip
@@ -80,11 +80,11 @@ _MAY_BE_DEAD = ("silent for", _REFUSED, "timed out", "no route to host", "unknow
 _ADVICE_OUTSIDE = {
     "removed from its cluster": "its data stays; to make it a member again: raftctl join "
                                 f"{NO_MEMBER} --discard-data; else stop it",
-    LOG_TO_COME: "wait if it joins just now; else it was removed before it got anything: "
+    LOG_TO_COME: "wait if it is joining; else it was removed before it received any data: "
                  f"raftctl join {NO_MEMBER}",
-    "leads to two clusters": "where they were made of one, end one of them: raftctl help two; else take the "
-                             'hosts of one out of "clusterNodes", and restart this node',
-    " admit": "wait: it asks twice a second, and comes in place of a member at its address once that was "
+    "leads to two clusters": "if one cluster was split in two, shut one down: raftctl help two; else take "
+                             'the hosts of one out of "clusterNodes", and restart this node',
+    " admit": "wait: it asks twice a second, and replaces an old member at its address once that has been "
               f"silent for {REPLACED_AFTER_ELECTIONS} × election max; if it lasts, run raftctl status on a "
               "member",
 }
@@ -93,7 +93,7 @@ _ADVICE_OUTSIDE = {
 HOOK_FAILURES = {
     "leader": ("this host gives leadership away, and tries again where no other can lead",
                "reload", "mend it, then: %s"),
-    "follower": ("what it was to end may still run here, beside that of the next leader",
+    "follower": ("the application may still run here, at the same time as on the next leader",
                  "restart", "mend it, then: %s, which runs it again; or look for what still runs, and end "
                  "that by hand"),
 }
@@ -174,7 +174,8 @@ def _no_votes(rows: list[Row], counted: str) -> Problem:
     for row in rows:
         by = [one["name"] for one in rows if one["report"] and one["report"]["leader"] == row["address"]]
         if by:
-            return Problem(f"{row['name']} leads, says {' and '.join(by)}, but this node does not hear it",
+            return Problem(f"{row['name']} leads according to {' and '.join(by)}, but this node does not "
+                           "hear it",
                            f"look at the network between here and {parse(row['address']).host}")
     return Problem(f"{counted}, but they give this node no votes: they hear a leader that it does not, or "
                    "have a newer log", "run raftctl status on one of them", critical=True)
@@ -198,12 +199,12 @@ def without_application(rows: list[Row]) -> list[Problem]:
         if hooked:
             problems.append(Problem(
                 f"no application {'runs' if leads else 'would run'} on {name}, which "
-                f"{'leads' if leads else 'may lead'}: its file has neither a leader hook nor services, as "
-                f"{_have(hooked)}",
+                f"{'leads' if leads else 'may lead'}: its configuration file lacks the leader hook or "
+                f"services that {_have(hooked)}",
                 f"write them into the file on {name}, then there: systemctl reload raftctl", leads))
         elif leads and waiting:
             problems.append(Problem(
-                f"no application runs: {name} leads and has no raftctl lead, as {_have(waiting)}",
+                f"no application runs: {name} leads but lacks the raftctl lead command that {_have(waiting)}",
                 f"start the service of the application on {name}, or: raftctl transfer {waiting[0]}",
                 critical=True))
     return problems
@@ -216,8 +217,8 @@ def _have(names: Sequence[str]) -> str:
 def _without_successor(voters: list[Row]) -> list[Problem]:
     """Return a problem if no voter could take over from the leader.
 
-    If the leader is not fit either, it is a caretaker, and no application runs. If all other voters are
-    witnesses, which never lead, the cluster is as its users wanted it, and there is no problem.
+    If the leader is not fit either, it is a caretaker, and no application runs. If the leader is fit and
+    all other voters are witnesses, which never lead, the cluster is as its users wanted it: no problem.
     """
     fit = [row for row in voters
            if not row["unfit"] and (row["isLeader"] or row["problem"] in (None, NOT_TRIED))]
@@ -235,7 +236,7 @@ def _without_successor(voters: list[Row]) -> list[Problem]:
 # Why a host is not fit to lead → what to do; the first that fits. `%s`: its name.
 _FITNESS_ADVICE = {
     "drained": "raftctl undrain %s",
-    "unhealthy": "mend what the problem of %s is",
+    "unhealthy": "fix the problem that makes %s unhealthy",
     "drained or unhealthy": "raftctl undrain %s, if it was drained; else see raftctl status there",
 }
 
@@ -319,7 +320,7 @@ def judge_refused(rows: list[Row], by: tuple[str, ...], service: str) -> Diagnos
     """Return the state of a cluster for a node that the nodes at the addresses `by` refuse (P7.3)."""
     those, remember = " and ".join(by), "remember" if len(by) > 1 else "remembers"
     return judge(rows, None)._replace(problems=(Problem(
-        f"{those} {remember} more than this node has: its {WENT_BACK}, so it neither votes nor leads",
+        f"{those} {remember} a later state of this node: its {WENT_BACK}, so it neither votes nor leads",
         f"if a copy of it runs, stop the copy; else stop this node; {REJOIN}; where {those} is gone for "
         f"good: systemctl restart {service}"),))
 
@@ -334,8 +335,8 @@ def judge_moving(why: str) -> Diagnosis:
 def moved(known: str, written: str) -> Problem:
     """Return the problem of a node whose new address its cluster has not recorded yet."""
     return Problem(f"the cluster knows this node as {known}, its file says {written}",
-                   "wait: a leader that reaches it there records that; if there is none, write the present "
-                   'addresses of all nodes as "clusterNodes" into each file, and restart the nodes')
+                   "wait: a leader records the new address once it reaches it; with no leader, write the "
+                   'present addresses of all nodes as "clusterNodes" into each file, and restart the nodes')
 
 
 def judge_outside(waiting_for: str, waiting: list[tuple[str, str]], is_configured: bool,
@@ -348,11 +349,11 @@ def judge_outside(waiting_for: str, waiting: list[tuple[str, str]], is_configure
     """
     if is_configured:
         return Diagnosis((Problem("the configuration that this node has does not name its data directory",
-                                  f"wait if it joins just now; else it was replaced: stop it; {REJOIN}"),))
+                                  f"wait if it is joining; else it was replaced: stop it; {REJOIN}"),))
     hints = [advise(parse(address), problem) for address, problem in waiting if problem in waiting_for]
     known = [hint.replace(NO_MEMBER, member) for sign, hint in _ADVICE_OUTSIDE.items() if sign in waiting_for]
     if not known and any(sign in problem for _, problem in waiting for sign in _MAY_BE_DEAD):
-        known = ["where one will not come: raftctl bootstrap, on one of the others"]
+        known = ["if a listed host will never start: raftctl bootstrap, on one of the others"]
     found = [Problem(waiting_for, "; ".join(dict.fromkeys([*hints, *known])))] if waiting_for else []
     found += [Problem(f"{address}: {problem}", advise(parse(address), problem))
               for address, problem in waiting if problem not in waiting_for]
@@ -405,7 +406,8 @@ def drifted(drift: Drift, rows: list[Row], own: str) -> Problem:
 
     text = f"{named(drift.others)} held another store than {named((own,))}, as of entry {drift.index}"
     if drift.agreeing:
-        return Problem(f"{text}, with which a majority agrees", f"it ended by itself; there, {REJOIN}")
+        return Problem(f"{text}, with which a majority agrees",
+                       f"the node that differs has stopped itself; there, {REJOIN}")
     ours, theirs = named((own,)), named(drift.others[:1])
     address = next(parse(row["address"]).short for row in rows if row["instance"] == own)
     return Problem(f"{text}, and no majority agrees, so both go on",
@@ -452,8 +454,8 @@ def refused_file(node: NodeConfig) -> Problem:
     """Return the problem of a configuration that can't be used. The reason is left out, as it may quote a
     secret.
     """
-    return Problem(f"{node.name}: {node.path} was not reloaded, as it can't be used: all goes on as it was, "
-                   "but this node would not start again",
+    return Problem(f"{node.name}: {node.path} was not reloaded, as it can't be used: the old configuration "
+                   "stays in effect, but this node would not start again",
                    "raftctl check-config says why; mend it, then: "
                    + daemon_command("reload", node.service_name))
 
@@ -524,15 +526,16 @@ def unfit_host(name: str, checked: Checked, with_output: bool, *, leads: bool) -
     if checked.state != FAILING:
         return []
     why = checked.full_cause if with_output else checked.cause
-    does = "leads on, as no other host is fit" if leads and checked.yields else "does not lead"
+    does = "remains the leader, as no other host is fit" if leads and checked.yields else "does not lead"
     return [Problem(f"{name} {does}: {why}",
-                    "" if checked.passed else "raftctl hook test check shows a run of it")]
+                    "" if checked.passed else "run the check and see its output: raftctl hook test check")]
 
 
 def unfinished_takeover(node: NodeConfig, span_s: float) -> Problem:
     """Return the problem of `node`, LEADER for `span_s`, whose `leader` hook has yet to succeed."""
     return Problem(f"{node.name}: has been LEADER for {span_s:.0f} s, and {YET_TO_BEGIN}",
-                   "wait, or look into its log; at its time limit it is ended, and another host tries")
+                   "wait, or look into its log; the start is aborted at its time limit, and another host "
+                   "tries")
 
 
 def advise(address: Address, problem: str, *, is_up: bool = False) -> str:
@@ -543,7 +546,7 @@ def advise(address: Address, problem: str, *, is_up: bool = False) -> str:
     if is_up and any(sign in problem for sign in _MAY_BE_DEAD):
         way = f"let port {address.port} through the firewalls between here and {address.host}"
         return way if packed(address.host) else (
-            f"{way}, and look where its name leads here: getent hosts {address.host}")
+            f"{way}, and check what its name resolves to here: getent hosts {address.host}")
     words = next((words for sign, words in _ADVICE if sign in problem),
                  "look into the log of %(host)s and of this node")
     return words % {"host": address.host, "port": address.port}

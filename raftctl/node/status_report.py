@@ -200,7 +200,7 @@ class Status:
         return ", and ".join(filter(None, reasons))
 
     def _check(self, with_output: bool) -> dict[str, Any] | None:
-        """Return the results of the health check, None if no check is configured."""
+        """Return the results of the health check; None if there is no check and the host is not `Stuck`."""
         checked = self._eligibility.checked
         if not self._eligibility.has_check:
             return None

@@ -84,7 +84,7 @@ class Waiting:
         rows = self._status.cluster({}, timeout_s)["members"]
         row = find_member(rows, wanted)
         if row is None:
-            return f"no member is {wanted}"
+            return f"{wanted} is not a member"
         if row["problem"]:
             return f"{row['address']}: {row['problem']}"
         return "" if row["role"] == "voter" else f"{row['address']} is a {row['role']}"

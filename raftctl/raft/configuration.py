@@ -20,9 +20,9 @@ depends on a commit index that restarts forget.
 A removed node is told so, and stops campaigning (dissertation §4.2.3; pitfall 3.10). It gets no more entries,
 so its log never shows the removal: it times out and asks for votes. A member answers with a committed
 configuration without that node, and a committed position at which this configuration holds. The node compares
-that position with its own by term and index. A lagging member that lacks the entry which added the node sends
-an earlier position, and is ignored. The notice is stored on disk; only an entry that names the node again
-clears it.
+that position, by term and index, with that of its own newest configuration entry (or of its log's base, if
+that is later). A lagging member that lacks the entry which added the node sends an earlier position, and is
+ignored. The notice is stored on disk; only an entry that names the node again clears it.
 """
 
 from __future__ import annotations
@@ -154,9 +154,9 @@ def check(body: bytes) -> None:
     if not found.voters:
         raise Malformed("configuration without a voter")
     if not all(map(is_id, (found.cluster_id, *[member.instance for member in found.members]))):
-        raise Malformed("configuration with an id that is none")
+        raise Malformed("configuration with an invalid id")
     if not all(is_canonical(member.address) for member in found.members):
-        raise Malformed("configuration with an address that is none")
+        raise Malformed("configuration with an invalid address")
 
 
 def why_no_change(state: State, wanted: Configuration) -> str:

@@ -147,17 +147,17 @@ def check(state: State, now: Instant) -> str:
     late_ns = at_disk.hangs_at.left_within(now)
     if late_ns > state.timing.heartbeat and not at_disk.was_late:
         # This process was suspended, so the write's completion may be waiting unread: process it first.
-        state.decide(f"look at the disk {late_ns // MS} ms late", "waits one more heartbeat")
+        state.decide(f"disk check {late_ns // MS} ms late", "waits one more heartbeat")
         state.at_disk = at_disk._replace(hangs_at=now.plus(state.timing.heartbeat), was_late=True)
         return ""
     state.hang_watch = state.hang_watch._replace(is_hung=True)
-    return f"its disk hangs, a write has been there for {now.since(at_disk.since) // MS} ms"
+    return f"its disk hangs, a write has been pending for {now.since(at_disk.since) // MS} ms"
 
 
 def hang_ended(state: State, now: Instant) -> None:
     """Let this node campaign again, as the write that hung is durable."""
     state.hang_watch = state.hang_watch.end(now)
-    state.decide(f"its disk goes on, after {now.since(state.at_disk.since) // MS} ms",  # type: ignore
+    state.decide(f"its disk responds again after {now.since(state.at_disk.since) // MS} ms",  # type: ignore
                  "may campaign")
     election_timeout.draw(state, now)
     if state.voters == (state.own,):

@@ -67,7 +67,7 @@ class Progress:
         self.acked_round = self.asked_round = self.answer_ns = 0
         self.asked_at = self.taken_at = LONG_AGO
         self.last_ack: Instant | None = None
-        self.room = PLENTY               # free bytes on the peer's disk, by its last acknowledgement
+        self.room = PLENTY               # `AppendReply.room` of the peer's last acknowledgement
         self.sending: Sending | None = None
         self.restart()
 

@@ -50,7 +50,7 @@ class Log:
         return self._entries[index - self.base.index - 1]
 
     def holds(self, position: Position) -> bool:
-        """Is there an entry with this this index and term? (Log Matching: then all before it agree too.)
+        """Is there an entry with both this index and term? (Log Matching: then all before it agree too.)
 
         Yes for all positions below the base: a leader's log has the same committed entries.
         """

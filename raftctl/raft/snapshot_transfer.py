@@ -6,8 +6,8 @@ entries between the two also let a peer that is slightly behind catch up without
 A peer that needs entries from before the log gets the newest snapshot, one acknowledged chunk at a time;
 after a lost connection the transfer resumes at the offset that the peer reports. Until the peer has the
 snapshot, the log after it is kept, and no third snapshot displaces it: otherwise a slow peer would always
-need yet another one. This has a limit (`give_up_slow`): if the log grows by twice the snapshot's size during
-the transfer, the peer can't catch up anyway.
+need yet another one. This has a limit (`give_up_slow`, `HELD_BYTES`), because a peer can't catch up anyway if
+twice the snapshot's size is written while it receives the snapshot.
 
 The peer acknowledges only durable bytes (P3). From receiving the last chunk until that chunk is durable, the
 peer is *installing*: it follows and vows, but accepts no entries and does not campaign. A change of leader

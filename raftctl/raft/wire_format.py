@@ -155,7 +155,7 @@ def _decode_instance(data: bytes, offset: int) -> tuple[Instance, int]:
         raise Malformed(f"instance id cut short at byte {offset}")
     instance = data[offset + 1:end].decode("ascii", "replace")
     if instance and not is_id(instance):
-        raise Malformed(f"instance id at byte {offset} is none")
+        raise Malformed(f"instance id at byte {offset} is invalid")
     return instance, end
 
 
@@ -285,7 +285,7 @@ def _take_release(data: bytes, offset: int) -> Release:
     instance, offset = _decode_instance(data, offset + _PROOF.size)
     successor, offset = _decode_instance(data, offset)
     if offset != len(data) or not instance:
-        raise Malformed(f"Release of nobody, or with {len(data) - offset} bytes too many")
+        raise Malformed(f"Release without an instance id, or with {len(data) - offset} bytes too many")
     return Release(instance, incarnation, term, successor)
 
 

@@ -1490,7 +1490,7 @@ MUTANTS = (
     Mutant("lead_keeps_the_next_command_for_a_former_pause", "cli/lead.py",
            "self._is_running, self._is_kept = True, False", "self._is_running = True", ("unit cli_lead",)),
     Mutant("lead_keeps_a_command_that_the_guardian_does_not_know", "cli/lead.py",
-           "        self._lose_command(\"the daemon knows of no CMD\")\n", "", ("unit cli_lead",)),
+           "        self._lose_command(\"the daemon does not track CMD\")\n", "", ("unit cli_lead",)),
     Mutant("lead_takes_the_end_after_a_pause_for_that_of_the_command_itself", "cli/lead.py",
            "        has_ended = self._command is not None and self._command.has_ended()\n",
            "        has_ended = self._command is not None and self._command.has_ended()\n"

@@ -154,7 +154,7 @@ def test_a_node_whose_sockets_were_removed_can_be_asked_again_soon(tmp_path):
             assert host.raftctl("state", "--is", "leader").returncode == 0
             wait_for(lambda: os.path.exists(sockets[1]), "the socket for lead commands is back")
             assert host.raftctl("lead", "--", "echo", "it leads").stdout == b"it leads\n"
-        host.logs("was removed while this node ran, and is made anew", 4)
+        host.logs("was removed while this node ran, and was recreated", 4)
         assert host.stop() == 0
         assert not any(map(os.path.exists, sockets))
 

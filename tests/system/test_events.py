@@ -141,7 +141,7 @@ def test_p5_leader_and_follower_run_while_a_hook_of_the_second_queue_hangs(guard
     assert world.wait() == 0
     log = world.log()
     assert "[Event: state] failed: signal 15 (SIGTERM), the node has ended" in log
-    assert log.count("[Event: state] left out: the node ends") == 2
+    assert log.count("[Event: state] dropped: the node is shutting down") == 2
     assert log.index("node ended, status 0") < log.index("[Event: state] failed")
 
 
@@ -168,7 +168,7 @@ def test_p5_events_that_wait_run_in_order_and_the_last_of_each_runs_at_the_end(g
     node.finish()
     assert world.wait() == 0
     log = world.log()
-    assert log.count("] left out: 32 others wait for hooks to end") + len(ran) == 100 * 3
+    assert log.count("] dropped: the queue is full, 32 events are waiting") + len(ran) == 100 * 3
 
 
 def test_p5_a_second_signal_waits_for_no_event(guarded):  # noqa: F811
@@ -182,7 +182,7 @@ def test_p5_a_second_signal_waits_for_no_event(guarded):  # noqa: F811
     hanging.until_closed()
     node.finish()
     assert world.wait() == 0
-    assert "[Event: state] failed: signal 9 (SIGKILL), killed in a hurry" in world.log()
+    assert "[Event: state] failed: signal 9 (SIGKILL), killed after a second stop signal" in world.log()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root refuses scripts")
@@ -236,7 +236,7 @@ def test_p6_nothing_that_a_killed_guardian_ran_lives_on(tmp_path):
         assert not groups_left(pids)
         log = host.log_text()
         for pid in pids:
-            assert f"process group {pid} was the guardian's and is ended" in log, log
+            assert f"process group {pid}, left behind by the guardian, is being terminated" in log, log
         # It waited for the leader's group, not for the one that is killed after the grace.
         assert (tmp_path / "outgoing").read_text() == "\n" and waited_s < 20
 

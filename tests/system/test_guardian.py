@@ -459,7 +459,7 @@ def test_a_second_signal_kills_the_hook_that_runs_and_leaves_out_stop(guarded):
     outgoing.until_closed()
     node.finish()
     assert world.wait() == 0
-    assert "[Event: follower] failed: signal 9 (SIGKILL), killed in a hurry" in world.log()
+    assert "[Event: follower] failed: signal 9 (SIGKILL), killed after a second stop signal" in world.log()
     assert "[Event: stop]" not in world.log()
 
 
@@ -590,7 +590,7 @@ def test_each_node_has_its_own_log_and_the_guardian_another(guarded):
     assert "[Event: follower]" in (world.folder / "rotated").read_text()
     assert "[Event: leader]" in world.log(8001)
     assert "[Event:" not in world.log(8002) + world.guardian_log()
-    assert "[guardian] INFO SIGTERM: stops" in world.guardian_log()
+    assert "[guardian] INFO SIGTERM: stopping all nodes" in world.guardian_log()
     assert (world.folder / "stderr").read_bytes() == b""
 
 

@@ -53,10 +53,10 @@ def test_p6_a_leadership_ends_with_the_scripts_with_which_it_began(tmp_path):
         host = cluster.hosts[0]
         has_run("first leader")
         said = reload(host, events=events("second"))
-        assert f"ends as it began, with {tmp_path}/first as its follower hook" in said
+        assert f"leadership still ends with {tmp_path}/first as its follower hook" in said
         host.kill_node()
         has_run("first follower", "second leader")
-        assert "ends as it began" in reload(host, events=events("third"))
+        assert "leadership still ends with" in reload(host, events=events("third"))
         host.kill()
         host.start()
         has_run("second follower", "third leader")

@@ -114,7 +114,7 @@ def a_leader_whose_disk_hangs_gives_leadership_away_once_and_stays_without(appli
     time.sleep(QUIET_S)
     assert second.state() == "LEADER" and second.request("state")["term"] == led, "leadership flaps"
     assert first.state() == "FOLLOWER"
-    first.logs("the disk goes on, a write took")
+    first.logs("the disk responds again, a write took")
     for host in applications.cluster.hosts:
         check(host, acknowledged)
     applications.check(2)

@@ -59,7 +59,7 @@ def test_status_and_history_show_the_lead_commands(tmp_path):
 
         third = world.runs_at_leader()
         os.kill(world.pid(third), signal.SIGKILL)
-        wait_for(lambda: "its own end; signal 9 (SIGKILL)" in str(ends(third)), "its end")
+        wait_for(lambda: "ended by itself; signal 9 (SIGKILL)" in str(ends(third)), "its end")
         wait_for(lambda: commands(third) == [], "it is gone")
 
 

@@ -38,7 +38,7 @@ def test_what_was_written_just_before_all_lost_power_is_never_said_to_be_absent(
         if got.returncode:
             assert (got.returncode, got.stdout) == (4, b"") and b"this key was written last" in got.stderr
             keys = raftctl("-c", survivor.config, "keys", "--stale")
-            assert keys.returncode == 0 and b"before there is a leader: k\n" in keys.stderr
+            assert keys.returncode == 0 and b"until there is a leader: k\n" in keys.stderr
         else:
             assert got.stdout == b"v"
         assert raftctl("-c", survivor.config, "get", "--stale", "none").returncode == 1

@@ -275,7 +275,7 @@ def is_switched_off_by_hand(world, first, frozen):
     assert found.returncode == 0, found
     world.runs(but=first)
     found = follower.raftctl("fence", "confirm", first.address, "--yes")
-    assert found.returncode == 1 and b"no leader waits for the work of" in found.stderr
+    assert found.returncode == 1 and b"no leader waits for the application of" in found.stderr
 
 
 def is_switched_off(world, first, frozen):

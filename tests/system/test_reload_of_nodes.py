@@ -66,7 +66,7 @@ def test_a_new_leader_script_runs_for_what_holds_and_the_node_goes_on(own, tmp_p
     script.write_text(f"#!/bin/sh\necho $RAFTCTL_EVENT $RAFTCTL_TERM >> {marker}\n")
     script.chmod(0o700)
     said = reload(own, events={"stop": str(script), "leader": str(script)})
-    assert "reloaded, with other events" in said
+    assert "reloaded, changed: events" in said
     assert (own.node_pid, own.request("state")["term"]) == (pid, term)
     # It leads already, and no script has run for that (P5).
     wait_for(lambda: marker.exists() and marker.read_text() == f"leader {term}\n", "the script of the leader")
@@ -188,7 +188,7 @@ def test_p8_a_secret_is_replaced_on_all_hosts_under_writes_without_a_restart(tmp
             for lines in (("a", "b"), ("b", "a"), ("b",)):
                 for one in cluster.hosts:
                     write_secrets(one, *lines)
-                    assert "reloaded, with other secretFile" in hang_up(one)
+                    assert "reloaded, changed: secretFile" in hang_up(one)
         finally:
             over.set()
             writer.join()
@@ -228,7 +228,7 @@ def test_a_check_comes_changes_and_goes_while_the_node_leads(host, tmp_path):
     script = tmp_path / "web.sh"
     script.write_text("#!/bin/sh\necho at work\nexit 3\n")
     script.chmod(0o700)
-    assert "reloaded, with other check" in reload(host, check={"run": str(script), "interval": "100 ms",
+    assert "reloaded, changed: check" in reload(host, check={"run": str(script), "interval": "100 ms",
                                                                "fall": 100})
     wait_for(lambda: check() and check()["inARow"] >= 2, "two runs")
     # What held goes on to hold: three failures of a hundred.

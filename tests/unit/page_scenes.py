@@ -76,8 +76,8 @@ SCENES = {
         [(f"h{number % 3 + 1}", 12 - number / 10, None if number == 119 else 11.9 - number / 10,
           "lease over: h1:8089 silent for 304 ms, h2:8089 silent for 512 ms") for number in range(120)]),
     "outside": seen([], [], [("waiting for h2:8089 and h3:8089, to found a cluster with them",
-                              "start raftctl on h2: nothing listens at its port 8089; where one will not "
-                              "come: raftctl bootstrap, on one of the others")]),
+                              "start raftctl on h2: nothing listens at its port 8089; if a listed host "
+                              "will never start: raftctl bootstrap, on one of the others")]),
     "takeover": seen([row("h1", True, report=_TAKING), row("h2", problem="silent for 2.1 s"), row("h3")],
                      [("h2", 30, 0.0005, ""), ("h1", 0.0004, None, "h2:8089 silent for 604 ms")],
                      [("h2: silent for 2.1 s", "look whether the node at h2:8089 hangs")]),

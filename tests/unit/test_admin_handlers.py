@@ -178,7 +178,8 @@ def test_drain_holds_also_where_nobody_takes_over(tmp_path):
     node = Node(tmp_path, transfer=Answer("refused", 0, refused))
     assert node.ask("drain") == {
         "drained": True,
-        "problem": "it leads on as caretaker, without hooks: not handed over: no other voter is fit to lead"}
+        "problem": "it remains the leader, as a caretaker that runs no application: "
+                   "not handed over: no other voter is fit to lead"}
     assert node.drain.is_on and len(node.calls) == 1
 
 
@@ -186,7 +187,7 @@ def test_a_drain_in_a_pause_is_noted_and_hands_nothing_over(tmp_path):
     node = Node(tmp_path)
     node.shown.pause = Pause(9, True)
     assert node.ask("drain") == {
-        "drained": True, "problem": "the cluster is paused: this counts after raftctl resume"}
+        "drained": True, "problem": "the cluster is paused: the drain takes effect after raftctl resume"}
     assert node.drain.is_on and node.asked == [] and len(node.calls) == 1
 
 
@@ -218,7 +219,7 @@ def test_a_pause_names_who_asked_and_says_whether_it_is_news(tmp_path):
 
 @pytest.mark.parametrize("shown, why", [
     ({"leader_address": None}, "there is no leader"),
-    ({}, "tcp://h1:1, which leads, takes it up once its application has begun"),
+    ({}, "the leader tcp://h1:1 handles the request once its application has started"),
     ({"pause": Pause(9, True)}, "tcp://h1:1 has yet to confirm it"),
     ({"pause": Pause(9, True), "runs_at": "", "leader_address": "tcp://h2:1"},
      "tcp://h2:1 has yet to confirm it"),
@@ -237,7 +238,7 @@ def test_a_resume_that_is_late_names_the_host_that_is_to_lead_again(tmp_path):
     node = Node(tmp_path, pause=Answer("no_leader", 0, None))
     vars(node.shown).update(pause=Pause(9, True), runs_at="tcp://h2:1")
     assert node.refusal("resume") == ("timeout", "not resumed within 0.2 s: tcp://h2:1, which has the "
-                                      "application, is to lead again first; nothing was changed")
+                                      "application, must become the leader again first; nothing was changed")
 
 
 def test_a_resume_that_is_refused_says_why(tmp_path):

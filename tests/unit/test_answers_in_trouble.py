@@ -76,7 +76,7 @@ def test_drain_does_not_say_that_a_node_leads_on_whose_follower_hook_still_runs(
     three.works(leader, NONE, ended=index)
     three.world.run(300)
     assert leader.state == "FOLLOWER", "the hand-over went on"
-    assert "leads on as caretaker" not in (problem or ""), problem
+    assert "remains the leader, as a caretaker" not in (problem or ""), problem
 
 
 def test_drain_does_not_say_that_a_node_leads_on_which_hands_over_already(tmp_path):
@@ -90,7 +90,7 @@ def test_drain_does_not_say_that_a_node_leads_on_which_hands_over_already(tmp_pa
     three.works(leader, NONE, ended=index)
     three.world.run(300)
     assert leader.state == "FOLLOWER"
-    assert "leads on as caretaker" not in (problem or ""), problem
+    assert "remains the leader, as a caretaker" not in (problem or ""), problem
 
 
 def test_a_drain_that_was_undone_meanwhile_does_not_say_drained(tmp_path):
@@ -246,7 +246,7 @@ def test_a_rerun_that_has_ended_the_application_does_not_say_that_this_node_neve
     cut(three.world, leader)
     three.world.run(3000)
     code, why = Node(tmp_path, rerun=leader.answers[token]).refusal("rerun")
-    assert "none of its hooks has begun anything" not in why
+    assert "it has no application to restart" not in why
 
 
 def test_a_transfer_that_has_ended_the_application_does_not_say_that_nothing_was_changed():

@@ -298,7 +298,7 @@ def test_a_note_that_can_not_be_removed_is_said(world, caplog):
     world.note.mkdir()
     world.end()
     assert world.removed()
-    assert "follower will run at the next start" in caplog.text
+    assert "the follower hook will run at the next start" in caplog.text
 
 
 # --- what a former run left

@@ -622,7 +622,7 @@ def test_p7_a_founding_that_passed_over_a_known_cluster_is_not_adopted():
 def test_p8_entry_1_with_an_address_that_is_none_is_refused(address):
     """It would be on disk for ever, and each start would end at it."""
     found = node()
-    with pytest.raises(PeerFault, match="an address that is none"):
+    with pytest.raises(PeerFault, match="an invalid address"):
         found.found(0, H2, encode(configuration("c1", [
             Member("n1", H1, True), Member("x", address, True)])))
     assert found.effects() == ()

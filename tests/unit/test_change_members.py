@@ -95,7 +95,8 @@ def test_join_goes_on_while_the_node_starts_again(ask):
 def test_being_a_voter_of_the_former_cluster_is_not_joined(ask):
     status, shown, said = ask(joining(ENDING), "join", TARGET, "--timeout", "0.2")
     assert (status, shown) == (5, "")
-    assert said.startswith("raftctl: no voter of the cluster of tcp://h2:8089 after 0.2 s: ")
+    assert said.startswith(
+        "raftctl: this node is not a voter in the cluster of tcp://h2:8089 after 0.2 s: ")
     status, shown, said = ask(joining(ENDING, ALONE), "join", TARGET)
     assert (status, shown) == (1, "")
     assert said == "raftctl: the node stays in its own cluster, with its data; its log says why\n"

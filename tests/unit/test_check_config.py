@@ -66,7 +66,7 @@ node localhost
   cluster         a cluster of one, until it joins another
   heartbeat       100 ms
   election        500 ms to 1 s
-  takeover        after 3 s where nothing is heard
+  takeover        after 3 s if the old host is silent
   priority        100
   data            /d
   log             standard error, level info
@@ -237,7 +237,7 @@ def test_what_looks_like_a_mistake_is_a_warning(tmp_path, capfd, monkeypatch):
         ),
         (
             f"raftctl: {path}: warning: h1: h1 is 127.0.1.1 on this host (/etc/hosts), where no peer "
-            'reaches it, so it listens at all addresses; "listen" names one alone'
+            'reaches it, so it listens at all addresses; set "listen" to choose one'
         ),
     ]
 
@@ -322,7 +322,7 @@ def test_p6_a_default_limit_of_follower_above_the_takeover_delay_is_said(tmp_pat
     hook = {"run": "/bin/true", **({"timeout": limit} if limit else {})}
     path = config(tmp_path, events=dict.fromkeys(hooks, hook))
     assert check_config.run(options(path)) == 0
-    assert f"takeover        after 3 s where nothing is heard{said}\n" in capfd.readouterr().out
+    assert f"takeover        after 3 s if the old host is silent{said}\n" in capfd.readouterr().out
 
 
 def test_the_script_of_the_check_is_looked_at_and_shown(tmp_path, script, capfd):
@@ -375,7 +375,7 @@ def test_p6_a_fence_that_has_no_time_before_the_next_application_begins_is_warne
     shown = capfd.readouterr()
     assert f"\n  fence           {script}: mode 0755" in shown.out
     assert "timeout 30 s, not required\n" in shown.out
-    assert ('localhost: "fence" has 1.3 s to switch a host off, then the application begins without that, as '
+    assert ('localhost: "fence" has 1.3 s to switch a host off, then the application begins anyway, as '
             '"takeover delay" is 3 s; raise it, or write "required": true\n') in shown.err
     path = config(tmp_path, fence={"run": str(script), "required": True})
     assert check_config.run(options(path, json=True)) == 0

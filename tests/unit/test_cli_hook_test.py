@@ -45,7 +45,7 @@ def test_a_script_that_succeeds_is_0_and_all_is_shown(hook, tmp_path):
                  "  RAFTCTL_LEADER=tcp://127.0.0.1:8089", "  RAFTCTL_REASON=raftctl hook test",
                  "output\n  out a b leader\n  err\nsucceeded        status 0, after "):
         assert line in shown
-    assert "as a systemd service has them, for no daemon answers" in shown
+    assert "those of a systemd service, as no daemon answers" in shown
 
 
 def test_an_unknown_event_comes_with_all_that_can_be_tested(hook):

@@ -181,7 +181,7 @@ def test_an_empty_log_is_an_empty_list(tmp_path, capfd):
     directory.close()
     status, said, _ = looked(capfd, str(tmp_path), "--json", "--log")
     assert (status, json.loads(said)["entries"]) == (0, [])
-    assert looked(capfd, str(tmp_path), "--log")[1].endswith("\nlog          no entries behind 0\n")
+    assert looked(capfd, str(tmp_path), "--log")[1].endswith("\nlog          no entries after 0\n")
 
 
 @pytest.mark.parametrize("name, at, said", [

@@ -158,7 +158,7 @@ def test_p6_a_command_that_the_next_guardian_does_not_know_is_ended_before_anoth
     with kept(tmp_path, "--restart") as (command, pidfd, accept):
         with accept() as sock:
             say(sock, "wait")
-            assert command.stderr.readline() == "raftctl: the daemon knows of no CMD: CMD was ended\n"
+            assert command.stderr.readline() == "raftctl: the daemon does not track CMD: CMD was ended\n"
             assert not runs(pidfd)
             os.close(let_begin(sock))
         assert "CMD was ended" in command.stderr.readline(), "it was told of no pause since"

@@ -108,11 +108,11 @@ def test_version_is_the_bare_number(capfd, arguments):
             ["state", "h1", "99999"],
             "argument PORT: 99999 is out of range; use 1 to 65535; see: raftctl help state",
         ),
-        (["state", "h1", "x"], 'argument PORT: "x" is no whole number from 0; see: raftctl help state'),
+        (["state", "h1", "x"], 'argument PORT: "x" is not an integer >= 0; see: raftctl help state'),
         (["state", "h1"], "give HOST and PORT, or neither; for a node of a cluster file: --node"),
         (
             ["put", "k", "v", "--if-rev", "-1"],
-            'argument --if-rev: "-1" is no whole number from 0; see: raftctl help put',
+            'argument --if-rev: "-1" is not an integer >= 0; see: raftctl help put',
         ),
         (
             ["put", "k", "v", "--if-rev", "9223372036854775808"],
@@ -152,7 +152,7 @@ def test_version_is_the_bare_number(capfd, arguments):
                               ("state", "HOST"), ("svcinstall --run-as", "--run-as"))),
         (["pack", "-o", "-"], "-: is no regular file; name one"),
         (["fence", "confirm", "h1"], "if h1 still runs the application, two will run at once; nothing was "
-                                     "changed, as nobody is there to confirm it: repeat it with --yes"),
+                                     "changed, as there is no terminal to ask on: repeat it with --yes"),
         (["get", ""], "the key is empty"),
         (["get", "k" * 1025], "the key has 1025 bytes, at most 1024 are allowed"),
         (["get", os.fsdecode(b"a\xff")], "the key b'a\\xff' is no UTF-8 text"),
@@ -173,15 +173,15 @@ def test_p9_bad_input_is_one_line_and_status_2(capfd, arguments, line):
     ("hook rerun --force", "hook rerun takes no --force: "),
     ("hook test leader --timeout 5", "hook test takes no --timeout: the script has its own time limit, "),
     ("--node n1 state h1 9089", "state HOST PORT takes no --node: the port is that of one node"),
-    ("inspect /tmp --node n1", "inspect DIR takes no --node: the directory says all"),
+    ("inspect /tmp --node n1", "inspect DIR takes no --node: DIR already selects the node"),
     ("-c x svcrestart --all", "svcrestart --all takes no --config: it finds services by their units"),
     ("svcuninstall --all --node n1", "svcuninstall --all takes no --node: "),
     ("restore x --replace", "restore takes no --replace: it goes with --into-running"),
     ("restore x --timeout 9", "restore takes no --timeout: it goes with --into-running"),
-    ("get a b -0 --json", "--json takes no --null: JSON divides the keys itself"),
+    ("get a b -0 --json", "--json takes no --null: JSON output needs no separator"),
     ("keys -0 --json", "--json takes no --null: "),
-    ("--join h1 start", "--join stands behind the command; see: raftctl help start"),
-    ("--timeout=5 status", "--timeout=5 stands behind the command; see: raftctl help status"),
+    ("--join h1 start", "--join must come after the command; see: raftctl help start"),
+    ("--timeout=5 status", "--timeout=5 must come after the command; see: raftctl help status"),
 ))
 def test_p9_an_option_without_effect_is_refused(capfd, words, says):
     """`--join` in front of `start` was dropped: the node then founded a cluster of its own."""

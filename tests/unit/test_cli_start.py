@@ -101,7 +101,7 @@ def test_start_without_a_configuration_says_how_to_have_a_look(guardian, tmp_pat
     assert main(["start"]) == 2
     assert capfd.readouterr().err == (
         f"raftctl: {tmp_path}/none.json: no such file; name one: --config FILE; "
-        "a first look without any: raftctl start --local 3\n"
+        "to try it without one: raftctl start --local 3\n"
     )
 
 
@@ -137,7 +137,7 @@ def test_an_own_address_that_comes_late_is_waited_for(guardian, config, monkeypa
     monkeypatch.setattr(start, "_LOOK_AGAIN_S", 0.0)
     assert main(["-c", config, "start"]) == 0
     assert (len(tries), len(guardian.calls)) == (3, 1)
-    assert capfd.readouterr().err == "raftctl: c.json: this host can bind no entry; waits for it\n"
+    assert capfd.readouterr().err == "raftctl: c.json: this host can bind no entry; waiting\n"
     # READY: `systemctl start` and the boot don't wait for it. WATCHDOG: from then on systemd wants to hear.
     assert notified == ["READY=1\nSTATUS=waits: c.json: this host can bind no entry\nWATCHDOG=1"] * 2
 
@@ -233,9 +233,9 @@ def test_a_look_up_that_hangs_holds_up_nobody_who_starts_the_service(guardian, c
     monkeypatch.setattr(start, "notify", notify)
     monkeypatch.setattr(start, "_SLOW_S", 0.01)
     assert main(["-c", config, "start"]) == 0
-    said = "the hosts of the configuration are looked up"
+    said = "the host names of the configuration are not resolved yet"
     assert notified[:2] == [f"READY=1\nSTATUS=waits: {said}\nWATCHDOG=1"] * 2
-    assert capfd.readouterr().err == f"raftctl: {said}; waits for it\n"
+    assert capfd.readouterr().err == f"raftctl: {said}; waiting\n"
 
 
 def test_a_start_that_can_not_read_its_file_ends_with_its_error(guardian, tmp_path, capfd):
@@ -260,7 +260,7 @@ def test_start_join_tells_the_node_and_its_child(guardian, config):
         ),
         (
             ["start", "--node", "a", "--join", "tcp://h9:1"],
-            '{config}: --join with "address" names tcp://127.0.0.1:8089 beside tcp://h9:1, whose host can\'t',
+            '{config}: --join with "address" names tcp://127.0.0.1:8089 and tcp://h9:1, whose host can\'t',
         ),
         (["start", "--join", "http://h9"], '"http://h9" is no address'),
         (["start", "--event", "leader=x"], "--event goes with --local"),
@@ -289,7 +289,7 @@ def test_p9_join_and_a_list_exclude_each_other_on_the_command_line_as_in_the_fil
     (
         (["0"], "--local 0 is out of range; 1 to 7 nodes"),
         (["8"], "--local 8 is out of range; 1 to 7 nodes"),
-        (["x"], 'argument --local: "x" is no whole number from 0'),
+        (["x"], 'argument --local: "x" is not an integer >= 0'),
         (["3", "--event", "leader"], '--event "leader": write NAME=SCRIPT'),
         (["3", "--event", "leader=/no/such.sh"], '--event "leader": /no/such.sh: no such file'),
         (["3", "--event", "laeder=x"], '--event: "laeder" is not an event; did you mean "leader"?'),

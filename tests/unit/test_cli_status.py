@@ -121,7 +121,7 @@ def test_what_keeps_a_member_from_leading_or_storing_stands_in_its_row():
 def test_status_says_what_was_dropped_if_anything_was():
     members = [dict(member, framesDropped=2) for member in MEMBERS]
     assert describe(dict(STATUS, framesDropped=5, members=members), verbose=True)[-1] == (
-        "dropped: 5 messages of peers unread, 6 to them unsent, since the node started")
+        "dropped: 5 messages from peers, 6 to peers, since the node started")
 
 
 def test_a_member_that_was_not_heard_since_this_node_started_is_not_said_to_have_been_heard_never():
@@ -191,7 +191,7 @@ def test_status_json_is_the_whole_answer(ask):
 
 @pytest.mark.parametrize("cluster, applied, outside", [
     ("", 0, "in no cluster yet"), ("c1", 0, "admitted to cluster c1, its log has yet to come"),
-    ("c1", 17, "in cluster c1 no more")])
+    ("c1", 17, "no longer in cluster c1")])
 def test_status_of_a_node_outside_says_how_it_stands_and_what_to_try(cluster, applied, outside):
     state = dict(STATE, state="UNINITIALIZED", clusterId=cluster, lastApplied=applied)
     problems = [{"problem": "waiting for tcp://h3:8089, 2 of 3", "hint": "raftctl bootstrap"}]
@@ -232,7 +232,7 @@ DATA = "voters={};2:;2:;0;2 problems={};0;;0 behind=1;;;0 term=7c"
      (2, "h2 is elected, not LEADER, 2 of 2 voters", DATA.format(2, 0))),
     (dict(WELL, votersReachable=1, members=[dict(MEMBERS[0])]),
      (2, "no leader, 1 of 1 voters", "voters=1;1:;2:;0;1 problems=0;0;;0 behind=1;;;0 term=7c")),
-    (dict(WELL, members=[]), (2, "h1 is in cluster c1 no more", "")),
+    (dict(WELL, members=[]), (2, "h1 is no longer in cluster c1", "")),
 ])
 def test_a_monitor_is_told_ok_warning_or_critical(answer, expected):
     assert judge(answer) == expected

@@ -59,7 +59,7 @@ def test_what_a_guardian_does_with_its_node_is_said_instead_of_how_to_start_it(t
             hangs.listen()
             silent = refusal(daemon, 0.01)
     kept = f"no answer from the node at {path}, whose daemon is up: "
-    assert starts.startswith(f"{kept}it starts the node just now")
+    assert starts.startswith(f"{kept}it is starting the node")
     assert silent.startswith(f"{kept}the node hangs")
     os.unlink(path)
     assert refusal(daemon).endswith("; start one: raftctl -c c.json start")

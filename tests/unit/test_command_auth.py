@@ -104,7 +104,7 @@ def test_who_took_the_port_of_a_stopped_node_learns_nothing(tmp_path, capsysbina
         assert main(["-c", config, *words]) == 3
         assert [request["action"] for request in stranger.requests] == ["challenge"]
     shown, said = capsysbinary.readouterr()
-    assert shown == b"" and b"does not prove the secret" in said and b"takes its first secret" in said
+    assert shown == b"" and b"does not prove the secret" in said and b"secret needs a restart" in said
     assert (b"start it: raftctl -c" in said) == ("127.0.0.1" not in words)
 
 

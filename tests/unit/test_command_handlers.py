@@ -188,7 +188,7 @@ def test_p9_an_address_that_no_peer_could_be_sent_is_refused_and_ends_no_node(ad
     ("tcp://h\u00f6:8089", "written in ASCII"),
     ("h9", "is no address"),
     ("tcp://127.0.0.1:8089", "is this node itself"),
-    ("tcp://h9:8089", 'join with "address" names tcp://127.0.0.1:8089 beside tcp://h9:8089'),
+    ("tcp://h9:8089", 'join with "address" names tcp://127.0.0.1:8089 and tcp://h9:8089'),
 ])
 def test_p9_a_running_node_is_told_to_join_only_what_its_file_might_name(target, said):
     with pytest.raises(CommandError, match=said) as refused:
@@ -376,7 +376,7 @@ def test_a_node_that_lags_waits_until_it_knows_what_the_leader_knew(monkeypatch)
 
 @pytest.mark.parametrize("request_object", [{"prefix": 1}, {"after": None}, {"prefix": "\ud800"}])
 def test_p9_what_is_no_text_is_refused(request_object):
-    with pytest.raises(CommandError, match="is no text"):
+    with pytest.raises(CommandError, match="is not a valid string"):
         Lagging().page(**request_object)
 
 

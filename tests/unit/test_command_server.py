@@ -238,7 +238,7 @@ def test_11_1_a_first_line_that_is_no_object_closes_without_a_word(data):
 
 
 @pytest.mark.parametrize("data, why", [
-    (b'{"action":"put","value":"a","value":"b"}\n', "stands there twice"),
+    (b'{"action":"put","value":"a","value":"b"}\n', "appears twice"),
     (b'{"action":"put","value":NaN}\n', "NaN"),
     (b'{"action":"put"\n', "no JSON object"),
     (b'{"a":' + b"[" * 100_000 + b"\n", "nested too deeply"),
@@ -595,7 +595,7 @@ def test_a_stale_socket_is_replaced_and_anything_else_is_not(tmp_path):
     with serving(tcp=None, unix=str(path)), unix(str(path)) as sock:
         assert ask(sock, {"action": "state"})[0]["ok"]
     path.write_text("precious")
-    with pytest.raises(UsageError, match="something that is no socket stands there; move it away"):
+    with pytest.raises(UsageError, match="the path exists and is not a socket; move it away"):
         CommandServer(("127.0.0.1", 0), str(path), Node())
     assert path.read_text() == "precious"
 

@@ -66,7 +66,7 @@ MALFORMED = [
     ("missing colon", '{"name" "a"}', 'line 1, column 9: expected ":" after the key, not "\\""'),
     ("missing value", '{"name": }', 'line 1, column 10: expected a value, not "}"'),
     ("bare key", "{address: 1}", 'line 1, column 2: expected a key in double quotes, not "a"'),
-    ("single quotes", "{'address': 1}", "line 1, column 2: text stands in double quotes, not single ones"),
+    ("single quotes", "{'address': 1}", "line 1, column 2: JSON needs double quotes, not single ones"),
     ("comment", '{\n  // mine\n  "name": "a"}', "line 2, column 3: JSON has no comments; remove it"),
     ("hash comment", '# mine\n{"name": "a"}', "line 1, column 1: JSON has no comments; remove it"),
     ("open text", '{"name": "a}', "line 1, column 10: this text has no closing double quote"),
@@ -130,7 +130,7 @@ MALFORMED = [
         '"COMMANDPORTS" is not a key; did you mean "command_port"?',
     ),
     ("unknown far", one(xyzzy=1), f'"xyzzy" is not a key; write one of: {KEYS}'),
-    ("key twice", '{"name": "a", "name": "a"}', '"name" stands there twice; remove one'),
+    ("key twice", '{"name": "a", "name": "a"}', '"name" appears twice; remove one'),
     (
         "two spellings",
         '{"election min": 1, "electionMin": 2}',
@@ -166,7 +166,7 @@ MALFORMED = [
     (
         "address that no peer would take",
         one(address="tcp://köln:1"),
-        '"address": "tcp://köln:1": a host is written in ASCII, another name as the DNS has it: xn--...',
+        '"address": "tcp://köln:1": a host must be written in ASCII; use its punycode form: xn--...',
     ),
     (
         "port 0",
@@ -278,7 +278,7 @@ MALFORMED = [
     (
         "list with a double",
         one(clusterNodes=[LIST[0], "tcp://H1:8089/"]),
-        '"clusterNodes": tcp://h1:8089 stands twice; remove one',
+        '"clusterNodes": tcp://h1:8089 is listed twice; remove one',
     ),
     (
         "list of eight",
@@ -294,7 +294,8 @@ MALFORMED = [
         "localhost beside others",
         {"address": "tcp://localhost:8089", "clusterNodes": ["tcp://localhost:8089", *LIST[1:]]},
         (
-            '"clusterNodes" names tcp://localhost:8089 beside tcp://h2:8089, whose host can\'t reach that; '
+            '"clusterNodes" names tcp://localhost:8089 and tcp://h2:8089, whose host can\'t reach a '
+            'loopback address; '
             "write a name or IP of this host instead of localhost"
         ),
     ),
@@ -302,8 +303,8 @@ MALFORMED = [
         "own localhost beside others",
         {"address": "tcp://127.0.0.1:8089", "clusterNodes": LIST},
         (
-            '"clusterNodes" with "address" names tcp://127.0.0.1:8089 beside tcp://h1:8089, whose host '
-            'can\'t reach that; '
+            '"clusterNodes" with "address" names tcp://127.0.0.1:8089 and tcp://h1:8089, whose host '
+            'can\'t reach a loopback address; '
             "write a name or IP of this host instead of 127.0.0.1"
         ),
     ),
@@ -341,8 +342,8 @@ MALFORMED = [
         "join from localhost",
         one(join="tcp://h2:8089"),
         (
-            '"join" with "address" names tcp://localhost:8089 beside tcp://h2:8089, whose host can\'t reach '
-            'that; '
+            '"join" with "address" names tcp://localhost:8089 and tcp://h2:8089, whose host can\'t reach '
+            'a loopback address; '
             "write a name or IP of this host instead of localhost"
         ),
     ),
@@ -401,7 +402,8 @@ MALFORMED = [
     ("services of a wrong type", one(services=[5]),
      '"services": 5 is no systemd unit; write its name, such as "reports.service"'),
     ("no services", one(services=[]), '"services": 0 units; write 1 to 32, or leave the key out'),
-    ("a service twice", one(services=["a", "a.service"]), '"services": a.service stands twice; remove one'),
+    ("a service twice", one(services=["a", "a.service"]),
+     '"services": a.service is listed twice; remove one'),
     ("a service with an option", one(services="--now"),
      '"services": "--now" is no systemd unit; write its name, such as "reports.service"'),
     ("a template", one(services="web@.service"),
@@ -440,17 +442,18 @@ MALFORMED = [
     (
         "name a port",
         one(name="8089"),
-        '"name": "8089" is no name; at most 64 characters, no blanks, no bare number, no address',
+        '"name": "8089" is not a valid name; at most 64 characters, no blanks, no bare number, no address',
     ),
     (
         "name that nobody can read",
         one(name="n1\u200b"),
-        '"name": "n1\\u200b" is no name; at most 64 characters, no blanks, no bare number, no address',
+        '"name": "n1\\u200b" is not a valid name; at most 64 characters, no blanks, no bare number, '
+        'no address',
     ),
     (
         "name with blanks",
         one(name="my node"),
-        '"name": "my node" is no name; at most 64 characters, no blanks, no bare number, no address',
+        '"name": "my node" is not a valid name; at most 64 characters, no blanks, no bare number, no address',
     ),
     (
         "service path",
@@ -654,7 +657,7 @@ MALFORMED = [
         two(first={"serviceName": "a"}),
         'node 1: "serviceName" is for the whole file; move it beside "nodes"',
     ),
-    ("nodes in a node", two(first={"nodes": []}), 'node 1: "nodes" can\'t stand inside a node; remove it'),
+    ("nodes in a node", two(first={"nodes": []}), 'node 1: "nodes" is not allowed inside a node; remove it'),
     (
         "same address",
         two(second={"address": "tcp://LOCALHOST:8089"}),
@@ -838,7 +841,7 @@ def test_p8_a_node_with_data_of_a_cluster_is_told_to_copy_its_secret_and_never_t
     path = tmp_path / "n1.json"
     path.write_text(json.dumps({"address": "tcp://h1:8089", "dataDir": "data"}))
     complaint = refuse(path)
-    assert f"copy that of another host, as {tmp_path}/data holds data of a cluster" in complaint
+    assert f"copy the secret of another member, as {tmp_path}/data holds data of a cluster" in complaint
     assert "make" not in complaint
 
 
@@ -880,6 +883,6 @@ def test_p9_a_wrong_choice_names_the_nodes(tmp_path):
     with pytest.raises(UsageError) as refused:
         pick(loaded, "h9")
     assert str(refused.value) == (
-        f'{loaded.path}: no node is "h9"; choose one of '
+        f'{loaded.path}: no node matches "h9"; choose one of '
         "localhost:8089 (tcp://localhost:8089), localhost:8090 (tcp://localhost:8090)"
     )

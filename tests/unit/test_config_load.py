@@ -200,7 +200,7 @@ def test_an_ipv6_address_has_one_form_however_it_is_written(tmp_path):
     """Nodes compare addresses as text, and one would wait for itself."""
     content = {"address": "tcp://[FD99:0:0::1]:1", "clusterNodes": ["tcp://[fd99::1]:1"], "insecure": True}
     assert list(map(str, read(tmp_path, content).nodes[0].cluster_nodes)) == ["tcp://[fd99::1]:1"]
-    with pytest.raises(UsageError, match="stands twice"):
+    with pytest.raises(UsageError, match="is listed twice"):
         read(tmp_path, {"clusterNodes": ["tcp://[fd99::1]:1", "tcp://[fd99:0::1]:1"]})
 
 
@@ -288,16 +288,18 @@ def test_a_witness_leaves_out_the_scripts_of_the_application(tmp_path):
 
 
 @pytest.mark.parametrize("fields, told", [
-    ({"witness": "tcp://localhost:2"}, '"witness": tcp://localhost:2 has nobody to vote for'),
+    ({"witness": "tcp://localhost:2"}, '"witness": tcp://localhost:2 needs "clusterNodes"'),
     ({"clusterNodes": ["tcp://localhost:1"], "priorities": {"h9": 1}},
-     '"h9" has to mean one more host of "clusterNodes": localhost:1'),
+     '"h9" must match exactly one host of "clusterNodes" that has no priority yet: localhost:1'),
     ({"clusterNodes": ["tcp://localhost:1", "tcp://localhost:2"], "priorities": {"localhost": 1}},
-     '"localhost" has to mean one more host of "clusterNodes": localhost:1, localhost:2'),
+     '"localhost" must match exactly one host of "clusterNodes" that has no priority yet: '
+     'localhost:1, localhost:2'),
     ({"clusterNodes": ["tcp://localhost:1"], "witness": "tcp://localhost:2",
       "priorities": {"localhost:2": 1}},
-     '"localhost:2" has to mean one more host of "clusterNodes": localhost:1'),
+     '"localhost:2" must match exactly one host of "clusterNodes" that has no priority yet: localhost:1'),
     ({"clusterNodes": ["tcp://localhost:1"], "priorities": {"localhost": 1, "tcp://localhost:1": 150}},
-     '"priorities": "tcp://localhost:1" has to mean one more host of "clusterNodes": none is left'),
+     '"priorities": "tcp://localhost:1" must match exactly one host of "clusterNodes" that has no priority '
+     'yet: none is left'),
     ({"priorities": {"h1": 256}}, '"priorities": "h1": 256 is out of range; use 0 to 255'),
 ])
 def test_a_witness_or_priority_without_its_host_is_refused(tmp_path, fields, told):

@@ -123,7 +123,7 @@ def test_a_new_address_waits_for_the_next_start_and_holds_up_no_other_change(wor
 def test_a_node_that_is_gone_from_a_cluster_file_is_named(world):
     world.path.write_text(json.dumps({"nodes": [{"address": f"tcp://127.0.0.1:{port}"} for port in (7, 9)]}))
     fresh, problem = world.read()
-    assert fresh is None and f"no node has the address {ADDRESS} any more" in problem
+    assert fresh is None and f"the running node {ADDRESS} is no longer in this file" in problem
 
 
 def test_of_several_log_files_none_stays_open_when_one_fails(world, monkeypatch):
@@ -270,5 +270,5 @@ def test_nodes_are_matched_by_their_address_and_one_that_is_gone_is_named():
     other = NODE._replace(address=Address("h1", 2))
     loaded = Loaded("/c.json", True, (other, NODE), None, "info", "raftctl", "", None)
     assert loaded.find((NODE, other)) == (NODE, other)
-    with pytest.raises(UsageError, match="/c.json: no node has the address tcp://h1:3 any more"):
+    with pytest.raises(UsageError, match="/c.json: the running node tcp://h1:3 is no longer in this file"):
         loaded.find((NODE._replace(address=Address("h1", 3)),))

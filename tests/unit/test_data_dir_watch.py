@@ -109,7 +109,7 @@ def test_p7_without_the_lock_the_node_ends_and_a_next_start_finds_its_identity(p
     path, directory, _, watch = place
     for name in ("lock", "instance"):
         os.unlink(path / name)
-    with pytest.raises(DiskFault, match="lock: was removed .* start it again: it goes on with the data"):
+    with pytest.raises(DiskFault, match="lock: was removed .* start it again: it continues with the data"):
         watch.look()
     again = open_directory(str(path), new_instance=lambda: "n2")
     assert again.identity[:3] == ("c1", "n1", directory.identity.incarnation + 1)
@@ -134,7 +134,7 @@ def test_p7_data_that_is_given_up_gets_no_name_again(place):
 
 @pytest.mark.parametrize("harm", [shutil.rmtree, lambda path: os.unlink(path / os.listdir(path)[0])])
 def test_4_1_a_snapshot_that_was_removed_is_asked_for_once_and_made_again(place, harm):
-    """On its own it may stand for the begin of the log: without it no start takes the data."""
+    """On its own it may stand for the begin of the log: without it a restart would refuse the data."""
     path, _, _, watch = place
     (name,) = os.listdir(path / "snapshots")
     harm(path / "snapshots")
@@ -185,7 +185,7 @@ def test_an_instance_file_that_cant_be_written_is_shown_and_tried_again(place):
     os.unlink(path / "instance")
     os.mkdir(path / "instance.new")
     watch.look()
-    assert "while writing" in watch.problem and "no start takes the data" in watch.problem
+    assert "while writing" in watch.problem and "a restart would refuse the data" in watch.problem
     os.rmdir(path / "instance.new")
     watch.look()
     assert os.path.exists(path / "instance") and "is written anew" in watch.problem

@@ -104,7 +104,7 @@ def test_a_command_finds_no_node_by_a_word_that_the_daemon_does_not_take(file):
                            {"address": "tcp://127.0.0.1:8090"}]})
     for locate in (lambda: default_paths.locate(path, os.environ, "localhost"),
                    lambda: pick(load(path, environ=os.environ), "localhost")):
-        with pytest.raises(UsageError, match='no node is "localhost"'):
+        with pytest.raises(UsageError, match='no node matches "localhost"'):
             locate()
 
 
@@ -139,7 +139,7 @@ def test_what_became_of_other_keys_since_the_daemon_began_hides_it_from_nobody(f
     ({"address": "h1:8089"}, None, '"address": "h1:8089" is no address'), ({}, None, '"address" is missing'),
     ({"clusterNodes": []}, None, '"clusterNodes": '),
     (FILES["a cluster"], None, "has 2 nodes; choose one with --node"), ("[]", None, "not a JSON object"),
-    (FILES["a cluster"], "h9", 'no node is "h9"'), ("{", None, "line 1, column 2"),
+    (FILES["a cluster"], "h9", 'no node matches "h9"'), ("{", None, "line 1, column 2"),
     ({**LOCAL, "command_port": "x"}, None, '"command_port": "x" is no whole number'),
     ({**LOCAL, "command_port": 8090, "command_host": 5}, None, '"command_host": 5 is no text')])
 def test_p9_where_the_file_does_not_say_it_the_loader_has_the_words(file, content, choice, why):

@@ -185,7 +185,7 @@ def test_a_log_that_no_snapshot_covers_any_more_is_damage():
     assert (held, found.damage, found.log.base) == (list(entries(61, 62, 1)), [], Position(1, 60))
     disk.unlink(f"{DATA}/snapshots/{found.snapshots[0].name}")
     (fault,) = shown(disk)[0].damage
-    assert "the log begins behind entry 60, and no sound snapshot reaches as far" in str(fault)
+    assert "the log begins after entry 60, and no sound snapshot reaches as far" in str(fault)
 
 
 def test_files_of_others_and_what_was_left_unfinished_are_named():

@@ -110,8 +110,8 @@ def test_a_clock_that_differs_is_named_as_it_misleads_who_compares_two_hosts():
     assert ailing(h2=report(clockS=NOW_S + 9)) == [], "a report may be some seconds old"
     found = ailing(h2=report(clockS=NOW_S - 7200), h3=report(clockS=NOW_S + 90))
     assert [(one.result, one.text.partition(":")[0]) for one in found] == [
-        (WARNING, "that of h2 is 2 h behind that of h1"),
-        (WARNING, "that of h3 is 90.0 s ahead of that of h1")]
+        (WARNING, "the clock of h2 is 2 h behind that of h1"),
+        (WARNING, "the clock of h3 is 90.0 s ahead of that of h1")]
 
 
 def test_a_file_is_changed_when_somebody_wrote_it_whatever_the_clock_said_then(tmp_path, monkeypatch):
@@ -155,14 +155,15 @@ def test_a_witness_may_have_other_scripts():
 
 
 @pytest.mark.parametrize(("fields", "text", "hint"), [
-    ({"waiting": ["priority"], "isFileNewer": True}, '"priority" changed in its file', "raftctl svcrestart"),
-    ({"waiting": ["dataDir"]}, '"dataDir" changed in its file',
+    ({"waiting": ["priority"], "isFileNewer": True}, '"priority" changed in its configuration file',
+     "raftctl svcrestart"),
+    ({"waiting": ["dataDir"]}, '"dataDir" changed in its configuration file',
      "raftctl svcinstall && raftctl svcrestart"),
-    ({"waiting": ["user"]}, '"user" changed in its file',
+    ({"waiting": ["user"]}, '"user" changed in its configuration file',
      "raftctl svcinstall && raftctl svcrestart"),
     ({"isFileNewer": True}, "its file, or its secret, was changed after raftctl read it",
      "systemctl reload raftctl"),
-    ({"host": {"version": "1.1"}}, "h2 runs 1.0, but its file is 1.1", "raftctl svcrestart"),
+    ({"host": {"version": "1.1"}}, "h2 runs 1.0, but the installed program is 1.1", "raftctl svcrestart"),
 ])
 def test_what_was_changed_and_has_no_effect_yet_is_told_with_what_gives_it_one(fields, text, hint):
     (found,) = ailing(h2=report(**fields))

@@ -123,7 +123,7 @@ def test_p6_work_that_does_not_end_undoes_the_transfer(three):
     token = three.ask()
     three.world.run(LIMIT // 1_000_000 + 10_000 + 200)
     answer = three.leader.answers[token]
-    assert answer.code == "refused" and b"does not end" in answer.value
+    assert answer.code == "refused" and b"did not stop in time" in answer.value
     assert three.world.leaders() == [three.leader]
 
 

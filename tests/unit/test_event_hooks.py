@@ -105,8 +105,8 @@ def test_p5_what_is_left_out_is_said_and_the_last_word_of_each_event_runs(caplog
     assert len(events()) == 1 + EVENTS_LIMIT
     last = {event.partition("(")[0]: event for event in events()}
     assert last == {name: f"{name}(51)" for name in ("candidate", "state", "leader change")}
-    said = [record.getMessage() for record in caplog.records if "] left out: " in record.getMessage()]
-    assert said[0] == "[Event: leader change] left out: 32 others wait for hooks to end"
+    said = [record.getMessage() for record in caplog.records if "] dropped: " in record.getMessage()]
+    assert said[0] == "[Event: leader change] dropped: the queue is full, 32 events are waiting"
     assert len(said) + len(events()) == 2 + 50 * 5
 
 
@@ -166,7 +166,8 @@ def test_after_a_reload_what_waits_for_a_hook_that_is_gone_is_left_out(caplog):
     world.state("CANDIDATE", 1)
     world.hooks.reload(node(("leader change",)))
     FakeProcess.started[0].ends(FAILED)
-    assert events() == ["candidate(1)"] and "[Event: state] left out: it has no hook any more" in caplog.text
+    assert events() == ["candidate(1)"]
+    assert "[Event: state] dropped: its hook is no longer configured" in caplog.text
     world.state("FOLLOWER", 1, OTHER)
     assert events() == ["candidate(1)", "leader change(1)"]
 
@@ -198,7 +199,7 @@ def test_a_hook_that_lasts_longer_is_ended_and_the_rest_is_left_out(caplog):
     assert FakeProcess.started[0].why == "the node has ended"
     FakeProcess.started[0].ends(FAILED)
     assert world.hooks.is_over and events() == ["state(1)"]
-    assert "[Event: leader change] left out: the node ends" in caplog.text
+    assert "[Event: leader change] dropped: the node is shutting down" in caplog.text
 
 
 def test_one_that_kill_does_not_end_is_waited_for_no_longer():

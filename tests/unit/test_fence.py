@@ -121,7 +121,7 @@ def frozen():
 
 
 def test_p6_a_leader_decides_on_an_operators_word_when_it_has_applied_the_log():
-    """Before that, "no leader waits for the work of h3" would be a guess."""
+    """Before that, "no leader waits for the application of h3" would be a guess."""
     three = Three()
     three.begin()
     old = three.leader
@@ -133,7 +133,8 @@ def test_p6_a_leader_decides_on_an_operators_word_when_it_has_applied_the_log():
     token = three.ask(FENCED, other.address, new)
     assert token not in new.answers
     three.world.run(50)
-    assert new.answers[token].value.startswith(b"no leader waits for the work of " + other.address.encode())
+    assert new.answers[token].value.startswith(
+        b"no leader waits for the application of " + other.address.encode())
 
 
 def test_p6_an_operators_word_counts_as_that_of_the_host():
@@ -256,7 +257,7 @@ def test_p6_a_script_is_killed_when_its_host_has_spoken_or_the_node_has_ended(wo
     aim(world)
     process, = running()
     ends(world)
-    assert process.why == "its host is not waited for any more"
+    assert process.why == "this fence attempt is no longer needed"
     process.ends(FAILED)
     world.loop.run(100)
     assert running() == []

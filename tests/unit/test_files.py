@@ -161,7 +161,7 @@ WAYS = {
 @pytest.mark.parametrize("way", WAYS)
 def test_root_goes_over_no_link_of_another_user(home, way):
     link(home / "data", home.parent)
-    with pytest.raises((OSError, UsageError), match=f"symbolic link of user {SOMEBODY}"):
+    with pytest.raises((OSError, UsageError), match=f"symbolic link owned by user {SOMEBODY}"):
         WAYS[way](str(home / "data" / "secret"))
     assert os.listdir(home.parent) and (home.parent / "secret").read_bytes() == b"of root"
 
@@ -169,7 +169,7 @@ def test_root_goes_over_no_link_of_another_user(home, way):
 def test_root_writes_to_no_file_behind_a_link_of_another_user_and_removes_the_link_alone(home):
     link(home / "log", "../secret")
     for way in ("open", "log"):
-        with pytest.raises((OSError, UsageError), match="symbolic link of user"):
+        with pytest.raises((OSError, UsageError), match="symbolic link owned by user"):
             WAYS[way](str(home / "log"))
     files.write_atomic(str(home / "log"), b"new")
     assert (home / "log").read_bytes() == b"new" and not os.path.islink(home / "log")
@@ -178,8 +178,8 @@ def test_root_writes_to_no_file_behind_a_link_of_another_user_and_removes_the_li
 
 def test_p9_a_data_directory_behind_another_users_link_is_refused_by_root_before_anything_is_made(home):
     link(home / "data", home / "real")
-    with pytest.raises(UsageError, match=f"there is a symbolic link of user {SOMEBODY}, root follows none "
-                                         'but its own while opening the lock; name another "dataDir"'):
+    with pytest.raises(UsageError, match=f"root refuses to follow a symbolic link owned by user {SOMEBODY} "
+                                         'while opening the lock; name another "dataDir"'):
         open_directory(str(home / "data"), new_instance=lambda: "n1")
     assert os.listdir(home / "real") == []
 
@@ -190,7 +190,7 @@ def test_p6_the_note_of_a_hook_goes_over_no_link_of_another_user(home, capfd):
     assert (home / "outgoing").read_bytes() == b"work" and (home.parent / "secret").read_bytes() == b"of root"
     link(home / "data", home.parent)
     assert hook_process.write_note(str(home / "data" / "secret"), "work") == 1
-    assert "symbolic link of user" in capfd.readouterr().err
+    assert "symbolic link owned by user" in capfd.readouterr().err
     assert (home.parent / "secret").read_bytes() == b"of root"
 
 

@@ -148,7 +148,7 @@ def test_p8_a_head_that_trickles_has_one_deadline_in_all():
 
 
 @pytest.mark.parametrize("words, complaint", [
-    (b"\x16\x03\x01\x02\x00", "no HTTP"), (b'{"action": "state"}\n', "no HTTP"),
+    (b"\x16\x03\x01\x02\x00", "not valid HTTP"), (b'{"action": "state"}\n', "not valid HTTP"),
     (b"G" * (HEAD_LIMIT + 1), f"more than {HEAD_LIMIT} bytes"),
 ])
 def test_p8_what_is_no_request_is_closed_without_a_word(words, complaint):

@@ -73,7 +73,7 @@ def test_p3_of_two_that_ask_each_other_one_stays_and_admits_the_other():
     first, second = alone(world, 1, 2)
     assert apply(first, second.address, "new-1") == apply(second, first.address, "new-2") == ""
     world.run(2000)
-    assert "asks at the same time to join this node, and that goes on" in stands(first).refusal
+    assert "asks at the same time to join this node; its request wins" in stands(first).refusal
     assert not stands(second).refusal and not stands(second).is_admitted
     assert not withdraw(first)
     world.run(2000)

@@ -60,7 +60,7 @@ def test_what_stands_in_the_way():
     assert asked.problem() == ""
     asked.asks(4 * S)
     assert asked.problem() == ("no member has connected to tcp://h4:8089 yet; is there a leader, "
-                               "and can it reach that?")
+                               "and can it connect there?")
     asked.heard()
     assert asked.problem() == "no leader has answered yet; raftctl status there says why"
     asked.replied(5 * S, "tcp://h1:8089", REPLY._replace(is_final=False))

@@ -18,7 +18,7 @@ from raftctl.base import process_groups
 from raftctl.base.addresses import Address
 from raftctl.cluster.outgoing_work import ENDED, GOES_ON, NONE, OPEN, encode_word
 from raftctl.config.keys import NodeConfig
-from raftctl.guardian import lead_commands, lead_process
+from raftctl.guardian import lead_process
 from raftctl.guardian.application_end import OutgoingWork, parse_note
 from raftctl.guardian.event_loop import Loop
 from raftctl.guardian.lead_commands import LeadCommands
@@ -418,7 +418,7 @@ def test_a_note_that_can_not_be_written_refuses(world):
     world.lead()
     client.offer()
     found = client.hear_all()
-    assert found["kind"] == "refused" and "could not be written" in found["reason"]
+    assert found["kind"] == "refused" and "can't be recorded on disk" in found["reason"]
     world.turn(lambda: world.leads.is_idle, "its process is ended")
     assert client.process.wait(PATIENCE_S) == -signal.SIGTERM
 
@@ -455,20 +455,20 @@ def test_an_offer_that_is_no_process_of_ones_own_is_refused(world):
         pidfd = os.pidfd_open(pid)
         client.say("offer", pidfd)
         os.close(pidfd)
-        assert "no child of its own" in refused(client)
+        assert "must be a child of raftctl lead" in refused(client)
         assert process_groups.describe(pid).group == pid
     client = world.client()
     assert client.hear() == "prepare"
     pidfd = client.start(session=False)
     client.say("offer", pidfd)
     os.close(pidfd)
-    assert "leads a session" in refused(client)
+    assert "a session leader" in refused(client)
     client.process.kill()
     client = world.client()
     assert client.hear() == "prepare"
     with open(os.devnull, "rb") as file:
         client.say("offer", file.fileno())
-    assert "no process" in refused(client)
+    assert "not a pidfd" in refused(client)
 
 
 def test_a_process_that_the_daemon_may_not_end_is_refused(world, monkeypatch):
@@ -479,7 +479,7 @@ def test_a_process_that_the_daemon_may_not_end_is_refused(world, monkeypatch):
     client = world.client()
     world.lead()
     client.offer()
-    assert "may not end what it runs" in refused(client)
+    assert "no permission to signal the command" in refused(client)
 
 
 def test_a_command_that_the_daemon_could_not_end_is_refused_before_its_node_leads(world, monkeypatch):
@@ -490,7 +490,7 @@ def test_a_command_that_the_daemon_could_not_end_is_refused_before_its_node_lead
     client = world.client(hello=False)
     monkeypatch.setattr(lead_process.os, "kill", forbid)
     client.say("hello", version=1, runs="the test")
-    assert "may not end what it runs" in refused(client)
+    assert "no permission to signal the command" in refused(client)
 
 
 @pytest.mark.parametrize("words", [b"{}\n", b"no json\n", b'{"kind": "hello"}\n',
@@ -537,7 +537,7 @@ def test_as_many_run_at_once_as_cron_begins_and_no_more_than_there_is_room_for(w
 
 def test_who_says_nothing_is_sent_away(world, monkeypatch):
     monkeypatch.setattr(lead_process, "_HELLO_NS", S // 10)
-    assert "says nothing" in refused(world.client(hello=False))
+    assert "sent no hello" in refused(world.client(hello=False))
 
 
 def test_another_process_of_the_node_brings_another_socket(world):

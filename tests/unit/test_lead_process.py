@@ -97,13 +97,14 @@ def runs_and_ends(world, folder, script):
                                           ("sleep 600 & exit 0", "status 0")])
 def test_the_history_hears_of_its_own_end(world, tmp_path, script, said):
     client = runs_and_ends(world, tmp_path, script)
-    assert world.notes[1] == ("lead-ended", f"the test, process {client.process.pid}: its own end; {said}")
+    assert world.notes[1] == ("lead-ended",
+                          f"the test, process {client.process.pid}: ended by itself; {said}")
 
 
 def test_an_end_that_nobody_can_read_is_not_given_a_status(world, tmp_path, monkeypatch):
     monkeypatch.setattr("raftctl.guardian.lead_commands.process_groups.exit_status", lambda group: None)
     runs_and_ends(world, tmp_path, "exit 0")
-    assert world.notes[1][1].endswith(": its own end; exit status unknown")
+    assert world.notes[1][1].endswith(": ended by itself; exit status unknown")
 
 
 def test_one_that_never_began_is_in_no_history_and_was_not_ended(world):

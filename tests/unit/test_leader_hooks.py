@@ -175,7 +175,7 @@ def test_a_note_that_no_process_can_remove_is_in_the_log_with_what_follows(world
     FakeProcess.started[0].ends(FAILED)
     monkeypatch.setattr(subprocess, "Popen", refuse)
     FakeProcess.started[1].ends(OK)
-    why = "is not removed (resource temporarily unavailable): follower will run at the next start"
+    why = "can't be removed (resource temporarily unavailable): the follower hook will run at the next start"
     assert f"{world.hooks.work._path} {why}" in caplog.messages
 
 

@@ -56,7 +56,7 @@ def test_p7_who_meets_itself_at_its_former_address_is_a_copy_for_as_long_as_it_r
 
 def test_p7_who_does_not_has_moved():
     own = former(NEW)
-    assert own.refusal == f"looks first whether {A} still answers with its data directory"
+    assert own.refusal == f"first checks whether {A} still runs with the same data directory"
     own.link_down(A, 0, "")
     assert (own.address, own.refusal) == ("", "")
 

@@ -118,7 +118,7 @@ def test_a_disk_that_takes_no_file_is_told_of_once_and_not_at_each_look_up(looke
     for _ in range(4):
         names.asked.get(timeout=PATIENCE_S)
     said, = (record.getMessage() for record in caplog.records)
-    assert "peers is not written" in said
+    assert "peers can't be written" in said
 
 
 def test_its_own_name_is_followed_as_well(tmp_path, monkeypatch):

@@ -240,7 +240,7 @@ def test_a_join_that_the_disk_does_not_take_leaves_the_node_where_it_is(running,
     guardian.hear(ipc.READY)
     os.mkdir(os.path.join(node.data_dir, "join.new"))      # where the file is written before it gets its name
     assert join(node, guardian, thread) == "the old"
-    assert "the data directory takes no file" in caplog.text
+    assert "the join can't be recorded in the data directory" in caplog.text
 
 
 @pytest.fixture
@@ -412,7 +412,7 @@ def test_a_look_up_of_its_own_name_that_hangs_is_said(running, guardian, monkeyp
                         lambda *args, **more: (may_go.wait(PATIENCE_S), bind_tcp(*args, **more))[1])
     thread = running()
     guardian.hear(ipc.WAITS)
-    assert guardian.heard[-1]["text"] == "waits to listen: the name 127.0.0.1 is looked up"
+    assert guardian.heard[-1]["text"] == "waits to listen: the name 127.0.0.1 is still being looked up"
     may_go.set()
     guardian.hear(ipc.READY)
     end(guardian, thread)

@@ -216,4 +216,4 @@ def test_5_5_one_line_says_which_file_and_how_long_and_one_that_it_is_over(caplo
     assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
         ("ERROR", "/data/log/0000000003: the disk hangs, a write has not returned for 2.0 s; until it does "
                   "this node neither leads nor campaigns; see the kernel log (dmesg)"),
-        ("WARNING", "/data/log/0000000003: the disk goes on, a write took 8.5 s")]
+        ("WARNING", "/data/log/0000000003: the disk responds again, a write took 8.5 s")]

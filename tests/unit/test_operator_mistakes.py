@@ -161,5 +161,5 @@ def test_svcrestart_says_that_it_found_no_service(tmp_path, capfd):
     assert capfd.readouterr().err.endswith("; nothing was restarted\n")
     (tmp_path / "other.service").write_text("# written by raftctl svcinstall\n# for /etc/x.json\n")
     assert rolling_restart.restart(options, host) == 0
-    assert "; other.service goes on with another raftctl: see raftctl help upgrade" in capfd.readouterr().err
+    assert "; other.service uses another copy of raftctl: see raftctl help upgrade" in capfd.readouterr().err
 

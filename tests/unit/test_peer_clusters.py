@@ -107,5 +107,5 @@ def test_who_joins_in_term_0_takes_any_term_and_from_then_on_no_leap(welcomed):
     assert hear(RAFT, append(2**40), hello) == "i-leader"
     other = hello._replace(instance="i-other")
     assert hear(RAFT, append(2**40 + 2**32), other) == "i-other"
-    with pytest.raises(PeerFault, match="Append of term .* no elections lead that far"):
+    with pytest.raises(PeerFault, match="Append of term .* too large to come from elections"):
         hear(RAFT, append(2**40 + 2**33 + 1), hello)

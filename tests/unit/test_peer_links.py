@@ -115,7 +115,7 @@ def test_an_acceptor_that_talks_is_left():
     with Acceptor() as peer, dialling(peer.address) as (_, posts):
         sock = peer.welcome()[0]
         sock.sendall(b"hello?")
-        assert posts.wait_kind(LinkDown).reason == "6 bytes came on a connection that only carries ours"
+        assert posts.wait_kind(LinkDown).reason == "6 unexpected bytes arrived on a send-only connection"
         sock.close()
 
 

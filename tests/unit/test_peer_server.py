@@ -319,7 +319,8 @@ def test_p8_who_has_proven_himself_makes_no_room_for_the_unfinished_words_of_who
     for held, size in ((proven, 4), (first, 4), (second, 4)):
         held.count(size * PIECE)
     assert [held.is_ended for held in (proven, first, second)] == [False, True, False]
-    with pytest.raises(PeerFault, match="unfinished messages take more than 32 MiB, and its began first"):
+    with pytest.raises(PeerFault, match="unfinished messages take more than 32 MiB, "
+                                        "so this connection is closed to free memory"):
         first.count(5 * PIECE)
     # Whole since: what it has now is the youngest.
     proven.count(0)
@@ -399,8 +400,8 @@ def test_a_listener_that_is_full_says_so_once(caplog):
                 assert read_all(one_more) == b""
         peer.close()
     said = [record.getMessage() for record in caplog.records
-            if "a connection is closed" in record.getMessage()]
-    assert said == ["a connection is closed, 1 are open already"]
+            if "a new connection was rejected" in record.getMessage()]
+    assert said == ["a new connection was rejected, 1 are open already"]
 
 
 def test_p8_without_threads_connections_are_closed_with_one_line_and_the_listener_lives(monkeypatch, caplog):
@@ -556,7 +557,7 @@ def test_a_member_whose_name_nobody_knows_listens_at_all_addresses(monkeypatch):
 
     monkeypatch.setattr(listening_sockets.socket, "getaddrinfo", is_down)
     assert listening_sockets.peer_listen_host("h1", is_member=True) == (
-        "*", "the name h1 is unknown here by now, so it listens at all addresses")
+        "*", "the name h1 does not resolve here, so the node listens at all addresses")
     with pytest.raises(listening_sockets.NotYet, match="the name h1 is unknown here"):
         listening_sockets.peer_listen_host("h1")      # of a new node it may be a slip of the pen
 

@@ -84,7 +84,7 @@ def test_p6_a_script_that_hangs_does_not_keep_units_from_their_end(world):
     world.loop.run(KILLED_MS - 1)
     assert script.why == ""
     world.loop.run(1)
-    assert script.why == "its services have to end now"
+    assert script.why == "the deadline for stopping the services has passed"
     script.ends(FAILED)
     assert (ran()[-1], killed_at_ms()) == (STOPS, KILLED_MS)
     end_all()
@@ -173,7 +173,7 @@ def test_a_reload_says_with_what_this_leadership_ends(world):
     end_all()
     said = world.hooks.reload(world.node._replace(services=("c.service",)))
     script = "/bin/true and " if world.scripts else ""
-    assert said.startswith(f"this leadership ends as it began, with {script}a.service and b.service as its ")
+    assert said.startswith(f"the current leadership still ends with {script}a.service and b.service as its ")
     assert world.hooks._failures()["last"]["services"] == ["a.service", "b.service"], "for status"
 
 
@@ -317,6 +317,6 @@ def test_p5_units_are_watched_until_their_leadership_ends_though_the_file_has_no
     watched.lead(5)
     end_all()
     without = watched.node._replace(services=())
-    assert watched.hooks.reload(without).startswith("this leadership ends as it began")
+    assert watched.hooks.reload(without).startswith("the current leadership still ends with")
     watched.watch.reload(without)
     look(watched, "active", "failed")

@@ -49,7 +49,7 @@ def test_a_unit_that_hides_the_failure_of_its_parts_is_named(host):
         host.write(f"parts-{unit}", "a@1.service")
     host.write("type-a.service", "oneshot")
     assert services_check.warnings(node) == [
-        "a.service stays active when a@1.service fails; write that name in its place"]
+        "a.service stays active when a@1.service fails; list that unit instead"]
 
 
 def test_a_socket_that_starts_a_service_on_each_host_is_named(host):

@@ -95,7 +95,7 @@ def test_without_room_nothing_has_changed_and_it_is_told(world, caplog):
     image = store_of(3).image()
     world.snapshotter.take(mark_of(image), image)
     assert world.hear() == Taken(None)
-    assert world.snapshots.marks == () and "the log grows on" in caplog.text
+    assert world.snapshots.marks == () and "the log keeps growing" in caplog.text
     world.disk.is_full = False
     world.take(store_of(3))
 

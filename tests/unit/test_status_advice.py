@@ -231,7 +231,7 @@ def test_an_election_that_lasts_though_enough_are_there_is_refused_by_them():
 def test_who_does_not_hear_the_leader_that_others_report_is_told_its_name():
     rows = [row(H1, report={"leader": None}), row(H2, report={"leader": H3}), row(H3, report={"leader": H3})]
     (problem,) = judge(rows, None, lasting=True).problems
-    assert problem == Problem("h3 leads, says h2 and h3, but this node does not hear it",
+    assert problem == Problem("h3 leads according to h2 and h3, but this node does not hear it",
                               "look at the network between here and h3")
 
 
@@ -307,7 +307,7 @@ def test_p7_a_node_whose_directory_went_back_is_told_to_wipe_itself_and_not_to_w
     rows = [row(H2), row(H1, refused(incarnation=2)), row(H3)]
     found = status_advice.judge_refused(rows, (H1,), "raftctl")
     ((text, hint, _),) = found.problems
-    assert text.startswith(f"{H1} remembers more than this node has: its data directory went back")
+    assert text.startswith(f"{H1} remembers a later state of this node: its data directory went back")
     assert "move the data directory away and start" in hint and "wait" not in hint
     assert hint.endswith(f"where {H1} is gone for good: systemctl restart raftctl")
 

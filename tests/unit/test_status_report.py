@@ -223,7 +223,7 @@ def test_a_removed_node_says_so_to_who_asks_for_data_and_shows_it_stale(world):
     world.run(3000)
     seen = Seen(gone)
     lines = describe(seen.look())
-    assert lines[0].endswith(f" is in cluster {gone.shown.cluster_id} no more")
+    assert lines[0].endswith(f" is no longer in cluster {gone.shown.cluster_id}")
     member = min(node.address for node in world.nodes.values() if node is not gone)
     assert lines[1:] == ["problem: removed from its cluster",
                          "    try: its data stays; to make it a member again: raftctl join "
@@ -243,7 +243,7 @@ def test_a_leader_without_an_application_that_waits_elsewhere_is_a_problem(world
     follower.tell(ipc.LEAD_COMMANDS, commands=commands)
     for seen in (leader, follower):
         (found,) = (one for one in seen.look()["problems"] if "no application runs" in one["problem"])
-        assert found["critical"] and "leads and has no raftctl lead, as " in found["problem"]
+        assert found["critical"] and "leads but lacks the raftctl lead command that " in found["problem"]
     leader.tell(ipc.LEAD_COMMANDS, commands=commands)
     assert not any("no application runs" in text for text in follower.said())
 
@@ -342,7 +342,7 @@ def test_a_wiped_node_at_a_members_address_is_not_the_member(world):
     seen.hears(wiped)
     row = seen.row(wiped)
     assert not row["connected"] and row["lastContactMs"] is None
-    assert row["problem"] == "another data directory is there than the member's"
+    assert row["problem"] == "the node there has a different data directory than the member had"
     assert seen.look()["tolerates"] == 0
 
 
@@ -352,7 +352,7 @@ def test_a_node_whose_file_has_another_address_than_its_cluster_knows_says_so(wo
     problem = Seen(follower).look()["problems"][0]
     assert problem["problem"] == (
         f"the cluster knows this node as {follower.address}, its file says tcp://localhost:8089")
-    assert problem["hint"].startswith("wait: a leader that reaches it there records that")
+    assert problem["hint"].startswith("wait: a leader records the new address once it reaches it")
 
 
 def test_p7_a_node_that_may_be_a_copy_says_that_it_takes_no_part(world):

@@ -596,7 +596,7 @@ def test_a_service_of_a_user_needs_no_root_and_asks_his_own_manager(world, capsy
 @pytest.mark.parametrize("content, options, said", [
     ({"user": "daemon"}, {}, 'can\'t run as daemon; leave "user" in '),
     ({}, {"run_as": "daemon"}, "can't run as daemon; leave --run-as or --user out"),
-    ({}, {"hardened": True}, "can't take anything from a service"),
+    ({}, {"hardened": True}, "can't sandbox a service"),
 ])
 def test_p9_what_a_users_service_can_not_be_is_refused(content, options, said, world):
     world.config = write_config(world.folder, {**SINGLE, **content})

@@ -162,7 +162,7 @@ def test_words_reach_the_program_as_they_are(argv, expected):
 
 @pytest.mark.parametrize("argv", [["/opt/$x/python3"], ["/usr/bin/python3", "/opt/new\nline"]])
 def test_p9_what_a_unit_cannot_say_is_refused(argv):
-    with pytest.raises(UsageError, match="which a systemd unit can't say"):
+    with pytest.raises(UsageError, match="which a systemd unit can't hold"):
         systemd_unit.command_line(argv)
 
 
@@ -178,7 +178,7 @@ def test_a_description_cannot_add_lines_or_specifiers(tmp_path):
     assert settings(unit)["Description"] == "50%% of ${name} $$"
     with pytest.raises(UsageError, match="control character"):
         systemd_unit.render(loaded._replace(description="x\nUser=root"), None, PROGRAM)
-    with pytest.raises(UsageError, match="ends with a backslash, which a systemd unit can't say"):
+    with pytest.raises(UsageError, match="ends with a backslash, which a systemd unit can't hold"):
         systemd_unit.render(loaded._replace(description="x \\"), None, PROGRAM)
     assert settings(systemd_unit.render(loaded._replace(description="a \\ b"), None, PROGRAM)) == {
         **settings(unit), "Description": "a \\ b"}

@@ -60,7 +60,7 @@ def test_p9_an_address_that_this_host_could_not_have_is_named_before_the_restart
 def test_in_a_cloud_a_hook_has_to_move_the_address_too(files):
     (files / "vendor").write_text("Amazon EC2\n")
     (said,) = vip_check.warnings(node(files, "10.0.0.50"))
-    assert said.startswith('"vip": the network of Amazon EC2 sends')
+    assert said.startswith('"vip": the network of Amazon EC2 routes')
     assert vip_check.warnings(node(files, "10.0.0.50", events={"leader": "/cloud.sh"})) == []
     assert vip_check.warnings(node(files, "10.0.0.50", priority=0)) == [], "it never has the address"
 

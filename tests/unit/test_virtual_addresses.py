@@ -28,7 +28,7 @@ def test_an_address_is_text_or_an_object_and_alone_in_its_network(written, found
       for written in ("10.0.0.50/24", "10.0.0.50/24 brd + dev eth0", "vip.example.com", 167772210, "10.50")),
     ([], "0 addresses; write 1 to 32, or leave the key out"),
     ([f"10.0.0.{n}" for n in range(LIST_LIMIT + 1)], "33 addresses; write 1 to 32, or leave the key out"),
-    (["fd00::50", "fd00:0::50"], "fd00::50 stands twice; remove one"),
+    (["fd00::50", "fd00:0::50"], "fd00::50 is listed twice; remove one"),
     ("127.0.0.1", "127.0.0.1 can't move between hosts; write one of their network"),
     ("224.0.0.1", "224.0.0.1 can't move between hosts; write one of their network"),
     ("fe80::1%eth0", "fe80::1%eth0 can't move between hosts; write one of their network"),
@@ -36,10 +36,10 @@ def test_an_address_is_text_or_an_object_and_alone_in_its_network(written, found
                       '{"address": "10.0.0.50", "prefix": 24, "dev": "eth0"}'),
     ({"address": "10.0.0.50", "device": "eth0"},
      '"device" is not a key; did you mean "dev"?'),
-    ({"address": "10.0.0.50", "prefix": 64}, '"prefix": 64 is no length of a prefix; write 1 to 32'),
-    ({"address": "10.0.0.50", "prefix": True}, '"prefix": true is no length of a prefix; write 1 to 32'),
+    ({"address": "10.0.0.50", "prefix": 64}, '"prefix": 64 is not a prefix length; write 1 to 32'),
+    ({"address": "10.0.0.50", "prefix": True}, '"prefix": true is not a prefix length; write 1 to 32'),
     ({"address": "10.0.0.50", "dev": "much-too-long-a-name"},
-     '"dev": "much-too-long-a-name" is no name of a device; write one that `ip link` shows'),
+     '"dev": "much-too-long-a-name" is not a device name; write one that `ip link` shows'),
 ])
 def test_p9_anything_else_is_refused_with_the_mend(written, said):
     with pytest.raises(UsageError) as refused:

@@ -92,7 +92,7 @@ def test_no_quorum_says_who_is_missing(node):
 @pytest.mark.parametrize("row, said", [
     ({"problem": "connection refused"}, f"{H2}: connection refused"), ({"role": "learner"},
                                                                        f"{H2} is a learner"),
-    ({"address": "tcp://h3:1", "name": "h3"}, "no member is h2"),
+    ({"address": "tcp://h3:1", "name": "h3"}, "h2 is not a member"),
 ])
 def test_a_member_that_is_not_well_is_waited_for(node, row, said):
     node.rows[0].update(row)

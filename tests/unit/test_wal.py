@@ -78,8 +78,8 @@ def test_a_term_that_no_election_led_to_is_named_and_stays(tmp_path):
     with pytest.raises(DiskFault) as caught:
         opened(tmp_path)
     assert str(caught.value) == (
-        f"{tmp_path}/log/{segment_name(1)}: holds term 18446744073709551615, which no elections led to: a "
-        f"stranger said it. It stays, or this node could vote twice in a term; {REJOIN}")
+        f"{tmp_path}/log/{segment_name(1)}: holds term 18446744073709551615, too high to come from "
+        f"elections; it can't be reset, or this node could vote twice in a term; {REJOIN}")
     with open(tmp_path / "log" / segment_name(1), "rb") as file:
         assert file.read(len(data)) == data
 

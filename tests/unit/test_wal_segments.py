@@ -187,7 +187,7 @@ def test_4_1_a_log_that_begins_behind_an_entry_that_no_snapshot_reaches_is_refus
     wal.append(write(drop_upto=8))
     snapshots_of(snapshots, 7)
     wal.tidy()
-    with pytest.raises(DiskFault, match="begins behind entry 8, and no sound snapshot reaches as far; put "
+    with pytest.raises(DiskFault, match="begins after entry 8, and no sound snapshot reaches as far; put "
                                         "the snapshots back; or if the other members have a leader"):
         opened(disk.restarted())
     snapshots_of(snapshots, 8)
@@ -209,7 +209,7 @@ def test_a_missing_segment_in_the_midst_is_refused_by_name(number):
 def test_a_missing_first_segment_is_refused_where_no_snapshot_holds_its_entries():
     disk, _, _ = four_segments()
     del disk.names_now[f"{LOG}/{1:010d}"]
-    with pytest.raises(DiskFault, match="begins behind entry 4"):
+    with pytest.raises(DiskFault, match="begins after entry 4"):
         opened(disk.restarted())
 
 

@@ -84,7 +84,7 @@ def test_p8_unknown_kinds_are_refused():
 @pytest.mark.parametrize("message", [Release("", 3, 7), TimeoutNow(Release("", 3, 7), ORIGIN),
                                      Vote(8, ORIGIN, Release("", 3, 7))])
 def test_p8_a_release_of_nobody_is_refused(message):
-    with pytest.raises(Malformed, match="nobody"):
+    with pytest.raises(Malformed, match="without an instance id"):
         decode_message(encode_message(message))
 
 
@@ -134,8 +134,8 @@ def removed(member):
     (INSTALL._replace(mark=MARK._replace(position=Position(6, 9))), "term 5 with a snapshot of 6:9"),
     (INSTALL._replace(mark=MARK._replace(size=2**34)), "size 17179869184"),
     (Release("i;reboot", 3, 7), "instance id"),
-    (removed(Member("n1", "tcp://$(id):1", True)), "address that is none"),
-    (removed(Member("n`id`", "tcp://h1:1", True)), "id that is none"),
+    (removed(Member("n1", "tcp://$(id):1", True)), "an invalid address"),
+    (removed(Member("n`id`", "tcp://h1:1", True)), "an invalid id"),
     (removed(Member("n1", "tcp://h1:1", False)), "without a voter"),
 ])
 def test_p8_what_no_election_write_or_start_leads_to_is_malformed(message, said):
