@@ -48,7 +48,7 @@ def _float(digits: str) -> float:
 
 
 def _constant(name: str) -> Any:
-    raise ValueError(f"{name} is no JSON; write a number")
+    raise ValueError(f"{name} is not JSON; write a number")
 
 
 class _Rules:

@@ -333,7 +333,8 @@ class Cleanup:
         self._hooks.left_behind(note)
         # The limit depends on the note's `follower` hook, which `_hooks` knows only after `left_behind`.
         self._give_up_after(self._hooks.longest_outgoing_ns, "work",
-                            "outgoing work does not end; it is killed", self._hooks.runner, self._work)
+                            "the application did not stop in time; it is killed", self._hooks.runner,
+                            self._work)
         self._hooks.outgoing(orderly=False)
 
     def _give_up_after(self, span_ns: int, part: str, why: str, *to_close: Any) -> None:

@@ -171,7 +171,7 @@ def restore(options: argparse.Namespace) -> int:
         refuse_options(options, ["replace", "timeout"], "restore", "it goes with --into-running")
     options.timeout = options.timeout or ANSWER_S
     mark, contents = read_backup(options.file)
-    # Drop the turn of `svcrestart`: a node that held it at the time of the backup would keep it for ever.
+    # Drop the key that `svcrestart` uses as a lock: a node that held it in the backup would keep it for ever.
     turn = contents.items.pop(TURN.encode(), None)
     if turn:
         contents = contents._replace(bytes=contents.bytes - len(TURN) - len(turn[0]))

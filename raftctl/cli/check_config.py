@@ -48,7 +48,7 @@ def run(options: argparse.Namespace) -> int:
     for fault in files_others_can_write.faults(loaded, program()) if as_root else ():
         output.report(f"warning: {fault}")
     refuse_what_is_missing(loaded, nodes)
-    # Another user's default directory is not that of the service.
+    # The default data directory depends on the user, so only root sees the one that the service uses.
     if os.geteuid() == 0 or not any(node.data_dir_is_default for node in loaded.nodes):
         systemd_unit.refuse_to_begin_anew(loaded)
     return DONE
@@ -110,13 +110,13 @@ def _value_warnings(node: NodeConfig) -> list[str]:
     found += _exposure_warnings(node)
     if len(node.cluster_nodes) == 2:
         found.append('neither of two hosts leads while the other is silent; "witness": "tcp://HOST:8089", '
-                     "any third machine, mends that")
+                     "on any third machine, fixes that")
     delay = quantities.render_duration(node.takeover_delay_ns)
     if 0 < node.takeover_delay_ns < quantities.SECOND // 2:
         found.append(f'"takeover delay" is {delay}, too short for an application to end; a number without '
                      f'a unit means ms: write "{delay.replace("ms", "s")}"')
     follower_ns = _outlasting_ns(node)
-    # No warning for the default limit, which no user wrote: the line "takeover" mentions it.
+    # The default time limit gets no warning, as the user did not choose it. `_rows` prints it as a remark.
     if follower_ns not in (0, keys.HOOK_TIMEOUT_NS):
         found.append(f'"follower" may take {quantities.render_duration(follower_ns)}, but a new leader waits '
                      f'{delay} for a host that it does not hear; raise "takeover delay", or lower the '
@@ -150,7 +150,7 @@ def _exposure_warnings(node: NodeConfig) -> list[str]:
     elif node.insecure and not is_command_port_open:
         found.append('"insecure" has no effect: other hosts reach no port of this node; take it out')
     if is_command_port_open:
-        found.append(f"without a secret the command port on {node.command_host} tells state and status, "
+        found.append(f"without a secret the command port on {node.command_host} answers state and status, "
                      "and refuses all else")
     return found
 
@@ -200,7 +200,7 @@ def _rows(node: NodeConfig) -> list[tuple[str, str]]:
     follower_ns = _outlasting_ns(node)
     if follower_ns:
         takeover += (f", though the follower hook there may take {quantities.render_duration(follower_ns)}: "
-                     "let it end sooner")
+                     "make it finish sooner")
     priority = f"{node.priority}{', takes leadership over from a lower one' if node.preempt else ''}"
     virtual = [f"{each.address}/{each.prefix}" + (f" on {each.device}" if each.device else "")
                for each in node.virtual_addresses]

@@ -45,7 +45,7 @@ _DENIED, _STRANGER, _UNPROVEN, _ABSENT, _REFUSED, _SILENT = (
     "denied", "stranger", "unproven", "absent", "refused", "silent")
 _STARTS = ("it is starting the node, or shutting down: try again in some seconds; if it lasts, the log of "
            "the node says why")
-# Cause → the explanation if the node's guardian is running.
+# Cause → the explanation that replaces the advice of `_MENDS` while the node's guardian is running.
 _KEPT = {
     _ABSENT: _STARTS, _REFUSED: _STARTS,
     _SILENT: "the node hangs, or is too busy; one that hangs is started again within seconds: try again then",
@@ -192,7 +192,11 @@ def _daemon_at(found: Location) -> Daemon:
 
 
 def _may_run(found: Location, user: int) -> bool:
-    """Is `user` root, this user, the owner of the file or data of the node, or the "user" in that file?"""
+    """May the user id `user` run the node?
+
+    Root, the caller, and the owners of the configuration file and of the data directory may. If that
+    directory can't be opened, the user named by the key "user" takes the place of its owner.
+    """
     if user in (0, os.geteuid(), os.stat(found.path).st_uid):
         return True
     try:
@@ -269,8 +273,8 @@ class CommandClient:
     `timeout_s` is the limit of each request, connecting included. The "timeoutMs" of the request should be a
     little shorter, so that a definite answer arrives in time.
     Over TCP, the node has to prove one of `secrets()` before it is sent a request, and the client proves it
-    before the first request that needs it. Without secrets, `may_answer(user)` tells whether the process that
-    listens there may belong to that user; None if the node is on another host.
+    before the first request that needs it. Without secrets, the client looks up which user owns the listening
+    socket, and goes on only if `may_answer(user)` is true. `may_answer` is None for a node on another host.
     """
 
     def __init__(
@@ -430,7 +434,7 @@ class CommandClient:
             why = "its answer is not a JSON object"
         except (OSError, PeerFault, ValueError, RecursionError) as error:
             fault = problem or error
-            why = _reason(fault) if isinstance(fault, (OSError, PeerFault)) else "its answer is no JSON"
+            why = _reason(fault) if isinstance(fault, (OSError, PeerFault)) else "its answer is not JSON"
             cause = _SILENT if isinstance(fault, socket.timeout) else ""
         self.close()
         if may_repeat:

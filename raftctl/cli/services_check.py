@@ -54,7 +54,7 @@ def warnings(node: NodeConfig) -> list[str]:
 
 
 def _has_begun(node: NodeConfig) -> bool:
-    """Return whether raftctl has begun an application here: its note of outgoing work exists meanwhile."""
+    """Return whether a note of outgoing work exists, which means that raftctl has begun an application."""
     try:
         # A node whose port changed in the file uses its previous data directory until its next start.
         former = [path for path, _ in find_left_behind(node.data_dir, node.path, ())]

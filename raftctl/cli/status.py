@@ -107,7 +107,7 @@ def describe(answer: dict[str, Any], *, verbose: bool = False) -> list[str]:
     return lines + ["", *below] if members and below else lines + below
 
 
-_TWO = "neither leads while the other is silent; any third machine mends that: raftctl help witness"
+_TWO = "neither leads while the other is silent; add any third machine as a witness: raftctl help witness"
 
 
 def _notes(answer: dict[str, Any]) -> list[str]:

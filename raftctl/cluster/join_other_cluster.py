@@ -6,8 +6,8 @@ elsewhere*; so a wrong address, another secret and a cluster without a leader co
 A member is an instance (P7), and the node joins the other cluster as a new one. While it asks, its hellos
 carry that new instance: fresh, and of no cluster. The leader there admits it like any other node. No peer
 misses the present instance, as the node is alone in its cluster, or was removed from it. Its own Raft keeps
-running meanwhile, without peers, and admits no node. Otherwise two nodes that ask each other would each give
-up the cluster that admits the other.
+running meanwhile, without peers, and admits no node. Otherwise two nodes that ask to join each other could
+both be admitted, and each would abandon the cluster that the other has just joined.
 """
 
 from __future__ import annotations
@@ -139,4 +139,4 @@ class Applicant:
 
 
 def _found_none() -> str:
-    raise OurFault("a node that asks to be admitted founds a cluster")
+    raise OurFault("a node that asks to be admitted must not found a cluster")

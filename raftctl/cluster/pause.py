@@ -152,8 +152,8 @@ class Pauses(AskHandler):
         newest = next(reversed(self._asks.values())).wanted
         has_changed = self._proposed is not None and self._proposed.token == token
         if wanted.is_on != newest.is_on:
-            # The newest request wins; otherwise a pause and a resume would keep undoing each other. An entry
-            # that this request has appended still counts if the newer request is lost.
+            # The newest request wins; otherwise a pause and a resume would keep undoing each other. If this
+            # request has appended its entry, the outcome is unknown: the newer one may fail to undo it.
             other = ("pause" if newest.is_on else "resume") + (f" of {newest.by}" if newest.by else "")
             code = "unknown_outcome" if has_changed else "refused"
             return Answer(code, 0, f"{OVERTAKEN}{other}".encode("ascii"))
@@ -188,7 +188,8 @@ class Pauses(AskHandler):
         if elsewhere:
             # That host must lead again first. A witness is never LEADER, so its application moves instead.
             return self._core.why_unfit(elsewhere) == WITNESS
-        # No resume while this host stops: it leaves its application running, and the next leader waits.
+        # Propose no resume while this node is stopping: the node stops under the pause, so its application
+        # keeps running, and the next leader would have to wait for this host.
         return self._core.why_no_transfer(now, None)[0] != "stopping"
 
     def _has_proposed(self, *, is_on: bool) -> bool:

@@ -6,8 +6,8 @@ two digests differ, a host has altered data in memory or on disk, or raftctl has
 run the same release are compared. Another release may build a different store from the same entries, through
 a bug or its fix, and that must not stop a node during an upgrade.
 
-Only a majority can tell which store is wrong. Invariant: *a node exits only if a majority of the voters is
-connected, and holds one and the same other store.* That whole majority keeps running, so the cluster keeps
+Only a majority can tell which store is wrong. Invariant: *a node exits only if a connected majority of the
+voters agrees on a digest other than its own.* That whole majority keeps running, so the cluster keeps
 its quorum. Without such a majority no node exits, as any of them may hold the right data.
 
 etcd compares in a similar way (https://etcd.io/docs/v3.5/op-guide/data_corruption/).
@@ -87,7 +87,7 @@ class StoreComparison:
         return True
 
     def begun(self, now: Instant) -> None:
-        """Note that a COMPARISON entry was applied, and that `digested` follows for it."""
+        """Note that a COMPARISON entry was applied. The caller computes the digest, then calls `digested`."""
         self._since, self.is_busy = now, True
 
     @property

@@ -117,7 +117,7 @@ _SYNTAX = (
 
 def _syntax(text: str, message: str, position: int) -> str:
     """Return one line for a syntax error at `position`: line, column (from 1), what is wrong, what to do."""
-    complaint = next((ours for theirs, ours in _SYNTAX if message.startswith(theirs)), "is no JSON at {c}")
+    complaint = next((ours for theirs, ours in _SYNTAX if message.startswith(theirs)), "is not JSON at {c}")
     # Python 3.13 points at a trailing comma, older ones behind it.
     before = text[:position + text.startswith(",", position)].rstrip()
     rest = text[len(before) :].lstrip()

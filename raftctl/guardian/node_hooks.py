@@ -73,7 +73,7 @@ class LeaderHooks:
         # `leader` or `follower` → when it failed (Unix time, s), how, and its last line of output. `status`
         # shows these as problems until a hook succeeds that clears them.
         self.failed: dict[str, dict[str, Any]] = {}
-        self.last: dict[str, Any] = {}            # the same for the last of the two to end, and its name
+        self.last: dict[str, Any] = {}            # the report and name of whichever of the two ended last
         self._plan = Plan({})
         self._own = str(node.address)
         # For the running hook: the parts not yet started, whether all finished parts succeeded, whether a
@@ -200,7 +200,10 @@ class LeaderHooks:
         return self._ends_since + units.kill_ns
 
     def _end_script(self, units: Units, waiting: list[Hook]) -> None:
-        """Kill the `follower` script at the deadline of `units` if their stop is still `waiting` for it."""
+        """Kill the `follower` script at the deadline of `units`, if it still delays their stop.
+
+        `waiting`: the parts of the hook that have not started yet; the stop of the units is among them.
+        """
         kill_at = self._kill_at(units)
         if waiting and self._loop.now() >= kill_at:
             self.runner.kill("the deadline for stopping the services has passed")
@@ -236,8 +239,8 @@ class LeaderHooks:
         if self._succeeds:
             self._clear_failures(*_CLEARS.get(hook, ()))
         self._plan.ended(self._loop.now(), succeeded=self._succeeds, has_begun=self._has_begun)
-        # Read before `look`, which may drop the retry, in a pause for example. The hook is then not reported
-        # as failed, so this host may still run its application.
+        # Read `will_retry` before `look`, which may cancel the retry (a pause does). A hook whose retry was
+        # cancelled is not reported as failed, so this host stays fit to run its application.
         will_retry = self._plan.will_retry(hook)
         if will_retry:
             self._loop.after(RETRY_DELAY_NS, self.look)
@@ -495,7 +498,9 @@ class NodeHooks:
 
     @property
     def stuck(self) -> Stuck | None:
-        """Why the host is unfit: a hook or command survives KILL, a unit or an address's network is missing.
+        """Why the host is unfit, None if it is fit.
+
+        Causes: a hook or command survives SIGKILL; a unit is missing; a virtual address has no network here.
 
         `ipc.CHECK` reports a change of it.
         """

@@ -555,7 +555,7 @@ class NodeSupervisor:
             self._process.signal(signal.SIGKILL)
 
     def _give_up_outgoing(self) -> None:
-        self.log.error("outgoing work does not end; it is killed")
+        self.log.error("the application did not stop in time; it is killed")
         self._hooks.give_up_outgoing()
         self._outgoing_done()
 

@@ -298,8 +298,8 @@ class Connection:
         except ValueError as error:
             if not line.lstrip().startswith(b"{"):
                 # No reply goes to a browser or a port scan.
-                raise PeerFault("its line is no JSON object") from None
-            self._refuse("bad_request", f"the line is no JSON object: {error}")
+                raise PeerFault("its line is not a JSON object") from None
+            self._refuse("bad_request", f"the line is not a JSON object: {error}")
             return
         self._under_way.acquire()
         try:

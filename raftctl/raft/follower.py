@@ -82,13 +82,13 @@ def _take_entries(state: State, message: Append):
     if not state.log.holds(message.previous):
         require(message.previous.index > state.commit_index, "a committed entry conflicts", message.previous)
         return None
-    fresh, new = 0, message.entries
+    held, new = 0, message.entries
     if message.previous.index < state.log.last_index:
         for entry in message.entries:
             if not state.log.holds(entry.position):
                 break
-            fresh += 1
-        new = new[fresh:]
+            held += 1
+        new = new[held:]
     if state.room != PLENTY:
         new = full_and_hung_disks.fitting(new, state.room)
     if new and new[0].index <= state.log.last_index:
@@ -99,7 +99,7 @@ def _take_entries(state: State, message: Append):
         state.append(entry)
     if state.room != PLENTY:
         state.room = max(state.room - full_and_hung_disks.size(new), 0)
-    return message.previous.index + fresh + len(new)
+    return message.previous.index + held + len(new)
 
 
 def _hint(state: State, previous: Position) -> Position:

@@ -42,13 +42,14 @@ def renew(state: State, now: Instant, *, before_commit: bool = False) -> None:
     state.confirmed_reads += state.reads.take_confirmed(number)
     sent = state.rounds.sent_at(number)
     if sent is None:
-        # A new voter has answered only rounds that were forgotten: no quorum has acknowledged a newer round.
+        # The send time of that round was dropped already. This happens when a new voter has acknowledged only
+        # old rounds, and so lowers the quorum's round. Such a round can't extend the lease.
         return
     state.rounds.forget_before(number)
     end = sent.plus(state.timing.election_min * 9 // 10)
     is_news = state.lease_end.until(end) >= state.timing.heartbeat // 2
     if state.shows_leader and not is_news and now.within(state.lease_end):
-        return           # reads have rounds of their own: a lease that grows by a few µs changes nothing
+        return           # reads start many rounds; an extension of less than half a heartbeat is skipped
     if state.commit_index >= state.term_start or before_commit:
         state.lease_end = max(state.lease_end, end)
     show(state, now)
@@ -160,6 +161,6 @@ def why_ended(state: State, peer: Instance, incarnation: int, term: int) -> str:
 def _remember(state: State, proof: Release) -> None:
     for known in list(state.released):
         if known[0] == proof.instance and known[1] < state.incarnations.get(proof.instance, 0):
-            del state.released[known]          # `incarnations` ends that leadership already
+            del state.released[known]          # `why_ended` rejects older incarnations anyway
     proven = (proof.instance, proof.incarnation)
     state.released[proven] = max(proof.term, state.released.get(proven, 0))

@@ -233,7 +233,7 @@ def test_what_looks_like_a_mistake_is_a_warning(tmp_path, capfd, monkeypatch):
         "can change its data",
         (
             f"raftctl: {path}: warning: h1: neither of two hosts leads while the other is silent; "
-            '"witness": "tcp://HOST:8089", any third machine, mends that'
+            '"witness": "tcp://HOST:8089", on any third machine, fixes that'
         ),
         (
             f"raftctl: {path}: warning: h1: h1 is 127.0.1.1 on this host (/etc/hosts), where no peer "
@@ -245,7 +245,7 @@ def test_what_looks_like_a_mistake_is_a_warning(tmp_path, capfd, monkeypatch):
 LOCAL = "none: every user of this host can change its data"
 OPEN = "none: every host that reaches port 8089 can"
 NO_EFFECT = '"insecure" has no effect'
-REFUSES = "tells state and status, and refuses all else"
+REFUSES = "answers state and status, and refuses all else"
 
 
 @pytest.mark.parametrize(("fields", "has_secret", "shown", "warned"), [
@@ -316,7 +316,7 @@ def test_p6_a_follower_that_may_outlast_the_takeover_delay_is_warned_about(tmp_p
 
 
 @pytest.mark.parametrize("hooks, limit, said", [
-    (("leader", "follower"), None, ", though the follower hook there may take 30 s: let it end sooner"),
+    (("leader", "follower"), None, ", though the follower hook there may take 30 s: make it finish sooner"),
     (("leader", "follower"), "2 s", ""), (("follower",), None, ""), (("leader",), None, "")])
 def test_p6_a_default_limit_of_follower_above_the_takeover_delay_is_said(tmp_path, capfd, hooks, limit, said):
     hook = {"run": "/bin/true", **({"timeout": limit} if limit else {})}

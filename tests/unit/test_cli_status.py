@@ -45,7 +45,7 @@ MEMBERS = [
 STATUS = {"state": STATE, "members": MEMBERS, "tolerates": 1, "votersReachable": 2, "votersNeeded": 2,
           "problems": [{"problem": "h3: timed out", "hint": "look whether h3 is up", "critical": False}],
           "lastDecision": "no leader -> candidate", "framesDropped": 0, "leadCommands": []}
-TWO_VOTERS = ("two voters: neither leads while the other is silent; any third machine mends that: "
+TWO_VOTERS = ("two voters: neither leads while the other is silent; add any third machine as a witness: "
               "raftctl help witness")
 WELL = dict(STATUS, problems=[], members=MEMBERS[:2])
 

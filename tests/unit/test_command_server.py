@@ -240,7 +240,7 @@ def test_11_1_a_first_line_that_is_no_object_closes_without_a_word(data):
 @pytest.mark.parametrize("data, why", [
     (b'{"action":"put","value":"a","value":"b"}\n', "appears twice"),
     (b'{"action":"put","value":NaN}\n', "NaN"),
-    (b'{"action":"put"\n', "no JSON object"),
+    (b'{"action":"put"\n', "not a JSON object"),
     (b'{"a":' + b"[" * 100_000 + b"\n", "nested too deeply"),
     (b'{"action":"put","value":"\xff"}\n', "UTF-8"),
 ])

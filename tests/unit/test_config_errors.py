@@ -86,8 +86,8 @@ MALFORMED = [
         'line 1, column 13: expected "," or the end of the object or list, not the end',
     ),
     ("two objects", '{"name": "a"}\n{}', 'line 2, column 1: expected the end of the file, not "{"'),
-    ("NaN", '{"heartbeat": NaN}', "NaN is no JSON; write a number"),
-    ("Infinity", '{"heartbeat": -Infinity}', "-Infinity is no JSON; write a number"),
+    ("NaN", '{"heartbeat": NaN}', "NaN is not JSON; write a number"),
+    ("Infinity", '{"heartbeat": -Infinity}', "-Infinity is not JSON; write a number"),
     (
         "many digits",
         '{"heartbeat": ' + "1" * 5000 + "}",
