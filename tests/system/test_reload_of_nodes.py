@@ -212,7 +212,7 @@ def test_a_client_over_tcp_proves_the_new_secret(tmp_path):
         one.start()
         wait_for(lambda: one.state() == "LEADER", "LEADER")
         write_secrets(one, "b")
-        assert "other secretFile" in hang_up(one)
+        assert "changed: secretFile" in hang_up(one)
         path = os.path.join(one.folder, "data", "command.sock")
         os.rename(path, path + ".away")          # so that the client takes the TCP port
         # The guardian has said its word; the node does as it was told a moment later.
