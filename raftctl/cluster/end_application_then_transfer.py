@@ -7,6 +7,9 @@ Pure. While the outgoing work runs, the node still leads but is not LEADER to us
 cancelled if that work fails, or if the successor does not catch up. A hand-over that no operator asked for
 continues even after failed work: the next leader then waits for its takeover delay, as after a crash.
 
+What the leader knows of a member lags behind: the member may have just started, or been undrained. So a
+client's TRANSFER that finds no successor waits one election max for one, before anything is changed.
+
 A client that waits for a takeover (TAKEN_OVER) is answered here when the `leader` hook of the new leader has
 ended. For a client that wants changed hooks applied (RERUN), the leader hands over to itself: it ends the
 application, and starts it again under another takeover record.
@@ -31,8 +34,17 @@ if TYPE_CHECKING:
 # Added to the time limit of the outgoing work: processes must be killed, and the record committed.
 SLACK_NS = 10_000_000_000
 LOST = "the leader lost its leadership after its application was told to end"
+_PAUSED = "the cluster is paused; raftctl resume ends that"
 _BY_OPERATOR = "hands over as an operator asked"
 _ANEW = "runs its hooks anew as an operator asked"
+
+
+class _Asked(NamedTuple):
+    token: int
+    to: Instance | None
+    why: str
+    may_wait: bool = False             # for a successor
+    until: Instant | None = None       # the end of that wait, once it has begun
 
 
 class _Current(NamedTuple):
@@ -54,9 +66,11 @@ def _why_no_rerun(core: Core, own: Instance) -> tuple[str, str]:
 class Handovers(AskHandler):
     """The hand-overs that this leader was asked for. In a turn only."""
 
-    def __init__(self, own: Instance) -> None:
-        self._own = own
-        self._asks: list[tuple[int, Instance | None, str]] = []
+    def __init__(self, own: Instance, wait_ns: int) -> None:
+        """`wait_ns`: how long a client's TRANSFER waits for a successor."""
+        self._own, self._wait_ns = own, wait_ns
+        self._asks: list[_Asked] = []
+        self._waiting: list[_Asked] = []
         self._watches: list[int] = []
         self._current: _Current | None = None
 
@@ -65,26 +79,32 @@ class Handovers(AskHandler):
         if ask.kind == RERUN:
             self.begin(ask.token, self._own, _ANEW)
         elif ask.kind == TRANSFER and to != self._own:
-            self.begin(ask.token, to)
+            self._asks.append(_Asked(ask.token, to, _BY_OPERATOR, may_wait=True))
         else:                        # this node leads already: a repeated command succeeds
             self._watches.append(ask.token)
 
     def withdraw(self, token: int) -> bool:
-        """Forget a client that waits for a takeover. A hand-over that has begun continues."""
+        """Forget a client; return whether it still waited for a successor. A begun hand-over continues."""
         self._watches = [watch for watch in self._watches if watch != token]
-        return False
+        before, self._waiting = self._waiting, [asked for asked in self._waiting if asked.token != token]
+        return self._waiting != before
 
     def begin(self, token: int, to: Instance | None, why: str = _BY_OPERATOR) -> None:
         """Hand over to `to` (None: the best voter). `look` refuses it, or the core answers it.
 
         `token` 0: no client waits for an answer.
         """
-        self._asks.append((token, to, why))
+        self._asks.append(_Asked(token, to, why))
 
     @property
     def is_busy(self) -> bool:
         """Is there a hand-over that has yet to end?"""
         return bool(self._asks or self._current)
+
+    @property
+    def awaits_successor(self) -> bool:
+        """Does a client wait for a successor? That holds up nothing else, unlike `is_busy`."""
+        return bool(self._waiting)
 
     @property
     def reason(self) -> str:
@@ -94,25 +114,35 @@ class Handovers(AskHandler):
     def look(self, now: Instant, core: Core, takeover: Takeover, last: Record, pause: Pause
              ) -> list[Refusal]:
         """Continue the present hand-over, or begin one; return the refusals, once each."""
-        if not (self._current or self._asks or self._watches):
+        if not (self._current or self._asks or self._waiting or self._watches):
             return []           # the usual case, at the end of a turn
-        term = core.term
-        refused = self._give_up(core.role == LEADER, term)
-        for token, to, why in self._asks:
-            code, reason = core.why_no_transfer(now, to) if to != self._own else _why_no_rerun(core, to)
-            if self._current:
-                code, reason = "busy", f"the leader is busy: {self._current.why}"
-            # In a pause, leadership may only return to the host with the application; a rerun is refused.
-            if pause.is_on and (last.done or to != last.instance or to == self._own):
-                code, reason = "refused", "the cluster is paused; raftctl resume ends that"
-            if code:
+        self._asks, self._waiting = self._waiting + self._asks, []
+        refused = self._give_up(core.role == LEADER, core.term)
+        for asked in self._asks:
+            code, reason = self._why_not(now, core, asked.to, last, pause)
+            until = asked.until or now.plus(self._wait_ns)
+            if not code:
+                limit = takeover.host.limit if takeover.host else 0
+                self._current = _Current(asked.token, asked.to, core.term, now.plus(limit + SLACK_NS),
+                                         asked.why)
+            elif code == "refused" and asked.may_wait and reason != _PAUSED and not now.reached(until):
+                self._waiting.append(asked._replace(until=until))
+            else:
                 # The hint for "busy" already says that nothing was changed.
-                refused.append(Refusal(token, code, reason + "; nothing was changed" * (code != "busy")))
-                continue
-            limit = takeover.host.limit if takeover.host else 0
-            self._current = _Current(token, to, term, now.plus(limit + SLACK_NS), why)
+                reason += "; nothing was changed" * (code != "busy")
+                refused.append(Refusal(asked.token, code, reason))
         self._asks.clear()
         return refused + self._go_on(now, core, takeover, last)
+
+    def _why_not(self, now: Instant, core: Core, to: Instance | None, last: Record, pause: Pause
+                 ) -> tuple[str, str]:
+        """Return code and reason why a hand-over to `to` can't begin now; "" if it can."""
+        # In a pause, leadership may only return to the host with the application; a rerun is refused.
+        if pause.is_on and (last.done or to != last.instance or to == self._own):
+            return "refused", _PAUSED
+        if self._current:
+            return "busy", f"the leader is busy: {self._current.why}"
+        return _why_no_rerun(core, to) if to == self._own else core.why_no_transfer(now, to)
 
     def _give_up(self, leads: bool, term: int) -> list[Refusal]:
         current, refused = self._current, []
@@ -120,7 +150,7 @@ class Handovers(AskHandler):
             self._current = None
             refused += [] if current.is_asked else [Refusal(current.token, "no_leader", LOST)]
         if not leads:
-            refused += [Refusal(token, "no_leader") for token, _, _ in self._asks]
+            refused += [Refusal(asked.token, "no_leader") for asked in self._asks]
             refused += [Refusal(token, "no_leader", LOST) for token in self._watches]
             self._asks.clear()
             self._watches.clear()
@@ -149,7 +179,8 @@ class Handovers(AskHandler):
 
     def due(self) -> Instant | None:
         """Return when `look` is due at the latest; None for no need."""
-        return self._current.deadline if self._current and not self._current.is_asked else None
+        deadline = self._current.deadline if self._current and not self._current.is_asked else None
+        return min(filter(None, (deadline, *[asked.until for asked in self._waiting])), default=None)
 
     def answers(self, hook: HookOutcome) -> list[tuple[int, Answer]]:
         """Return the answers to the clients that wait for this leader's takeover, once its hook has ended."""

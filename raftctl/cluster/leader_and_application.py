@@ -194,8 +194,8 @@ class Leading:
 
         Then each turn calls `look`.
         """
-        return (self._handovers.is_busy or self._pauses.is_busy or bool(self._fence_words.asks)
-                or self._resign_by is not None or self._health is not None)
+        return (self._handovers.is_busy or self._handovers.awaits_successor or self._pauses.is_busy
+                or bool(self._fence_words.asks) or self._resign_by is not None or self._health is not None)
 
     @property
     def _health_is_due(self) -> bool:

@@ -61,7 +61,7 @@ class Node:
         self.reached: dict[str, Reached] = {}
         own = identity.instance
         removals = Removals(own, lambda: self._applier.store.stays_at, lambda: self.leadership.awaited)
-        handovers, fence_words = Handovers(own), FenceWords()
+        handovers, fence_words = Handovers(own, timing.election_max), FenceWords()
         self._upgrades, pauses = Upgrades(own, core, self.reached), Pauses(own, core, handovers)
         handlers = {
             client_requests.CHANGE: removals, client_requests.RERUN: handovers,

@@ -185,23 +185,33 @@ class AdminHandlers:
 
     def hand_over(self, instance: str, timeout_s: float) -> str:
         """Return the instance that was told to lead; raise `CommandError` if the hand-over fails."""
+        deadline_s = time.monotonic() + timeout_s
         try:
             answer = self._pending.ask(TRANSFER, instance.encode("ascii"), timeout_s)
         except CommandError as error:
             if error.code in ("refused", "timeout"):
-                # In a pause the message already names the command to run.
-                hint = "" if "raftctl " in error.message else (
-                    "raftctl status says who could lead; one that was drained: raftctl undrain NAME")
-                raise CommandError("refused", f"not handed over: {error.message}", hint=hint) from error
-            if error.code == "no_leader":       # at once: this request does not wait for a new leader
-                raise _lost() if error.message == LOST else CommandError(
-                    "no_leader", "nobody leads just now; nothing was changed") from error
-            raise
+                raise _not_handed_over(error.message) from error
+            if error.code != "no_leader":
+                raise
+            if error.message == LOST:
+                raise _lost() from error
+            # This request waits for no leader, but for a successor: so that is what its time ran out on.
+            if time.monotonic() >= deadline_s:
+                raise _not_handed_over(f"no successor was ready within {timeout_s:g} s; nothing was changed"
+                                       ) from error
+            raise CommandError("no_leader", "nobody leads just now; nothing was changed") from error
         return (answer.value or b"").decode("ascii")
 
     def _address_of(self, instance: str) -> str:
         member = self._status.shown.view.configuration.find(instance)
         return member.address if member else "a former member"
+
+
+def _not_handed_over(why: str) -> CommandError:
+    # In a pause the reason already names the command to run.
+    hint = "" if "raftctl " in why else (
+        "raftctl status says who could lead; one that was drained: raftctl undrain NAME")
+    return CommandError("refused", f"not handed over: {why}", hint=hint)
 
 
 def _lost() -> CommandError:

@@ -151,6 +151,20 @@ def test_join_says_what_the_leader_says_and_ends_with_1_where_it_is_refused_for_
         assert eighth.state() == "LEADER"
 
 
+def test_a_transfer_may_directly_follow_the_start_or_the_undrain_of_its_successor(tmp_path):
+    """As in a script. The leader learns of either a moment later."""
+    with Cluster(tmp_path, 3, **CALM) as cluster:
+        leader = cluster.start().leader()
+        successor = next(host for host in cluster.hosts if host is not leader)
+        assert successor.stop() == 0
+        successor.start()
+        assert leader.request("transfer", to=successor.address).get("leader") == successor.address
+        assert cluster.leader() is successor
+        assert leader.request("drain")["ok"]
+        assert successor.request("undrain", member=leader.address)["ok"]
+        assert successor.request("transfer", to=leader.address).get("leader") == leader.address
+
+
 def test_status_of_a_follower_tells_of_a_frozen_and_of_a_dead_member_as_the_leaders_does(tmp_path):
     with Cluster(tmp_path, 3, **CALM) as cluster:
         leader = cold_start(cluster, 1)

@@ -136,8 +136,9 @@ def an_orderly_stop_ends_the_command_first_and_the_next_need_not_wait(world):
     second = world.passes_on(first, 10)
     assert not os.path.exists(os.path.join(first.folder, "data", "outgoing.lead"))
     first.start()           # its `lead --restart` finds the new daemon
-    # It is FOLLOWER from its start, but one to hand over to only once the leader reaches it.
     assert world.healthy() is second
+    # It names its leader at once, but answers it only when the new term is on its disk.
+    wait_for(lambda: all(row["matchIndex"] for row in second.request("status")["members"]), "it has answered")
     transfer(world, second, first.address)
     assert world.runs(but=second) is first
     world.check(3)

@@ -31,6 +31,7 @@ from raftctl.net.permissions import Caller
 from raftctl.node.admin_handlers import Joining
 from raftctl.node.command_handlers import CommandHandlers
 from raftctl.node.eligibility import Drain, Eligibility
+from raftctl.node.inbox import Expiry
 from raftctl.raft.configuration import Member, configuration
 from raftctl.raft.inputs import FOLLOWER, LEADER
 from raftctl.raft.messages import ORIGIN
@@ -141,7 +142,16 @@ def test_an_application_that_was_told_to_end_is_no_nothing_was_changed(tmp_path,
 
 def test_a_transfer_without_a_leader_says_that_it_did_not_wait_for_one(tmp_path):
     node = Node(tmp_path, transfer=Answer("no_leader", 0, None))
-    assert node.refusal("transfer") == ("no_leader", "nobody leads just now; nothing was changed")
+    assert node.refusal("transfer", timeoutMs=60_000) == (
+        "no_leader", "nobody leads just now; nothing was changed")
+
+
+def test_a_transfer_whose_time_ran_out_on_a_successor_does_not_say_that_nobody_leads(tmp_path):
+    node = Node(tmp_path)
+    node.post = lambda item: isinstance(item, Expiry) and node.actions.deliver(
+        Ask(item.token, TRANSFER, b""), Answer("no_leader", 0, None))
+    assert node.refusal("transfer") == (
+        "refused", "not handed over: no successor was ready within 0.2 s; nothing was changed")
 
 
 def test_a_rerun_whose_end_is_not_known_sends_to_the_status(tmp_path):

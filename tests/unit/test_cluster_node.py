@@ -6,7 +6,7 @@ import itertools
 import struct
 
 import pytest
-from turn_world import MS, Node, World
+from turn_world import MS, TIMING, Node, World
 
 from raftctl.base.errors import PeerFault
 from raftctl.cluster.client_requests import CHANGE, PROPOSE, READ, TRANSFER, Ask
@@ -195,7 +195,7 @@ def test_p4_a_transfer_asked_at_a_follower_moves_leadership_to_the_one_named():
     asked, named = [node for node in world.nodes.values() if node is not old]
     assert world.ask(asked, TRANSFER, named.instance.encode()) == (None, 0, named.instance.encode())
     assert world.leaders() == [named]
-    answer = world.ask(asked, TRANSFER, b"nobody")
+    answer = world.ask(asked, TRANSFER, b"nobody", span_ms=TIMING.election_max // MS + 50)
     assert answer == ("refused", 0, b"nobody is no voter; nothing was changed") and world.leaders() == [named]
 
 

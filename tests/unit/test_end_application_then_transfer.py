@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from turn_world import World
+from turn_world import MS, TIMING, World
 
 from raftctl.cluster.client_requests import RERUN, TAKEN_OVER, TRANSFER, Answer, Ask
 from raftctl.cluster.outgoing_work import FAILED, NONE, OPEN, HostWork
 from raftctl.raft.inputs import Health
 
 LIMIT = 5_000_000_000
+ELECTION_MAX_MS = TIMING.election_max // MS
 
 
 class Three:
@@ -39,6 +40,10 @@ class Three:
         assert index
         self.works(self.leader, OPEN, index, begun=index)
         return index
+
+    @property
+    def others(self):
+        return [node for node in self.world.nodes.values() if node is not self.leader]
 
     def ask(self, kind=TRANSFER, to="", node=None):
         node, token = node or self.leader, self.world.count()
@@ -130,7 +135,7 @@ def test_p6_work_that_does_not_end_undoes_the_transfer(three):
 def test_p6_a_transfer_that_is_refused_changes_nothing(three):
     index = three.begin()
     token = three.ask(to="i9-nobody")
-    three.world.run(50)
+    three.world.run(ELECTION_MAX_MS)
     assert three.leader.answers[token].code == "refused"
     assert three.world.leaders() == [three.leader] and three.record(three.leader) == index
     first, second = three.ask(), three.ask()
@@ -139,6 +144,82 @@ def test_p6_a_transfer_that_is_refused_changes_nothing(three):
     assert three.leader.answers[second] == Answer(
         "busy", 0, b"the leader is busy: hands over as an operator asked")
     assert first not in three.leader.answers
+
+
+def set_health(three, node, ok):
+    node.turn.health(three.world.instant, ok, "drain")
+    node.finish()
+
+
+def stop(three, node):
+    node.kill()
+    three.world.run(2 * ELECTION_MAX_MS)
+
+
+def start(node):
+    node.start()
+    node.finish()
+
+
+@pytest.mark.parametrize("after_ms", range(5))
+def test_a_transfer_may_follow_the_start_of_its_successor_at_once(after_ms):
+    """The leader is not connected to it yet, or has no answer yet."""
+    three = Three(hooked=False)
+    other = three.others[0]
+    stop(three, other)
+    start(other)
+    three.world.run(after_ms)
+    token = three.ask(to=other.instance)
+    three.world.run(20)
+    assert three.leader.answers[token] == Answer(None, 0, other.instance.encode())
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_transfer_may_follow_the_undrain_of_its_successor_at_once(is_named):
+    three = Three(hooked=False)
+    for other in three.others:
+        set_health(three, other, False)
+    three.world.run(50)
+    set_health(three, other, True)
+    token = three.ask(to=other.instance if is_named else "")
+    three.world.run(20)
+    assert three.leader.answers[token] == Answer(None, 0, other.instance.encode())
+
+
+def test_p6_the_application_runs_on_while_a_transfer_waits_one_election_max_for_its_successor(three):
+    index, other = three.begin(), three.others[0]
+    stop(three, other)
+    three.world.run(7)                  # the wait does not end with a heartbeat
+    token = three.ask(to=other.instance)
+    three.world.run(ELECTION_MAX_MS - 1)
+    assert token not in three.leader.answers
+    assert three.world.leaders() == [three.leader] and three.record(three.leader) == index
+    three.world.run(1)
+    assert three.leader.answers[token] == Answer(
+        "refused", 0, f"{other.address[6:]} is not connected; nothing was changed".encode())
+
+
+def test_a_transfer_whose_client_was_told_that_nothing_changed_never_begins():
+    three = Three(hooked=False)
+    other = three.others[0]
+    stop(three, other)
+    token = three.ask(to=other.instance)
+    three.leader.turn.requests.expire(token)
+    start(other)
+    three.world.run(2 * ELECTION_MAX_MS)
+    assert three.leader.answers[token].code == "no_leader"
+    assert three.world.leaders() == [three.leader]
+
+
+def test_a_transfer_that_waits_for_its_successor_holds_up_no_other_hand_over():
+    three = Three(hooked=False)
+    down, other = three.others
+    stop(three, down)
+    token = three.ask(to=down.instance)
+    set_health(three, three.leader, False)
+    three.world.run(20)
+    assert three.world.leaders() == [other]
+    assert three.leader.answers[token].code in ("busy", "no_leader")
 
 
 def test_a_transfer_to_who_leads_already_is_done_when_its_leader_hook_has_ended(three):
