@@ -77,7 +77,22 @@ def candidates(before: Sequence[str], begun: str) -> Iterator[tuple[str, str]]:
     """Yield the words that may follow `before`, each with its meaning; `begun` is the part typed so far."""
     if "--" in before:
         return
-    # Split as the parser would: `words` are the positional arguments, `option` still lacks its value.
+    words, option, node = _split(before)
+    if option:
+        yield from _values(option[1], node, begun)
+    elif not words or words[0] in COMMANDS:
+        places = [settings for flags, settings in _arguments(words) if not flags[0].startswith("-")]
+        if not words:
+            yield from _commands()
+        elif len(words) <= len(places):
+            yield from _values(places[len(words) - 1], node, begun)
+        if begun.startswith("-") or not places:
+            yield from ((flags[-1], settings["help"]) for flags, settings in _arguments(words)
+                        if flags[-1].startswith("--") and settings["help"] != argparse.SUPPRESS)
+
+
+def _split(before: Sequence[str]) -> tuple[list[str], Argument | None, argparse.Namespace]:
+    """Return the positional words, the option that still lacks its value, and the options naming a node."""
     node = argparse.Namespace(config=None, node=None, timeout=_ANSWER_S)
     words: list[str] = []
     option: Argument | None = None
@@ -91,17 +106,7 @@ def candidates(before: Sequence[str], begun: str) -> Iterator[tuple[str, str]]:
                            and argument[1].get("action", "append") == "append"), None)
         else:
             words.append(word)
-    if option:
-        yield from _values(option[1], node, begun)
-    elif not words or words[0] in COMMANDS:
-        places = [settings for flags, settings in _arguments(words) if not flags[0].startswith("-")]
-        if not words:
-            yield from _commands()
-        elif len(words) <= len(places):
-            yield from _values(places[len(words) - 1], node, begun)
-        if begun.startswith("-") or not places:
-            yield from ((flags[-1], settings["help"]) for flags, settings in _arguments(words)
-                        if flags[-1].startswith("--") and settings["help"] != argparse.SUPPRESS)
+    return words, option, node
 
 
 def _arguments(words: Sequence[str]) -> tuple[Argument, ...]:

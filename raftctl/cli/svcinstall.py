@@ -421,7 +421,8 @@ def shared_files(zsh: str = "zsh/site-functions") -> dict[str, bytes]:
 
 def _install_for_people(host: Host, share: str) -> None:
     with _failure_as_warning():
-        if any([_write(os.path.join(share, name), content) for name, content in shared_files().items()]):
+        written = [_write(os.path.join(share, name), content) for name, content in shared_files().items()]
+        if any(written):
             output.report(f"{share}: manual pages and completions written")
     with _failure_as_warning():
         if _lacks_group(host):

@@ -97,7 +97,7 @@ class Pauses(AskHandler):
     def ask(self, ask: Ask) -> None:
         """Queue a request, whose body `encode_ask` has made; raises `PeerFault`."""
         try:
-            wanted = decode(1, 1, ask.body[_LIMIT.size:])
+            wanted = decode(1, 1, ask.body[_LIMIT.size:])      # not in the log yet: any index and term do
         except Malformed as error:
             raise PeerFault(f"request to pause: {error}") from error
         limit_ms, = _LIMIT.unpack_from(ask.body)
