@@ -44,7 +44,8 @@ def test_p6_all_hosts_tell_of_a_pause_no_command_moves_the_application_and_a_dra
     assert world.lines() == before and first.state() == "LEADER"
     assert said(third, "resume") == (0, "resumed\n")
     world.passes_on(first, 10)
-    assert [event for event, _ in events(second)] == ["paused", "resumed"]
+    wait_for(lambda: [event for event, _ in events(second)] == ["paused", "resumed"],
+             lambda: f"both in its history: {events(second)}")
 
 
 def test_p6_when_the_host_of_the_application_dies_in_a_pause_another_begins_after_an_operators_word(world):
@@ -55,6 +56,8 @@ def test_p6_when_the_host_of_the_application_dies_in_a_pause_another_begins_afte
     application.stop(world.folder, str(first.port))
     wait_for(lambda: "nobody knows whether its application runs" in said(other, "status")[1], other.log_text)
     assert said(other, "status", "--check")[0] == 2
+    wait_for(lambda: any("the cluster is paused" in host.request("state").get("reason", "")
+                         for host in world.cluster.hosts if host is not first), "a leader that waits for it")
     assert said(other, "fence", "confirm", first.address, "--yes")[0] == 0
     wait_for(lambda: "and no application runs" in said(other, "status")[1], other.log_text)
     assert world.running() is None, "it is still paused"

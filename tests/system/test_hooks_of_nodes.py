@@ -6,7 +6,7 @@ import shlex
 import urllib.error
 import urllib.request
 
-from cluster import PROGRAM, Cluster, free_ports, wait_for
+from cluster import LEADER_HOOK_ENDED, PROGRAM, Cluster, free_ports, wait_for
 from test_reload_of_nodes import reload
 
 
@@ -26,6 +26,7 @@ def test_p6_the_follower_hook_has_the_store_also_where_its_node_stops_or_has_die
     with Cluster(tmp_path, 3, events={"leader": "/bin/true", "follower": saves}).start() as cluster:
         for end in ("stop", "kill_node"):
             leader = cluster.leader()
+            leader.logs(LEADER_HOOK_ENDED)
             term = str(leader.request("state")["term"])
             getattr(leader, end)()
             # Of a node that was killed the next process has yet to begin.
@@ -73,6 +74,7 @@ def test_p6_a_follower_hook_that_failed_runs_again_at_the_restart_that_status_as
     follower = write_hook(tmp_path, "follower", f"test -e {mended} && echo ended >> {ran}")
     with Cluster(tmp_path, 3, events={"leader": "/bin/true", "follower": follower}).start() as cluster:
         host = cluster.leader()
+        host.logs(LEADER_HOOK_ENDED)
         host.kill_node()
 
         def problems():

@@ -71,9 +71,9 @@ def a_follower_whose_disk_hangs_costs_nobody_anything_and_catches_up(application
     term = first.request("state")["term"]
     time.sleep(QUIET_S)
     assert first.state() == "LEADER" and first.request("state")["term"] == term
+    wait_for(lambda: len(writer.acknowledged) == 10, "each key is written without that disk")
     disks.all_go_on()
     acknowledged = writer.end()
-    assert len(acknowledged) == 10
     wait_for(lambda: not hung.request("status").get("diskHangs", True), "its disk goes on")
     check(hung, acknowledged)
     assert first.request("state")["term"] == term

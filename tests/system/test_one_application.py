@@ -13,7 +13,7 @@ import time
 import application
 import pytest
 from applications import Applications
-from cluster import has_ended, raftctl, wait_for
+from cluster import LEADER_HOOK_ENDED, has_ended, raftctl, wait_for
 
 
 @pytest.fixture
@@ -92,6 +92,7 @@ def test_p6_who_comes_next_waits_for_the_application_and_not_just_for_the_delay(
 def while_the_old_host_says_that_it_goes_on_the_delay_is_not_enough(world):
     """Pitfall 9.1."""
     first = world.healthy()
+    first.logs(LEADER_HOOK_ENDED)
     first.kill_node()
     world.runs(but=first)
     world.check(2)
@@ -100,6 +101,7 @@ def while_the_old_host_says_that_it_goes_on_the_delay_is_not_enough(world):
 def a_chain_of_leaders_with_unequal_delays_never_runs_two(world):
     """L2 is elected, waits for L1's application, and dies; L3 waits for L1 as well (pitfall 9.2)."""
     first = world.healthy()
+    first.logs(LEADER_HOOK_ENDED)
     first.kill_node()
     second = wait_for(lambda: next((host for host in world.cluster.hosts if "waits until the work of"
                                     in host.request("state").get("reason", "")), None), "one that waits")
@@ -241,6 +243,7 @@ def test_p6_a_frozen_host_is_off_before_the_next_application_begins(applications
     fence = {"run": str(script), "required": True}
     with applications((0.0, 0.0, 0.0), delays=("1 s",) * 3, fence=fence) as world:
         first = world.healthy()
+        first.logs(LEADER_HOOK_ENDED)
         with open(application.pid_file(world.folder, str(first.port)), encoding="ascii") as file:
             frozen = [first.guardian.pid, first.node_pid, int(file.read())]
         for pid in frozen:

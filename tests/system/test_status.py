@@ -31,12 +31,16 @@ def rows(host):
     return {row["address"]: row for row in host.request("status")["members"]}
 
 
+def rows_with_reports(host):
+    found = rows(host)
+    return all(row["report"] for row in found.values()) and found
+
+
 def test_each_host_shows_what_the_others_say_of_themselves(three):
     drained = next(host for host in three.hosts if host is not three.leader())
     assert drained.raftctl("drain").returncode == 0
     for host in three.hosts:
-        found = wait_for(lambda host=host: all(row["report"] for row in rows(host).values()) and rows(host),
-                         "a report of each member")
+        found = wait_for(lambda host=host: rows_with_reports(host), "a report of each member")
         assert {row["version"] for row in found.values()} == {drained.request("state")["version"]}
         assert [address for address, row in found.items() if row["report"]["drained"]] == [drained.address]
         assert b"drained" in host.raftctl("status").stdout
