@@ -234,6 +234,8 @@ _ANSWER_NS = 5_000_000_000
 _END_NS = 10_000_000_000
 _EOF_NS = 2_000_000_000
 _HURRY_NS = 1_000_000_000
+# How long the guardian's exit waits for the notes of ended work to be removed; the disk may hang.
+_REMOVAL_NS = 2_000_000_000
 
 
 class GuardianContext(NamedTuple):
@@ -280,8 +282,10 @@ class NodeSupervisor:
     @property
     def is_over(self) -> bool:
         """Has all work for this node ended?"""
-        return (self.phase == GONE and self._hooks.event_hooks.is_over
-                and not self._peers.under_way)
+        # `after-stop`, or the next start, would run the `follower` hook again for a note that is still there.
+        awaits_removal = self._hooks.work.is_removing and self._timer.is_set
+        return (self.phase == GONE and self._hooks.event_hooks.is_over and not self._peers.under_way
+                and not awaits_removal)
 
     @property
     def silences(self) -> int:
@@ -435,6 +439,7 @@ class NodeSupervisor:
         if self._move(OUTGOING_DONE):
             self._timer.cancel()
         if self.phase == GONE:
+            self._timer = self._loop.after(_REMOVAL_NS, self._guardian.changed)
             self._hooks.event_hooks.end()
         if self.phase == ENDING:
             self._pinger.end()

@@ -1198,6 +1198,8 @@ MUTANTS = (
     Mutant("rerun_begins_before_the_application_has_ended", "cluster/end_application_then_transfer.py",
            "if is_clear and current.to == self._own:", "if current.to == self._own:",
            ("unit end_application_then_transfer",)),
+    Mutant("the_guardian_exits_before_its_note_is_removed", "guardian/node_supervisor.py",
+           "                and not awaits_removal)", "                )", ("unit node_supervisor",)),
     Mutant("transfer_refused_on_stale_knowledge", "cluster/end_application_then_transfer.py",
            "may_wait=True", "may_wait=False", ("unit end_application_then_transfer",)),
     Mutant("transfer_begins_after_its_client_was_told_no", "cluster/end_application_then_transfer.py",

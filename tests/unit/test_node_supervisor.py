@@ -115,6 +115,23 @@ def test_a_dead_node_that_talked_nonsense_is_reaped_all_the_same(loop, monkeypat
     assert node.phase == "gone"
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+def test_p6_the_guardian_exits_when_the_note_of_ended_work_is_removed_or_the_disk_hangs(
+    loop, monkeypatch, hangs
+):
+    """`after-stop` begins at that exit, and would run the `follower` hook a second time."""
+    monkeypatch.setattr(node_supervisor, "_REMOVAL_NS", 0 if hangs else 60_000_000_000)
+    node = bury(loop, monkeypatch, [], term=7, incarnation=3)
+    remover = node._hooks.work._remover = SimpleNamespace(returncode=None, poll=lambda: remover.returncode)
+    loop.run(until=lambda: node.phase == "gone" and node._hooks.event_hooks.is_over)
+    if not hangs:
+        assert not node.is_over
+        remover.returncode = 0
+        node.reap()
+    loop.run(until=lambda: node.is_over)
+    assert node._hooks.work.is_removing == hangs
+
+
 def test_a_node_that_leads_in_its_last_words_leads_no_more(loop, monkeypatch):
     node = bury(loop, monkeypatch, [LOCKED, STATE], term=7, incarnation=3)
     assert node._hooks.lease.facts.state != "LEADER"
