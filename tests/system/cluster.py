@@ -270,7 +270,8 @@ class Cluster:
             # meanwhile, but then to a higher term.
             terms = [states[host]["term"] for host in leaders]
             assert all(former < later for former, later in zip(terms, terms[1:])), f"two are LEADER: {states}"
-            follow = all(state.get("leader") == leaders[0].address
+            # One that joins names its leader before it has the log, and until then serves no client.
+            follow = all(state.get("leader") == leaders[0].address and state["state"] != "UNINITIALIZED"
                          for state in states.values()) if len(leaders) == 1 else False
             return leaders[0] if follow else None
         return wait_for(settled, lambda: "one leader that all know: " + str(

@@ -357,20 +357,23 @@ def test_nobody_writes_to_one_of_two_clusters_by_chance(tmp_path, capfd):
 
 
 def test_nobody_writes_to_one_of_two_clusters_that_are_both_busy(tmp_path, capfd, monkeypatch):
-    monkeypatch.setattr(client, "_LOOK_S", 0.2)
+    asks_again, look = threading.Event(), client._look
+
+    def noted_look(daemon, limit_s):
+        if limit_s != client._LOOK_S:
+            asks_again.set()
+        return look(daemon, limit_s)
 
     class Busy(FakeDaemon):
-        """Answers nothing until it is asked again."""
-
-        def __init__(self, cluster):
-            super().__init__(state=dict(STATE, clusterId=cluster), put={"revision": 8})
-            self.asked_twice = threading.Barrier(2)
+        """Answers nothing until the client asks again. On a busy machine the first request is never sent."""
 
         def reply(self, request):
-            self.asked_twice.wait(20)
+            asks_again.wait(20)
             return super().reply(request)
 
-    one, two = Busy("a"), Busy("b")
+    monkeypatch.setattr(client, "_LOOK_S", 0.2)
+    monkeypatch.setattr(client, "_look", noted_look)
+    one, two = (Busy(state=dict(STATE, clusterId=name), put={"revision": 8}) for name in "ab")
     with one, two:
         assert run(cluster_file(tmp_path, one, two), "put", "k", "v") == 2
     assert "several clusters" in capfd.readouterr().err
