@@ -8,7 +8,7 @@ cancelled if that work fails, or if the successor does not catch up. A hand-over
 continues even after failed work: the next leader then waits for its takeover delay, as after a crash.
 
 What the leader knows of a member lags behind: the member may have just started, or been undrained. So a
-client's TRANSFER that finds no successor waits one election max for one, before anything is changed.
+TRANSFER that names its successor waits one election max for it, before anything is changed.
 
 A client that waits for a takeover (TAKEN_OVER) is answered here when the `leader` hook of the new leader has
 ended. For a client that wants changed hooks applied (RERUN), the leader hands over to itself: it ends the
@@ -43,7 +43,7 @@ class _Asked(NamedTuple):
     token: int
     to: Instance | None
     why: str
-    may_wait: bool = False             # for a successor
+    may_wait: bool = False             # for `to`
     until: Instant | None = None       # the end of that wait, once it has begun
 
 
@@ -67,7 +67,7 @@ class Handovers(AskHandler):
     """The hand-overs that this leader was asked for. In a turn only."""
 
     def __init__(self, own: Instance, wait_ns: int) -> None:
-        """`wait_ns`: how long a client's TRANSFER waits for a successor."""
+        """`wait_ns`: how long a TRANSFER waits for the successor that it names."""
         self._own, self._wait_ns = own, wait_ns
         self._asks: list[_Asked] = []
         self._waiting: list[_Asked] = []
@@ -79,7 +79,7 @@ class Handovers(AskHandler):
         if ask.kind == RERUN:
             self.begin(ask.token, self._own, _ANEW)
         elif ask.kind == TRANSFER and to != self._own:
-            self._asks.append(_Asked(ask.token, to, _BY_OPERATOR, may_wait=True))
+            self._asks.append(_Asked(ask.token, to, _BY_OPERATOR, may_wait=to is not None))
         else:                        # this node leads already: a repeated command succeeds
             self._watches.append(ask.token)
 

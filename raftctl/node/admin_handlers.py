@@ -195,10 +195,10 @@ class AdminHandlers:
                 raise
             if error.message == LOST:
                 raise _lost() from error
-            # This request waits for no leader, but for a successor: so that is what its time ran out on.
+            # This request never waits for a leader. If its time ran out, it waited for the successor.
             if time.monotonic() >= deadline_s:
-                raise _not_handed_over(f"no successor was ready within {timeout_s:g} s; nothing was changed"
-                                       ) from error
+                why = f"the successor was not ready within {timeout_s:g} s; nothing was changed"
+                raise _not_handed_over(why) from error
             raise CommandError("no_leader", "nobody leads just now; nothing was changed") from error
         return (answer.value or b"").decode("ascii")
 

@@ -359,7 +359,7 @@ def _link_up(state: State, now: Instant, given: LinkUp) -> None:
     known = state.incarnations.get(given.peer, 0)
     state.incarnations[given.peer] = max(known, given.incarnation)
     state.standings.shook_hands(given.peer, given.incarnation)
-    leader.link_up(state, given.peer, given.generation)
+    leader.link_up(state, given.peer, given.generation, has_restarted=given.incarnation > known)
     election.link_up(state, now, given.peer)
     priority.link_up(state, now, given.peer)
 

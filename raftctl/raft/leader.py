@@ -58,8 +58,8 @@ class Progress:
     IN_FLIGHT_LIMIT = 1 << 20
 
     __slots__ = ("match_index", "next_index", "probing", "probe_sent", "acked_round", "last_ack",
-                 "asked_round", "asked_at", "answer_ns", "taken_at", "room", "_in_flight", "in_flight_bytes",
-                 "sending")
+                 "has_answered", "asked_round", "asked_at", "answer_ns", "taken_at", "room", "_in_flight",
+                 "in_flight_bytes", "sending")
 
     def __init__(self, next_index: int) -> None:
         self.match_index = 0
@@ -67,6 +67,7 @@ class Progress:
         self.acked_round = self.asked_round = self.answer_ns = 0
         self.asked_at = self.taken_at = LONG_AGO
         self.last_ack: Instant | None = None
+        self.has_answered = False        # has the peer's present process? `last_ack` may be of a former one
         self.room = PLENTY               # `AppendReply.room` of the peer's last acknowledgement
         self.sending: Sending | None = None
         self.restart()
@@ -308,12 +309,13 @@ def _make_append(state: State, previous: Position, entries: tuple[Entry, ...]) -
                   state.commit_index, entries)
 
 
-def link_up(state: State, peer: Instance, generation: int) -> None:
+def link_up(state: State, peer: Instance, generation: int, *, has_restarted: bool) -> None:
     """Probe `peer` again on its new connection; acks from the old one no longer count (P2)."""
     state.links[peer] = generation
     progress = state.progress.get(peer)
     if progress:
         progress.restart()
+        progress.has_answered &= not has_restarted
         _send_append(state, peer, progress)
 
 
@@ -369,7 +371,7 @@ def _count(state: State, now: Instant, peer: Instance,
     if message.generation != state.links.get(peer):
         state.decide(f"ack of {state.name(peer)} from connection {message.generation}", "counts nothing")
         return None
-    progress.last_ack = now
+    progress.last_ack, progress.has_answered = now, True
     if message.round > progress.acked_round:
         progress.acked_round = min(message.round, state.rounds.current)
         progress.answer_ns = now.since(progress.asked_at)

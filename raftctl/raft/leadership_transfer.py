@@ -88,7 +88,9 @@ def why_no_successor(state: State, now: Instant, peer: Instance) -> str:
         return "is no voter"
     if peer not in state.links:
         return "is not connected"
-    if progress.last_ack is None or now.reached(progress.last_ack.plus(state.timing.election_min)):
+    # The standing of a restarted peer is not known until it answers: it sends the standing first.
+    last_ack = progress.last_ack if progress.has_answered else None
+    if last_ack is None or now.reached(last_ack.plus(state.timing.election_min)):
         return "does not answer"
     return state.standings.why_unfit(peer)
 

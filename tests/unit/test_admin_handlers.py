@@ -150,8 +150,8 @@ def test_a_transfer_whose_time_ran_out_on_a_successor_does_not_say_that_nobody_l
     node = Node(tmp_path)
     node.post = lambda item: isinstance(item, Expiry) and node.actions.deliver(
         Ask(item.token, TRANSFER, b""), Answer("no_leader", 0, None))
-    assert node.refusal("transfer") == (
-        "refused", "not handed over: no successor was ready within 0.2 s; nothing was changed")
+    assert node.refusal("transfer", to="h2") == (
+        "refused", "not handed over: the successor was not ready within 0.2 s; nothing was changed")
 
 
 def test_a_rerun_whose_end_is_not_known_sends_to_the_status(tmp_path):

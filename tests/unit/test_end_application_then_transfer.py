@@ -174,14 +174,13 @@ def test_a_transfer_may_follow_the_start_of_its_successor_at_once(after_ms):
     assert three.leader.answers[token] == Answer(None, 0, other.instance.encode())
 
 
-@pytest.mark.parametrize("is_named", [True, False])
-def test_a_transfer_may_follow_the_undrain_of_its_successor_at_once(is_named):
+def test_a_transfer_may_follow_the_undrain_of_its_successor_at_once():
     three = Three(hooked=False)
-    for other in three.others:
-        set_health(three, other, False)
+    other = three.others[0]
+    set_health(three, other, False)
     three.world.run(50)
     set_health(three, other, True)
-    token = three.ask(to=other.instance if is_named else "")
+    token = three.ask(to=other.instance)
     three.world.run(20)
     assert three.leader.answers[token] == Answer(None, 0, other.instance.encode())
 
@@ -197,6 +196,30 @@ def test_p6_the_application_runs_on_while_a_transfer_waits_one_election_max_for_
     three.world.run(1)
     assert three.leader.answers[token] == Answer(
         "refused", 0, f"{other.address[6:]} is not connected; nothing was changed".encode())
+
+
+def test_p6_the_application_does_not_end_for_a_successor_that_has_just_restarted_and_is_still_drained(three):
+    """The answers of its former process are recent, and the new process has not sent its standing yet."""
+    index, other = three.begin(), three.others[0]
+    set_health(three, other, False)
+    three.world.run(50)
+    other.kill()
+    token = three.ask(to=other.instance)
+    other.start()
+    set_health(three, other, False)
+    for _ in range(ELECTION_MAX_MS):
+        three.world.run(1)
+        assert three.world.leaders() == [three.leader] and three.record(three.leader) == index
+    assert three.leader.answers[token].value.endswith(b"is unhealthy; nothing was changed")
+
+
+def test_a_transfer_to_anybody_does_not_wait_for_a_successor(three):
+    """`drain` asks for it, and must take effect at once: an `undrain` or a `pause` could overtake it."""
+    for other in three.others:
+        set_health(three, other, False)
+    three.world.run(50)
+    token = three.ask()
+    assert three.leader.answers[token].value == b"no other voter is fit to lead; nothing was changed"
 
 
 def test_a_transfer_whose_client_was_told_that_nothing_changed_never_begins():

@@ -118,7 +118,7 @@ def test_a_stopping_node_tells_its_peers(follower):  # noqa: F811
 
 def test_a_later_incarnation_is_ordinary_again_and_the_same_one_is_not(leader):  # noqa: F811
     leader.give(says("n2", 0), says("n3", 0), LinkUp("n2", 2, 1),
-                LinkUp("n3", 2, 2), Health(False))
+                LinkUp("n3", 2, 2), Received("n3", 2, AppendReply(2, 2, 1, True, 2, ORIGIN)), Health(False))
     assert [peer for peer, _ in leader.taken(TimeoutNow)] == ["n3"]
 
 
