@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import shutil
 import signal
 import socket
 import subprocess
@@ -212,6 +213,11 @@ class Host:
         status = self.guardian.wait(PATIENCE_S)
         self.guardian = None
         return status
+
+    def copy_data(self, to: str) -> None:
+        """Copy its data directory while it runs, without the files that may be renamed at any moment."""
+        shutil.copytree(os.path.join(self.folder, "data"), to,
+                        ignore=shutil.ignore_patterns("*.sock", "*.new"))
 
     def log_text(self) -> str:
         """Return what is there by now; a daemon that runs writes each line a moment after its cause."""

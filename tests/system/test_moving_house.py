@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import threading
 
 from cluster import Cluster, Host, free_ports, wait_for
@@ -73,8 +72,7 @@ def a_copy_moves_nothing(cluster, folder):
     copy = Host(str(folder), port, {**original.settings, "address": f"tcp://127.0.0.1:{port}"})
     copy.settings.update(dataDir=os.path.join(copy.folder, "data"), logFile=copy.log)
     copy.write_config()
-    shutil.copytree(original.settings["dataDir"], copy.settings["dataDir"],
-                    ignore=shutil.ignore_patterns("*.sock"))
+    original.copy_data(copy.settings["dataDir"])
     known = members(original)
     cluster.hosts.append(copy)
     copy.start()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import signal
 import time
 
@@ -162,7 +161,7 @@ def a_copy_of_the_directory_changes_nothing_for_the_living_leader(world, folder)
         copy = Host(str(folder), first.port, {**first.settings, "dataDir": copied})
         copy.settings["logFile"] = copy.log = str(folder / "log")
         copy.write_config()
-        shutil.copytree(os.path.join(first.folder, "data"), copied, ignore=shutil.ignore_patterns("*.sock"))
+        first.copy_data(copied)
         open(copy.log, "w").close()
         assert "of which this is a copy" in after_stop(copy)
         copy.settings["address"] = copy.address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
