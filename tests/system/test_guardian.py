@@ -315,7 +315,9 @@ def test_of_several_nodes_the_guardian_goes_on_with_the_rest(guarded):
 def test_what_a_first_start_found_in_order_is_tried_again_when_it_is_not(guarded, status):
     """2: the configuration was spoiled since; 6: a process that has not quite gone has the lock."""
     world = guarded(events=())
-    world.node().begin().kill()
+    first = world.node().begin()
+    world.has_taken(4)          # up to `ready`, which the guardian does not take from a dead node
+    first.kill()
     world.node().exit(status)
     again = world.node().begin()
     world.signal()
