@@ -38,6 +38,7 @@ from raftctl.net.command_protocol import CommandError
 from raftctl.net.permissions import Caller
 from raftctl.node.eligibility import Eligibility
 from raftctl.node.inbox import PendingRequests
+from raftctl.node.remote_actions import STATUS, ask_members
 from raftctl.node.status_report import Status
 from raftctl.raft.inputs import LEADER
 from raftctl.raft.leadership_transfer import NO_SUCCESSOR
@@ -50,6 +51,8 @@ _Object = dict[str, Any]
 OFF_WORD_S = 5.0
 # The longest wait between two polls of the node's state; most state changes end the wait early.
 _LOOK_S = 0.05
+# How long a member has to answer a probe before it is probed again.
+_PROBE_S = 0.25
 # The share of the time limit that another node gets, so that its answer arrives before this node times out.
 _REMOTE_PART = 0.9
 
@@ -371,8 +374,13 @@ class DrainHandlers:
         if not name:
             return ""
         self._status.check_initialized()
-        address = self._status.member(name, timeout_s)["address"]
+        address = self._status.member(name, timeout_s, self._answers)["address"]
         return "" if address == self._status.address else address
+
+    def _answers(self, row: _Object) -> bool:
+        """Does this member answer? Its answers come over a connection of its own, which may be later."""
+        return row["address"] == self._status.address or bool(
+            row["version"] and ask_members(self._pending, STATUS, [row["address"]], _PROBE_S))
 
     def _ask_other(self, action: str, address: str, timeout_s: float) -> str:
         """Have the node at `address` carry out `action`; return the problem that it reports, "" for none."""

@@ -42,6 +42,9 @@ from raftctl.raft.messages import ORIGIN
 from raftctl.store.state_machine import Store
 from raftctl.version import __version__
 
+# How often `Status.member` looks whether a member has connected.
+_CONNECT_POLL_S = 0.02
+
 # The kinds of guardian messages that `status` shows, each with its default until the first message arrives.
 _UNTOLD: dict[str, Row] = {
     ipc.HOOKS: {"failures": {}, "failed": {}, "last": {}}, ipc.LEAD_COMMANDS: {"commands": []},
@@ -211,9 +214,22 @@ class Status:
             "lastStatus": checked.status or None, "lastLine": with_output and checked.line or None,
         }
 
-    def member(self, name: str, timeout_s: float) -> Row:
-        """Return the row of a member by its name or address; raise `CommandError` if there is none."""
-        row = find_member(self.cluster({}, timeout_s)["members"], name)
+    def member(self, name: str, timeout_s: float, is_ready: Callable[[Row], bool] = lambda row: True) -> Row:
+        """Return the row of a member by its name or address; raise `CommandError` if there is none.
+
+        Just after a start, of this node or of the member, names and connections are yet to come. So this
+        waits until the row `is_ready`, or all names are known: one election max, or half of `timeout_s`.
+        """
+        end_s = time.monotonic() + min(self.node.election_max_ns / 1e9, timeout_s / 2)
+        while True:
+            # Read before the rows, so that they have the name of each member that was heard.
+            knows_all = all(self._contacts.age_ms(member.instance, clock.now()) is not None
+                            for member in self.shown.view.configuration.members
+                            if member.instance != self.instance)
+            row = find_member(self.cluster({}, timeout_s)["members"], name)
+            if (is_ready(row) if row else knows_all) or time.monotonic() >= end_s:
+                break
+            self.wait_for_change(_CONNECT_POLL_S)
         if row is None:
             raise CommandError("not_found", f"no member is called {name}",
                                hint="raftctl status lists their names and addresses")

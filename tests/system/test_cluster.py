@@ -165,6 +165,24 @@ def test_a_transfer_may_directly_follow_the_start_or_the_undrain_of_its_successo
         assert successor.request("transfer", to=leader.address).get("leader") == leader.address
 
 
+def test_a_drain_by_name_may_directly_follow_the_start_of_either_node(tmp_path):
+    """The one connects to the other, and learns its name, a moment after it answers its first client."""
+    cluster = Cluster(tmp_path, 3, **CALM)
+    for number, host in enumerate(cluster.hosts):
+        host.settings["name"] = f"n{number}"
+        host.write_config()
+    with cluster:
+        leader = cluster.start().leader()
+        asked, drained = (host for host in cluster.hosts if host is not leader)
+        for restarted, action in ((drained, "drain"), (asked, "undrain")):
+            assert restarted.stop() == 0
+            restarted.start()
+            wait_for(restarted.state, "it answers")
+            answer = asked.request(action, member=drained.settings["name"])
+            assert answer["ok"], answer
+            assert drained.request("state")["drained"] == (action == "drain")
+
+
 def test_status_of_a_follower_tells_of_a_frozen_and_of_a_dead_member_as_the_leaders_does(tmp_path):
     with Cluster(tmp_path, 3, **CALM) as cluster:
         leader = cold_start(cluster, 1)

@@ -71,7 +71,7 @@ class Node:
     def check_initialized(self, *, removed_too=False):
         pass
 
-    def member(self, name, timeout_s):
+    def member(self, name, timeout_s, is_ready=None):
         if name not in ("h1", "h2"):
             raise CommandError("not_found", f"no member is called {name}")
         return {"instance": f"i{name[1]}", "address": f"tcp://{name}:1", "name": name}

@@ -217,6 +217,21 @@ def test_each_member_is_called_by_the_name_that_it_told_else_by_what_node_takes(
     assert seen.status.member("south", 1.0)["address"] == leader.address
 
 
+def test_a_name_is_unknown_only_when_all_members_were_heard(world):
+    leader, follower, other = roles(world)
+    seen = Seen(follower)
+    hellos = [leader.hello(), other.hello()._replace(name="south")]
+    seen.status.wait_for_change = lambda timeout_s: seen.contacts.heard(hellos.pop(0), world.instant)
+    assert seen.status.member("south", 60.0)["address"] == other.address
+    with pytest.raises(CommandError, match="no member is called north"):
+        seen.status.member("north", 60.0)         # at once: a further wait finds no hello
+
+
+def test_a_member_that_is_never_ready_is_returned_when_the_wait_is_over(world):
+    leader, follower, _ = roles(world)
+    assert Seen(follower).status.member(leader.address, 0.1, lambda row: False)["address"] == leader.address
+
+
 def test_a_removed_node_says_so_to_who_asks_for_data_and_shows_it_stale(world):
     _, follower, gone = roles(world)
     assert world.ask(follower, CHANGE, encode_removal(gone.address, forced=False)).code is None
