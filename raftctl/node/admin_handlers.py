@@ -126,8 +126,8 @@ class AdminHandlers:
         deadline_s = time.monotonic() + timeout_s
         to = _optional_text(request, "to", "is the name or address of a member; leave it out for any")
         self._status.check_initialized()
+        wanted = self._status.member(to, timeout_s, lambda row: self._status.reaches_leader()) if to else None
         former = self._status.shown.leader_address
-        wanted = self._status.member(to, timeout_s) if to else None
         successor = self.hand_over(wanted["instance"] if wanted else "", timeout_s)
         address = self._address_of(successor)
         try:

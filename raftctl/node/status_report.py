@@ -235,6 +235,12 @@ class Status:
                                hint="raftctl status lists their names and addresses")
         return row
 
+    def reaches_leader(self) -> bool:
+        """Does this node lead, or have a connection over which it can forward a request to the leader?"""
+        leader = self.shown.leader_address
+        link = self._links().get(parse(leader)) if leader else None
+        return leader == self.address or (link is not None and link.connected_since is not None)
+
     def read(self, least: int, pick: Callable[[Store], Any]) -> Any:
         """Call `ClientRequests.read` in a turn of the node."""
         return self._call(lambda node, now: node.requests.read(least, pick), 1.0)

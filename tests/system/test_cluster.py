@@ -163,6 +163,11 @@ def test_a_transfer_may_directly_follow_the_start_or_the_undrain_of_its_successo
         assert leader.request("drain")["ok"]
         assert successor.request("undrain", member=leader.address)["ok"]
         assert successor.request("transfer", to=leader.address).get("leader") == leader.address
+        assert successor.stop() == 0
+        successor.start()
+        wait_for(successor.state, "it answers")         # and knows no leader yet
+        answer = successor.request("transfer", to=successor.address)
+        assert answer.get("leader") == successor.address, answer
 
 
 def test_a_drain_by_name_may_directly_follow_the_start_of_either_node(tmp_path):
