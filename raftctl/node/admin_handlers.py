@@ -378,7 +378,7 @@ class DrainHandlers:
         return "" if address == self._status.address else address
 
     def _answers(self, row: _Object) -> bool:
-        """Does this member answer? Its answers come over a connection of its own, which may be later."""
+        """Does this member answer? It answers over a connection of its own, which may open after ours."""
         return row["address"] == self._status.address or bool(
             row["version"] and ask_members(self._pending, STATUS, [row["address"]], _PROBE_S))
 

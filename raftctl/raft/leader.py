@@ -67,7 +67,7 @@ class Progress:
         self.acked_round = self.asked_round = self.answer_ns = 0
         self.asked_at = self.taken_at = LONG_AGO
         self.last_ack: Instant | None = None
-        self.has_answered = False        # has the peer's present process? `last_ack` may be of a former one
+        self.has_answered = False        # since the peer's last start; `last_ack` may be from before it
         self.room = PLENTY               # `AppendReply.room` of the peer's last acknowledgement
         self.sending: Sending | None = None
         self.restart()
