@@ -342,8 +342,14 @@ def has_trait(name: str, trait: Trait) -> bool:
 
 def authorize(name: str, caller: Caller) -> None:
     """Raise `CommandError` unless `caller` may use the action `name`."""
-    if not caller.can_write and not has_trait(name, Trait.PUBLIC):
-        raise CommandError(ErrorCode.NOT_ALLOWED, f"permission denied for {caller.who}")
+    if caller.can_write or has_trait(name, Trait.PUBLIC):
+        return
+    if caller.transport == "tcp":
+        raise CommandError(
+            ErrorCode.NOT_ALLOWED, "the command port answers only state, status and wait",
+            hint="run raftctl on the node's host, as root or in the group raftctl, so that it uses the unix "
+                 "socket; from another host, use ssh")
+    raise CommandError(ErrorCode.NOT_ALLOWED, f"permission denied for {caller.who}")
 
 
 def without_nulls(record: object) -> dict[str, Any]:

@@ -1,8 +1,9 @@
 """The client of the command protocol: finds the daemon and sends it requests.
 
-A `Daemon` lists the endpoints to try: the unix sockets of the configured node, then its command port. Over
-TCP, both sides authenticate with the shared secret. Keep imports light, because they slow down every command
-that a cron job or a hook runs. `connect` and `Client` are the public Python API.
+A `Daemon` lists the endpoints to try: the unix sockets of the configured node, then its command port. Keep
+imports light, because they slow down every command that a cron job or a hook runs.
+
+`connect` and `Client` are the public Python API.
 """
 
 from __future__ import annotations
@@ -24,23 +25,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftctl import actions
 from raftctl.actions import ApiAction, Empty, ReplyT, RequestT, Trait, has_trait
 from raftctl.config import locate
-from raftctl.config import secret_file as secrets
 from raftctl.config.installed_unit import data_dirs_of, read_units, start_hint
 from raftctl.config.locate import Location
-from raftctl.net import command_auth, protocol, unix_socket
-from raftctl.net.command_auth import (
-    AuthenticateRequest,
-    ChallengeReply,
-    ChallengeRequest,
-    ProofContext,
-    Secrets,
-)
+from raftctl.net import protocol, unix_socket
 from raftctl.net.protocol import CommandError, LineReader, from_reply
 from raftctl.util import codec
-from raftctl.util.addresses import parse
+from raftctl.util.addresses import is_loopback, parse
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import (
-    NotAllowed,
     OutcomeUnknown,
     ProtocolError,
     RaftctlError,
@@ -79,7 +71,7 @@ class ConnectFailure(enum.Enum):
 
     DENIED = enum.auto()            # this user may not connect
     WRONG_USER = enum.auto()        # another user's program listens on the port
-    UNAUTHENTICATED = enum.auto()   # the server failed to authenticate
+    NOT_LOCAL = enum.auto()         # the configured command port is on another host
     ABSENT = enum.auto()
     REFUSED = enum.auto()
     TIMEOUT = enum.auto()
@@ -95,8 +87,8 @@ class DaemonUnreachable(Unreachable):
 
     @property
     def is_access_problem(self) -> bool:
-        """True if this user or its secret was not accepted, so the daemon may well be running."""
-        return self.cause in (ConnectFailure.DENIED, ConnectFailure.UNAUTHENTICATED)
+        """True if this user may not connect, so the daemon may well be running."""
+        return self.cause is ConnectFailure.DENIED
 
 
 _STARTING = ("the node is starting or shutting down; retry in a few seconds, and check its log if this "
@@ -108,8 +100,6 @@ _SUPERVISED_HINTS = {
     ConnectFailure.TIMEOUT: "the node is hung or overloaded; a hung node is restarted automatically, so "
                             "retry in a few seconds",
 }
-_PROOF_HINT = ("a node started without a secret needs a restart, and authentication does not work through "
-               "NAT, a proxy or a tunnel")
 # Hints for a local node. {start} is the command that starts it.
 _LOCAL_HINTS = {
     ConnectFailure.DENIED: "this user has no access: use sudo, chmod o+x the parent directories, or give "
@@ -117,7 +107,7 @@ _LOCAL_HINTS = {
     ConnectFailure.WRONG_USER: "start the node: {start}",
     ConnectFailure.ABSENT: "start one: {start}",
     ConnectFailure.REFUSED: "start one: {start}",
-    ConnectFailure.UNAUTHENTICATED: "if the node is not running, start it: {start}; " + _PROOF_HINT,
+    ConnectFailure.NOT_LOCAL: "run the command on that host, for example with ssh",
     ConnectFailure.TIMEOUT: "check the node's log, or increase --timeout",
 }
 # For `state HOST PORT`.
@@ -125,7 +115,6 @@ _REMOTE_HINTS = {
     ConnectFailure.ABSENT: "check that HOST is correct and up, and that its firewall allows the port",
     ConnectFailure.REFUSED: 'start the node there and use its command_port, which listens only on '
                             '127.0.0.1 unless "command_host" is set',
-    ConnectFailure.UNAUTHENTICATED: _PROOF_HINT,
     ConnectFailure.TIMEOUT: _LOCAL_HINTS[ConnectFailure.TIMEOUT],
     ConnectFailure.BAD_REPLY: "use the node's command_port, not its peer port",
 }
@@ -138,13 +127,12 @@ Endpoint = tuple[Any, ...]
 class Daemon(NamedTuple):
     """A daemon's `endpoints`, in the order to try, and the command that starts it ("" if unknown).
 
-    For `secrets` and `is_trusted_uid`, see `CommandClient`. If the file has several nodes, `node` is this
-    node's address and `cluster` its cluster ID ("" if it has none or does not respond). `data_dirs` lists the
-    node's candidate data directories, and is empty for a remote node.
+    For `is_trusted_uid`, see `CommandClient`. If the file has several nodes, `node` is this node's address
+    and `cluster` its cluster ID ("" if it has none or does not respond). `data_dirs` lists the node's
+    candidate data directories, and is empty for a node that was given by host and port.
     """
 
     endpoints: tuple[Endpoint, ...]
-    secrets: Secrets
     start: str
     is_trusted_uid: Callable[[int], bool] | None = None
     node: str = ""
@@ -154,8 +142,8 @@ class Daemon(NamedTuple):
     def call(self, action: ApiAction[RequestT, ReplyT], request: RequestT, timeout_s: float) -> ReplyT:
         """Send one request over a new connection and return the reply.
 
-        Raises `CommandError` for an error reply, `Unreachable`, `NotAllowed`, or `OutcomeUnknown` if a write
-        was sent but no reply arrived.
+        Raises `CommandError` for an error reply, `Unreachable`, or `OutcomeUnknown` if a write was sent but
+        no reply arrived.
         """
         end_s = time.monotonic() + timeout_s
         while True:
@@ -168,14 +156,15 @@ class Daemon(NamedTuple):
                     raise
             time.sleep(_RETRY_S)
 
+    def client(self, timeout_s: float) -> CommandClient:
+        return CommandClient(self.endpoints, timeout_s=timeout_s, is_trusted_uid=self.is_trusted_uid,
+                             must_be_local=bool(self.data_dirs))
+
     @contextlib.contextmanager
     def open(self, timeout_s: float) -> Iterator[CommandClient]:
         """Yield a client for several requests. Its errors include hints, like those of `call`."""
         try:
-            with CommandClient(
-                self.endpoints, secrets=self.secrets, timeout_s=timeout_s + _GRACE_S,
-                is_trusted_uid=self.is_trusted_uid,
-            ) as client:
+            with self.client(timeout_s + _GRACE_S) as client:
                 yield client
         except DaemonUnreachable as error:
             raise DaemonUnreachable(self.explain(str(error), error.cause), error.cause) from None
@@ -234,8 +223,7 @@ def find_any(options: argparse.Namespace) -> Daemon:
 def _probe(daemon: Daemon, timeout_s: float) -> tuple[_Rank, str]:
     """Return the node's rank and its cluster ID ("" if it has none or it is unknown)."""
     try:
-        with CommandClient(daemon.endpoints, secrets=daemon.secrets, timeout_s=timeout_s,
-                           is_trusted_uid=daemon.is_trusted_uid) as client:
+        with daemon.client(timeout_s) as client:
             state = client.call(actions.STATE, Empty(), daemon_timeout_s=_PROBE_S / 2)
     except CommandError:
         return _Rank.RESPONDING, ""
@@ -252,9 +240,7 @@ def _daemon_at(location: Location) -> Daemon:
     if location.command_port is not None:
         host = _WILDCARDS.get(location.command_host, location.command_host)
         endpoints.append(("tcp", host, location.command_port))
-    # The secrets are read for TCP only. On the unix socket the kernel identifies the client.
-    return Daemon(tuple(endpoints), lambda: secrets.read_for_client(location.path, location.secret_file),
-                  start_hint(location), lambda uid: _can_run_node(location, uid),
+    return Daemon(tuple(endpoints), start_hint(location), lambda uid: _can_run_node(location, uid),
                   data_dirs=location.data_dirs)
 
 
@@ -311,23 +297,20 @@ def _previous_location(location: Location) -> Location:
     return location.moved_to(previous[0]) if len(previous) == 1 else location
 
 
-def _read_secrets_in_use(config: str | None) -> tuple[bytes, ...]:
-    """Return the secrets of the active configuration, or () if there is none. A given `config` must exist."""
+def at(host: str, port: int, config: str | None = None) -> Daemon:
+    """Return the daemon whose command port is `host`:`port`. Raises `UsageError` if `config` is missing.
+
+    If the local configuration has a node with that port, no other user's local process may answer for it.
+    """
+    daemon = Daemon((("tcp", host.strip("[]"), port),), "")
     try:
-        path = locate.config_path(config, os.environ)
+        nodes = [_locate(config, choice) for choice in locate.choices(config, os.environ)]
     except UsageError:
         if config is not None:
             raise
-        return ()
-    return secrets.read_for_client(path, locate.secret_file(path))
-
-
-def at(host: str, port: int, config: str | None = None) -> Daemon:
-    """Return the daemon whose command port is `host`:`port`.
-
-    It must authenticate with the secret of the local configuration, if there is one.
-    """
-    return Daemon((("tcp", host.strip("[]"), port),), lambda: _read_secrets_in_use(config), "")
+        return daemon       # a missing or broken file must not prevent a request to another node
+    node = next((node for node in nodes if node.command_port == port), None)
+    return daemon._replace(is_trusted_uid=_daemon_at(node).is_trusted_uid) if node else daemon
 
 
 class CommandClient:
@@ -336,24 +319,18 @@ class CommandClient:
     `timeout_s` applies to each request, including the connect. The request's "timeoutMs" should be slightly
     shorter, so that a definite reply arrives in time.
 
-    Over TCP, the node must authenticate with one of `secrets()` before it is sent a request, and the client
-    authenticates before the first request that needs it. Without secrets, the client looks up the owner of
-    the listening socket and proceeds only if `is_trusted_uid(uid)` is true. `is_trusted_uid` is None for a
-    remote node.
+    Any local user can bind the port of a stopped node, so a TCP server on this host gets a request only if
+    `is_trusted_uid` accepts its owner. With `must_be_local`, a server on another host gets none: if
+    "command_host" were a virtual IP, a standby would otherwise report the leader's state as its own.
     """
 
-    def __init__(
-        self, endpoints: Sequence[Endpoint], *, secrets: Secrets = tuple, timeout_s: float = 5.0,
-        is_trusted_uid: Callable[[int], bool] | None = None
-    ) -> None:
-        self._is_trusted_uid = is_trusted_uid
+    def __init__(self, endpoints: Sequence[Endpoint], *, timeout_s: float = 5.0,
+                 is_trusted_uid: Callable[[int], bool] | None = None, must_be_local: bool = False) -> None:
+        self._is_trusted_uid, self._must_be_local = is_trusted_uid, must_be_local
         self._endpoints = endpoints
-        self._secrets = secrets
         self.timeout_s = timeout_s
         self._sock: socket.socket | None = None
         self.where = ""                     # the connected endpoint, for messages
-        # The client's proof, kept from the node's authentication until a request needs it.
-        self._credentials: AuthenticateRequest | None = None
         self._lines = LineReader(protocol.REPLY_LIMIT)
 
     def __enter__(self) -> Self:
@@ -363,7 +340,6 @@ class CommandClient:
         self.close()
 
     def close(self) -> None:
-        self._credentials = None
         if self._sock is not None:
             self._sock.close()
             self._sock = None
@@ -425,17 +401,14 @@ class CommandClient:
     def request(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send one JSON object and return the reply object, whether its "ok" is true or false.
 
-        Raises `Unreachable` if nothing was changed (including when the node fails to authenticate),
-        `OutcomeUnknown` if a write was sent but no reply arrived, or `NotAllowed` if the node rejects the
-        secret.
+        Raises `Unreachable` if nothing was changed, or `OutcomeUnknown` if a write was sent but no reply
+        arrived.
         """
         deadline_s = time.monotonic() + self.timeout_s
         if self._sock is None:
             self._connect(deadline_s)
-        name = request.get("action", "")
-        if self._credentials and not has_trait(name, Trait.PUBLIC):
-            self._authenticate(self._credentials, deadline_s)
-        return self._exchange(request, deadline_s, is_read_only=has_trait(name, Trait.READ_ONLY))
+        is_read_only = has_trait(request.get("action", ""), Trait.READ_ONLY)
+        return self._exchange(request, deadline_s, is_read_only=is_read_only)
 
     @property
     def _connected(self) -> socket.socket:
@@ -449,7 +422,7 @@ class CommandClient:
                 self._sock = _connect(endpoint, deadline_s)
                 self.where, self._lines = where, LineReader(protocol.REPLY_LIMIT)
                 if endpoint[0] == "tcp":
-                    self._verify_server(deadline_s)
+                    self._verify_server()
                 return
             except (OSError, UnicodeError) as error:
                 self.close()
@@ -458,42 +431,16 @@ class CommandClient:
         cause = next((cause for number, cause in _CAUSES.items() if number in errnos), ConnectFailure.ABSENT)
         raise DaemonUnreachable(f"no daemon at {' or '.join(problems)}", cause)
 
-    def _verify_server(self, deadline_s: float) -> None:
-        """Raise `Unreachable` or `OSError` unless the TCP server is a node of this configuration."""
-        secrets = self._secrets()
-        if secrets:
-            self._verify_secret(secrets, deadline_s)
-        elif self._is_trusted_uid:
-            self._verify_owner(self._is_trusted_uid)
-
-    def _verify_secret(self, secrets: tuple[bytes, ...], deadline_s: float) -> None:
-        """Authenticate the server, since any program could have taken the port of a stopped node."""
-        nonce = command_auth.make_nonce()
-        reply = self._exchange({"action": "challenge", **codec.encode(ChallengeRequest(nonce))}, deadline_s,
-                               is_read_only=True)
-        if from_reply(reply).code is ErrorCode.BUSY:
+    def _verify_server(self) -> None:
+        """Raise `Unreachable` or `OSError` unless the TCP server may be the node."""
+        ours, theirs = self._connected.getsockname()[0], self._connected.getpeername()[0]
+        if ours == theirs or is_loopback(theirs):
+            if self._is_trusted_uid:
+                self._verify_owner(self._is_trusted_uid)
+        elif self._must_be_local:
             self.close()
-            raise from_reply(reply)
-        self._credentials = self._answer_challenge(nonce, reply, secrets)
-        if self._credentials is None:
-            self.close()
-            raise DaemonUnreachable(
-                f"the server at {self.where} failed to authenticate with the shared secret, "
-                "so no request was sent", ConnectFailure.UNAUTHENTICATED)
-
-    def _answer_challenge(self, nonce: str, reply: object, secrets: tuple[bytes, ...]
-                          ) -> AuthenticateRequest | None:
-        """Return the client's proof if `reply` matches one of `secrets`, or None."""
-        try:
-            challenge = codec.decode(ChallengeReply, reply)
-        except codec.DecodeError:
-            return None
-        if not command_auth.is_nonce(challenge.nonce):
-            return None
-        ends = self._connected.getsockname(), self._connected.getpeername()
-        context = ProofContext(command_auth.connection_name(*ends), nonce, challenge.nonce)
-        secret = command_auth.find_secret(context, command_auth.NODE, challenge.proofs, secrets)
-        return None if secret is None else AuthenticateRequest(context.prove(secret, command_auth.CLIENT))
+            raise DaemonUnreachable(f"the port {self.where} is on another host, so no request was sent",
+                                    ConnectFailure.NOT_LOCAL)
 
     def _verify_owner(self, is_trusted_uid: Callable[[int], bool]) -> None:
         """Raise `Unreachable` unless the listening socket belongs to a user who can run the node."""
@@ -506,14 +453,6 @@ class CommandClient:
             owner = f"untrusted uid {untrusted[0]}" if untrusted else "an unknown process"
             raise DaemonUnreachable(f"the port {self.where} is held by {owner}, so no request was sent",
                                     ConnectFailure.WRONG_USER)
-
-    def _authenticate(self, credentials: AuthenticateRequest, deadline_s: float) -> None:
-        reply = self._exchange({"action": "authenticate", **codec.encode(credentials)}, deadline_s,
-                               is_read_only=True)
-        if not reply.get("ok"):
-            self.close()
-            raise NotAllowed(f"{self.where}: the node no longer accepts the secret; nothing was changed")
-        self._credentials = None
 
     def _exchange(self, request: dict[str, Any], deadline_s: float, *, is_read_only: bool) -> dict[str, Any]:
         data = json.dumps(request).encode("ascii") + b"\n"
@@ -716,8 +655,7 @@ class Client:
 
     def __init__(self, daemon: Daemon, timeout: float = DEFAULT_TIMEOUT_S) -> None:
         self._daemon, self.timeout = daemon, timeout
-        self._connection = CommandClient(daemon.endpoints, secrets=daemon.secrets,
-                                         is_trusted_uid=daemon.is_trusted_uid)
+        self._connection = daemon.client(timeout)
 
     def __enter__(self) -> Self:
         return self
@@ -816,8 +754,6 @@ class Client:
             if error.code is ErrorCode.COMPARE_FAILED:
                 raise CompareFailed(error) from None
             raise (Unavailable if error.code in _TRANSIENT else NothingChanged)(error) from None
-        except (NotAllowed, UsageError) as error:
-            raise NothingChanged(error) from None
         except BaseException:
             # A signal handler may raise anything. The next request must not read the reply to this one.
             self.close()

@@ -29,6 +29,7 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import ClusterView, Report
 from raftctl.util import codec
 from raftctl.util.errors import ProtocolError, require
+from raftctl.util.secret import Secret
 from raftctl.util.strict_json import parse_object
 
 # Each side also checks at this interval whether the other is silent. The pings are half the cost of an idle
@@ -148,7 +149,7 @@ class ReloadNode(NamedTuple):
 
     log_file: Optional[str]
     log_level: str
-    secrets: tuple[bytes, ...]
+    secrets: tuple[Secret, ...]
     events: tuple[str, ...]
     services: tuple[str, ...]
 

@@ -216,6 +216,16 @@ COMMANDS: dict[str, Command] = {
          _argument("--local", metavar="N", type=count, help="run a local demo cluster of 1 to 7 nodes"),
          _argument("--event", metavar="NAME=SCRIPT", action="append", default=[],
                    help="with --local: run SCRIPT on an event (leader, follower, state, join, ...)"))),
+    "keygen": Command(
+        CommandGroup.SETUP, "install.keygen:run", "create the secret that encrypts cluster traffic",
+        "Creates FILE with mode 0600, holding a private key and a self-signed certificate. Run it once, and "
+        "copy FILE to every host as /etc/raftctl/secret. An existing file is never overwritten.\n"
+        "It needs openssl, so you can run it on any machine; the servers need only Python's ssl module. To "
+        "replace the key of a running cluster, see: raftctl help rotate",
+        ("keygen secret", "keygen - >> /etc/raftctl/secret"),
+        (_argument("file", metavar="FILE", nargs="?", type=non_empty,
+                   help="the file to create; - for standard output (default: the configuration's secret "
+                        "file, normally /etc/raftctl/secret)"),)),
     "check-config": Command(
         CommandGroup.SETUP, "install.check_config:run", "validate a configuration file",
         "Prints the effective value of every key, and checks that the scripts can be run.\n"
@@ -283,7 +293,7 @@ COMMANDS: dict[str, Command] = {
         "Shows this node's view of the cluster, so it also works without a leader. The first line is a "
         "summary. Each problem comes with a hint on how to fix it.\n"
         "Exit status with --check: 0 healthy, 1 a problem, 2 no leader or no daemon, 3 invalid arguments, "
-        "configuration or secret.",
+        "configuration or permissions.",
         ("status", "status --watch"),
         (_argument("-v", "--verbose", action="store_true",
                    help="also show the log, the health check and the last Raft decision"),

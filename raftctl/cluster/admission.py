@@ -48,7 +48,7 @@ from raftctl.util.limits import ID_LIMIT
 class PeerRefusalCode(enum.Enum):
     """Why a peer connection is refused. The values are sent in REFUSED frames."""
 
-    SECRET = "secret"
+    SECRET = "secret"                           # decided by TLS, before any hello
     VERSION = "version"
     LEVEL = "level"
     SELF = "self"
@@ -75,9 +75,8 @@ TERM_GAP_TEXT = "the gap between the terms is too large to be caused by election
 _SAME_INSTANCE = ("{subject} and {other} run the same instance {detail}: one data directory is a copy of the "
                   "other; stop the copy, move its data aside (raftctl help aside) and start it to rejoin")
 _TEXTS = {
-    PeerRefusalCode.SECRET: "{detail}",
-    PeerRefusalCode.VERSION: f"uses protocol version {{detail}}, this node {VERSION}; install the same "
-                             "release on both",
+    PeerRefusalCode.VERSION: "protocol versions {detail} and {other_detail} are incompatible; install the "
+                             "same release on both hosts",
     PeerRefusalCode.LEVEL: "{subject} is at format level {detail}, which the raftctl on {other} does not "
                            "support; upgrade it there",
     PeerRefusalCode.SELF: "{subject} is this node itself; one of the listed addresses resolves to it",

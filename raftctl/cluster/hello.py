@@ -1,6 +1,6 @@
 """The hello that opens a peer connection, and the frame kinds. Pure.
 
-`admission.py` decides whether a peer is accepted, and `net/handshake.py` authenticates it.
+`admission.py` decides whether a peer is accepted, after `net/handshake.py` has authenticated it.
 """
 
 from __future__ import annotations
@@ -19,14 +19,13 @@ from raftctl.version import FORMAT_LEVEL
 # The previous version is accepted as well: a cluster is upgraded host by host.
 VERSION = 1
 HELLO_LIMIT = 4096
-NONCE_SIZE = 16
 
 PEER = "peer"
 SUPERVISOR = "supervisor"
 
 # The kinds of frames. They are below 64: net/frames.py uses the two high bits.
 HELLO = 1
-PROOF = 2
+ACCEPTED = 2
 REFUSED = 3
 PING = 4
 RAFT = 16
@@ -60,7 +59,6 @@ class Greeting(NamedTuple):
     """The part of a hello that is the same in all protocol versions."""
 
     version: int
-    secured: bool = False
 
 
 class Hello(NamedTuple):
@@ -79,10 +77,8 @@ class Hello(NamedTuple):
     fresh: bool = False             # the log is empty
     bootstrap_list: tuple[str, ...] = ()    # the sorted `clusterNodes`, including the sender
     generation: int = 0             # numbers the dialer's connections (P2); 0 from an acceptor
-    nonce: bytes = b""              # the handshake fills in `nonce` and `secured`
     election_min_ns: int = 0
     heartbeat_ns: int = 0
-    secured: bool = False
     name: str = ""                  # from the configuration file
     release: str = ""               # "" from a node that does not serve peer calls
     cluster_state: ClusterState = ClusterState.NO_LEADER
@@ -141,7 +137,6 @@ def decode_hello(body: bytes) -> Hello:
         bootstrapList=(len(hello.bootstrap_list) <= _MAX_LIST_LENGTH
                        and all(map(is_address, hello.bootstrap_list))),
         generation=hello.generation in GROWING,
-        nonce=len(hello.nonce) == NONCE_SIZE,
         electionMinNs=hello.election_min_ns in STICKINESS.values,
         heartbeatNs=hello.heartbeat_ns in STICKINESS.values,
         name=_is_name(hello.name),

@@ -24,6 +24,7 @@ from raftctl.util.addresses import Address, is_loopback, is_wildcard
 from raftctl.util.errors import UsageError, excerpt
 from raftctl.util.limits import SHORTEST_ELECTION
 from raftctl.util.member_names import default_name
+from raftctl.util.secret import Secret
 
 AnyScript = TypeVar("AnyScript", Script, Check)
 
@@ -219,7 +220,7 @@ def _data_dir(fields: Fields, context: Context, port: int) -> tuple[str, bool]:
     return os.path.join(parent, str(port)), True
 
 
-def _secrets(fields: Fields, context: Context, data_dir: str) -> tuple[str | None, tuple[bytes, ...]]:
+def _secrets(fields: Fields, context: Context, data_dir: str) -> tuple[str | None, tuple[Secret, ...]]:
     named = fields.get("secretFile")
     path = context.resolve(named) if named else locate.default_secret_file(context.directory)
     if path is None:
@@ -417,7 +418,7 @@ def locate_node(path: str | None, environ: Mapping[str, str], choice: str | None
     """Like `locate.locate`, but loads the whole file, which may resolve host names."""
     node = pick(load(path, environ=environ, for_client=True), choice)
     keys = {"commandport": node.command_port, "commandhost": node.command_host,
-            "secretfile": node.secret_file, "user": node.user, "servicename": node.service_name,
+            "user": node.user, "servicename": node.service_name,
             "takeoverdelay": node.takeover_delay_ns / 1e6}
     data_dirs = (locate.default_data_dirs(node.path, node.address.port, environ) if node.data_dir_is_default
                  else (node.data_dir,))

@@ -154,7 +154,6 @@ class Location:
         self.sockets = tuple(socket for directory in data_dirs for socket in sockets_of(directory))
         self.command_port: int | None = keys.get("commandport")
         self.command_host: str = keys.get("commandhost", COMMAND_HOST).strip("[]")
-        self.secret_file: str | None = keys.get("secretfile")
         self.user: str | None = keys.get("user")
         self.service_name: str = keys.get("servicename", SERVICE_NAME)
         self.takeover_delay: Any = keys.get("takeoverdelay")       # as written
@@ -201,7 +200,7 @@ def secret_file(path: str) -> str | None:
         named = _nodes(read_object(path))[0].get("secretfile")
         return os.path.join(os.path.dirname(os.path.abspath(path)), named) if named else None
     except (UsageError, AttributeError, IndexError, TypeError, ValueError):
-        return None                     # a broken file must not prevent a request to another node
+        return None                     # the file may not have been written yet
 
 
 def default_secret_file(directory: str) -> str | None:
@@ -230,8 +229,6 @@ def _matches(keys: dict[str, Any], choice: str) -> bool:
 
 def _find_one(path: str, keys: dict[str, Any], environ: Mapping[str, str]) -> Location:
     directory = os.path.dirname(path)
-    if "secretfile" in keys:
-        keys = {**keys, "secretfile": os.path.join(directory, keys["secretfile"])}
     if "commandport" in keys:
         _check_port(keys["commandport"])
         if not isinstance(keys.get("commandhost", COMMAND_HOST), str):

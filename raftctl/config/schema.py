@@ -36,6 +36,7 @@ from raftctl.util.limits import (
     NAME_LIMIT,
     SHORTEST_ELECTION,
 )
+from raftctl.util.secret import Secret
 from raftctl.version import __version__
 
 # Defaults for keys that a file omits.
@@ -97,8 +98,8 @@ class NodeConfig(NamedTuple):
     events: tuple[tuple[str, Script], ...] = ()
     """In the order of `EVENTS`, under their canonical names."""
     secret_file: str | None = None
-    secrets: tuple[bytes, ...] = ()
-    """The first secret signs, and all verify. Empty for a client that may not read the file."""
+    secrets: tuple[Secret, ...] = ()
+    """A node presents the first and accepts all. Empty for a client that may not read the file."""
     insecure: bool = False
     service_name: str = SERVICE_NAME
     description: str = ""

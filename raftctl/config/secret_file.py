@@ -1,17 +1,16 @@
-"""Reads the secret file (P8): one secret per line, owner-only. The first secret signs, and all verify."""
+"""Reads the secret file (P8), which holds one key or, during a rotation, two. Only its owner may read it."""
 
 from __future__ import annotations
 
 import os
+import shlex
 
 from raftctl.config.json_file import Unreadable, read_regular
-from raftctl.config.locate import default_secret_file
 from raftctl.util.errors import UsageError
 from raftctl.util.fs import reason
+from raftctl.util.secret import Secret, parse_secrets
 
-SHORTEST = 16
-_BYTE_ORDER_MARK = b"\xef\xbb\xbf"
-_GENERATE = "(umask 077; head -c 32 /dev/urandom | base64 > {path})"
+_SIZE_LIMIT = 1 << 16
 
 
 def creation_hint(path: str, data_dir: str = "") -> str:
@@ -21,23 +20,17 @@ def creation_hint(path: str, data_dir: str = "") -> str:
     """
     if data_dir and os.path.lexists(os.path.join(data_dir, "instance")):
         return f"copy the secret from another member, because {data_dir} already belongs to a cluster"
-    return f"generate one and copy it to every host: {_GENERATE.format(path=_quote(path))}"
+    return f"generate one and copy it to every host: raftctl keygen {shlex.quote(path)}"
 
 
-def _quote(path: str) -> str:
-    import shlex  # deferred: every client imports this module, and few need a hint
+def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[Secret, ...]:
+    """Return the secrets in `path`. Raises `UsageError` if the file is missing, exposed or unusable.
 
-    return shlex.quote(path)
-
-
-def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[bytes, ...]:
-    """Return the secrets in `path`. Raises `UsageError` if the file is missing, exposed, empty or weak.
-
-    With `for_client`, an unreadable file yields no secrets: `state` and `status` do not need one.
+    With `for_client`, an unreadable file yields no secrets, because only the daemon needs them.
     """
     try:
         mode = os.stat(path).st_mode
-        data = read_regular(path, 1 << 16)
+        data = read_regular(path, _SIZE_LIMIT)
     except FileNotFoundError:
         raise UsageError(f"{path}: no such file; {creation_hint(path, data_dir)}") from None
     except (Unreadable, PermissionError) as error:
@@ -48,19 +41,24 @@ def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[by
         raise UsageError(f"{path}: {reason(error)}") from None
     if mode & 0o077:
         raise UsageError(f"{path}: accessible by other users (mode {mode & 0o777:04o}); "
-                         f"run: chmod 600 {_quote(path)}")
-    # Strip the invisible byte order mark that some editors add, or the secrets of two hosts would differ.
-    lines = data.removeprefix(_BYTE_ORDER_MARK).splitlines()
-    secrets = tuple(line.strip() for line in lines if line.strip())
+                         f"run: chmod 600 {shlex.quote(path)}")
+    return _parse(path, data)
+
+
+def _parse(path: str, data: bytes) -> tuple[Secret, ...]:
+    try:
+        from raftctl.util import tls
+    except ImportError as error:
+        raise UsageError(f"{path}: this Python cannot use TLS ({error}); install one whose ssl module uses "
+                         "OpenSSL 1.1.1 or newer, such as the distribution's python3 package") from None
+    try:
+        secrets = parse_secrets(data)
+        tls.check_secrets(secrets)
+    except ValueError as error:
+        raise UsageError(f"{path}: file is damaged ({error}); copy it again from another host, or see: "
+                         "raftctl help secret") from None
     if not secrets:
-        raise UsageError(f"{path}: file is empty; {creation_hint(path, data_dir)}")
-    if min(map(len, secrets)) < SHORTEST:
-        raise UsageError(f"{path}: a secret is shorter than {SHORTEST} characters; "
-                         f"{creation_hint(path, data_dir)}")
+        problem = "holds a password instead of a PEM key and certificate" if data.strip() else "is empty"
+        raise UsageError(f"{path}: file {problem}; copy the secret from a host that works, or remove the "
+                         f"file and {creation_hint(path)}")
     return secrets
-
-
-def read_for_client(config: str, named: str | None) -> tuple[bytes, ...]:
-    """Return the secrets in the file `named`, or by default in the `secret` file next to `config`."""
-    path = named or default_secret_file(os.path.dirname(os.path.abspath(config)))
-    return () if path is None else read_secrets(path, for_client=True)

@@ -78,10 +78,8 @@ class OpenConnections:
         self._open: dict[socket.socket, None] = {}
         # Maps each connection to its source (host or uid), oldest first.
         self._unauthenticated: dict[socket.socket, int | str] = {}
-        # Maps each connection to the secrets it authenticated with.
-        self._trusted: dict[socket.socket, tuple[bytes, ...]] = {}
-        self._secrets: frozenset[bytes] | None = None       # the valid secrets; None accepts any
-        self._revoked: set[socket.socket] = set()
+        # Maps each trusted connection to whether its client has authenticated.
+        self._trusted: dict[socket.socket, bool] = {}
 
     def __len__(self) -> int:
         return len(self._open)
@@ -101,7 +99,7 @@ class OpenConnections:
                 return False
             self._open[sock] = None
             if is_known:
-                self._trusted[sock] = ()
+                self._trusted[sock] = True
             else:
                 self._unauthenticated[sock] = source
             return True
@@ -111,45 +109,21 @@ class OpenConnections:
         return (len(self._open) < self._cap + _HEADROOM
                 and (is_known or untrusted < MAX_UNAUTHENTICATED + _HEADROOM))
 
-    def trust(self, sock: socket.socket, secrets: tuple[bytes, ...] = ()) -> None:
-        """Exempt a connection from eviction. `secrets` are those it authenticated with."""
+    def trust(self, sock: socket.socket, *, is_authenticated: bool) -> None:
+        """Exempt a connection from eviction. Without a secret, a TCP client is trusted unauthenticated."""
         with self._changed:
             if sock in self._unauthenticated:
                 del self._unauthenticated[sock]
-                self._trusted[sock] = secrets
-                self._revoke(sock)
+                self._trusted[sock] = is_authenticated
 
     def is_authenticated(self, sock: socket.socket) -> bool:
-        """Return True if the client authenticated with a secret or with unix credentials.
-
-        On a TCP port without a secret, a client can be trusted but is never authenticated.
-        """
+        """Return True if the client authenticated with TLS or with unix credentials."""
         with self._changed:
-            return sock in self._trusted and (bool(self._trusted[sock]) or sock.family == socket.AF_UNIX)
-
-    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Accept only these secrets from now on, and close connections authenticated with another one."""
-        with self._changed:
-            self._secrets = frozenset(secrets)
-            for sock in self._trusted:
-                self._revoke(sock)
-
-    def _revoke(self, sock: socket.socket) -> None:
-        if self._secrets is not None and not self._secrets.issuperset(self._trusted[sock]):
-            self._revoked.add(sock)
-            shutdown(sock, socket.SHUT_RDWR)
-
-    def is_revoked(self, sock: socket.socket) -> bool:
-        """Return True if the connection's secret was revoked.
-
-        Check after every read: the kernel keeps delivering data even after a shutdown.
-        """
-        return sock in self._revoked
+            return self._trusted.get(sock, False)
 
     def remove(self, sock: socket.socket) -> None:
         with self._changed:
             self._trusted.pop(sock, None)
-            self._revoked.discard(sock)
             self._unauthenticated.pop(sock, None)
             self._open.pop(sock, None)
             self._changed.notify_all()

@@ -22,13 +22,22 @@ from typing import Any, Callable, NamedTuple
 
 from raftctl.cluster.admission import SUPERSEDED, PeerRefusalCode
 from raftctl.cluster.hello import PING, Hello
-from raftctl.net.handshake import HANDSHAKE_S, AdmissionCheck, Established, Excluded, Handshake, Refused
+from raftctl.net.handshake import (
+    HANDSHAKE_S,
+    AdmissionCheck,
+    Established,
+    Excluded,
+    Handshake,
+    Refused,
+    complete,
+)
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.send_queue import SendQueue
 from raftctl.util import clock
 from raftctl.util.addresses import Address
 from raftctl.util.errors import ProtocolError, RaftctlError
 from raftctl.util.instants import Instant
+from raftctl.util.secret import Secret
 
 CONNECT_S = 2.0
 # An inbound connection is closed after this many times `election max` without data.
@@ -141,7 +150,7 @@ class Dialer:
     def __init__(
         self,
         own_hello: Callable[[str, int], Hello],
-        secrets: tuple[bytes, ...],
+        secrets: tuple[Secret, ...],
         check_peer: AdmissionCheck,
         post: Callable[[object], None],
         *,
@@ -175,7 +184,7 @@ class Dialer:
         for connection in connections.values():
             connection.start()
 
-    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
+    def set_secrets(self, secrets: tuple[Secret, ...]) -> None:
         """Switch to `secrets` and redial connections that used any other. Thread-safe."""
         self.secrets = secrets
         for connection in self._connections.values():
@@ -291,7 +300,7 @@ class _Connection:
             sock = connect(self._address, preferred, dialer.cached_addresses, dialer.silence_ns, self.waker)
             own = dialer.own_hello(str(self._address), generation)
             handshake = Handshake(True, own, dialer.secrets, dialer.check_peer)
-            established = _run_handshake(sock, handshake, self.waker)
+            established = complete(sock, handshake, time.monotonic() + HANDSHAKE_S, self._is_readable)
             self._cached_addresses, self._prefer_cached = [(sock.family, sock.getpeername())], True
             self._redial_requested.clear()
         except _Redial:
@@ -321,9 +330,12 @@ class _Connection:
             if sock is not None:
                 sock.close()
 
+    def _is_readable(self, sock: socket.socket, deadline_s: float) -> bool:
+        return _wait(sock, select.POLLIN, deadline_s, self.waker)
+
     def _up(self, sock: socket.socket, established: Established, generation: int) -> None:
         # Attach first, because the node may send a frame as soon as it sees `ConnectionUp`.
-        self.queue.attach(sock.send, established.sealer)
+        self.queue.attach(sock.send, established.session.encrypt)
         self._since, self._error, self.sock = clock.now(), None, sock
         self._dialer.log_limiter.recovered(
             str(self._address), f"connected to {self._address}, instance {established.theirs.instance}",
@@ -344,7 +356,7 @@ class _Connection:
 
     def _serve(self, sock: socket.socket, established: Established) -> Exception:
         """Flush and ping until the connection closes, and return the cause."""
-        queue, waker, secrets = self.queue, self.waker, established.secrets
+        queue, waker = self.queue, self.waker
         # The peer's silence timeout may be shorter than ours.
         peer_silence_ns = SILENT_ELECTIONS * established.theirs.election_min_ns or self._dialer.silence_ns
         ping_after_s = min(self._dialer.silence_ns, peer_silence_ns) * _PING_FRACTION / 1e9
@@ -352,8 +364,8 @@ class _Connection:
         poller.register(sock, select.POLLIN)
         poller.register(waker, select.POLLIN)
         while not waker.is_stopped:
-            if not set(secrets).issubset(self._dialer.secrets):
-                return ProtocolError("its secret was removed from the secret file")
+            if established.is_revoked(self._dialer.secrets):
+                return ProtocolError("its key was removed from the secret file")
             ready = _poll(poller, queue.last_put_s + ping_after_s)
             if waker.fileno() in ready:
                 waker.clear()
@@ -472,10 +484,10 @@ def describe(error: Exception) -> str:
     return str(error)
 
 
-def _wait(sock: socket.socket, mask: int, deadline_s: float, waker: Waker, *, is_dial: bool = False) -> None:
-    """Wait until `sock` is ready for `mask` or has failed.
+def _wait(sock: socket.socket, mask: int, deadline_s: float, waker: Waker, *, is_dial: bool = False) -> bool:
+    """Wait until `sock` is ready for `mask` or has failed. Return False at the monotonic time `deadline_s`.
 
-    Raises `socket.timeout` at the monotonic time `deadline_s`, `_Closing`, or, if `is_dial`, `_Redial`.
+    Raises `_Closing` or, if `is_dial`, `_Redial`.
     """
     poller = select.poll()
     poller.register(sock, mask)
@@ -489,8 +501,8 @@ def _wait(sock: socket.socket, mask: int, deadline_s: float, waker: Waker, *, is
             if is_dial and sock.fileno() not in ready:
                 raise _Redial
         if sock.fileno() in ready:
-            return
-    raise socket.timeout("timed out")
+            return True
+    return False
 
 
 def connect(address: Address, preferred: Sequence[SocketAddress],
@@ -540,7 +552,8 @@ def _resolve(address: Address) -> list[SocketAddress]:
 def _connect_one(sock: socket.socket, sockaddr: tuple[Any, ...], waker: Waker) -> None:
     code = sock.connect_ex(sockaddr)
     if code == errno.EINPROGRESS:
-        _wait(sock, select.POLLOUT, time.monotonic() + CONNECT_S, waker, is_dial=True)
+        if not _wait(sock, select.POLLOUT, time.monotonic() + CONNECT_S, waker, is_dial=True):
+            raise socket.timeout("timed out")
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     if code:
         raise OSError(code, os.strerror(code))
@@ -558,27 +571,3 @@ def _configure(sock: socket.socket, silence_ns: int) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, max(1, silence_ns // _MS_NS))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _NOTSENT_LOWAT)
-
-
-def _run_handshake(sock: socket.socket, handshake: Handshake, waker: Waker) -> Established:
-    """Run the dialer's side of the handshake. Raises `OSError`, `ProtocolError` or `_Closing`."""
-    deadline_s = time.monotonic() + HANDSHAKE_S
-    try:
-        while handshake.result is None:
-            _write(sock, handshake.outgoing())
-            _wait(sock, select.POLLIN, deadline_s, waker)
-            handshake.receive(sock.recv(4096))
-    except ProtocolError:
-        try:
-            _write(sock, handshake.outgoing())
-        except OSError as error:
-            # The original error matters more.
-            _log.debug("cannot send the refusal: %s", error)
-        raise
-    return handshake.result
-
-
-def _write(sock: socket.socket, data: bytes) -> None:
-    # The first few KiB of a connection always fit into the kernel's buffer.
-    if data and sock.send(data) != len(data):
-        raise OSError(errno.ENOBUFS, os.strerror(errno.ENOBUFS))

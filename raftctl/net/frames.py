@@ -1,25 +1,20 @@
-"""Framing and per-frame authentication for peer connections (P8). Sans-I/O.
+"""Framing for peer connections. Sans-I/O.
 
 A frame is a u32 length of what follows, a u8 kind (see cluster/hello.py) and a body. Messages over
 `PART_SIZE` are split so that heartbeats can be sent between the parts. Every part has the PART flag, and all
-but the last have MORE. Parts of different messages never interleave. The MAC covers an implicit sequence
-number.
+but the last have MORE. Parts of different messages never interleave.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from typing import Callable, NamedTuple
+from typing import NamedTuple
 
-from raftctl.net import command_auth
 from raftctl.util.errors import ProtocolError
 
 PART_SIZE = 64 * 1024
 MESSAGE_LIMIT = 8 * 1024 * 1024
-MAC_SIZE = 16
-# The longest body of a frame after the handshake.
-FRAME_LIMIT = PART_SIZE + MAC_SIZE
 
 MORE = 0x80
 PART = 0x40
@@ -27,7 +22,6 @@ _KIND = 0x3F
 
 _HEADER = struct.Struct(">IB")
 _LENGTH = struct.Struct(">I")
-_MAC_HEADER = struct.Struct(">QB")
 
 
 class Frame(NamedTuple):
@@ -43,13 +37,11 @@ def encode(kind: int, body: bytes) -> bytes:
 class FrameReader:
     """Reassembles messages from a byte stream. Not thread-safe; unusable after a `ProtocolError`.
 
-    `limit` caps a frame's body and `message_limit` a whole message. `unseal(kind, body)` sees each frame
-    once, in order, and strips its MAC or raises `ProtocolError`.
+    `limit` caps a frame's body and `message_limit` a whole message.
     """
 
-    def __init__(self, limit: int, unseal: Callable[[int, bytes], bytes] = lambda kind, body: body,
-                 message_limit: int = MESSAGE_LIMIT) -> None:
-        self._limit, self._message_limit, self._unseal = limit, message_limit, unseal
+    def __init__(self, limit: int = PART_SIZE, message_limit: int = MESSAGE_LIMIT) -> None:
+        self._limit, self._message_limit = limit, message_limit
         self._buffer = b""
         self._parts: bytearray | None = None
         self._parts_kind = 0
@@ -77,7 +69,7 @@ class FrameReader:
                 break
             start = kind_offset + length
             kind = data[kind_offset]
-            body = self._unseal(kind, bytes(data[kind_offset + 1:start]))
+            body = bytes(data[kind_offset + 1:start])
             message = Frame(kind, body) if kind <= _KIND else self._join(kind, body)
             if message:
                 yield message
@@ -105,45 +97,3 @@ class FrameReader:
             return None
         message, self._parts = Frame(self._parts_kind, bytes(self._parts)), None
         return message
-
-
-class _Macs:
-    """Computes the MACs for one direction, numbering frames from 0."""
-
-    def __init__(self, key: bytes) -> None:
-        self._keyed = command_auth.new_hmac(key)
-        self.number = 0
-
-    def next(self, kind: int, body: bytes) -> bytes:
-        mac = self._keyed.copy()
-        mac.update(_MAC_HEADER.pack(self.number, kind))
-        mac.update(body)
-        self.number += 1
-        return mac.digest()[:MAC_SIZE]
-
-
-class Sealer:
-    """Adds MACs to outgoing frames, which must be sealed in the order they are sent."""
-
-    def __init__(self, key: bytes | None) -> None:
-        self._macs = _Macs(key) if key else None
-
-    def seal(self, kind: int, body: bytes) -> bytes:
-        """Return the wire frame for a body of at most `PART_SIZE` bytes."""
-        return encode(kind, body + self._macs.next(kind, body) if self._macs else body)
-
-
-class Opener:
-    """Verifies the MACs of incoming frames, each exactly once and in order."""
-
-    def __init__(self, key: bytes | None) -> None:
-        self._macs = _Macs(key) if key else None
-
-    def open(self, kind: int, body: bytes) -> bytes:
-        """Return the body without its MAC; raise `ProtocolError` if a frame was forged, replayed or lost."""
-        if self._macs is None:
-            return body
-        payload = body[:-MAC_SIZE]
-        if not command_auth.is_equal(self._macs.next(kind, payload), body[-MAC_SIZE:]):
-            raise ProtocolError(f"invalid MAC on frame {self._macs.number - 1}")
-        return payload

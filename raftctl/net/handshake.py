@@ -1,55 +1,81 @@
-"""The peer handshake: mutual authentication with the shared secret (P8). Sans-I/O.
+"""Opens a peer connection: mutual TLS if there is a secret (P8), and then an exchange of hellos.
 
-    dialer   HELLO ->            identity and nonce
-             <- HELLO  listener  identity and nonce
-             PROOF ->            the listener verifies it, then checks the dialer's hello
-             <- PROOF            the dialer verifies it, then checks the listener's hello
+    dialer            TLS handshake            listener
+            HELLO ->                           checks the dialer's hello
+            <- HELLO, then ACCEPTED or REFUSED
+            REFUSED ->                         only if the dialer rejects the listener's hello
 
-A proof is an HMAC-SHA-256, keyed with the secret, of the sender's role and both hellos as sent. The hellos
-include nonces, addresses, instances, the version and "secured", which defeats reflection, replay and
-downgrade attacks. A node signs with its first secret and accepts any of its secrets, to allow rotation. The
-signing secret also yields one key per direction for the MACs of later frames (frames.py). Without secrets,
-proofs are empty and frames have no MAC.
-
-A refusal for a secret or version mismatch is unsigned and carries no text. All other refusals follow the
-proof and are signed.
+Neither side sends its hello until the other has authenticated. `Handshake` is sans-I/O, and `advance` runs it
+on a socket for all users: the dialer, the listener, the supervisor and the probe of `recover`.
 """
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import logging
 import os
-import struct
+import socket
 import threading
-from typing import Callable, NamedTuple, Optional
+import time
+from typing import TYPE_CHECKING, Callable, NamedTuple, Optional, Union
 
 from raftctl.cluster import admission, hello
 from raftctl.cluster.admission import Memory, PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import Hello
 from raftctl.cluster.records import decode_record, encode_record
-from raftctl.net import command_auth, frames
-from raftctl.net.frames import FrameReader, Opener, Sealer
+from raftctl.net import frames
+from raftctl.net.acceptor import is_readable
+from raftctl.net.frames import FrameReader
 from raftctl.raft.messages import sanitize_text
-from raftctl.util.errors import ProtocolError, not_none
+from raftctl.util.errors import KeyMismatch, ProtocolError
+from raftctl.util.secret import Secret
+
+if TYPE_CHECKING:
+    from raftctl.util.tls import TlsSession
 
 AdmissionCheck = Callable[[Hello, Hello], Optional[PeerRefusal]]
 
 # Timeout for the whole handshake, on either side.
 HANDSHAKE_S = 5.0
 _MAX_MESSAGE = 1000
+_RECEIVE_SIZE = 16384
+# How a stream starts without TLS (the high byte of a frame length), and with it (RFC 8446 §5.1).
+_PLAIN_START, _TLS_START = b"\x00", b"\x16"
 
-# Local text for unsigned refusals. Text from an unauthenticated peer is never displayed.
-_UNSIGNED_TEXT = {
-    PeerRefusalCode.SECRET: "the secret differs, or only one side has one",
-    PeerRefusalCode.VERSION: "the peer speaks a different protocol version; install the same release on both",
-}
+_log = logging.getLogger(__name__)
+
+
+class PlainSession:
+    """Takes the place of a `TlsSession` if there is no secret."""
+
+    secrets: tuple[Secret, ...] = ()
+    is_open = True
+
+    def encrypt(self, data: bytes) -> bytes:
+        return data
+
+    def decrypt(self, data: bytes | memoryview) -> bytes | memoryview:
+        return data
+
+
+Session = Union[PlainSession, "TlsSession"]
+
+
+def new_session(secrets: tuple[Secret, ...], *, is_server: bool) -> Session:
+    """Return the session for a new connection. The first call with a secret loads OpenSSL from disk."""
+    if not secrets:
+        return PlainSession()
+    from raftctl.util.tls import TlsSession
+
+    return TlsSession(secrets, is_server=is_server)
 
 
 class RefusalFrame(NamedTuple):
-    """The body of a REFUSED frame. `mac` is in hex, and empty if the refusal is not signed."""
+    """The body of a REFUSED frame."""
 
     code: PeerRefusalCode
     message: str
-    mac: str = ""
 
 
 class Refused(ProtocolError):
@@ -66,15 +92,14 @@ class Excluded(Refused):
 
 
 class Established(NamedTuple):
-    """The result of a successful handshake. `sealer` is for outgoing frames and `opener` for incoming ones.
-
-    `secrets` signed the two proofs. If either is revoked, the connection must close.
-    """
+    """The result of a successful handshake. All further traffic passes through `session`."""
 
     theirs: Hello
-    sealer: Sealer
-    opener: Opener
-    secrets: tuple[bytes, ...]
+    session: Session
+
+    def is_revoked(self, secrets: tuple[Secret, ...]) -> bool:
+        """Return True if either side authenticated with a secret that is not among `secrets`."""
+        return not all(map(secrets.__contains__, self.session.secrets))
 
 
 class PeerMemory(Memory):
@@ -105,135 +130,142 @@ class PeerMemory(Memory):
 class Handshake:
     """One side of a handshake. Send `outgoing()` and pass replies to `receive` until `result` is set.
 
-    `check_peer(own, theirs)` is called once, after the proof, and may return a refusal. `theirs` is the
-    peer's hello, or None until it arrives. It is authenticated once `result` is set, or after a signed
-    refusal.
+    `check_peer(own, theirs)` is called at most once, and may return a refusal. `theirs` is the peer's
+    authenticated hello, or None until it arrives.
     """
 
-    def __init__(self, dialer: bool, own: Hello, secrets: tuple[bytes, ...], check_peer: AdmissionCheck
+    def __init__(self, dialer: bool, own: Hello, secrets: tuple[Secret, ...], check_peer: AdmissionCheck
                  ) -> None:
-        self.own = own._replace(nonce=os.urandom(hello.NONCE_SIZE), secured=bool(secrets))
-        self.result: Established | None = None
-        self._is_dialer = dialer
-        self._secrets = secrets
-        self._check_peer = check_peer
-        self._own_body = hello.encode_hello(self.own)
-        self._their_body = b""
+        self.own = own
         self.theirs: Hello | None = None
-        # Limit multi-part messages too, or an unauthenticated client could tie up 8 MiB.
+        self.result: Established | None = None
+        self._is_dialer, self._uses_tls, self._check_peer = dialer, bool(secrets), check_peer
+        self._session = new_session(secrets, is_server=not dialer)
+        self._has_received = False
+        self._hello_frame = frames.encode(hello.HELLO, hello.encode_hello(own))
+        # Limit multi-part messages too, or any client of a node without a secret could tie up 8 MiB.
         self._reader = FrameReader(hello.HELLO_LIMIT, message_limit=hello.HELLO_LIMIT)
-        self._out = frames.encode(hello.HELLO, self._own_body) if dialer else b""
+        self._unsent = self._hello_frame if dialer else b""
 
     def outgoing(self) -> bytes:
-        """Return and clear the bytes to send. After `Refused`, they carry the refusal to the peer."""
-        out, self._out = self._out, b""
-        return out
+        """Return and clear the bytes to send. After an error, they tell the peer why, if possible."""
+        if self._session.is_open:
+            unsent, self._unsent = self._unsent, b""
+            return self._session.encrypt(unsent)
+        return self._session.encrypt(b"")
 
     def receive(self, data: bytes) -> None:
         """Process the peer's bytes; b"" means end of stream. Raises `Refused` or `ProtocolError`."""
         if not data:
-            self._reader.end()
             raise ProtocolError("closed during the handshake")
-        for frame in self._reader.receive(data):
-            if self.result is not None:
-                raise ProtocolError("received a frame before the handshake completed")
+        if not self._has_received:
+            self._has_received = True
+            self._check_transport(data[:1])
+        try:
+            plaintext = self._session.decrypt(data)
+        except KeyMismatch as error:
+            raise Refused(PeerRefusalCode.SECRET, str(error)) from None
+        for frame in self._reader.receive(plaintext):
             self._step(frame)
+        if self.result is not None:
+            self._reader.end()
+
+    def _check_transport(self, first_byte: bytes) -> None:
+        """Refuse a peer that uses TLS if this node does not, and vice versa. Neither side falls back."""
+        if first_byte != (_PLAIN_START if self._uses_tls else _TLS_START):
+            return
+        # The peer can read only an unencrypted refusal. It says no more than a TLS alert would.
+        self._session, self._unsent = PlainSession(), b""
+        texts = ("it has no secret, but this host has one", "it has a secret, but this host has none")
+        here, there = texts if self._uses_tls else reversed(texts)
+        if not self._is_dialer:
+            self._send_refusal(PeerRefusalCode.SECRET, there)
+        raise Refused(PeerRefusalCode.SECRET, here)
 
     def _step(self, frame: frames.Frame) -> None:
+        if self.result is not None:
+            raise ProtocolError("received a frame before the handshake completed")
         if frame.kind == hello.REFUSED:
-            raise self._read_refusal(frame.body)
-        expected = hello.HELLO if self.theirs is None else hello.PROOF
+            code, message = read_refusal(frame.body)
+            is_exclusion = self.theirs is not None and code in admission.EXCLUSION_CODES
+            raise (Excluded if is_exclusion else Refused)(code, printable(message))
+        expected = hello.HELLO if self.theirs is None else hello.ACCEPTED
         if frame.kind != expected:
             raise ProtocolError(f"unexpected frame kind {frame.kind} in the handshake, expected {expected}")
-        if self.theirs is None:
-            self._receive_hello(frame.body)
-        else:
-            self._receive_proof(frame.body)
+        if self.theirs is not None:
+            self._admit(self.theirs)
+            return
+        self.theirs = self._read_hello(frame.body)
+        if not self._is_dialer:
+            # Even a dialer that is refused needs the hello, to detect another cluster or a newer copy.
+            self._unsent += self._hello_frame
+            self._admit(self.theirs)
+            self._unsent += frames.encode(hello.ACCEPTED, b"")
 
-    def _receive_hello(self, body: bytes) -> None:
-        version, secured = hello.decode_greeting(body)
+    def _read_hello(self, body: bytes) -> Hello:
+        version = hello.decode_greeting(body).version
         if not admission.is_compatible(version):
-            self._refuse(PeerRefusal(PeerRefusalCode.VERSION, detail=str(version)))
-        if secured is not self.own.secured:
-            detail = f"only {'the peer' if secured else 'this node'} has a secret configured"
-            self._refuse(PeerRefusal(PeerRefusalCode.SECRET, detail=detail))
-        theirs = hello.decode_hello(body)
-        if theirs.nonce == self.own.nonce:
-            raise ProtocolError("received our own hello")
-        self.theirs = theirs
-        self._their_body = body
-        if self._is_dialer:
-            self._out += frames.encode(hello.PROOF, self._prove())
-        else:
-            self._out += frames.encode(hello.HELLO, self._own_body)
+            self._refuse(PeerRefusal(PeerRefusalCode.VERSION, detail=str(version),
+                                     other_detail=str(self.own.version)))
+        return hello.decode_hello(body)
 
-    def _receive_proof(self, body: bytes) -> None:
-        theirs = not_none(self.theirs)
-        if body and not self._secrets:
-            raise ProtocolError("unexpected proof from a peer without a secret")
-        secret = self._find_secret("proof", body.hex())
-        if secret is None and self._secrets:
-            detail = f"the secret on {theirs.address} differs from this node's"
-            self._refuse(PeerRefusal(PeerRefusalCode.SECRET, detail=detail))
-        sealer = Sealer(self._key(self._secrets[0] if self._secrets else None, self._is_dialer))
-        opener = Opener(self._key(secret, not self._is_dialer))
+    def _admit(self, theirs: Hello) -> None:
         refusal = self._check_peer(self.own, theirs)
         if refusal:
-            self._refuse(refusal, sealer)
-        if not self._is_dialer:
-            self._out += frames.encode(hello.PROOF, self._prove())
-        used = (self._secrets[0], secret) if secret is not None else ()
-        self.result = Established(theirs, sealer, opener, used)
+            self._refuse(refusal)
+        self.result = Established(theirs, self._session)
 
-    def _hmac(self, secret: bytes, purpose: str, by_dialer: bool, extra: bytes = b"") -> bytes:
-        dialer, acceptor = self._own_body, self._their_body
-        if not self._is_dialer:
-            dialer, acceptor = acceptor, dialer
-        role = "dialer" if by_dialer else "acceptor"
-        parts = (f"raftctl {purpose} {role}".encode("ascii"), dialer, acceptor, extra)
-        return command_auth.digest(secret, b"".join(struct.pack(">I", len(part)) + part for part in parts))
-
-    def _prove(self) -> bytes:
-        return self._hmac(self._secrets[0], "proof", self._is_dialer) if self._secrets else b""
-
-    def _find_secret(self, purpose: str, mac: str, signed: bytes = b"") -> bytes | None:
-        """Return the secret with which the peer computed `mac` (hex), or None if none matches."""
-        return next((secret for secret in self._secrets if command_auth.is_equal(
-            self._hmac(secret, purpose, not self._is_dialer, signed).hex(), mac)), None)
-
-    def _key(self, secret: bytes | None, by_dialer: bool) -> bytes | None:
-        return None if secret is None else self._hmac(secret, "key", by_dialer)
-
-    def _refuse(self, refusal: PeerRefusal, sealer: Sealer | None = None) -> None:
-        is_unsigned = refusal.code in _UNSIGNED_TEXT
-        # In ASCII each character takes one byte, which keeps the frame below the handshake's limit.
-        message = "" if is_unsigned else refusal.message[:_MAX_MESSAGE]
-        message = message.encode("ascii", "replace").decode("ascii")
-        mac = ""
-        if self._secrets and not is_unsigned:
-            signed = f"{refusal.code.value} {message}".encode("ascii")
-            mac = self._hmac(self._secrets[0], "refusal", self._is_dialer, signed).hex()
-        body = encode_record(RefusalFrame(refusal.code, message, mac))
-        # If the dialer refuses after the proofs, the acceptor has accepted it and expects sealed frames.
-        seal = sealer.seal if sealer and self._is_dialer else frames.encode
-        self._out += seal(hello.REFUSED, body)
+    def _refuse(self, refusal: PeerRefusal) -> None:
+        self._send_refusal(refusal.code, refusal.message)
         raise Refused(refusal.code, refusal.message)
 
-    def _read_refusal(self, body: bytes) -> ProtocolError:
-        code, message, mac = read_refusal(body)
-        if code in _UNSIGNED_TEXT:
-            return Refused(code, _UNSIGNED_TEXT[code])
-        if self.theirs is None:
-            return ProtocolError("refused before the handshake, for a reason that cannot be verified")
-        if self._secrets and self._find_secret("refusal", mac, f"{code.value} {message}".encode()) is None:
-            return ProtocolError("refused by an unauthenticated peer")
-        return (Excluded if code in admission.EXCLUSION_CODES else Refused)(code, printable(message))
+    def _send_refusal(self, code: PeerRefusalCode, message: str) -> None:
+        # In ASCII each character takes one byte, which keeps the frame below the handshake's limit.
+        text = message[:_MAX_MESSAGE].encode("ascii", "replace").decode("ascii")
+        self._unsent += frames.encode(hello.REFUSED, encode_record(RefusalFrame(code, text)))
+
+
+def advance(sock: socket.socket, handshake: Handshake) -> Established | None:
+    """Process what has arrived on the non-blocking `sock`, and send what is due. Never blocks.
+
+    Returns None if it must be called again once `sock` is readable. Raises `OSError` or `ProtocolError`.
+    """
+    try:
+        with contextlib.suppress(BlockingIOError):
+            handshake.receive(sock.recv(_RECEIVE_SIZE))
+    except ProtocolError:
+        try:
+            send_short(sock, handshake.outgoing())
+        except OSError as error:
+            _log.debug("cannot send the refusal: %s", error)      # the original error matters more
+        raise
+    send_short(sock, handshake.outgoing())
+    return handshake.result
+
+
+def complete(sock: socket.socket, handshake: Handshake, deadline_s: float,
+             wait: Callable[[socket.socket, float], bool] = is_readable) -> Established:
+    """Run the whole handshake on `sock`, which is left non-blocking. Raises like `advance`.
+
+    Raises `socket.timeout` at the monotonic time `deadline_s`. `wait` is a replacement for `is_readable`.
+    """
+    sock.setblocking(False)
+    while (established := advance(sock, handshake)) is None:
+        # `wait` alone would let a peer that never stops sending outlast the deadline.
+        if time.monotonic() >= deadline_s or not wait(sock, deadline_s):
+            raise socket.timeout("timed out")
+    return established
+
+
+def send_short(sock: socket.socket, data: bytes) -> None:
+    """Send `data` without waiting. Only for the first few KiB of a connection, which the kernel buffers."""
+    if data and sock.send(data, socket.MSG_NOSIGNAL) != len(data):
+        raise OSError(errno.ENOBUFS, os.strerror(errno.ENOBUFS))
 
 
 def read_refusal(body: bytes) -> RefusalFrame:
     """Decode a REFUSED frame. Raises `ProtocolError` if it is malformed."""
-    frame = decode_record(RefusalFrame, body, max_bytes=hello.HELLO_LIMIT)
-    return frame if frame.mac.isascii() else frame._replace(mac="")
+    return decode_record(RefusalFrame, body, max_bytes=hello.HELLO_LIMIT)
 
 
 def printable(text: str) -> str:

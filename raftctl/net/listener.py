@@ -1,7 +1,7 @@
 """Inbound peer connections. Each has a thread that reads frames and passes them to the node.
 
-A peer has 5 s to authenticate, using frames of at most 4 KiB. An oversized, malformed or forged frame closes
-its connection and has no other effect (P8). The node's inbox bounds the data awaiting processing.
+A peer has 5 s for the handshake. Bytes that were altered, or an oversized or malformed frame, close the
+connection and have no other effect (P8). The node's inbox bounds the data awaiting processing.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import threading
 import time
 from typing import Any, Callable, NamedTuple
 
+from raftctl.cluster.admission import PeerRefusal
 from raftctl.cluster.hello import NOTICE, PEER, PING, RAFT, REFUSED, SUPERVISOR, Hello
-from raftctl.net import command_auth
 from raftctl.net.acceptor import (
     CAP,
     PartialMessage,
@@ -24,19 +24,22 @@ from raftctl.net.acceptor import (
     format_client,
     shutdown,
 )
-from raftctl.net.frames import FRAME_LIMIT, FrameReader
+from raftctl.net.frames import FrameReader
 from raftctl.net.handshake import (
     HANDSHAKE_S,
     AdmissionCheck,
     Established,
     Handshake,
     Refused,
+    complete,
+    new_session,
     printable,
     read_refusal,
 )
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.sockets import bind_new, bind_tcp, local_address, peer_listen_host
 from raftctl.util.errors import ProtocolError
+from raftctl.util.secret import Secret
 
 _RECEIVE_SIZE = 256 * 1024
 _SECOND_NS = 1_000_000_000
@@ -72,7 +75,7 @@ class PeerServer:
         host: str,
         port: int,
         own_hello: Callable[[str, int], Hello],
-        secrets: tuple[bytes, ...],
+        secrets: tuple[Secret, ...],
         check_peer: AdmissionCheck,
         post: Callable[[FrameIn], None],
         *,
@@ -84,8 +87,8 @@ class PeerServer:
         partial_messages: PartialMessages | None = None,
         is_member: bool = False,
     ) -> None:
-        if secrets:
-            command_auth.load_hmac()
+        # Load OpenSSL now: by the time a peer connects, an upgrade may have replaced this program.
+        new_session(secrets, is_server=True)
         self._host, self._allow_remote = host, bool(secrets) or insecure
         bind_host, warning = peer_listen_host(host, is_member=is_member)
         sockets = bind_tcp(bind_host, port, key="address", allow_remote=self._allow_remote)
@@ -101,7 +104,8 @@ class PeerServer:
         self._pinged = pinged
         self._receive_timeout = struct.pack("ll", silence_ns // _SECOND_NS, silence_ns % _SECOND_NS // 1000)
         self._log_limiter = LogLimiter(_log)
-        self._connections_by_hello: dict[int, socket.socket] = {}       # keyed by `id()` of the peer's hello
+        # The established connections, keyed by `id()` of the peer's hello.
+        self._established: dict[int, tuple[socket.socket, Established]] = {}
         self._partial_messages = partial_messages or PartialMessages()
         self._servers = Servers(sockets, self._serve, self._refuse, cap)
 
@@ -117,13 +121,15 @@ class PeerServer:
             _log.info("%s now resolves to %s; listening on that address too", self._host, address[0])
             self.addresses += (address,)
 
-    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
+    def set_secrets(self, secrets: tuple[Secret, ...]) -> None:
         """Accept only `secrets` and close connections that used any other. Thread-safe.
 
         Cannot turn authentication on or off: neither the old nor the new set may be empty.
         """
         self._secrets = secrets
-        self._servers.connections.set_secrets(secrets)
+        for sock, established in list(self._established.values()):
+            if established.is_revoked(secrets):
+                shutdown(sock, socket.SHUT_RDWR)
 
     def stalled(self) -> list[str]:
         """Return the sockets that have stopped accepting; see `Servers.stalled`."""
@@ -142,7 +148,7 @@ class PeerServer:
         peer = frame.hello.address
         self._log_limiter.problem(peer, str(error),
                                   f"closed the connection from {peer} at {frame.host}: {error}")
-        sock = self._connections_by_hello.pop(id(frame.hello), None)
+        sock, _ = self._established.pop(id(frame.hello), (None, None))
         if sock:
             shutdown(sock, socket.SHUT_RDWR)
 
@@ -159,14 +165,14 @@ class PeerServer:
             threading.current_thread().name = f"in-{peer.partition('//')[2]}"
             if hello.role == PEER:
                 self._accepted(hello)
-            self._connections_by_hello[id(hello)] = sock
+            self._established[id(hello)] = sock, established
             try:
                 partial = PartialMessage(self._partial_messages, sock, is_authenticated=bool(self._secrets))
                 with contextlib.closing(partial):
                     self._read(sock, address[0], established, partial,
                                lambda: self._log_limiter.recovered(address[0], f"accepted {peer} again"))
             finally:
-                self._connections_by_hello.pop(id(hello), None)
+                self._established.pop(id(hello), None)
         except Refused as refusal:
             self._log_limiter.problem(address[0], refusal.code.value, f"refused {peer}: {refusal}")
         except ProtocolError as error:
@@ -175,29 +181,19 @@ class PeerServer:
             _log.debug("connection from %s closed: %s", peer, error)
 
     def _handshake(self, sock: socket.socket) -> Established:
-        handshake = Handshake(False, self._own_hello("", 0), self._secrets, self._check_peer)
-        deadline_s = time.monotonic() + HANDSHAKE_S
+        def check_peer(own: Hello, theirs: Hello) -> PeerRefusal | None:
+            refusal = self._check_peer(own, theirs)
+            if refusal is None:
+                # Before the reply is sent: a peer that has seen it must not be evicted.
+                self._servers.connections.trust(sock, is_authenticated=bool(self._secrets))
+            return refusal
+
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        handshake = Handshake(False, self._own_hello("", 0), self._secrets, check_peer)
         try:
-            while handshake.result is None:
-                # At least 1 ms, so that bytes that have already arrived are read.
-                sock.settimeout(max(0.001, deadline_s - time.monotonic()))
-                data = sock.recv(4096)
-                if time.monotonic() >= deadline_s:
-                    raise ProtocolError(f"handshake timed out after {HANDSHAKE_S:.0f} s")
-                handshake.receive(data)
-                if handshake.result is not None:
-                    # Trust first: a peer that has seen the reply must not be evicted.
-                    self._servers.connections.trust(sock, handshake.result.secrets)
-                sock.sendall(handshake.outgoing())
-        except ProtocolError:
-            try:
-                sock.sendall(handshake.outgoing())
-            except OSError as error:
-                # The original error matters more.
-                _log.debug("cannot send the refusal: %s", error)
-            raise
-        return handshake.result
+            return complete(sock, handshake, time.monotonic() + HANDSHAKE_S)
+        except socket.timeout:
+            raise ProtocolError(f"handshake timed out after {HANDSHAKE_S:.0f} s") from None
 
     def _read(self, sock: socket.socket, host: str, established: Established, partial: PartialMessage,
               log_recovery: Callable[[], None]) -> None:
@@ -208,7 +204,7 @@ class PeerServer:
         # SO_RCVTIMEO makes a read one system call; Python's timeout would add a poll before each.
         sock.settimeout(None)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, self._receive_timeout)
-        hello, frames = established.theirs, FrameReader(FRAME_LIMIT, established.opener.open)
+        hello, decrypt, frames = established.theirs, established.session.decrypt, FrameReader()
         buffer, is_first = memoryview(bytearray(_RECEIVE_SIZE)), True
         while True:
             try:
@@ -216,15 +212,17 @@ class PeerServer:
             except BlockingIOError:
                 _log.info("%s timed out; closing its connection", hello.address)
                 return
-            if id(hello) not in self._connections_by_hello:
+            if id(hello) not in self._established:
                 return                       # `close_connection` was called, and the kernel still had data
-            if self._servers.connections.is_revoked(sock):
-                raise ProtocolError("its secret was removed from the secret file")
+            if established.is_revoked(self._secrets):
+                _log.info("closing the connection from %s: its key was removed from the secret file",
+                          hello.address)
+                return
             if not count:
                 partial.check()
                 frames.end()
                 return
-            for kind, body in frames.receive(buffer[:count]):
+            for kind, body in frames.receive(decrypt(buffer[:count])):
                 self._deliver(hello, kind, body, host)
                 if is_first:
                     is_first = False
@@ -239,7 +237,7 @@ class PeerServer:
         elif kind == PING:
             self._pinged(hello)
         elif kind == REFUSED:
-            code, message, _ = read_refusal(body)
+            code, message = read_refusal(body)
             self._post(FrameIn(hello, kind, code.value.encode("ascii"), host))
             raise Refused(code, f"the peer refused this node: {printable(message)}")
         else:

@@ -1,8 +1,7 @@
 """Identifies the client of a command connection and decides whether it has write access.
 
-On the unix socket, root, the daemon's user and the raftctl group have write access. A TCP client must
-authenticate with the shared secret, unless there is none and the port is bound to loopback only. Everyone
-else is limited to the public actions.
+On the unix socket, root, the daemon's user and the raftctl group have write access. A TCP client has it only
+if there is no secret and the port is bound to loopback. Everyone else is limited to the public actions.
 """
 
 from __future__ import annotations
@@ -73,7 +72,7 @@ def _is_privileged(user: int) -> bool:
 
 
 def tcp_caller(sock: socket.socket, address: Any, *, is_open: bool) -> Caller:
-    """Identify a TCP client. `is_open` grants write access without authentication."""
+    """Identify a TCP client. `is_open` grants write access."""
     local_ip = sock.getsockname()[0]
     is_local = local_ip == address[0] or is_loopback(local_ip)
     return Caller(is_open, f"tcp {address[0]}", "tcp", is_local=is_local)

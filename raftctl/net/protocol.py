@@ -26,7 +26,7 @@ DEFAULT_ENTRIES, MAX_HISTORY_ENTRIES = 20, 1000
 
 
 class LineReader:
-    """Splits a stream into lines. Call `receive`, then `next_line` until None. `limit` may be raised."""
+    """Splits a stream into lines. Call `receive`, then `next_line` until None."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit

@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Callable, NamedTuple, Union
 
-from raftctl.net import command_auth, permissions, sockets
+from raftctl.net import permissions, sockets
 from raftctl.net.acceptor import (
     CAP,
     OpenConnections,
@@ -39,7 +39,6 @@ from raftctl.net.acceptor import (
     keep_alive,
     lingering_close,
 )
-from raftctl.net.command_auth import AuthenticateRequest, Challenge, ChallengeRequest
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import (
@@ -49,7 +48,6 @@ from raftctl.net.protocol import (
     LineReader,
     from_error,
 )
-from raftctl.util import codec
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import ProtocolError, RaftctlError, not_none
 from raftctl.util.strict_json import parse_object
@@ -119,22 +117,23 @@ class CommandServer:
     """Serves clients. The constructor binds, or raises `UsageError`; `start` begins accepting.
 
     `tcp` is (host, port) or None. `unix` is a path or None; the caller must hold the lock of its directory.
-    `partial_messages` is shared by all listeners in the process.
+    If the node `has_secret`, TCP clients are limited to the public actions. `partial_messages` is shared by
+    all listeners in the process.
     """
 
-    def __init__(self, tcp: tuple[str, int] | None, unix: str | None, handler: RequestHandler,
-                 secrets: tuple[bytes, ...] = (), *, insecure: bool = False, cap: int = CAP,
+    def __init__(self, tcp: tuple[str, int] | None, unix: str | None, handler: RequestHandler, *,
+                 has_secret: bool = False, insecure: bool = False, cap: int = CAP,
                  partial_messages: PartialMessages | None = None) -> None:
-        self.handler, self._secrets, self._unix = handler, secrets, unix
+        self.handler, self._unix = handler, unix
         self._log_limiter = LogLimiter(_log)
         self._partial_messages = partial_messages or PartialMessages()
         self.port: int | None = None
         bound = []
         if tcp:
-            bound = sockets.bind_tcp(*tcp, key="command_port", allow_remote=bool(secrets) or insecure)
+            bound = sockets.bind_tcp(*tcp, key="command_port", allow_remote=has_secret or insecure)
             self.port = sockets.local_address(bound[0])[1]
         # "insecure" does not grant write access on a port that other hosts can reach.
-        self._is_open = not secrets and all(map(sockets.is_loopback, bound))
+        self._is_open = not has_secret and all(map(sockets.is_loopback, bound))
         try:
             self._listeners = [Servers(bound, self._serve_tcp, self._refuse, cap)]
             if unix:
@@ -150,19 +149,10 @@ class CommandServer:
     def start(self) -> None:
         if self.port is not None and self._is_open:
             _log.warning("any local user can modify the store through port %d because no secret is set; "
-                         'set "secretFile"', self.port)
+                         "create one with: raftctl keygen", self.port)
         self.dispatcher.start()
         for listener in self._listeners:
             listener.start()
-
-    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Accept only `secrets` and close connections that used any other. Thread-safe.
-
-        Cannot turn authentication on or off: neither the old nor the new set may be empty.
-        """
-        self._secrets = secrets
-        for listener in self._listeners:
-            listener.connections.set_secrets(secrets)
 
     def stalled(self) -> list[str]:
         """Return the sockets that have stopped accepting; see `Servers.stalled`."""
@@ -189,17 +179,13 @@ class CommandServer:
 
     def _serve(self, sock: socket.socket, caller: Caller, connections: OpenConnections, address: Any) -> None:
         client = format_client(address)
-        challenge = None
-        if self._secrets and caller.transport == "tcp":
-            challenge = Challenge(lambda: self._secrets,
-                                  lambda: command_auth.connection_name(address, sock.getsockname()))
         partial = PartialMessage(self._partial_messages, sock, is_authenticated=False)
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0))
             if caller.transport == "tcp":
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 keep_alive(sock)
-            Connection(self, sock, caller, challenge, connections, partial).run()
+            Connection(self, sock, caller, connections, partial).run()
             lingering_close(sock)
         except ProtocolError as error:
             source = address[0] if isinstance(address, tuple) else caller.who
@@ -223,11 +209,11 @@ class Connection:
     """
 
     def __init__(self, server: CommandServer, sock: socket.socket, caller: Caller,
-                 challenge: Challenge | None, connections: OpenConnections, partial: PartialMessage) -> None:
+                 connections: OpenConnections, partial: PartialMessage) -> None:
         self.sock = sock
         self._handler, self._dispatcher = server.handler, server.dispatcher
         self._caller = caller._replace(is_disconnected=lambda: is_closed(sock))
-        self._challenge, self._connections, self._partial = challenge, connections, partial
+        self._connections, self._partial = connections, partial
         self._is_evictable = True
         self._lines = LineReader(LINE_LIMIT if caller.can_write else PUBLIC_LINE_LIMIT)
         self._has_request = self._is_closing = False
@@ -307,9 +293,6 @@ class Connection:
         self._in_flight.acquire()
         try:
             reply = self._route(request, may_wait=True)
-        except ProtocolError as error:
-            self._is_closing = True
-            reply = CommandError(ErrorCode.NOT_ALLOWED, str(error))
         except RaftctlError as error:
             reply = error
         self._reply(request, not_none(reply))
@@ -373,16 +356,11 @@ class Connection:
         return self._deadline_s if self._in_flight.locked() else math.inf
 
     def _route(self, request: dict[str, Any], *, may_wait: bool) -> Reply | Pending | Stream | None:
-        """Handle authentication, and pass any other request to the handler. Raises `RaftctlError`."""
-        if self._connections.is_revoked(self.sock):
-            raise ProtocolError("its secret was removed from the secret file")
-        action = request.get("action")
-        if not isinstance(action, str):
+        """Pass a well-formed request to the handler. Raises `RaftctlError`."""
+        if not isinstance(request.get("action"), str):
             raise CommandError(ErrorCode.BAD_REQUEST, '"action" is missing or not a string')
         if not isinstance(request.get("id", ""), (str, int)):
             raise CommandError(ErrorCode.BAD_REQUEST, '"id" must be a string or an integer')
-        if action in ("challenge", "authenticate"):
-            return self._authenticate(request) if may_wait else None
         if self._is_evictable:
             # The request may take minutes, and its client must not be evicted meanwhile.
             self._trust()
@@ -419,31 +397,13 @@ class Connection:
     def _encode(self, reply: Reply) -> bytes:
         return encode(reply, self._id_member, members_first=self._members_first)
 
-    # --- permissions
-
-    def _trust(self, *secrets: bytes) -> None:
-        """Exempt a client with write access from eviction. `secrets` are those it authenticated with."""
+    def _trust(self) -> None:
+        """Exempt a client with write access from eviction."""
         if self._is_evictable and self._caller.can_write:
-            self._connections.trust(self.sock, secrets)
             # Clients of an open port have write access without being authenticated.
-            self._partial.is_authenticated = bool(secrets) or self._caller.transport == "unix"
+            self._partial.is_authenticated = self._caller.transport == "unix"
+            self._connections.trust(self.sock, is_authenticated=self._partial.is_authenticated)
             self._is_evictable = False
-
-    def _authenticate(self, request: dict[str, Any]) -> dict[str, Any]:
-        if self._challenge is None:
-            raise CommandError(ErrorCode.BAD_REQUEST, "this connection does not use a secret")
-        try:
-            if request["action"] == "challenge":
-                reply: dict[str, Any] = codec.encode(
-                    self._challenge.open(codec.decode(ChallengeRequest, request).nonce))
-                return reply
-            secret = self._challenge.verify(codec.decode(AuthenticateRequest, request).proof)
-        except codec.DecodeError as error:
-            raise CommandError(ErrorCode.BAD_REQUEST, str(error)) from None
-        self._caller = self._caller._replace(can_write=True)
-        self._trust(secret)
-        self._lines.limit = LINE_LIMIT
-        return {}
 
 
 class Dispatcher:

@@ -1,8 +1,8 @@
 """The bounded queue of outgoing frames for one peer.
 
 Urgent frames, such as heartbeats, overtake bulk frames. On overflow the oldest bulk frame is dropped first,
-since Raft retransmits it. A frame is numbered and authenticated only when it is written, so drops leave no
-gap in the sequence.
+since Raft retransmits it. A frame is encrypted only when it is written, so drops leave no gap in the TLS
+stream.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 from collections import deque
 from typing import Callable
 
-from raftctl.net.frames import MESSAGE_LIMIT, MORE, PART, PART_SIZE, Frame, Sealer
+from raftctl.net.frames import MESSAGE_LIMIT, MORE, PART, PART_SIZE, Frame, encode
 from raftctl.util.errors import not_none, require
 
 # Bytes queued per peer.
@@ -35,7 +35,7 @@ class SendQueue:
         self._lock = threading.Lock()
         self._wake, self._limit = wake, limit
         self._write: Callable[[bytes], int] | None = None
-        self._sealer = Sealer(None)
+        self._encrypt: Callable[[bytes], bytes] = bytes
         self.broken: OSError | None = None
         self.dropped = 0
         self.last_put_s = 0.0        # monotonic time of the last `put` or `attach`
@@ -45,17 +45,17 @@ class SendQueue:
         self._urgent: deque[Frame] = deque()
         self._bulk: deque[Frame] = deque()
         self._queued = 0
-        # Sealed bytes that the kernel has not accepted yet. They go out first.
+        # Encrypted bytes that the kernel has not accepted yet. They go out first.
         self._unsent = b""
         # The partly sent bulk message and the offset of its next part.
         self._split: Frame | None = None
         self._split_at = 0
 
-    def attach(self, write: Callable[[bytes], int], sealer: Sealer) -> None:
-        """Start sending through `write`, which behaves like `send` on a non-blocking socket."""
+    def attach(self, write: Callable[[bytes], int], encrypt: Callable[[bytes], bytes]) -> None:
+        """Start sending through `encrypt` and `write`, which behaves like a non-blocking `socket.send`."""
         with self._lock:
             self._clear()
-            self.broken, self._write, self._sealer = None, write, sealer
+            self.broken, self._write, self._encrypt = None, write, encrypt
             self.last_put_s = time.monotonic()
 
     def detach(self) -> None:
@@ -79,7 +79,7 @@ class SendQueue:
                 self._queue(Frame(kind, body), urgent)
                 return True
             if len(body) <= PART_SIZE:
-                is_sent = self._send(self._sealer.seal(kind, body))
+                is_sent = self._send(self._encrypt(encode(kind, body)))
             else:
                 self._queue(Frame(kind, body), urgent)
                 self._pump(_DIRECT_PARTS)
@@ -133,16 +133,16 @@ class SendQueue:
         return not self._unsent
 
     def _next_chunk(self) -> bytes:
-        """Seal about `PART_SIZE` bytes of queued frames."""
-        sealed = []
+        """Encrypt about `PART_SIZE` bytes of queued frames."""
+        encoded = []
         size = 0
         while size < PART_SIZE:
             frame = self._next_frame(PART_SIZE - size)
             if frame is None:
                 break
-            sealed.append(self._sealer.seal(*frame))
-            size += len(sealed[-1])
-        return b"".join(sealed)
+            encoded.append(encode(*frame))
+            size += len(encoded[-1])
+        return self._encrypt(b"".join(encoded))
 
     def _next_frame(self, room: int) -> Frame | None:
         """Return the next frame, or None if there is none or it does not fit in the current chunk."""

@@ -340,8 +340,12 @@ def _observers(cluster: ClusterFacts, member: MemberRow) -> tuple[str, ...]:
 def _not_joined(cluster: ClusterFacts) -> Iterator[Problem]:
     # These have a more specific problem: this node has moved, or that host belongs to another cluster.
     covered = {cluster.address, *(other.address for other in cluster.status.other_clusters)}
-    return (Problem(ProblemCode.NOT_JOINED, peer=parse(address))
-            for address in cluster.listed_only if address not in covered)
+    for peer in (parse(address) for address in cluster.listed_only if address not in covered):
+        connection = cluster.connections.get(peer)
+        if connection and connection.refusal_code is PeerRefusalCode.SECRET:
+            yield Problem(ProblemCode.SECRET_MISMATCH, peer.short, detail=connection.problem or "", peer=peer)
+        else:
+            yield Problem(ProblemCode.NOT_JOINED, peer=peer)
 
 
 def _flapping(cluster: ClusterFacts) -> Iterator[Problem]:

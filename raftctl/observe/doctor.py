@@ -20,6 +20,7 @@ from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
 from raftctl.util.installation import run_child
 from raftctl.util.quantities import MILLISECOND, SECOND, render_age, render_duration
+from raftctl.util.secret import describe_keys
 
 SECRET_KEY = "secretFile"
 # The election timeout should be an order of magnitude longer than a round trip and a write (Raft §5.6).
@@ -72,6 +73,7 @@ class DoctorReport(NamedTuple):
     clock_s: Optional[float] = None
     needs_restart: tuple[str, ...] = ()     # changed configuration keys
     needs_reload: bool = False
+    fingerprints: tuple[str, ...] = ()      # of the keys in use, starting with the one that it presents
 
 
 class Measurements(NamedTuple):
@@ -80,6 +82,7 @@ class Measurements(NamedTuple):
     write_mean_ms: float
     write_longest_ms: float
     round_trip_ms: dict[str, Optional[float]]
+    fingerprints: tuple[str, ...] = ()
 
 
 class DoctorReply(NamedTuple):
@@ -138,7 +141,7 @@ def examine(status: StatusReply, received: Mapping[str, object], timeouts: Seque
         *(Problem(ProblemCode.NO_REPORT, row.name) for row in status.members
           if row.connected and row.name not in reports),
         *_connections(status.members, own, reports), *_timing(names, reports, timeouts), *_disks(reports),
-        *_clocks(own, reports), *_versions(reports), *_files(status.members, reports)]
+        *_clocks(own, reports), *_versions(reports), *_keys(reports), *_files(status.members, reports)]
     return DoctorReply(status, (*map(to_finding, problems), *_host_findings(reports)),
                        {name: _measurements(report) for name, report in reports.items()})
 
@@ -146,7 +149,8 @@ def examine(status: StatusReply, received: Mapping[str, object], timeouts: Seque
 def _measurements(report: DoctorReport) -> Measurements:
     return Measurements(report.version, report.writes, round(report.write_mean_ms, 3),
                         round(report.write_longest_ms, 3),
-                        {address: peer.round_trip_ms for address, peer in report.peers.items()})
+                        {address: peer.round_trip_ms for address, peer in report.peers.items()},
+                        report.fingerprints)
 
 
 def _connections(members: Sequence[MemberRow], own: str, reports: _Reports) -> list[Problem]:
@@ -217,6 +221,14 @@ def _versions(reports: _Reports) -> list[Problem]:
     return problems
 
 
+def _keys(reports: _Reports) -> Iterator[Problem]:
+    keys = {name: describe_keys(report.fingerprints)
+            for name, report in reports.items() if report.fingerprints}
+    if keys:
+        yield Problem(ProblemCode.KEYS_DIFFER if _differ(keys) else ProblemCode.KEYS_OK,
+                      detail="; ".join(f"{value} on {names}" for value, names in _group(keys).items()))
+
+
 def _files(members: Sequence[MemberRow], reports: _Reports) -> list[Problem]:
     problems = [*_unapplied_changes(reports), *_differences(members, reports)]
     compared = tuple(name for name, report in reports.items() if report.host.settings)
@@ -247,9 +259,6 @@ def _differences(members: Sequence[MemberRow], reports: _Reports) -> Iterator[Pr
         if _differ(values):
             yield Problem(ProblemCode.SETTING_DIFFERS, subject=key, detail=_list_values(values))
     digests = _by_key({name: report.host.contents for name, report in reports.items()})
-    if _differ(digests.get(SECRET_KEY, {})):
-        yield Problem(ProblemCode.SECRETS_DIFFER, detail=_list_groups(digests[SECRET_KEY]))
-        return      # the other digests are keyed with the secret, so they cannot be compared
     witnesses = {row.name for row in members if row.ineligible is Ineligibility.WITNESS}
     candidates = [name for name, report in reports.items() if report.host.contents and name not in witnesses]
     for key, values in digests.items():

@@ -43,6 +43,7 @@ class Topic(enum.Enum):
     DISK = "disk"
     CLOCKS = "clocks"
     VERSIONS = "versions"
+    SECRET = "secret"
     FILES = "files"
     HOST = "host"
     CONFIG = "configuration"
@@ -328,6 +329,9 @@ class ProblemCode(enum.Enum):
                        "install the same release on all hosts, " + _RESTART_ALL, Topic.VERSIONS)
     UPGRADE_PENDING = ("upgrade_pending", _WARNING, "is running {subject}, but {detail} is installed",
                        "on {host}: raftctl svcrestart", Topic.VERSIONS)
+    KEYS_OK = "keys_ok", _OK, "{detail}", "", Topic.SECRET
+    KEYS_DIFFER = ("keys_differ", _WARNING, "{detail}",
+                   "finish the rotation on all hosts (raftctl help rotate)", Topic.SECRET)
     FILES_OK = "files_ok", _OK, "{names} agree", "", Topic.FILES
     RESTART_PENDING = ("restart_pending", _WARNING, "changes to {names} have not taken effect",
                        "on {host}: {command}", Topic.FILES)
@@ -337,8 +341,6 @@ class ProblemCode(enum.Enum):
                       "on {host}: systemctl reload raftctl", Topic.FILES)
     SETTING_DIFFERS = ("setting_differs", _WARNING, '"{subject}" differs: {detail}',
                        "set the same value on all hosts, " + _RESTART_ALL, Topic.FILES)
-    SECRETS_DIFFER = ("secrets_differ", _WARNING, "the secrets differ: {detail}",
-                      "copy one secret file to all hosts, then run: systemctl reload raftctl", Topic.FILES)
     SCRIPT_DIFFERS = (
         "script_differs", _WARNING, "the {subject} script or its settings differ: {detail}",
         "compare raftctl check-config and the sha256sum of the scripts on these hosts, then run: systemctl "

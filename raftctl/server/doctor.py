@@ -58,6 +58,7 @@ class DoctorReporter:
                                         round_trips.get(peer))
                    for peer, state in self._dialer.status().items()},
             needs_restart=tuple(needs_restart),
+            fingerprints=tuple(secret.fingerprint for secret in config.secrets),
             needs_reload=SECRET_KEY in reloadable or self._stat_file() not in (None, self._file_id),
             host=check_host(["-c", config.path or "", "--node", str(config.address)], HOST_CHECK_S))
 

@@ -106,8 +106,6 @@ class ClientListeners:
                 listener.close(0.0)
                 return
             del self._unbound[key]
-            if isinstance(listener, CommandServer):
-                listener.set_secrets(self._node.secrets)
             self._open.append(listener)
             listener.start()
         if self._status.not_listening.pop(key, None):
@@ -116,7 +114,8 @@ class ClientListeners:
     def _command_listener(self, port: int) -> CommandServer:
         node = self._node
         return CommandServer((node.command_host, port), None, self._handlers.handle,
-                             node.secrets, insecure=node.insecure, partial_messages=self._partial_messages)
+                             has_secret=bool(node.secrets), insecure=node.insecure,
+                             partial_messages=self._partial_messages)
 
     def _http_listener(self, host: str, port: int) -> HttpServer:
         # Imported late, because these modules cost memory and most nodes do not serve HTTP.
@@ -128,14 +127,6 @@ class ClientListeners:
     def stalled(self) -> list[str]:
         """Return the sockets that no longer accept connections, as `Servers.stalled` does."""
         return [address for listener in list(self._open) for address in listener.stalled()]
-
-    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Require new TCP clients to authenticate with one of `secrets`."""
-        with self._lock:
-            self._node = self._node._replace(secrets=secrets)
-            for listener in self._open:
-                if isinstance(listener, CommandServer):
-                    listener.set_secrets(secrets)
 
     def close(self, timeout_s: float) -> None:
         """Close all listeners within `timeout_s` seconds, finishing requests in progress if time allows."""

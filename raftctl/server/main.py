@@ -567,7 +567,6 @@ class RunningNode:
         self._report.reloaded(self._config)
         self._status.config = self._config
         self._dialer.set_secrets(secrets)
-        self._listeners.set_secrets(secrets)
         if self._peers:
             self._peers.set_secrets(secrets)
 

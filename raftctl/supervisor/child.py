@@ -22,7 +22,6 @@ from raftctl.config.schema import NODE_CONFIG_FORM, NodeConfig
 from raftctl.failover.events import FenceTarget
 from raftctl.ipc import MessageReader
 from raftctl.lease_state import LeaseState
-from raftctl.net import command_auth
 from raftctl.resources.context import NodeContext
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.process import exit_text
@@ -196,8 +195,6 @@ class NodeSupervisor:
         self._reports.add(ipc.ReloadNode, self._settings)
         self._reports.add(ipc.ReloadStatus, lambda: ipc.ReloadStatus(self._is_file_refused))
         self._backoff = Backoff()
-        if node.secrets:
-            command_auth.load_hmac()
         self._pinger = Pinger(self._loop, lambda: self._kill("it is not responding"))
         self._presence = ipc.announce_supervisor(node.data_dir)
         self._process: NodeProcess | None = None
@@ -280,8 +277,6 @@ class NodeSupervisor:
         self.config = node
         if self._process:
             self._process.has_outdated_settings = True
-        if node.secrets:
-            command_auth.load_hmac()
         deferred = self._host.reload(node)
         self._reports.send(ipc.ReloadNode)
         return deferred

@@ -12,19 +12,21 @@ import errno
 import logging
 import os
 import socket
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Callable, NamedTuple
 
 from raftctl.cluster import admission
 from raftctl.cluster.hello import NOTICE, RAFT, SUPERVISOR, VERSION, Hello
 from raftctl.config.schema import NodeConfig
 from raftctl.ipc import PeerEndpoint
-from raftctl.net.handshake import Handshake
+from raftctl.net import frames
+from raftctl.net.handshake import Handshake, advance, send_short
 from raftctl.raft.messages import Release
 from raftctl.raft.wire_format import encode_message
 from raftctl.util.addresses import parse
 from raftctl.util.errors import ProtocolError, RaftctlError
 from raftctl.util.event_loop import READ, WRITE, Loop
+from raftctl.util.secret import Secret
 
 DEADLINE_NS = 1_000_000_000
 _IPS_LIMIT = 4
@@ -82,7 +84,7 @@ class Delivery:
     """
 
     def __init__(
-        self, loop: Loop, own: Hello, secrets: tuple[bytes, ...], kind: int, body: bytes,
+        self, loop: Loop, own: Hello, secrets: tuple[Secret, ...], kind: int, body: bytes,
         endpoints: tuple[PeerEndpoint, ...], on_done: Callable[[dict[str, str]], None],
     ) -> None:
         """`own` is the node's hello, with the supervisor role and no expected address."""
@@ -141,28 +143,15 @@ def _exchange(sock: socket.socket, peer: tuple[str, int], handshake: Handshake, 
     if problem not in (0, errno.EINPROGRESS):
         raise OSError(problem, os.strerror(problem))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    while not handshake.result:
-        yield from _send(sock, handshake.outgoing())
-        handshake.receive((yield from _receive(sock)))
-    yield from _send(sock, handshake.outgoing() + handshake.result.sealer.seal(*frame))
+    while (established := advance(sock, handshake)) is None:
+        yield READ
+    send_short(sock, established.session.encrypt(frames.encode(*frame)))
     sock.shutdown(socket.SHUT_WR)
-    while (yield from _receive(sock)):
-        pass
-
-
-def _send(sock: socket.socket, data: bytes) -> Iterator[int]:
-    while data:
-        try:
-            data = data[sock.send(data, socket.MSG_NOSIGNAL):]
-        except BlockingIOError:
-            yield WRITE
-
-
-def _receive(sock: socket.socket) -> Generator[int, None, bytes]:
     while True:
         yield READ
         with contextlib.suppress(BlockingIOError):
-            return sock.recv(_CHUNK)
+            if not sock.recv(_CHUNK):
+                return
 
 
 class PeerNotifier:

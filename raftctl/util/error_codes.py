@@ -58,6 +58,6 @@ ERROR_CODES = {
         UNKNOWN, "it may or may not have taken effect; check before you retry"),
     ErrorCode.NOT_ALLOWED: ErrorDefaults(
         NOT_ALLOWED, "use sudo, or join the group and log in again: sudo groupadd -f --system raftctl && "
-                     "sudo usermod -aG raftctl $USER; over TCP, authenticate with the shared secret"),
+                     "sudo usermod -aG raftctl $USER"),
     ErrorCode.INTERNAL: ErrorDefaults(FAULT, "this is a bug in raftctl; see the node's log"),
 }

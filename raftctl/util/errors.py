@@ -117,6 +117,10 @@ class ProtocolError(RaftctlError):
     """A peer or client violated the protocol. Only its connection is affected (P8)."""
 
 
+class KeyMismatch(ProtocolError):
+    """One side of a TLS connection does not accept the other's certificate."""
+
+
 class DiskError(RaftctlError):
     """An I/O error or corrupt data. The node exits and is not restarted (P3)."""
 

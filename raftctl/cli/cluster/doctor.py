@@ -27,7 +27,7 @@ from raftctl.observe.problems import Problem, ProblemCode, Severity
 from raftctl.observe.report import StatusReply
 from raftctl.util import codec
 from raftctl.util.addresses import Address
-from raftctl.util.errors import NotAllowed, RaftctlError, Unreachable, UsageError
+from raftctl.util.errors import RaftctlError, Unreachable, UsageError
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import open_regular
 
@@ -69,8 +69,8 @@ def _run_checks(options: argparse.Namespace) -> DoctorReply:
         return daemon.call(actions.DOCTOR, Empty(), options.timeout)
     except Unreachable as error:
         problems = [Problem(ProblemCode.NO_DAEMON, detail=str(error)), *_check_offline(options.config)]
-    except (CommandError, NotAllowed) as error:
-        problems = [Problem(ProblemCode.NOT_QUERIED, detail=str(error), command=getattr(error, "hint", ""))]
+    except CommandError as error:
+        problems = [Problem(ProblemCode.NOT_QUERIED, detail=str(error), command=error.hint)]
         try:
             status = daemon.call(actions.STATUS, StatusRequest(no_output=True),
                                  min(options.timeout, _STATUS_S))

@@ -1,7 +1,7 @@
 """`host-check` (a hidden command): checks this host for `doctor`, without contacting the daemon.
 
 Each node runs it as its own user on request, and `doctor` runs it directly if no daemon answers. The output
-is sent to other hosts, so scripts and secrets appear only as digests, keyed with the secret.
+is sent to other hosts, so scripts appear only as digests.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hashlib
-import hmac
 import os
 import shlex
 
@@ -22,7 +21,7 @@ from raftctl.config.own_address import HostNotListed
 from raftctl.config.reloading import shared_settings
 from raftctl.config.schema import Check, Config, NodeConfig
 from raftctl.failover.model import Script
-from raftctl.observe.doctor import SECRET_KEY, HostReport, to_finding
+from raftctl.observe.doctor import HostReport, to_finding
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.storage.wal import SEGMENT_SIZE
 from raftctl.util import codec
@@ -136,20 +135,19 @@ def _compare_unit(loaded: Config, node: NodeConfig, path: str, text: str, *, for
 
 
 def _contents(node: NodeConfig) -> dict[str, str]:
-    """Return digests of the secrets, and of each hook and check together with its script."""
-    key = node.secrets[0] if node.secrets else b""
-    found = {SECRET_KEY: _digest(key, *sorted(node.secrets))}
+    """Return a digest of each hook and check together with its script."""
+    found: dict[str, str] = {}
     for event, hook in node.scripts:
         # None is skipped so that releases agree: `units` is None here, and older releases lack that field.
         settings = repr((hook.argv[1:], *(value for value in hook[1:] if value is not None))).encode()
         earlier = found.get(f'"{event}"', "").encode()      # `check` and `monitor` may list several scripts
-        found[f'"{event}"'] = _digest(key, earlier, settings, _read_script(hook))
+        found[f'"{event}"'] = _digest(earlier, settings, _read_script(hook))
     return found
 
 
-def _digest(key: bytes, *parts: bytes) -> str:
+def _digest(*parts: bytes) -> str:
     digests = b"".join(hashlib.sha256(part).digest() for part in parts)
-    return hmac.new(key, digests, "sha256").hexdigest()
+    return hashlib.sha256(digests).hexdigest()
 
 
 def _read_script(hook: Script | Check) -> bytes:

@@ -33,7 +33,7 @@ from raftctl.kv.snapshot_format import load
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import Pause
 from raftctl.net.dialer import DialFailure, classify, describe
-from raftctl.net.handshake import Handshake
+from raftctl.net.handshake import Handshake, complete
 from raftctl.raft import configuration as configurations
 from raftctl.raft.configuration import Configuration, Member
 from raftctl.raft.core import Core
@@ -54,10 +54,10 @@ from raftctl.util.errors import ProtocolError, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import SECOND
+from raftctl.util.secret import Secret
 
 # The timeout for probing the other members.
 PROBE_S = 3.0
-_CHUNK = 4096
 # Extra time for a probing thread to store its result after its own deadline.
 _GRACE_S = 0.2
 
@@ -204,7 +204,7 @@ def _warn(node: NodeConfig, survivor: Survivor, lost: Sequence[Member],
 
 # --- probing the other members
 
-def probe(addresses: Sequence[Address], own: Address, secrets: tuple[bytes, ...],
+def probe(addresses: Sequence[Address], own: Address, secrets: tuple[Secret, ...],
           timeout_s: float) -> dict[str, ProbeResult]:
     """Probe all addresses in parallel, blocking for at most `timeout_s`, including DNS lookups.
 
@@ -232,29 +232,17 @@ def probe(addresses: Sequence[Address], own: Address, secrets: tuple[bytes, ...]
     return dict(found)
 
 
-def _probe_one(address: Address, own: Hello, secrets: tuple[bytes, ...], deadline_s: float) -> ProbeResult:
+def _probe_one(address: Address, own: Hello, secrets: tuple[Secret, ...], deadline_s: float) -> ProbeResult:
     try:
-        sock = socket.create_connection(address, timeout=_remaining_s(deadline_s))
+        sock = socket.create_connection(address, timeout=max(deadline_s - time.monotonic(), 0.001))
     except (OSError, UnicodeError) as error:
         return ProbeResult(None, describe(error), failure=classify(error))
     with sock:
         try:
             handshake = Handshake(True, own, secrets, lambda ours, theirs: None)
-            return ProbeResult(_handshake(sock, handshake, deadline_s), is_up=True)
+            return ProbeResult(complete(sock, handshake, deadline_s).theirs, is_up=True)
         except (OSError, ProtocolError) as error:
             return ProbeResult(None, describe(error), is_up=True)
-
-
-def _handshake(sock: socket.socket, side: Handshake, deadline_s: float) -> Hello:
-    while side.result is None:
-        sock.sendall(side.outgoing())
-        sock.settimeout(_remaining_s(deadline_s))
-        side.receive(sock.recv(_CHUNK))
-    return side.result.theirs
-
-
-def _remaining_s(deadline_s: float) -> float:
-    return max(deadline_s - time.monotonic(), 0.001)
 
 
 # --- safety checks (pure functions)

@@ -1,9 +1,9 @@
 """`check-config`: prints each node's effective settings, and checks its scripts as the daemon would.
 
 Exits with 0 if a daemon would start with the file and find its scripts; otherwise raises `UsageError`. The
-output also says who can change a node's data over the network (P8). With a secret, peers and TCP clients must
-authenticate. Without one, any program that reaches the peer port can act as a member, and the command port
-accepts changes from any client, but only on loopback.
+output also says who can change a node's data over the network (P8). With a secret, peers must authenticate
+and the command port is read-only. Without one, any program that reaches the peer port can act as a member,
+and the command port accepts changes from any client, but only on loopback.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from raftctl.util.addresses import is_loopback
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import DONE
 from raftctl.util.installation import program
+from raftctl.util.secret import describe_keys
 
 FENCE = "fence"
 
@@ -230,11 +231,9 @@ def _log(file: str | None, level: str) -> str:
 
 
 def _secrets(node: NodeConfig) -> str:
-    count = len(node.secrets)
-    if not count:
+    if not node.secrets:
         return f"{_who_can_reach(node.listen_host, node.address.port)} can change its data"
-    secrets = "one secret" if count == 1 else f"{count} secrets"
-    return f"{secrets}, required from peers and TCP clients"
+    return f"TLS with {describe_keys([secret.fingerprint for secret in node.secrets])}"
 
 
 def _who_can_reach(host: str, port: int) -> str:
@@ -288,7 +287,8 @@ def _node_json(loaded: Config, node: NodeConfig) -> dict[str, Any]:
                for script, settings in _with_settings(node)]
     return {
         **_values_as_json(node, Scope.NODE, Scope.ANY),
-        "commandSocket": _socket(node), "secrets": len(node.secrets),
+        "commandSocket": _socket(node),
+        "fingerprints": [secret.fingerprint for secret in node.secrets],
         "events": {event: script for event, script in scripts if event not in (CHECK, MONITOR, FENCE)},
         **{key: [script for event, script in scripts if event == key] for key in (CHECK, MONITOR)},
         "fence": dict(scripts).get(FENCE),

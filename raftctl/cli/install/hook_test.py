@@ -161,8 +161,6 @@ def _query_status(options: argparse.Namespace) -> StatusReply | None:
     """Return the daemon's reply to `status`; None if it is down or the configuration does not locate it."""
     try:
         return client.find(options).call(actions.STATUS, StatusRequest(), _STATUS_TIMEOUT_S)
-    except NotAllowed:
-        raise
     except client.DaemonUnreachable as error:
         # A daemon whose reply is unreadable may well be running the resources.
         if error.cause is client.ConnectFailure.BAD_REPLY and not options.force:
