@@ -8,19 +8,19 @@ import threading
 import time
 
 from raftctl.cluster.hello import PEER, SUPERVISOR, VERSION, Hello
-from raftctl.net.frames import FrameReader
+from raftctl.net.frames import FrameReader, encode
 from raftctl.net.handshake import Handshake
 from raftctl.util.addresses import parse
+from support.keys import KEY_A, KEY_B
 
 DEADLINE_S = 10.0
 LONG_NS = 600 * 1_000_000_000       # a timeout that no test reaches
-SECRET = b"s" * 32
-OTHER = b"o" * 32
+SECRET, OTHER = KEY_A, KEY_B
 
 
 def hello(name="h1", **changes):
     """Return the hello of a member of cluster c, with address tcp://NAME:8089 and instance i-NAME."""
-    base = Hello(VERSION, PEER, "c", f"tcp://{name}:8089", "", f"i-{name}", 1, f"s-{name}", nonce=b"n" * 16)
+    base = Hello(VERSION, PEER, "c", f"tcp://{name}:8089", "", f"i-{name}", 1, f"s-{name}")
     return base._replace(**changes)
 
 
@@ -116,6 +116,11 @@ def run_handshake(dialer, acceptor, tamper=lambda data: data):
     return dialer.result, acceptor.result
 
 
+def wire(established, kind, body):
+    """Return one frame as it is sent on an established connection."""
+    return established.session.encrypt(encode(kind, body))
+
+
 def feed(reader, data):
     """Feed `data` to `reader` and return the completed messages."""
     return list(reader.receive(data))
@@ -169,13 +174,14 @@ class Incoming:
 
     def __init__(self, sock, established):
         self.sock = sock
-        self._reader = FrameReader(1 << 20, established.opener.open)
+        self._reader = FrameReader()
+        self._decrypt = established.session.decrypt
         self._frames = []
 
     def next(self, *, skip=()):
         while True:
             while not self._frames:
-                self._frames = feed(self._reader, self.sock.recv(1 << 16))
+                self._frames = feed(self._reader, self._decrypt(self.sock.recv(1 << 16)))
             frame = self._frames.pop(0)
             if frame.kind not in skip:
                 return frame

@@ -59,5 +59,5 @@ class Peer:
             data = connection.recv(4096)
             if not data:
                 return
-            for kind, body in reader.receive(data):
-                self.frames.append((kind, decode_message(handshake.result.opener.open(kind, body))))
+            for kind, body in reader.receive(handshake.result.session.decrypt(data)):
+                self.frames.append((kind, decode_message(body)))

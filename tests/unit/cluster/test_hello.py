@@ -74,8 +74,8 @@ def test_symmetric_rules_refuse_on_both_sides():
 
 
 FULL = hello("h1", expected_address="tcp://[fd00::2]:8089", term=7, last=Position(6, 99), fresh=True,
-             bootstrap_list=LIST, generation=3, nonce=bytes(range(16)), election_min_ns=500_000_000,
-             heartbeat_ns=100_000_000, secured=True)._replace(name="n\u00f6rdlich", release="1.0.0")
+             bootstrap_list=LIST, generation=3, election_min_ns=500_000_000,
+             heartbeat_ns=100_000_000)._replace(name="n\u00f6rdlich", release="1.0.0")
 
 
 @pytest.mark.parametrize("original", [FULL, hello("h2", cluster_id=""), supervisor("h3")])
@@ -148,10 +148,8 @@ INVALID = [
     ("fresh", [None, 0, 1, "true"]),
     ("bootstrapList", [None, "tcp://h1:8089", ["h1"], [None], ["tcp://h1:8089"] * 65]),
     ("generation", [None, -1, True]),
-    ("nonce", [None, "", "zz" * 16, "00" * 15, "00" * 17, 0]),
     ("electionMinNs", [None, -1, 3600 * 10**9 + 1]),
     ("heartbeatNs", [None, "100"]),
-    ("secured", [None, 1]),
 ]
 
 
@@ -168,7 +166,7 @@ def test_p8_invalid_field_is_rejected_by_name(name, value):
 
 
 @pytest.mark.parametrize("name", ["version", "role", "clusterId", "address", "expectedAddress", "instance",
-                                  "incarnation", "startId", "nonce"])
+                                  "incarnation", "startId"])
 def test_p8_a_missing_field_is_refused_by_name(name):
     fields = json.loads(encode_hello(FULL))
     del fields[name]
