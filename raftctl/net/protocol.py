@@ -29,7 +29,7 @@ class LineReader:
     """Splits a stream into lines. Call `receive`, then `next_line` until None."""
 
     def __init__(self, limit: int) -> None:
-        self.limit = limit
+        self._limit = limit
         self._buffer = bytearray()
         self._scanned = 0
         self.at_eof = False
@@ -42,12 +42,12 @@ class LineReader:
     def next_line(self) -> bytes | None:
         """Return the next line without its newline, or None if it is incomplete.
 
-        The last line of a stream needs no newline. Raises `ProtocolError` for a line longer than `limit`.
+        The last line of a stream needs no newline. Raises `ProtocolError` for a line over the limit.
         """
         end = self._buffer.find(b"\n", self._scanned)
         self._scanned = len(self._buffer) if end < 0 else end
-        if self._scanned > self.limit:
-            raise errors.ProtocolError(f"line exceeds {self.limit} bytes")
+        if self._scanned > self._limit:
+            raise errors.ProtocolError(f"line exceeds {self._limit} bytes")
         if end < 0 and not (self.at_eof and self._buffer):
             return None
         line = bytes(memoryview(self._buffer)[:self._scanned])

@@ -8,7 +8,6 @@ import socket
 import threading
 
 from raftctl.actions import authorize
-from raftctl.net.command_auth import CLIENT, ProofContext, connection_name
 from raftctl.net.protocol import CommandError
 from raftctl.net.rpc import CommandServer, Stream
 from raftctl.net.unix_socket import connect_unix
@@ -60,9 +59,9 @@ class Node:
 
 
 @contextlib.contextmanager
-def serving(secrets=(), tcp=("127.0.0.1", 0), unix=None, node=None, **settings):
+def serving(has_secret=False, tcp=("127.0.0.1", 0), unix=None, node=None, **settings):
     node = node or Node()
-    listener = CommandServer(tcp, unix, node, secrets, **settings)
+    listener = CommandServer(tcp, unix, node, has_secret=has_secret, **settings)
     listener.start()
     listener.node = node
     try:
@@ -79,14 +78,6 @@ def exchange(sock, *requests):
         sock.sendall(json.dumps(request).encode() + b"\n")
         replies.append(json.loads(read_line(sock)))
     return replies
-
-
-def prove(sock, secret):
-    """Open a challenge and return the client's proof."""
-    nonce = "c" * 32
-    reply, = exchange(sock, {"action": "challenge", "nonce": nonce})
-    connection = connection_name(sock.getsockname(), sock.getpeername())
-    return ProofContext(connection, nonce, reply["nonce"]).prove(secret, CLIENT)
 
 
 class BlockingNode(Node):

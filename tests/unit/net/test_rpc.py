@@ -14,9 +14,10 @@ import sys
 import threading
 
 import pytest
-from support.fake_network import DEADLINE_S, OTHER, SECRET, EventLog, connect, read_all, read_line, wait_until
-from support.rpc_server import BlockingNode, Node, exchange, prove, serving, unix
+from support.fake_network import DEADLINE_S, EventLog, connect, read_all, read_line, wait_until
+from support.rpc_server import BlockingNode, Node, exchange, serving, unix
 
+from raftctl.actions import ACTIONS
 from raftctl.net import acceptor, permissions, rpc, sockets
 from raftctl.net.acceptor import PartialMessages
 from raftctl.net.protocol import (
@@ -80,8 +81,6 @@ def test_state_reply_starts_with_the_state(port):
     ({"action": ["state"]}, "bad_request"),
     ({"action": "state", "id": {}}, "bad_request"),
     ({"action": "state", "id": None}, "bad_request"),
-    ({"action": "challenge"}, "bad_request"),
-    ({"action": "authenticate"}, "bad_request"),
 ])
 def test_error_reply_keeps_the_connection_open(port, request_, code):
     with connect(port) as sock:
@@ -193,17 +192,17 @@ def test_p8_oversized_line_is_refused():
 
 
 def test_p8_unauthenticated_line_is_limited_to_4_kib():
-    with serving((SECRET,)) as listener, connect(listener.port) as sock:
+    with serving(has_secret=True) as listener, connect(listener.port) as sock:
         with contextlib.suppress(ConnectionError):
             sock.sendall(b"{" + b" " * PUBLIC_LINE_LIMIT)
         assert json.loads(read_line(sock))["error"]["code"] == "too_large"
 
 
-@pytest.mark.parametrize("secrets", [(), (SECRET,)])
-def test_p8_first_line_timeout_is_not_extended_by_slow_input(secrets, monkeypatch):
+@pytest.mark.parametrize("has_secret", [False, True])
+def test_p8_first_line_timeout_is_not_extended_by_slow_input(has_secret, monkeypatch):
     monkeypatch.setattr(rpc, "LINE_S", 0.1)
-    with serving(secrets) as listener, connect(listener.port) as sock:
-        if secrets:
+    with serving(has_secret) as listener, connect(listener.port) as sock:
+        if has_secret:
             with contextlib.suppress(ConnectionError):
                 while True:
                     sock.sendall(b" ")
@@ -243,7 +242,7 @@ def test_timeout_applies_within_a_request_but_not_between_requests(monkeypatch):
 
 
 def test_line_timeout_restarts_for_each_unauthenticated_request(monkeypatch):
-    with serving((SECRET,)) as listener, connect(listener.port) as sock:
+    with serving(has_secret=True) as listener, connect(listener.port) as sock:
         exchange(sock, {"action": "state"})
         monkeypatch.setattr(rpc, "LINE_S", 0.0)  # the second line's deadline passes before the third starts
         exchange(sock, {"action": "state"})
@@ -255,56 +254,16 @@ def test_line_timeout_restarts_for_each_unauthenticated_request(monkeypatch):
         assert json.loads(read_line(sock))["ok"]
 
 
-@pytest.mark.parametrize("action", ["put", "get", "del", "join", "bootstrap", "fly"])
-def test_unauthenticated_client_is_limited_to_state_and_status(action):
-    with serving((SECRET,)) as listener, connect(listener.port) as sock:
-        refused, state, status = exchange(sock, {"action": action}, {"action": "state"}, {"action": "status"})
-        assert refused["error"]["code"] == "not_allowed"
-        assert (state["ok"], status["ok"]) == (True, True)
-        assert [(received, caller.can_write) for received, caller in listener.node.received] == [
-            ("state", False), ("status", False)]
-
-
-@pytest.mark.parametrize("secret", [SECRET, OTHER])
-def test_either_secret_authenticates_a_tcp_client(secret):
-    with serving((SECRET, OTHER)) as listener, connect(listener.port) as sock:
-        done, put = exchange(sock, {"action": "authenticate", "proof": prove(sock, secret)},
-                        {"action": "put", "value": "x" * 5000})
-        assert (done, put["revision"]) == ({"ok": True}, 5000)
-    with serving((SECRET,)) as listener, connect(listener.port) as sock:
-        assert exchange(sock, {"action": "put", "value": ""})[0]["error"]["code"] == "not_allowed"
-
-
-def test_revoking_a_secret_disconnects_its_clients():
-    with serving((SECRET, OTHER)) as listener, contextlib.ExitStack() as stack:
-        old, new = (stack.enter_context(connect(listener.port)) for _ in range(2))
-        for sock, secret in ((old, OTHER), (new, SECRET)):
-            assert exchange(sock, {"action": "authenticate", "proof": prove(sock, secret)}) == [{"ok": True}]
-        old.sendall(b'{"action":"wait"}\n')
-        assert listener.node.waiting.wait(DEADLINE_S)
-        old.sendall(b'{"action":"get"}\n')
-        listener.set_secrets((SECRET,))
+def test_p8_port_of_a_node_with_a_secret_answers_only_state_status_and_wait():
+    names = [*ACTIONS, "authenticate"]
+    with serving(has_secret=True) as listener, connect(listener.port) as sock:
         listener.node.release.set()
-        assert read_all(old) == b""
-        assert exchange(new, {"action": "put", "value": "x"})[0]["ok"]
-        assert {action for action, _ in listener.node.received} == {"wait", "put"}
-
-
-def test_wrong_proof_closes_the_connection_and_challenge_is_single_use():
-    with serving((SECRET,)) as listener:
-        with connect(listener.port) as sock:
-            prove(sock, SECRET)
-            reply, = exchange(sock, {"action": "authenticate", "proof": "00"})
-            assert reply["error"]["code"] == "not_allowed"
-            assert sock.recv(1) == b""
-        with connect(listener.port) as sock:
-            proof = prove(sock, SECRET)
-            first, again = exchange(sock, *[{"action": "authenticate", "proof": proof}] * 2)
-            assert first["ok"] and again["error"]["code"] == "bad_request"
-        with connect(listener.port) as sock:
-            assert prove(sock, SECRET) != proof
-            reply, = exchange(sock, {"action": "authenticate", "proof": proof})
-            assert reply["error"]["code"] == "not_allowed"
+        replies = dict(zip(names, exchange(sock, *({"action": name} for name in names))))
+    assert {(name, caller.can_write) for name, caller in listener.node.received} == {
+        ("state", False), ("status", False), ("wait", False)}
+    assert all(replies.pop(name)["ok"] for name in ("state", "status", "wait"))
+    assert {reply["error"]["code"] for reply in replies.values()} == {"not_allowed"}
+    assert all("ssh" in reply["error"]["hint"] for reply in replies.values())
 
 
 def test_connection_flood_affects_neither_existing_nor_new_clients():
@@ -331,14 +290,11 @@ def waiting(listener, sock):
     assert json.loads(read_line(sock)) == {"ok": True, "waited": True}
 
 
-@pytest.mark.parametrize("secrets", [(), (SECRET,)])
-def test_idle_connections_do_not_evict_a_client_with_write_access(secrets):
-    with serving(secrets) as listener, connect(listener.port) as sock, contextlib.ExitStack() as stack:
-        if secrets:
-            exchange(sock, {"action": "authenticate", "proof": prove(sock, SECRET)})
-        with waiting(listener, sock):
-            idle = [stack.enter_context(connect(listener.port)) for _ in range(110)]
-            assert read_all(idle[0]) == b""          # they evict each other
+def test_idle_connections_do_not_evict_a_client_with_write_access():
+    with serving() as listener, connect(listener.port) as sock, contextlib.ExitStack() as stack, \
+            waiting(listener, sock):
+        idle = [stack.enter_context(connect(listener.port)) for _ in range(110)]
+        assert read_all(idle[0]) == b""          # they evict each other
 
 
 IDLE = """
@@ -368,7 +324,7 @@ def test_idle_connections_of_another_user_do_not_evict_root(tmp_path):
 
 def test_evicted_clients_in_long_requests_release_their_threads():
     """Each such thread exits only when it notices the disconnect itself."""
-    with serving((SECRET,), cap=1, node=BlockingNode()) as listener, contextlib.ExitStack() as stack:
+    with serving(has_secret=True, cap=1, node=BlockingNode()) as listener, contextlib.ExitStack() as stack:
         for _ in range(1 + acceptor._HEADROOM):
             sock = stack.enter_context(connect(listener.port))
             sock.sendall(b'{"action": "wait"}\n')
@@ -379,7 +335,7 @@ def test_evicted_clients_in_long_requests_release_their_threads():
 
 def test_tcp_clients_do_not_count_against_the_unix_socket_limit(tmp_path):
     path = str(tmp_path / "s")
-    with serving((SECRET,), unix=path, cap=1) as listener, contextlib.ExitStack() as stack:
+    with serving(has_secret=True, unix=path, cap=1) as listener, contextlib.ExitStack() as stack:
         for _ in range(3):
             stack.enter_context(connect(listener.port))
         with unix(path) as sock:
@@ -446,15 +402,15 @@ def test_close_respects_its_deadline():
         assert read_all(sock) == b""
 
 
-@pytest.mark.parametrize("secrets", [(), (SECRET,)])
+@pytest.mark.parametrize("has_secret", [False, True])
 @pytest.mark.parametrize("earlier_requests", [0, 1])        # the dispatcher may read all but the first
 def test_p8_exception_for_an_unauthenticated_client_closes_only_its_connection(
-        monkeypatch, secrets, earlier_requests):
+        monkeypatch, has_secret, earlier_requests):
     errors = []
     monkeypatch.setattr(threading, "excepthook", errors.append)
     node = Node()
     node.do_status = lambda request: 1 // 0
-    with serving(secrets, node=node) as listener:
+    with serving(has_secret, node=node) as listener:
         with connect(listener.port) as sock:
             exchange(sock, *[{"action": "state"}] * earlier_requests)
             sock.sendall(b'{"action":"status"}\n')
@@ -483,7 +439,7 @@ def test_open_command_port_logs_a_warning(caplog):
     with caplog.at_level(logging.WARNING), serving() as listener:
         assert f"port {listener.port}" in caplog.text
     caplog.clear()
-    with caplog.at_level(logging.WARNING), serving((SECRET,)):
+    with caplog.at_level(logging.WARNING), serving(has_secret=True):
         assert caplog.text == ""
 
 
@@ -503,7 +459,7 @@ def test_p8_remote_command_port_requires_a_secret():
 
 def test_daemon_user_has_write_access_on_the_unix_socket(tmp_path):
     path = str(tmp_path / "run" / "command.sock")
-    with serving((SECRET,), tcp=None, unix=path) as listener:
+    with serving(has_secret=True, tcp=None, unix=path) as listener:
         assert listener.port is None
         with unix(path) as sock:
             assert exchange(sock, {"action": "put", "value": "x"})[0]["ok"]
@@ -540,7 +496,7 @@ def test_failed_bind_leaks_no_descriptor(tmp_path):
         before = os.listdir("/proc/self/fd")
         for tcp, path in ((("192.0.2.1", 0), None), (("127.0.0.1", 0), str(tmp_path / "taken"))):
             with pytest.raises(UsageError):
-                CommandServer(tcp, path, Node(), (SECRET,))
+                CommandServer(tcp, path, Node(), has_secret=True)
         assert os.listdir("/proc/self/fd") == before
     finally:
         gc.enable()
@@ -640,13 +596,6 @@ def test_oversized_line_is_rejected_with_or_without_newline(data):
     reader.receive(data)
     with pytest.raises(ProtocolError):
         reader.next_line()
-
-
-def test_line_limit_can_be_raised():
-    reader = LineReader(1)
-    reader.limit = 10
-    reader.receive(b"x" * 10 + b"\n")
-    assert reader.next_line() == b"x" * 10
 
 
 def test_error_codes_have_the_documented_exit_statuses():

@@ -289,7 +289,7 @@ def test_request_is_not_dispatched_while_a_reply_is_deferred():
         listener = SimpleNamespace(handler=lambda *_: {"value": value},
                                    dispatcher=SimpleNamespace(wake=woken.append))
         partial = PartialMessage(PartialMessages(), ours, is_authenticated=True)
-        connection = Connection(listener, ours, caller, None, OpenConnections(), partial)
+        connection = Connection(listener, ours, caller, OpenConnections(), partial)
         connection._trust()
         assert connection.dispatch(line(id=1)) and woken == [connection]
         assert not connection.dispatch(line(id=2))
