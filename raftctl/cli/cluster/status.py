@@ -15,12 +15,14 @@ from raftctl.actions import StatusRequest
 from raftctl.cli import output
 from raftctl.cli.cluster import history
 from raftctl.failover.history_entry import LEADERSHIP_EVENTS
+from raftctl.net.protocol import CommandError
 from raftctl.observe import summary
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.observe.report import CheckSummary, HookRow, LeadRow, MemberRow, StatusReply
 from raftctl.raft.ineligibility import Ineligibility
 from raftctl.util import clock, codec
-from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
+from raftctl.util.error_codes import ErrorCode
+from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NOT_ALLOWED, USAGE
 from raftctl.util.quantities import render_age, render_size
 
@@ -80,11 +82,11 @@ def _watch_screen(options: argparse.Namespace) -> list[str]:
             lines += [*describe(status, verbose=options.verbose), ""]
         changes = [entry for entry in history.request(options, _ENTRIES) if entry.event in LEADERSHIP_EVENTS]
         return lines + history.describe(changes[-_CHANGES:])
-    except NotAllowed:
-        return lines            # every user may read the status, but not the history
     except UsageError:
         raise
     except RaftctlError as error:
+        if isinstance(error, CommandError) and error.code is ErrorCode.NOT_ALLOWED:
+            return lines        # every user may read the status, but not the history
         return [*lines, str(error)]
 
 

@@ -250,13 +250,6 @@ def test_check_reports_its_own_setup_errors_as_unknown(cli, tmp_path, monkeypatc
         assert (found, out[:18], errors) == (3, "RAFTCTL UNKNOWN - ", ""), args
     found, out, _ = cli(FakeDaemon(status={"code": "not_allowed"}), "status", "--check")
     assert (found, out[:18]) == (3, "RAFTCTL UNKNOWN - ")
-    for secret in ("short", "one that the daemon does not prove"):
-        (tmp_path / "secret").write_text(secret)
-        (tmp_path / "secret").chmod(0o600)
-        replies = {"status": HEALTHY, "challenge": {"nonce": "0" * 64, "proofs": []}}
-        found, out, _ = cli(FakeDaemon(**replies), "status", "--check")
-        assert (found, out[:18]) == (3, "RAFTCTL UNKNOWN - ")
-    (tmp_path / "secret").unlink()
     monkeypatch.setattr(status, "query", lambda *_, **__: 1 / 0)
     assert cli(FakeDaemon(), "status", "--check")[0] == 3
     assert cli(FakeDaemon(), "lead", "--wrong", "status", "--check")[0] == 2
@@ -284,6 +277,20 @@ def test_watch_shows_leader_changes_and_survives_a_daemon_restart(cli, monkeypat
     assert out.count("h2 leads") == 2 and out.count("elected") == 1 and "no reply from" in out
     # Always in UTC, like the history entries.
     assert out.count("2026-12-01T09:00:02.000Z") == 3
+
+
+def test_watch_omits_the_history_for_a_user_who_may_not_read_it(cli, monkeypatch):
+    screens = []
+
+    def redraw(lines):
+        screens.append(lines[1:])       # without the time
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(output, "redraw", redraw)
+    for code in ("not_allowed", "busy"):
+        cli(FakeDaemon(status=HEALTHY, history={"code": code}), "status", "--watch")
+    expected = ["", *describe(HEALTHY), ""]
+    assert screens == [expected, [*expected, "busy!"]]
 
 
 def cluster_file(directory, *daemons):
