@@ -73,6 +73,7 @@ def _create(path: str, data: bytes) -> None:
     """Create `path` with mode 0600, leaving no file behind on failure. Raises `OSError` if it exists."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
         try:
+            os.fchmod(file.fileno(), 0o600)     # the umask may have removed the owner's permissions
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
