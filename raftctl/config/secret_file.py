@@ -42,6 +42,8 @@ def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[Se
     if mode & 0o077:
         raise UsageError(f"{path}: accessible by other users (mode {mode & 0o777:04o}); "
                          f"run: chmod 600 {shlex.quote(path)}")
+    if not data.strip():
+        raise UsageError(f"{path}: file is empty; remove it, then {creation_hint(path, data_dir)}")
     return _parse(path, data)
 
 
@@ -58,7 +60,6 @@ def _parse(path: str, data: bytes) -> tuple[Secret, ...]:
         raise UsageError(f"{path}: file is damaged ({error}); copy it again from another host, or see: "
                          "raftctl help secret") from None
     if not secrets:
-        problem = "holds a password instead of a PEM key and certificate" if data.strip() else "is empty"
-        raise UsageError(f"{path}: file {problem}; copy the secret from a host that works, or remove the "
-                         f"file and {creation_hint(path)}")
+        raise UsageError(f"{path}: file holds a password instead of a PEM key and certificate; copy the "
+                         f"secret from a host that works, or remove the file and {creation_hint(path)}")
     return secrets

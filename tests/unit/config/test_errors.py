@@ -6,6 +6,7 @@ import json
 import os
 
 import pytest
+from support.keys import KEY_A
 
 from raftctl.config.loader import load, pick
 from raftctl.util.errors import UsageError
@@ -300,23 +301,23 @@ MALFORMED = [
     # Secrets (P8).
     ("no secret", {"address": "tcp://h1:8089"},
      '"address": h1 is reachable from other hosts, so a shared secret is required; generate one and '
-     "copy it to every host: (umask 077; head -c 32 /dev/urandom | base64 > {dir}/secret); or set "
+     "copy it to every host: raftctl keygen {dir}/secret; or set "
      '"insecure": true'),
     ("no secret, listen", one(listen="0.0.0.0"),
      '"listen": 0.0.0.0 is reachable from other hosts, so a shared secret is required; generate one and'
-     " copy it to every host: (umask 077; head -c 32 /dev/urandom | base64 > {dir}/secret); or set "
+     " copy it to every host: raftctl keygen {dir}/secret; or set "
      '"insecure": true'),
     ("no secret, command port", one(command_port=1, command_host="::"),
      '"command_host": :: is reachable from other hosts, so a shared secret is required; generate one '
-     "and copy it to every host: (umask 077; head -c 32 /dev/urandom | base64 > {dir}/secret); or set "
+     "and copy it to every host: raftctl keygen {dir}/secret; or set "
      '"insecure": true'),
     ("a name like loopback", {"address": "tcp://127.example.com:8089"},
      '"address": 127.example.com is reachable from other hosts, so a shared secret is required; '
-     "generate one and copy it to every host: (umask 077; head -c 32 /dev/urandom | base64 > "
-     '{dir}/secret); or set "insecure": true'),
+     "generate one and copy it to every host: raftctl keygen "
+     '{dir}/secret; or set "insecure": true'),
     ("secret missing", one(secretFile="secret"),
-     '"secretFile": {dir}/secret: no such file; generate one and copy it to every host: (umask 077; '
-     "head -c 32 /dev/urandom | base64 > {dir}/secret)"),
+     '"secretFile": {dir}/secret: no such file; generate one and copy it to every host: '
+     "raftctl keygen {dir}/secret"),
     # Cluster files.
     ("nodes no list", {"nodes": {}},
      '"nodes": expected a list of objects such as [{"address": "tcp://localhost:8089"}], got {}'),
@@ -478,7 +479,7 @@ def secret_file(tmp_path, data, mode=0o600):
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620])
 def test_p8_exposed_secret_is_rejected(tmp_path, mode):
-    path, secret = secret_file(tmp_path, b"0123456789abcdef\n", mode)
+    path, secret = secret_file(tmp_path, KEY_A.pem, mode)
     assert (
         refuse(path)
         == f'{path}: "secretFile": {secret}: accessible by other users (mode {mode:04o}); '
@@ -488,9 +489,8 @@ def test_p8_exposed_secret_is_rejected(tmp_path, mode):
 
 def test_p8_an_empty_secret_is_refused(tmp_path):
     path, secret = secret_file(tmp_path, b" \n\n")
-    make = f"(umask 077; head -c 32 /dev/urandom | base64 > {secret})"
-    assert refuse(path) == (
-        f'{path}: "secretFile": {secret}: file is empty; generate one and copy it to every host: {make}')
+    assert refuse(path) == (f'{path}: "secretFile": {secret}: file is empty; remove it, then generate one '
+                            f"and copy it to every host: raftctl keygen {secret}")
 
 
 @pytest.mark.parametrize("written", [None, b""])
@@ -504,16 +504,6 @@ def test_p8_existing_member_is_advised_to_copy_the_secret(tmp_path, written):
     message = refuse(path)
     assert f"copy the secret from another member, because {tmp_path}/data" in message
     assert "generate" not in message
-
-
-def test_p8_a_short_secret_is_refused(tmp_path):
-    path, secret = secret_file(tmp_path, b"0123456789abcdef\nhunter2\n")
-    make = f"(umask 077; head -c 32 /dev/urandom | base64 > {secret})"
-    assert (
-        refuse(path)
-        == f'{path}: "secretFile": {secret}: a secret is shorter than 16 characters; generate one and copy '
-        f"it to every host: {make}"
-    )
 
 
 def test_p8_directory_is_rejected_as_a_secret(tmp_path):

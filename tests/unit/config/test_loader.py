@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from support.keys import KEY_A, write_secret
 from support.paths import TOP
 
 from raftctl.config import locate, schema
@@ -52,11 +53,9 @@ def node_of(tmp_path, **fields):
     return read(tmp_path, {"address": "tcp://localhost:8089", **fields}).nodes[0]
 
 
-def add_secret(tmp_path, data=b"0123456789abcdef\n"):
-    path = tmp_path / "secret"
-    path.write_bytes(data)
-    path.chmod(0o600)
-    return str(path)
+def add_secret(tmp_path):
+    write_secret(tmp_path / "secret")
+    return str(tmp_path / "secret")
 
 
 # -- typical configurations ---------------------------------------------------------------------------------
@@ -110,7 +109,7 @@ def test_minimal_file_works_on_every_host(tmp_path, own):
     loaded = read(tmp_path, SHORTEST, bind_problem=lambda host: None if host == own.host else "not here")
     node = loaded.nodes[0]
     assert (node.address, node.listen_host, node.name, node.cluster_nodes) == (own, own.host, own.host, HOSTS)
-    assert (node.command_port, node.secret_file, node.secrets) == (None, secret, (b"0123456789abcdef",))
+    assert (node.command_port, node.secret_file, node.secrets) == (None, secret, (KEY_A,))
     assert (node.heartbeat_ns, node.election_min_ns, node.election_max_ns) == (10**8, 2 * 10**9, 24 * 10**8)
 
 
@@ -230,17 +229,6 @@ def test_p8_a_listener_on_loopback_behind_another_address_needs_no_secret(tmp_pa
     assert (
         read(tmp_path, {"address": "tcp://h1:1", "listen": "127.0.0.1"}).nodes[0].listen_host == "127.0.0.1"
     )
-
-
-def test_p8_secrets_keep_their_order(tmp_path):
-    add_secret(tmp_path, b"0123456789abcdef\n\n  fedcba9876543210 \r\n")
-    assert node_of(tmp_path).secrets == (b"0123456789abcdef", b"fedcba9876543210")
-
-
-def test_p8_secret_ignores_line_endings_and_byte_order_mark(tmp_path):
-    (tmp_path / "secret").write_bytes(b"\xef\xbb\xbf0123456789abcdef \r\n")
-    (tmp_path / "secret").chmod(0o600)
-    assert node_of(tmp_path).secrets == (b"0123456789abcdef",)
 
 
 def test_p8_client_continues_without_an_unreadable_secret(tmp_path, monkeypatch):

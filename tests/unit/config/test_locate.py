@@ -9,6 +9,7 @@ import random
 import socket
 
 import pytest
+from support.keys import write_secret
 
 from raftctl import client
 from raftctl.cli.data.backup import read_backup
@@ -48,8 +49,7 @@ def find_location(*arguments):
 def file(tmp_path, monkeypatch):
     """Write a configuration; return its path."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    (tmp_path / "s").write_text("x" * 32)
-    (tmp_path / "s").chmod(0o600)
+    write_secret(tmp_path / "s")
     path = tmp_path / "c.json"
 
     def write(content):
@@ -79,7 +79,6 @@ def check_as_daemon(path, choice):
     assert node.data_dir in found.data_dirs
     assert (found.command_port, found.command_host) == (node.command_port, node.command_host)
     assert found.service_name == node.service_name
-    assert found.secret_file in (None, node.secret_file)
     return True
 
 
@@ -259,15 +258,13 @@ def test_other_users_can_check_a_root_service(file, tmp_path, monkeypatch):
     assert check_config.run(argparse.Namespace(node=None, config=config, file=None, json=True)) == 0
 
 
-def test_secret_is_read_lazily(file, tmp_path):
-    """The kernel authenticates clients of the Unix socket, so an exposed secret must not break them."""
+def test_client_does_not_read_the_secret(file, tmp_path):
+    """Only the daemon needs it, so an exposed or damaged secret must not break commands."""
     (tmp_path / "secret").write_text("x" * 32)
     (tmp_path / "secret").chmod(0o644)
     options = argparse.Namespace(node=None, config=file({**LOCAL, "dataDir": "d", "command_port": 8090}))
     found = client.find(options)
     assert found.endpoints == (("unix", str(tmp_path / "d" / "command.sock")), ("tcp", "127.0.0.1", 8090))
-    with pytest.raises(UsageError, match="accessible by other users"):
-        found.secrets()
 
 
 def test_inaccessible_file_is_not_reported_as_missing(tmp_path):
