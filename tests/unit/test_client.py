@@ -1,4 +1,4 @@
-"""The command client: finding the daemon, authentication and error handling."""
+"""The command client: finding and verifying the daemon, and error handling."""
 
 from __future__ import annotations
 
@@ -14,17 +14,25 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support.config_files import write_config
 from support.fake_daemon import FakeDaemon
-from support.fake_network import DEADLINE_S, OTHER, SECRET
+from support.fake_network import DEADLINE_S
+from support.keys import write_secret
 from support.paths import TOP
 
 from raftctl import actions, client, ipc
-from raftctl.client import CommandClient, Daemon, at
+from raftctl.client import CommandClient, ConnectFailure, Daemon, at
 from raftctl.config import installed_unit, locate
 from raftctl.config.loader import load
 from raftctl.net import protocol, unix_socket
 from raftctl.net.rpc import CommandServer
-from raftctl.util.errors import NotAllowed, OutcomeUnknown, Unreachable
+from raftctl.util.errors import OutcomeUnknown, Unreachable, UsageError
+
+NODE = {"address": "tcp://localhost:8089", "dataDir": "d"}
+
+
+def find(config):
+    return client.find(argparse.Namespace(config=config, node=None))
 
 
 def unreachable_message(daemon, timeout_s=1.0):
@@ -40,7 +48,7 @@ def listener():
 
 
 def daemon_at(*endpoints):
-    return Daemon(endpoints, tuple, "raftctl -c c.json start")
+    return Daemon(endpoints, "raftctl -c c.json start")
 
 
 def test_absent_daemon_hint_names_the_start_command(tmp_path):
@@ -113,13 +121,13 @@ def test_inaccessible_socket_suggests_sudo(tmp_path):
 
 
 def test_denied_hint_does_not_suggest_starting_the_daemon():
-    hint = daemon_at().explain("", client.ConnectFailure.DENIED)
+    hint = daemon_at().explain("", ConnectFailure.DENIED)
     assert "use sudo" in hint and "start" not in hint
 
 
 def test_bad_reply_hint_mentions_the_command_port(listener):
     daemon = at("127.0.0.1", listener.getsockname()[1])
-    assert "command_port" in daemon.explain("invalid reply", client.ConnectFailure.BAD_REPLY)
+    assert "command_port" in daemon.explain("invalid reply", ConnectFailure.BAD_REPLY)
 
 
 def test_unreachable_host_hint_mentions_the_firewall():
@@ -136,30 +144,81 @@ def test_hung_resolver_does_not_outlast_the_timeout(monkeypatch):
 
 
 def test_refused_remote_port_hint_mentions_command_host():
-    assert "command_host" in at("h2", 10000).explain("", client.ConnectFailure.REFUSED)
+    assert "command_host" in at("h2", 10000).explain("", ConnectFailure.REFUSED)
+
+
+def assert_no_request_is_sent(daemon, listener, cause):
+    with pytest.raises(client.DaemonUnreachable) as caught:
+        daemon.call(actions.STATE, actions.Empty(), 1.0)
+    assert caught.value.cause is cause
+    with listener.accept()[0] as accepted:
+        assert accepted.recv(100) == b""
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="takes a port as another user")
-def test_port_held_by_another_user_gets_no_request(tmp_path):
+@pytest.mark.parametrize("has_secret", [False, True])
+@pytest.mark.parametrize("by_host_and_port", [False, True])
+def test_p8_port_held_by_another_user_gets_no_request(tmp_path, has_secret, by_host_and_port):
     os.seteuid(1234)
     try:
         taken = socket.create_server(("127.0.0.1", 0))
+        impostor = FakeDaemon(state={"state": "LEADER"})
     finally:
         os.seteuid(0)
-    config = tmp_path / "c.json"
-    config.write_text(json.dumps(
-        {"address": "tcp://localhost:8089", "dataDir": "d", "command_port": taken.getsockname()[1]}))
+    if has_secret:
+        write_secret(tmp_path / "secret")
     (tmp_path / "d").mkdir()
-    daemon = client.find(argparse.Namespace(config=str(config), node=None))
-    with taken:
-        message = unreachable_message(daemon)
-        assert "untrusted uid 1234, so no request was sent; start the node: " in message
-        accepted, _ = taken.accept()
-        with accepted:
-            assert accepted.recv(100) == b""
+
+    def daemon_with(port):
+        config = write_config(tmp_path, {**NODE, "command_port": port})
+        return at("localhost", port, config) if by_host_and_port else find(config)
+
+    with taken, impostor:
+        assert_no_request_is_sent(daemon_with(taken.getsockname()[1]), taken, ConnectFailure.WRONG_USER)
         # The owner of the data directory is trusted to run the node.
         os.chown(tmp_path / "d", 1234, 1234)
-        assert "no reply from" in unreachable_message(daemon)
+        assert daemon_with(impostor.port).call(actions.STATE, actions.Empty(), DEADLINE_S).state == "LEADER"
+
+
+def test_p8_host_and_port_are_verified_only_if_a_local_node_has_that_port(tmp_path, listener, monkeypatch):
+    monkeypatch.setattr("raftctl.net.sockets.listeners", lambda host, port: {54321})
+    port = listener.getsockname()[1]
+    config = write_config(tmp_path, {"nodes": [
+        {"address": "tcp://localhost:8090", "dataDir": "e", "command_port": 1},
+        {**NODE, "command_port": port}]})
+    monkeypatch.setenv("RAFTCTL_CONFIG", config)
+    assert_no_request_is_sent(at("127.0.0.1", port), listener, ConnectFailure.WRONG_USER)
+    with FakeDaemon(state={"state": "LEADER"}) as other:
+        assert at("127.0.0.1", other.port).call(actions.STATE, actions.Empty(), DEADLINE_S).state == "LEADER"
+
+
+def test_broken_configuration_stops_a_request_by_host_and_port_only_if_it_was_named(tmp_path, monkeypatch):
+    config = tmp_path / "c.json"
+    config.write_text("{")
+    monkeypatch.setenv("RAFTCTL_CONFIG", str(config))
+    assert at("h2", 10000).endpoints == (("tcp", "h2", 10000),)
+    with pytest.raises(UsageError):
+        at("h2", 10000, str(config))
+
+
+@pytest.fixture
+def remote_peers(monkeypatch):
+    """Make each connection of the client appear to lead to another host."""
+    monkeypatch.setattr(socket.socket, "getpeername", lambda sock: ("192.0.2.1", 10000))
+
+
+@pytest.mark.usefixtures("remote_peers")
+def test_p2_configured_command_port_on_another_host_gets_no_request(tmp_path, listener):
+    """If "command_host" is a virtual IP, a standby must not report the leader's state as its own."""
+    config = write_config(tmp_path, {**NODE, "command_port": listener.getsockname()[1]})
+    assert_no_request_is_sent(find(config), listener, ConnectFailure.NOT_LOCAL)
+
+
+@pytest.mark.usefixtures("remote_peers")
+def test_host_and_port_may_name_another_host_with_the_same_command_port(tmp_path):
+    with FakeDaemon(state={"state": "LEADER"}) as other:
+        daemon = at("127.0.0.1", other.port, other.config(tmp_path))
+        assert daemon.call(actions.STATE, actions.Empty(), DEADLINE_S).state == "LEADER"
 
 
 class Restarting:
@@ -178,7 +237,7 @@ class Restarting:
 
     def call(self, action, request):
         if Restarting.tries < 3:
-            raise client.DaemonUnreachable("no daemon at s", client.ConnectFailure.REFUSED)
+            raise client.DaemonUnreachable("no daemon at s", ConnectFailure.REFUSED)
         return {"state": "FOLLOWER"}
 
 
@@ -197,8 +256,8 @@ def handle(request, caller, may_wait):
 
 
 @contextlib.contextmanager
-def daemon(secrets=(), tcp=("127.0.0.1", 0), unix=None):
-    listener = CommandServer(tcp, unix, handle, secrets)
+def daemon(has_secret=False, tcp=("127.0.0.1", 0), unix=None):
+    listener = CommandServer(tcp, unix, handle, has_secret=has_secret)
     listener.start()
     try:
         yield listener
@@ -324,29 +383,16 @@ def test_unreachable_error_lists_each_endpoint_and_its_reason(tmp_path):
         "or a..b:1 (unknown name)")
 
 
-def test_client_authenticates_before_the_first_request_that_needs_it():
-    with daemon((SECRET, OTHER)) as listener:
-        for secrets in ((SECRET,), (OTHER, b"unknown")):
-            with CommandClient([tcp(listener.port)], secrets=lambda secrets=secrets: secrets) as client:
-                assert not client.request({"action": "state"})["can_write"]
-                assert client.request({"action": "put"})["can_write"]
-        with CommandClient([tcp(listener.port)]) as client:
-            assert client.request({"action": "put"})["error"]["code"] == "not_allowed"
-
-
-def test_secret_is_not_read_for_the_unix_socket(tmp_path):
-    path = str(tmp_path / "s")
-    with daemon(unix=path), CommandClient([("unix", path)], secrets=lambda: pytest.fail("read")) as client:
-        assert client.request({"action": "put"})["can_write"]
-
-
-def test_secret_revoked_between_the_two_proofs_is_refused():
-    with daemon((SECRET, OTHER)) as server, \
-            CommandClient([tcp(server.port)], secrets=lambda: (OTHER,)) as client:
-        client.request({"action": "state"})
-        server.set_secrets((SECRET,))
-        with pytest.raises(NotAllowed):
-            client.request({"action": "put"})
+def test_with_a_secret_only_the_unix_socket_has_write_access(tmp_path):
+    with daemon(has_secret=True, unix=str(tmp_path / "command.sock")) as server:
+        config = write_config(tmp_path, {**NODE, "dataDir": ".", "command_port": server.port})
+        with find(config).open(DEADLINE_S) as local:
+            assert local.request({"action": "join"})["can_write"]
+        with client.Client(at("127.0.0.1", server.port, config)) as remote, \
+                pytest.raises(client.NothingChanged) as caught:
+            remote.put("k", "v")
+    assert (caught.value.code, caught.value.exit_status) == ("not_allowed", 6)
+    assert "ssh" in caught.value.hint
 
 
 def closes(sock):

@@ -158,8 +158,8 @@ def _exposure_warnings(node: NodeConfig) -> list[str]:
     elif node.insecure and not is_command_port_open:
         found.append('"insecure" has no effect, because this node listens only on loopback; remove it')
     if is_command_port_open:
-        found.append(f"without a secret, the command port on {node.command_host} serves only state and "
-                     "status")
+        found.append(f"without a secret, the command port on {node.command_host} serves only state, "
+                     "status and wait")
     return found
 
 

@@ -152,6 +152,13 @@ def test_a_connection_error_is_classified_by_its_codes():
     assert connection_code(rejected) is Code.SECRET_MISMATCH
 
 
+def test_listed_host_that_cannot_join_because_of_its_key_is_a_secret_mismatch():
+    rejected = REFUSED._replace(failure=DialFailure.REJECTED, refusal_code=PeerRefusalCode.SECRET)
+    found = problems(row("h1"), listed=(H1, H2, H3), connections={parse(H2): rejected, parse(H3): REFUSED})
+    assert [problem.code for problem in found] == [Code.SECRET_MISMATCH, Code.NOT_JOINED]
+    assert "h2" in found[0].problem and "h3" in found[1].problem
+
+
 @pytest.mark.parametrize("waiting, connections, expected", [
     (WaitingFor.ADMISSION, {}, [Code.JOINING]), (WaitingFor.TWO_CLUSTERS, {}, [Code.TWO_CLUSTERS_LISTED]),
     (WaitingFor.ADMISSION, {parse(H2): REFUSED}, [Code.JOINING, Code.PEER_DOWN]),

@@ -25,7 +25,7 @@ def finding(code):
 
 def report(**fields):
     host = {"version": "1.0", "findings": [finding(ProblemCode.HOOKS_OK)],
-            "settings": {"election min": "500 ms"}, "contents": {"secretFile": DIGEST, '"leader"': DIGEST}}
+            "settings": {"election min": "500 ms"}, "contents": {'"leader"': DIGEST}}
     return {"clockS": NOW_S, "version": "1.0", "electionMinMs": 500.0, "writes": 7, "writeMeanMs": 2.0,
             "writeLongestMs": 30.0, "peers": {address(name): {"roundTripMs": 0.5} for name in NAMES},
             **fields, "host": {**host, **fields.get("host", {})}}
@@ -66,8 +66,8 @@ def test_a_member_without_a_usable_report_is_unknown(unusable):
 
 
 def test_malformed_field_does_not_invalidate_the_report():
-    other = report(clockS="x", needsRestart=7, needsReload=None,
-                   host={"version": 7, "settings": [], "contents": {"secretFile": 7}})
+    other = report(clockS="x", needsRestart=7, needsReload=None, fingerprints=[7],
+                   host={"version": 7, "settings": [], "contents": {'"leader"': 7}})
     assert codes(h3=other) == []
     assert codes(h3={**other, "writeLongestMs": 1200.0}) == ["disk_was_slow"]
 
@@ -91,9 +91,8 @@ def test_election_min_must_be_ten_times_the_slowest_round_trip_and_write(trip, w
     ({"writeLongestMs": 999.0}, []), ({"clockS": NOW_S + 9}, []),
     ({"clockS": NOW_S - 7200}, ["clock_skew"]), ({"clockS": NOW_S + 90}, ["clock_skew"]),
     ({"host": {"settings": {"election min": "1 s"}}}, ["setting_differs"]),
-    ({"host": {"contents": {"secretFile": DIGEST, '"leader"': "other"}}}, ["script_differs"]),
-    ({"host": {"contents": {"secretFile": DIGEST}}}, ["script_differs"]),
-    ({"host": {"contents": {"secretFile": "other", '"leader"': "other"}}}, ["secrets_differ"]),
+    ({"host": {"contents": {'"leader"': "other"}}}, ["script_differs"]),
+    ({"host": {"contents": {'"leader"': DIGEST, '"start"': DIGEST}}}, ["script_differs"]),
     ({"needsRestart": ["priority"], "needsReload": True}, ["restart_pending"]),
     ({"needsRestart": ["secretFile"]}, ["secret_pending"]), ({"needsReload": True}, ["reload_pending"]),
     ({"needsReload": True, "host": {"findings": [finding(ProblemCode.CONFIG_INVALID)]}}, ["config_invalid"]),
@@ -103,6 +102,18 @@ def test_differences_on_one_host_are_found(fields, expected):
     assert codes(h2=report(**fields)) == expected
 
 
+@pytest.mark.parametrize("on_h1, on_others, code", [
+    (["AA"], ["AA"], ProblemCode.KEYS_OK), (["AA", "BB"], ["AA", "BB"], ProblemCode.KEYS_OK),
+    (["AA", "BB"], ["AA"], ProblemCode.KEYS_DIFFER), (["BB", "AA"], ["AA", "BB"], ProblemCode.KEYS_DIFFER)])
+def test_fingerprints_of_all_hosts_are_shown_and_compared(on_h1, on_others, code):
+    expected = {"h1": on_h1, "h2": on_others, "h3": on_others}
+    status = StatusReply(StateReply("FOLLOWER", address=address("h1"), name="h1"), MEMBERS)
+    reply = examine(status, {address(name): report(fingerprints=keys) for name, keys in expected.items()}, ())
+    (found,) = (found for found in reply.findings if found.check.value == "secret")
+    assert found.code is code and all(word in found.text for word in (*NAMES, *on_h1))
+    assert {name: host["fingerprints"] for name, host in codec.encode(reply)["measured"].items()} == expected
+
+
 @pytest.mark.parametrize("key, needs_install", [("priority", False), ("dataDir", True), ("user", True)])
 def test_some_changes_need_svcinstall(key, needs_install):
     assert ("svcinstall" in failed(h2=report(needsRestart=[key]))[0].hint) == needs_install
@@ -110,7 +121,7 @@ def test_some_changes_need_svcinstall(key, needs_install):
 
 def test_a_witness_may_have_other_scripts():
     rows = row("h1"), row("h2"), row("h3", ineligible=Ineligibility.WITNESS)
-    assert codes(rows, h3=report(host={"contents": {"secretFile": DIGEST, '"leader"': "other"}})) == []
+    assert codes(rows, h3=report(host={"contents": {'"leader"': "other"}})) == []
 
 
 def test_a_host_problem_is_shown_for_each_host_that_has_it():

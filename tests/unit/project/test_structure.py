@@ -3,11 +3,14 @@
 import ast
 import functools
 import graphlib
+import json
 import re
 import subprocess
 import sys
 
 import pytest
+from support.fake_daemon import FakeDaemon
+from support.keys import write_secret
 from support.paths import TOP
 from support.set_iteration import find_set_iteration
 
@@ -35,6 +38,7 @@ IMPURE_BUILTINS = {"open", "print", "input", "hash", "id", "exec", "eval", "__im
 MAX_FUNCTION_LINES = 60
 
 # Cron jobs call `state`, and each of these adds 6 to 26 ms to its startup.
+OPENSSL = ("_hashlib", "_ssl")
 SLOW_IMPORTS = ("asyncio", "dataclasses", "logging", "random", "shutil", "ssl", "subprocess", "tempfile",
                 "threading", "uuid")
 
@@ -180,9 +184,28 @@ def test_state_avoids_slow_imports():
 
 
 @pytest.mark.parametrize("module", ["raftctl.cli.start", "raftctl.server.main"])
-def test_a_daemon_without_a_secret_does_not_load_openssl(module):
+def test_a_daemon_without_a_secret_does_not_load_openssl(module, tmp_path):
     """It would cost each process several megabytes."""
-    assert loaded_after(f"import raftctl.cli.main, {module}", ("_hashlib", "ssl")) == []
+    config = tmp_path / "c.json"
+    config.write_text(json.dumps({"address": "tcp://127.0.0.1:8089", "dataDir": "d"}))
+    assert loaded_after(f"import raftctl.cli.main, {module}\n"
+                        "from raftctl.config.loader import load\n"
+                        "from raftctl.net.handshake import new_session\n"
+                        f"new_session(load({str(config)!r}, environ={{}}).nodes[0].secrets, is_server=True)",
+                        OPENSSL) == []
+
+
+@pytest.mark.parametrize("with_socket", [True, False])
+def test_common_commands_do_not_load_openssl_even_with_a_secret(tmp_path, with_socket):
+    write_secret(tmp_path / "secret")
+    with FakeDaemon(state={"state": "LEADER"}, put={"revision": 1},
+                    get={"key": "k", "value": "v", "revision": 1}) as daemon:
+        config = daemon.config(tmp_path, with_socket=with_socket)
+        commands = ["get k", "put k v", "state", f"state 127.0.0.1 {daemon.port}"]
+        printed = loaded_after(f"from raftctl.cli.main import main\nfor command in {commands!r}:\n"
+                               f"    assert main(['-c', {config!r}, *command.split()]) == 0\n"
+                               "print()", OPENSSL)
+    assert not set(OPENSSL) & set(printed)
 
 
 def test_after_stop_does_not_load_the_consensus_core():

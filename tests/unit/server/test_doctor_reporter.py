@@ -6,6 +6,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
+from support.keys import KEY_A, KEY_B, write_secret
 
 from raftctl.config.loader import load
 from raftctl.observe.metrics import Counters
@@ -18,15 +19,27 @@ def test_changed_file_needs_a_reload_regardless_of_the_clock(tmp_path, monkeypat
     config, secret = tmp_path / "c.json", tmp_path / "secret"
     config.write_text('{"address": "tcp://h1:8089", "dataDir": "d"}')
     os.utime(config, (4e9, 4e9))
-    secret.write_text("a" * 16)
-    secret.chmod(0o600)
+    write_secret(secret, KEY_A)
     reporter = doctor.DoctorReporter(load(str(config), environ={}).nodes[0], Counters(),
                                      SimpleNamespace(round_trips=dict, status=dict))
     assert not reporter.make().needs_reload
     if change == "mtime":
         os.utime(config, (3e9, 3e9))
     else:
-        secret.write_text("b" * 16)
+        write_secret(secret, KEY_B, KEY_A)
     assert reporter.make().needs_reload
     reporter.reloaded(load(str(config), environ={}).nodes[0])
     assert not reporter.make().needs_reload
+
+
+def test_report_has_the_fingerprints_of_the_keys_in_use_rather_than_of_the_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(doctor, "check_host", lambda options, timeout_s: None)
+    config = tmp_path / "c.json"
+    config.write_text('{"address": "tcp://h1:8089", "dataDir": "d"}')
+    write_secret(tmp_path / "secret", KEY_A)
+    reporter = doctor.DoctorReporter(load(str(config), environ={}).nodes[0], Counters(),
+                                     SimpleNamespace(round_trips=dict, status=dict))
+    write_secret(tmp_path / "secret", KEY_B, KEY_A)
+    assert reporter.make().fingerprints == (KEY_A.fingerprint,)
+    reporter.reloaded(load(str(config), environ={}).nodes[0])
+    assert reporter.make().fingerprints == (KEY_B.fingerprint, KEY_A.fingerprint)

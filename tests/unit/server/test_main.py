@@ -17,6 +17,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from support.keys import KEY_A
 from support.paths import TOP
 
 from raftctl import ipc
@@ -200,11 +201,11 @@ def test_reload_applies_secrets_even_if_the_new_log_file_cannot_be_opened(node, 
     calls = []
     part = SimpleNamespace(set_secrets=calls.append, switch=lambda *what: calls.append(what),
                            reloaded=lambda node: None)
-    parts = dict.fromkeys(("_logs", "_report", "_status", "_dialer", "_listeners", "_peers"), part)
+    parts = dict.fromkeys(("_logs", "_report", "_status", "_dialer", "_peers"), part)
     RunningNode._reload(SimpleNamespace(_config=node, **parts), ipc.ReloadNode(
-        log_file=str(tmp_path / "no" / "log"), log_level="debug", secrets=(b"\xab",), events=(),
+        log_file=str(tmp_path / "no" / "log"), log_level="debug", secrets=(KEY_A,), events=(),
         services=()))
-    assert calls == [(node.log_file, None, "debug"), *[(b"\xab",)] * 3]
+    assert calls == [(node.log_file, None, "debug"), (KEY_A,), (KEY_A,)]
 
 
 @pytest.fixture

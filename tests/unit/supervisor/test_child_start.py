@@ -18,9 +18,10 @@ from raftctl.config.schema import NodeConfig
 from raftctl.supervisor.child import MAX_MISSED_PINGS, NodeProcess, Pinger, node_argv
 from raftctl.util.addresses import Address
 from raftctl.util.event_loop import Loop
+from raftctl.util.secret import Secret
 
 CONFIG = NodeConfig("/etc/x.json", Address("h1", 8089), "h1", "h1", None, "h1", (), 1, 2, 3, None, "/d",
-                    False, None, "info", (), None, (b"a secret",), True, "x", "", None)
+                    False, None, "info", (), None, (Secret(b"a secret", b""),), True, "x", "", None)
 REPORT = r"""
 import json, os, signal, socket, sys
 from raftctl.lease_state import PublishedLease, LeaseState

@@ -8,6 +8,7 @@ import os
 import threading
 
 import pytest
+from support.keys import KEY_A, KEY_B
 
 from raftctl.cli.cluster import host_check
 from raftctl.config import reloading
@@ -217,7 +218,7 @@ def test_log_switches_file_and_level(tmp_path):
 # --- which keys take effect
 
 NODE = NodeConfig("/c.json", Address("h1", 1), "h1", "h1", None, "h1", (), 1, 2, 3, None, "/d", False, "/l",
-                  "info", (), "/s", (b"a" * 16,), False, "raftctl", "", None)
+                  "info", (), "/s", (KEY_A,), False, "raftctl", "", None)
 HOOKS = (("leader", Script(("/x",), 1, 0)),)
 
 
@@ -237,7 +238,7 @@ def test_members_compare_only_the_settings_that_must_agree():
 
 
 def test_only_reloadable_keys_are_applied():
-    after = NODE._replace(events=HOOKS, log_level="debug", log_file=None, secrets=(b"b" * 16, b"a" * 16),
+    after = NODE._replace(events=HOOKS, log_level="debug", log_file=None, secrets=(KEY_B, KEY_A),
                           heartbeat_ns=7, http=Address("h1", 9))
     assert compare(NODE, after) == (["logFile", "logLevel", "events", "secretFile"], ["http", "heartbeat"])
     assert update(NODE, after) == NODE._replace(events=HOOKS, log_level="debug", log_file=None,
@@ -251,7 +252,7 @@ def test_default_data_directory_is_not_reported_as_a_separate_change():
     assert compare(before, after._replace(data_dir_is_default=False)) == ([], ["address", "dataDir"])
 
 
-@pytest.mark.parametrize("before, after", [((), (b"b" * 16,)), ((b"b" * 16,), ())])
+@pytest.mark.parametrize("before, after", [((), (KEY_B,)), ((KEY_B,), ())])
 def test_p8_enabling_or_disabling_secrets_needs_a_restart(before, after):
     before, after = NODE._replace(secrets=before), NODE._replace(secrets=after)
     assert compare(before, after) == ([], ["secretFile"])

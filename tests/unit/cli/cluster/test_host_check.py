@@ -6,6 +6,7 @@ import json
 from types import SimpleNamespace
 
 import pytest
+from support.keys import KEY_A, KEY_B, write_secret
 
 from raftctl.cli.cluster import host_check
 from raftctl.cli.install import svcinstall
@@ -71,8 +72,7 @@ def test_missing_local_address_is_not_a_configuration_error(host):
 
 
 def test_unreadable_secret_is_not_reported_as_absent(host):
-    (host.directory / "secret").write_text("s" * 32)
-    (host.directory / "secret").chmod(0o600)
+    write_secret(host.directory / "secret")
     host.examine()
     node = load(host.config, environ={}).nodes[0]
     assert [finding.code for finding in host_check._configuration(node)] == [ProblemCode.CONFIG_OK]
@@ -87,20 +87,19 @@ def test_insufficient_space_for_a_snapshot_is_reported(host, monkeypatch):
         assert host.examine()[0]["space"]["result"] == result
 
 
-def test_script_digests_are_keyed_with_the_secret(host):
+def test_script_digest_covers_the_script_and_its_arguments_but_not_the_secret(host):
     script = host.directory / "hook.sh"
     script.write_text("#!/bin/sh\nPASSWORD=hunter2\n")
     script.chmod(0o755)
 
-    def contents(secret="s" * 32, argument="a"):
-        (host.directory / "secret").write_text(secret)
-        (host.directory / "secret").chmod(0o600)
+    def contents(secret=KEY_A, argument="a"):
+        write_secret(host.directory / "secret", secret)
         found = host.examine(events={"leader": [str(script), argument]})[1]
-        assert not {"hunter2", secret} & set(json.dumps(found).split('"'))
-        return found["contents"]['"leader"']
+        assert "hunter2" not in json.dumps(found)
+        return found["contents"]
 
     first = contents()
-    assert contents() == first and contents(argument="b") != first and contents(secret="t" * 32) != first
+    assert contents(secret=KEY_B) == first != contents(argument="b")
     script.write_text("#!/bin/sh\n")
     assert contents() != first
 

@@ -11,6 +11,7 @@ import subprocess
 import sys
 
 import pytest
+from support.keys import KEY_A, KEY_B, write_secret
 
 from raftctl.actions import authorize
 from raftctl.cli.install import check_config
@@ -68,8 +69,15 @@ def test_the_json_member_names_are_stable(tmp_path, capfd):
     assert set(json.loads(capfd.readouterr().out)["nodes"][0]) >= {
         "name", "address", "listen", "commandHost", "commandPort", "commandSocket", "http", "httpHosts",
         "clusterNodes", "join", "heartbeatMs", "electionMinMs", "electionMaxMs", "takeoverDelayMs", "dataDir",
-        "logFile", "logLevel", "secretFile", "secrets", "insecure", "priority", "preempt", "preemptDelayMs",
-        "storeLimit", "vip", "events", "check", "monitor", "fence", "services", "warnings"}
+        "logFile", "logLevel", "secretFile", "fingerprints", "insecure", "priority", "preempt",
+        "preemptDelayMs", "storeLimit", "vip", "events", "check", "monitor", "fence", "services", "warnings"}
+
+
+def test_fingerprints_are_shown_in_the_order_of_the_secret_file(tmp_path, capfd):
+    write_secret(tmp_path / "secret", KEY_B, KEY_A)
+    assert check_config.run(options(config(tmp_path), json=True)) == 0
+    assert json.loads(capfd.readouterr().out)["nodes"][0]["fingerprints"] == [
+        KEY_B.fingerprint, KEY_A.fingerprint]
 
 
 def test_json_output_is_one_complete_object(tmp_path, script, capfd):
@@ -236,7 +244,7 @@ def test_suspicious_settings_get_warnings(tmp_path, capfd, monkeypatch):
 LOCAL = "any user on this host can change its data"
 OPEN = "any host that can reach port 8089 can"
 NO_EFFECT = '"insecure" has no effect'
-REFUSES = "serves only state and status"
+REFUSES = "serves only state, status and wait"
 
 
 @pytest.mark.parametrize(("fields", "has_secret", "printed", "warned"), [
@@ -247,15 +255,14 @@ REFUSES = "serves only state and status"
     ({"insecure": True, "command_port": 10000, "command_host": "0.0.0.0"}, False, LOCAL, [REFUSES]),
     ({"insecure": True, "command_port": 10000, "command_host": "::", "listen": "::"}, False, OPEN,
      ["any host that can reach port 8089", REFUSES]),
-    ({"listen": "0.0.0.0"}, True, "one secret, required from peers and TCP clients", []),
-    ({"command_port": 10000, "command_host": "0.0.0.0"}, True, "TCP clients", []),
-    ({"insecure": True, "listen": "0.0.0.0"}, True, "TCP clients", [f"{NO_EFFECT} when there is"]),
-    ({"insecure": True}, True, "TCP clients", [f"{NO_EFFECT} when there is"]),
+    ({"listen": "0.0.0.0"}, True, KEY_A.fingerprint, []),
+    ({"command_port": 10000, "command_host": "0.0.0.0"}, True, "TLS", []),
+    ({"insecure": True, "listen": "0.0.0.0"}, True, "TLS", [f"{NO_EFFECT} when there is"]),
+    ({"insecure": True}, True, "TLS", [f"{NO_EFFECT} when there is"]),
 ])
 def test_p8_output_says_who_can_change_the_data(tmp_path, fields, has_secret, printed, warned):
     if has_secret:
-        (tmp_path / "secret").write_text("s" * 32)
-        (tmp_path / "secret").chmod(0o600)
+        write_secret(tmp_path / "secret")
     node = load(str(config(tmp_path, **fields)), environ={}).nodes[0]
     assert printed in check_config._secrets(node)
     found = check_config._exposure_warnings(node)

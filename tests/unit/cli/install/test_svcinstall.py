@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from support.config_files import CLUSTER, SINGLE, write_config
 from support.install_host import World
+from support.keys import write_secret
 
 import raftctl
 from raftctl.cli.install import svcinstall
@@ -43,8 +44,7 @@ def test_root_service_with_untrusted_files_is_refused(world, file, problem):
     world.config = write_config(world.directory, {**SINGLE, "events": {
         "leader": ["/bin/sh", str(world.directory / "web.sh")]}})
     (world.directory / "web.sh").write_text("true\n")
-    (world.directory / "secret").write_text("s" * 32)
-    (world.directory / "secret").chmod(0o600)
+    write_secret(world.directory / "secret")
     assert world.install() == 0
     world.calls()
     path = file.format(**named)
@@ -499,8 +499,7 @@ def test_run_as_refuses_a_file_that_root_uses_and_the_service_user_owns(world, m
 
 def test_unreadable_secret_gets_a_warning(world, capsys):
     secret = world.directory / "secret"
-    secret.write_text("x" * 32)
-    secret.chmod(0o600)
+    write_secret(secret)
     world.install(run_as="nobody")
     assert f"warning: {secret} belongs to " in capsys.readouterr().err
 
