@@ -159,8 +159,8 @@ class Handshake:
         if not data:
             raise ProtocolError("closed during the handshake")
         if not self._has_received:
-            self._has_received = True
             self._check_transport(data[:1])
+            self._has_received = True       # only now, so that plaintext stays refused
         try:
             plaintext = self._session.decrypt(data)
         except KeyMismatch as error:
@@ -251,8 +251,8 @@ def complete(sock: socket.socket, handshake: Handshake, deadline_s: float,
     """
     sock.setblocking(False)
     while (established := advance(sock, handshake)) is None:
-        # `wait` alone would let a peer that never stops sending outlast the deadline.
-        if time.monotonic() >= deadline_s or not wait(sock, deadline_s):
+        # Input that is ready after the deadline is a flood, or went stale while this process was paused.
+        if not wait(sock, deadline_s) or time.monotonic() >= deadline_s:
             raise socket.timeout("timed out")
     return established
 

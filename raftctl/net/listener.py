@@ -163,10 +163,13 @@ class PeerServer:
             hello = established.theirs
             peer = hello.address
             threading.current_thread().name = f"in-{peer.partition('//')[2]}"
-            if hello.role == PEER:
-                self._accepted(hello)
             self._established[id(hello)] = sock, established
             try:
+                # After the line above, so that either this check or `set_secrets` sees the removal.
+                if established.is_revoked(self._secrets):
+                    raise ProtocolError("its key was removed from the secret file during the handshake")
+                if hello.role == PEER:
+                    self._accepted(hello)
                 partial = PartialMessage(self._partial_messages, sock, is_authenticated=bool(self._secrets))
                 with contextlib.closing(partial):
                     self._read(sock, address[0], established, partial,

@@ -9,7 +9,7 @@ import time
 
 from raftctl.cluster.hello import PEER, SUPERVISOR, VERSION, Hello
 from raftctl.net.frames import FrameReader, encode
-from raftctl.net.handshake import Handshake
+from raftctl.net.handshake import Handshake, complete
 from raftctl.util.addresses import parse
 from support.keys import KEY_A, KEY_B
 
@@ -97,17 +97,20 @@ def dial(port, own, secrets=(), check=admit):
 
 
 def shake(sock, side):
-    while side.result is None:
-        sock.sendall(side.outgoing())
-        side.receive(sock.recv(4096))
-    sock.sendall(side.outgoing())
-    return side.result
+    """Complete the handshake, and leave `sock` blocking. Closes it if the handshake fails."""
+    try:
+        established = complete(sock, side, time.monotonic() + DEADLINE_S)
+    except BaseException:
+        sock.close()
+        raise
+    sock.settimeout(DEADLINE_S)
+    return established
 
 
-def run_handshake(dialer, acceptor, tamper=lambda data: data):
-    """Exchange bytes until both sides are done. `tamper` may alter what the dialer sends."""
+def run_handshake(dialer, acceptor):
+    """Exchange bytes until both sides are done. Return both results."""
     for _ in range(4):
-        to_acceptor = tamper(dialer.outgoing())
+        to_acceptor = dialer.outgoing()
         if to_acceptor:
             acceptor.receive(to_acceptor)
         to_dialer = acceptor.outgoing()
@@ -148,16 +151,7 @@ class Acceptor:
     def accept_peer(self, check=admit):
         """Accept and handshake. Return (socket, Established)."""
         sock = self.accept()
-        side = Handshake(False, self.own, self.secrets, check)
-        try:
-            while side.result is None:
-                side.receive(sock.recv(4096))
-                sock.sendall(side.outgoing())
-        except Exception:
-            sock.sendall(side.outgoing())
-            sock.close()
-            raise
-        return sock, side.result
+        return sock, shake(sock, Handshake(False, self.own, self.secrets, check))
 
     def close(self):
         self._sock.close()

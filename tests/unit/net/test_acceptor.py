@@ -19,10 +19,10 @@ def test_new_connection_evicts_only_the_oldest_unauthenticated_one():
     connections = OpenConnections(cap=2)
     first, second, third, fourth = (pair[0] for pair in pairs)
     assert connections.admit(first) and connections.admit(second)
-    connections.trust(first)
+    connections.trust(first, is_authenticated=True)
     assert connections.admit(third)
     assert pairs[1][1].recv(1) == b""
-    connections.trust(third)
+    connections.trust(third, is_authenticated=False)
     connections.remove(second)
     assert not connections.admit(fourth)
     for pair in pairs:
@@ -56,7 +56,7 @@ def test_unauthenticated_limit_ignores_trusted_connections(monkeypatch):
         ours, theirs = ends[::2], ends[1::2]
         for sock in ours[:5]:
             assert connections.admit(sock)
-            connections.trust(sock)
+            connections.trust(sock, is_authenticated=True)
         assert all(map(connections.admit, ours[5:]))
         assert theirs[5].recv(1) == b"" and len(connections) == 8
         for other in (*theirs[:5], *theirs[6:]):

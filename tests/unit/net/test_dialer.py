@@ -111,6 +111,7 @@ def test_reset_is_detected():
 def test_connection_closes_if_the_listener_sends_data():
     with Acceptor() as peer, dialing(peer.address) as (_, events):
         sock = peer.accept_peer()[0]
+        events.wait_kind(ConnectionUp)
         sock.sendall(b"hello?")
         assert "unexpected bytes" in events.wait_kind(ConnectionDown).reason
         sock.close()
@@ -179,7 +180,7 @@ def test_moved_peer_is_found_by_name(monkeypatch):
 
 @pytest.mark.parametrize("before, after", [((OTHER, SECRET), (SECRET,)), ((SECRET, OTHER), (SECRET,))])
 def test_connection_closes_when_either_of_its_secrets_is_revoked(before, after):
-    """The dialer signs with its first secret, and the peer with OTHER."""
+    """The dialer presents its first secret, and the peer presents OTHER."""
     peer = Acceptor(secrets=(OTHER, SECRET))
     with peer, dialing(peer.address, secrets=before) as (outbound, events):
         sock, _ = peer.accept_peer()
@@ -187,11 +188,22 @@ def test_connection_closes_when_either_of_its_secrets_is_revoked(before, after):
         outbound.set_secrets(before)
         outbound.set_secrets(after)
         assert read_all(sock) == b""
-        assert events.wait_kind(ConnectionDown).reason == "its secret was removed from the secret file"
+        assert events.wait_kind(ConnectionDown).generation == events.wait_kind(ConnectionUp).generation
         sock.close()
         peer.secrets = after
         peer.accept_peer()[0].close()
         events.wait_kind(ConnectionUp, 2)
+
+
+def test_connection_closes_if_its_secret_is_revoked_during_the_handshake():
+    def revoke(own, theirs):
+        outbound.set_secrets((SECRET,))
+
+    peer = Acceptor(secrets=(OTHER, SECRET))
+    with peer, dialing(peer.address, secrets=(SECRET, OTHER)) as (outbound, _):
+        sock, _ = peer.accept_peer(revoke)
+        assert read_all(sock) == b""
+        sock.close()
 
 
 def test_connection_survives_adding_a_secret():
@@ -204,9 +216,10 @@ def test_connection_survives_adding_a_secret():
         sock.close()
 
 
-@pytest.mark.parametrize("theirs", [(OTHER,), ()])
-def test_p8_secret_mismatch_is_reported_on_both_sides(theirs):
-    with Acceptor(secrets=theirs) as peer, dialing(peer.address, secrets=(SECRET,)) as (outbound, events):
+@pytest.mark.parametrize("ours, theirs", [
+    ((SECRET,), (OTHER,)), ((OTHER, SECRET), (SECRET,)), ((SECRET,), ()), ((), (SECRET,))])
+def test_p8_secret_mismatch_is_reported_on_both_sides(ours, theirs):
+    with Acceptor(secrets=theirs) as peer, dialing(peer.address, secrets=ours) as (outbound, events):
         with pytest.raises(Refused) as caught:
             peer.accept_peer()
         events.wait_kind(ConnectionDown)
@@ -260,6 +273,21 @@ def test_p7_dialer_reports_which_side_has_the_stale_data_directory():
         assert outbound.status()[peer.address].refused_hello.address == "tcp://h2:8089"
 
 
+def test_p7_listener_of_another_cluster_is_identified_although_it_refuses():
+    peer = Acceptor(hello("h2", cluster_id="d"), (SECRET,))
+    with peer, dialing(peer.address, secrets=(SECRET,)) as (_, events):
+        with pytest.raises(Refused):
+            peer.accept_peer(lambda own, theirs: PeerRefusal(PeerRefusalCode.CLUSTER))
+        assert events.wait_kind(dialer.ForeignClusterSeen).hello == peer.own
+
+
+def test_silent_listener_times_out(monkeypatch):
+    monkeypatch.setattr(dialer, "HANDSHAKE_S", 0.05)
+    with Acceptor() as peer, dialing(peer.address, secrets=(SECRET,)) as (outbound, events):
+        events.wait_kind(ConnectionDown)
+        assert outbound.status()[peer.address].failure is dialer.DialFailure.TIMED_OUT
+
+
 def test_p8_connection_to_a_non_raftctl_server_is_closed():
     with Acceptor() as peer, dialing(peer.address) as (_, events):
         sock = peer.accept()
@@ -310,7 +338,7 @@ def test_heartbeat_overtakes_bulk_and_slow_reader_does_not_block_the_sender():
         sock.close()
 
 
-def test_queue_overflow_drops_frames_without_breaking_the_mac_sequence():
+def test_queue_overflow_drops_frames_without_breaking_the_tls_stream():
     with Acceptor(secrets=(SECRET,)) as peer, dialing(peer.address, secrets=(SECRET,)) as (outbound, events):
         sock, established = peer.accept_peer()
         events.wait_kind(ConnectionUp)

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 
 import pytest
 from support.fake_cluster import bootstrapped
-from support.fake_network import DEADLINE_S, LONG_NS, SECRET, EventLog, admit, connect, hello, wait_until
-from support.rpc_server import BlockingNode, exchange, prove, serving
+from support.fake_network import DEADLINE_S, LONG_NS, EventLog, admit, connect, hello, wait_until
+from support.rpc_server import BlockingNode, exchange, serving
 from support.status_cluster import StatusProbe, roles
 
 from raftctl import actions, client
@@ -47,10 +47,10 @@ def test_node_notices_that_a_tcp_client_gave_up():
         wait_until(lambda: not len(listener._listeners[0].connections))
 
 
-def test_busy_node_is_not_reported_as_an_authentication_failure():
-    with serving((SECRET,), cap=1) as listener, connect(listener.port) as old:
-        assert exchange(old, {"action": "authenticate", "proof": prove(old, SECRET)})[0]["ok"]
-        client = CommandClient([("tcp", "127.0.0.1", listener.port)], secrets=lambda: (SECRET,))
+def test_client_reports_a_busy_node():
+    with serving(cap=1) as listener, connect(listener.port) as old:
+        assert exchange(old, {"action": "state"})[0]["ok"]
+        client = CommandClient([("tcp", "127.0.0.1", listener.port)])
         with client, pytest.raises(CommandError) as caught:
             client.call(actions.STATE, actions.Empty())
     assert caught.value.code == "busy"

@@ -8,7 +8,7 @@ import pytest
 from support.fake_network import feed
 
 from raftctl.net import frames
-from raftctl.net.frames import FRAME_LIMIT, MESSAGE_LIMIT, MORE, PART, Frame, FrameReader, encode
+from raftctl.net.frames import MESSAGE_LIMIT, MORE, PART, Frame, FrameReader, encode
 from raftctl.util.errors import ProtocolError
 
 STREAM = encode(16, b"first") + encode(4, b"") + encode(17, b"x" * 300)
@@ -16,11 +16,11 @@ MESSAGES = [Frame(16, b"first"), Frame(4, b""), Frame(17, b"x" * 300)]
 
 
 def test_one_read_yields_several_frames():
-    assert feed(FrameReader(FRAME_LIMIT), STREAM) == MESSAGES
+    assert feed(FrameReader(), STREAM) == MESSAGES
 
 
 def test_frames_are_reassembled_byte_by_byte():
-    reader = FrameReader(FRAME_LIMIT)
+    reader = FrameReader()
     found = []
     for number in range(len(STREAM)):
         found += feed(reader, STREAM[number : number + 1])
@@ -29,9 +29,9 @@ def test_frames_are_reassembled_byte_by_byte():
 
 @pytest.mark.parametrize("cut", range(1, len(STREAM)))
 def test_stream_can_be_split_but_not_truncated_inside_a_frame(cut):
-    complete = FrameReader(FRAME_LIMIT)
+    complete = FrameReader()
     assert feed(complete, STREAM[:cut]) + feed(complete, STREAM[cut:]) == MESSAGES
-    ended = FrameReader(FRAME_LIMIT)
+    ended = FrameReader()
     received = feed(ended, STREAM[:cut])
     if cut == sum(len(frame.body) + 5 for frame in received):
         ended.end()
@@ -41,17 +41,17 @@ def test_stream_can_be_split_but_not_truncated_inside_a_frame(cut):
 
 
 def test_reader_accepts_a_memoryview():
-    assert feed(FrameReader(FRAME_LIMIT), memoryview(bytearray(STREAM))) == MESSAGES
+    assert feed(FrameReader(), memoryview(bytearray(STREAM))) == MESSAGES
 
 
 def test_p8_oversized_length_is_rejected_before_the_body_arrives():
-    reader = FrameReader(FRAME_LIMIT)
+    reader = FrameReader()
     with pytest.raises(ProtocolError, match="invalid frame length"):
         feed(reader, b"\xff\xff\xff\xff")
 
 
 def test_p8_zero_length_is_rejected():
-    reader = FrameReader(FRAME_LIMIT)
+    reader = FrameReader()
     with pytest.raises(ProtocolError, match="invalid frame length"):
         feed(reader, b"\0\0\0\0")
 
@@ -68,24 +68,30 @@ def test_limit_applies_to_the_body():
         feed(FrameReader(10), encode(1, b"x" * 11))
 
 
+def test_default_limit_is_one_part():
+    assert feed(FrameReader(), encode(1, bytes(frames.PART_SIZE)))
+    with pytest.raises(ProtocolError):
+        feed(FrameReader(), encode(1, bytes(frames.PART_SIZE + 1)))
+
+
 def test_parts_are_joined_around_other_frames():
     stream = b"".join((encode(16 | PART | MORE, b"ab"), encode(4, b"!"), encode(16 | PART | MORE, b"cd"),
                        encode(16 | PART, b"e")))
-    assert feed(FrameReader(FRAME_LIMIT), stream) == [Frame(4, b"!"), Frame(16, b"abcde")]
+    assert feed(FrameReader(), stream) == [Frame(4, b"!"), Frame(16, b"abcde")]
 
 
 def test_p8_interleaved_parts_are_rejected():
     with pytest.raises(ProtocolError, match="interleaved"):
-        feed(FrameReader(FRAME_LIMIT), encode(16 | PART | MORE, b"a") + encode(17 | PART, b"b"))
+        feed(FrameReader(), encode(16 | PART | MORE, b"a") + encode(17 | PART, b"b"))
 
 
 def test_p8_more_flag_without_part_flag_is_rejected():
     with pytest.raises(ProtocolError, match="kind 144"):
-        feed(FrameReader(FRAME_LIMIT), encode(16 | MORE, b"a"))
+        feed(FrameReader(), encode(16 | MORE, b"a"))
 
 
 def test_p8_parts_over_the_message_limit_are_rejected():
-    reader = FrameReader(FRAME_LIMIT)
+    reader = FrameReader()
     part = encode(16 | PART | MORE, b"x" * frames.PART_SIZE)
     for _ in range(MESSAGE_LIMIT // frames.PART_SIZE):
         assert feed(reader, part) == []
@@ -94,22 +100,10 @@ def test_p8_parts_over_the_message_limit_are_rejected():
 
 
 def test_end_of_stream_between_parts_is_an_error():
-    reader = FrameReader(FRAME_LIMIT)
+    reader = FrameReader()
     assert feed(reader, encode(16 | PART | MORE, b"a")) == []
     with pytest.raises(ProtocolError, match="multi-part"):
         reader.end()
-
-
-def test_each_frame_is_unsealed_once_and_in_order():
-    seen = []
-
-    def unseal(kind, body):
-        seen.append((kind, body))
-        return body[:-1]
-
-    stream = encode(16, b"a#") + encode(17 | PART | MORE, b"b#") + encode(17 | PART, b"c#")
-    assert feed(FrameReader(FRAME_LIMIT, unseal), stream) == [Frame(16, b"a"), Frame(17, b"bc")]
-    assert seen == [(16, b"a#"), (17 | PART | MORE, b"b#"), (17 | PART, b"c#")]
 
 
 def test_wire_format_is_length_kind_body():

@@ -25,13 +25,15 @@ from support.fake_network import (
     dial,
     hello,
     read_all,
+    shake,
     supervisor,
     wait_until,
+    wire,
 )
 from support.paths import TOP
 
 from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
-from raftctl.cluster.hello import BOOTSTRAP, FORWARD, HELLO, JOIN, PING, RAFT, REFUSED, encode_hello
+from raftctl.cluster.hello import BOOTSTRAP, FORWARD, HELLO, JOIN, PING, RAFT, REFUSED
 from raftctl.net import acceptor, sockets
 from raftctl.net.acceptor import PartialMessage, PartialMessages
 from raftctl.net.frames import MORE, PART, PART_SIZE, encode
@@ -60,7 +62,7 @@ def listening(secrets=(), check=admit, silence_ns=LONG_NS, cap=256, host="127.0.
 def test_frames_are_posted_with_the_peer_hello(secrets):
     with listening(secrets) as (listener, events):
         sock, established = dial(listener.port, hello("h1", generation=7), secrets)
-        sock.sendall(established.sealer.seal(RAFT, b"a") + established.sealer.seal(BOOTSTRAP, b"b" * 60_000))
+        sock.sendall(wire(established, RAFT, b"a") + wire(established, BOOTSTRAP, b"b" * 60_000))
         second = events.wait_kind(FrameIn, 2)
         assert (second.kind, second.body) == (BOOTSTRAP, b"b" * 60_000)
         assert (second.hello.address, second.hello.generation) == ("tcp://h1:8089", 7)
@@ -72,7 +74,7 @@ def test_pings_are_reported_but_not_posted():
     pinged = EventLog()
     with listening(pinged=pinged) as (listener, events):
         sock, established = dial(listener.port, hello("h1"))
-        sock.sendall(established.sealer.seal(PING, b"") + established.sealer.seal(RAFT, b"a"))
+        sock.sendall(wire(established, PING, b"") + wire(established, RAFT, b"a"))
         events.wait_kind(FrameIn)
         assert [event.kind for event in events.all] == [RAFT]
         assert [accepted.address for accepted in pinged.all] == ["tcp://h1:8089"]
@@ -83,7 +85,7 @@ def test_accepted_callback_skips_supervisors():
     accepted = EventLog()
     with listening(accepted=accepted) as (listener, events):
         first, established = dial(listener.port, supervisor("h3"))
-        first.sendall(established.sealer.seal(RAFT, b"release"))
+        first.sendall(wire(established, RAFT, b"release"))
         events.wait_kind(FrameIn)
         second, _ = dial(listener.port, hello("h1"))
         accepted.wait(lambda each: each.address == "tcp://h1:8089")
@@ -96,7 +98,7 @@ def test_accepted_callback_skips_supervisors():
 def test_p8_supervisor_can_send_only_raft_frames(kind):
     with listening() as (listener, events):
         sock, established = dial(listener.port, supervisor("h1"))
-        sock.sendall(established.sealer.seal(RAFT, b"release") + established.sealer.seal(kind, b"x"))
+        sock.sendall(wire(established, RAFT, b"release") + wire(established, kind, b"x"))
         assert read_all(sock) == b""
         assert [(event.hello.role, event.kind) for event in events.all] == [("supervisor", RAFT)]
         sock.close()
@@ -110,6 +112,8 @@ GARBAGE = {
     "a frame without a handshake": encode(RAFT, b"vote"),
     "deep JSON": encode(HELLO, b"[" * 4000),
     "an end inside a frame": encode(HELLO, b"x" * 100)[:50],
+    "a malformed TLS record": b"\x16\x03\x01\x00\x08" + b"x" * 8,
+    "an end inside a TLS record": b"\x16\x03\x01\x02\x00\x01",
     "nothing": b"",
 }
 
@@ -124,37 +128,53 @@ def test_p8_garbage_closes_only_its_connection(what, secrets):
                 intruder.sendall(GARBAGE[what])
                 intruder.shutdown(socket.SHUT_WR)
             read_all(intruder)
-        peer.sendall(established.sealer.seal(RAFT, b"still here"))
+        peer.sendall(wire(established, RAFT, b"still here"))
         assert events.wait_kind(FrameIn).body == b"still here"
         assert len(events.all) == 1
         peer.close()
 
 
-@pytest.mark.parametrize("data", [b"\xff\xff\xff\xff", encode(RAFT, b"no MAC"), encode(RAFT, b"x" * 40)])
+@pytest.mark.parametrize("data", [
+    b"\xff" * 5, encode(RAFT, b"plaintext"), b"\x17\x03\x03\x00\x28" + bytes(40)])
 def test_p8_unauthenticated_frame_closes_the_connection(data):
     with listening((SECRET,)) as (listener, events):
         sock, established = dial(listener.port, hello("h1"), (SECRET,))
-        sock.sendall(established.sealer.seal(RAFT, b"good") + data)
+        sock.sendall(wire(established, RAFT, b"good"))
+        events.wait_kind(FrameIn)
+        sock.sendall(data)
         assert read_all(sock) == b""
         assert [event.body for event in events.all] == [b"good"]
         sock.close()
 
 
-def test_p8_wrong_secret_is_refused():
-    with listening((SECRET,)) as (listener, _), pytest.raises(Refused, match="secret"):
-        dial(listener.port, hello("h1"), (OTHER,))
+@pytest.mark.parametrize("secrets", [(OTHER,), (OTHER, SECRET), ()])
+def test_p8_wrong_secret_is_refused(secrets):
+    with listening((SECRET,)) as (listener, _), pytest.raises(Refused) as caught:
+        dial(listener.port, hello("h1"), secrets)
+    assert caught.value.code is PeerRefusalCode.SECRET
 
 
 def test_revoking_a_secret_closes_its_connections():
     with listening((SECRET, OTHER)) as (listener, events):
-        old, _ = dial(listener.port, hello("h1"), (OTHER, SECRET))
+        old, established = dial(listener.port, hello("h1"), (OTHER, SECRET))
+        old.sendall(wire(established, RAFT, b"in use"))
+        events.wait_kind(FrameIn)
         new, established = dial(listener.port, hello("h3"), (SECRET,))
         listener.set_secrets((SECRET,))
         assert read_all(old) == b""
-        new.sendall(established.sealer.seal(RAFT, b"still here"))
-        assert events.wait_kind(FrameIn).body == b"still here"
+        new.sendall(wire(established, RAFT, b"still here"))
+        assert events.wait_kind(FrameIn, 2).body == b"still here"
         old.close()
         new.close()
+        with pytest.raises(Refused):
+            dial(listener.port, hello("h1"), (OTHER, SECRET))
+
+
+def test_revoking_the_secret_that_the_listener_presented_closes_the_connection():
+    with listening((OTHER, SECRET)) as (listener, _), connect(listener.port) as sock:
+        shake(sock, Handshake(True, hello("h1"), (SECRET, OTHER), admit))
+        listener.set_secrets((SECRET,))
+        assert read_all(sock) == b""
 
 
 def test_frames_in_flight_are_dropped_when_the_secret_is_revoked():
@@ -166,9 +186,9 @@ def test_frames_in_flight_are_dropped_when_the_secret_is_revoked():
 
     with listening((SECRET, OTHER), pinged=pinged) as (listener, events):
         sock, established = dial(listener.port, hello("h1"), (OTHER, SECRET))
-        sock.sendall(established.sealer.seal(PING, b""))
+        sock.sendall(wire(established, PING, b""))
         assert reads.wait(DEADLINE_S)
-        sock.sendall(established.sealer.seal(RAFT, b"too late"))
+        sock.sendall(wire(established, RAFT, b"too late"))
         listener.set_secrets((SECRET,))
         release.set()
         assert read_all(sock) == b""
@@ -176,14 +196,17 @@ def test_frames_in_flight_are_dropped_when_the_secret_is_revoked():
     assert events.all == []
 
 
-def test_handshake_fails_if_its_secret_is_revoked_midway():
-    def check(own, theirs):
+def test_connection_closes_if_its_secret_is_revoked_during_the_handshake():
+    accepted = []
+    with listening((SECRET, OTHER), accepted=accepted.append) as (listener, _):
+        sock, side = connect(listener.port), Handshake(True, hello("h1"), (OTHER, SECRET), admit)
+        sock.sendall(side.outgoing())
+        side.receive(sock.recv(4096))
         listener.set_secrets((SECRET,))
-
-    with listening((SECRET, OTHER), check) as (listener, events):
-        with pytest.raises((OSError, ProtocolError)):
-            dial(listener.port, hello("h1"), (OTHER, SECRET))
-        assert events.all == []
+        shake(sock, side)
+        assert read_all(sock) == b""
+        sock.close()
+    assert accepted == []
 
 
 def test_refusal_reaches_the_dialer():
@@ -196,21 +219,10 @@ def test_refusal_reaches_the_dialer():
 def test_refusal_by_the_dialer_is_logged_and_posted(caplog):
     with listening((SECRET,)) as (listener, events), caplog.at_level(logging.WARNING):
         with pytest.raises(Refused) as caught:
-            dial_and_refuse(listener.port)
+            dial(listener.port, hello("h1"), (SECRET,), lambda own, theirs: PeerRefusal(PeerRefusalCode.LIST))
         assert caught.value.code == PeerRefusalCode.LIST
         wait_until(lambda: str(caught.value) in caplog.text)
         assert [(frame.kind, frame.body) for frame in events.all] == [(REFUSED, b"list")]
-
-
-def dial_and_refuse(port):
-    side = Handshake(True, hello("h1"), (SECRET,), lambda own, theirs: PeerRefusal(PeerRefusalCode.LIST))
-    with connect(port) as sock:
-        try:
-            while side.result is None:
-                sock.sendall(side.outgoing())
-                side.receive(sock.recv(4096))
-        finally:
-            sock.sendall(side.outgoing())
 
 
 def test_p7_copy_with_the_same_incarnation_is_refused():
@@ -229,10 +241,11 @@ def test_idle_connection_times_out():
         sock.close()
 
 
-def test_handshake_timeout_is_not_extended_by_slow_input(monkeypatch):
+@pytest.mark.parametrize("secrets", [(), (SECRET,)])
+def test_handshake_timeout_is_not_extended_by_slow_input(monkeypatch, secrets):
     monkeypatch.setattr("raftctl.net.listener.HANDSHAKE_S", 0.1)
-    with listening() as (listener, _), connect(listener.port) as sock:
-        data = encode(HELLO, encode_hello(hello("h1")))
+    with listening(secrets) as (listener, _), connect(listener.port) as sock:
+        data = Handshake(True, hello("h1"), secrets, admit).outgoing()
         with contextlib.suppress(ConnectionError):
             for byte in data:
                 sock.sendall(bytes([byte]))
@@ -241,14 +254,14 @@ def test_handshake_timeout_is_not_extended_by_slow_input(monkeypatch):
                     if sock.recv(1) == b"":
                         break
             else:
-                pytest.fail("the listener accepted a hello sent byte by byte")
+                pytest.fail("the listener waited for a handshake sent byte by byte")
 
 
 def test_slow_client_does_not_delay_peers():
     with listening() as (listener, events), connect(listener.port) as slow:
         slow.sendall(b"\0")
         peer, established = dial(listener.port, hello("h1"))
-        peer.sendall(established.sealer.seal(RAFT, b"now"))
+        peer.sendall(wire(established, RAFT, b"now"))
         assert events.wait_kind(FrameIn).body == b"now"
         peer.close()
 
@@ -261,11 +274,11 @@ def test_connection_flood_affects_neither_existing_nor_new_peers():
             stack.enter_context(connect(listener.port))
             if count % 40 == 39:
                 dial(listener.port, hello("h4"))[0].close()
-        peer.sendall(established.sealer.seal(RAFT, b"old"))
+        peer.sendall(wire(established, RAFT, b"old"))
         events.wait(lambda event: event.body == b"old")
         late, established = dial(listener.port, hello("h3"))
         stack.callback(late.close)
-        late.sendall(established.sealer.seal(RAFT, b"new"))
+        late.sendall(wire(established, RAFT, b"new"))
         events.wait(lambda event: event.body == b"new")
         assert len(listener._servers.connections) <= 256 + 32
 
@@ -276,7 +289,7 @@ def test_listener_full_of_trusted_peers_rejects_new_connections():
         with connect(listener.port) as late:
             assert read_all(late) == b""
         for sock, established in pairs:
-            sock.sendall(established.sealer.seal(RAFT, b"x"))
+            sock.sendall(wire(established, RAFT, b"x"))
         events.wait_kind(FrameIn, 2)
         pairs[0][0].close()
         wait_until(lambda: len(listener._servers.connections) == 1)
@@ -296,14 +309,14 @@ def test_p8_oldest_partial_message_is_evicted_at_the_limit():
             sock, established = dial(listener.port, hello(f"h{number}"))
             socks.append(stack.enter_context(sock))
             for _ in range(2):
-                sock.sendall(established.sealer.seal(RAFT | PART | MORE, b"x" * (PIECE // 2)))
+                sock.sendall(wire(established, RAFT | PART | MORE, b"x" * (PIECE // 2)))
             if number >= 10:
                 assert read_all(socks[number - 10]) == b""
             wait_until(lambda: listener._partial_messages._size == min(len(socks), 10) * PIECE)
         peer, established = dial(listener.port, hello("h1"))
         stack.enter_context(peer)
         for more in (MORE, MORE, MORE, 0):
-            peer.sendall(established.sealer.seal(RAFT | PART | more, b"y" * PART_SIZE))
+            peer.sendall(wire(established, RAFT | PART | more, b"y" * PART_SIZE))
         assert events.wait_kind(FrameIn).body == b"y" * 4 * PART_SIZE
         assert listener._partial_messages._size <= 10 * PIECE
 
@@ -362,7 +375,7 @@ def test_connection_is_shed_when_out_of_descriptors():
         wait_until(lambda: server._spare is not None)
         server.socket = original
         sock, established = dial(listener.port, hello("h1"))
-        sock.sendall(established.sealer.seal(RAFT, b"x"))
+        sock.sendall(wire(established, RAFT, b"x"))
         events.wait_kind(FrameIn)
         sock.close()
 
@@ -382,7 +395,7 @@ def test_accept_backs_off_when_the_host_is_out_of_descriptors(monkeypatch):
             pauses.wait(lambda pause: pause == acceptor._EXHAUSTED_PAUSE_S, 3)
             server.socket = original
         sock, established = dial(listener.port, hello("h1"))
-        sock.sendall(established.sealer.seal(RAFT, b"x"))
+        sock.sendall(wire(established, RAFT, b"x"))
         events.wait_kind(FrameIn)
         sock.close()
 
@@ -431,13 +444,13 @@ def test_exception_for_an_authenticated_peer_reaches_the_excepthook(monkeypatch)
         assert isinstance(errors.wait(lambda error: True), InvariantError)
 
 
-def test_p8_exception_while_parsing_a_hello_closes_only_its_connection(monkeypatch):
+def test_p8_exception_before_authentication_closes_only_its_connection(monkeypatch):
     errors = []
     monkeypatch.setattr(threading, "excepthook", errors.append)
     with listening((SECRET,)) as (listener, _):
         with monkeypatch.context() as patch, connect(listener.port) as sock:
-            patch.setattr("raftctl.cluster.hello.decode_greeting", break_invariant)
-            sock.sendall(encode(HELLO, b"{}"))
+            patch.setattr("raftctl.util.tls.TlsSession.decrypt", break_invariant)
+            sock.sendall(b"\x16")
             assert read_all(sock) == b""
         dial(listener.port, hello("h1"), (SECRET,))[0].close()
     assert errors == []
@@ -455,16 +468,16 @@ def test_repeated_garbage_is_logged_once(caplog):
 
 def test_p8_close_connection_affects_one_peer_and_logs_once(caplog):
     with caplog.at_level(logging.WARNING), listening() as (listener, events):
-        other, sealed = dial(listener.port, hello("h3"))
+        other, unaffected = dial(listener.port, hello("h3"))
         for count in range(1, 4):
             sock, established = dial(listener.port, hello("h1"))
-            sock.sendall(established.sealer.seal(RAFT, b"poison"))
+            sock.sendall(wire(established, RAFT, b"poison"))
             frame = events.wait_kind(FrameIn, count)
             listener.close_connection(frame, ProtocolError("poison"))
             assert read_all(sock) == b""
             sock.close()
             listener.close_connection(frame, ProtocolError("poison"))      # already closed
-        other.sendall(sealed.sealer.seal(RAFT, b"still there"))
+        other.sendall(wire(unaffected, RAFT, b"still there"))
         assert events.wait_kind(FrameIn, 4).body == b"still there"
         other.close()
     assert [record.getMessage() for record in caplog.records] == [
@@ -478,14 +491,13 @@ def test_secret_mismatch_and_its_recovery_are_each_logged_once(caplog):
                 dial(listener.port, hello("h1"), (OTHER,))
         wait_until(lambda: listener._log_limiter.suppressed == 4)
         sock, established = dial(listener.port, hello("h1"), (SECRET,))
-        sock.sendall(established.sealer.seal(RAFT, b"a"))
+        sock.sendall(wire(established, RAFT, b"a"))
         events.wait_kind(FrameIn)
         wait_until(lambda: "accepted tcp://h1:8089 again" in caplog.text)
         sock.close()
     lines = [record.getMessage() for record in caplog.records if record.name == "raftctl.net.listener"]
     assert lines[1:] == ["accepted tcp://h1:8089 again (4 lines suppressed)"]
     assert lines[0].startswith("refused 127.0.0.1:")
-    assert lines[0].endswith(": the secret on tcp://h1:8089 differs from this node's")
 
 
 def test_close_is_prompt_with_or_without_connections(monkeypatch):

@@ -3,32 +3,33 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_network import feed
+from support.fake_network import SECRET, admit, feed, hello, run_handshake
 
-from raftctl.net.frames import FRAME_LIMIT, MESSAGE_LIMIT, PART_SIZE, Frame, FrameReader, Opener, Sealer
+from raftctl.net.frames import MESSAGE_LIMIT, PART_SIZE, Frame, FrameReader
+from raftctl.net.handshake import Handshake
 from raftctl.net.send_queue import SendQueue
-from raftctl.util.errors import InvariantError, ProtocolError
+from raftctl.util.errors import InvariantError
 
-KEY = b"k" * 32
 BULK, URGENT = 16, 17
 
 
 class Wire:
-    """A fake socket that accepts `room` bytes and then blocks. Its output is verified as a peer would."""
+    """A fake socket that accepts `room` bytes and then blocks. Its output is decrypted as by a peer."""
 
     def __init__(self, room=0, limit=1 << 30):
         self.room = room
         self.largest = 0
         self.error = None
         self.wakes = 0
-        self._reader = FrameReader(FRAME_LIMIT, Opener(KEY).open)
         self.queue = SendQueue(self._wake, limit)
         self.connect()
 
     def connect(self):
-        self._reader = FrameReader(FRAME_LIMIT, Opener(KEY).open)
+        dialed, accepted = run_handshake(Handshake(True, hello("h1"), (SECRET,), admit),
+                                         Handshake(False, hello("h2"), (SECRET,), admit))
+        self._reader, self._decrypt = FrameReader(), accepted.session.decrypt
         self._taken = b""
-        self.queue.attach(self._write, Sealer(KEY))
+        self.queue.attach(self._write, dialed.session.encrypt)
 
     def _wake(self):
         self.wakes += 1
@@ -47,7 +48,7 @@ class Wire:
     def received(self):
         """Return the frames that arrived since the last call."""
         data, self._taken = self._taken, b""
-        return feed(self._reader, data) if data else []
+        return feed(self._reader, self._decrypt(data)) if data else []
 
     def drain(self, step):
         """Accept `step` bytes at a time until the queue is empty."""
@@ -73,7 +74,7 @@ def test_nothing_is_queued_while_disconnected():
     assert not wire.queue.has_backlog
 
 
-@pytest.mark.parametrize("room", range(1, 27))
+@pytest.mark.parametrize("room", range(1, 33))
 def test_partial_write_resumes_where_it_stopped(room):
     wire = Wire(room)
     wire.queue.put(BULK, b"first")
@@ -98,7 +99,7 @@ def test_urgent_frame_overtakes_between_parts(step):
     wire.queue.put(BULK, large)
     wire.queue.put(URGENT, b"beat", urgent=True)
     assert wire.drain(step) == [Frame(URGENT, b"beat"), Frame(BULK, large)]
-    assert wire.largest <= PART_SIZE + 21
+    assert wire.largest <= PART_SIZE + 200      # with the headers of a frame and its TLS records
 
 
 def test_put_writes_the_first_parts_of_a_large_message_itself():
@@ -129,7 +130,7 @@ def test_multi_part_message_does_not_overtake():
 
 
 @pytest.mark.parametrize("room", [1, 30, 100])
-def test_overflow_drops_the_oldest_bulk_frames_and_keeps_macs_valid(room):
+def test_overflow_drops_the_oldest_bulk_frames_and_keeps_the_stream_valid(room):
     wire = Wire(room, limit=10 * 1100)
     wire.queue.put(BULK, b"partially" * 10)
     for number in range(50):
@@ -161,7 +162,7 @@ def test_limit_applies_to_urgent_and_empty_frames():
     assert len(wire.drain(100)) == 11
 
 
-def test_reconnect_resets_the_queue_and_sequence_number():
+def test_reconnect_resets_the_queue_and_the_session():
     wire = Wire(room=5)
     for body in (b"a", b"b"):
         wire.queue.put(BULK, body)
@@ -210,11 +211,3 @@ def test_small_frames_are_coalesced():
     # One write for the frame that hit the full socket, and one for all the others.
     assert len(writes) == 2
     assert len(wire.received()) == 100
-
-
-def test_sequence_gap_is_detected():
-    """The other tests rely on this."""
-    sealer = Sealer(KEY)
-    sealer.seal(BULK, b"lost")
-    with pytest.raises(ProtocolError):
-        feed(FrameReader(FRAME_LIMIT, Opener(KEY).open), sealer.seal(BULK, b"kept"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 
 import pytest
+from support.keys import KEY_A, KEY_B
 from support.release_peer import Peer
 
 from raftctl.cluster import hello
@@ -20,7 +21,7 @@ from raftctl.util.event_loop import Loop
 SECOND = 1_000_000_000
 RELEASE = Release("n1", 3, 7)
 OWN = Hello(VERSION, SUPERVISOR, "c" * 32, "tcp://h1:8089", "", "n1", 3, "", 7)
-SECRET = (b"s" * 32,)
+SECRET = (KEY_A,)
 
 
 @pytest.fixture
@@ -85,8 +86,9 @@ def test_one_reachable_ip_per_peer_is_enough(loop):
     assert peer.join().frames == [(hello.RAFT, RELEASE)]
 
 
-def test_p8_peer_with_a_different_secret_receives_nothing(loop):
-    peer = Peer("tcp://h2:8089", (b"other" * 8,))
+@pytest.mark.parametrize("secrets", [(KEY_B,), (KEY_B, KEY_A), ()])
+def test_p8_peer_with_a_different_secret_receives_nothing(loop, secrets):
+    peer = Peer("tcp://h2:8089", secrets)
     results = deliver(loop, [peer.endpoint()], SECRET)
     assert "secret" in results["tcp://h2:8089"]
     assert peer.join().frames == [] and peer.problems
