@@ -63,6 +63,15 @@ def test_help_references_in_the_manual_resolve(capfd):
         assert explained(capfd, *topic.split())
 
 
+@pytest.mark.parametrize("topic, titles", [
+    ("rotate", ["Rotate the secret"]),
+    ("secret", ["Create the secret", "Fix a wrong or damaged secret",
+                "Add the first secret to a running cluster"]),
+])
+def test_error_messages_about_the_secret_lead_to_just_their_topics(capfd, topic, titles):
+    assert [line for line in explained(capfd, topic).splitlines() if line in manual.topics()] == titles
+
+
 def test_recipes_are_listed_by_their_titles(capfd):
     source = page("raftctl-recipes.7").split(".Sh MIGRATING")[0]
     recipes = re.findall(r"^\.Ss (.+)", source, re.MULTILINE)

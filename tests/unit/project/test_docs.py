@@ -6,10 +6,11 @@ import shutil
 import subprocess
 
 import pytest
+from support.keys import write_secret
 from support.man_pages import literals, page
 from support.paths import TOP
 
-from raftctl.actions import ACTIONS
+from raftctl.actions import ACTIONS, Trait, has_trait
 from raftctl.cli.commands import CONFIG, NODE, VISIBLE_COMMANDS
 from raftctl.config import reloading
 from raftctl.config.loader import load
@@ -26,7 +27,8 @@ from raftctl.util.error_codes import ERROR_CODES
 
 README = (TOP / "README.md").read_text(encoding="utf-8")
 PAGES = ("raftctl.1", "raftctl.3", "raftctl.json.5", "raftctl-guarantees.7", "raftctl-hooks.7",
-         "raftctl-operations.7", "raftctl-protocol.7", "raftctl-recipes.7", "raftctl-faq.7")
+         "raftctl-operations.7", "raftctl-protocol.7", "raftctl-recipes.7", "raftctl-faq.7",
+         "raftctl-security.7")
 MAX_LINE_LENGTH = 110
 TIMEOUT_S = 60
 
@@ -136,8 +138,7 @@ def test_event_names_and_keys_are_documented():
 
 @pytest.mark.parametrize("title", ["DESCRIPTION", "EXAMPLES"])
 def test_example_configurations_load(tmp_path, title):
-    (tmp_path / "secret").write_text("x" * 32)
-    (tmp_path / "secret").chmod(0o600)
+    write_secret(tmp_path / "secret")
     assert example_configurations(title)
     for text in example_configurations(title):
         load_text(text, tmp_path)
@@ -155,7 +156,15 @@ def test_nodes_of_example_cluster_file_also_load_alone(tmp_path):
 
 
 def test_actions_are_documented():
-    assert sorted(items(page("raftctl-protocol.7"), "Ic")) == sorted({*ACTIONS, "challenge", "authenticate"})
+    assert sorted(items(page("raftctl-protocol.7"), "Ic")) == sorted(ACTIONS)
+
+
+@pytest.mark.parametrize("name, title", [
+    ("raftctl-protocol.7", "Permissions"), ("raftctl-security.7", "An unauthenticated host"),
+])
+def test_public_actions_are_documented(name, title):
+    public = {action for action in ACTIONS if has_trait(action, Trait.PUBLIC)}
+    assert marked(section(name, title), "Ic") & set(ACTIONS) == public
 
 
 def test_error_codes_are_documented_with_their_exit_statuses():
