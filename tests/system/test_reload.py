@@ -7,10 +7,9 @@ import os
 import pathlib
 import signal
 import socket
-import threading
 
 import pytest
-from support.cluster import SLOW_ELECTIONS, Cluster, Host, free_ports, raftctl, wait_for
+from support.cluster import Cluster, wait_for
 from support.reloading import reload, send_sighup
 
 
@@ -126,66 +125,6 @@ def test_rotated_log_is_reopened(host):
     os.rename(host.log, host.log + ".1")
     host.supervisor.send_signal(signal.SIGHUP)
     wait_for(lambda: os.path.exists(host.log) and "reloaded, " in host.log_text(), "the new file")
-
-
-def write_secrets(host, *lines):
-    path = os.path.join(host.directory, "secret")
-    with open(path + ".new", "w", encoding="ascii") as file:
-        os.fchmod(file.fileno(), 0o600)
-        file.write("".join(line * 32 + "\n" for line in lines))
-    os.rename(path + ".new", path)
-
-
-def test_p8_secret_is_rotated_under_writes_without_restart(tmp_path):
-    """Pitfall 10.5."""
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
-        for member in cluster.hosts:
-            write_secrets(member, "a")
-        leader = cluster.start().leader()
-        pids, term = [member.node_pid for member in cluster.hosts], leader.request("state")["term"]
-        stop, failed = threading.Event(), []
-
-        def write():
-            while not stop.wait(0.02):
-                if not leader.request("put", key="k", value="v").get("ok"):
-                    failed.append(1)
-
-        writer = threading.Thread(target=write)
-        writer.start()
-        try:
-            for lines in (("a", "b"), ("b", "a"), ("b",)):
-                for member in cluster.hosts:
-                    write_secrets(member, *lines)
-                    assert "reloaded, changed: secretFile" in send_sighup(member)
-        finally:
-            stop.set()
-            writer.join()
-        assert not failed
-        assert [member.node_pid for member in cluster.hosts] == pids
-        after = leader.request("state")
-        assert (after["state"], after["term"]) == ("LEADER", term)
-        # A new connection authenticates with the new secret.
-        follower = next(member for member in cluster.hosts if member is not leader)
-        follower.kill_node()
-        wait_for(lambda: follower.state() == "FOLLOWER", "the follower has reconnected")
-        assert raftctl("-c", leader.config, "wait", f"member={follower.address}").returncode == 0
-
-
-def test_tcp_client_authenticates_with_new_secret(tmp_path):
-    port, command = free_ports(2)
-    member = Host(str(tmp_path), port, {"command_port": command})
-    write_secrets(member, "a")
-    with Cluster(tmp_path, 0) as cluster:
-        cluster.hosts.append(member)
-        member.start()
-        wait_for(lambda: member.state() == "LEADER", "LEADER")
-        write_secrets(member, "b")
-        assert "changed: secretFile" in send_sighup(member)
-        path = os.path.join(member.directory, "data", "command.sock")
-        os.rename(path, path + ".away")          # forces the client to use TCP
-        # The node applies the reload shortly after the supervisor has logged it.
-        wait_for(lambda: raftctl("-c", member.config, "put", "k", "v").returncode == 0, member.log_text)
-        os.rename(path + ".away", path)
 
 
 def test_health_check_is_added_changed_and_removed_while_leading(host, tmp_path):

@@ -9,13 +9,14 @@ import socket
 import struct
 import subprocess
 import sys
+import time
 
 import pytest
 from support.cluster import SLOW_ELECTIONS, Cluster, free_ports
 
 from raftctl.cluster.hello import PEER, RAFT, VERSION, Hello
-from raftctl.net.frames import MESSAGE_LIMIT, MORE, PART, PART_SIZE
-from raftctl.net.handshake import Handshake
+from raftctl.net.frames import MESSAGE_LIMIT, MORE, PART, PART_SIZE, encode
+from raftctl.net.handshake import Handshake, complete
 from raftctl.raft.messages import ORIGIN, Append, AppendReply, Position, Vote
 from raftctl.raft.wire_format import encode_message
 
@@ -75,14 +76,10 @@ def test_p8_malformed_input_changes_nothing(cluster, name):
 
 
 def handshake(sock, cluster_id, address="tcp://127.0.0.1:1"):
-    """Complete the peer handshake as a non-member, and return the frame sealer."""
+    """Complete the peer handshake as a non-member."""
     hello = Hello(VERSION, PEER, cluster_id, address, "", "outsider", 1, "s1", generation=1)
-    side = Handshake(True, hello, (), lambda *_: None)
-    sock.sendall(side.outgoing())
-    while side.result is None:
-        side.receive(sock.recv(4096))
-        sock.sendall(side.outgoing())
-    return side.result.sealer
+    complete(sock, Handshake(True, hello, (), lambda *_: None), time.monotonic() + 10)
+    sock.settimeout(10)
 
 
 FRAMES = {
@@ -99,8 +96,8 @@ def test_p8_implausible_message_is_logged_and_closes_connection(cluster, name):
         for host in cluster.hosts:
             closed = "closed the connection from tcp://127.0.0.1:1 at 127.0.0.1: "
             with socket.create_connection(("127.0.0.1", host.port), 10) as sock:
-                sealer = handshake(sock, state["clusterId"])
-                sock.sendall(sealer.seal(RAFT, encode_message(FRAMES[name](state["term"]))))
+                handshake(sock, state["clusterId"])
+                sock.sendall(encode(RAFT, encode_message(FRAMES[name](state["term"]))))
                 assert sock.recv(1) == b""
             host.wait_for_log(closed + name)
 
@@ -123,9 +120,9 @@ def test_p8_unfinished_messages_use_bounded_memory(cluster):
         before, cluster_id = memory_mb(leader), leader.request("state")["clusterId"]
         for number in range(30):
             sock = stack.enter_context(socket.create_connection(("127.0.0.1", leader.port), 10))
-            sealer = handshake(sock, cluster_id, f"tcp://outsider{number}:1")
+            handshake(sock, cluster_id, f"tcp://outsider{number}:1")
             for _ in range(MESSAGE_LIMIT // PART_SIZE - 1):
-                sock.sendall(sealer.seal(RAFT | PART | MORE, b"x" * PART_SIZE))
+                sock.sendall(encode(RAFT | PART | MORE, b"x" * PART_SIZE))
         assert memory_mb(leader) - before < 100
 
 
