@@ -222,7 +222,7 @@ COMMANDS: dict[str, Command] = {
         "copy FILE to every host as /etc/raftctl/secret. An existing file is never overwritten.\n"
         "It needs openssl, so you can run it on any machine; the servers need only Python's ssl module. To "
         "replace the key of a running cluster, see: raftctl help rotate",
-        ("keygen secret", "keygen - >> /etc/raftctl/secret"),
+        ("keygen secret", "keygen -"),
         (_argument("file", metavar="FILE", nargs="?", type=non_empty,
                    help="the file to create; - for standard output (default: the configuration's secret "
                         "file, normally /etc/raftctl/secret)"),)),
