@@ -29,6 +29,7 @@ for _directory in (TOP, os.path.join(TOP, "tests")):
         sys.path.insert(0, _directory)
 
 from support.cluster import WAIT_TIMEOUT_S, Cluster, Host, free_ports, wait_for
+from support.keys import write_secret
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
@@ -113,6 +114,13 @@ def against(parser: argparse.ArgumentParser) -> None:
         return name
     parser.add_argument("--against", type=version, action="append", default=[], metavar="DIR|COMMIT",
                         help="another version of raftctl to run side by side; may be repeated")
+
+
+def secret(parser: argparse.ArgumentParser) -> None:
+    """Add the --secret option, for `DefaultCluster`."""
+    parser.add_argument("--secret", action="store_true",
+                        help="give raftctl a secret, as in production: its peers use TLS, and its clients "
+                             "use the unix socket")
 
 
 def export(commit: str, parent: str) -> str:
@@ -261,21 +269,29 @@ def children(parent: int) -> list[int]:
 class DefaultCluster(Cluster):
     """Nodes on loopback with command ports and otherwise default settings.
 
-    `checkout` selects another version of raftctl, by absolute path or Git revision.
+    `checkout` selects another version of raftctl, by absolute path or Git revision. `endpoints` maps each
+    host to where its clients connect: the command port or, because a secret makes that read-only, the path of
+    the unix socket.
     """
 
     SETTINGS: ClassVar[dict[str, Any]] = {}
 
-    def __init__(self, directory: str, count: int = 3, checkout: str = "", **settings: Any) -> None:
+    def __init__(self, directory: str, count: int = 3, checkout: str = "", *, secret: bool = False,
+                 **settings: Any) -> None:
         super().__init__(directory, count, **settings)
         if checkout and not os.path.isabs(checkout):
             checkout = export(checkout, directory)
-        self.command_ports: dict[Host, int] = {}
+        self.endpoints: dict[Host, int | str] = {}
         taken = {host.port for host in self.hosts}
         for host in self.hosts:
             port = next(port for port in free_ports(count + len(taken) + 1) if port not in taken)
             taken.add(port)
-            self.command_ports[host] = host.settings["command_port"] = port
+            self.endpoints[host] = host.settings["command_port"] = port
+            if secret:
+                # Versions from before TLS accept this file too, and take each of its lines for a password.
+                write_secret(os.path.join(host.directory, "secret"))
+                host.settings.pop("insecure", None)
+                self.endpoints[host] = os.path.join(host.directory, "data", "command.sock")
             host.write_config()
             if checkout:
                 host.program = [sys.executable, "-S", os.path.join(checkout, "raftctl.py")]
@@ -317,6 +333,7 @@ __all__ = [
     "percentile",
     "prctl",
     "progress",
+    "secret",
     "send",
     "supervised",
     "table",

@@ -105,11 +105,11 @@ class Raftctl(System):
     kinds = (NODE, SUPERVISOR, CGROUP, PAUSE, STOP, TRANSFER, POWER)
 
     def __init__(self, stack: contextlib.ExitStack, directory: str, network: Network | None,
-                 fifo: Fifo | None = None) -> None:
+                 fifo: Fifo | None, *, secret: bool) -> None:
         super().__init__(network)
         self.name = "raftctl with hooks" if fifo else "raftctl"
         place = os.path.join(directory, self.name.replace(" ", "-"))
-        self.cluster = DefaultCluster(place, network=network)
+        self.cluster = DefaultCluster(place, network=network, secret=secret)
         for host in self.cluster.hosts:
             if fifo:
                 script = os.path.join(host.directory, "hook")

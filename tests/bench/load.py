@@ -99,11 +99,12 @@ def puts(number: int, client: int) -> Session:
     return Lines(lambda: line)
 
 
-def drive(port: int, clients: int, warm_s: float, seconds: float,
+def drive(endpoint: int | str, clients: int, warm_s: float, seconds: float,
           session: Callable[[int, int], Session] = puts) -> Load:
-    """Run `clients` clients against `port`. Warm up for `warm_s`, then measure for `seconds`.
+    """Run `clients` clients against `endpoint`, a loopback port or the path of a unix socket.
 
-    The run ends early if all clients finish, and is extended until each client has had one reply.
+    They warm up for `warm_s`, and are then measured for `seconds`. The run ends early if all clients finish,
+    and is extended until each client has had one reply.
     `session(generator, client)` creates a client's session.
     """
     shares = [clients // GENERATORS + (number < clients % GENERATORS) for number in range(GENERATORS)]
@@ -115,7 +116,7 @@ def drive(port: int, clients: int, warm_s: float, seconds: float,
         if share:
             ours, theirs = FORK.Pipe(duplex=False)
             sessions = [session(number, client) for client in range(share)]
-            process = FORK.Process(target=_generate, args=(theirs, port, sessions, window), daemon=True)
+            process = FORK.Process(target=_generate, args=(theirs, endpoint, sessions, window), daemon=True)
             process.start()
             theirs.close()
             running.append((process, ours))
@@ -133,23 +134,32 @@ def drive(port: int, clients: int, warm_s: float, seconds: float,
     return Load(len(latencies) / counted_s, latencies, refused, replies, client_us)
 
 
-def _connected(stack: contextlib.ExitStack, poller: select.epoll, port: int,
+def _connect(endpoint: int | str) -> socket.socket:
+    if isinstance(endpoint, int):
+        sock = socket.create_connection(("127.0.0.1", endpoint), timeout=WAIT_TIMEOUT_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock
+    sock = socket.socket(socket.AF_UNIX)
+    sock.settimeout(WAIT_TIMEOUT_S)
+    sock.connect(endpoint)
+    return sock
+
+
+def _connected(stack: contextlib.ExitStack, poller: select.epoll, endpoint: int | str,
                count: int) -> dict[int, socket.socket]:
     """Open `count` connections, register them with `poller`, and return them by descriptor."""
-    sockets = [stack.enter_context(socket.create_connection(("127.0.0.1", port), timeout=WAIT_TIMEOUT_S))
-               for _ in range(count)]
+    sockets = [stack.enter_context(_connect(endpoint)) for _ in range(count)]
     for sock in sockets:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         poller.register(sock, select.EPOLLIN)
     return {sock.fileno(): sock for sock in sockets}
 
 
-def _generate(result: Any, port: int, sessions: list[Session], window: tuple[int, int]) -> None:
+def _generate(result: Any, endpoint: int | str, sessions: list[Session], window: tuple[int, int]) -> None:
     """Run one generator process. All replies are checked, but only those within `window` are timed."""
     latencies, refused, replies = array.array("q"), 0, 0
     begin, end = window
     with select.epoll() as poller, contextlib.ExitStack() as stack:
-        sockets = _connected(stack, poller, port, len(sessions))
+        sockets = _connected(stack, poller, endpoint, len(sessions))
         session_of, sent = dict(zip(sockets, sessions)), {}
         cpu_s = time.process_time()
         for descriptor, session in session_of.items():

@@ -1,6 +1,7 @@
 """The systems that `peers` compares. Each runs three nodes on loopback and is loaded at its leader.
 
-- raftctl: default settings. Clients send JSON lines over TCP (`load.Lines`).
+- raftctl: default settings. Clients send JSON lines (`load.Lines`) over TCP or, with a secret, over the
+  unix socket.
 - etcd: default settings. Clients use gRPC (`grpc_client.Call`); the JSON gateway is 13 to 50% slower.
 - PySyncObj: journal on, batching off. It never syncs the journal. See `pysyncobj_node.py` for its clients.
 """
@@ -41,14 +42,14 @@ class System:
 
 
 class Raftctl(System):
-    def __init__(self, stack: contextlib.ExitStack, directory: str, checkout: str = "") -> None:
+    def __init__(self, stack: contextlib.ExitStack, directory: str, checkout: str, *, secret: bool) -> None:
         self.name = checkout or "raftctl"
-        self._cluster = stack.enter_context(DefaultCluster(directory, checkout=checkout))
-        self._port = self._cluster.command_ports[self._cluster.start().settle()]
+        self._cluster = stack.enter_context(DefaultCluster(directory, checkout=checkout, secret=secret))
+        self._endpoint = self._cluster.endpoints[self._cluster.start().settle()]
 
     def run(self, kind: str, clients: int, warm_s: float, seconds: float) -> Load:
         session = {WRITE: load.puts, READ: own_gets, STALE: lambda *who: own_gets(*who, stale=True)}[kind]
-        return load.drive(self._port, clients, warm_s, seconds, session)
+        return load.drive(self._endpoint, clients, warm_s, seconds, session)
 
 
 class Etcd(System):

@@ -285,10 +285,10 @@ def _report(name, *options, **environment):
     return json.loads(done.stdout)
 
 
-def test_peers_reports_missing_systems_and_compares_checkouts(tmp_path):
+def test_peers_reports_missing_systems_and_compares_checkouts_with_a_secret(tmp_path):
     # The cache is empty, and a short run downloads nothing.
     other = str(BENCH.parents[1])
-    report = _report("peers", "--against", other, XDG_CACHE_HOME=str(tmp_path))
+    report = _report("peers", "--secret", "--against", other, XDG_CACHE_HOME=str(tmp_path))
     lacks = f"etcd is not in {tmp_path}/raftctl-bench"
     assert report["missing"] == {"etcd 3.4": lacks, "etcd 3.5": lacks,
                                  "pysyncobj": "PySyncObj is not installed"}
