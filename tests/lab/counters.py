@@ -6,13 +6,15 @@ the next write. At any time a key must hold either the last acknowledged number 
 
 import subprocess
 import threading
+import time
 
 from hosts import SOCKET, expect
 
 END_LIMIT_S = 20
 
 # Arguments: socket, key, lowest and highest valid value, latest revision, pause in seconds. Prints the three
-# numbers before and after each write; any other output describes a violation. Exits when stdin is closed.
+# numbers before and after each write, and "failed REASON" after a failed request; any other output describes
+# a violation. Exits when stdin is closed.
 PROGRAM = """\
 import json, os, socket, sys, threading, time
 path, key = sys.argv[1:3]
@@ -25,7 +27,7 @@ def call(sock, replies, **request):
     reply = json.loads(replies.readline())
     if reply["ok"] or reply["error"]["code"] == "not_found":
         return int(reply.get("value", 0)), reply.get("revision", 0)
-    raise ValueError(reply)
+    raise ValueError(reply["error"]["code"])
 
 def count(sock, replies):
     global low, high, newest
@@ -49,7 +51,8 @@ while True:
             sock.settimeout(10)
             sock.connect(path)
             count(sock, sock.makefile())
-    except (OSError, ValueError):
+    except (OSError, ValueError) as error:
+        print("failed", error, flush=True)
         time.sleep(0.1)
 """
 
@@ -61,6 +64,8 @@ class Counter:
         self.key, self.low, self.high, self.newest = f"of-{host}", 0, 0, 0
         self._lab, self._host, self._pause_s = lab, host, pause_s
         self.violation = None      # a description, once one is detected
+        self.failures = []         # the error code or exception of each failed request
+        self.longest_stall_s = 0.0      # between two acknowledged writes
         self._process = self._thread = None
         self._initial = 0
 
@@ -82,14 +87,22 @@ class Counter:
         self._thread.start()
 
     def _read(self, lines):
+        acknowledged_s = None
         for line in lines:
             fields = line.split()
             if not line.endswith("\n"):
                 return      # its host lost power
+            if fields[0] == "failed":
+                self.failures.append(" ".join(fields[1:]))
+                continue
             if not all(map(str.isdigit, fields)):
                 self.violation = line
                 return
             self.low, self.high, self.newest = map(int, fields)
+            if self.low == self.high:
+                now_s = time.monotonic()
+                self.longest_stall_s = max(self.longest_stall_s, now_s - (acknowledged_s or now_s))
+                acknowledged_s = now_s
 
     def stop(self):
         """Stop the process, if any. A write may still be in flight."""

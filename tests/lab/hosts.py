@@ -18,6 +18,10 @@ import tempfile
 import time
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+sys.path[:0] = [path for path in (TOP, os.path.join(TOP, "tests")) if path not in sys.path]
+
+from support.keys import KEY_A
+
 LAB = os.path.join(TOP, "tests", "lab", "lab")
 RAFTCTL = "python3 /opt/raftctl.pyz"
 ETC = "/etc/raftctl/"
@@ -26,7 +30,7 @@ PORT = 8089
 SOCKET = f"/run/raftctl/{PORT}.sock"
 # When using the lab by hand, take this lock too: `flock /tmp/lab.lock COMMAND`.
 LOCK = "/tmp/lab.lock"
-SECRET = "a secret of the lab's hosts only\n", 0o600
+SECRET = KEY_A.pem.decode(), 0o600
 BOOT_LIMIT_S = 600
 COMMAND_LIMIT_S = 60
 SETTLE_LIMIT_S = 15
