@@ -56,9 +56,15 @@ def read_units(directory: str, config: str | None = None) -> dict[str, str]:
 
 
 def command_of(text: str, key: str) -> list[str]:
-    """Return the command line that follows `key`, such as "ExecStart=", in the unit `text`."""
+    """Return the command line that follows `key`, such as "ExecStart=", in the unit `text`.
+
+    Returns [] if there is none, or if a manual edit has left a quote or a backslash unmatched.
+    """
     line = next((line[len(key):] for line in text.split("\n") if line.startswith(key)), "")
-    return shlex.split(line.replace("%%", "%").replace("$$", "$"))
+    try:
+        return shlex.split(line.replace("%%", "%").replace("$$", "$"))
+    except ValueError:
+        return []
 
 
 def data_dirs_of(text: str) -> tuple[str, ...]:

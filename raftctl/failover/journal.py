@@ -17,7 +17,11 @@ def encode_journal(journal: Journal) -> bytes:
 
 def parse_journal(text: str) -> Journal:
     """Return the journal in `text`; raise `ValueError` if it is damaged."""
-    return codec.decode(Journal, json.loads(text))
+    # Not `strict_json`: the path of a script may contain surrogate escapes.
+    try:
+        return codec.decode(Journal, json.loads(text))
+    except RecursionError:
+        raise ValueError("nested too deeply") from None
 
 
 def peek_journal(text: str | None) -> Journal:

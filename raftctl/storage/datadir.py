@@ -17,6 +17,7 @@ import zlib
 from collections.abc import Iterator
 from typing import Callable, NamedTuple
 
+from raftctl.raft.messages import INCARNATION, is_id
 from raftctl.storage import side_files
 from raftctl.storage.disk_io import (
     SYSTEM,
@@ -487,9 +488,14 @@ def decode_identity(raw: bytes) -> tuple[DirectoryIdentity, bool]:
     if raw != _as_json(found):
         raise Malformed("checksum mismatch")
     invalid = [name for name, kind in _FIELDS.items() if type(found.get(name)) is not kind]
-    if invalid or not found["instance"] or found["incarnation"] < 1:
-        raise Malformed(f"{invalid[0]} is missing" if invalid else "invalid instance or incarnation")
-    return DirectoryIdentity(*(found[name] for name in DirectoryIdentity._fields)), found["removed"]
+    if invalid:
+        raise Malformed(f"{invalid[0]} is missing")
+    identity = DirectoryIdentity(*(found[name] for name in DirectoryIdentity._fields))
+    if not is_id(identity.instance) or identity.incarnation not in INCARNATION.values[1:]:
+        raise Malformed("invalid instance or incarnation")
+    if (identity.cluster_id and not is_id(identity.cluster_id)) or not identity.boot_id.isprintable():
+        raise Malformed("invalid cluster ID or boot ID")
+    return identity, found["removed"]
 
 
 def _as_json(fields: dict[str, object]) -> bytes:

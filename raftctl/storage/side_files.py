@@ -8,6 +8,7 @@ import logging
 import os
 from typing import Callable, NamedTuple, TypedDict, TypeVar
 
+from raftctl.raft.messages import is_id
 from raftctl.storage.disk_io import SYSTEM, DataFileError, Files, disk_fault, guarded, read_file
 from raftctl.util.addresses import parse
 from raftctl.util.errors import RaftctlError
@@ -18,7 +19,6 @@ _log = logging.getLogger(__name__)
 Value = TypeVar("Value")
 
 LIMIT = 64 << 10
-_MAX_INSTANCE_LENGTH = 64
 
 
 def read(data_dir: str, name: str, decode: Callable[[bytes], Value], files: Files = SYSTEM, *,
@@ -45,8 +45,6 @@ def read(data_dir: str, name: str, decode: Callable[[bytes], Value], files: File
             raise DataFileError(path, f"is damaged ({why})", hint) from error
         _log.warning("%s is damaged (%s); ignoring it", path, why)
         return None
-
-
 
 
 class JoinTarget(NamedTuple):
@@ -82,7 +80,7 @@ def read_join_target(data_dir: str, files: Files = SYSTEM, *, in_cluster: bool =
 
 def _decode_join_target(raw: bytes) -> JoinTarget:
     address, instance = raw.decode("ascii").splitlines()
-    if str(parse(address)) != address or not 0 < len(instance) <= _MAX_INSTANCE_LENGTH:
+    if str(parse(address)) != address or not is_id(instance):
         raise ValueError("invalid member address or instance ID")
     return JoinTarget(address, instance)
 

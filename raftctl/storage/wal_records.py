@@ -109,9 +109,9 @@ def decode_segment(sector: bytes) -> tuple[Segment, int]:
         raise Malformed(f"unsupported format {version} (expected {FORMAT_VERSION}), or a damaged header; "
                         "use the raftctl release that wrote it")
     (crc,) = _CRC.unpack_from(sector, SECTOR - _CRC.size)
-    if crc != zlib.crc32(sector[:SECTOR - _CRC.size]) or length > ID_LIMIT:
+    instance = sector[_SEGMENT.size:_SEGMENT.size + length].decode("ascii", "replace")
+    if crc != zlib.crc32(sector[:SECTOR - _CRC.size]) or length > ID_LIMIT or not instance.isascii():
         raise Malformed("the header is damaged")
-    instance = sector[_SEGMENT.size:_SEGMENT.size + length].decode("ascii")
     return Segment(instance, number, Position(term, index), previous, seed), crc
 
 

@@ -132,12 +132,15 @@ def read_backup(path: str) -> tuple[SnapshotMark, Contents]:
     try:
         if is_stream(path):
             mark, body = _read_stream(path)
-            return mark, load(body)
-        mark, descriptor = open_backup(path)
-        try:
-            return mark, load(read_body(SYSTEM, mark, descriptor))
-        finally:
-            os.close(descriptor)
+            contents = load(body)
+        else:
+            mark, descriptor = open_backup(path)
+            try:
+                contents = load(read_body(SYSTEM, mark, descriptor))
+            finally:
+                os.close(descriptor)
+        configurations.decode(mark.configuration)       # so that callers need not handle `Malformed`
+        return mark, contents
     except PermissionError as error:
         raise NotAllowed(f"{path}: {reason(error)}; make it readable for this user, or use sudo") from error
     except (OSError, NotASnapshot) as error:

@@ -357,3 +357,10 @@ def test_p8_untrusted_journal_reads_as_empty(tmp_path):
     journal.unlink()
     os.mkfifo(journal)
     assert read_journal(str(tmp_path)) == ""
+
+
+@pytest.mark.parametrize("fields", [{"instance": "\ud800"}, {"instance": "n" * 65}, {"cluster_id": "\ud800"},
+                                    {"boot_id": "\ud800"}, {"incarnation": 2**64}], ids=ascii)
+def test_identity_with_a_valid_checksum_and_an_impossible_value_is_malformed(fields):
+    with pytest.raises(Malformed):
+        decode_identity(encode_identity(DirectoryIdentity("c1", "n1", 3, "boot", 1, 2)._replace(**fields)))

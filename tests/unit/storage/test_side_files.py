@@ -136,3 +136,9 @@ def test_p3_crash_during_a_join_leaves_the_old_data_or_an_empty_node(used, keep_
             break
     assert set(map(str, outcomes)) == {str(("old", [1, 2])), str(("new", []))}
     assert outcomes == sorted(outcomes, reverse=True)
+
+
+def test_join_file_with_an_instance_that_peers_would_reject_is_damaged(tmp_path):
+    put(tmp_path / "join", b"tcp://h1:8089\nn\x001\n")
+    with pytest.raises(DiskError):
+        read_join_target(str(tmp_path))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import zlib
 
 import pytest
 
@@ -237,3 +238,9 @@ def test_invalid_instance_id_is_an_invariant_error():
     for instance in ("", "n" * 65):
         with pytest.raises(InvariantError, match="instance"):
             wal_records.encode_segment(Segment(instance, 1, ORIGIN, 0))
+
+
+def test_header_with_a_valid_checksum_and_a_non_ascii_instance_is_malformed():
+    content = wal_records.encode_segment(Segment("n1", 1, ORIGIN, 0))[:-4].replace(b"n1", b"n\xff")
+    with pytest.raises(Malformed):
+        wal_records.decode_segment(content + zlib.crc32(content).to_bytes(4, "big"))

@@ -15,6 +15,7 @@ from raftctl.cluster.admission import Seen
 from raftctl.cluster.admission import encode as encode_memory
 from raftctl.config import locate
 from raftctl.kv.command_format import encode_delete, encode_put
+from raftctl.kv.snapshot_format import Contents, Image
 from raftctl.kv.takeover_record import (
     encode_done,
     encode_managed,
@@ -34,7 +35,7 @@ from raftctl.raft.messages import (
     SnapshotMark,
     Write,
 )
-from raftctl.storage import reader
+from raftctl.storage import reader, snapshots
 from raftctl.storage.datadir import open_directory
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.reader import LockHolder
@@ -353,3 +354,11 @@ def test_fifo_in_place_of_a_file_is_damage_and_does_not_block(data, capfd, name)
     os.mkfifo(path)
     status, text, _ = run_inspect(capfd, data, "--log")
     assert status == 1 and path in text and "not a regular file" in text
+
+
+@pytest.mark.parametrize(("members", "status"), [(MEMBERS, 0), (MEMBERS[:-1], 1)], ids=["valid", "truncated"])
+def test_backup_with_a_valid_checksum_needs_a_valid_configuration(tmp_path, capfd, members, status):
+    image = Image(Contents({}, 1, 0))
+    mark = SnapshotMark(Position(1, 1), 1, members, image.size)
+    (tmp_path / "backup").write_bytes(b"".join(snapshots.encode(mark, image.slices())))
+    assert run_inspect(capfd, str(tmp_path / "backup"))[0] == status

@@ -348,3 +348,8 @@ def test_arguments_in_a_home_or_in_tmp_stay_visible(tmp_path):
     events = {"leader": ["/bin/sh", "/home/a/x"], "stop": ["/bin/cat", "/tmp/x"]}
     found = settings(hardened(tmp_path, events=events))
     assert found["ProtectHome"] == "read-only" and "PrivateTmp" not in found
+
+
+def test_command_with_an_unmatched_quote_counts_as_missing():
+    text = 'ExecStart=/missing "start\nExecStopPost=/missing after-stop --data-dir "/data\n'
+    assert (unit_file.missing_program(text), installed_unit.data_dirs_of(text)) == ("", ())
