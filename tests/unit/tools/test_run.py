@@ -96,6 +96,13 @@ def test_programs_receive_all_arguments(tree, program):
     assert (done.returncode, done.stdout) == (7, "['--seed', '3']\n")
 
 
+def test_fuzz_runs_the_chosen_targets_for_the_given_time(tmp_path):
+    done = subprocess.run(command(TOP, "fuzz", "--minutes", "0.002", "--only", "journal", "--seed", "3"),
+                          env=environment(tmp_path), capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stdout
+    assert [line.split()[0] for line in done.stdout.splitlines()] == ["seed", "journal"]
+
+
 def test_paths_are_relative_to_the_working_directory(tree):
     write_test(tree, "def test_one(): pass\n")
     write_test(tree, "def test_other(): assert 1 == 2\n", "test_other.py")
