@@ -12,9 +12,10 @@ import socket
 import struct
 import threading
 import time
+from collections import deque
 from typing import Any, Callable, NamedTuple
 
-from raftctl.cluster.admission import PeerRefusal
+from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import NOTICE, PEER, PING, RAFT, REFUSED, SUPERVISOR, Hello
 from raftctl.net.acceptor import (
     CAP,
@@ -44,6 +45,8 @@ from raftctl.util.secret import Secret
 _RECEIVE_SIZE = 256 * 1024
 _SECOND_NS = 1_000_000_000
 _SUPERVISOR_KINDS = (RAFT, PING, NOTICE)
+# `wrong_keys` considers this many handshakes, up to this age. A refused node redials every second.
+_RECENT_HANDSHAKES, _RECENT_S = 16, 3.0
 
 _log = logging.getLogger(__name__)
 
@@ -106,6 +109,8 @@ class PeerServer:
         self._log_limiter = LogLimiter(_log)
         # The established connections, keyed by `id()` of the peer's hello.
         self._established: dict[int, tuple[socket.socket, Established]] = {}
+        # Monotonic time, IP address, and why its secret was refused or "" if it was accepted.
+        self._handshakes: deque[tuple[float, str, str]] = deque(maxlen=_RECENT_HANDSHAKES)
         self._partial_messages = partial_messages or PartialMessages()
         self._servers = Servers(sockets, self._serve, self._refuse, cap)
 
@@ -130,6 +135,12 @@ class PeerServer:
         for sock, established in list(self._established.values()):
             if established.is_revoked(secrets):
                 shutdown(sock, socket.SHUT_RDWR)
+
+    def wrong_keys(self) -> dict[str, str]:
+        """Return IP address → reason, for the hosts whose secret has just been refused. Thread-safe."""
+        oldest_s = time.monotonic() - _RECENT_S
+        latest = {host: reason for at_s, host, reason in self._handshakes.copy() if at_s >= oldest_s}
+        return {host: reason for host, reason in latest.items() if reason}
 
     def stalled(self) -> list[str]:
         """Return the sockets that have stopped accepting; see `Servers.stalled`."""
@@ -160,6 +171,7 @@ class PeerServer:
         peer = format_client(address)
         try:
             established = self._handshake(sock)
+            self._handshakes.append((time.monotonic(), address[0], ""))
             hello = established.theirs
             peer = hello.address
             threading.current_thread().name = f"in-{peer.partition('//')[2]}"
@@ -177,6 +189,8 @@ class PeerServer:
             finally:
                 self._established.pop(id(hello), None)
         except Refused as refusal:
+            if refusal.code is PeerRefusalCode.SECRET:
+                self._handshakes.append((time.monotonic(), address[0], refusal.message))
             self._log_limiter.problem(address[0], refusal.code.value, f"refused {peer}: {refusal}")
         except ProtocolError as error:
             self._log_limiter.problem(address[0], str(error), f"closed the connection from {peer}: {error}")

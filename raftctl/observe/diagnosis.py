@@ -82,6 +82,7 @@ class ClusterFacts(NamedTuple):
     host_problems: Sequence[Problem] = ()   # from `host_diagnosis`
     history: Sequence[HistoryEntry] = ()
     unix_time: float = 0.0
+    wrong_keys: Sequence[tuple[str, str]] = ()      # IP address and reason, from `PeerServer.wrong_keys`
 
     @property
     def own_row(self) -> MemberRow | None:
@@ -348,6 +349,14 @@ def _not_joined(cluster: ClusterFacts) -> Iterator[Problem]:
             yield Problem(ProblemCode.NOT_JOINED, peer=peer)
 
 
+def _wrong_keys(cluster: ClusterFacts) -> Iterator[Problem]:
+    """Report hosts that dial this node with a wrong key, such as a new one that is not listed here yet."""
+    if any(connection.refusal_code is PeerRefusalCode.SECRET for connection in cluster.connections.values()):
+        return          # probably the same host, which another rule reports by name
+    for host, reason in cluster.wrong_keys:
+        yield Problem(ProblemCode.SECRET_MISMATCH, host, detail=reason)
+
+
 def _flapping(cluster: ClusterFacts) -> Iterator[Problem]:
     window_s = 60 * FLAP_WINDOW_MIN
     losses = entries_within(_lost_leaders(cluster.history), cluster.unix_time, window_s)
@@ -494,4 +503,4 @@ def _restart_lock(cluster: ClusterFacts) -> Iterator[Problem]:
 # In display order.
 _RULES = (_pause, _other_clusters, _participation, _unreported_stop_failure, _this_host, _divergence,
           _flapping, _missing_resources, _differing_resources, _check_needs_leader, _replicas, _not_joined,
-          _restart_lock, _store)
+          _wrong_keys, _restart_lock, _store)

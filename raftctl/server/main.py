@@ -276,7 +276,8 @@ class RunningNode:
                               self._eligibility, indexes=lambda: self._node.indexes(),
                               last_entry=lambda: self._node.durable[1],
                               free_bytes=lambda: self._disk_watch.free_bytes,
-                              recent_history=lambda: self._history.recent)
+                              recent_history=lambda: self._history.recent,
+                              wrong_keys=lambda: self._peers.wrong_keys() if self._peers else {})
         self._history: History = History(os.path.join(config.data_dir, "history"), self._status.silent_voters,
                                          core.term, core.durable[1].index, self._status.explain)
         joining = ClusterJoiner(self._status, self._on_node_thread, self._leave_for,

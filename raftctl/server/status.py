@@ -78,7 +78,8 @@ class Status:
                  write_since: Callable[[], Instant | None], eligibility: EligibilityState, *,
                  indexes: Callable[[], tuple[int, int]], last_entry: Callable[[], Position],
                  free_bytes: Callable[[], int | None],
-                 recent_history: Callable[[], Sequence[HistoryEntry]]) -> None:
+                 recent_history: Callable[[], Sequence[HistoryEntry]],
+                 wrong_keys: Callable[[], Mapping[str, str]]) -> None:
         """`write_since()` returns the start time of the current disk write, or None if there is none.
 
         `indexes()` returns the current commit and applied indexes; those in `NodeStatus` may be a heartbeat
@@ -89,7 +90,7 @@ class Status:
         self.supervisor = ipc.SupervisorReports()
         # Configuration key → why the node cannot listen on that address yet.
         self.not_listening: dict[str, str] = {}
-        self.free_bytes, self._recent_history = free_bytes, recent_history
+        self.free_bytes, self._recent_history, self._wrong_keys = free_bytes, recent_history, wrong_keys
         self._indexes, self._last_entry = indexes, last_entry
         self.resources = Report()       # the controller's last report; the main thread replaces it
         self._contacts, self._write_since = contacts, write_since
@@ -324,7 +325,7 @@ class Status:
             leaderless_ms=now.since(self._leaderless_since) // MILLISECOND,
             lock_held_ns=now.since(self._lock_since), store_bytes=store_bytes or 0,
             host_problems=self._own_problems(with_output=with_output), history=self._recent_history(),
-            unix_time=time.time()))
+            unix_time=time.time(), wrong_keys=tuple(self._wrong_keys().items())))
 
     def _reply(self, state: StateReply, facts: ClusterFacts, *, with_output: bool) -> StatusReply:
         status, hooks = facts.status, self.supervisor.hooks

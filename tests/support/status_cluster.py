@@ -47,7 +47,7 @@ class StatusProbe:
             Settings, node.replica.identity, self.inbox, node.published, self.connections, self.contacts,
             lambda: self.write_since, self.eligibility,
             indexes=lambda: (self.status.latest.view.commit_index, self.status.latest.applied),
-            last_entry=lambda: ORIGIN, free_bytes=lambda: None, recent_history=tuple)
+            last_entry=lambda: ORIGIN, free_bytes=lambda: None, recent_history=tuple, wrong_keys=dict)
 
     is_on = False             # whether it is drained; the probe doubles as the drain flag
     with_output = True        # as for a client with write access

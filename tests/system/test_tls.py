@@ -98,14 +98,14 @@ def undisturbed(cluster):
 
 
 def wait_for_mismatch(host, *others):
-    """Wait until the status of `host` names exactly `others` as having the wrong key."""
+    """Wait until the status of `host` names exactly `others` (hosts or IP addresses) for a wrong key."""
     def named():
         problems = host.request("status").get("problems", ())
         return sorted(problem["problem"].partition(": ")[0] for problem in problems
                       if problem["code"] == "secret_mismatch" and problem["hint"])
 
-    wait_for(lambda: named() == sorted(parse(other.address).short for other in others),
-             lambda: f"a key mismatch in {host.request('status')}")
+    expected = sorted(other if isinstance(other, str) else parse(other.address).short for other in others)
+    wait_for(lambda: named() == expected, lambda: f"a key mismatch in {host.request('status')}")
 
 
 @pytest.fixture(scope="module")
@@ -371,10 +371,12 @@ def test_join_reports_a_wrong_key_and_succeeds_with_the_right_one(tmp_path):
         with joiner.spawn("join", target.address) as command:
             errors = pathlib.Path(joiner.directory, "stderr")
             wait_for(lambda: "wrong key" in errors.read_text(), errors.read_text)
+            wait_for_mismatch(target, "127.0.0.1")      # the target knows the joiner by no other name
             assert len(cluster.leaders()) == 2
             reload_keys(joiner, KEY_A)
             assert command.wait(WAIT_TIMEOUT_S) == 0, errors.read_text()
         assert joiner.raftctl("get", "k").stdout == b"v"
+        wait_for_mismatch(target)
 
 
 def test_p3_recover_probes_the_other_members_over_tls(tmp_path):

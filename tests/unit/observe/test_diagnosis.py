@@ -159,6 +159,15 @@ def test_listed_host_that_cannot_join_because_of_its_key_is_a_secret_mismatch():
     assert "h2" in found[0].problem and "h3" in found[1].problem
 
 
+def test_host_that_dials_with_a_wrong_key_is_reported_once():
+    wrong_keys = [("10.0.0.2", "wrong key")]
+    (found,) = problems(row("h1"), wrong_keys=wrong_keys)
+    assert found.code is Code.SECRET_MISMATCH and "10.0.0.2" in found.problem
+    rejected = REFUSED._replace(failure=DialFailure.REJECTED, refusal_code=PeerRefusalCode.SECRET)
+    (found,) = problems(row("h1"), listed=(H1, H2), connections={parse(H2): rejected}, wrong_keys=wrong_keys)
+    assert "h2" in found.problem
+
+
 @pytest.mark.parametrize("waiting, connections, expected", [
     (WaitingFor.ADMISSION, {}, [Code.JOINING]), (WaitingFor.TWO_CLUSTERS, {}, [Code.TWO_CLUSTERS_LISTED]),
     (WaitingFor.ADMISSION, {parse(H2): REFUSED}, [Code.JOINING, Code.PEER_DOWN]),
