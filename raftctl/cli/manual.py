@@ -36,7 +36,7 @@ GUIDES = {
     "maintenance": Guide("rebooting a host, pausing failover, upgrading", "raftctl-operations.7",
                          ("MAINTENANCE",)),
     "secret": Guide("creating the secret, fixing a wrong key, turning on TLS", "raftctl-operations.7",
-                    ("Create the secret", "Fix a wrong or damaged secret",
+                    ("Create the secret for TLS encryption", "Fix a wrong or damaged secret",
                      "Add the first secret to a running cluster")),
     "security": Guide("who can do what, and what is not protected", "raftctl-security.7"),
     "python": Guide("the Python client", "raftctl.3"),

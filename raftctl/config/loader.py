@@ -411,7 +411,9 @@ def pick(loaded: Config, choice: str | None) -> NodeConfig:
         return found[0]
     if found:
         raise UsageError(f'{loaded.path}: --node "{choice}" matches several nodes; choose one of {names}')
-    raise UsageError(f'{loaded.path}: no node matches "{choice}"; choose one of {names}')
+    hint = f"choose one of {names}" if len(loaded.nodes) > 1 else (
+        f"this host runs {names}; to manage another host, use ssh")
+    raise UsageError(f'{loaded.path}: no node matches "{choice}"; {hint}')
 
 
 def locate_node(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> locate.Location:

@@ -21,7 +21,8 @@ def creation_hint(path: str, data_dir: str = "") -> str:
     """
     if data_dir and os.path.lexists(os.path.join(data_dir, "instance")):
         return f"copy the secret from another member, because {data_dir} already belongs to a cluster"
-    return f"generate one and copy it to every host: raftctl keygen {shlex.quote(path)}"
+    return ("copy the secret from a member or, for a new cluster, generate one for all hosts: "
+            f"raftctl keygen {shlex.quote(path)}")
 
 
 def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[Secret, ...]:
@@ -37,7 +38,8 @@ def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[Se
     except (Unreadable, PermissionError) as error:
         if for_client:
             return ()
-        raise UsageError(f"{path}: permission denied; use sudo, or give this user read access") from error
+        raise UsageError(f"{path}: permission denied; use sudo (only the daemon's user may read the file, "
+                         "and must own it)") from error
     except OSError as error:
         raise UsageError(f"{path}: {reason(error)}") from None
     if mode & 0o077:
@@ -62,6 +64,7 @@ def _parse(path: str, data: bytes) -> tuple[Secret, ...]:
         raise UsageError(f"{path}: file is damaged ({error}); copy it again from another host, or see: "
                          "raftctl help secret") from None
     if not secrets:
-        raise UsageError(f"{path}: file holds a password instead of a PEM key and certificate; copy the "
-                         f"secret from a host that works, or remove the file and {creation_hint(path)}")
+        raise UsageError(f"{path}: not a PEM key and certificate (passwords are not supported); copy the "
+                         "secret from a host that works; only if none does, remove the file, run raftctl "
+                         f"keygen {shlex.quote(path)} once, and copy the result to every host")
     return secrets

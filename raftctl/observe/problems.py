@@ -290,8 +290,8 @@ class ProblemCode(enum.Enum):
         "blocks svcrestart on the other hosts",
         "once {host} is healthy again, or if it is permanently lost, " + _UNLOCK)
     RELOAD_FAILED = (
-        "reload_failed", _PROBLEM, "{subject} is invalid and was not reloaded; the old configuration stays "
-        "in effect, but this node would fail to restart",
+        "reload_failed", _PROBLEM, "{subject} or the secret is invalid and was not reloaded; the old "
+        "configuration stays in effect, but this node would fail to restart",
         "fix the error that raftctl check-config shows, then run: {command}")
     NOT_LISTENING = "not_listening", _PROBLEM, "{detail}"
 
@@ -329,14 +329,15 @@ class ProblemCode(enum.Enum):
                        "install the same release on all hosts, " + _RESTART_ALL, Topic.VERSIONS)
     UPGRADE_PENDING = ("upgrade_pending", _WARNING, "is running {subject}, but {detail} is installed",
                        "on {host}: raftctl svcrestart", Topic.VERSIONS)
-    KEYS_OK = "keys_ok", _OK, "{detail}", "", Topic.SECRET
-    KEYS_DIFFER = ("keys_differ", _WARNING, "{detail}",
-                   "finish the rotation on all hosts (raftctl help rotate)", Topic.SECRET)
+    KEYS_OK = "keys_ok", _OK, "TLS with {detail}", "", Topic.SECRET
+    KEYS_DIFFER = ("keys_differ", _PROBLEM, "TLS with {detail}", "give all hosts the same secret file and "
+                   "reload them, before you go on with a rotation (raftctl help rotate)", Topic.SECRET)
     FILES_OK = "files_ok", _OK, "{names} agree", "", Topic.FILES
     RESTART_PENDING = ("restart_pending", _WARNING, "changes to {names} have not taken effect",
                        "on {host}: {command}", Topic.FILES)
     SECRET_PENDING = ("secret_pending", _WARNING, "changes to {names} have not taken effect",
-                      "restart all hosts at once: raftctl help secret", Topic.FILES)
+                      "restart {host}, or all hosts at once if none uses this secret yet (raftctl help "
+                      "secret)", Topic.FILES)
     RELOAD_PENDING = ("reload_pending", _WARNING, "its configuration or secret changed after it was loaded",
                       "on {host}: systemctl reload raftctl", Topic.FILES)
     SETTING_DIFFERS = ("setting_differs", _WARNING, '"{subject}" differs: {detail}',
@@ -350,8 +351,8 @@ class ProblemCode(enum.Enum):
     HOST_NOT_CHECKED = ("host_not_checked", _UNKNOWN, "its files were not checked: {detail}", "run raftctl "
                         "host-check; if that hangs, use df to find the hung file system", Topic.HOST)
     CONFIG_OK = "config_ok", _OK, "valid", "", Topic.CONFIG
-    CONFIG_INVALID = ("config_invalid", _PROBLEM, "{subject} is invalid, so raftctl would not start",
-                      "{command} check-config", Topic.CONFIG)
+    CONFIG_INVALID = ("config_invalid", _PROBLEM, "{subject} or the secret is invalid, so raftctl would not "
+                      "start", "{command} check-config", Topic.CONFIG)
     NO_LOCAL_ADDRESS = ("no_local_address", _PROBLEM, "{subject} lists none of this host's current "
                         "addresses; raftctl waits until one appears", "{command} check-config", Topic.CONFIG)
     CONFIG_WARNING = "config_warning", _WARNING, "{detail}", "", Topic.CONFIG

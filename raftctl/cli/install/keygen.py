@@ -38,6 +38,7 @@ def run(options: argparse.Namespace) -> int:
     except OSError as error:
         raise output.not_written(path, error) from None
     output.line(f"created {path} with key {secret.fingerprint}; copy this file to every host")
+    output.line("a host that is in a cluster, or joins one, needs that cluster's secret instead")
     return DONE
 
 

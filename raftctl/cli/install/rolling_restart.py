@@ -183,7 +183,7 @@ def _restart_under_lock(find: Callable[[], Daemon], lock_host: Callable[[], bool
         if not lock:
             raise
         raise NoLeader(f"{unit} was restarted, but has not recovered: {error}; {lock.name} keeps the restart "
-                       "lock, so that no other host restarts; fix the cause, then run: "
+                       "lock, so that no other host restarts; fix the cause (see raftctl status), then run: "
                        f"raftctl del {LOCK_KEY}") from None
     return True
 

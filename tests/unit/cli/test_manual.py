@@ -65,7 +65,7 @@ def test_help_references_in_the_manual_resolve(capfd):
 
 @pytest.mark.parametrize("topic, titles", [
     ("rotate", ["Rotate the secret"]),
-    ("secret", ["Create the secret", "Fix a wrong or damaged secret",
+    ("secret", ["Create the secret for TLS encryption", "Fix a wrong or damaged secret",
                 "Add the first secret to a running cluster"]),
 ])
 def test_error_messages_about_the_secret_lead_to_just_their_topics(capfd, topic, titles):

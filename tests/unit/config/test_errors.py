@@ -27,6 +27,10 @@ def two(first=None, second=None, **top):
     return {**top, "nodes": nodes}
 
 
+GET_SECRET = ("copy the secret from a member or, for a new cluster, generate one for all hosts: "
+              "raftctl keygen {dir}/secret")
+NEEDS_SECRET = ("is reachable from other hosts, so a shared secret is required; "
+                f'{GET_SECRET}; or set "insecure": true')
 # (name, content, message after "PATH: "). Content other than str or bytes is written as JSON.
 MALFORMED = [
     # The file.
@@ -299,25 +303,12 @@ MALFORMED = [
     ("check interval", one(check={"run": "x", "interval": "5 ms"}),
      '"check": "interval": "5 ms" is out of range; use 100 ms to 24 h'),
     # Secrets (P8).
-    ("no secret", {"address": "tcp://h1:8089"},
-     '"address": h1 is reachable from other hosts, so a shared secret is required; generate one and '
-     "copy it to every host: raftctl keygen {dir}/secret; or set "
-     '"insecure": true'),
-    ("no secret, listen", one(listen="0.0.0.0"),
-     '"listen": 0.0.0.0 is reachable from other hosts, so a shared secret is required; generate one and'
-     " copy it to every host: raftctl keygen {dir}/secret; or set "
-     '"insecure": true'),
-    ("no secret, command port", one(command_port=1, command_host="::"),
-     '"command_host": :: is reachable from other hosts, so a shared secret is required; generate one '
-     "and copy it to every host: raftctl keygen {dir}/secret; or set "
-     '"insecure": true'),
+    ("no secret", {"address": "tcp://h1:8089"}, f'"address": h1 {NEEDS_SECRET}'),
+    ("no secret, listen", one(listen="0.0.0.0"), f'"listen": 0.0.0.0 {NEEDS_SECRET}'),
+    ("no secret, command port", one(command_port=1, command_host="::"), f'"command_host": :: {NEEDS_SECRET}'),
     ("a name like loopback", {"address": "tcp://127.example.com:8089"},
-     '"address": 127.example.com is reachable from other hosts, so a shared secret is required; '
-     "generate one and copy it to every host: raftctl keygen "
-     '{dir}/secret; or set "insecure": true'),
-    ("secret missing", one(secretFile="secret"),
-     '"secretFile": {dir}/secret: no such file; generate one and copy it to every host: '
-     "raftctl keygen {dir}/secret"),
+     f'"address": 127.example.com {NEEDS_SECRET}'),
+    ("secret missing", one(secretFile="secret"), '"secretFile": {dir}/secret: no such file; ' + GET_SECRET),
     # Cluster files.
     ("nodes no list", {"nodes": {}},
      '"nodes": expected a list of objects such as [{"address": "tcp://localhost:8089"}], got {}'),
@@ -489,8 +480,8 @@ def test_p8_exposed_secret_is_rejected(tmp_path, mode):
 
 def test_p8_an_empty_secret_is_refused(tmp_path):
     path, secret = secret_file(tmp_path, b" \n\n")
-    assert refuse(path) == (f'{path}: "secretFile": {secret}: file is empty; remove it, then generate one '
-                            f"and copy it to every host: raftctl keygen {secret}")
+    assert refuse(path) == (f'{path}: "secretFile": {secret}: file is empty; remove it, then '
+                            + GET_SECRET.format(dir=tmp_path))
 
 
 @pytest.mark.parametrize("written", [None, b""])

@@ -60,7 +60,7 @@ def test_what_an_editor_may_add_is_ignored(read, data):
 
 def test_p8_secret_in_the_old_format_is_refused_with_the_fix(refusal):
     message = refusal(b"q0dTn3yJ0m1c6mXo5H0p8a7w2Zk4r9uVb1sLx3eYf6g=\n")
-    assert "holds a password" in message and "raftctl keygen" in message
+    assert "not a PEM key" in message and "raftctl keygen" in message
 
 
 def test_p8_truncated_file_is_refused(refusal):

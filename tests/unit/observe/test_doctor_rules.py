@@ -111,6 +111,8 @@ def test_fingerprints_of_all_hosts_are_shown_and_compared(on_h1, on_others, code
     reply = examine(status, {address(name): report(fingerprints=keys) for name, keys in expected.items()}, ())
     (found,) = (found for found in reply.findings if found.check.value == "secret")
     assert found.code is code and all(word in found.text for word in (*NAMES, *on_h1))
+    # A warning would leave the exit status 0, and a rotation script would go on to cut a host off.
+    assert found.result.value == ("ok" if code is ProblemCode.KEYS_OK else "problem")
     assert {name: host["fingerprints"] for name, host in codec.encode(reply)["measured"].items()} == expected
 
 

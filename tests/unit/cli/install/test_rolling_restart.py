@@ -124,7 +124,8 @@ def test_failed_start_keeps_the_lock(restart, monkeypatch):
     assert daemon.holder == OWN
     assert str(failed.value) == (
         f"raftctl.service was restarted, but has not recovered: it has not caught up; {OWN} keeps the "
-        "restart lock, so that no other host restarts; fix the cause, then run: raftctl del raftctl/restart")
+        "restart lock, so that no other host restarts; fix the cause (see raftctl status), then run: "
+        "raftctl del raftctl/restart")
 
 
 NO_DEVICE = {"state": "failing", "cause": "10.0.0.5: this host has no interface eth9"}
