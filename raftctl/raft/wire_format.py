@@ -1,7 +1,7 @@
 """Binary encoding of messages and entries. Entries are encoded the same way on the wire and on disk.
 
 Numbers are big-endian, and strings are length-prefixed ASCII. Decoders raise `Malformed` for anything that
-the encoders cannot produce, and for numbers out of range (`messages.py`). Framing, checksums and MACs belong
+the encoders cannot produce, and for numbers out of range (`messages.py`). Framing, checksums and TLS belong
 to `net/` and `storage/`.
 """
 
