@@ -1,6 +1,7 @@
 """The messages between the processes of a daemon, and their framing."""
 
 import pytest
+from support.keys import KEY_A
 
 from raftctl import ipc
 from raftctl.failover.model import ClusterView, Report, Role
@@ -28,7 +29,7 @@ def test_messages_survive_however_the_stream_is_split():
 
 
 def test_every_report_survives_encoding():
-    sent = [*ipc.SupervisorReports(), Report(), ipc.ReloadNode(None, "info", (b"\0\xff",), ("leader",), ())]
+    sent = [*ipc.SupervisorReports(), Report(), ipc.ReloadNode(None, "info", (KEY_A,), ("leader",), ())]
     assert receive(b"".join(map(ipc.encode, sent)), ipc.TO_NODE) == typed(sent)
 
 
