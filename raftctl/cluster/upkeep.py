@@ -72,8 +72,9 @@ class Upkeep:
     def _measure_lag(self, now: Instant, view: View) -> None:
         # Both ends measure, because the slow connection that causes the lag also delays status reports.
         if view.role == LEADER:
-            positions = {peer: progress.match_index for peer, progress in self._core.progress.items()
-                         if self._peers.transport.address_of(peer)}
+            # Disconnected peers count too. Behind an MTU black hole, each connection stalls and is replaced
+            # before the time limit is reached.
+            positions = {peer: progress.match_index for peer, progress in self._core.progress.items()}
             self.lag.update(now, self._core.commit_index, positions)
         else:
             positions = {self._own: self._applier.applied} if view.leader else {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -27,7 +28,7 @@ from raftctl.raft.quorum import quorum_size
 from raftctl.storage.datadir_rename import move_aside_command
 from raftctl.util.addresses import Address, parse
 from raftctl.util.instants import Instant
-from raftctl.util.quantities import SECOND, render_size
+from raftctl.util.quantities import MILLISECOND, SECOND, render_size
 
 STORE_WARNING_PERCENT = 80
 # By default, `svcrestart` waits this long for a restarted node, then exits and leaves the lock in place.
@@ -194,7 +195,8 @@ def _participation(cluster: ClusterFacts) -> Iterator[Problem]:
         if own.address != cluster.address:
             yield Problem(ProblemCode.MOVED, subject=own.address, detail=cluster.address)
         yield from _no_successor(cluster) if status.leader_address else _no_leader(cluster)
-        yield from _unreachable_members(cluster)
+        yield from _unreachable_members(cluster, own)
+        yield from _broken_links(cluster)
     elif cluster.members:
         yield Problem(ProblemCode.NOT_A_MEMBER)
     else:
@@ -312,7 +314,7 @@ def _describe_ineligible(row: MemberRow) -> str:
     return "drained" if row.report.drained else "unhealthy"
 
 
-def _unreachable_members(cluster: ClusterFacts) -> Iterator[Problem]:
+def _unreachable_members(cluster: ClusterFacts, own: MemberRow) -> Iterator[Problem]:
     for row in cluster.members:
         if not (row.is_down and row.problem_code) or _is_covered(cluster, row.problem_code):
             continue
@@ -320,7 +322,7 @@ def _unreachable_members(cluster: ClusterFacts) -> Iterator[Problem]:
         if problem.code is ProblemCode.CLUSTER_MISMATCH and not row.is_voter:
             problem = problem._replace(code=ProblemCode.JOIN_ABANDONED)
         elif problem.code in _MAY_BE_LOST and (observers := _observers(cluster, row)):
-            problem = problem._replace(code=ProblemCode.PEER_CUT_OFF, names=observers)
+            problem = problem._replace(code=ProblemCode.PEER_CUT_OFF, subject=own.name, names=observers)
         elif problem.code in _MAY_BE_LOST and cluster.status.leader_address:
             problem = problem._replace(if_lost=f"raftctl remove {row.name}")
         yield problem
@@ -336,6 +338,23 @@ def _observers(cluster: ClusterFacts, member: MemberRow) -> tuple[str, ...]:
     had_contact = (not member.connected and member.problem_code is not ProblemCode.PEER_DOWN
                 and member.last_contact_ms is not None and member.last_contact_ms < cluster.silence_ms)
     return others or (("this node",) if had_contact else ())
+
+
+def _broken_links(cluster: ClusterFacts) -> Iterator[Problem]:
+    """Yield the pairs of other members that both respond to this node, but are not connected."""
+    # A member that has only just started may have connected to this node first.
+    settled = [(row, report) for row, report in cluster.reports if _is_settled(cluster, row)]
+    for (first, first_report), (second, second_report) in itertools.combinations(settled, 2):
+        first_fails = second.address in first_report.cannot_reach
+        if first_fails or first.address in second_report.cannot_reach:
+            yield Problem(ProblemCode.LINK_BROKEN, subject=first.name if first_fails else second.name,
+                          names=(first.name, second.name))
+
+
+def _is_settled(cluster: ClusterFacts, member: MemberRow) -> bool:
+    connection = cluster.connections.get(parse(member.address))
+    since = connection.connected_since if connection else None
+    return since is not None and cluster.now.since(since) > cluster.silence_ms * MILLISECOND
 
 
 def _not_joined(cluster: ClusterFacts) -> Iterator[Problem]:

@@ -119,9 +119,12 @@ class ProblemCode(enum.Enum):
     NO_ROUTE = "no_route", _PROBLEM, "{detail}", "check the network between this host and {peer.host}"
     UNKNOWN_HOST = "unknown_host", _PROBLEM, "{detail}", "add {peer.host} to DNS or to /etc/hosts"
     DNS_FAILED = "dns_failed", _PROBLEM, "{detail}", "check DNS, or add {peer.host} to /etc/hosts"
-    PEER_CUT_OFF = ("peer_cut_off", _PROBLEM, "{detail}, but it is up according to {names}",
-                    "do not remove it; allow port {peer.port} through the firewalls between this host and "
-                    "{peer.host}, and check its address: getent hosts {peer.host}")
+    PEER_CUT_OFF = ("peer_cut_off", _PROBLEM, "unreachable from {subject} ({detail}), but it is up according "
+                    "to {names}", "do not remove it; allow port {peer.port} through the firewalls between "
+                    "this host and {peer.host}, and check its address: getent hosts {peer.host}")
+    LINK_BROKEN = ("link_broken", _PROBLEM, "the link between {names} is broken, although both are up",
+                   "check the network and the firewalls between them; raftctl status on {subject} shows the "
+                   "error")
     PEER_FAILED = "peer_failed", _PROBLEM, "{detail}", "check the logs of {peer.host} and of this node"
     SECRET_MISMATCH = (
         "secret_mismatch", _PROBLEM, "{detail}", "copy one secret file to all hosts, then run on each: "
@@ -147,7 +150,8 @@ class ProblemCode(enum.Enum):
         "data_replaced", _PROBLEM, "{detail}", "wait for the leader to admit it as a replacement; if the "
         "other voters have no quorum, restore its data or see: raftctl help majority")
     PEER_LAGGING = ("peer_lagging", _PROBLEM, "more than {limit} s behind the leader",
-                    "if it does not catch up, check the disk on {host} and its network link to the leader")
+                    "if it does not catch up, check the disk on {host} and its network link to the leader, "
+                    "including the MTU")
     NO_DAEMON = "no_daemon", _PROBLEM, "{detail}", "", Topic.DAEMON
 
     # --- membership

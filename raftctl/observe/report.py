@@ -150,6 +150,7 @@ class MemberReport(NamedTuple):
     takeover_ms: Optional[int] = None
     leader: Optional[str] = None
     reaches: tuple[str, ...] = ()       # the addresses of the members that it has heard from recently
+    cannot_reach: tuple[str, ...] = ()  # the addresses that it fails to connect to
     drained: bool = False
     disk_full: bool = False
     disk_hangs: bool = False

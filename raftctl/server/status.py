@@ -361,6 +361,8 @@ class Status:
             last_applied=state.last_applied, version=state.version, since=state.since,
             state_ms=self._state_ms(), reason=state.reason, takeover_ms=state.takeover_ms,
             leader=state.leader, reaches=self._recent_contacts(), drained=state.drained,
+            cannot_reach=tuple(str(address) for address, connection in self._connections().items()
+                               if connection.problem and not connection.connected_since),
             disk_full=status.view.is_full, disk_hangs=status.view.is_hung,
             disk_write_ms=self._disk_write_ms(),
             failed_hooks=(hooks.failed_follower.hook,) if hooks.failed_follower else (),

@@ -24,6 +24,7 @@ from raftctl.raft.messages import Position
 from raftctl.storage.datadir_rename import move_aside_command
 from raftctl.util.addresses import parse
 from raftctl.util.instants import Instant
+from raftctl.util.quantities import SECOND
 
 H1, H2, H3 = map(address, ("h1", "h2", "h3"))
 LEADERLESS = node_status(leader_address=None)
@@ -83,6 +84,26 @@ def test_removal_is_not_suggested_for_a_member_that_others_can_reach(code, conta
     (found,) = problems(row("h1"), row("h2", report=report(reaches=reaches)),
                         row("h3", code, last_contact_ms=contact_ms))
     assert (found.code, "raftctl remove" in found.hint) == (Code.PEER_CUT_OFF if is_up else code, not is_up)
+
+
+def link_problems(h2_fails, h3_fails, connected_s=3):
+    connection = ConnectionStatus(Instant(0, 0), None, 0)
+    return problems(row("h1", report=report()), row("h2", report=report(cannot_reach=h2_fails)),
+                    row("h3", report=report(cannot_reach=h3_fails)),
+                    connections={parse(H2): connection, parse(H3): connection},
+                    now=Instant(connected_s * SECOND, connected_s * SECOND))
+
+
+@pytest.mark.parametrize("h2_fails, h3_fails, dialer", [
+    ((H3,), (H2,), "h2"), ((H3,), (), "h2"), ((), (H2,), "h3")])
+def test_broken_link_between_two_other_members_is_reported_once(h2_fails, h3_fails, dialer):
+    (found,) = link_problems(h2_fails, h3_fails)
+    assert found.code is Code.LINK_BROKEN
+    assert "h2 and h3" in found.problem and dialer in found.hint
+
+
+def test_member_that_has_just_returned_has_time_to_connect_to_the_others():
+    assert link_problems((H3,), (), connected_s=1) == ()
 
 
 def elections(count, event=HistoryEvent.ELECTED, **fields):

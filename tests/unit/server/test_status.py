@@ -649,6 +649,30 @@ def test_lagging_follower_is_a_warning_everywhere_until_it_catches_up(three, wor
     assert problems_after(2000) == [[]] * 3
 
 
+def test_voter_that_stays_one_entry_behind_is_a_warning_although_it_keeps_reconnecting(three, world):
+    """Behind an MTU black hole, each connection stalls on the large entry and is replaced."""
+    leader, follower, slow = three
+    slow.node.submit = lambda write: None
+    world.call(leader.node, RequestKind.PROPOSE, encode_put(b"k", b"v"))
+    for _ in range(3):
+        world.unreachable.add(slow.node.address)
+        world.later(leader.node, "lost", slow.node.address)
+        world.run(50)
+        world.unreachable.clear()
+        world.run(2500)
+    leader.others = [follower]
+    leader.hears_from(follower.node, slow.node)
+    assert leader.codes() == ["peer_lagging"]
+
+
+def test_report_lists_the_members_that_cannot_be_dialed(three, world):
+    leader, _, cut_off = three
+    assert leader.report()["cannotReach"] == []
+    leader.node.up.discard(cut_off.node.address)
+    leader.problems[cut_off.node.address] = "timed out"
+    assert leader.report()["cannotReach"] == [cut_off.node.address]
+
+
 def test_member_without_a_report_keeps_its_row(three):
     leader, follower, silent = three
     leader.others = [follower]
