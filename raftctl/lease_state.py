@@ -15,6 +15,7 @@ import zlib
 from collections.abc import Sequence
 from typing import Any, Callable, NamedTuple
 
+from raftctl.util import linux
 from raftctl.util.errors import InvariantError, require
 from raftctl.util.instants import Instant
 from raftctl.util.process_id import Group
@@ -108,12 +109,12 @@ class LeaseState:
     @classmethod
     def create(cls) -> LeaseState:
         """Create an empty lease state. The node inherits its `fd`, which is close-on-exec here."""
-        fd = os.memfd_create("raftctl-lease", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = linux.memfd_create("raftctl-lease", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
         # Each slot needs one extra entry for its sequence number and checksum.
         size = _SLOTS_AT + 4 * _GROUP_SIZE * (GROUPS_LIMIT + 1)
         os.ftruncate(fd, size)
         # Truncating the file would kill its readers with SIGBUS.
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+        fcntl.fcntl(fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
         lease_state = cls(fd, mmap.mmap(fd, size))
         lease_state._memory[:len(_MAGIC)] = _MAGIC
         lease_state.publish(PublishedLease())

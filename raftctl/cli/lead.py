@@ -30,7 +30,7 @@ from raftctl.resources.command_client import brief
 from raftctl.resources.environment import hook_environment
 from raftctl.resources.process import GRACE_NS, NOT_EXECUTABLE, NOT_FOUND
 from raftctl.resources.settings import kill_after_ns
-from raftctl.util import process_groups, quantities
+from raftctl.util import linux, process_groups, quantities
 from raftctl.util.errors import ProtocolError, RaftctlError, Unreachable, UsageError
 from raftctl.util.event_loop import READ, Loop, Timer
 from raftctl.util.exit_status import INTERRUPTED_BY_CLUSTER, OWN_FAILURE, TIMED_OUT
@@ -300,11 +300,11 @@ def _has_terminal() -> bool:
 def require_pidfds() -> None:
     """Raise `RaftctlError` if this host lacks pidfds, so that it fails now rather than on promotion."""
     try:
-        descriptor = os.pidfd_open(os.getpid())
-        signal.pidfd_send_signal(descriptor, 0)
+        descriptor = linux.pidfd_open(os.getpid())
+        linux.pidfd_send_signal(descriptor, 0)
         os.close(descriptor)
-    except (AttributeError, OSError):
-        raise RaftctlError("CMD cannot be run without Linux 5.3 or later, and Python pidfd support") from None
+    except OSError as error:
+        raise RaftctlError(f"cannot use pidfds ({reason(error)}); CMD needs Linux 5.3 or later") from None
 
 
 class Prefork:
@@ -329,7 +329,7 @@ class Prefork:
         self.pid, self._channel = fork(wait_and_exec, keep_ignored=True)
         # Wait until the child has created its session or died.
         self._channel.recv(1)
-        self.pidfd = os.pidfd_open(self.pid)
+        self.pidfd = linux.pidfd_open(self.pid)
 
     def release(self, environment: Mapping[str, str]) -> None:
         """Let the process execute CMD with `environment`, unless it has already been terminated."""
@@ -350,7 +350,7 @@ class Prefork:
     def signal(self, number: int) -> None:
         """Send a signal to CMD itself."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.pidfd, number)
+            linux.pidfd_send_signal(self.pidfd, number)
 
 
 def _read_environment(channel: socket.socket) -> bytes:

@@ -40,7 +40,7 @@ from raftctl.util.addresses import canonical, complete
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import DISK, DONE, FAULT, FULL, NOT_ALLOWED, USAGE
 from raftctl.util.fs import reason
-from raftctl.util.installation import child_program, display_program, program, require_linux_calls
+from raftctl.util.installation import child_program, display_program, program
 from raftctl.util.limits import MEMBER_LIMIT
 
 _RETRY_S = 0.5
@@ -61,7 +61,6 @@ _EXIT_TEXTS = {
 
 def run(options: argparse.Namespace) -> int:
     """Run until stopped, and return the exit status listed for `start` in raftctl(1)."""
-    require_linux_calls()
     if options.local is not None:
         return run_local(options)
     if options.event:

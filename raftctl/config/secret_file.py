@@ -8,7 +8,6 @@ import shlex
 from raftctl.config.json_file import Unreadable, read_regular
 from raftctl.util.errors import UsageError
 from raftctl.util.fs import reason
-from raftctl.util.installation import require_linux_calls
 from raftctl.util.secret import Secret, parse_secrets
 
 _SIZE_LIMIT = 1 << 16
@@ -51,7 +50,6 @@ def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[Se
 
 
 def _parse(path: str, data: bytes) -> tuple[Secret, ...]:
-    require_linux_calls()       # `tls` passes keys to OpenSSL in a memfd
     try:
         from raftctl.util import tls
     except ImportError as error:

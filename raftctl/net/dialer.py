@@ -33,7 +33,7 @@ from raftctl.net.handshake import (
 )
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.send_queue import SendQueue
-from raftctl.util import clock
+from raftctl.util import clock, linux
 from raftctl.util.addresses import Address
 from raftctl.util.errors import ProtocolError, RaftctlError
 from raftctl.util.instants import Instant
@@ -570,4 +570,4 @@ def _configure(sock: socket.socket, silence_ns: int) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, max(1, silence_ns // _MS_NS))
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _NOTSENT_LOWAT)
+    sock.setsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, _NOTSENT_LOWAT)

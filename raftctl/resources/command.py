@@ -24,7 +24,7 @@ from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post, stop_facts
 from raftctl.resources.environment import hook_input
 from raftctl.resources.lease import LeaseWatch
-from raftctl.util import process_groups
+from raftctl.util import linux, process_groups
 from raftctl.util.event_loop import READ, Timer
 from raftctl.util.fs import reason
 from raftctl.util.process_id import Group
@@ -97,8 +97,8 @@ class CommandDriver(Driver):
         """Watch a group that a previous run left running during a pause."""
         self._groups.append(group)       # if it is gone, the next `_sync` reports that
         try:
-            pidfd = os.pidfd_open(group.number)
-        except (AttributeError, OSError):
+            pidfd = linux.pidfd_open(group.number)
+        except OSError:
             return          # it has exited, or this host is too old for `lead` commands
         if process_groups.has_leader(group):
             self._clients.append(self._new_client())

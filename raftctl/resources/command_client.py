@@ -21,7 +21,7 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.ipc import LeadState
 from raftctl.resources.context import NodeContext
 from raftctl.resources.process import GRACE_NS, exit_text
-from raftctl.util import process_groups
+from raftctl.util import linux, process_groups
 from raftctl.util.errors import ProtocolError
 from raftctl.util.event_loop import READ, Timer
 from raftctl.util.process_groups import Termination
@@ -93,7 +93,7 @@ def read_offer(descriptor: int, peer: Peer) -> Group:
         pid = int(fields[b"Pid"])
         found = process_groups.describe(pid)
         user = os.stat(f"/proc/{pid}").st_uid
-        signal.pidfd_send_signal(descriptor, 0)
+        linux.pidfd_send_signal(descriptor, 0)
     except PermissionError:
         raise ProtocolError(_NOT_ALLOWED) from None
     except FileNotFoundError:

@@ -35,6 +35,7 @@ from raftctl.supervisor.lifecycle import (
     decide_restart,
 )
 from raftctl.supervisor.peer_notify import PeerNotifier, Sender, usable_endpoints
+from raftctl.util import linux
 from raftctl.util.errors import ProtocolError, not_none
 from raftctl.util.event_loop import READ, Loop, Timer
 from raftctl.util.exit_status import DONE
@@ -116,7 +117,7 @@ class NodeProcess:
         try:
             argv = node_argv(program, config.path, str(config.address), child_end.fileno(),
                              self.lease_state.fd)
-            with open(os.memfd_create("raftctl-config", os.MFD_CLOEXEC), "wb", buffering=0) as stdin:
+            with open(linux.memfd_create("raftctl-config"), "wb", buffering=0) as stdin:
                 stdin.write(NODE_CONFIG_FORM + b"\n" + dumps(config))
                 stdin.seek(0)
                 self._process = subprocess.Popen(

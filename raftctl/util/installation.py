@@ -57,16 +57,6 @@ def program() -> list[str]:
     return [sys.executable, "-m", "raftctl"]
 
 
-def require_linux_calls() -> None:
-    """Raise `RaftctlError` if this Python lacks the system calls that the daemon and hooks need.
-
-    Portable builds, such as conda's and uv's, omit calls newer than the C library they target.
-    """
-    if not hasattr(os, "memfd_create"):
-        raise RaftctlError(f"{sys.executable} lacks os.memfd_create, as it was built for older systems; run "
-                           "raftctl with the system Python, such as /usr/bin/python3")
-
-
 def display_program() -> list[str]:
     """Return the argv prefix to show to users: "raftctl" if that is on the PATH, else `program()`."""
     import shutil  # imported late: every command loads this module

@@ -9,9 +9,9 @@ Import this module only if there is a secret: OpenSSL adds several MiB to a proc
 from __future__ import annotations
 
 import functools
-import os
 import ssl
 
+from raftctl.util import linux
 from raftctl.util.errors import KeyMismatch, ProtocolError
 from raftctl.util.secret import Secret
 
@@ -43,7 +43,7 @@ def _context(secrets: tuple[Secret, ...], is_server: bool) -> ssl.SSLContext:
         context.num_tickets = 0
     # `ssl` loads a key only from a path. The secret file may have changed since it was validated, and the
     # supervisor must not block on a disk.
-    with open(os.memfd_create("raftctl-secret", os.MFD_CLOEXEC), "wb", buffering=0) as file:
+    with open(linux.memfd_create("raftctl-secret"), "wb", buffering=0) as file:
         file.write(secrets[0].pem)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     for secret in secrets:

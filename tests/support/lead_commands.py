@@ -13,6 +13,7 @@ import pytest
 
 from raftctl import ipc
 from raftctl.failover.model import Kind, Notice
+from raftctl.util import linux
 from raftctl.util.quantities import SECOND
 from support.live_resources import TIMEOUT_S, LiveResources
 
@@ -99,7 +100,7 @@ class Client:
     def start(self, script="exec sleep 600", *, session=True):
         self.process = subprocess.Popen(["sh", "-c", script], start_new_session=session,
                                         stdin=subprocess.DEVNULL)
-        return os.pidfd_open(self.process.pid)
+        return linux.pidfd_open(self.process.pid)
 
     def offer(self, script="exec sleep 600"):
         assert self.receive_kind() == "lead_prepare"

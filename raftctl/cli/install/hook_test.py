@@ -38,7 +38,6 @@ from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.event_loop import Loop
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import reason
-from raftctl.util.installation import require_linux_calls
 
 # systemd.exec(5): the PATH of a system service that sets none with Environment=.
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -96,7 +95,6 @@ def run(options: argparse.Namespace) -> int:
         return _rerun(options)
     if options.event is None:
         raise UsageError("hook test needs an EVENT, such as leader")
-    require_linux_calls()
     reject_options(options, ["timeout"], "hook test",
                    'the script uses its "timeout" from the configuration')
     status = _query_status(options)

@@ -39,7 +39,7 @@ from raftctl.supervisor import script_check
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import make_directory, make_parents, reason, unique_suffix, write_atomic
-from raftctl.util.installation import display_program, program, require_linux_calls, single_file
+from raftctl.util.installation import display_program, program, single_file
 
 # A unit in SYSTEM_UNITS hides one of the same name here.
 OTHER_UNITS = (
@@ -122,7 +122,6 @@ def require_host(options: argparse.Namespace, host: SystemdHost) -> None:
 
 def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int:
     """Write, enable and with --now start the unit; return the exit status. Idempotent."""
-    require_linux_calls()        # the unit names this Python
     host = host or this_host(options.user)
     changes_nothing = options.dry_run or options.diff
     if not changes_nothing:

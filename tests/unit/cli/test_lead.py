@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import select
@@ -17,7 +18,7 @@ from support.paths import TOP
 from raftctl.cli.lead import Prefork, require_pidfds
 from raftctl.failover.events import Facts
 from raftctl.resources.environment import hook_input
-from raftctl.util import codec, process_groups
+from raftctl.util import codec, linux, process_groups
 from raftctl.util.errors import RaftctlError
 
 WAITING = "raftctl: waiting for this node to become the leader\n"
@@ -171,7 +172,7 @@ def test_p6_cmd_terminated_by_the_next_supervisor_is_restarted(tmp_path):
         assert is_running(pidfd)
         (tmp_path / "command.lead.sock").unlink()
         with supervisor(tmp_path) as accept_again:
-            signal.pidfd_send_signal(pidfd, signal.SIGTERM)
+            linux.pidfd_send_signal(pidfd, signal.SIGTERM)
             with accept_again() as sock:
                 send(sock, "lead_wait")
                 os.close(start_cmd(sock))
@@ -241,9 +242,11 @@ def test_p6_exit_status_is_available_even_if_sigchld_was_ignored(forked):
 
 
 def test_missing_pidfd_support_is_reported_up_front(monkeypatch):
-    """A Python built for Linux 4.18 has no `os.pidfd_open`."""
+    def old_kernel(pid):
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
     require_pidfds()
-    monkeypatch.delattr(os, "pidfd_open")
+    monkeypatch.setattr(linux, "pidfd_open", old_kernel)
     with pytest.raises(RaftctlError, match="Linux 5.3"):
         require_pidfds()
 
@@ -320,7 +323,7 @@ def test_restart_still_works_after_sighup_reloaded_cmd(tmp_path):
             assert "up\n" in iter(command.stderr.readline, "")
             command.send_signal(signal.SIGHUP)
             assert "reloads\n" in iter(command.stderr.readline, "")
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)     # as the supervisor does on demotion
+            linux.pidfd_send_signal(pidfd, signal.SIGKILL)     # as the supervisor does on demotion
             os.close(pidfd)
             send(sock, "lead_finished", lost=True)
             os.close(start_cmd(sock))                           # the next leadership

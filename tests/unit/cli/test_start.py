@@ -390,15 +390,6 @@ def test_local_keeps_the_logs_of_a_failed_cluster(supervisor, tmpdir_root, capfd
                     f"{directory}/n1.log\n")
 
 
-@pytest.mark.parametrize("argv", [["start"], ["start", "--local", "3"], ["hook", "test", "leader"],
-                                  ["svcinstall", "--dry-run"]])
-def test_python_without_memfd_is_rejected(argv, supervisor, config, monkeypatch, capfd):
-    monkeypatch.delattr(os, "memfd_create")
-    assert main(["-c", config, *argv]) == 1
-    assert f"{sys.executable} lacks os.memfd_create" in capfd.readouterr().err
-    assert supervisor.calls == []
-
-
 def test_local_removes_its_directory_when_the_supervisor_fails(supervisor, tmpdir_root):
     def fail(loaded, observer):
         raise RuntimeError("no fork")

@@ -11,7 +11,7 @@ from support.keys import KEY_A, KEY_B, write_secret
 from support.paths import TOP
 
 from raftctl.config.secret_file import read_secrets
-from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.errors import UsageError
 
 # In the DER of a P-256 key, the private scalar occupies these bytes.
 SCALAR = range(36, 68)
@@ -102,10 +102,3 @@ def test_python_without_tls_gets_one_line(tmp_path, sabotage):
     assert (done.returncode, done.stdout) == (2, "")
     (line,) = done.stderr.splitlines()
     assert "cannot use TLS" in line
-
-
-def test_python_without_memfd_is_not_an_internal_error(read, monkeypatch):
-    """The builds of conda and uv lack it."""
-    monkeypatch.delattr("os.memfd_create")
-    with pytest.raises(RaftctlError, match="memfd_create"):
-        read(KEY_A.pem)

@@ -30,6 +30,7 @@ from raftctl.net import dialer
 from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer, describe
 from raftctl.net.frames import Frame
 from raftctl.net.handshake import Refused
+from raftctl.util import linux
 from raftctl.util.addresses import Address, parse
 from raftctl.util.errors import ProtocolError
 
@@ -432,7 +433,7 @@ def test_socket_options_bound_timeouts_and_buffers(monkeypatch):
         peer_sock = peer.accept_peer()[0]
         events.wait_kind(ConnectionUp)
         options = [seen[0].getsockopt(socket.IPPROTO_TCP, option) for option in (
-            socket.TCP_NODELAY, socket.TCP_USER_TIMEOUT, socket.TCP_NOTSENT_LOWAT)]
+            socket.TCP_NODELAY, socket.TCP_USER_TIMEOUT, linux.TCP_NOTSENT_LOWAT)]
         assert options == [1, 2000, 16384]
         assert seen[0].getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
         assert not seen[0].get_inheritable()

@@ -20,7 +20,7 @@ from raftctl.lease_state import GROUPS_LIMIT
 from raftctl.net import permissions
 from raftctl.resources import command_client
 from raftctl.storage.datadir import JOURNAL_FILE
-from raftctl.util import process_groups
+from raftctl.util import linux, process_groups
 from raftctl.util.quantities import SECOND
 
 
@@ -272,7 +272,7 @@ def test_an_offer_of_a_foreign_process_is_refused(world):
     client = world.client()
     assert client.receive_kind() == "lead_prepare"
     with foreign_session() as pid:
-        pidfd = os.pidfd_open(pid)
+        pidfd = linux.pidfd_open(pid)
         client.send("lead_offer", pidfd)
         os.close(pidfd)
         assert "must be a child of raftctl lead" in refusal_reason(client)
@@ -295,7 +295,7 @@ def test_a_process_that_the_daemon_cannot_signal_is_refused(world, monkeypatch):
     def forbid(descriptor, number):
         raise PermissionError(1, "no")
 
-    monkeypatch.setattr(command_client.signal, "pidfd_send_signal", forbid)
+    monkeypatch.setattr(linux, "pidfd_send_signal", forbid)
     client = world.client()
     world.lead()
     client.offer()
