@@ -60,18 +60,20 @@ from raftctl.util.errors import Malformed, require
 from raftctl.util.limits import ID_LIMIT
 
 
-class _Layout(struct.Struct):
+class _Layout:
     """A struct whose fields are checked against a `Bound` each."""
 
     def __init__(self, form: str, *bounds: Bound) -> None:
-        super().__init__(form)
+        self._struct = struct.Struct(form)
+        self.size = self._struct.size
+        self.pack = self._struct.pack
         self._bounds, self._values = bounds, tuple(bound.values for bound in bounds)
 
     def read(self, what: str, data: bytes, offset: int = 1) -> tuple[int, ...]:
         """Unpack the fields at `offset`. Raise `Malformed`, naming `what`, if truncated or out of range."""
         if len(data) < offset + self.size:
             raise Malformed(f"invalid {what} length: {len(data)} bytes")
-        numbers = self.unpack_from(data, offset)
+        numbers = self._struct.unpack_from(data, offset)
         if not all(map(operator.contains, self._values, numbers)):
             wrong = [f"{name} {number}, expected {values[0]} to {values[-1]}"
                      for number, (name, values) in zip(numbers, self._bounds) if number not in values]

@@ -51,6 +51,12 @@ def get(options: argparse.Namespace) -> int:
     return DONE
 
 
+def _common_prefix(keys: list[str]) -> str:
+    first = min(keys, default="")
+    last = max(keys, default="")
+    return next((first[:index] for index, (a, b) in enumerate(zip(first, last)) if a != b), first)
+
+
 def _get_several(options: argparse.Namespace) -> int:
     """Print key, tab and value for each key, sorted; with -0, a NUL follows each key and each value."""
     if options.prefix and len(options.key) > 1:
@@ -59,7 +65,7 @@ def _get_several(options: argparse.Namespace) -> int:
     # If the keys do not fit in one request, read their common prefix and filter, to keep the read atomic.
     by_prefix = options.prefix or len(json.dumps(wanted)) > _KEYS_LIMIT
     request = ReadRequest(None if by_prefix else tuple(wanted),
-                          os.path.commonprefix(wanted) if by_prefix else "", stale=options.stale, stream=True)
+                          _common_prefix(wanted) if by_prefix else "", stale=options.stale, stream=True)
     _check_separator(options)
     reply = client.find_any(options).call(actions.READ, request, options.timeout)
     named = set(wanted)
