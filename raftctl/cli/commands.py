@@ -628,16 +628,7 @@ class Parser(argparse.ArgumentParser):
         output.write(self.format_help().encode())
 
     def error(self, message: str) -> NoReturn:
-        raise UsageError(f"{message}; see: {self.hint}")
-
-    def _get_values(self, action: argparse.Action, arg_strings: list[str]) -> Any:
-        # Older versions of argparse drop a "--" that is a value (`put -- k --`), and return an empty list.
-        # There is no public hook for this.
-        if action.nargs is None and arg_strings == ["--"]:
-            value = self._get_value(action, "--")
-            self._check_value(action, value)
-            return value
-        return super()._get_values(action, arg_strings)
+        raise UsageError(f"{_unescape(message)}; see: {self.hint}")
 
 
 def find_command(arguments: Sequence[str]) -> str | None:
@@ -656,14 +647,27 @@ def parse(name: str | None, arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command line of the command `name`. Raises `UsageError`."""
     parser = build(name)[0]
     if name is None or _CMD not in COMMANDS[name].arguments:
-        return parser.parse_args(end_options(arguments) if name == "lead" else arguments)
+        return parser.parse_args(_escape(end_options(arguments) if name == "lead" else arguments))
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    options, unknown = parser.parse_known_args(arguments[:end])
+    options, unknown = parser.parse_known_args(_escape(arguments[:end]))
     if options.cmd or unknown:
-        raise UsageError(f'unexpected argument "{[*options.cmd, *unknown][0]}"; CMD must follow --; '
-                         f"see: {parser.hint}")
+        parser.error(f'unexpected argument "{[*options.cmd, *unknown][0]}"; CMD must follow --')
     options.cmd = list(arguments[end + 1:])
     return options
+
+
+def _escape(arguments: Sequence[str]) -> list[str]:
+    """Hide each "--" that may be a value (`put -- k --`, `--node=--`), which older versions of argparse drop.
+
+    No real argument contains a NUL. The `type` of every argument removes it again; see `_add`.
+    """
+    separator = arguments.index("--") if "--" in arguments else None
+    return [f"{argument}\0" if argument.endswith("--") and position != separator else argument
+            for position, argument in enumerate(arguments)]
+
+
+def _unescape(text: str) -> str:
+    return text.replace("--\0", "--")
 
 
 def first_positional(arguments: Sequence[str]) -> str | None:
@@ -736,7 +740,16 @@ def _overview() -> str:
 
 def _add(parser: Parser, arguments: tuple[Argument, ...]) -> None:
     for flags, settings in arguments:
-        parser.add_argument(*flags, **settings)
+        action = parser.add_argument(*flags, **settings)
+        action.type = _unescaping(settings.get("type", str))
+
+
+def _unescaping(convert: Callable[[str], object]) -> Callable[[str], object]:
+    @functools.wraps(convert, updated=())       # argparse's messages include the name
+    def unescape_and_convert(text: str) -> object:
+        return convert(_unescape(text))
+
+    return unescape_and_convert
 
 
 def version(options: argparse.Namespace) -> int:

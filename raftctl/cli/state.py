@@ -7,13 +7,12 @@ nothing and returns None. The full parser and `run` then take over and report er
 
 from __future__ import annotations
 
-import _socket  # importing `socket` would raise the CPU time of this command from 25 to 38 ms
 import os
 
 from raftctl.cli import output
 from raftctl.config import locate
-from raftctl.net.unix_socket import connect_unix
-from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.net.unix_socket import connect_unix, new_socket
+from raftctl.util.errors import UsageError
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.node_states import STATES
 from raftctl.util.strict_json import parse_object
@@ -21,6 +20,7 @@ from raftctl.util.strict_json import parse_object
 TYPE_CHECKING = False  # avoids importing `typing`; see util/errors.py
 if TYPE_CHECKING:
     import argparse
+    import socket
     from collections.abc import Sequence
 
 # The daemon needs one round trip to its peers. If it takes longer than this, `run` retries.
@@ -68,7 +68,7 @@ def run_fast(arguments: Sequence[str]) -> int | None:
         if location is None:
             return None
         state = _query_state(location.sockets)
-    except (NeedsFullParser, RaftctlError, OSError, ValueError):
+    except Exception:  # noqa: BLE001 (the slow path repeats the work, and reports the error if it recurs)
         return None
     return _show(state, wanted)
 
@@ -98,7 +98,7 @@ def parse_arguments(arguments: Sequence[str]) -> tuple[str | None, tuple[str, ..
 def _query_state(sockets: Sequence[str]) -> str:
     """Return the state from the first socket that accepts a connection; raise `OSError` or `ValueError`."""
     for path in sockets:
-        sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
+        sock = new_socket()
         try:
             sock.settimeout(FAST_TIMEOUT_S)
             connect_unix(sock, path)
@@ -111,7 +111,7 @@ def _query_state(sockets: Sequence[str]) -> str:
     raise ValueError("no daemon")
 
 
-def _read_state(sock: _socket.socket) -> str:
+def _read_state(sock: socket.socket) -> str:
     line = b""
     while not line.endswith(b"\n"):
         data = sock.recv(_REPLY_LIMIT)

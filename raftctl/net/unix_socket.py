@@ -2,18 +2,32 @@
 
 from __future__ import annotations
 
-import _socket  # not `socket`; see cli/state.py
 import errno
 import os
 import sys
 import time
+
+TYPE_CHECKING = False  # see util/errors.py
+if TYPE_CHECKING:
+    import socket
+else:
+    # Importing `socket` would raise the CPU time of `raftctl state` by half. It only extends `_socket`.
+    try:
+        import _socket as socket
+    except ImportError:
+        import socket
 
 _OTHERS_WRITE = 0o002       # stat.S_IWOTH
 # The delay before another attempt if the daemon's backlog is full.
 _RETRY_S = 0.02
 
 
-def connect_unix(sock: _socket.socket, path: str) -> None:
+def new_socket() -> socket.socket:
+    """Return a unix stream socket. It may lack the methods that `socket` adds, such as `makefile`."""
+    return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+
+
+def connect_unix(sock: socket.socket, path: str) -> None:
     """Connect to a daemon's unix socket. The path may exceed the 107 bytes of sockaddr_un.
 
     Raises `OSError`, including `PermissionError` if another account could have planted the socket.
@@ -22,7 +36,7 @@ def connect_unix(sock: _socket.socket, path: str) -> None:
     directory = os.open(parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         _connect(sock, f"/proc/self/fd/{directory}/{name}")
-        credentials = sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, 12)
+        credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
         uid = int.from_bytes(credentials[4:8], sys.byteorder)
         if uid not in (0, os.geteuid()) and not is_owned_by(directory, uid):
             raise PermissionError(errno.EPERM, f"the socket is owned by untrusted uid {uid}")
@@ -30,7 +44,7 @@ def connect_unix(sock: _socket.socket, path: str) -> None:
         os.close(directory)
 
 
-def _connect(sock: _socket.socket, path: str) -> None:
+def _connect(sock: socket.socket, path: str) -> None:
     """Connect, retrying until the socket's timeout while the daemon's backlog is full.
 
     On a socket with a timeout, a plain `sock.connect` would fail immediately.

@@ -32,8 +32,9 @@ from raftctl.ipc import send_nowait
 from raftctl.lease_state import LeaseState
 from raftctl.net.permissions import peer_credentials
 from raftctl.resources.netlink import RouteSocket
-from raftctl.util import process_groups
+from raftctl.util import linux, process_groups
 from raftctl.util.errors import NoLeader
+from raftctl.util.fs import reason
 from raftctl.util.process_id import Group
 
 _log = logging.getLogger(__name__)
@@ -140,11 +141,15 @@ class SupervisorChannel:
         before_s, self._wall_ahead_s = self._wall_ahead_s, time.time() - time.monotonic()
         if self._wall_ahead_s < before_s - _SET_BACK_S:
             signal.signal(signal.SIGURG, lambda number, frame: None)        # SIG_IGN would not interrupt
-            # Signaling a thread that has exited crashes the process (pthread_kill(3)), and only this private
-            # lock keeps threads from exiting. The alternative is elections stalled for the size of the step.
-            with threading._active_limbo_lock:  # type: ignore[attr-defined]
-                for thread in threading._active:  # type: ignore[attr-defined]
-                    signal.pthread_kill(thread, signal.SIGURG)
+            for thread in threading.enumerate():
+                try:
+                    if thread.native_id is not None:        # None until the thread runs
+                        linux.signal_thread(thread.native_id, signal.SIGURG)
+                except ProcessLookupError:
+                    continue        # it has just exited
+                except OSError as error:
+                    _log.warning("the clock was set back, which may delay elections: %s", reason(error))
+                    return
 
     def _kill_if_hung(self) -> bool:
         """Count a missed ping. If the supervisor is hung, kill it and return True.

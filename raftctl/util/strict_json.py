@@ -6,8 +6,7 @@ surrogates and nesting deeper than 32 levels.
 
 from __future__ import annotations
 
-# Importing `json` would raise the CPU time of `raftctl state` from 25 to 38 ms.
-from _json import make_scanner
+import sys
 
 TYPE_CHECKING = False  # see errors.py
 if TYPE_CHECKING:
@@ -50,9 +49,10 @@ def _constant(name: str) -> Any:
 
 
 class _Rules:
-    """The attributes that the scanner reads from its context, normally a `json.JSONDecoder`."""
+    """The attributes that CPython's scanner reads from its context, normally a `json.JSONDecoder`."""
 
     strict = True
+    array_hook = None
     object_hook = None
     object_pairs_hook = staticmethod(_unique)
     parse_float = staticmethod(_float)
@@ -60,7 +60,27 @@ class _Rules:
     parse_constant = staticmethod(_constant)
 
 
-_scan = make_scanner(_Rules)  # type: ignore[arg-type]  # the stub's parameter type is wrong
+def _scan(text: str) -> Any:
+    """Parse `text` with CPython's private scanner; return None if that fails for any reason."""
+    try:
+        from _json import make_scanner
+
+        found, end = make_scanner(_Rules)(text, 0)  # type: ignore[arg-type]  # the stub's type is wrong
+    except Exception:  # noqa: BLE001 (`json` then parses the text, or reports what is wrong with it)
+        return None
+    return found if end == len(text) else None
+
+
+def _decode(text: str) -> Any:
+    # Importing `json` would raise the CPU time of `raftctl state` by half. Where it is loaded, as in the
+    # daemon, there is nothing to gain from the private scanner.
+    found = None if "json" in sys.modules else _scan(text.strip(_SPACE))
+    if found is not None:
+        return found
+    import json
+
+    return json.JSONDecoder(object_pairs_hook=_unique, parse_float=_float, parse_int=_integer,
+                            parse_constant=_constant).decode(text)
 
 
 def parse_object(data: bytes) -> dict[str, Any]:
@@ -69,23 +89,11 @@ def parse_object(data: bytes) -> dict[str, Any]:
     Raises `ValueError` with a one-line message; for a syntax error, its subclass `json.JSONDecodeError`.
     """
     try:
-        text = data.decode("utf-8")
-        found, end = _scan(text, len(text) - len(text.lstrip(_SPACE)))
+        found = _decode(data.decode("utf-8"))
     except RecursionError:
         raise ValueError("nested too deeply") from None
     except UnicodeDecodeError:
         raise ValueError("not UTF-8") from None
-    except StopIteration as error:
-        raise _syntax_error("Expecting value", text, error.value) from None
-    except SystemError:
-        # Before Python 3.12 the scanner can raise `JSONDecodeError` only if `json` is already imported.
-        import json
-
-        json.loads(text)
-        raise
-    rest = text[end:].lstrip(_SPACE)
-    if rest:
-        raise _syntax_error("Extra data", text, len(text) - len(rest))
     if isinstance(found, dict):
         if data.count(b"{") + data.count(b"[") > _MAX_DEPTH:
             _check_depth(found)
@@ -93,12 +101,6 @@ def parse_object(data: bytes) -> dict[str, Any]:
             _check_surrogates(found)
         return found
     raise ValueError('not a JSON object; write {"name": value}')
-
-
-def _syntax_error(why: str, text: str, position: int) -> ValueError:
-    import json
-
-    return json.JSONDecodeError(why, text, position)
 
 
 def _check_depth(found: dict[str, Any]) -> None:

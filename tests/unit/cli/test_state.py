@@ -246,6 +246,22 @@ def test_p9_malformed_json_raises_value_error_without_the_json_module():
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.parametrize("change", [
+    "sys.modules['_json'] = None",
+    "import _json; _json.make_scanner = lambda rules: scan(object() if type(rules) is type else rules)",
+    "import socket; sys.modules['_socket'] = None",
+    "import socket, _socket; _socket.AF_UNIX = None",
+], ids=["no _json", "changed _json", "no _socket", "changed _socket"])
+def test_state_works_if_a_private_module_of_python_changes(change, tmp_path):
+    code = (f"import sys; from _json import make_scanner as scan\n{change}\n"
+            "from raftctl.cli.main import main; sys.exit(main())")
+    with FakeDaemon(state={"state": "LEADER"}) as daemon:
+        config = daemon.config(tmp_path, with_socket=True)
+        done = subprocess.run([sys.executable, "-S", "-c", code, "-c", config, "state"], cwd=TOP,
+                              capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, '{ "state": "LEADER" }\n', "")
+
+
 def modules(*command):
     done = subprocess.run([sys.executable, "-I", "-S", *command], capture_output=True, text=True, timeout=60,
                           check=False)

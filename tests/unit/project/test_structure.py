@@ -31,16 +31,22 @@ PURE_STANDARD_MODULES = {
 PURE_EXCEPTIONS = {
     ("raftctl.util.addresses", "socket"): "only converts IP addresses",
     ("raftctl.util.strict_json", "_json"): "the scanner of json",
+    ("raftctl.util.strict_json", "sys"): "only checks whether json is loaded",
 }
 # The result of `hash` for strings and bytes differs between runs.
 IMPURE_BUILTINS = {"open", "print", "input", "hash", "id", "exec", "eval", "__import__", "globals"}
+
+# Private modules that `state` uses to start faster. Each use falls back to the public module.
+PRIVATE_IMPORTS = [("raftctl.net.unix_socket", "_socket"), ("raftctl.util.strict_json", "_json")]
+# Names with an underscore that the library reference documents.
+DOCUMENTED_NAMES = {"_asdict", "_current_frames", "_exit", "_field_defaults", "_fields", "_replace"}
 
 MAX_FUNCTION_LINES = 60
 
 # Cron jobs call `state`, and each of these adds 6 to 26 ms to its startup.
 OPENSSL = ("_hashlib", "_ssl")
-SLOW_IMPORTS = ("asyncio", "dataclasses", "logging", "random", "shutil", "ssl", "subprocess", "tempfile",
-                "threading", "uuid")
+SLOW_IMPORTS = ("asyncio", "ctypes", "dataclasses", "logging", "random", "shutil", "ssl", "subprocess",
+                "tempfile", "threading", "uuid")
 
 
 @functools.cache
@@ -100,6 +106,36 @@ def test_there_are_no_import_cycles():
 def test_only_the_standard_library_is_imported():
     assert [(module, name) for module in MODULES for name in imports(module)
             if name.split(".")[0] not in {"raftctl", *sys.stdlib_module_names}] == []
+
+
+def is_private(name):
+    return name.startswith("_") and not name.endswith("_")
+
+
+def test_private_modules_are_imported_only_with_a_fallback():
+    assert [(module, name) for module in MODULES for name in imports(module)
+            if any(map(is_private, name.split(".")))] == PRIVATE_IMPORTS
+
+
+def test_private_names_of_the_standard_library_are_not_used():
+    """They change without notice. A private attribute is ours if the package defines it somewhere."""
+    nodes = [(module, node) for module in MODULES for node in ast.walk(parse(module))]
+    ours = {node.name for _, node in nodes if isinstance(node, ast.FunctionDef)}
+    ours |= {node.attr if isinstance(node, ast.Attribute) else node.id for _, node in nodes
+             if isinstance(node, (ast.Attribute, ast.Name)) and isinstance(node.ctx, ast.Store)}
+    assert [(module, node.attr) for module, node in nodes if isinstance(node, ast.Attribute)
+            and is_private(node.attr) and node.attr not in ours and node.attr not in DOCUMENTED_NAMES] == []
+    assert [(module, alias.name) for module, node in nodes if isinstance(node, ast.ImportFrom)
+            for alias in node.names if is_private(alias.name)] == []
+
+
+def test_optional_system_calls_are_used_only_through_the_linux_module():
+    """Portable builds of Python lack them, and tests must pass there too."""
+    pattern = re.compile(r"\b(os|signal|fcntl|socket)\."
+                         r"(memfd_|pidfd_|MFD_|F_\w*SEAL|TCP_NOTSENT_LOWAT)")
+    paths = [*MODULES.values(), *sorted((TOP / "tests").rglob("*.py"))]
+    assert [path for path in paths if pattern.search(path.read_text(encoding="utf-8"))] == [
+        MODULES["raftctl.util.linux"]]
 
 
 def test_pure_code_has_no_io_threads_clocks_or_randomness():

@@ -20,7 +20,7 @@ from raftctl.lease_state import LeaseState
 from raftctl.resources.netlink import AssignedAddress, InterfaceAddress
 from raftctl.server import supervisor_channel
 from raftctl.server.supervisor_channel import Directive, SupervisorChannel
-from raftctl.util import process_groups
+from raftctl.util import linux, process_groups
 from raftctl.util.errors import NoLeader
 
 EXEC_AFTER_STOP = r"""
@@ -145,7 +145,7 @@ def test_all_threads_are_interrupted_when_the_wall_clock_steps_back(endpoints, m
 
     fake_time = SimpleNamespace(time=wall_clock, monotonic=time.monotonic)
     monkeypatch.setattr(supervisor_channel, "time", fake_time)
-    monkeypatch.setattr(signal, "pthread_kill", lambda thread, number: signals.append(
+    monkeypatch.setattr(linux, "signal_thread", lambda thread, number: signals.append(
         (thread, callable(signal.getsignal(number)), len(ahead_s))))
     before = signal.getsignal(signal.SIGURG)
     waiting = threading.Thread(target=unblock.wait)
@@ -156,7 +156,7 @@ def test_all_threads_are_interrupted_when_the_wall_clock_steps_back(endpoints, m
         signal.signal(signal.SIGURG, before)
         unblock.set()
         waiting.join()
-    assert {(waiting.ident, True, 0), (threading.get_ident(), True, 0)} <= set(signals)
+    assert {(waiting.native_id, True, 0), (threading.get_native_id(), True, 0)} <= set(signals)
     assert len(signals) == len({thread for thread, _, _ in signals})        # each thread only once
 
 
