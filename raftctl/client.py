@@ -330,6 +330,7 @@ class CommandClient:
         self._endpoints = endpoints
         self.timeout_s = timeout_s
         self._sock: socket.socket | None = None
+        self._pid = 0                       # the process that opened `_sock`
         self.where = ""                     # the connected endpoint, for messages
         self._lines = LineReader(protocol.REPLY_LIMIT)
 
@@ -345,11 +346,15 @@ class CommandClient:
             self._sock = None
 
     def close_if_broken(self) -> None:
-        """Drop an idle connection that the daemon has closed, or a write's outcome would be unknown."""
+        """Drop an idle connection that must not carry another request.
+
+        If the daemon has closed it, a write's outcome would be unknown. If it was inherited through `fork`,
+        two processes would read each other's replies.
+        """
         if self._sock is not None:
             poller = select.poll()
             poller.register(self._sock, select.POLLIN)
-            if poller.poll(0):
+            if self._pid != os.getpid() or poller.poll(0):
                 self.close()
 
     def call(self, action: ApiAction[RequestT, ReplyT], request: RequestT, *,
@@ -407,6 +412,7 @@ class CommandClient:
         deadline_s = time.monotonic() + self.timeout_s
         if self._sock is None:
             self._connect(deadline_s)
+            self._pid = os.getpid()
         is_read_only = has_trait(request.get("action", ""), Trait.READ_ONLY)
         return self._exchange(request, deadline_s, is_read_only=is_read_only)
 
@@ -647,15 +653,17 @@ def connect(config: str | os.PathLike[str] | None = None, *, node: str | None = 
 
 
 class Client:
-    """A connection to a daemon that reconnects as needed. One client belongs to one thread.
+    """A client of one daemon, which connects as needed. Thread-safe, and usable after `fork`.
 
     `timeout` limits each request, in seconds. A failed request raises `NothingChanged` or, if it is a write
-    that may still take effect, `OutcomeUnknown`.
+    that may still take effect, `OutcomeUnknown`. A key that is not a `str` raises `TypeError`.
     """
 
     def __init__(self, daemon: Daemon, timeout: float = DEFAULT_TIMEOUT_S) -> None:
         self._daemon, self.timeout = daemon, timeout
-        self._connection = daemon.client(timeout)
+        # A request takes a connection out of this list, so none is shared. `pop` and `append` are atomic,
+        # whereas a lock would make requests wait for a watch, and could be inherited while it is held.
+        self._idle: list[CommandClient] = []
 
     def __enter__(self) -> Self:
         return self
@@ -664,8 +672,9 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close the connection. Another request opens a new one."""
-        self._connection.close()
+        """Close the connections that no request is using. Another request opens a new one."""
+        while connection := self._take_idle():
+            connection.close()
 
     def state(self) -> str:
         """Return the node's state, as `raftctl state` prints it. At most one node is "LEADER"."""
@@ -681,7 +690,7 @@ class Client:
     def get(self, key: str, *, stale: bool = False) -> Item | None:
         """Return the item, or None if the key does not exist. Linearizable unless `stale`."""
         try:
-            return _item(self._call(actions.GET, actions.GetRequest(key, stale)))
+            return _item(self._call(actions.GET, actions.GetRequest(_checked(key), stale)))
         except NothingChanged as error:
             if error.code != ErrorCode.NOT_FOUND.value:
                 raise
@@ -689,7 +698,7 @@ class Client:
 
     def items(self, prefix: str = "") -> list[Item]:
         """Return the items whose keys start with `prefix`, in key order, from a single point in time."""
-        reply = self._call(actions.READ, actions.ReadRequest(prefix=prefix, stream=True))
+        reply = self._call(actions.READ, actions.ReadRequest(prefix=_checked(prefix), stream=True))
         return list(map(_item, reply.entries))
 
     def put(self, key: str, value: bytes | str, *, if_revision: int | None = None) -> int:
@@ -698,13 +707,13 @@ class Client:
         With `if_revision`, raise `CompareFailed` unless the key has that revision; 0 means absent.
         """
         data = value.encode() if isinstance(value, str) else value
-        request = actions.PutRequest(key, *actions.encode_value(data), if_revision)
+        request = actions.PutRequest(_checked(key), *actions.encode_value(data), if_revision)
         return self._call(actions.PUT, request).revision
 
     def delete(self, key: str, *, if_revision: int | None = None) -> bool:
         """Delete `key`, and return False if it did not exist. `if_revision` is as for `put`."""
         try:
-            self._call(actions.DELETE, actions.DeleteRequest(key, if_revision))
+            self._call(actions.DELETE, actions.DeleteRequest(_checked(key), if_revision))
         except NothingChanged as error:
             if error.code != ErrorCode.NOT_FOUND.value:
                 raise
@@ -734,17 +743,24 @@ class Client:
         It returns after at most `wait_s` or `MAX_WAIT_S` and, with `until_leader`, once this node is LEADER.
         """
         wait_s = min(max(wait_s, 0.0), MAX_WAIT_S)
-        request = actions.WatchRequest(key, prefix, since.version if since else "", math.ceil(wait_s * 1000),
-                                       until_leader)
+        request = actions.WatchRequest(_checked(key), prefix, since.version if since else "",
+                                       math.ceil(wait_s * 1000), until_leader)
         reply = self._call(actions.WATCH, request, wait_s)
         items = since.items if since and since.version == reply.version else tuple(map(_item, reply.entries))
         return KeySnapshot(reply.version, items, reply.ages_ms, reply.unchanged_ms)
 
-    def _call(self, action: ApiAction[RequestT, ReplyT], request: RequestT, wait_s: float = 0.0) -> ReplyT:
-        self._connection.close_if_broken()
-        self._connection.timeout_s = self.timeout + wait_s + _GRACE_S
+    def _take_idle(self) -> CommandClient | None:
         try:
-            return self._connection.call(action, request, daemon_timeout_s=self.timeout)
+            return self._idle.pop()
+        except IndexError:
+            return None
+
+    def _call(self, action: ApiAction[RequestT, ReplyT], request: RequestT, wait_s: float = 0.0) -> ReplyT:
+        connection = self._take_idle() or self._daemon.client(self.timeout)
+        connection.close_if_broken()
+        connection.timeout_s = self.timeout + wait_s + _GRACE_S
+        try:
+            return connection.call(action, request, daemon_timeout_s=self.timeout)
         except DaemonUnreachable as error:
             explained = Unreachable(self._daemon.explain(str(error), error.cause))
             raise (NothingChanged if error.is_access_problem else Unavailable)(explained) from None
@@ -756,8 +772,16 @@ class Client:
             raise (Unavailable if error.code in _TRANSIENT else NothingChanged)(error) from None
         except BaseException:
             # A signal handler may raise anything. The next request must not read the reply to this one.
-            self.close()
+            connection.close()
             raise
+        finally:
+            self._idle.append(connection)
+
+
+def _checked(key: str) -> str:
+    if not isinstance(key, str):
+        raise TypeError(f"a key or prefix must be str, not {type(key).__name__}")
+    return key
 
 
 def _item(entry: actions.KeyValue) -> Item:

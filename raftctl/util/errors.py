@@ -76,6 +76,10 @@ class RaftctlError(Exception):
 
     exit_status = NO
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # By default, unpickling passes `args` to the constructor, but subclasses take other arguments.
+        return Exception.__new__, (type(self), *self.args), self.__dict__
+
 
 class UsageError(RaftctlError):
     """Invalid command line or configuration (P9). Nothing was changed."""

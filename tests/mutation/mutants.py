@@ -1670,6 +1670,11 @@ MUTANTS = (
     Mutant("write_goes_to_arbitrary_cluster", "client.py",
            "    if len({daemon.cluster for daemon in found if daemon.cluster}) > 1:", "    if False:",
            ("unit cli/cluster/status",)),
+    Mutant("threads_share_a_connection", "client.py",
+           "connection = self._take_idle() or", "connection = self._idle[0] if self._idle else",
+           ("system python_client",)),
+    Mutant("forked_process_shares_a_connection", "client.py",
+           "if self._pid != os.getpid() or poller.poll(0):", "if poller.poll(0):", ("system python_client",)),
     Mutant("read_page_size_unbounded", "server/api.py",
            " or size >= _PAGE_BYTES:", ":", ("unit server/api",)),
     # --- P4, P6: after-stop, and a hung node or supervisor

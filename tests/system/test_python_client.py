@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support import packing
@@ -74,6 +75,44 @@ def test_a_refused_write_changed_nothing_and_is_not_worth_repeating(client, key,
         client.put(key, b"x" * size)
     assert type(refused.value) is raftctl.NothingChanged and ErrorCode(refused.value.code)
     assert client.is_leader()
+
+
+@pytest.mark.parametrize(("method", "arguments"), [
+    ("get", ()), ("items", ()), ("put", ("v",)), ("delete", ()), ("watch", ())])
+def test_a_bytes_key_is_a_type_error(client, method, arguments):
+    with pytest.raises(TypeError):
+        next(getattr(client, method)(b"k", *arguments))
+
+
+def test_threads_that_share_a_client_get_their_own_replies_even_during_a_watch(client):
+    keys = [f"thread/{number}" for number in range(4)]
+    items = [(key, b"v", client.put(key, "v")) for key in keys]
+    states = client.watch("thread/done")
+    assert next(states) == []
+    with ThreadPoolExecutor(1 + len(keys)) as pool:
+        change = pool.submit(next, states)
+        try:
+            assert list(pool.map(client.get, keys * 25)) == items * 25
+        finally:
+            revision = client.put("thread/done", "v")
+        assert change.result() == [("thread/done", b"v", revision)]
+
+
+def test_a_forked_process_leaves_no_reply_on_the_connection_of_its_parent(host, client, tmp_path):
+    script = f"""
+import os, raftctl
+from raftctl.net.protocol import LineReader
+cluster = raftctl.connect({host.config!r}, timeout={MAX_WAIT_S})
+cluster.put("parent", "v")
+state = cluster.poll("child")
+if not os.fork():
+    assert cluster.get("parent").value == b"v"
+    LineReader.next_line = lambda _: os._exit(0)        # after sending the request
+    cluster.poll("child", since=state, wait_s=1)
+print(os.wait()[1], cluster.get("parent").key)
+"""
+    done = packing.run(sys.executable, "-S", "-c", script, cwd=tmp_path, path=TOP)
+    assert done.stdout == b"0 parent\n", done.stderr
 
 
 def test_a_missing_configuration_is_reported(tmp_path):

@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import json
 import os
+import pickle
 import socket
 import struct
 import subprocess
@@ -26,7 +27,7 @@ from raftctl.config import installed_unit, locate
 from raftctl.config.loader import load
 from raftctl.net import protocol, unix_socket
 from raftctl.net.rpc import CommandServer
-from raftctl.util.errors import OutcomeUnknown, Unreachable, UsageError
+from raftctl.util.errors import OutcomeUnknown, RaftctlError, Unreachable, UsageError
 
 NODE = {"address": "tcp://localhost:8089", "dataDir": "d"}
 
@@ -524,6 +525,17 @@ def test_public_client_tells_what_became_of_a_failed_write(tmp_path, code, expec
         with pytest.raises(expected) as caught:
             cluster.put("k", "v")
         assert type(caught.value) is expected and len(daemon.requests) == 1
+
+
+@pytest.mark.parametrize("code", ["no_leader", "bad_request", "compare_failed", "unknown_outcome"])
+def test_errors_of_the_public_client_survive_pickling(tmp_path, code):
+    """A process pool hangs if it cannot unpickle a worker's exception."""
+    with FakeDaemon(put={"code": code, "reason": "why", "revision": 7}) as daemon, \
+            client.connect(daemon.config(tmp_path)) as cluster, pytest.raises(RaftctlError) as caught:
+        cluster.put("k", "v")
+    error = caught.value
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 
 def test_watch_discards_a_reply_that_ends_between_two_pages():
