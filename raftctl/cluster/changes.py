@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import Callable, NamedTuple
 
-from raftctl.kv.rules import OWN_PREFIX
+from raftctl.kv.rules import is_own_key
 from raftctl.kv.state_machine import Store
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import MILLISECOND
-
-_OWN_PREFIX = OWN_PREFIX.encode()
 
 
 class KeyRange(NamedTuple):
@@ -52,7 +50,7 @@ class ChangeTracker:
         """Process `changed`. `now` must have been read after those entries arrived."""
         self._loaded_at = self._loaded_at or now
         for key in self.changed:
-            if key.startswith(_OWN_PREFIX):
+            if is_own_key(key):
                 self._applied_at[key] = now
                 if store.get(key) is None:
                     del self._applied_at[key]

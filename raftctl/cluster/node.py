@@ -59,7 +59,7 @@ from raftctl.cluster.upkeep import Upkeep
 from raftctl.cluster.validation import REPLIES, check_against, read_raft_message
 from raftctl.cluster.visible_state import STARTING, NodeStatus
 from raftctl.failover.model import Report
-from raftctl.kv.quota import RESTART_LOCK_KEY
+from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.kv.state_machine import Store
 from raftctl.raft import inputs
 from raftctl.raft.configuration import Member

@@ -20,7 +20,8 @@ from typing import Callable, NamedTuple, TypeVar
 from raftctl.cluster.group_commit import Batch
 from raftctl.cluster.records import decode_record, encode_record, sanitize
 from raftctl.kv import command_format
-from raftctl.kv.quota import RESTART_LOCK_KEY, Quota
+from raftctl.kv.quota import Quota
+from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.kv.state_machine import ApplyResult, Store
 from raftctl.raft.configuration import decode
 from raftctl.raft.inputs import (

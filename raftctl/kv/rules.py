@@ -6,6 +6,8 @@ from raftctl.util.errors import UsageError
 
 # The keys of `once`, `lock` and `svcrestart`.
 OWN_PREFIX = "raftctl/"
+_OWN_PREFIX_BYTES = OWN_PREFIX.encode()
+RESTART_LOCK_KEY = _OWN_PREFIX_BYTES + b"restart"
 KEY_LIMIT = 1024
 VALUE_LIMIT = 256 * 1024
 
@@ -31,6 +33,10 @@ def check_value(value: bytes) -> None:
     """Raise `TooLarge` if `value` exceeds 256 KiB. Values may contain any bytes."""
     if len(value) > VALUE_LIMIT:
         raise TooLarge(f"the value has {len(value)} bytes; the limit is {VALUE_LIMIT}")
+
+
+def is_own_key(key: bytes) -> bool:
+    return key.startswith(_OWN_PREFIX_BYTES)
 
 
 def is_text(key: bytes) -> bool:

@@ -17,7 +17,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
-from raftctl.kv.quota import RESTART_LOCK_KEY
+from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.history import entries_within, was_lost
 from raftctl.observe.problems import Problem, ProblemCode, ProblemReport

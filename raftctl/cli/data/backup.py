@@ -35,6 +35,8 @@ from raftctl.cli.data.recover import PROBE_S, create_cluster, probe
 from raftctl.cli.install.rolling_restart import LOCK_KEY
 from raftctl.config.schema import NodeConfig
 from raftctl.kv.format_level import UnknownLevel
+from raftctl.kv.quota import counted_bytes
+from raftctl.kv.rules import is_own_key
 from raftctl.kv.snapshot_format import Contents, load
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import Pause
@@ -211,7 +213,8 @@ def restore(options: argparse.Namespace) -> int:
     if options.into_running:
         return _write_into(options, mark, contents)
     node = find_node(options)
-    _require_space(contents.bytes, node.store_limit)
+    store = Store(contents._replace(takeover=None, pause=Pause()))
+    _require_space(counted_bytes(store), node.store_limit)
     become_owner(node)
     with contextlib.ExitStack() as held:
         try:
@@ -222,7 +225,6 @@ def restore(options: argparse.Namespace) -> int:
                              "--into-running") from error
         _require_no_cluster(node)
         # The backup's takeover record and pause do not describe the resources running now (P6).
-        store = Store(contents._replace(takeover=None, pause=Pause()))
         create_cluster(node, NO_DATA, store, mark.position, f"restore {options.file}", as_json=options.json)
     if len(node.cluster_nodes) > 1:
         output.report("do not restore on any other host, or it will form a separate cluster; hosts without "
@@ -279,7 +281,8 @@ def _write_into(options: argparse.Namespace, mark: SnapshotMark, contents: Conte
     _require_not_behind(status.state, mark, contents)
     items = [(key, held) for key, held in contents.items.items()
              if options.replace or key.decode() not in present]
-    growth = _growth(daemon, items, present, options.timeout)
+    # raftctl's own keys have an allowance on top of the limit.
+    growth = _growth(daemon, [item for item in items if not is_own_key(item[0])], present, options.timeout)
     if growth:
         _require_space(status.store_bytes + growth, status.store_limit)
     parts = [items[start:start + _CHUNK_KEYS] for start in range(0, len(items), _CHUNK_KEYS)]

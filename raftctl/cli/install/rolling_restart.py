@@ -45,7 +45,7 @@ from raftctl.config.own_address import HostNotListed, assume_first
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.model import Eligibility, State
-from raftctl.kv.quota import RESTART_LOCK_KEY
+from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
 from raftctl.storage.datadir import format_level_problem

@@ -7,6 +7,11 @@ import pytest
 from raftctl.cluster.group_commit import HOLD_NS
 from raftctl.cluster.requests import ClientRequests, NodeRequest, RequestKind
 from raftctl.kv.command_format import encode_delete, encode_put
+from raftctl.kv.jobs import JOB_PREFIX
+from raftctl.kv.locks import LOCK_PREFIX
+from raftctl.kv.quota import OWN_ALLOWANCE, counted_bytes
+from raftctl.kv.rules import RESTART_LOCK_KEY
+from raftctl.kv.snapshot_format import Contents
 from raftctl.kv.state_machine import Store
 from raftctl.raft.inputs import LEADER, Accepted, Rejected, View
 from raftctl.raft.messages import COMMAND, Entry
@@ -81,17 +86,50 @@ def test_the_limit_is_exact(leader):
     assert leader.call(encode_delete(b"b")) is None
 
 
-def test_a_full_store_accepts_the_restart_lock_but_no_other_key_with_its_prefix(leader):
-    assert leader.put("a", 10 * KIB - 1) is None
-    leader.apply()
-    assert leader.put("raftctl/restart", 20) is None
-    assert leader.put("raftctl/restart2", 20) == "store_full"
+@pytest.mark.parametrize("size", [10 * KIB, 2 * OWN_ALLOWANCE], ids=["full", "over a lowered limit"])
+@pytest.mark.parametrize("key", [JOB_PREFIX + "job", LOCK_PREFIX + "lock", RESTART_LOCK_KEY.decode()])
+def test_a_full_store_accepts_our_own_keys(leader, key, size):
+    for number in range(1, 9):
+        leader.store.apply(number, encode_put(b"%d" % number, bytes(size // 8 - 1)))
+    assert (leader.put(key, 200), leader.put("raftctl", 0)) == (None, "store_full")
 
 
-def test_the_restart_lock_takes_no_room_from_other_keys(leader):
+def test_our_own_keys_take_no_room_from_other_keys(leader):
     assert leader.put("raftctl/restart", 20) is None
     leader.apply()
     assert leader.put("a", 10 * KIB - 1) is None
+
+
+def fill_allowance(leader):
+    size = OWN_ALLOWANCE // 4 - len("raftctl/0")
+    assert [leader.put(f"raftctl/{number}", size) for number in range(4)] == [None] * 4
+
+
+def test_our_own_keys_count_against_the_limit_beyond_their_allowance(leader):
+    fill_allowance(leader)
+    assert leader.put("raftctl/a", 10 * KIB - len("raftctl/a")) is None
+    assert leader.put("raftctl/b", 0) == "store_full"
+    leader.apply()
+    assert leader.put("raftctl/b", 0) == leader.put("b", 0) == "store_full"
+    assert leader.call(encode_delete(b"raftctl/0")) is None
+    leader.apply()
+    assert leader.put("raftctl/b", 200 * KIB) is None
+
+
+def test_losing_leadership_releases_the_allowance(leader):
+    fill_allowance(leader)
+    leader.leads(False)
+    leader.leads(True)
+    fill_allowance(leader)
+
+
+def test_a_store_from_a_snapshot_counts_like_one_that_applied_the_log():
+    store = Store()
+    writes = (b"raftctl/a", b"old"), (b"raftctl/a", b"longer"), (b"b", b"value")
+    for index, (key, value) in enumerate(writes, 1):
+        store.apply(index, encode_put(key, value))
+    loaded = Store(Contents(store.items(), store.applied, store.bytes))
+    assert counted_bytes(loaded) == counted_bytes(store) == len("bvalue")
 
 
 def test_proposals_in_flight_count_once(leader):

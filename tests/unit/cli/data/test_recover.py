@@ -404,14 +404,24 @@ def test_online_restore_writes_nothing_unless_everything_fits(
     assert (run_with_daemon(tmp_path, capfd, fits, *command)[0], fits.held["b"]) == (0, b"\xff")
 
 
-def test_an_offline_restore_of_a_backup_above_the_store_limit_writes_nothing(config, tmp_path):
+def test_online_restore_needs_no_room_for_our_own_keys(tmp_path, capfd):
+    path = write_backup(tmp_path / "backup", Contents({b"raftctl/once/a": (b"1", 1)}, 1, 15))
+    full = RunningCluster(running_status(room=0))
+    assert run_with_daemon(tmp_path, capfd, full, "restore", "--into-running", str(path))[0] == 0
+    assert full.held == {"raftctl/once/a": b"1"}
+
+
+@pytest.mark.parametrize("last_key, status", [(b"application/a", 4), (b"raftctl/once/a", 0)])
+def test_an_offline_restore_writes_nothing_unless_the_backup_fits_the_store_limit(
+        config, tmp_path, last_key, status):
     with open(config) as file:
         limited = tmp_path / "limited.json"
         limited.write_text(json.dumps({**json.load(file), "storeLimit": "1 MiB"}))
-    held = {b"%d" % number: (bytes(1 << 18), number + 1) for number in range(4)}
-    path = write_backup(tmp_path / "backup", Contents(held, 4, (1 << 20) + 4))
-    assert main(["-c", str(limited), "restore", str(path)]) == 4
-    assert not (tmp_path / "data").exists()
+    held = {b"%d" % number: (bytes((1 << 18) - 1), number + 1) for number in range(4)}
+    held[last_key] = b"", 5
+    path = write_backup(tmp_path / "backup", Contents(held, 5, (1 << 20) + len(last_key)))
+    assert main(["-c", str(limited), "restore", str(path)]) == status
+    assert (tmp_path / "data").exists() == (status == 0)
 
 
 def test_online_restore_keeps_a_concurrently_written_key(backup, tmp_path, capfd):
