@@ -6,6 +6,7 @@ a bug is one line with the source location to report.
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from zipimport import ZipImportError
@@ -23,6 +24,8 @@ INTERRUPTED = 130
 BROKEN_PIPE = 141
 # Only the hidden command `node` has this option.
 _NODE_OPTION = "--supervisor-fd"
+# The commands that an administrator runs on a workstation, which may be a Mac.
+_PORTABLE_COMMANDS = ("help", "keygen", "pack", "version")
 _RETRY_HINT = "check whether the command took effect, then try again"
 
 
@@ -31,6 +34,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     argv = list(sys.argv[1:] if arguments is None else arguments)
     if sys.implementation.name != "cpython":
         output.report(f"{sys.executable} is {sys.implementation.name}; raftctl requires CPython")
+        return USAGE
+    if sys.platform == "win32":
+        output.report("Windows is not supported; run raftctl on Linux, or in WSL 2")
         return USAGE
     try:
         # Python searches PATH for its own executable, and finds none under `env -i`.
@@ -67,6 +73,14 @@ def _fail_unexpected(argv: Sequence[str], error: Exception) -> int:
         output.report(f"{error}: the program is damaged, or was replaced while this command ran; "
                       f"{_RETRY_HINT}")
         return UNKNOWN
+    if isinstance(error, ModuleNotFoundError) and not (error.name or "raftctl").startswith("raftctl"):
+        # `_fail` may need the same module.
+        output.report(f"{sys.executable} lacks the standard module {error.name}; install a complete Python "
+                      "(on Debian and Ubuntu, the package python3 rather than python3-minimal)")
+        return USAGE
+    if isinstance(error, OSError) and error.errno == errno.ENOSYS:
+        return _fail(argv, f"a required system call is not available ({error.strerror}); use a newer Linux, "
+                           "and the distribution's Python", USAGE)
     if isinstance(error, FileNotFoundError) and not os.stat(".").st_nlink:     # a relative path failed
         return _fail(argv, "the current directory was removed; cd to another one", USAGE)
     if describe_limit(error):
@@ -104,6 +118,9 @@ def run(arguments: list[str]) -> int:
         name = "version"
     if name is None:
         raise UsageError("no command; see: raftctl --help")
+    if sys.platform != "linux" and name not in _PORTABLE_COMMANDS:
+        raise UsageError(f"{name} requires Linux; on this system ({sys.platform}), only these commands work: "
+                         f"{', '.join(_PORTABLE_COMMANDS)}")
     module, _, function = COMMANDS[name].handler.partition(":")
     status: int = getattr(importlib.import_module(f"raftctl.cli.{module}"), function)(options)
     return status

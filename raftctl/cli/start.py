@@ -36,6 +36,7 @@ from raftctl.storage.datadir_rename import migrate_data_dir
 from raftctl.supervisor import main
 from raftctl.supervisor.child import Observer
 from raftctl.supervisor.systemd_notify import notify
+from raftctl.util import linux
 from raftctl.util.addresses import canonical, complete
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import DISK, DONE, FAULT, FULL, NOT_ALLOWED, USAGE
@@ -61,6 +62,8 @@ _EXIT_TEXTS = {
 
 def run(options: argparse.Namespace) -> int:
     """Run until stopped, and return the exit status listed for `start` in raftctl(1)."""
+    # Fail now if this system has no memfds. The supervisor would retry starting the node forever.
+    os.close(linux.memfd_create("raftctl-probe"))
     if options.local is not None:
         return run_local(options)
     if options.event:

@@ -106,14 +106,21 @@ class Files:
     close = staticmethod(os.close)
     read = staticmethod(os.pread)               # may read fewer bytes than requested
     write = staticmethod(os.pwrite)             # may write fewer bytes than given
-    sync = staticmethod(os.fdatasync)           # makes data and a new size durable
-    allocate = staticmethod(os.posix_fallocate)     # reserves a range on the disk; new bytes are zeros
     truncate = staticmethod(os.ftruncate)
     size = staticmethod(os.path.getsize)        # takes a descriptor
     make_directory = staticmethod(fs.make_directory)
     is_directory = staticmethod(os.path.isdir)
     sync_directory = staticmethod(fs.sync_directory)
     write_atomic = staticmethod(fs.write_atomic)
+
+    # These are not bound directly, because `pack` imports this module on macOS, which lacks them.
+    def sync(self, descriptor: int) -> None:
+        """Make the file's data and size durable."""
+        os.fdatasync(descriptor)
+
+    def allocate(self, descriptor: int, offset: int, size: int) -> None:
+        """Reserve a range on the disk. New bytes are zeros."""
+        os.posix_fallocate(descriptor, offset, size)
 
     def forget_cached(self, descriptor: int) -> None:
         """Drop the file's clean pages from the cache, so that the next read hits the disk (P3.3)."""

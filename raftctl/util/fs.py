@@ -14,7 +14,6 @@ import stat
 
 from raftctl.util.errors import not_none
 
-_ENTRY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 # The kernel's limit on symbolic links in one path; see path_resolution(7).
 _MAX_LINKS = 40
 
@@ -36,9 +35,9 @@ class SafePath:
         self._directory: int | None = None
 
     def __enter__(self) -> tuple[str, int | None]:
-        if os.geteuid() != 0:
+        if os.geteuid() != 0 or not hasattr(os, "O_PATH"):      # `pack` and `keygen` also run on macOS
             return self._path, None
-        self._directory = os.open("/", _ENTRY)
+        self._directory = _open_entry("/")
         try:
             return self._walk(), self._directory
         except OSError as error:
@@ -59,7 +58,7 @@ class SafePath:
             if not remaining and not self._follow_last:
                 return name
             try:
-                found = os.open(name, _ENTRY, dir_fd=self._directory)
+                found = _open_entry(name, self._directory)
             except FileNotFoundError:
                 if remaining:
                     raise
@@ -82,10 +81,14 @@ class SafePath:
         """Return the components of a link's target. An absolute target restarts the walk at "/"."""
         target = os.readlink("", dir_fd=link)
         if target.startswith("/"):
-            top = os.open("/", _ENTRY)
+            top = _open_entry("/")
             os.close(not_none(self._directory))
             self._directory = top
         return _parts(target)
+
+
+def _open_entry(name: str, directory: int | None = None) -> int:
+    return os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
 
 
 def _parts(path: str) -> list[str]:

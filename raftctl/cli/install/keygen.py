@@ -15,7 +15,8 @@ from raftctl.util.secret import Secret, parse_secrets
 
 _TIMEOUT_S = 30
 # P-256 has the fastest handshake, and FIPS mode allows it. raftctl ignores the validity dates.
-_OPENSSL = ("openssl", "req", "-x509", "-config", "/dev/stdin", "-days", "36500", "-nodes", "-keyout", "-",
+# Without -keyout, the key goes to standard output. LibreSSL, as on macOS, would take "-" for a file name.
+_OPENSSL = ("openssl", "req", "-x509", "-config", "/dev/stdin", "-days", "36500", "-nodes",
             "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-pkeyopt", "ec_param_enc:named_curve")
 # The least that `openssl req` accepts. The host's openssl.cnf may be missing, or add extensions.
 _OPENSSL_CONFIG = b"[req]\ndistinguished_name = name\n[name]\n"
