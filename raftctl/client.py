@@ -564,7 +564,7 @@ def _connect(endpoint: Endpoint, deadline_s: float) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         sock.settimeout(_remaining_s(deadline_s))
-        unix_socket.connect_unix(sock, endpoint[1])
+        unix_socket.connect_command(sock, endpoint[1])
     except OSError:
         sock.close()
         raise

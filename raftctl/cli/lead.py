@@ -26,7 +26,7 @@ from raftctl.config.installed_unit import start_hint
 from raftctl.config.schema import TAKEOVER_DELAY_NS, error_prefix
 from raftctl.ipc import send_nowait
 from raftctl.net import unix_socket
-from raftctl.resources.command_client import brief
+from raftctl.resources.command_client import WHO_MAY_LEAD, brief
 from raftctl.resources.environment import hook_environment
 from raftctl.resources.process import GRACE_NS, NOT_EXECUTABLE, NOT_FOUND
 from raftctl.resources.settings import kill_after_ns
@@ -132,6 +132,7 @@ class LeadClient:
             self._paths = [locate.lead_socket(path)
                            for path in client.locate_daemon(self._options).sockets]
         problems = []
+        is_denied = False
         for path in self._paths:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             try:
@@ -144,10 +145,13 @@ class LeadClient:
             except OSError as error:
                 sock.close()
                 problems.append(f"{path} ({str(error.strerror or error).lower()})")
+                is_denied = is_denied or error.errno == errno.EACCES
                 continue
             self._sock, self._reader = sock, ipc.MessageReader(ipc.TO_LEAD)
             self._loop.watch(sock, READ, functools.partial(self._receive, sock))
             return
+        if is_denied:
+            raise RaftctlError(f"cannot connect to {' or '.join(problems)}: {WHO_MAY_LEAD}")
         if not (self._options.restart or self._command):
             raise Unreachable(f"no daemon at {' or '.join(problems)}")
         if has_exited:

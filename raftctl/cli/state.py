@@ -11,7 +11,7 @@ import os
 
 from raftctl.cli import output
 from raftctl.config import locate
-from raftctl.net.unix_socket import connect_unix, new_socket
+from raftctl.net.unix_socket import connect_command, new_socket
 from raftctl.util.errors import UsageError
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.node_states import STATES
@@ -101,7 +101,7 @@ def _query_state(sockets: Sequence[str]) -> str:
         sock = new_socket()
         try:
             sock.settimeout(FAST_TIMEOUT_S)
-            connect_unix(sock, path)
+            connect_command(sock, path)
             sock.sendall(_REQUEST)
             return _read_state(sock)
         except (FileNotFoundError, ConnectionRefusedError):

@@ -285,7 +285,8 @@ class _Stopped(Exception):
 class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
     """Accepts on a bound socket of any family and runs `serve(sock, peer)` in a thread per connection.
 
-    `refuse(sock)` may send an error to a connection over the limit, but must not block.
+    `refuse(sock)` may send an error to a connection over the limit, but must not block. Connections stay
+    open across an exec if the listening socket does.
     """
 
     daemon_threads = True
@@ -295,6 +296,7 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
                  refuse: Callable[[socket.socket], None]) -> None:
         socketserver.BaseServer.__init__(self, sock.getsockname(), socketserver.BaseRequestHandler)
         self.socket = sock
+        self._is_inheritable = sock.get_inheritable()
         self._serve = serve
         self._connections = connections
         self._refuse = refuse
@@ -359,6 +361,8 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
                 self._shed()
             raise
         self._backlog_since_s = None
+        if self._is_inheritable:
+            accepted[0].set_inheritable(True)
         if self._spare is None:
             self._spare = _spare_descriptor()
         if accepted[0].fileno() >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] - _RESERVED_FDS:

@@ -117,13 +117,14 @@ class CommandServer:
     """Serves clients. The constructor binds, or raises `UsageError`; `start` begins accepting.
 
     `tcp` is (host, port) or None. `unix` is a path or None; the caller must hold the lock of its directory.
-    If the node `has_secret`, TCP clients are limited to the public actions. `partial_messages` is shared by
-    all listeners in the process.
+    `access` says who may connect to it. If the node `has_secret`, TCP clients are limited to the public
+    actions. `partial_messages` is shared by all listeners in the process.
     """
 
     def __init__(self, tcp: tuple[str, int] | None, unix: str | None, handler: RequestHandler, *,
                  has_secret: bool = False, insecure: bool = False, cap: int = CAP,
-                 partial_messages: PartialMessages | None = None) -> None:
+                 partial_messages: PartialMessages | None = None,
+                 access: sockets.Access = sockets.PRIVATE) -> None:
         self.handler, self._unix = handler, unix
         self._log_limiter = LogLimiter(_log)
         self._partial_messages = partial_messages or PartialMessages()
@@ -138,7 +139,7 @@ class CommandServer:
             self._listeners = [Servers(bound, self._serve_tcp, self._refuse, cap)]
             if unix:
                 # The unix socket has its own connection limit, so TCP clients can't lock root out.
-                self._listeners.append(Servers([sockets.bind_unix(unix)], self._serve_unix,
+                self._listeners.append(Servers([sockets.bind_unix(unix, access)], self._serve_unix,
                                                self._refuse, cap, permissions.is_known))
         except RaftctlError:
             self._listeners[0].close(0.0)
@@ -158,12 +159,16 @@ class CommandServer:
         """Return the sockets that have stopped accepting; see `Servers.stalled`."""
         return [address for listener in self._listeners for address in listener.stalled()]
 
-    def close(self, deadline_s: float) -> None:
+    def stop(self, deadline_s: float) -> None:
         """Stop accepting, let running requests finish, then close the rest; all within `deadline_s`."""
         end_s = time.monotonic() + deadline_s
         for listener in self._listeners:
             listener.close(max(0.0, end_s - time.monotonic()))
         self.dispatcher.close()
+
+    def close(self, deadline_s: float) -> None:
+        """Like `stop`, and then remove the unix socket's file."""
+        self.stop(deadline_s)
         if self._unix:
             try:
                 sockets.remove_stale(self._unix)
@@ -198,6 +203,28 @@ class CommandServer:
 
     def _refuse(self, sock: socket.socket) -> None:
         _send_nowait(sock, encode(CommandError(ErrorCode.BUSY, "too many connections")))
+
+
+class PublicServer(CommandServer):
+    """Serves the unix socket that every user may open (P8.7).
+
+    Before Linux 6.16, a client can attach a descriptor whose last close blocks for as long as it likes, such
+    as a socket with SO_LINGER. The kernel closes it in the thread that reads the message or closes its
+    socket. So only this server's own threads touch its sockets, and nothing depends on their progress.
+    """
+
+    def __init__(self, path: str, handler: RequestHandler, partial_messages: PartialMessages) -> None:
+        super().__init__(None, path, handler, partial_messages=partial_messages, access=sockets.PUBLIC)
+
+    def stalled(self) -> list[str]:
+        """Return nothing, or any user could have the node restarted."""
+        return []
+
+    def stop(self, deadline_s: float) -> None:
+        """Stop in another thread, which is abandoned after `deadline_s`."""
+        thread = threading.Thread(target=super().stop, args=(deadline_s / 2,), name="stop", daemon=True)
+        thread.start()
+        thread.join(deadline_s)
 
 
 class Connection:

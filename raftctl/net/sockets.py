@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 import socket
 import stat
@@ -40,6 +41,23 @@ _ABSENT = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 # Socket tables and the LISTEN state in them; see proc(5).
 _TABLES = ("/proc/net/tcp", "/proc/net/tcp6")
 _LISTEN_STATE = "0A"
+
+# asm-generic/socket.h, since Linux 6.16. Clearing it makes sendmsg(2) fail for a client that passes
+# descriptors, even before its connection is accepted.
+_SO_PASSRIGHTS = 83
+
+_log = logging.getLogger(__name__)
+
+
+class Access(NamedTuple):
+    """Who may connect to a unix socket besides root and this user: the group with this gid, or everyone."""
+
+    group: int | None = None
+    is_public: bool = False
+
+
+PRIVATE = Access()
+PUBLIC = Access(is_public=True)
 
 
 class AddressUnavailable(UsageError):
@@ -187,8 +205,8 @@ def _bind_one(target: _BindAddress, port: int) -> socket.socket:
     return sock
 
 
-def bind_unix(path: str) -> socket.socket:
-    """Listen on a unix socket that every user may connect to; permissions.py authorizes clients.
+def bind_unix(path: str, access: Access = PRIVATE) -> socket.socket:
+    """Listen on a unix socket whose file permissions grant `access`.
 
     Replaces a stale socket, so the caller must hold the data directory lock. Creates a missing parent
     directory. `path` may exceed the 107 bytes of sockaddr_un. Raises `UsageError`, or `DiskFull` if a retry
@@ -201,8 +219,9 @@ def bind_unix(path: str) -> socket.socket:
         remove_stale(path)
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            _bind_at(sock, path)
-            sock.listen(BACKLOG)
+            if access.is_public:
+                _guard_against_descriptors(sock)
+            _listen_at(sock, path, access)
             sock.setblocking(False)
         except OSError:
             sock.close()
@@ -215,21 +234,64 @@ def bind_unix(path: str) -> socket.socket:
     return sock
 
 
-def _bind_at(sock: socket.socket, path: str) -> None:
-    """Bind `sock` with mode 0666, set through a descriptor in case `path` is swapped meanwhile."""
+def _guard_against_descriptors(listener: socket.socket) -> None:
+    """Refuse passed descriptors if the kernel can, and otherwise keep them from blocking an exec (P8.7)."""
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, _SO_PASSRIGHTS, 0)
+    except OSError:
+        # Close-on-exec would wait for the descriptors in unread messages. An exit ignores their SO_LINGER.
+        listener.set_inheritable(True)
+
+
+def _listen_at(sock: socket.socket, path: str, access: Access) -> None:
+    """Listen under a temporary name and rename it, so that no client is denied access by mistake."""
     parent, name = os.path.split(os.path.abspath(path))
+    temporary = f"new.{name}"
+    remove_stale(os.path.join(parent, temporary))
     directory = open_directory(parent)
     try:
-        proc_path = f"/proc/self/fd/{directory}/{name}"
-        sock.bind(proc_path)
-        descriptor = os.open(proc_path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+        sock.bind(f"/proc/self/fd/{directory}/{temporary}")
+        # Set the permissions through a descriptor, in case the directory's owner swaps the file meanwhile.
+        descriptor = os.open(temporary, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
         try:
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                os.chmod(f"/proc/self/fd/{descriptor}", 0o666)
+                _grant(f"/proc/self/fd/{descriptor}", access, path)
         finally:
             os.close(descriptor)
+        sock.listen(BACKLOG)
+        os.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
     finally:
         os.close(directory)
+
+
+def _grant(file: str, access: Access, path: str) -> None:
+    """Set the permissions of `file`, which the log calls `path`."""
+    os.chmod(file, 0o666 if access.is_public else 0o600)
+    if access.group is None:
+        return
+    try:
+        _share_with_group(file, access.group)
+    except OSError as error:
+        _log.warning("%s: cannot give group %d access: %s; add the daemon's user to that group", path,
+                     access.group, reason(error))
+
+
+def _share_with_group(path: str, group: int) -> None:
+    """Give the owner of `path` and the gid `group` read and write access, and nobody else.
+
+    Only a member of the group, or a process with CAP_CHOWN, can make it the file's group. Any other owner,
+    such as a hardened service, adds it to the file's access control list (acl(5)).
+    """
+    try:
+        os.chown(path, -1, group)
+    except PermissionError:
+        # linux/posix_acl_xattr.h: version 2, then the tag, permissions and id of each entry. The tags are
+        # the owner, the file's group, a named group, the mask, and others.
+        entries = ((0x01, 6, 0), (0x04, 0, 0), (0x08, 6, group), (0x10, 6, 0), (0x20, 0, 0))
+        value = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+        os.setxattr(path, "system.posix_acl_access", value)
+    else:
+        os.chmod(path, 0o660)
 
 
 def remove_stale(path: str) -> None:

@@ -27,6 +27,24 @@ def new_socket() -> socket.socket:
     return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
 
 
+def public_socket(command: str) -> str:
+    """Return the socket that every user may open, for the daemon whose command socket is `command`."""
+    return os.path.splitext(command)[0] + ".public.sock"
+
+
+def connect_command(sock: socket.socket, path: str) -> None:
+    """Connect to the command socket `path` or, if this user may not open it, to the public socket.
+
+    Raises `OSError`, like `connect_unix`.
+    """
+    try:
+        connect_unix(sock, path)
+    except PermissionError as error:
+        if error.errno != errno.EACCES:
+            raise
+        connect_unix(sock, public_socket(path))
+
+
 def connect_unix(sock: socket.socket, path: str) -> None:
     """Connect to a daemon's unix socket. The path may exceed the 107 bytes of sockaddr_un.
 

@@ -19,7 +19,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Call, CommandsChanged, Completed, Exited, HealthChanged, Op, Spawned
 from raftctl.net import permissions
-from raftctl.resources.command_client import LeadProcess, Peer, Phase
+from raftctl.resources.command_client import WHO_MAY_LEAD, LeadProcess, Peer, Phase
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post, stop_facts
 from raftctl.resources.environment import hook_input
@@ -210,7 +210,7 @@ class CommandDriver(Driver):
         peer = Peer(*permissions.peer_credentials(sock))
         known = next((client for client in self._clients if client.was_started_by(peer)), None)
         if not permissions.has_write_access(sock, peer, self._allowed):
-            self._refuse(sock, "only root, the daemon's user and the raftctl group may run lead commands")
+            self._refuse(sock, WHO_MAY_LEAD)
         elif known:
             known.connect(sock, peer)
         elif len(self._clients) >= ipc.LEAD_LIMIT:

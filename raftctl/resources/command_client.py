@@ -51,6 +51,8 @@ _UNKNOWN_COMMAND = "from a previous run"
 _HELLO_TIMEOUT_NS = 5_000_000_000
 # A `raftctl lead` that takes longer to offer a process is considered hung; a pause does not wait for it.
 _OFFER_TIMEOUT_NS = 2_000_000_000
+WHO_MAY_LEAD = ("only root, the daemon's user and the raftctl group may run lead commands; if the group is "
+                "new, restart the daemon")
 _NOT_ALLOWED = "the daemon has no permission to signal the command: run both as the same user"
 
 

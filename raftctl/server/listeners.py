@@ -1,7 +1,8 @@
-"""The client-facing sockets of a node: the Unix socket, the command port and the HTTP port.
+"""The client-facing sockets of a node: the Unix sockets, the command port and the HTTP port.
 
-A port that is in use is retried until it can be bound. The Unix socket for `lead` commands is also bound
-here, but the supervisor serves it. If a socket file is deleted, the node exits and is restarted.
+Only root, the daemon's user and the raftctl group can open the command socket and the socket for `lead`
+commands, which is bound here but served by the supervisor. Other users get the public socket. A port that is
+in use is retried until it can be bound. If a socket file is deleted, the node exits and is restarted.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ from raftctl.config.locate import command_socket, lead_socket
 from raftctl.config.schema import NodeConfig
 from raftctl.net.acceptor import PartialMessages
 from raftctl.net.log_limit import LogLimiter
-from raftctl.net.rpc import CommandServer
-from raftctl.net.sockets import RETRY_S, AddressUnavailable, bind_unix, file_id, remove_stale
+from raftctl.net.permissions import GROUP, group_id
+from raftctl.net.rpc import CommandServer, PublicServer
+from raftctl.net.sockets import RETRY_S, Access, AddressUnavailable, bind_unix, file_id, remove_stale
+from raftctl.net.unix_socket import public_socket
 from raftctl.observe.history import History
 from raftctl.server.api import CommandHandlers
 from raftctl.server.status import Status
@@ -26,6 +29,9 @@ from raftctl.util.errors import RaftctlError, UsageError
 
 if TYPE_CHECKING:
     from raftctl.server.http_server import HttpServer
+
+# How long clients of the public socket can delay `after-stop`.
+_BEFORE_EXEC_S = 0.1
 
 _log = logging.getLogger(__name__)
 
@@ -35,12 +41,18 @@ class ClientListeners:
 
     def __init__(self, node: NodeConfig, handlers: CommandHandlers, status: Status, history: History,
                  log_lines_dropped: Callable[[], int], partial_messages: PartialMessages) -> None:
-        """Bind the Unix socket; raise `UsageError` on failure."""
+        """Bind the Unix sockets; raise `UsageError` on failure."""
         self._node, self._handlers, self._status, self._history = node, handlers, status, history
         self._log_lines_dropped, self._partial_messages = log_lines_dropped, partial_messages
         path = command_socket(node)
+        public_path = public_socket(path)
+        self._access = Access(group_id(GROUP))
+        # Bound first, because a client that is denied the command socket expects to find it.
+        self._public = PublicServer(public_path, handlers.handle, partial_messages)
         self._open: list[CommandServer | HttpServer] = [
-            CommandServer(None, path, handlers.handle, partial_messages=partial_messages)]
+            CommandServer(None, path, handlers.handle, partial_messages=partial_messages,
+                          access=self._access),
+            self._public]
         # Configuration key → the function that binds its port, for each port that is not bound yet.
         self._unbound: dict[str, Callable[[], CommandServer | HttpServer]] = {}
         if node.command_port:
@@ -51,19 +63,20 @@ class ClientListeners:
         self._log_limiter = LogLimiter(_log)
         self._lead_path = lead_socket(path)
         # Path of each unix socket → device and inode of its file.
-        self._socket_files = {path: file_id(path)}
+        self._socket_files = {each: file_id(each) for each in (path, public_path)}
         self._deleted_socket: str | None = None
 
     def start(self, send_descriptor: Callable[[int], None]) -> None:
-        """Serve the Unix socket, and pass the descriptor of the `lead` socket to `send_descriptor`.
+        """Serve the Unix sockets, and pass the descriptor of the `lead` socket to `send_descriptor`.
 
         The supervisor serves the `lead` socket but cannot create it: it must not block on a disk, and does
         not hold the lock under which a stale socket may be replaced.
         """
-        with bind_unix(self._lead_path) as sock:
+        with bind_unix(self._lead_path, self._access) as sock:
             send_descriptor(sock.fileno())
         self._socket_files[self._lead_path] = file_id(self._lead_path)
-        self._open[0].start()
+        for listener in self._open:
+            listener.start()
 
     def bind(self) -> None:
         """Bind and serve the command port and the HTTP port. Call this once.
@@ -127,6 +140,10 @@ class ClientListeners:
     def stalled(self) -> list[str]:
         """Return the sockets that no longer accept connections, as `Servers.stalled` does."""
         return [address for listener in list(self._open) for address in listener.stalled()]
+
+    def prepare_exec(self) -> None:
+        """Disconnect the clients of the public socket, whose descriptors an exec may leave open."""
+        self._public.stop(_BEFORE_EXEC_S)
 
     def close(self, timeout_s: float) -> None:
         """Close all listeners within `timeout_s` seconds, finishing requests in progress if time allows."""

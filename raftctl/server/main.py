@@ -394,6 +394,7 @@ class RunningNode:
         supervisor_channel.terminate_groups(self._lease_state, spared)
         supervisor_channel.resign(self._resign_now)
         self._history.flush(ORPHAN_S)
+        self._listeners.prepare_exec()
         self._logs.flush()
         supervisor_channel.exec_after_stop(self._after_stop, self._lease_state)
         return exit_status.FAULT

@@ -40,6 +40,7 @@ from raftctl.kv.takeover_record import encode_pause
 from raftctl.net import frames
 from raftctl.net.handshake import RefusalFrame, Session, new_session
 from raftctl.net.protocol import DEFAULT_TIMEOUT_MS, MAX_SWITCHOVER_MS
+from raftctl.net.unix_socket import public_socket
 from raftctl.raft import messages
 from raftctl.raft.wire_format import encode_message
 from raftctl.util.errors import ProtocolError
@@ -62,7 +63,7 @@ class Daemon:
         (self._host,) = self._cluster.hosts
         unix = os.path.join(self._host.directory, "data", "command.sock")
         self._addresses = {"peer": self._host.port, "command": command_port, "http": http_port, "unix": unix,
-                           "lead": lead_socket(unix)}
+                           "public": public_socket(unix), "lead": lead_socket(unix)}
         self._pid = self._checked_bytes = 0
 
     @contextlib.contextmanager

@@ -54,6 +54,7 @@ TARGETS = {
     "command-port": Target(_plain_daemon, listeners.request_lines, send_to("command")),
     "command-port-public": Target(_tls_daemon, listeners.request_lines, send_to("command")),
     "command-socket": Target(_tls_daemon, listeners.request_lines, send_to("unix")),
+    "public-socket": Target(_tls_daemon, listeners.request_lines, send_to("public")),
     "lead-socket": Target(_plain_daemon, listeners.lead_lines, send_to("lead")),
     "http": Target(_plain_daemon, listeners.http_request, send_to("http")),
     "job-record": Target(_plain_daemon, listeners.job_record, listeners.store_job_record),

@@ -145,7 +145,7 @@ def test_node_restarts_with_its_data_when_its_sockets_are_deleted(tmp_path):
         host = cluster.start().leader()
         assert host.raftctl("put", "k", "v").returncode == 0
         data = os.path.join(host.directory, "data")
-        sockets = [os.path.join(data, name) for name in ("command.sock", "command.lead.sock")]
+        sockets = [os.path.join(data, f"command{kind}.sock") for kind in ("", ".lead", ".public")]
         for path in sockets:
             os.unlink(path)
         wait_for(lambda: all(map(os.path.exists, sockets)), "the sockets are back")

@@ -140,7 +140,7 @@ def test_other_users_can_only_query_state(cluster):
                "sock = socket.socket(socket.AF_UNIX); sock.connect(sys.argv[1]); os.write(1, b'')\n"
                "for line in sys.argv[2:]:\n"
                "    sock.sendall(line.encode() + b'\\n'); print(sock.makefile().readline().strip())\n")
-    path = os.path.join(leader.directory, "data", "command.sock")
+    path = os.path.join(leader.directory, "data", "command.public.sock")
     for directory in (os.path.dirname(path), leader.directory, os.path.dirname(leader.directory)):
         os.chmod(directory, 0o755)
     parent = os.path.dirname(os.path.dirname(leader.directory))

@@ -16,10 +16,13 @@ import pytest
 from support.paths import TOP
 
 from raftctl.cli.lead import Prefork, require_pidfds
+from raftctl.cli.main import main
 from raftctl.failover.events import Facts
+from raftctl.net import unix_socket
 from raftctl.resources.environment import hook_input
 from raftctl.util import codec, linux, process_groups
 from raftctl.util.errors import RaftctlError
+from raftctl.util.exit_status import OWN_FAILURE
 
 WAITING = "raftctl: waiting for this node to become the leader\n"
 
@@ -176,6 +179,16 @@ def test_p6_cmd_terminated_by_the_next_supervisor_is_restarted(tmp_path):
             with accept_again() as sock:
                 send(sock, "lead_wait")
                 os.close(start_cmd(sock))
+
+
+def test_user_who_may_not_open_the_socket_is_not_kept_waiting(tmp_path, monkeypatch):
+    def deny(sock, path):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+
+    write_config(tmp_path, ".")
+    monkeypatch.setattr(unix_socket, "connect_unix", deny)
+    arguments = ["-c", str(tmp_path / "n.json"), "lead", "--restart", "--timeout", "20", "--", "true"]
+    assert main(arguments) == OWN_FAILURE
 
 
 def test_exit_status_of_cmd_is_returned_without_a_daemon(tmp_path):

@@ -11,6 +11,7 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 
 import pytest
@@ -18,7 +19,7 @@ from support.fake_network import DEADLINE_S, EventLog, connect, read_all, read_l
 from support.rpc_server import BlockingNode, Node, exchange, serving, unix
 
 from raftctl.actions import ACTIONS
-from raftctl.net import acceptor, permissions, rpc, sockets
+from raftctl.net import acceptor, permissions, rpc, sockets, unix_socket
 from raftctl.net.acceptor import PartialMessages
 from raftctl.net.protocol import (
     LINE_LIMIT,
@@ -313,7 +314,8 @@ sys.stdin.read()
 def test_idle_connections_of_another_user_do_not_evict_root(tmp_path):
     tmp_path.chmod(0o755)
     path = str(tmp_path / "s")
-    with serving(tcp=None, unix=path) as listener, unix(path) as sock, waiting(listener, sock), \
+    with serving(tcp=None, unix=path, access=sockets.PUBLIC) as listener, unix(path) as sock, \
+            waiting(listener, sock), \
             subprocess.Popen([sys.executable, "-c", IDLE], cwd=tmp_path, stdin=subprocess.PIPE,
                              stdout=subprocess.PIPE) as intruder:
         assert intruder.stdout.readline() == b"evicted\n"
@@ -466,8 +468,54 @@ def test_daemon_user_has_write_access_on_the_unix_socket(tmp_path):
             caller = listener.node.received[0][1]
             assert (caller.can_write, caller.transport, caller.is_local) == (True, "unix", True)
             assert caller.who.endswith(f"@{socket.gethostname()}")
-        assert os.stat(path).st_mode & 0o777 == 0o666
+        assert os.stat(path).st_mode & 0o777 == 0o600
     assert not os.path.exists(path)
+
+
+@contextlib.contextmanager
+def as_user(uid, gid):
+    groups = os.getgroups()
+    os.setgroups([])
+    os.setegid(gid)
+    os.seteuid(uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(0)
+        os.setgroups(groups)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@pytest.mark.parametrize("daemon", [0, 4000], ids=["root", "not in the group"])
+@pytest.mark.parametrize("gid, reached", [(4242, "command.sock"), (4000, "command.public.sock")])
+def test_p8_only_the_group_reaches_the_command_socket(daemon, gid, reached):
+    with tempfile.TemporaryDirectory(dir="/tmp") as top, contextlib.ExitStack() as stack:
+        directory = os.path.join(top, "data")
+        os.mkdir(directory)
+        os.chown(directory, daemon, daemon)
+        for each in (top, directory):
+            os.chmod(each, 0o755)
+        path = os.path.join(directory, "command.sock")
+        with as_user(daemon, daemon):
+            stack.enter_context(sockets.bind_unix(path, sockets.Access(group=4242)))
+            stack.enter_context(sockets.bind_unix(unix_socket.public_socket(path), sockets.PUBLIC))
+        with as_user(4001, gid), socket.socket(socket.AF_UNIX) as client:
+            unix_socket.connect_command(client, path)
+            assert client.getpeername().endswith(reached)
+
+
+def test_p8_public_socket_refuses_descriptors_or_survives_an_exec(tmp_path):
+    """Which of the two depends on the kernel. The connection is not accepted yet."""
+    path = str(tmp_path / "s")
+    with sockets.bind_unix(path, sockets.PUBLIC) as listener, unix(path) as client:
+        try:
+            socket.send_fds(client, [b"x"], [client.fileno()])
+        except PermissionError:
+            is_refused = True
+        else:
+            is_refused = False
+        assert is_refused != listener.get_inheritable()
 
 
 def test_socket_path_can_exceed_107_bytes(tmp_path):
@@ -503,10 +551,10 @@ def test_failed_bind_leaks_no_descriptor(tmp_path):
 
 
 def test_enospc_on_bind_raises_disk_full(tmp_path, monkeypatch):
-    def bind(sock, path):
+    def bind(sock, path, access):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(sockets, "_bind_at", bind)
+    monkeypatch.setattr(sockets, "_listen_at", bind)
     with pytest.raises(DiskFull, match="no space left on device"):
         CommandServer(None, str(tmp_path / "s"), Node())
 

@@ -27,7 +27,7 @@ from raftctl.config.locate import command_socket
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.lease_state import LeaseState
 from raftctl.net import acceptor, sockets
-from raftctl.server import main
+from raftctl.server import listeners, main
 from raftctl.server.admin import Admission, ClusterJoiner
 from raftctl.server.loop import TickLoop
 from raftctl.server.main import CALL_TIMEOUT_S, RunningNode
@@ -113,9 +113,10 @@ def stop(supervisor, thread):
     thread.join(TIMEOUT_S)
 
 
-@pytest.mark.parametrize("family, pongs", [(None, 1), (socket.AF_UNIX, 0), (socket.AF_INET, 0)])
-def test_a_node_with_a_stalled_listener_answers_no_ping(running, supervisor, monkeypatch, family, pongs):
-    monkeypatch.setattr(acceptor.Server, "is_stalled", lambda self: self.socket.family == family)
+@pytest.mark.parametrize("suffix, pongs", [("command.sock", 0), ("127.0.0.1", 0), ("command.public.sock", 1)])
+def test_a_stalled_listener_stops_the_pongs_unless_it_is_public(running, supervisor, monkeypatch, suffix,
+                                                                pongs):
+    monkeypatch.setattr(acceptor.Server, "is_stalled", lambda self: suffix in str(self.server_address))
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
     supervisor.send(ipc.Ping())
@@ -169,8 +170,9 @@ def test_lead_command_reports_appear_in_status_and_history(running, supervisor, 
     stop(supervisor, thread)
 
 
-def test_other_users_can_access_only_the_sockets_in_the_data_directory(running, supervisor, node):
+def test_p8_other_users_can_open_only_the_public_socket(running, supervisor, node, monkeypatch):
     """Regression: with "dataDir" and a non-root user, the raftctl group could not reach the node."""
+    monkeypatch.setattr(listeners, "group_id", lambda name: os.getegid())
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
     with CommandClient([("unix", command_socket(node))], timeout_s=TIMEOUT_S) as client:
@@ -178,7 +180,8 @@ def test_other_users_can_access_only_the_sockets_in_the_data_directory(running, 
     result = {name: stat.filemode(os.stat(os.path.join(node.data_dir, name)).st_mode)
               for name in os.listdir(node.data_dir)}
     assert stat.filemode(os.stat(node.data_dir).st_mode) == "drwx--x--x"
-    assert {result.pop("command.sock"), result.pop("command.lead.sock")} == {"srw-rw-rw-"}
+    assert {result.pop("command.sock"), result.pop("command.lead.sock")} == {"srw-rw----"}
+    assert result.pop("command.public.sock") == "srw-rw-rw-"
     assert {"instance", "lock", "log", "history"} <= result.keys()
     assert {mode[4:] for mode in result.values()} == {"------"}
     stop(supervisor, thread)

@@ -8,7 +8,7 @@ import stat
 
 import pytest
 
-from raftctl.net.sockets import bind_unix
+from raftctl.net.sockets import PUBLIC, bind_unix
 from raftctl.storage.datadir import open_directory
 from raftctl.storage.disk_io import Files
 from raftctl.storage.history_file import append_entries
@@ -188,15 +188,15 @@ def test_socket_chmod_does_not_follow_a_swapped_in_symlink(home, monkeypatch):
 
     def swap(name, flags, *rest, **where):
         if str(name).endswith("command.sock"):
-            os.rename(path, path + ".old")
-            link(path, "../secret")
+            os.rename(home / name, path + ".old")
+            link(str(home / name), "../secret")
         return opened(name, flags, *rest, **where)
 
     before = (home.parent / "secret").stat().st_mode
-    bind_unix(path).close()
+    bind_unix(path, PUBLIC).close()
     assert stat.S_IMODE(os.stat(path).st_mode) == 0o666
     monkeypatch.setattr(os, "open", swap)
-    bind_unix(path).close()
+    bind_unix(path, PUBLIC).close()
     assert (home.parent / "secret").stat().st_mode == before
 
 
