@@ -58,6 +58,11 @@ class CheckStatus(NamedTuple):
             status = status._replace(failure=None if result.passed else result)
         return status
 
+    @property
+    def is_changing(self) -> bool:
+        """True if the last run contradicts the verdict."""
+        return self.last is not None and self.last.passed != (self.verdict is Verdict.PASSING)
+
     def problem(self, reason: Reason = Reason.CHECK_FAILED) -> Cause | None:
         """Return what counts against the host, or None if the script is passing. A failure gets `reason`."""
         if self.failure:

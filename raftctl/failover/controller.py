@@ -212,8 +212,9 @@ class Controller:
             vip_expiry_ns=TAKEOVER_DELAY_NS if _of_kind(resources, Kind.VIP) else 0,
             pause_index=self._pause_index if self._has_applied_pause() else 0,
             interrupted=self.state is State.UNMANAGED and not self._is_idle and not run.intact,
-            eligibility=eligibility, cause=cause, problems=self._health.problems,
-            failures=self._health.failures, stop_error=stop_error, stop_failures=run.stop_failures,
+            eligibility=eligibility, cause=cause, outlook=self._health.outlook,
+            problems=self._health.problems, failures=self._health.failures,
+            stop_error=stop_error, stop_failures=run.stop_failures,
             units=tuple(each.name for each in _of_kind(resources, Kind.UNIT)),
             waiting_for=tuple(each.name for each, task in run.tasks.items()
                               if not task.is_done or (active and run.restarting.get(each.name))))

@@ -25,6 +25,7 @@ class HostHealth:
 
     def __init__(self) -> None:
         self._problems: dict[str, HealthChanged] = {}
+        self._latest: dict[str, HealthChanged] = {}         # by source, with or without a problem
         self._failures: list[tuple[int, Failure]] = []      # (expiry, failure), oldest first
         self._backoff_cause: Cause | None = None
         self._backoff_until_ns: int | None = None
@@ -41,7 +42,16 @@ class HostHealth:
     def is_backing_off(self) -> bool:
         return self._backoff_cause is not None
 
+    @property
+    def outlook(self) -> Eligibility:
+        """See `Report.outlook`."""
+        failed = [change for change in self._latest.values() if bool(change.problem) != change.is_changing]
+        if any(change.required for change in failed):
+            return Eligibility.UNHEALTHY
+        return Eligibility.DEGRADED if failed else Eligibility.ELIGIBLE
+
     def update(self, change: HealthChanged) -> None:
+        self._latest[change.source] = change
         if change.problem:
             self._problems[change.source] = change
         elif change.source in self._problems:

@@ -227,11 +227,15 @@ class Restarting(NamedTuple):
 
 
 class HealthChanged(NamedTuple):
-    """`source`, such as a check, has a new `problem`, or none. An optional one only lowers the preference."""
+    """`source`, such as a check, has a new `problem`, or none. An optional one only lowers the preference.
+
+    `is_changing`: the latest run of the check had the opposite result, but has not changed the verdict yet.
+    """
 
     source: str
     problem: Optional[Cause]
     required: bool = True
+    is_changing: bool = False
 
 
 class Spawned(NamedTuple):
@@ -359,6 +363,8 @@ class Report(NamedTuple):
     eligibility: Eligibility = Eligibility.ELIGIBLE
     cause: Optional[Cause] = None
     """Why the host is not ELIGIBLE."""
+    outlook: Eligibility = Eligibility.ELIGIBLE
+    """The eligibility by health problems alone, if the latest run of each check were its verdict."""
     problems: tuple[Cause, ...] = ()
     """All current health problems."""
     failures: tuple[Failure, ...] = ()

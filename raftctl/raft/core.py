@@ -267,10 +267,13 @@ class Core:
         return self._state.eligibility.own.healthy
 
     def better_successor(self, now: Instant) -> Instance | None:
-        """Return the best successor if it has a lower penalty than this leader, otherwise None."""
-        state = self._state
-        best = leadership_transfer.best_successor(state, now) if state.role == LEADER else None
-        return best if best and state.eligibility.of(best).penalty < state.eligibility.own.penalty else None
+        """Return the best successor that is healthier than this leader by both penalty and outlook, or None.
+
+        Hosts do not run their checks in step. When a shared dependency fails or recovers, their penalties
+        therefore differ for a moment, but their latest runs agree (P5.6).
+        """
+        own = self._state.eligibility.own
+        return leadership_transfer.best_successor(self._state, now, below=min(own.penalty, own.outlook))
 
     def why_ineligible(self, member: Instance) -> Ineligibility | None:
         """Return why `member` could only be an interim leader, or None. Stopping members are not reported."""

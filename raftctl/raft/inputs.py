@@ -171,13 +171,14 @@ class Stopping(NamedTuple):
 class Health(NamedTuple):
     """The health of this host, from its checks or an operator. A node starts out healthy.
 
-    See `EligibilityReport` for `penalty` and `preempt`. If `preempt` is None, it is left unchanged.
+    See `EligibilityReport` for the last three fields. If `preempt` is None, it is left unchanged.
     """
 
     ok: bool
     cause: str = ""
     penalty: int = 0
     preempt: bool | None = None
+    outlook: int = 0
 
 
 class Resigned(NamedTuple):

@@ -52,19 +52,21 @@ def why_not(state: RaftState, now: Instant, to: Instance | None) -> Refusal | No
 
 
 def best_successor(state: RaftState, now: Instant, *, waits: bool = True, with_room: bool = False,
-                   above: int | None = None) -> Instance | None:
+                   above: int | None = None, below: int | None = None) -> Instance | None:
     """Return the best eligible voter that has caught up, by penalty, priority, log length and address.
 
     If `waits` is False, the leader will not wait for the successor. It must then have all committed entries,
     and log length outranks priority because votes depend on it. Voters with a full disk come last, or are
     excluded if `with_room` is set. If `above` is given, only voters with `preempt` and a higher priority
-    qualify.
+    qualify. If `below` is given, only those with a lower penalty and outlook do.
     """
     ranked, min_index = [], state.caught_up_index if waits else state.commit_index
     for peer, progress in state.progress.items():
         report, is_full = state.eligibility.of(peer), progress.room != UNLIMITED
         if (with_room and is_full) or (above is not None
                                        and not (report.preempt and report.priority > above)):
+            continue
+        if below is not None and max(report.penalty, report.outlook) >= below:
             continue
         if progress.match_index >= min_index and not why_no_successor(state, now, peer):
             merits = (-report.priority, -progress.match_index)

@@ -286,6 +286,7 @@ class EligibilityReport(NamedTuple):
     - `incarnation`: set when sending, so that reports from an earlier process can be ignored.
     - `full`: its disk is full, so as leader it would reject all writes.
     - `penalty`: among healthy members a lower penalty wins, regardless of priority.
+    - `outlook`: the penalty that the latest run of its checks points to. Elections ignore it.
     """
 
     priority: int = 100
@@ -295,6 +296,7 @@ class EligibilityReport(NamedTuple):
     incarnation: int = 0
     full: bool = False
     penalty: int = 0
+    outlook: int = 0
 
 
 DEFAULT_REPORT = EligibilityReport()

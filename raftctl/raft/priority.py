@@ -118,10 +118,10 @@ class EligibilityTable:
 
 def set_health(state: RaftState, now: Instant, event: Health) -> None:
     """Record this host's health, as reported by its check or an operator."""
-    ok, cause, penalty, preempt = event
+    ok, cause, penalty, preempt, outlook = event
     before = state.eligibility.own
-    if not state.eligibility.change(healthy=ok, penalty=penalty,
-                                  preempt=before.preempt if preempt is None else preempt):
+    if not state.eligibility.change(healthy=ok, penalty=penalty, outlook=outlook,
+                                    preempt=before.preempt if preempt is None else preempt):
         return
     if ok != before.healthy:
         state.eligibility.next_move = None

@@ -171,7 +171,8 @@ _FIXED: dict[int, tuple[Callable[..., Message], _Layout, int | None]] = {
                    _Layout("!QQQ?QQQQ", TERM, CONNECTION, ROUND, FLAG, INDEX, *_TERM_INDEX, ROOM), 5),
     INSTALL_REPLY: (InstallReply, _Layout("!QQQQQQ", TERM, CONNECTION, ROUND, *_TERM_INDEX, OFFSET), 3),
     ELIGIBILITY: (EligibilityReport,
-                  _Layout("!B???Q?B", PRIORITY, FLAG, FLAG, FLAG, INCARNATION, FLAG, PENALTY), None),
+                  _Layout("!B???Q?BB", PRIORITY, FLAG, FLAG, FLAG, INCARNATION, FLAG, PENALTY, PENALTY),
+                  None),
 }
 _KIND: dict[object, int] = {message: kind for kind, (message, _, _) in _FIXED.items()}
 

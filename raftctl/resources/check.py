@@ -221,8 +221,8 @@ class HealthChecks(_ProbeSet):
 
     def _publish(self, *probes: Probe) -> None:
         for probe in probes:
-            problem = probe.status.problem() if probe.check else None
-            self._post(HealthChanged(probe.label, problem, probe.status.required))
+            status = probe.status if probe.check else CheckStatus("", Verdict.PASSING)
+            self._post(HealthChanged(probe.label, status.problem(), status.required, status.is_changing))
         self._reports.send(CheckReport)
 
 

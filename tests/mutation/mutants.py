@@ -12,7 +12,7 @@ class Mutant(NamedTuple):
     """Replaces `before`, which must occur exactly once in raftctl/`file`, with `after`.
 
     `killers` run in order until one fails. Each is "scenario NAME" (those whose names contain NAME, or all),
-    "simulation PROFILE", "unit MODULE" or "system MODULE".
+    "story NAME", "simulation PROFILE", "unit MODULE" or "system MODULE".
     """
 
     name: str
@@ -1096,7 +1096,7 @@ MUTANTS = (
     Mutant("ineligible_host_keeps_leading", "cluster/candidacy.py",
            "eligibility is not Eligibility.INELIGIBLE and", "True and", ("unit cluster/candidacy",)),
     Mutant("last_resort_ranks_like_any_host", "cluster/candidacy.py",
-           "_PENALTIES[eligibility])", "0)", ("unit cluster/candidacy",)),
+           "_PENALTIES[eligibility],", "0,", ("unit cluster/candidacy",)),
     Mutant("crashed_unit_triggers_no_failover", "failover/units.py",
            "if status.is_down and _has_crashed(status):", "if False:", ("unit failover/units",)),
     Mutant("exited_unit_triggers_no_failover", "failover/units.py",
@@ -1122,6 +1122,10 @@ MUTANTS = (
            "if successor and not self._switchovers.is_busy:",
            "if False:",
            ("unit cluster/candidacy",)),
+    Mutant("switches_to_a_host_whose_latest_run_failed", "raft/leadership_transfer.py",
+           "max(report.penalty, report.outlook)", "report.penalty", ("story shared_dependency",)),
+    Mutant("switches_over_although_its_latest_run_passed", "raft/core.py",
+           "min(own.penalty, own.outlook)", "own.penalty", ("story shared_dependency",)),
     Mutant("optional_check_makes_host_ineligible", "failover/eligibility.py",
            "if change.required:", "if True:", ("unit failover/controller", "unit resources/check")),
     Mutant("host_preempts_before_it_is_stable", "cluster/candidacy.py",

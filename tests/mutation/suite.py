@@ -75,6 +75,8 @@ def _arguments(killer: str) -> list[str]:
     kind, _, name = killer.partition(" ")
     if kind == "scenario":
         return ["tests/scenarios", *([name] if name else [])]
+    if kind == "story":
+        return [*_arguments("unit failover/stories"), "-k", name]
     if kind in ("unit", "system"):
         package, _, module = name.rpartition("/")
         return ["-m", "pytest", "-q", "-x", "--tb=line", "--time-limit", "60",

@@ -12,8 +12,8 @@ from raftctl.failover.model import Eligibility, Notice
 from raftctl.failover.notices import encode_notice
 from raftctl.util.instants import Instant
 
-UNHEALTHY = {"eligibility": Eligibility.UNHEALTHY, "cause": FAILED_CHECK}
-DEGRADED = {"eligibility": Eligibility.DEGRADED, "cause": FAILED_CHECK}
+UNHEALTHY = {"eligibility": Eligibility.UNHEALTHY, "outlook": Eligibility.UNHEALTHY, "cause": FAILED_CHECK}
+DEGRADED = {"eligibility": Eligibility.DEGRADED, "outlook": Eligibility.DEGRADED, "cause": FAILED_CHECK}
 LAST_RESORT = {"eligibility": Eligibility.LAST_RESORT, "cause": CRASH}
 BACKOFF = {"eligibility": Eligibility.INELIGIBLE, "cause": CRASH}
 

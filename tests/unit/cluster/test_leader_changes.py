@@ -44,7 +44,8 @@ def transfer(node, now, *, drains=False):
 
 def report(eligibility, reason):
     cause = Cause(reason, "web", "status 1", "pw=x")
-    return lambda node, now: node.receive_report(Report(eligibility=eligibility, cause=cause))
+    rating = Report(eligibility=eligibility, outlook=eligibility, cause=cause)
+    return lambda node, now: node.receive_report(rating)
 
 
 @pytest.mark.parametrize("act, cause", [

@@ -43,7 +43,7 @@ MESSAGES = [
     Append(7, 3, 500_000_000, 4, ORIGIN, 0, ()), AppendReply(7, 2, 4, True, 13, ORIGIN),
     AppendReply(7, 2, 4, False, 0, Position(6, 9)), Release("i1", 3, 7), TOKEN,
     TimeoutNow(TOKEN, Position(7, 13)), EligibilityReport(), EligibilityReport(0, False, True, True, 7),
-    EligibilityReport(255, full=True),
+    EligibilityReport(255, full=True, penalty=1, outlook=3),
     INSTALL, INSTALL._replace(offset=0, data=b"y"), InstallReply(5, 8, 7, Position(3, 9), 60),
     Removed(Position(3, 9), BODY),
 ]
