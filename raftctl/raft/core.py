@@ -277,7 +277,7 @@ class Core:
 
     def why_ineligible(self, member: Instance) -> Ineligibility | None:
         """Return why `member` could only be an interim leader, or None. Stopping members are not reported."""
-        is_hung = member == self._state.own and self._state.hang_watch.is_hung
+        is_hung = member == self._state.own and self._state.is_hung_standby
         return self._state.eligibility.why_interim(member) or (Ineligibility.UNHEALTHY if is_hung else None)
 
     def why_no_transfer(self, now: Instant, to: Instance | None) -> Refusal | None:
@@ -344,6 +344,8 @@ def _timer_fired(state: RaftState, now: Instant, event: TimerFired) -> None:
     hang = disk_health.check(state, now)
     if hang:
         priority.disk_hangs(state, now, hang)
+    if state.role == LEADER and leadership_transfer.release_if_replaceable(state, now):
+        priority.broadcast_report(state, now)
     if state.role == LEADER:
         leader.on_timer(state, now)
         priority.repeat_report(state, now)

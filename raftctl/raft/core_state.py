@@ -116,6 +116,7 @@ class _PendingWrite(NamedTuple):
     since: Instant
     hangs_at: Instant
     was_late: bool = False       # the timer for `hangs_at` fired late; see `disk_health.check`
+    replaceable_since: Instant | None = None        # see `leadership_transfer.release_if_replaceable`
 
 
 class RaftState:
@@ -223,6 +224,11 @@ class RaftState:
         """True if this node may campaign once its leader stickiness has expired."""
         return (self.is_voter and not self.stopping and not self.is_removed and not self.is_installing
                 and not self.hang_watch.is_hung)
+
+    @property
+    def is_hung_standby(self) -> bool:
+        """True if a hung disk makes this node ineligible. A leader stays eligible until it is replaced."""
+        return self.hang_watch.is_hung and self.role != LEADER
 
     @property
     def is_removed(self) -> bool:

@@ -5,10 +5,10 @@ in flight, plus a reserve for votes. Entries that do not fit wait in memory, so 
 vote. The leader rejects proposals while its own disk is full, or while too few voters have room to form a
 quorum. Followers report their remaining room in each reply, and the leader sends no more than that.
 
-A disk is *hung* when a write takes too long. Heartbeats do not touch the disk, so such a leader would
-otherwise stay in office without applying anything. A node with a hung disk neither leads nor campaigns until
-the write completes (`priority.disk_hangs`). The timeout backs off, so that leadership does not rotate when
-disks stall across the cluster.
+A disk is *hung* when a write takes too long. Such a node does not campaign until the write completes
+(`priority.disk_hangs`). Heartbeats and their replies do not touch the disk, so a leader keeps its lease, and
+releases its term only if the others can do better (`leadership_transfer.release_if_replaceable`). The timeout
+backs off, so that a cluster whose disks are all slow can still elect a leader.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftctl.raft import election_timeout
+from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import UNLIMITED, Entry
 from raftctl.raft.quorum import quorum_size
 from raftctl.util.instants import LONG_AGO, Instant
@@ -160,7 +161,8 @@ def check(state: RaftState, now: Instant) -> str:
 def hang_ended(state: RaftState, now: Instant, since: Instant) -> None:
     """Allow campaigning again, now that the write started at `since` has completed."""
     state.hang_watch = state.hang_watch.end(now)
-    state.decide(f"disk recovered after {now.since(since) // MS} ms", "may campaign")
+    state.decide(f"disk recovered after {now.since(since) // MS} ms",
+                 "keeps leading" if state.role == LEADER else "may campaign")
     election_timeout.randomize(state, now)
     if state.voters == (state.own,):
         state.election_deadline = now        # there is no other voter to wait for

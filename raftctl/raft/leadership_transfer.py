@@ -14,10 +14,13 @@ from __future__ import annotations
 
 from raftctl.raft import election, election_timeout, leader, lease
 from raftctl.raft.core_state import PendingTransfer, RaftState
+from raftctl.raft.disk_health import HANG_NS
 from raftctl.raft.inputs import LEADER, Transfer, Transferred
 from raftctl.raft.messages import UNLIMITED, Instance, Release, TimeoutNow
+from raftctl.raft.quorum import quorum_size
 from raftctl.util.errors import not_none
 from raftctl.util.instants import Instant
+from raftctl.util.quantities import MILLISECOND as MS
 from raftctl.util.refusals import Refusal, RefusalReason
 
 # --- the leader
@@ -139,6 +142,40 @@ def _release(state: RaftState, now: Instant, cause: str, successor: Instance | N
 def release_now(state: RaftState, now: Instant, cause: str) -> None:
     """Release the term immediately, naming the best successor if there is one."""
     _release(state, now, cause, best_successor(state, now, waits=False))
+
+
+def release_if_replaceable(state: RaftState, now: Instant) -> bool:
+    """Release the term if this leader's disk is hung and the others' disks are not (P3.6). Return True if so.
+
+    The evidence is an entry that they have had on disk for `HANG_NS`, and that this leader still lacks. That
+    margin covers a stall of shared storage that ends on the other hosts first.
+
+    The leader does not wait for its resources to stop, since it could not apply the entry that records the
+    stop. Failover proceeds as after a crash (P6).
+    """
+    write = state.pending_write
+    if write is None:
+        return False
+    ahead = [peer for peer, progress in state.progress.items()
+             if peer in state.voters and progress.match_index > state.durable_index
+             and now.since(not_none(progress.last_ack)) < state.timing.election_min]
+    since = (write.replaceable_since or now) if _can_take_over(state, now, ahead) else None
+    state.pending_write = write._replace(replaceable_since=since)
+    if since is None or now.since(since) < HANG_NS or not state.hang_watch.is_hung:
+        return False
+    # A shared stall may have begun just after a peer wrote that entry. It then sits on the next ones.
+    writing = [peer for peer in ahead if not state.progress[peer].in_flight_bytes
+               or now.since(state.progress[peer].progressed_at) < HANG_NS // 2]
+    if not _can_take_over(state, now, writing):
+        return False
+    release_now(state, now, f"disk is hung, and a quorum has been ahead for {now.since(since) // MS} ms")
+    return True
+
+
+def _can_take_over(state: RaftState, now: Instant, voters: list[Instance]) -> bool:
+    """Return True if `voters` can elect one of themselves without this leader's vote."""
+    return (len(voters) >= quorum_size(state.voters)
+            and any(why_no_successor(state, now, voter) is None for voter in voters))
 
 
 def abort_for_stop(state: RaftState) -> None:

@@ -135,14 +135,12 @@ def set_health(state: RaftState, now: Instant, event: Health) -> None:
 
 
 def disk_hangs(state: RaftState, now: Instant, cause: str) -> None:
-    """Neither lead nor campaign until the hung write completes.
+    """Do not campaign until the hung write completes.
 
-    A leader releases its term without waiting for its resources to stop. Failover then proceeds as after a
-    crash (P6), since this node could not apply the entry that records the stop anyway. The node reports
-    itself unhealthy until the write completes, and suspends `preempt` for a while afterward.
+    Until then the node reports itself unhealthy unless it leads. It suspends `preempt` for a while afterward.
     """
     if state.role == LEADER:
-        leadership_transfer.release_now(state, now, cause)
+        state.decide(cause, "leads until others can take over")
     else:
         state.decide(cause, "stops campaigning")
         if state.role != FOLLOWER:
@@ -179,9 +177,9 @@ def peer_connected(state: RaftState, now: Instant, peer: Instance) -> None:
 
 
 def _send_report(state: RaftState, now: Instant, peer: Instance) -> None:
-    own, watch = state.eligibility.own, state.hang_watch
-    may_preempt = now.reached(watch.reset_at)
-    state.send_now(peer, own._replace(healthy=own.healthy and not watch.is_hung,
+    own = state.eligibility.own
+    may_preempt = now.reached(state.hang_watch.reset_at)
+    state.send_now(peer, own._replace(healthy=own.healthy and not state.is_hung_standby,
                                       preempt=own.preempt and may_preempt, incarnation=state.incarnation))
 
 

@@ -258,7 +258,7 @@ class HangLog:
         if is_hung and self._since is None and since is not None:
             self._since = since
             _log.error("%s: the disk is not responding: a write has been blocked for %.1f s; this node will "
-                       "not lead or campaign until it completes; check the kernel log (dmesg)", path,
+                       "not store data or campaign until it completes; check the kernel log (dmesg)", path,
                        now.since(since) / 1e9)
         elif not is_hung and self._since is not None:
             _log.warning("%s: the disk is responding again; a write took %.1f s", path,

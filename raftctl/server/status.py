@@ -212,7 +212,7 @@ class Status:
         obstacles = ", and ".join(filter(None, (
             "drained by an operator" if self._eligibility.drain.is_on else "",
             describe(report.cause) if report.cause and is_ineligible else "",
-            _DISK_HUNG if status.view.is_hung else "")))
+            _DISK_HUNG if status.view.is_hung and status.view.leader != self.instance else "")))
         if obstacles and not (status.stopping or status.waiting):
             # Leave out `cause`, which usually describes the same obstacle.
             return f"not eligible to lead: {obstacles}", None
@@ -470,7 +470,8 @@ def _add_reports(rows: Sequence[MemberRow], reports: Mapping[str, MemberReport |
         report = reports.get(row.address)
         if report and report.disk_hangs:
             duration = f" for {report.disk_write_ms / 1000:.1f} s" if report.disk_write_ms else ""
-            row = row._replace(problem=f"disk not responding{duration}, so it cannot lead",
+            effect = "writes wait" if row.is_leader else "it cannot lead"
+            row = row._replace(problem=f"disk not responding{duration}, so {effect}",
                                problem_code=ProblemCode.DISK_HUNG)
         applied = report.last_applied if report else row.match_index
         return row._replace(report=report, behind=None if applied is None else max(committed - applied, 0))

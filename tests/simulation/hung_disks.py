@@ -1,7 +1,8 @@
 """Checks that a node with a hung disk stops holding the lease and campaigning in time (pitfall 5.5).
 
 The bound is computed independently of the node: 2 s, doubled for each earlier hang of this process to at most
-16 s, plus a heartbeat and a tick. The last two count from the end of a freeze, if there was one.
+16 s, plus a heartbeat and a tick. The last two count from the end of a freeze, if there was one. A leader may
+keep its lease beyond that, until it has known for 2 s that the others can replace it (P3.6).
 """
 
 from __future__ import annotations
@@ -26,6 +27,18 @@ class _Disk:
     def __init__(self, since: Instant) -> None:
         self.since = since
         self.timeout = FIRST_NS
+        self.replaceable_since: Instant | None = None
+
+
+def _is_replaceable(process: Process) -> bool:
+    """Return True if a majority without this leader is ahead of its disk, responsive and not stuck itself."""
+    core, now = process.machine.core, process.now
+    voters = core.configuration.voters
+    ahead = [peer for peer, progress in core.progress.items()
+             if peer in voters and progress.match_index > core.durable[1].index
+             and now.since(progress.last_ack) < process.timing.election_min
+             and not (progress.in_flight_bytes and now.since(progress.progressed_at) >= FIRST_NS // 2)]
+    return 2 * len(ahead) > len(voters) and any(not core.why_no_transfer(now, peer) for peer in ahead)
 
 
 class HungDisks:
@@ -50,7 +63,15 @@ class HungDisks:
         self._before.pop(process.key, None)
 
     def after_tick(self, process: Process) -> None:
-        if process.has_lease:
+        disk = self._writing.get(process.key)
+        if disk is None:
+            return
+        if not (process.has_lease and _is_replaceable(process)):
+            disk.replaceable_since = None
+            return
+        disk.replaceable_since = disk.replaceable_since or process.now
+        # The leader notices both the start and the end of those 2 s at a heartbeat.
+        if process.now.since(disk.replaceable_since) > FIRST_NS + 2 * (process.timing.heartbeat + TICK_NS):
             self._check_not_hung(process, "keeps its leadership")
 
     def sending(self, process: Process, message: Any) -> None:
