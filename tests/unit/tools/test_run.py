@@ -288,6 +288,14 @@ def test_p9_failed_setup_reports_one_line_and_leaves_no_partial_environment(brok
     assert os.listdir(tmp_path / "cache/raftctl-tests") == ["3.99.0.lock"]
 
 
+def test_p9_unwritable_home_is_reported_in_one_line(fake, tree):
+    # Not even root can create a directory in /proc.
+    done = run(tree, "--python", fake(), HOME="/proc", XDG_CACHE_HOME="")
+    (line,) = done.stdout.splitlines()
+    assert done.returncode == runner.EXIT_CANNOT_RUN
+    assert "/proc/.cache" in line and "XDG_CACHE_HOME" in line
+
+
 def test_p9_old_or_missing_python_is_reported(fake):
     with pytest.raises(runner.CannotRun, match=r"is Python 3\.8\.1; use 3\.9 or newer"):
         runner.with_pytest(fake(version="3.8.1"))
