@@ -75,6 +75,10 @@ class DirectoryInUse(NotAllowed):
         self.problem = problem
 
 
+class DirectoryHasCluster(UsageError):
+    """A directory that must be new already belongs to a cluster."""
+
+
 class Directory:
     """An open data directory, locked until `close` or process exit."""
 
@@ -250,7 +254,7 @@ def locked_directory(path: str, *, deadline_s: float, files: Files = SYSTEM) -> 
 def locked_new_directory(path: str, *, deadline_s: float, files: Files = SYSTEM) -> Iterator[None]:
     """Lock a directory that holds no cluster data, creating it if needed, without starting an incarnation.
 
-    Raises like `open_directory`, and `UsageError` if the directory belongs to a cluster.
+    Raises like `open_directory`, and `DirectoryHasCluster` if the directory belongs to a cluster.
     """
     path = os.path.abspath(path)
     lock = _open_lock(files, path)
@@ -260,7 +264,8 @@ def locked_new_directory(path: str, *, deadline_s: float, files: Files = SYSTEM)
         if found is None:
             _prepare_empty(files, path)
         elif found.cluster_id:
-            raise UsageError(f"{path} already belongs to cluster {found.cluster_id}; nothing was changed")
+            raise DirectoryHasCluster(
+                f"{path} already belongs to cluster {found.cluster_id}; nothing was changed")
         yield
     finally:
         files.close(lock)

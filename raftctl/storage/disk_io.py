@@ -50,6 +50,10 @@ class DataFileError(DiskError):
         self.path, self.problem, self.hint, self.offset = path, problem, hint, offset
 
 
+class UnusablePath(UsageError):
+    """An operation failed because of the configured path or its permissions, and not because of the disk."""
+
+
 def removed_error(path: str) -> DataFileError:
     """Return the error for a log file that was removed or replaced under a running node."""
     return DataFileError(path, "was removed or replaced while the node was running",
@@ -73,7 +77,7 @@ def guarded(path: str, doing: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def guarded_path(path: str, doing: str, *, retry_if_full: bool = False) -> Iterator[None]:
-    """Like `guarded`, but raise `UsageError` for errors caused by the configured path.
+    """Like `guarded`, but raise `UnusablePath` for errors caused by the configured path.
 
     With `retry_if_full`, a full disk raises `DiskFull`, so that the start is retried.
     """
@@ -93,7 +97,7 @@ def guarded_path(path: str, doing: str, *, retry_if_full: bool = False) -> Itera
             hint = 'make the daemon\'s user its owner, or choose another "dataDir"'
         if hint is None:
             raise
-        raise UsageError(f"{path}: {fs.reason(cause)} while {doing}; {hint}") from fault
+        raise UnusablePath(f"{path}: {fs.reason(cause)} while {doing}; {hint}") from fault
 
 
 class Files:

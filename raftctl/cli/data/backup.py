@@ -44,7 +44,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.observe.report import StateReply
 from raftctl.raft import configuration as configurations
 from raftctl.raft.messages import SnapshotMark
-from raftctl.storage.datadir import DirectoryIdentity, locked_new_directory
+from raftctl.storage.datadir import DirectoryHasCluster, DirectoryIdentity, locked_new_directory
 from raftctl.storage.datadir_rename import move_aside_command
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.snapshots import NotASnapshot, has_valid_checksum, open_backup, read_body, read_stream
@@ -247,7 +247,7 @@ def _locked(node: NodeConfig) -> Iterator[None]:
     try:
         with locked_new_directory(node.data_dir, deadline_s=LOCK_S):
             yield
-    except UsageError as error:
+    except DirectoryHasCluster as error:
         raise UsageError(f"{error}; to restore into that cluster, start it and add --into-running; to create "
                          f"a new cluster, move the data aside: {move_aside_command(node.data_dir)}"
                          ) from error

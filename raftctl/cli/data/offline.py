@@ -18,6 +18,7 @@ from raftctl.config.schema import Config, NodeConfig
 from raftctl.net.permissions import find_user
 from raftctl.storage.datadir import DirectoryInUse
 from raftctl.storage.datadir_rename import read_origin
+from raftctl.storage.disk_io import UnusablePath
 from raftctl.util.addresses import parse
 from raftctl.util.errors import DiskError, RaftctlError, UsageError
 from raftctl.util.fs import make_directory, make_parents
@@ -99,7 +100,7 @@ def with_hints(node: NodeConfig) -> Iterator[None]:
                          "FILE") from error
     except OSError as error:
         raise _not_written(node, error) from error
-    except DiskError as fault:
+    except (DiskError, UnusablePath) as fault:
         cause = fault.__cause__
         while isinstance(cause, DiskError):
             cause = cause.__cause__
