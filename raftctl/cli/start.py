@@ -32,6 +32,7 @@ from raftctl.config.loader import load, pick, validate_join
 from raftctl.config.locate import NoConfiguration
 from raftctl.config.own_address import UNKNOWN_NAME, HostNotListed, find_bind_problem
 from raftctl.config.schema import Config, NodeConfig, error_prefix, parse_events
+from raftctl.storage.datadir import require_private
 from raftctl.storage.datadir_rename import migrate_data_dir
 from raftctl.supervisor import main
 from raftctl.supervisor.child import Observer
@@ -81,6 +82,8 @@ def run(options: argparse.Namespace) -> int:
     if moved:
         output.report(moved)
     unit_file.refuse_orphaned_data(loaded)
+    for node in nodes:
+        require_private(node.data_dir, os.geteuid())
     prefix = child_program()
     if options.join is not None:
         address = canonical(complete(options.join))

@@ -3,8 +3,8 @@
 Write access to its configuration, secrets, program or scripts would grant root at the next start, and write
 access to its data would allow changing the store. `why_untrusted` is the rule for all of them. `svcinstall`,
 a service and a reload reject an untrusted file; a manual start, such as from a checkout in a home directory,
-only warns. An untrusted script does not stop a service: the node starts and votes, but will not run that
-script.
+only warns, except for the data directory itself (`datadir.require_private`). An untrusted script does not
+stop a service: the node starts and votes, but will not run that script.
 """
 
 from __future__ import annotations

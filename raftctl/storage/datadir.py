@@ -10,6 +10,7 @@ import contextlib
 import errno
 import json
 import os
+import shlex
 import stat
 import threading
 import time
@@ -40,6 +41,7 @@ JOURNAL_FILE = "resources.json"
 _JOURNAL_LIMIT = 128 << 10
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 _LOCK_RETRY_S = 0.05
+_WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 # Format 1 had no checksum and was never released.
 FORMAT = 2
 
@@ -300,10 +302,30 @@ def _open_trusted(path: str, flags: int) -> int:
     file, directory = os.fstat(descriptor), os.stat(os.path.dirname(path))
     trusted = (0, os.geteuid())
     if (not stat.S_ISREG(file.st_mode) or file.st_uid not in trusted or directory.st_uid not in trusted
-            or (file.st_mode | directory.st_mode) & (stat.S_IWGRP | stat.S_IWOTH)):
+            or (file.st_mode | directory.st_mode) & _WRITABLE_BY_OTHERS):
         os.close(descriptor)
         raise PermissionError(errno.EPERM, "writable by other users", path)
     return descriptor
+
+
+def require_private(data_dir: str, user: int | None = None) -> None:
+    """Raise `UsageError` if others can write `data_dir`, so that `read_journal` would distrust its journal.
+
+    `user` is the daemon's uid. If it is None, only the mode is checked.
+    """
+    if not os.path.isdir(data_dir):
+        return
+    found = os.stat(data_dir)
+    quoted = shlex.quote(data_dir)
+    if found.st_mode & _WRITABLE_BY_OTHERS:
+        problem = f"is writable by other users (mode {stat.S_IMODE(found.st_mode):04o})"
+        command = f"chmod go-w {quoted}"
+    elif user is not None and found.st_uid not in (0, user):
+        problem = f"belongs to user {found.st_uid}"
+        command = f"chown -R {user} {quoted}"
+    else:
+        return
+    raise UsageError(f'{data_dir}: the data directory {problem}; use another "dataDir", or run: {command}')
 
 
 def _make_directories(files: Files, path: str) -> None:

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 from support.cluster import (
@@ -64,6 +65,40 @@ def test_p9_unwritable_data_directory_is_a_configuration_error(tmp_path, exists)
     (parent / "data" if exists else parent).chmod(0o555)
     status, output = start(tmp_path, parent / "data", *UNPRIVILEGED)
     assert status == 2 and "permission denied" in output, output
+
+
+@pytest.mark.parametrize("mode", [0o775, 0o757])
+def test_p8_data_directory_that_others_can_write_is_refused_until_the_advice_is_followed(tmp_path, mode):
+    data = tmp_path / "my data"
+    data.mkdir()
+    data.chmod(mode)
+    status, output = start(tmp_path, data)
+    assert (status, os.listdir(data)) == (2, []), output
+    check_config = ("check-config", str(tmp_path / "config.json"))
+    assert raftctl(*check_config).returncode == 2
+    subprocess.run(output.rpartition("run: ")[2], shell=True, check=True)
+    assert raftctl(*check_config).returncode == 0
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can write another user's directory")
+def test_p8_data_directory_of_another_user_is_refused(tmp_path):
+    data = tmp_path / "data"
+    data.mkdir(0o711)
+    os.chown(data, 1234, 0)
+    status, output = start(tmp_path, data)
+    assert (status, os.listdir(data)) == (2, []), output
+
+
+def test_p8_new_data_directory_is_private_under_any_umask(tmp_path):
+    previous = os.umask(0)
+    try:
+        with Cluster(tmp_path, 1) as cluster:
+            data = Path(cluster.start().leader().settings["dataDir"])
+    finally:
+        os.umask(previous)
+    assert (data / "instance").exists()
+    assert [path for path in (data, *data.rglob("*"))
+            if not path.is_socket() and path.stat().st_mode & 0o022] == []
 
 
 @pytest.mark.parametrize("wrapper, message", [(READ_ONLY, "read-only file system"),

@@ -24,6 +24,7 @@ from raftctl.config.schema import Config, NodeConfig, Scope
 from raftctl.failover.event_names import CHECK, FOLLOWER_HOOK, MONITOR
 from raftctl.failover.model import Script
 from raftctl.net import sockets
+from raftctl.storage.datadir import require_private
 from raftctl.storage.datadir_rename import find_orphaned, read_origin
 from raftctl.supervisor import script_check
 from raftctl.supervisor.script_check import CheckedScript
@@ -75,6 +76,7 @@ def check_prerequisites(loaded: Config, nodes: tuple[NodeConfig, ...]) -> None:
         ancestor = nearest(node.data_dir)
         if not os.path.isdir(ancestor):
             raise UsageError(f'{loaded.path}: "dataDir": {node.data_dir}: {ancestor} is not a directory')
+        require_private(node.data_dir)
         why = (services_check.why_not_allowed(node, installed_unit.service_user(node))
                or services_check.why_unavailable(node))
         if why:

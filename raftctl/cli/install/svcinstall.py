@@ -33,7 +33,7 @@ from raftctl.config.schema import Config
 from raftctl.failover.journal import peek_journal
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources import dropins, guards
-from raftctl.storage.datadir import read_journal
+from raftctl.storage.datadir import read_journal, require_private
 from raftctl.storage.datadir_rename import find_orphaned, has_data
 from raftctl.supervisor import script_check
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
@@ -347,6 +347,8 @@ def _examine(loaded: Config, host: SystemdHost) -> list[str]:
                              or services_check.why_unsafe(node) for node in loaded.nodes)), "")
     if why:
         raise UsageError(f"{loaded.path}: {why}")
+    for node in loaded.nodes:
+        require_private(node.data_dir)
     if host.for_user:
         return []
     as_root = script_check.runs_as_root(loaded.user)
