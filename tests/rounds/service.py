@@ -11,7 +11,7 @@ import threading
 from collections.abc import Sequence
 
 from support import application
-from support.cluster import Host
+from support.cluster import Host, processes
 
 # The equivalent of RestartSec.
 RESTART_S = 0.3
@@ -41,9 +41,7 @@ class Service:
 
     def pids(self) -> list[int]:
         """Return all processes of this service: `raftctl lead` and its command."""
-        found = subprocess.run(["pgrep", "-f", " ".join(self._argv[1:])], capture_output=True, text=True,
-                               check=False)
-        return [int(pid) for pid in found.stdout.split()]
+        return [process.pid for process in processes() if process.argv[-len(self._argv):] == self._argv]
 
     def hold(self) -> None:
         """Suspend restarts until release() is called."""

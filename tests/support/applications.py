@@ -9,7 +9,7 @@ import signal
 import subprocess
 
 from support import application
-from support.cluster import PROGRAM, WAIT_TIMEOUT_S, Cluster, wait_for
+from support.cluster import PROGRAM, WAIT_TIMEOUT_S, Cluster, processes, wait_for
 
 # When a node starts, `follower` usually has nothing to stop, so skip starting Python.
 HOOK = """#!/bin/sh
@@ -156,8 +156,8 @@ class LeadCluster(HookCluster):
 
     def pid(self, host):
         """Return the PID of CMD on `host`. Matches by parent, because the argv of `lead` contains CMD too."""
-        return int(subprocess.run(["pgrep", "-P", str(self.leads[host].pid)], capture_output=True, text=True,
-                                  check=True).stdout)
+        (pid,) = (process.pid for process in processes() if process.parent == self.leads[host].pid)
+        return pid
 
     def lead_stderr(self, host):
         with open(os.path.join(host.directory, "lead"), encoding="utf-8") as file:

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Callable, ClassVar
+from typing import TYPE_CHECKING, Any, Callable, ClassVar, NamedTuple
 
 from raftctl.client import CommandClient
 from raftctl.util.errors import RaftctlError
@@ -117,19 +117,30 @@ def has_exited(pid: int) -> bool:
         return True
 
 
-def node_of(supervisor: int) -> int | None:
-    """Return the PID of a supervisor's node process, or None."""
+class ProcessEntry(NamedTuple):
+    pid: int
+    parent: int
+    argv: list[str]
+
+
+def processes() -> Iterator[ProcessEntry]:
+    """Yield the processes of this machine, except zombies."""
     for name in filter(str.isdigit, os.listdir("/proc")):
         try:
             with open(f"/proc/{name}/stat", encoding="ascii", errors="replace") as file:
                 state, parent = file.read().rpartition(")")[2].split()[:2]
             with open(f"/proc/{name}/cmdline", "rb") as file:
-                args = file.read().split(b"\0")
+                argv = os.fsdecode(file.read()).split("\0")[:-1]
         except (FileNotFoundError, ProcessLookupError):
             continue
-        if int(parent) == supervisor and state != "Z" and b"--supervisor-fd" in args:
-            return int(name)
-    return None
+        if state != "Z":
+            yield ProcessEntry(int(name), int(parent), argv)
+
+
+def node_of(supervisor: int) -> int | None:
+    """Return the PID of a supervisor's node process, or None."""
+    return next((process.pid for process in processes()
+                 if process.parent == supervisor and "--supervisor-fd" in process.argv), None)
 
 
 class Host:

@@ -61,7 +61,7 @@ class FakeDaemon:
         With `with_socket`, the daemon also serves the unix socket.
         """
         if with_socket:
-            (directory / "data").mkdir(exist_ok=True)
+            (directory / "data").mkdir(0o711, exist_ok=True)
             path = directory / "data" / "command.sock"
             path.unlink(missing_ok=True)
             self._unix = socketserver.ThreadingUnixStreamServer(str(path), self._server.RequestHandlerClass)

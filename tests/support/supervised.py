@@ -201,7 +201,7 @@ class SupervisorProcess:
         hooks = tuple((event, hook) for event in events)
         configs = tuple(self._config(port, hooks) for port in range(8001, 8001 + count))
         for config in configs:
-            (directory / str(config.address.port)).mkdir(exist_ok=True)     # normally created by the node
+            (directory / str(config.address.port)).mkdir(0o711, exist_ok=True)  # normally created by the node
         if stderr is not None:
             configs = tuple(config._replace(log_file=None) for config in configs)
         supervisor_log = str(directory / "supervisor.log") if stderr is None else None

@@ -34,8 +34,9 @@ def test_status_and_history_show_the_lead_commands(tmp_path):
         assert json.loads(output_of(first, "status", "--json"))["leadCommands"] == [running]
         assert running["pid"] == world.pid(first) and running["waiterPid"] == world.leads[first].pid
         assert running["term"] == first.request("state")["term"]
-        description = f"{application.COMMAND[0]}, {len(application.COMMAND) + 3} arguments"
-        assert running["command"] == description
+        description = running["command"]
+        program = os.path.basename(application.COMMAND[0])      # a long path is abbreviated
+        assert description.endswith(f"{program}, {len(application.COMMAND) + 3} arguments")
         other = next(host for host in world.cluster.hosts if host is not first)
         (waiting,) = wait_for(lambda: commands(other), "a follower's command is waiting")
         assert (waiting["state"], waiting["pid"]) == ("waits", None)

@@ -9,6 +9,7 @@ import socket
 
 import pytest
 from support.cluster import WAIT_TIMEOUT_S, has_exited, wait_for
+from support.journal_file import write_journal
 from support.release_peer import Peer
 from support.supervised import start_supervisor  # noqa: F401 (fixture)
 
@@ -399,7 +400,7 @@ def test_watchdog_is_not_fed_while_any_node_is_unresponsive(start_supervisor, no
 def test_p6_second_daemon_ignores_journal_of_running_one(start_supervisor):
     """Pitfall 1.3: the journal exists, but another process holds the lock."""
     supervisor = start_supervisor()
-    (supervisor.directory / "8001" / "resources.json").write_text(supervisor.journal(12, 7))
+    write_journal(supervisor.directory / "8001", supervisor.journal(12, 7).encode())
     supervisor.node().exit(6)
     assert supervisor.wait() == 6
     assert "[Event: follower]" not in supervisor.log()

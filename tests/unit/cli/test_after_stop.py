@@ -14,9 +14,9 @@ import socket
 import subprocess
 import threading
 import time
-from pathlib import Path
 
 import pytest
+from support.journal_file import write_journal
 from support.release_peer import Peer
 
 from raftctl.cli import after_stop
@@ -47,7 +47,7 @@ def journal(follower=None, **fields):
 
 
 def save(directory, content):
-    Path(directory, "resources.json").write_bytes(encode_journal(content))
+    write_journal(directory, encode_journal(content))
 
 
 # --- the proof

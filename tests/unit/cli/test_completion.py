@@ -2,16 +2,16 @@
 
 import os
 import pty
+import shlex
 import shutil
 import subprocess
-import sys
 import time
 from types import SimpleNamespace
 
 import pytest
+from support.cluster import PROGRAM
 from support.facts import row
 from support.fake_daemon import FakeDaemon
-from support.paths import TOP
 
 from raftctl.actions import KeysReply
 from raftctl.cli import completion
@@ -86,7 +86,7 @@ def test_a_shell_completes_a_line(name, tmp_path):
         pytest.skip(f"{name} is not installed; on Debian: apt-get install {name}")
     program = tmp_path / "raftctl"
     message = tmp_path / "message"
-    program.write_text(f'#!/bin/sh\ncase $1 in comple*) exec {sys.executable} {TOP}/raftctl.py "$@" ;; esac\n'
+    program.write_text(f'#!/bin/sh\ncase $1 in comple*) exec {shlex.join(PROGRAM)} "$@" ;; esac\n'
                        f'echo "$@" > {message}.new; mv {message}.new {message}\n')
     program.chmod(0o755)
     inside, outside = pty.openpty()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import socket
 import sys
@@ -205,7 +206,7 @@ def test_start_refuses_to_leave_data_behind_in_the_old_directory(supervisor, tmp
     unit = render(load(str(path), environ={}), None, ["/usr/bin/raftctl"])
     (tmp_path / unit.file_name).write_text(unit.text)
     assert run(new) == 0, "there is no data anywhere"
-    old.mkdir()
+    old.mkdir(0o711)
     (old / "instance").write_text("")
     capfd.readouterr()
     assert run(new) == 2
@@ -367,7 +368,7 @@ def test_local_prints_the_nodes_three_commands_and_each_change_of_leader(supervi
     assert main(["start", "--local", "3", "--event", f"leader={os.path.relpath(__file__)}"]) == 0
     lines = capfd.readouterr().out.splitlines()
     loaded = supervisor.calls[0].loaded
-    prefix = f"  {' '.join(program())} -c {loaded.path} --node "
+    prefix = f"  {shlex.join(program())} -c {loaded.path} --node "
     assert lines[2].split() == ["NAME", "ADDRESS", "COMMAND", "PORT", "LOG"]
     assert [line.split()[0] for line in lines[3:6]] == ["n1", "n2", "n3"]
     assert lines[8:11] == [f"{prefix}n1 state", f"{prefix}n1 put greeting hello", f"{prefix}n3 get greeting"]

@@ -36,7 +36,7 @@ from raftctl.storage.datadir import open_directory, switch_instance
 from raftctl.storage.side_files import JoinTarget
 from raftctl.util.addresses import Address
 from raftctl.util.errors import NoLeader
-from raftctl.util.logs import setup
+from raftctl.util.logs import setup as setup_logs  # pytest 7 would call `setup` as a fixture
 
 TIMEOUT_S = 20
 # fcntl(2); the module has it from Python 3.10 on.
@@ -88,7 +88,7 @@ def node(tmp_path):
 def running(node, supervisor, tmp_path, monkeypatch):
     """Start the node in a thread. Tests must stop it, or its listeners leak into this process."""
     monkeypatch.setattr(ipc, "PING_EVERY_NS", TIMEOUT_S * 1_000_000_000)      # this supervisor never pings
-    logs = setup("test", str(tmp_path / "log"), "debug", "test-daemon")
+    logs = setup_logs("test", str(tmp_path / "log"), "debug", "test-daemon")
     threads = []
 
     def start(**settings):

@@ -22,7 +22,8 @@ from raftctl.supervisor.config_reload import ConfigReload
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
 from raftctl.util.event_loop import Loop
-from raftctl.util.logs import open_target, setup
+from raftctl.util.logs import open_target
+from raftctl.util.logs import setup as setup_logs  # pytest 7 would call `setup` as a fixture
 
 TIMEOUT_S = 20
 ADDRESS = "tcp://127.0.0.1:8089"
@@ -198,7 +199,7 @@ def test_requests_during_a_read_are_coalesced(world):
 
 def test_log_switches_file_and_level(tmp_path):
     logger = logging.getLogger("test-switch")
-    logs = setup("n1", str(tmp_path / "a"), "info", "test-switch")
+    logs = setup_logs("n1", str(tmp_path / "a"), "info", "test-switch")
     logger.debug("one")
     logger.info("two")
     assert logs.flush()

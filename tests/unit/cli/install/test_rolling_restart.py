@@ -204,7 +204,7 @@ def test_interrupted_attempt_resumes(restart):
 
 def test_a_second_command_on_this_host_waits_for_the_first(restart, tmp_path):
     """Both use the same name in the store, so only the file lock separates them."""
-    (tmp_path / "data").mkdir()
+    (tmp_path / "data").mkdir(0o711)
     descriptor = open_directory(str(tmp_path / "data"))
     assert SYSTEM.try_lock(descriptor)
     for state in ("active", "inactive"):        # the first may be restarting the service just now
@@ -326,7 +326,7 @@ def test_witness_restarts_without_the_shared_files_scripts(restart, monkeypatch)
 
 
 def test_restart_needs_no_resolver_after_a_first_start(restart, tmp_path, monkeypatch):
-    (tmp_path / "data").mkdir()
+    (tmp_path / "data").mkdir(0o711)
     write_origin(str(tmp_path / "data"), Origin(str(tmp_path / "node.json"), "tcp://h3:8089"))
     monkeypatch.setattr(own_address, "socket", None)
     assert restart(Store(), address=None, clusterNodes=["tcp://h1:8089", "tcp://h2:8089"],

@@ -7,13 +7,13 @@ import os
 
 import pytest
 from support.fake_systemctl import FakeSystemctl
+from support.journal_file import write_journal
 
 from raftctl.cli.install import services_check
 from raftctl.cli.main import main
 from raftctl.config.loader import load
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
-from raftctl.storage.datadir import JOURNAL_FILE
 from raftctl.storage.datadir_rename import Origin, write_origin
 
 STARTED = encode_journal(Journal(resources=(Resource(Kind.UNIT, "a.service"),)))
@@ -63,7 +63,7 @@ def test_a_socket_that_starts_a_service_on_each_host_is_named(host):
     host.write("parts-a.service", "c.socket")
     for unit in ("a.socket", "b.timer", "c.socket"):
         host.write(unit, "active")
-    (host.path.parent / JOURNAL_FILE).write_bytes(STARTED)
+    write_journal(host.path.parent, STARTED)
     (warning,) = services_check.warnings(node)
     assert "systemctl disable --now a.socket" in warning
 
@@ -71,7 +71,7 @@ def test_a_socket_that_starts_a_service_on_each_host_is_named(host):
 def test_unit_started_by_raftctl_gets_no_warning(host, tmp_path):
     node = host.configure()
     host.write("a.service", "active")
-    (tmp_path / JOURNAL_FILE).write_bytes(STARTED)
+    write_journal(tmp_path, STARTED)
     assert services_check.warnings(node) == []
 
 
@@ -80,11 +80,11 @@ def test_unit_started_by_raftctl_gets_no_warning_after_a_port_change(host, tmp_p
     node = host.configure(dataDir=str(tmp_path / "9089"))
     host.write("a.service", "active")
     previous = tmp_path / "8089"
-    previous.mkdir()
+    previous.mkdir(0o711)
     write_origin(str(previous), Origin(node.path, "tcp://localhost:8089"))
     (previous / "instance").touch()
     assert "a.service is active, but raftctl did not" in services_check.warnings(node)[0]
-    (previous / JOURNAL_FILE).write_bytes(STARTED)
+    write_journal(previous, STARTED)
     assert services_check.warnings(node) == []
 
 

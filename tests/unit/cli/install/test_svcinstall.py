@@ -3,6 +3,7 @@
 import argparse
 import os
 import re
+import shlex
 import shutil
 import stat
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.config_files import CLUSTER, SINGLE, write_config
 from support.install_host import World
+from support.journal_file import write_journal
 from support.keys import write_secret
 
 import raftctl
@@ -18,12 +20,13 @@ from raftctl.cli.install import svcinstall
 from raftctl.config import installed_unit
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
-from raftctl.storage.datadir import JOURNAL_FILE
 from raftctl.storage.datadir_rename import Origin, write_origin
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.installation import program
 
 PAUSED = Journal(resources=(Resource(Kind.UNIT, "a.service"),), pause=7)
+# Not "nobody", who may be running the tests.
+OTHER_USER = "daemon"
 
 
 @pytest.fixture
@@ -59,6 +62,16 @@ def test_root_service_with_untrusted_files_is_refused(world, file, problem):
     assert world.calls() == []
 
 
+def test_group_writable_data_directory_is_refused(world):
+    data = world.directory / "shared"
+    data.mkdir()
+    data.chmod(0o775)
+    world.config = write_config(world.directory, {**SINGLE, "dataDir": str(data)})
+    with pytest.raises(UsageError, match="chmod go-w"):
+        world.install()
+    assert world.calls() == []
+
+
 def test_install_writes_and_enables_the_unit(world, capsys):
     assert world.install() == 0
     assert world.unit.read_text().startswith(installed_unit.MARKER)
@@ -71,7 +84,7 @@ def test_install_writes_and_enables_the_unit(world, capsys):
         f"raftctl: {world.unit}: written\n"
         "raftctl: enabled\n"
         "raftctl: next, run: systemctl start raft-daemon-1.service\n"
-        f"raftctl: next, run: {' '.join(program())} -c {world.config} status\n")
+        f"raftctl: next, run: {shlex.join(program())} -c {world.config} status\n")
 
 
 def test_install_syncs_before_starting(world):
@@ -151,7 +164,7 @@ def test_new_data_directory_is_refused_until_the_data_is_moved(world):
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
     assert world.install() == 0
     world.calls()
-    previous.mkdir()
+    previous.mkdir(0o711)
     (previous / "instance").write_text("")
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(new)})
     with pytest.raises(NotAllowed) as caught:
@@ -167,7 +180,7 @@ def test_data_move_is_suggested_before_removing_the_old_unit(world):
     previous, new = world.directory / "previous", world.directory / "new"
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
     assert world.install() == 0
-    previous.mkdir()
+    previous.mkdir(0o711)
     (previous / "instance").write_text("")
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(new), "serviceName": "other"})
     with pytest.raises(NotAllowed, match=f"stop {world.unit.name} && mv -T {previous} {new}; then try again"):
@@ -183,7 +196,7 @@ def test_orphaned_data_is_detected_after_a_port_change(world):
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(world.directory / "8089")})
     assert world.install() == 0
     present = world.directory / "8090"
-    present.mkdir()
+    present.mkdir(0o711)
     (present / "instance").write_text("")
     write_origin(str(present), Origin(world.config, "tcp://localhost:8090"))
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(world.directory / "new")})
@@ -238,9 +251,9 @@ def test_p9_non_root_install_suggests_sudo(world, monkeypatch):
     assert refused.value.exit_status == 6
     assert str(refused.value) == (
         f"only root can change {world.units}; nothing was changed; "
-        f"run: sudo {' '.join(program())} -c {world.config} svcinstall --now")
+        f"run: sudo {shlex.join(program())} -c {world.config} svcinstall --now")
     monkeypatch.setattr(sys, "argv", ["raftctl", "-c", "x y", "svcuninstall"])
-    with pytest.raises(NotAllowed, match=f"run: sudo {' '.join(program())} -c 'x y' svcuninstall$"):
+    with pytest.raises(NotAllowed, match=re.escape(f"sudo {shlex.join(program())} -c 'x y' svcuninstall")):
         world.uninstall(host=world.host._replace(is_root=False))
     assert (list(world.units.iterdir()), world.calls()) == ([], [])
 
@@ -312,14 +325,14 @@ def test_uninstalling_stops_and_removes(world, capsys):
 
 def test_uninstall_is_refused_while_paused_with_running_resources(world):
     data = world.directory / "data"
-    data.mkdir()
+    data.mkdir(0o711)
     write_config(world.directory, {**SINGLE, "dataDir": str(data)})
     world.install()
-    (data / JOURNAL_FILE).write_bytes(encode_journal(PAUSED))
+    write_journal(data, encode_journal(PAUSED))
     with pytest.raises(NotAllowed, match="raftctl resume"):
         world.uninstall()
     assert world.unit.exists()
-    (data / JOURNAL_FILE).write_bytes(encode_journal(PAUSED._replace(resources=())))
+    write_journal(data, encode_journal(PAUSED._replace(resources=())))
     assert world.uninstall() == 0
 
 
@@ -328,9 +341,9 @@ def test_uninstall_is_refused_while_paused_after_a_port_change(world):
     write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
     world.install()
     write_config(world.directory, {**SINGLE, "dataDir": str(present)})
-    present.mkdir()
+    present.mkdir(0o711)
     (present / "instance").touch()
-    (present / JOURNAL_FILE).write_bytes(encode_journal(PAUSED))
+    write_journal(present, encode_journal(PAUSED))
     write_origin(str(present), Origin(world.config, "tcp://localhost:8090"))
     with pytest.raises(NotAllowed, match="raftctl resume"):
         world.uninstall()
@@ -438,7 +451,7 @@ def test_needrestart_uses_svcrestart(world):
     world.install()
     script, = scripts.iterdir()
     assert (script.name, os.access(script, os.X_OK)) == (world.unit.name, True)
-    assert script.read_text() == f"#!/bin/sh\nexec {' '.join(program())} -c {world.config} svcrestart\n"
+    assert script.read_text() == f"#!/bin/sh\nexec {shlex.join(program())} -c {world.config} svcrestart\n"
     world.uninstall()
     assert list(scripts.iterdir()) == []
 
@@ -500,19 +513,19 @@ def test_run_as_refuses_a_file_that_root_uses_and_the_service_user_owns(world, m
 def test_unreadable_secret_gets_a_warning(world, capsys):
     secret = world.directory / "secret"
     write_secret(secret)
-    world.install(run_as="nobody")
+    world.install(run_as=OTHER_USER)
     assert f"warning: {secret} belongs to " in capsys.readouterr().err
 
 
 def test_unwritable_data_gets_a_warning(world, capsys):
     data = world.directory / "da ta"
-    data.mkdir()
+    data.mkdir(0o711)
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(data)})
-    world.install(run_as="nobody")
+    world.install(run_as=OTHER_USER)
     assert "chown" not in capsys.readouterr().err, "it is still empty"
     (data / "instance").write_text("")
-    world.install(run_as="nobody")
-    assert f"stop the service, then run: chown -R nobody '{data}'" in capsys.readouterr().err
+    world.install(run_as=OTHER_USER)
+    assert f"stop the service, then run: chown -R {OTHER_USER} '{data}'" in capsys.readouterr().err
 
 
 def test_inaccessible_parent_directory_gets_a_warning(world, capsys):
@@ -521,8 +534,8 @@ def test_inaccessible_parent_directory_gets_a_warning(world, capsys):
     world.config = write_config(world.directory, dict(SINGLE, dataDir=str(closed / "8089")))
     world.install(run_as="root")
     assert "is not accessible" not in capsys.readouterr().err
-    world.install(run_as="nobody")
-    assert f"{closed} is not accessible to nobody; run: chmod 755 {closed}\n" in capsys.readouterr().err
+    world.install(run_as=OTHER_USER)
+    assert f"{closed} is not accessible to {OTHER_USER}; run: chmod 755 {closed}\n" in capsys.readouterr().err
 
 
 def test_unrunnable_script_gets_a_warning(world, capsys):
