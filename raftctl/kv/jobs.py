@@ -7,7 +7,7 @@ time. The record keeps the last few claims, so a slot that is claimed late is to
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple, Optional
+from typing import Callable, NamedTuple, Optional
 
 from raftctl.kv.rules import OWN_PREFIX
 from raftctl.util import quantities
@@ -23,6 +23,11 @@ _PERIODS = {"minute": 60, "hour": 3600, "day": DAY_S, "week": WEEK_S}
 _FIRST_MONDAY_S = 4 * DAY_S         # 1970-01-05
 _CLAIMS_KEPT = 8
 _CLOCK_SKEW_S = 60
+# When the clocks go forward, cron(8) starts the jobs of the skipped time within this long.
+_CATCH_UP_S = 60
+
+# This host's time zone: Unix time → UTC offset in seconds.
+TimeZone = Callable[[int], int]
 
 
 def parse_period(text: str) -> int:
@@ -48,10 +53,20 @@ class Claim(NamedTuple):
     utc_offset: int
     zone: str
 
-    def slot(self, period_s: int) -> int:
-        """Return the start of the slot: in Unix time below a day, and otherwise in local time."""
-        time = self.at + self.utc_offset if period_s >= DAY_S else self.at
-        return time - (time - _FIRST_MONDAY_S) % period_s
+    def slot(self, period_s: int, offset_at: TimeZone) -> int:
+        """Return the start of the slot: in Unix time below a day, and otherwise in local time.
+
+        Slots follow the local clock, as cron does. One that is shorter than a day starts each time the clock
+        shows a multiple of the period, so daylight saving time can make it shorter or longer.
+        """
+        local = self.at + self.utc_offset
+        elapsed_s = (local - _FIRST_MONDAY_S) % period_s
+        if period_s >= DAY_S:
+            return local - elapsed_s
+        start = self.at - elapsed_s
+        # If the clocks have changed by whole periods, no boundary has moved.
+        change_s = offset_at(self.at) - offset_at(start)
+        return start + change_s if change_s % period_s else start
 
     def is_future(self, now: int) -> bool:
         return self.at > now + _CLOCK_SKEW_S
@@ -99,23 +114,38 @@ class SlotState(enum.Enum):
     OTHER_ZONE = enum.auto()
 
 
-def check_slot(record: JobRecord, claim: Claim, period_s: int, now: int, offset_at_last: int) -> SlotState:
-    """Decide whether `claim` may be made.
-
-    `offset_at_last` is this host's UTC offset at the time of the last claim. Comparing offsets at the same
-    instant detects another time zone, but not a change to or from daylight saving time.
-    """
+def check_slot(record: JobRecord, claim: Claim, period_s: int, now: int, offset_at: TimeZone) -> SlotState:
+    """Decide whether `claim` may be made at the Unix time `now`."""
     if not record.claims:
         return SlotState.FREE
-    last, slots = record.claims[-1], [other.slot(period_s) for other in record.claims]
+    last = record.claims[-1]
     if claim in record.claims or (record.run and record.run.claim == claim):
         return SlotState.OURS
     if last.is_future(now):
         return SlotState.FUTURE_CLAIM
-    if period_s >= DAY_S and last.utc_offset != offset_at_last:
+    # Offsets at the same instant differ between time zones, but not because of daylight saving time.
+    difference_s = last.utc_offset - offset_at(last.at)
+    if difference_s and (period_s >= DAY_S or difference_s % period_s):
         return SlotState.OTHER_ZONE
-    if claim.slot(period_s) in slots:
+    slots = [_intended_slot(record, other, period_s, offset_at) for other in record.claims]
+    if _intended_slot(record, claim, period_s, offset_at) in slots:
         return SlotState.TAKEN
-    if len(slots) == _CLAIMS_KEPT and claim.slot(period_s) < slots[0]:
+    oldest = record.claims[0].slot(period_s, offset_at)
+    if len(slots) == _CLAIMS_KEPT and claim.slot(period_s, offset_at) <= oldest:
         return SlotState.FORGOTTEN
     return SlotState.FREE
+
+
+def _intended_slot(record: JobRecord, claim: Claim, period_s: int, offset_at: TimeZone) -> int:
+    """Return the slot of `claim`, or the previous one if cron is catching up on that.
+
+    If the clocks go from 01:00 to 02:00, `0 1-23/2 * * *` fires at 02:00. That must not block 03:00.
+    """
+    earlier_at = claim.at - _CATCH_UP_S
+    skipped_s = offset_at(claim.at) - offset_at(earlier_at)
+    if 0 < skipped_s < period_s < DAY_S:
+        earlier = claim._replace(at=earlier_at, utc_offset=claim.utc_offset - skipped_s)
+        previous = earlier.slot(period_s, offset_at)
+        if all(other.slot(period_s, offset_at) != previous for other in record.claims):
+            return previous
+    return claim.slot(period_s, offset_at)

@@ -2078,7 +2078,12 @@ MUTANTS = (
     Mutant("once_runs_on_a_follower", "cli/jobs/once.py",
            "if not (self._force or self._cluster.is_leader()):", "if False:", ("unit cli/jobs/once",)),
     Mutant("once_checks_only_the_last_claim", "kv/jobs.py",
-           "if claim.slot(period_s) in slots:", "if claim.slot(period_s) == slots[-1]:", ("unit kv/jobs",)),
+           "offset_at) in slots:", "offset_at) == slots[-1]:", ("unit kv/jobs",)),
+    Mutant("once_repeats_a_slot_when_the_clocks_change", "kv/jobs.py",
+           "return start + change_s if change_s % period_s else start", "return start", ("unit kv/jobs",)),
+    Mutant("once_catches_up_on_a_slot_that_has_run", "kv/jobs.py",
+           "if all(other.slot(period_s, offset_at) != previous for other in record.claims):", "if True:",
+           ("unit kv/jobs",)),
     Mutant("once_repeats_a_forgotten_slot", "kv/jobs.py",
            "        return SlotState.FORGOTTEN\n", "        return SlotState.FREE\n", ("unit kv/jobs",)),
     # --- `raftctl lock`

@@ -130,8 +130,7 @@ class _Job:
         """Return FREE, OURS or TAKEN. Raise `JobError` if the slot cannot be run."""
         self._in_doubt = None
         last = record.claims[-1] if record.claims else self._claim
-        slot = jobs.check_slot(record, self._claim, self._period_s, int(time.time()),
-                               time.localtime(last.at).tm_gmtoff)
+        slot = jobs.check_slot(record, self._claim, self._period_s, int(time.time()), _utc_offset)
         if slot is SlotState.OURS and record.run and record.run.claim != self._claim:
             raise JobError(f"{self._name} was skipped: the run that started at {_utc(record.run.started)} on "
                            f"{record.run.host} has not finished", INTERRUPTED_BY_CLUSTER)
@@ -248,8 +247,12 @@ def _cells(row: _Row) -> tuple[str, ...]:
 
 
 def _slot_text(claim: Claim, period_s: int) -> str:
-    start = _utc(claim.slot(period_s))
+    start = _utc(claim.slot(period_s, _utc_offset))
     return start[:len("YYYY-MM-DD")] if period_s >= jobs.DAY_S else start
+
+
+def _utc_offset(unix_time: int) -> int:
+    return time.localtime(unix_time).tm_gmtoff
 
 
 def _utc(unix_time: float) -> str:
