@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import signal
 import socket
 from types import SimpleNamespace
@@ -54,9 +55,14 @@ class World(LiveResources):
             return KEPT if keeps else self.exit_status
 
         pid, sock = fork(child_main)
+        self._socket = sock
         self.pids.append(pid)
         self.addresses.append([each.address for each in wanted])
         return pid, sock
+
+    def drop_addresses(self):
+        """Make the latest process remove the addresses and exit, although the driver has not asked it to."""
+        self._socket.shutdown(socket.SHUT_WR)
 
     def _record(self, what):
         with open(self._trace, "a", encoding="ascii") as file:
@@ -179,6 +185,17 @@ def test_p6_a_crashed_process_is_replaced_until_one_confirms_the_removal(make):
     world.until(lambda: len(world.pids) == 4, "a process that could not remove the VIP is replaced")
     assert not world.has_sent(Notice.STOPPED)
     world.until(lambda: world.has_sent(Notice.STOPPED))
+
+
+def test_p6_a_leader_does_not_go_on_without_a_vip_that_its_process_has_dropped(make, tmp_path):
+    """The process may see a lapse of the lease that is over before the controller looks."""
+    trace = shlex.quote(str(tmp_path / "trace"))
+    world = make(leader=f"echo leader >>{trace}", follower=f"echo follower >>{trace}")
+    world.run_as_leader()
+    world.drop_addresses()
+    world.until(lambda: world.has_sent(Notice.STOPPED), "the leader has stopped its resources")
+    assert world.trace[:4] == ["set", "leader", "removed", "follower"]
+    assert not world.report.failures
 
 
 def test_a_vip_whose_replacement_process_never_sets_it_has_failed(make, monkeypatch):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import time
 
 import pytest
@@ -254,6 +255,26 @@ def test_result_is_recorded_after_a_lost_write(cluster, capfd):
     assert main(["once", "--list"]) == 0
     cells = capfd.readouterr().out.splitlines()[1].split()
     assert cells[:4] == ["job", row["slot"], row["host"], "succeeded"]
+
+
+@pytest.mark.parametrize("races", [False, True], ids=["before the read", "between the read and the write"])
+@pytest.mark.parametrize("update", ["heartbeat", "result"])
+def test_heartbeat_or_result_never_overwrites_a_later_claim(cluster, monkeypatch, tmp_path, update, races):
+    later, done = [], tmp_path / "done"
+
+    def claim_later_slot():
+        cluster.claim_elsewhere(60, exit_status=None)
+        later.append(cluster.record)
+        done.touch()
+
+    if races:
+        cluster.faults = [lambda write: write(), lambda write: (claim_later_slot(), write())]
+    else:
+        cluster.faults = [lambda write: (write(), claim_later_slot())]
+    monkeypatch.setattr(once.jobs, "HEARTBEAT_S", 0.001 if update == "heartbeat" else 60)
+    wait = f"until sleep 0.02; test -e {shlex.quote(str(done))}; do :; done"
+    assert cluster.once(then=wait if update == "heartbeat" else "true") == 0
+    assert [cluster.record._replace(last_success=None)] == later
 
 
 def test_invalid_record_is_reported(cluster, capfd):
