@@ -7,6 +7,8 @@ reading at `raftctl/raft/__init__.py` (the contract of the core), then `raftctl/
 `raftctl/server/loop.py`.
 """
 
+import sys
+
 TYPE_CHECKING = False  # see util/errors.py
 if TYPE_CHECKING:
     from raftctl.client import Client, CompareFailed, Item, NothingChanged, Unavailable, connect
@@ -23,3 +25,9 @@ if not TYPE_CHECKING:
         from raftctl import client
 
         return getattr(client, name)
+
+    # Another program that imports us from the zipapp may first use the client after an upgrade.
+    if hasattr(__spec__.loader, "archive") and not hasattr(sys.modules.get("__main__"), "IS_RAFTCTL"):
+        from raftctl.client import preload
+
+        preload()

@@ -12,6 +12,7 @@ import argparse
 import contextlib
 import enum
 import errno
+import importlib
 import json
 import math
 import os
@@ -54,6 +55,9 @@ _RETRY_S = 0.1
 _PROBE_S = 0.5
 # Values of SO_LINGER: whether closing a connection sends a reset or a FIN, see socket(7).
 _RESET, _FIN = struct.pack("ii", 1, 0), struct.pack("ii", 0, 0)
+# The modules that are imported on demand, to keep short commands fast; see `preload`.
+_FOR_REQUESTS = ("raftctl.ipc", "raftctl.net.permissions", "raftctl.net.sockets", "raftctl.observe.report")
+_FOR_LOCATING = ("raftctl.config.loader", "raftctl.storage.datadir_rename")
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "*": "127.0.0.1"}
 
 
@@ -178,6 +182,21 @@ class Daemon(NamedTuple):
                     f"{_SUPERVISED_HINTS[cause]}")
         hint = (_LOCAL_HINTS if self.start else _REMOTE_HINTS).get(cause)
         return f"{problem}; {hint.format(start=self.start)}" if hint else problem
+
+
+def preload() -> None:
+    """Import now what this module would import on demand, as a process that may outlive an upgrade must.
+
+    A zipapp is reopened for each import, which fails once the file has been replaced (pitfall 10.1).
+    """
+    _import_all((*_FOR_REQUESTS, *_FOR_LOCATING))
+    with contextlib.suppress(ImportError):      # the loader reports that, if there is a secret
+        importlib.import_module("raftctl.util.tls")
+
+
+def _import_all(modules: Sequence[str]) -> None:
+    for name in modules:
+        importlib.import_module(name)
 
 
 def find(options: argparse.Namespace) -> Daemon:
@@ -660,6 +679,7 @@ class Client:
     """
 
     def __init__(self, daemon: Daemon, timeout: float = DEFAULT_TIMEOUT_S) -> None:
+        _import_all(_FOR_REQUESTS)
         self._daemon, self.timeout = daemon, timeout
         # A request takes a connection out of this list, so none is shared. `pop` and `append` are atomic,
         # whereas a lock would make requests wait for a watch, and could be inherited while it is held.

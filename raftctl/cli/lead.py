@@ -61,6 +61,7 @@ def run(options: argparse.Namespace) -> int:
     """Run CMD while this node leads; return the exit status. Raises `UsageError`. Single-threaded."""
     if not options.cmd[0]:
         raise UsageError("CMD is empty; check for an unset variable")
+    client.preload()        # a reconnect locates the daemon again
     found = client.locate_daemon(options)
     delay = found.takeover_delay
     with error_prefix(f'{found.path}: "takeover delay": '):

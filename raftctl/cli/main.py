@@ -91,10 +91,11 @@ def _fail_unexpected(argv: Sequence[str], error: Exception) -> int:
 def _fail(argv: Sequence[str], text: str, status: int) -> int:
     """Report an error and return `status`; under `status --check`, where 2 means CRITICAL, return 3."""
     if "--check" in argv:
-        from raftctl.cli.cluster.status import fail_check
         from raftctl.cli.commands import first_positional
 
         if first_positional(argv) == "status":
+            from raftctl.cli.cluster.status import fail_check
+
             return fail_check(text)
     output.report(text)
     return status

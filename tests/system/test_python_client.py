@@ -155,13 +155,13 @@ def test_the_client_and_its_watch_reconnect_after_a_restart(host, client):
 
 
 @pytest.mark.parametrize("source", ["checkout", "zipapp"])
-def test_the_client_is_imported_lazily_from(source, host, client, tmp_path):
+def test_the_client_is_imported_from(source, host, client, tmp_path):
     path = TOP if source == "checkout" else str(tmp_path / "packed")
     if source == "zipapp":
         assert host.raftctl("pack", "-o", path).returncode == 0
     script = f"""
 import sys, raftctl
-assert raftctl.__file__.startswith({path!r}) and "raftctl.client" not in sys.modules
+assert raftctl.__file__.startswith({path!r})
 from raftctl import *
 with connect({host.config!r}, timeout={MAX_WAIT_S}) as cluster:
     print(cluster.status().state.state)

@@ -1,7 +1,8 @@
-"""An upgrade replaces the zipapp while daemons are running from it."""
+"""An upgrade replaces the zipapp while daemons and clients are running from it."""
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -38,3 +39,37 @@ def test_daemons_survive_replacement_of_their_zipapp(tmp_path):
         assert [host.stop() for host in cluster.hosts if host.supervisor] == [0, 0]
         assert [host.address for host in cluster.hosts
                 if any(text in host.log_text() for text in ("Traceback", "internal error"))] == []
+
+
+def test_clients_survive_replacement_of_their_zipapp(tmp_path):
+    """The program first uses the client after the upgrade, and `watch` sees its first outage then."""
+    program = tmp_path / "raftctl.pyz"
+    assert raftctl("pack", "-o", str(program)).returncode == 0
+    script = """
+import sys
+sys.path.insert(0, sys.argv[1])
+import raftctl
+print(flush=True)
+sys.stdin.read()
+with raftctl.connect(sys.argv[2], timeout=60) as cluster:
+    cluster.status()
+    cluster.put("key", "new")
+"""
+    with Cluster(tmp_path, 1) as cluster:
+        host = cluster.start().leader()
+        commands = ([str(program), "-c", host.config, "watch", "--once", "key"],
+                    ["-c", script, str(program), host.config])
+        watch, python = (subprocess.Popen([sys.executable, "-I", "-S", *arguments], stdin=subprocess.PIPE,
+                                          stdout=subprocess.PIPE) for arguments in commands)
+        with watch, python:
+            try:
+                assert watch.stdout.readline() and python.stdout.readline()
+                program.write_bytes(b"another release")
+                assert host.stop() == 0
+                cluster.start().leader()
+                python.stdin.close()
+                assert (python.wait(60), watch.wait(60)) == (0, 0)
+                assert json.loads(watch.stdout.read())["value"] == "new"
+            finally:
+                watch.kill()
+                python.kill()

@@ -45,6 +45,8 @@ if sys.version_info < (3, 9):
                      % (sys.version_info[0], sys.version_info[1], sys.executable))
     sys.exit(2)
 
+IS_RAFTCTL = True  # see raftctl/__init__.py
+
 if __name__ == "__main__":
     from raftctl.cli.main import main
 

@@ -14,6 +14,8 @@ from support.keys import write_secret
 from support.paths import TOP
 from support.set_iteration import find_set_iteration
 
+from raftctl.cli.install import pyz
+
 MODULES = {".".join(path.relative_to(TOP).with_suffix("").parts).removesuffix(".__init__"): path
            for path in sorted((TOP / "raftctl").rglob("*.py"))}
 
@@ -85,8 +87,13 @@ def layer(module):
 
 
 def pure_modules():
-    """Return the modules of the pure layers and everything of ours that they import."""
-    found = [module for module in MODULES if module != "raftctl" and layer(module) in PURE_LAYERS]
+    return with_own_imports(module for module in MODULES
+                            if module != "raftctl" and layer(module) in PURE_LAYERS)
+
+
+def with_own_imports(modules):
+    """Return `modules` and everything of ours that they may import."""
+    found = list(modules)
     for module in found:
         found.extend(name for name in own_imports(module) if name not in found)
     return found
@@ -242,6 +249,20 @@ def test_common_commands_do_not_load_openssl_even_with_a_secret(tmp_path, with_s
                                f"    assert main(['-c', {config!r}, *command.split()]) == 0\n"
                                "print()", OPENSSL)
     assert not set(OPENSSL) & set(printed)
+
+
+@pytest.mark.parametrize("module", ["client", "cli.lead", "cli.jobs.lock", "cli.jobs.once", "cli.jobs.watch"])
+def test_pitfall_10_1_preloading_leaves_a_long_running_client_nothing_to_import(module):
+    needed = with_own_imports([f"raftctl.{module}"])
+    assert loaded_after(f"import raftctl.{module}\nraftctl.client.preload()", needed) == needed
+
+
+def test_the_zipapp_does_not_preload_the_client_for_its_own_commands(tmp_path):
+    program = tmp_path / "raftctl.pyz"
+    program.write_bytes(pyz.archive(compiled=False))
+    result = subprocess.run([sys.executable, "-S", "-X", "importtime", program, "state", "--help"],
+                            text=True, capture_output=True, timeout=60, check=True)
+    assert "raftctl.cli.main" in result.stderr and "raftctl.client" not in result.stderr
 
 
 def test_after_stop_does_not_load_the_consensus_core():
