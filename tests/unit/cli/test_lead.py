@@ -325,9 +325,10 @@ def test_cmd_does_not_inherit_signal_handlers(forked):
 def test_restart_still_works_after_sighup_reloaded_cmd(tmp_path):
     """ExecReload=kill -HUP $MAINPID"""
     write_config(tmp_path, ".")
-    program = ("import signal, sys, time; log = lambda text: print(text, file=sys.stderr, flush=True); "
-               "signal.signal(signal.SIGHUP, lambda *_: log('reloads')); log('up'); "
-               "[time.sleep(9) for _ in range(9)]")
+    # Not a signal handler: one that prints while `print` is still running raises RuntimeError.
+    program = ("import os, signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP]); "
+               r"os.write(2, b'up\n'); signal.sigwait([signal.SIGHUP]); os.write(2, b'reloads\n'); "
+               "signal.pause()")
     with supervisor(tmp_path) as accept:
         command = start_lead(tmp_path, "--restart", argv=(sys.executable, "-c", program))
         with accept() as sock:
