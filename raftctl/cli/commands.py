@@ -275,7 +275,8 @@ COMMANDS: dict[str, Command] = {
     "lead": Command(
         CommandGroup.SETUP, "lead:run", "run a command only while this node is the leader",
         "Waits until this node is the leader, then runs CMD with the environment of a hook, including "
-        "RAFTCTL_TERM. The signals TERM, INT, HUP, QUIT, USR1 and USR2 are forwarded to CMD.\n"
+        "RAFTCTL_TERM. The signals INT, QUIT and TERM are forwarded to CMD's process group, and HUP, USR1 "
+        "and USR2 to CMD alone.\n"
         "If the node loses leadership, or this command or the daemon dies, CMD is stopped before another "
         "node starts its own. Its process group gets SIGTERM, then SIGKILL after 30 s, or after 80% of the "
         "takeover delay if another host may be about to take over.\n"
@@ -485,6 +486,8 @@ COMMANDS: dict[str, Command] = {
         "Like flock(1), on any member. CMD gets a growing fencing token in RAFTCTL_LOCK_TOKEN. If the lock "
         "cannot be renewed, or this command is killed, CMD's process group is killed before the lock "
         "expires. The lock of a dead holder is free after its TTL.\n"
+        "The lock is held until CMD's whole process group has exited; use setsid to start a daemon outside "
+        "the lock. The signals INT, QUIT and TERM are forwarded to the group.\n"
         "Exit status: that of CMD, or 1 (see -E) the lock is held, 123 the lock was lost and CMD was "
         "terminated, 125 another error, 126 CMD cannot be executed, 127 CMD was not found.",
         ("lock migrate -- ./migrate-database", "lock -n deploy -- ./deploy", "lock --list"),
@@ -503,7 +506,8 @@ COMMANDS: dict[str, Command] = {
         "skipped, but never the latest. It continues across leader changes and restarts.\n"
         "With CMD, it runs CMD for each state instead, one at a time, and retries a failed CMD with backoff. "
         "For a KEY, CMD gets the value on standard input, and RAFTCTL_KEY and RAFTCTL_REVISION (0 if the key "
-        "does not exist). For --prefix, it gets the line of JSON.",
+        "does not exist). For --prefix, it gets the line of JSON. The signals INT, QUIT and TERM are "
+        "forwarded to CMD's process group, and end this command once the group has exited.",
         ("watch color", "watch --prefix app/", "watch app/config -- /usr/local/bin/apply-config"),
         (_argument("key", metavar="KEY", nargs="?", type=non_empty, help="the key to watch"), _CMD,
          _argument("--prefix", metavar="P", help="watch all keys that start with P"),

@@ -12,15 +12,13 @@ import argparse
 import contextlib
 import errno
 import functools
-import json
 import os
-import select
 import signal
 import socket
-from collections.abc import Iterable, Mapping, Sequence
 
 from raftctl import client, ipc
 from raftctl.cli import output
+from raftctl.cli.process import EXIT_SIGNALS, FORWARDED_SIGNALS, Prefork
 from raftctl.config import locate
 from raftctl.config.installed_unit import start_hint
 from raftctl.config.schema import TAKEOVER_DELAY_NS, error_prefix
@@ -28,25 +26,19 @@ from raftctl.ipc import send_nowait
 from raftctl.net import unix_socket
 from raftctl.resources.command_client import WHO_MAY_LEAD, brief
 from raftctl.resources.environment import hook_environment
-from raftctl.resources.process import GRACE_NS, NOT_EXECUTABLE, NOT_FOUND
+from raftctl.resources.process import GRACE_NS
 from raftctl.resources.settings import kill_after_ns
 from raftctl.util import linux, process_groups, quantities
 from raftctl.util.errors import ProtocolError, RaftctlError, Unreachable, UsageError
 from raftctl.util.event_loop import READ, Loop, Timer
 from raftctl.util.exit_status import INTERRUPTED_BY_CLUSTER, OWN_FAILURE, TIMED_OUT
-from raftctl.util.fork import fork
 from raftctl.util.fs import reason
 from raftctl.util.process_groups import Termination
 
-FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2,
-                     signal.SIGTERM)
-# The signals that make this command exit while CMD is not running.
-_EXIT_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _CONNECT_TIMEOUT_S = 5.0
 # A shorter wait is not reported: on the leader CMD starts at once, and cron would mail the message.
 _WAIT_NOTICE_NS = quantities.SECOND
 _RETRY_NS = 500 * quantities.MILLISECOND
-_READY = b"."
 
 
 class _Done(Exception):
@@ -205,10 +197,10 @@ class LeadClient:
 
     def _receive_signal(self, number: int) -> None:
         if self._is_running and self._command:
-            self._command.signal(number)
+            self._command.forward(number)
             if number == signal.SIGHUP and not _has_terminal():
                 return           # without a terminal, SIGHUP means reload
-        if number in _EXIT_SIGNALS:
+        if number in EXIT_SIGNALS:
             if not self._is_running:
                 raise _Done(128 + number)
             self._exit_status = 128 + number
@@ -246,12 +238,15 @@ class LeadClient:
         # The child closes the socket, because the supervisor relies on EOF to notice that this process died.
         try:
             self._command = Prefork(self._options.cmd, (sock.fileno(),))
+            pidfd = linux.pidfd_open(self._command.pid)
         except OSError as error:
             raise RaftctlError(f"cannot fork: {reason(error)}") from None
         try:
-            send_nowait(sock, ipc.encode(ipc.LeadOffer()), (self._command.pidfd,))
+            send_nowait(sock, ipc.encode(ipc.LeadOffer()), (pidfd,))
         except (BrokenPipeError, ConnectionResetError):
             self._lost_daemon()
+        finally:
+            os.close(pidfd)
 
     def _receive_go(self, message: ipc.LeadGo) -> None:
         if self._command and not self._is_running:
@@ -310,72 +305,3 @@ def require_pidfds() -> None:
         os.close(descriptor)
     except OSError as error:
         raise RaftctlError(f"cannot use pidfds ({reason(error)}); CMD needs Linux 5.3 or later") from None
-
-
-class Prefork:
-    """The process that becomes CMD. It is forked in advance, and executes CMD after `release`.
-
-    By the time the constructor returns, it is the leader of its own session and process group, `pid`. If its
-    parent dies before `release`, it exits without executing anything. The parent must be single-threaded.
-    """
-
-    def __init__(self, argv: Sequence[str], to_close: Iterable[int]) -> None:
-        """Fork. The child inherits all descriptors except those in `to_close`. Raises `OSError`."""
-        # If SIGCHLD is ignored, the kernel reaps children itself: the status is lost, and the pid reused.
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-
-        def wait_and_exec(channel: socket.socket) -> int:
-            for descriptor in to_close:
-                os.close(descriptor)
-            channel.send(_READY)
-            text = _read_environment(channel)
-            return _exec_command(argv, json.loads(text)) if text else NOT_EXECUTABLE
-
-        self.pid, self._channel = fork(wait_and_exec, keep_ignored=True)
-        # Wait until the child has created its session or died.
-        self._channel.recv(1)
-        self.pidfd = linux.pidfd_open(self.pid)
-
-    def release(self, environment: Mapping[str, str]) -> None:
-        """Let the process execute CMD with `environment`, unless it has already been terminated."""
-        with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            self._channel.sendall(json.dumps(dict(environment)).encode("ascii") + b"\n", socket.MSG_NOSIGNAL)
-        self._channel.close()
-
-    def reap(self) -> int:
-        """Wait for the process to exit, and return its status as a shell would report it."""
-        status = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
-        self._channel.close()
-        os.close(self.pidfd)
-        return 128 - status if status < 0 else status
-
-    def has_exited(self) -> bool:
-        return bool(select.select([self.pidfd], [], [], 0)[0])
-
-    def signal(self, number: int) -> None:
-        """Send a signal to CMD itself."""
-        with contextlib.suppress(ProcessLookupError):
-            linux.pidfd_send_signal(self.pidfd, number)
-
-
-def _read_environment(channel: socket.socket) -> bytes:
-    """Return the line that `release` sends, b"" if the parent has died before it was complete."""
-    found = b""
-    while not found.endswith(b"\n"):
-        data = channel.recv(65536)
-        if not data:
-            return b""
-        found += data
-    return found
-
-
-def _exec_command(argv: Sequence[str], environment: dict[str, str]) -> int:
-    """Execute `argv`; if that fails, report the reason and return the exit status."""
-    try:
-        os.execvpe(argv[0], list(argv), environment)
-    except (OSError, ValueError) as error:
-        number, why = getattr(error, "errno", 0), reason(error) if isinstance(error, OSError) else error
-        if number == errno.ENOENT and "/" in argv[0] and os.path.exists(argv[0]):
-            why = "the interpreter in its #! line does not exist"
-        output.report(f"{argv[0]}: {why}")
-        return NOT_FOUND if number in (errno.ENOENT, errno.ENOTDIR) else NOT_EXECUTABLE

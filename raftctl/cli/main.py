@@ -13,15 +13,12 @@ from zipimport import ZipImportError
 
 from raftctl.cli import output
 from raftctl.util.errors import RaftctlError, UsageError, describe_limit
-from raftctl.util.exit_status import FAULT, UNKNOWN, USAGE
+from raftctl.util.exit_status import BROKEN_PIPE, FAULT, INTERRUPTED, UNKNOWN, USAGE
 
 TYPE_CHECKING = False  # avoids importing `typing`; see util/errors.py
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# The exit statuses that a shell shows for a command killed by SIGINT or SIGPIPE.
-INTERRUPTED = 130
-BROKEN_PIPE = 141
 # Only the hidden command `node` has this option.
 _NODE_OPTION = "--supervisor-fd"
 # The commands that an administrator runs on a workstation, which may be a Mac.
@@ -30,7 +27,22 @@ _RETRY_HINT = "check whether the command took effect, then try again"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line `arguments` (without the program's name) and return the exit status."""
+    """Run the command line `arguments` (without the program's name) and return the exit status.
+
+    Without `arguments`, it runs the command line of this process, which ends by SIGINT if it was interrupted.
+    """
+    status = _run_and_report(arguments)
+    if status == INTERRUPTED and arguments is None:
+        import signal
+
+        # After Ctrl-C, a shell continues its script unless the command died from the signal; see SIGNALS in
+        # bash(1).
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+    return status
+
+
+def _run_and_report(arguments: Sequence[str] | None) -> int:
     argv = list(sys.argv[1:] if arguments is None else arguments)
     if sys.implementation.name != "cpython":
         output.report(f"{sys.executable} is {sys.implementation.name}; raftctl requires CPython")

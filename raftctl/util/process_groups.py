@@ -64,11 +64,14 @@ def has_leader(group: Group) -> bool:
 
 def send_signal(group: Group, number: int = signal.SIGTERM) -> bool:
     """Signal `group` and its descendants' groups. Return False if no process could be signaled."""
-    return _send(_with_descendants(group.number), number)
+    return signal_groups(_with_descendants(group.number), number)
 
 
-def _send(groups: Iterable[int], number: int) -> bool:
-    """Signal `groups`, then send SIGCONT, because a stopped process does not act on SIGTERM."""
+def signal_groups(groups: Iterable[int], number: int) -> bool:
+    """Signal `groups`, then send SIGCONT, because a stopped process does not act on SIGTERM.
+
+    Return False if no process could be signaled.
+    """
     delivered = False
     for group in groups:
         # The first signal may already have killed the group.
@@ -142,6 +145,16 @@ def live_groups(groups: Iterable[int]) -> list[int]:
     return [group for group in existing if group not in exited]
 
 
+def members(group: int) -> dict[int, str]:
+    """Return the name of each process in `group` that is not a zombie, by pid."""
+    found = {}
+    for pid, fields in _processes():
+        if int(fields[_GROUP]) == group and not _is_zombie(fields):
+            with contextlib.suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:     # it may exit
+                found[pid] = os.fsdecode(file.read().rstrip(b"\n"))
+    return found
+
+
 def _exists(group: int) -> bool:
     try:
         os.killpg(group, 0)
@@ -157,7 +170,7 @@ def _zombie_groups(groups: Sequence[int]) -> list[int]:
     if not groups:
         return []
     seen: dict[int, bool] = {}
-    for fields in _processes():
+    for _, fields in _processes():
         group = int(fields[_GROUP])
         seen[group] = seen.get(group, True) and _is_zombie(fields)
     return [group for group in groups if seen.get(group)]
@@ -168,7 +181,7 @@ def _is_zombie(fields: list[bytes]) -> bool:
     return fields[_STATE] in _ZOMBIE_STATES and int(fields[_THREADS]) <= 1
 
 
-def _processes() -> Iterator[list[bytes]]:
+def _processes() -> Iterator[tuple[int, list[bytes]]]:
     try:
         names = os.listdir("/proc")
     except OSError:
@@ -177,7 +190,7 @@ def _processes() -> Iterator[list[bytes]]:
         if not name.isdigit():
             continue
         try:
-            yield _fields(name)
+            yield int(name), _fields(name)
         except OSError:
             continue
 
@@ -216,7 +229,7 @@ class Termination:
         self._loop, self._on_end, self._on_stuck = loop, on_end, on_stuck
         self._groups = _with_descendants(group.number)
         if grace_ns:
-            _send(self._groups, signal.SIGTERM)
+            signal_groups(self._groups, signal.SIGTERM)
         self.kill_at = loop.now() + grace_ns
         self._kill_timer = loop.at(self.kill_at, self._kill)
         self._poll_ns = _FIRST_POLL_NS
@@ -230,7 +243,7 @@ class Termination:
             self.kill_at, self._kill_timer = kill_at, self._loop.at(kill_at, self._kill)
 
     def _kill(self) -> None:
-        delivered = _send(self._groups, signal.SIGKILL)
+        delivered = signal_groups(self._groups, signal.SIGKILL)
         why = ("survived SIGKILL (stuck in disk or network I/O?)" if delivered else
                "can't be killed by the daemon's user")
         self._kill_timer = self._loop.after(KILL_TIMEOUT_NS, lambda: self._on_stuck(why))

@@ -338,6 +338,15 @@ def test_signals_are_forwarded_to_the_command(idle_node, tmp_path, number):
     assert waiting.wait(WAIT_TIMEOUT_S) == 40
 
 
+def test_interrupt_stops_a_script_and_ends_lead_by_the_signal(idle_node, tmp_path):
+    script = 'cd "$0" && sh -c "echo > up; exec sleep 600"; touch ran'
+    waiting = idle_node.lead(idle_node.host, "sh", "-c", script, str(tmp_path), options=())
+    wait_for((tmp_path / "up").exists, "it runs")
+    waiting.send_signal(signal.SIGINT)
+    assert waiting.wait(WAIT_TIMEOUT_S) == -signal.SIGINT
+    assert not (tmp_path / "ran").exists()
+
+
 def test_lost_leadership_exits_with_123_unless_restart_is_given(private_node, tmp_path):
     script = f"echo $RAFTCTL_TERM >> {tmp_path}/terms; exec sleep 600"
     again = private_node.lead(private_node.host, "sh", "-c", script)

@@ -74,7 +74,7 @@ def test_local_cluster_prints_working_commands_fails_over_and_cleans_up(tmp_path
         wait_for(lambda: leads(*leaders(local)[-1]), "another leader")
     finally:
         status = local.stop()
-    assert status in (0, 130)
+    assert status in (0, -signal.SIGINT)
     assert not os.path.exists(os.path.dirname(config))
     assert has_exited(pid)
 

@@ -52,6 +52,9 @@ class Job:
         rows = json.loads(host.raftctl("lock", "--list", "--json").stdout)["locks"]
         return next((row for row in rows if row["name"] == self.name), None)
 
+    def revision(self, host):
+        return host.request("get", key=f"raftctl/lock/{self.name}").get("revision", 0)
+
     def watchdog(self, holder):
         with open(f"/proc/{holder.pid}/task/{holder.pid}/children", encoding="ascii") as file:
             (pid,) = set(map(int, file.read().split())) - set(self.pids)
@@ -93,10 +96,31 @@ def test_held_lock_is_listed_and_refused_until_a_signal_ends_the_command(cluster
     assert not (job.directory / "ran").exists()
 
 
-def test_leftover_children_are_killed_before_the_release(cluster, job):
-    holder = job.hold(cluster.hosts[0], "trap '' TERM; sleep 600 & echo $! > pids; exit 3")
-    assert job.run(cluster.hosts[1], ALONE) == 0
+def test_lock_is_renewed_until_the_process_group_is_empty(cluster, job):
+    host = cluster.hosts[0]
+    holder = job.hold(host, "(until [ -e finish ]; do sleep 0.05; done; touch done) & echo $$ > pids; exit 3")
+    wait_for(lambda: has_exited(job.pids[0]), "the command has exited")
+    before = wait_for(lambda: job.revision(host), "the lock is readable")
+    wait_for(lambda: job.revision(host) > before, "a renewal")
+    assert job.run(cluster.hosts[1], "true", "-n") == 1
+    (job.directory / "finish").touch()
+    assert job.run(cluster.hosts[1], "test -e done") == 0
     assert holder.wait(WAIT_TIMEOUT_S) == 3
+
+
+def test_killed_holder_loses_the_processes_that_outlived_its_command(cluster, job):
+    holder = job.hold(cluster.hosts[0], "sleep 600 & echo $$ $! > pids")
+    wait_for(lambda: has_exited(job.pids[0]), "the command has exited")
+    holder.kill()
+    wait_for(lambda: has_exited(job.pids[1]), "its child is gone")
+
+
+def test_interrupt_stops_a_script_and_releases_the_lock(cluster, job):
+    holder = job.hold(cluster.hosts[0], "sh -c 'echo $$ > pids; exec sleep 600'; touch ran")
+    holder.send_signal(signal.SIGINT)
+    assert holder.wait(WAIT_TIMEOUT_S) == -signal.SIGINT
+    assert job.row(cluster.hosts[0]) is None
+    assert not (job.directory / "ran").exists()
 
 
 def test_killed_holder_loses_its_command_and_nonblock_gets_past_it(cluster, job):
@@ -143,7 +167,7 @@ def test_holder_and_waiter_survive_a_leader_change(cluster, job):
     waiter = job.start(second, ALONE)
 
     def revision():
-        return first.request("get", key=f"raftctl/lock/{job.name}").get("revision", 0)
+        return job.revision(first)
 
     acquired = wait_for(revision, "the lock is readable")
     wait_for(lambda: revision() > acquired, "a renewal")

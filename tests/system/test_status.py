@@ -99,7 +99,7 @@ def test_watch_redraws_until_interrupted(cluster):
             output += os.read(master, 65536)
     finally:
         watch.send_signal(signal.SIGINT)
-        assert watch.wait(WAIT_TIMEOUT_S) == 130
+        assert watch.wait(WAIT_TIMEOUT_S) == -signal.SIGINT
         os.close(master)
     assert output.count(b"3 of 3 voters") == output.count(b"\x1b[H") and b"elected" in output
 

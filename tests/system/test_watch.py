@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -121,6 +122,28 @@ def test_commands_run_one_at_a_time_and_skip_to_the_latest_value(follower, store
         store.put("slow", "3")
         (tmp_path / "go").touch()
         assert watch.stdout.read() == b"end\nstart 3\nend\n"
+        assert watch.wait(WAIT_TIMEOUT_S) == 0
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_reaches_the_process_group_and_ends_watch_after_it(follower, tmp_path, number):
+    step = """trap 'sleep 0.3; touch "$0"; trap - INT; kill -INT $$' INT TERM
+              echo up; while :; do sleep 0.05; done"""
+    script = 'sh -c "$0" "$1"; echo next step'
+    with watching(follower, "signal", "--", "sh", "-c", script, step, tmp_path / "cleaned") as watch:
+        assert watch.stdout.readline() == b"up\n"
+        watch.send_signal(number)
+        assert watch.wait(WAIT_TIMEOUT_S) == -number
+        assert (tmp_path / "cleaned").exists()
+        assert watch.stdout.read() == b""
+
+
+@pytest.mark.parametrize("script, printed", [("wc -c", b"200000\n"), ("echo unread", b"unread\n")])
+def test_a_command_may_read_or_ignore_a_value_larger_than_a_pipe(follower, store, script, printed):
+    store.put("large", b"x" * 200_000)
+    with watching(follower, "large", "--once", "--", "sh", "-c", script) as watch:
+        assert printed in iter(watch.stdout.readline, b"")
+        store.put("large", b"y" * 200_000)
         assert watch.wait(WAIT_TIMEOUT_S) == 0
 
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import select
-import signal
 import socket
 import time
 from typing import NamedTuple
@@ -18,7 +16,7 @@ from raftctl import client
 from raftctl.cli import output
 from raftctl.cli.jobs import watchdog
 from raftctl.cli.jobs.common import JobError, Outage, check_arguments, decode, encode, explain
-from raftctl.cli.lead import FORWARDED_SIGNALS, Prefork, require_pidfds
+from raftctl.cli.process import FORWARDED_SIGNALS, Prefork, Waiter
 from raftctl.client import DEFAULT_TIMEOUT_S, Client, CompareFailed, Unavailable
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
 from raftctl.util import clock, process_groups
@@ -29,6 +27,7 @@ from raftctl.util.instants import LONG_AGO
 
 _RETRY_S = 0.1
 _MIN_TTL_S = 1.0
+_DAEMON_HINT = "to start a daemon outside the lock, use setsid"
 
 
 def run(options: argparse.Namespace) -> int:
@@ -39,10 +38,6 @@ def run(options: argparse.Namespace) -> int:
     with client.connect(options.config, node=options.node) as cluster:
         if options.list:
             return _list(cluster, as_json=options.json)
-        try:
-            require_pidfds()
-        except RaftctlError as error:
-            raise JobError(str(error)) from None
         lock = _Lock(cluster, options.name, round(options.ttl * 1000))
         try:
             if not lock.acquire(0 if options.nonblock else options.wait):
@@ -142,23 +137,21 @@ class _Lock:
 
 
 def _run_command(lock: _Lock, argv: list[str]) -> int:
-    """Run the command under the watchdog, renewing the lock until it exits."""
+    """Run the command under the watchdog, renewing the lock until its process group is empty."""
     token = lock.revision
     try:
-        command = Prefork(argv, ())
+        command = Prefork(argv)
         group = process_groups.of(command.pid)
         guard = watchdog.Watchdog(group, lock.record, lock.renewed)
+        waiter = Waiter(command, FORWARDED_SIGNALS, _DAEMON_HINT)
     except OSError as error:
         raise JobError(f"cannot fork: {reason(error)}") from None
-    handlers = {number: signal.signal(number, lambda number, frame: command.signal(number))
-                for number in FORWARDED_SIGNALS if signal.getsignal(number) != signal.SIG_IGN}
     # From here on the watchdog kills the process at the deadline, whether or not it has executed CMD.
     lock.may_release = False
-    if lock.is_valid(lock.record.terminate_ns) and not guard.has_fired:
-        command.release({**os.environ, "RAFTCTL_LOCK": lock.name, "RAFTCTL_LOCK_TOKEN": str(token)})
-    is_lost = not _hold(lock, command, guard)
-    for number, handler in handlers.items():
-        signal.signal(number, handler)
+    with waiter:
+        if lock.is_valid(lock.record.terminate_ns) and not guard.has_fired:
+            command.release({**os.environ, "RAFTCTL_LOCK": lock.name, "RAFTCTL_LOCK_TOKEN": str(token)})
+        is_lost = not _hold(lock, waiter, guard)
     # Reaping first lets `terminate` see at once that the group is empty.
     status = INTERRUPTED_BY_CLUSTER if is_lost else command.reap()
     guard.finish()
@@ -173,11 +166,11 @@ def _run_command(lock: _Lock, argv: list[str]) -> int:
     return status
 
 
-def _hold(lock: _Lock, command: Prefork, guard: watchdog.Watchdog) -> bool:
-    """Renew the lock until the command exits. Return False if the lock was lost first."""
+def _hold(lock: _Lock, waiter: Waiter, guard: watchdog.Watchdog) -> bool:
+    """Renew the lock until the process group is empty. Return False if the lock was lost first."""
     while lock.is_valid(lock.record.terminate_ns) and not guard.has_fired:
         due_s = clock.now().left_within(lock.renewed.plus(lock.record.renew_ns)) / 1e9
-        if select.select([command.pidfd, guard.fileno()], [], [], due_s or _RETRY_S)[0]:
+        if waiter.wait_for_group(due_s or _RETRY_S, guard):
             return not guard.has_fired
         if not lock.renew():
             return False

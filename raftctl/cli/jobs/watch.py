@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
-import subprocess
+import signal
 import time
 
 from raftctl import client
 from raftctl.actions import TOO_MANY_WATCHERS, KeyValue, encode_value, without_nulls
 from raftctl.cli import output
-from raftctl.cli.jobs.common import Outage, check_command, shell_status
+from raftctl.cli.jobs.common import Outage, check_command
+from raftctl.cli.process import EXIT_SIGNALS, Prefork, Waiter
 from raftctl.client import MAX_WAIT_S, Client, Item, KeySnapshot, Unavailable
 from raftctl.util.errors import UsageError
 from raftctl.util.exit_status import CANNOT_EXECUTE, DONE
@@ -74,11 +76,37 @@ def _handle(options: argparse.Namespace, state: KeySnapshot) -> int:
         output.line(line)
         return DONE
     try:
-        return shell_status(subprocess.run(options.cmd, input=data, env={**os.environ, **variables},
-                                           check=False).returncode)
+        return _run_command(options.cmd, data, variables)
     except OSError as error:
         output.report(f"{options.cmd[0]}: {reason(error)}")
         return CANNOT_EXECUTE
+
+
+def _run_command(argv: list[str], data: bytes, variables: dict[str, str]) -> int:
+    """Run `argv` with `data` as its input, and return its exit status. Raises `OSError`.
+
+    After forwarding a signal, wait for the whole process group, and then end this process by that signal.
+    """
+    read_end, write_end = os.pipe()
+    with open(write_end, "wb", buffering=0) as pipe:
+        try:
+            command = Prefork(argv, stdin=read_end)
+        finally:
+            os.close(read_end)
+        with Waiter(command, EXIT_SIGNALS) as waiter:
+            command.release({**os.environ, **variables})
+            with contextlib.suppress(BrokenPipeError), pipe:        # CMD need not read its input
+                while data:
+                    data = data[pipe.write(data):]
+            waiter.wait_for_command()
+            if waiter.received:
+                waiter.wait_for_group()
+    status = command.reap()
+    if waiter.received:
+        # systemd regards death by SIGTERM as a clean stop, but status 143 as a failure.
+        signal.raise_signal(waiter.received)
+        raise SystemExit(128 + waiter.received)     # PID 1 of a container survives its own signals
+    return status
 
 
 def _as_json(item: Item) -> object:

@@ -1,4 +1,4 @@
-"""`raftctl lead` against a scripted supervisor, and the preforked process that becomes CMD."""
+"""`raftctl lead` against a scripted supervisor."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ import sys
 import pytest
 from support.paths import TOP
 
-from raftctl.cli.lead import Prefork, require_pidfds
+from raftctl.cli.lead import require_pidfds
 from raftctl.cli.main import main
 from raftctl.failover.events import Facts
 from raftctl.net import unix_socket
 from raftctl.resources.environment import hook_input
-from raftctl.util import codec, linux, process_groups
+from raftctl.util import codec, linux
 from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import OWN_FAILURE
 
@@ -200,60 +200,6 @@ def test_exit_status_of_cmd_is_returned_without_a_daemon(tmp_path):
         assert command.wait(20) == 7
 
 
-TIMEOUT_S = 20.0
-
-
-@pytest.fixture
-def forked():
-    made = []
-
-    def make(*argv):
-        made.append(Prefork(argv, ()))
-        return made[-1]
-
-    yield make
-    for child in made:
-        try:
-            os.killpg(child.pid, signal.SIGKILL)
-            os.waitpid(child.pid, 0)
-        except (ProcessLookupError, ChildProcessError):
-            pass
-
-
-def has_exited(child, timeout_s=0.0):
-    return bool(select.select([child.pidfd], [], [], timeout_s)[0])
-
-
-def exit_status(child):
-    assert has_exited(child, TIMEOUT_S)
-    return child.reap()
-
-
-def test_prefork_is_a_session_leader_on_return(forked):
-    child = forked("true")
-    found = process_groups.describe(child.pid)
-    assert (found.parent, found.group, found.session) == (os.getpid(), child.pid, child.pid)
-
-
-def test_p6_prefork_never_executes_without_release(forked, tmp_path):
-    child = forked("touch", str(tmp_path / "ran"))
-    assert not has_exited(child, 0.2)
-    child._channel.close()           # its parent is gone
-    assert exit_status(child) == 126
-    assert not (tmp_path / "ran").exists()
-
-
-def test_p6_exit_status_is_available_even_if_sigchld_was_ignored(forked):
-    """A parent such as Perl with $SIG{CHLD} = "IGNORE" passes that disposition on to `lead`."""
-    before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    try:
-        child = forked("sh", "-c", "exit 7")
-        child.release({"PATH": os.environ["PATH"]})
-        assert exit_status(child) == 7
-    finally:
-        signal.signal(signal.SIGCHLD, before)
-
-
 def test_missing_pidfd_support_is_reported_up_front(monkeypatch):
     def old_kernel(pid):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
@@ -262,64 +208,6 @@ def test_missing_pidfd_support_is_reported_up_front(monkeypatch):
     monkeypatch.setattr(linux, "pidfd_open", old_kernel)
     with pytest.raises(RaftctlError, match="Linux 5.3"):
         require_pidfds()
-
-
-def test_p6_truncated_environment_is_not_a_release(forked, tmp_path):
-    child = forked("touch", str(tmp_path / "ran"))
-    child._channel.sendall(b'{"PATH": "/bin:/usr/bin"}')
-    child._channel.close()
-    assert exit_status(child) == 126
-    assert not (tmp_path / "ran").exists()
-
-
-def test_cmd_receives_the_released_environment(forked):
-    child = forked("sh", "-c", "exit $STATUS")
-    child.release({"STATUS": "42", "PATH": os.environ["PATH"]})
-    assert exit_status(child) == 42
-
-
-def test_p6_releasing_a_terminated_prefork_has_no_effect(forked):
-    child = forked("true")
-    os.killpg(child.pid, signal.SIGTERM)
-    assert has_exited(child, TIMEOUT_S)
-    child.release({})
-    assert child.reap() == 128 + signal.SIGTERM
-
-
-@pytest.mark.parametrize("argv, status", [
-    (("/nowhere/at/all",), 127), (("/etc/passwd/x",), 127), (("/etc/passwd",), 126)])
-def test_exec_failure_yields_the_same_status_as_a_shell(forked, argv, status):
-    child = forked(*argv)
-    child.release(dict(os.environ))
-    assert exit_status(child) == status
-
-
-def test_missing_interpreter_is_not_reported_as_a_missing_script(forked, capfd, tmp_path):
-    script = tmp_path / "serve"
-    script.write_text("#!/bin/sh\r\n")
-    script.chmod(0o755)
-    child = forked(str(script))
-    child.release(dict(os.environ))
-    assert exit_status(child) == 127
-    assert capfd.readouterr().err == (
-        f"raftctl: {script}: the interpreter in its #! line does not exist\n")
-
-
-def test_invalid_environment_is_reported(forked, capfd):
-    child = forked("true")
-    child.release({"A": "a\0b"})
-    assert exit_status(child) == 126
-    assert "true: embedded null byte" in capfd.readouterr().err
-
-
-def test_cmd_does_not_inherit_signal_handlers(forked):
-    previous = signal.signal(signal.SIGUSR1, lambda *_: None)
-    try:
-        child = forked("sh", "-c", "kill -USR1 $$; exit 0")
-        child.release(dict(os.environ))
-        assert exit_status(child) == 128 + signal.SIGUSR1
-    finally:
-        signal.signal(signal.SIGUSR1, previous)
 
 
 def test_restart_still_works_after_sighup_reloaded_cmd(tmp_path):

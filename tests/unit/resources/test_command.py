@@ -133,7 +133,7 @@ def test_p6_a_command_that_survives_sigkill_is_a_failed_stop_until_it_exits(worl
     world.lead()
     client.run_command("exec sleep 600")
     with monkeypatch.context() as patch:          # as in uninterruptible sleep
-        patch.setattr(process_groups, "_send", lambda groups, number: True)
+        patch.setattr(process_groups, "signal_groups", lambda groups, number: True)
         world.lose()
         world.manager.post(Signal.FORCE_STOP)
         world.until(lambda: world.has_sent(Notice.STOP_FAILED) and world.report.problems)

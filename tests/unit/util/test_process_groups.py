@@ -141,7 +141,7 @@ class World:
         self.is_alive, self.can_signal = True, True
         monkeypatch.setattr(process_groups, "live_groups", lambda groups: groups if self.is_alive else [])
         monkeypatch.setattr(process_groups, "_children", lambda pid: [])
-        monkeypatch.setattr(process_groups, "_send", self._send)
+        monkeypatch.setattr(process_groups, "signal_groups", self._send)
 
     def _send(self, groups, number):
         self.sent.append((self.loop.now_ns // MS, number))
