@@ -2095,6 +2095,10 @@ MUTANTS = (
     # --- `raftctl lock`
     Mutant("lock_deadline_counts_from_the_reply", "cli/jobs/lock.py",
            "        self.renewed = sent\n", "        self.renewed = clock.now()\n", ("unit cli/jobs/lock",)),
+    Mutant("failed_renewal_moves_the_watchdog_deadline", "cli/jobs/lock.py",
+           "guard.renew(lock.renewed)", "guard.renew(clock.now())", ("unit cli/jobs/lock",)),
+    Mutant("watchdog_counts_from_the_message", "cli/jobs/watchdog.py",
+           "renewed = Instant(*_RENEWAL.unpack(data))", "renewed = clock.now()", ("unit cli/jobs/lock",)),
     Mutant("lock_takeover_is_unconditional", "cli/jobs/lock.py",
            "encode(self.record), if_revision=revision)", "encode(self.record))", ("unit cli/jobs/lock",)),
     Mutant("lock_release_is_unconditional", "cli/jobs/lock.py",

@@ -5,16 +5,20 @@ from __future__ import annotations
 import errno
 import math
 import os
+import signal
 import types
 
 import pytest
+from support.cluster import wait_for
 
 from raftctl.cli.commands import parse
-from raftctl.cli.jobs import common, lock
+from raftctl.cli.jobs import common, lock, watchdog
 from raftctl.cli.jobs.common import JobError, encode
+from raftctl.cli.process import Prefork
 from raftctl.client import CompareFailed, Item, KeySnapshot, Unavailable
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
 from raftctl.net.protocol import CommandError
+from raftctl.util import clock, process_groups
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import OutcomeUnknown, Unreachable
 from raftctl.util.exit_status import OWN_FAILURE
@@ -153,6 +157,32 @@ def test_renewal_with_an_unknown_outcome_neither_extends_nor_loses_the_lock(clus
     assert ours.renewed.boot == 1000 * SECOND
     assert ours.renew()
     assert ours.renewed.boot == 1001 * SECOND
+
+
+@pytest.mark.parametrize("failure", ["before_put", "after_put"])
+def test_only_a_successful_renewal_moves_the_deadline_of_the_watchdog(cluster, ours, failure):
+    """Otherwise CMD would outlive the lock if the `lock` process were stopped during an outage."""
+    assert ours.acquire(0)
+    getattr(cluster, failure).extend([lambda: None, *[lose_reply] * 1000])
+    sent = []
+    guard = types.SimpleNamespace(has_fired=False, renew=sent.append)
+    waiter = types.SimpleNamespace(wait_for_group=lambda timeout_s, guard: cluster.sleep(timeout_s))
+    assert not lock._hold(ours, waiter, guard)
+    assert cluster.now_s > 1007
+    assert {instant.boot for instant in sent} == {1001 * SECOND}
+
+
+def test_watchdog_counts_from_when_a_renewal_was_sent_and_not_from_when_it_hears_of_it():
+    record = OTHER._replace(ttl_ms=3_600_000)
+    command = Prefork(["true"])
+    guard = watchdog.Watchdog(process_groups.of(command.pid), record, clock.now())
+    try:
+        guard.renew(clock.now().plus(-record.terminate_ns))
+        wait_for(command.has_exited, "the watchdog terminates the command")
+    finally:
+        guard.finish()
+        status = command.reap()
+    assert status == 128 + signal.SIGTERM
 
 
 def test_former_holder_neither_renews_nor_releases_the_lock_of_another(cluster, ours):
