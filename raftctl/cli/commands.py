@@ -12,6 +12,7 @@ import functools
 import itertools
 import math
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Callable, NamedTuple, NoReturn
 
@@ -618,18 +619,24 @@ class Parser(argparse.ArgumentParser):
     hint = "raftctl --help"     # where an error message points to
     command: Command | None = None
 
-    def format_help(self) -> str:
+    def __init__(self, **settings: Any) -> None:
+        if sys.version_info >= (3, 14):
+            settings["color"] = False       # `output.write` would show the escape sequences as text
+        super().__init__(**settings)
+
+    def help_text(self) -> str:
+        """Return what --help prints."""
         if self.command is None:
-            return super().format_help()
+            return self.format_help()
         import textwrap
 
         paragraphs = [textwrap.fill(line, _terminal_width() - 2, break_on_hyphens=False) + "\n"
                       for line in self.command.details.splitlines()]
         examples = "".join(f"  raftctl {example}\n" for example in self.command.examples)
-        return "\n".join([super().format_help(), *paragraphs, f"examples:\n{examples}"])
+        return "\n".join([self.format_help(), *paragraphs, f"examples:\n{examples}"])
 
     def print_help(self, file: object = None) -> None:
-        output.write(self.format_help().encode())
+        output.write(self.help_text().encode())
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{_unescape(message)}; see: {self.hint}")

@@ -67,11 +67,11 @@ def run(options: argparse.Namespace) -> int:
     parts = [f"{title}\n\n{_render(source)}" for title, source in matches.items()]
     command = query.partition(" ")[0]
     if not query:
-        parts = [build(None)[0].format_help(), _list_topics()]
+        parts = [build(None)[0].help_text(), _list_topics()]
     elif query in GUIDES:
         parts = [_render(_guide_source(GUIDES[query]))]
     elif command in COMMANDS and (query == command or not matches):     # "hook", but also "hook rerun"
-        parts.insert(0, build(command)[1].format_help())
+        parts.insert(0, build(command)[1].help_text())
     elif not matches:
         require_command(query, [*GUIDES, *(_split_words(title)[0] for title in topics())])
     output.write("\n".join(parts).encode())

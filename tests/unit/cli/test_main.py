@@ -58,6 +58,13 @@ def test_command_is_the_first_positional_argument(arguments, name):
     assert find_command(arguments) == name
 
 
+@pytest.mark.parametrize("arguments", (["help"], ["put", "--help"]))
+def test_help_has_no_colors(arguments, monkeypatch):
+    """Since Python 3.14, argparse adds them on a terminal, where we escape all control characters."""
+    monkeypatch.setenv("PYTHON_COLORS", "1")
+    assert python("raftctl.py", *arguments).stdout.startswith(b"usage: raftctl")
+
+
 @pytest.mark.parametrize("arguments", (["--version"], ["state"], ["status", "--check"]))
 def test_non_cpython_is_rejected(arguments, capfd, monkeypatch):
     monkeypatch.setattr(sys, "implementation", types.SimpleNamespace(name="pypy"))
@@ -224,7 +231,7 @@ def test_every_command_has_a_handler_and_valid_examples(name):
     assert command.examples
     subparser = build(name)[1]
     for example in command.examples:
-        assert f"  raftctl {example}\n" in subparser.format_help()
+        assert f"  raftctl {example}\n" in subparser.help_text()
         assert parse(name, re.split(" [<>&]", example)[0].split()).command == name
 
 
