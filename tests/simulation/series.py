@@ -7,6 +7,7 @@ import contextlib
 import gc
 import importlib
 import logging
+import multiprocessing
 import os
 import queue
 import signal
@@ -104,7 +105,8 @@ def run_series(names: Sequence[str], seeds: range, jobs: int) -> int:
     """
     tally, total, stopped = _Tally(names), len(names) * len(seeds), False
     futures: dict[Any, str] = {}
-    pool = concurrent.futures.ProcessPoolExecutor(jobs, initializer=_init_worker)
+    # Workers inherit the loaded modules. Since Python 3.14, forking is no longer the default.
+    pool = concurrent.futures.ProcessPoolExecutor(jobs, multiprocessing.get_context("fork"), _init_worker)
     before = signal.signal(signal.SIGTERM, _stop)
     try:
         with _signals_blocked():
