@@ -23,6 +23,8 @@ LONGEST_STOP_NS = HOUR
 STOP_MARGIN_NS = 5 * SECOND
 # How long leftover processes get to exit, and how long a killed unit gets to disappear.
 LEFTOVER_WAIT_NS, KILLED_WAIT_NS = 2 * SECOND, 8 * SECOND
+# How long a busy mount is retried at shutdown, after which no raftctl is left to retry it.
+UNMOUNT_RETRY_NS = 10 * SECOND
 
 
 class Activity(enum.Enum):
@@ -245,6 +247,7 @@ class UnitStop:
         self._requested = {unit}
         self._parts: dict[str, None] = {}
         self._leftovers_since_ns: dict[str, int] = {}
+        self._mount_busy_since_ns: dict[str, int] = {}
         self._killed_ns: int | None = None
 
     @property
@@ -297,11 +300,14 @@ class UnitStop:
             return _failed(leftovers[0], "some of its processes are still running")
         idle = [name for name, status in busy.items()
                 if not status.has_job and status.active is not Activity.DEACTIVATING]
-        # At the deadline all units are killed at once, so a mount may be busy for another moment.
-        may_be_freed = self.is_forced and killed_for_ns < LEFTOVER_WAIT_NS
-        if busy and not may_be_freed and all(_is_mount(name) and name in idle and name in self._requested
-                                             for name in busy):
-            return _failed(idle[0], "it is still mounted")
+        if busy and all(_is_mount(name) and name in idle and name in self._requested for name in busy):
+            busy_for_ns = now_ns - self._mount_busy_since_ns.setdefault(idle[0], now_ns)
+            # Its users may be about to exit: the deadline kills all units at once, and a shutdown stops
+            # unmanaged ones in no particular order.
+            may_be_freed = (killed_for_ns < LEFTOVER_WAIT_NS if self.is_forced
+                            else exiting is not None and busy_for_ns < UNMOUNT_RETRY_NS)
+            if not may_be_freed:
+                return _failed(idle[0], "it is still mounted")
         if is_overdue:
             return _failed(next(iter(busy)), "it is still running after SIGKILL")
         self._requested.update(idle)

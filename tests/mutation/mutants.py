@@ -1364,6 +1364,8 @@ MUTANTS = (
            " and not self.has_job", "", ("unit failover/units",)),
     Mutant("mount_unit_deadlocks_shutdown", "failover/units.py",
            "if exiting is None:", "if True:", ("unit failover/units",)),
+    Mutant("busy_mount_is_not_retried_at_shutdown", "failover/units.py",
+           "exiting is not None and busy_for_ns < UNMOUNT_RETRY_NS", "False", ("unit failover/units",)),
     # --- P6.8: a VIP is on one host
     Mutant("vips_use_full_takeover_delay", "cluster/takeover.py",
            "max(last.delay, self._delay) if last.allows_processes else last.delay",

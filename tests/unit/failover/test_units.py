@@ -147,6 +147,19 @@ def test_p6_at_the_deadline_a_busy_mount_is_retried_while_its_users_are_being_ki
     assert stop.advance(2 * SECOND, {MOUNT: ACTIVE}, has_lease=False).error.reason is Reason.STOP_FAILED
 
 
+def test_p6_during_a_shutdown_a_busy_mount_is_retried_for_a_while_after_its_first_failure():
+    stop = UnitStop(MOUNT, STARTED_NS)
+
+    def advance(now_ns, mount):
+        return stop.advance(now_ns, {MOUNT: mount}, has_lease=True, exiting={})
+
+    assert not advance(0, ACTIVE._replace(has_job=True)).is_finished
+    assert advance(HOUR, ACTIVE).stop_unordered == (MOUNT,)
+    assert not advance(HOUR + SECOND, ACTIVE._replace(active=Activity.DEACTIVATING)).is_finished
+    assert advance(HOUR + units.UNMOUNT_RETRY_NS - 1, ACTIVE).stop_unordered == (MOUNT,)
+    assert advance(HOUR + units.UNMOUNT_RETRY_NS, ACTIVE).error.reason is Reason.STOP_FAILED
+
+
 def test_a_member_that_a_timer_starts_may_finish():
     watch, db = UnitWatch("db", 0), UnitStatus(Activity.ACTIVE, members=("backup",))
     for second, activity in ((1, Activity.ACTIVE), (2, Activity.INACTIVE), (60, Activity.INACTIVE)):
