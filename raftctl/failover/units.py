@@ -126,6 +126,15 @@ def _result_text(status: UnitStatus) -> str:
     return f"systemd result '{status.result}'"
 
 
+def is_still_starting(status: UnitStatus) -> bool:
+    """Return True if the start job is still there, although `systemctl start` has failed.
+
+    systemctl loses its connection when systemd re-executes itself, but the job survives. After an automatic
+    restart the job is another one, and the first has failed.
+    """
+    return status.has_job and not (status.is_active or status.restarts)
+
+
 def start_failure(unit: str, status: UnitStatus, error: str) -> Cause | None:
     """Evaluate the status after a start. `error` is the message of a failed `systemctl start`, or ""."""
     if status.is_active or (status.has_job and not error):

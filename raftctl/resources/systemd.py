@@ -7,7 +7,7 @@ event loop. If systemd does not respond, neither a start nor a stop succeeds, an
 from __future__ import annotations
 
 import os
-from collections.abc import Generator, Iterable
+from collections.abc import Collection, Generator, Iterable
 from typing import NamedTuple, TypeVar, Union
 
 from raftctl import ipc
@@ -31,6 +31,7 @@ ACTIVE_POLL_NS, STANDBY_POLL_NS = SECOND, 5 * SECOND
 _FIRST_STOP_POLL_NS, _LONGEST_STOP_POLL_NS = SECOND // 100, SECOND // 2
 # systemd enforces TimeoutStartSec=. A unit without one may be a database that needs the time to recover.
 _START_TIMEOUT_NS = HOUR
+_START_POLL_NS = SECOND // 4
 # This target has a job while the host is shutting down or rebooting.
 _SHUTDOWN = "shutdown.target"
 _UNORDERED = ("--job-mode=ignore-dependencies",)
@@ -219,6 +220,13 @@ class UnitDriver(Driver):
         self._query_error = ""
         return found
 
+    def _query_with_retries(self, names: Collection[str]) -> _Steps[Statuses | None]:
+        """Like `_query`, but wait for a systemd that refuses connections while it re-executes itself."""
+        deadline_ns = self._loop.now() + RESPONSE_TIMEOUT_NS
+        while (found := (yield from self._query(names))) is None and self._loop.now() < deadline_ns:
+            yield _START_POLL_NS
+        return found
+
     def _start(self, call: Call) -> _Steps[None]:
         unit = call.resource.name
         watch = UnitWatch(unit, self._loop.now())
@@ -229,21 +237,23 @@ class UnitDriver(Driver):
 
     def _try_start(self, unit: str) -> _Steps[Cause | None]:
         no_response = Cause(Reason.RESOURCE_FAILED, unit, "systemd is not responding")
-        group = yield from self._query([unit])
+        group = yield from self._query_with_retries([unit])
         if group is None:
             return no_response
         self._post(StopTimeoutChanged(unit, units.stop_timeout_ns(group)))
-        # This resets the start limit. It fails, harmlessly, for a unit that systemd has unloaded.
+        # This resets the start limit and NRestarts=. It fails, harmlessly, for a unit that is not loaded.
         yield _systemctl("reset-failed", group)
         if not self._lease.left_ns:
             return Cause(Reason.LEASE_EXPIRED)
         self._warn(guards.allow(self._service, unit))
         self._context.log.info("starting %s", unit)
+        deadline_ns = self._loop.now() + _START_TIMEOUT_NS
         reply = yield _systemctl("start", [unit], timeout_ns=_START_TIMEOUT_NS)
-        group = yield from self._query(group)
-        if group is None:
-            return no_response
-        return units.start_failure(unit, group[unit], reply.error)
+        while group := (yield from self._query_with_retries(group)):
+            if not (reply.error and units.is_still_starting(group[unit]) and self._loop.now() < deadline_ns):
+                return units.start_failure(unit, group[unit], reply.error)
+            yield _START_POLL_NS
+        return no_response
 
     def _stop(self, call: Call, stop: UnitStop) -> _Steps[None]:
         unit = call.resource.name

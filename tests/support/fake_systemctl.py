@@ -1,10 +1,11 @@
-"""A fake systemctl whose units are files containing their ActiveState. It records every call except `show`.
+"""A fake systemctl whose units are files with their ActiveState. It counts `show` and records other calls.
 
 Other files control its behavior:
 
 - `hangs-UNIT`: only `kill` stops the unit.
 - `slow-UNIT`: the number of seconds that it takes to stop.
 - `fails-UNIT`: it fails to start.
+- `reexec`: systemd re-executes itself during the next start, which leaves the unit activating.
 - `ends-UNIT`: it exits immediately.
 - `silent`: systemd does not respond until after the next `show`, or never with `silent-for-ever`.
 - `type-UNIT`, `parts-UNIT`, `triggers-UNIT`, `triggered-UNIT`: Type, ConsistsOf, Triggers and TriggeredBy.
@@ -22,7 +23,7 @@ if [ -e silent ]; then
     exit 1
 fi
 case $1 in
-show) ;;
+show) echo >> ../queries ;;
 *) echo "$@" | sed 's/--no-ask-password //' >> ../calls ;;
 esac
 while [ "$1" != "${1#-}" ]; do shift; done
@@ -33,6 +34,7 @@ for unit; do
     case $verb/$unit in
     */-*) ;;
     start/*) if [ -e "fails-$unit" ]; then echo failed > "$unit"; echo "Job for $unit failed" >&2; exit 1; fi
+        if [ -e reexec ]; then mv reexec silent; echo activating > "$unit"; exit 1; fi
         [ -e "ends-$unit" ] || echo active > "$unit" ;;
     stop/*) if [ -e "hangs-$unit" ]; then echo deactivating > "$unit"
         elif [ -e "slow-$unit" ] && [ "$(read_or "$unit")" = active ]; then echo deactivating > "$unit"
@@ -66,11 +68,18 @@ class FakeSystemctl:
         script.chmod(0o755)
 
     def write(self, name, text=""):
-        (self._units / name).write_text(text)
+        # A query may be running, and must not see an empty file.
+        staged = self.directory / "staged"
+        staged.write_text(text)
+        staged.replace(self._units / name)
 
     def state(self, unit):
         path = self._units / unit
         return path.read_text().strip() if path.exists() else "inactive"
+
+    def query_count(self):
+        found = self.directory / "queries"
+        return found.stat().st_size if found.exists() else 0
 
     def calls(self):
         found = self.directory / "calls"

@@ -107,10 +107,28 @@ def test_p2_no_unit_starts_after_the_lease_has_ended(host):
 
 
 @pytest.mark.parametrize("files", [[f"fails-{WEB}"], [f"ends-{WEB}"], ["silent", "silent-for-ever"]])
-def test_p5_a_start_fails_unless_the_unit_is_known_to_be_active(host, files):
+def test_p5_a_start_fails_unless_the_unit_is_known_to_be_active(host, files, monkeypatch):
+    monkeypatch.setattr(systemd, "RESPONSE_TIMEOUT_NS", 0)
     for name in files:
         host.fake.write(name)
     assert host.perform(Op.START) is Reason.RESOURCE_FAILED
+
+
+@pytest.mark.parametrize(("state", "properties", "reason"), [
+    ("active", "Job=", None), ("failed", "Job=", Reason.RESOURCE_FAILED),
+    ("activating", "Job=8\nNRestarts=1", Reason.RESOURCE_FAILED)])
+def test_a_start_job_is_followed_to_its_end_if_systemd_re_executes_itself(host, state, properties, reason):
+    # Without periodic polls, every query is one of the start's.
+    host.driver.reload(SimpleNamespace(services=()))
+    host.fake.write("reexec")
+    host.fake.write(f"more-{WEB}", "Job=7")
+    host.invoke(Op.START)
+    host.run_until(lambda: host.fake.query_count() >= 4)
+    assert not any(isinstance(event, Completed) for event in host.events)
+    host.fake.write(WEB, state)
+    host.fake.write(f"more-{WEB}", properties)
+    error = host.next(Completed).error
+    assert (error and error.reason) is reason
 
 
 def test_p6_a_stop_supersedes_a_start(host):
