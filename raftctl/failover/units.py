@@ -7,7 +7,7 @@ its parts. Times are nanoseconds of CLOCK_MONOTONIC, which is also systemd's clo
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from raftctl.failover.causes import Cause, Reason
@@ -17,6 +17,8 @@ from raftctl.util.quantities import HOUR, SECOND
 STOPPED_GRACE_NS = 10 * SECOND
 # A unit that is still waiting for an automatic restart after being down for this long has failed.
 DOWN_LIMIT_NS = 200 * SECOND
+# A successful exit after at least this long is deliberate, as with a worker that recycles itself.
+CLEAN_RUN_NS = 5 * SECOND
 # TimeoutStopSec= is capped, because a successor may have to wait that long for a host that hangs.
 LONGEST_STOP_NS = HOUR
 # systemd gets this long to act on its own timeout before raftctl kills the unit.
@@ -50,6 +52,8 @@ class UnitStatus(NamedTuple):
     has_job: bool = False
     restarts: int = 0
     """Automatic restarts since the last manual start."""
+    invocation: str = ""
+    """InvocationID=, which identifies one run of the unit."""
     has_processes: bool = False
     kill_mode: str = "control-group"
     remains_after_exit: bool = False
@@ -173,7 +177,7 @@ class UnitWatch:
     def __init__(self, unit: str, since_ns: int) -> None:
         self._unit, self._since_ns = unit, since_ns
         self._expected = {unit}
-        self._restarts: dict[str, int] = {}
+        self._last: Statuses = {}
         self._away_since_ns: dict[str, int] = {}
         self._down_since_ns: dict[str, int] = {}
 
@@ -182,8 +186,21 @@ class UnitWatch:
         """True if a watched unit was not active at the last poll."""
         return bool(self._away_since_ns)
 
-    def observe(self, now_ns: int, statuses: Statuses) -> list[Cause]:
-        """Return the faults that `statuses` reveals. It must include the unit's whole group."""
+    def long_runs(self, statuses: Statuses) -> list[str]:
+        """Return the invocations that systemd has restarted since the last poll, after `CLEAN_RUN_NS`.
+
+        A restart erases the exit status, so the caller has to find out which of them succeeded.
+        """
+        return [last.invocation for name, last in self._last.items()
+                if name in statuses and _automatic_restarts(last, statuses[name])
+                and last.invocation and last.active is not Activity.ACTIVATING
+                and statuses[name].stop_began_ns - last.main_started_ns >= CLEAN_RUN_NS]
+
+    def observe(self, now_ns: int, statuses: Statuses, clean_runs: Collection[str] = ()) -> list[Cause]:
+        """Return the faults that `statuses` reveals. It must include the unit's whole group.
+
+        `clean_runs` are those of `long_runs` that are known to have succeeded. Their restart is no fault.
+        """
         faults, group = [], group_of(self._unit, statuses, with_triggered=False)
         # A member may have been removed or unloaded.
         self._away_since_ns = {name: ns for name, ns in self._away_since_ns.items() if name in group}
@@ -193,13 +210,12 @@ class UnitWatch:
                           and status.start_began_ns >= self._since_ns)
             if (status.is_active or has_failed) and not status.triggers:
                 self._expected.add(name)
-            # A manual restart resets the counter.
-            known = self._restarts.get(name, status.restarts)
-            restarts = status.restarts - known if status.restarts >= known else status.restarts
-            self._restarts[name] = status.restarts
             if name in self._expected:
-                faults += [Cause(Reason.RESTARTED, name)] * restarts
+                last = self._last.get(name, status)
+                crashes = _automatic_restarts(last, status) - (last.invocation in clean_runs)
+                faults += [Cause(Reason.RESTARTED, name)] * crashes
                 faults += filter(None, [self._outage(now_ns, name, status)])
+        self._last = group
         return faults
 
     def _outage(self, now_ns: int, name: str, status: UnitStatus) -> Cause | None:
@@ -212,6 +228,11 @@ class UnitWatch:
         if status.active is Activity.AUTO_RESTART and away_ns >= DOWN_LIMIT_NS:
             return Cause(Reason.RESOURCE_FAILED, name, f"it has been down for {away_ns // SECOND} s")
         return None
+
+
+def _automatic_restarts(before: UnitStatus, status: UnitStatus) -> int:
+    # A manual restart resets the counter.
+    return status.restarts - before.restarts if status.restarts >= before.restarts else status.restarts
 
 
 def _duration_ns(since_ns: dict[str, int], name: str, now_ns: int, *, holds: bool) -> int:

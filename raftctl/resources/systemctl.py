@@ -1,4 +1,4 @@
-"""Queries the status of units with `systemctl show`, and parses its output."""
+"""Queries the status of units with `systemctl show`, and how their past runs ended with `journalctl`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ _PROPERTIES = (
     "KillMode,RemainAfterExit,ConditionResult,TimeoutStopUSec,TimeoutUSec,ExecStop,ConsistsOf,Triggers,"
     "TriggeredBy,Before,InactiveExitTimestampMonotonic,ActiveExitTimestampMonotonic,"
     "ExecMainStartTimestampMonotonic,ExecMainExitTimestampMonotonic,After,PartOf,Accept,Wants,Requires,"
-    "BindsTo,Upholds")
+    "BindsTo,Upholds,InvocationID")
 SHOW = ("systemctl", "show", f"--property={_PROPERTIES}", "--")
+# SD_MESSAGE_UNIT_SUCCESS in sd-messages.h: a unit has become inactive without a failure.
+_UNIT_SUCCESS = "7ad2d189f7e94e70a38c781354912448"
 
 _ACTIVITIES = {"reloading": Activity.ACTIVE, "refreshing": Activity.ACTIVE,
                **{each.value: each for each in Activity}}
@@ -26,6 +28,16 @@ _ACTIVITIES = {"reloading": Activity.ACTIVE, "refreshing": Activity.ACTIVE,
 _TIME_UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1, "min": 60, "h": 3600, "d": 86400, "w": 604800,
                "month": 2629800, "y": 31557600}
 _COMMAND_SUCCEEDED = re.compile(r"; code=exited ; status=0\S* }$|; ignore_errors=yes ;")
+
+
+def find_success(invocation: str) -> tuple[str, ...]:
+    """Return a command that prints the line `invocation` if systemd has logged that this run succeeded.
+
+    No property keeps the result of a run once the next has begun. Only journald can set _PID, so a service
+    cannot forge the entry; see systemd.journal-fields(7).
+    """
+    return ("journalctl", "--quiet", "--lines=1", "--output=cat", "--output-fields=INVOCATION_ID", "_PID=1",
+            f"MESSAGE_ID={_UNIT_SUCCESS}", f"INVOCATION_ID={invocation}")
 
 
 def parse_statuses(units: Sequence[str], lines: Iterable[str]) -> dict[str, UnitStatus]:
@@ -63,7 +75,7 @@ def _status(block: dict[str, str]) -> UnitStatus:
         Activity.AUTO_RESTART if text("SubState").startswith("auto-restart") else active,
         text("LoadState"), text("UnitFileState"), text("Type"), text("Result"),
         has_job=text("Job") not in ("", "0"), restarts=int(text("NRestarts") or 0),
-        has_processes=has_processes, kill_mode=text("KillMode"),
+        invocation=text("InvocationID"), has_processes=has_processes, kill_mode=text("KillMode"),
         remains_after_exit=text("RemainAfterExit") == "yes", conditions_met=text("ConditionResult") != "no",
         stop_timeout_ns=_timeout_ns(text("TimeoutStopUSec") or text("TimeoutUSec")),
         stop_command_incomplete=bool(text("ExecStop")),

@@ -22,7 +22,7 @@ from raftctl.resources.driver import Driver, Post
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookProcess, HookRunner, Outcome
-from raftctl.resources.systemctl import RESPONSE_TIMEOUT_NS, SHOW, parse_statuses
+from raftctl.resources.systemctl import RESPONSE_TIMEOUT_NS, SHOW, find_success, parse_statuses
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 
@@ -227,6 +227,17 @@ class UnitDriver(Driver):
             yield _START_POLL_NS
         return found
 
+    def _successful(self, invocations: Iterable[str]) -> _Steps[list[str]]:
+        """Return those of `invocations` whose success is in the systemd journal."""
+        found = []
+        for invocation in invocations:
+            reply = yield _Command(find_success(invocation))
+            if reply.error:
+                self._context.log.warning("cannot query the systemd journal: %s", reply.error)
+            elif invocation in reply.lines:
+                found.append(invocation)
+        return found
+
     def _start(self, call: Call) -> _Steps[None]:
         unit = call.resource.name
         watch = UnitWatch(unit, self._loop.now())
@@ -295,7 +306,8 @@ class UnitDriver(Driver):
             if found is not None:
                 self._survey(found, owned | self._owned)
                 for unit, watch in watches.items():
-                    for cause in watch.observe(self._loop.now(), found):
+                    clean_runs = yield from self._successful(watch.long_runs(found))
+                    for cause in watch.observe(self._loop.now(), found, clean_runs):
                         if self._watches.get(unit) is watch:
                             self._post(Fault(cause))
                     if self._watches.get(unit) is watch:

@@ -1113,6 +1113,8 @@ MUTANTS = (
            "down_ns >= STOPPED_GRACE_NS", "False", ("unit failover/units",)),
     Mutant("unit_that_never_starts_counts_as_healthy", "failover/units.py",
            "away_ns >= DOWN_LIMIT_NS", "False", ("unit failover/units",)),
+    Mutant("unit_that_keeps_exiting_at_once_counts_as_healthy", "failover/units.py",
+           ">= CLEAN_RUN_NS", ">= 0", ("unit failover/units",)),
     Mutant("unit_counts_as_started_when_systemctl_exits", "failover/units.py",
            "status.is_active or (status.has_job and not error)", "not error", ("unit failover/units",)),
     Mutant("monitor_failure_is_ignored", "resources/check.py",

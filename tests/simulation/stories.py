@@ -178,6 +178,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "monitor passes on HOST": _set("monitor_passes", True),
     "unit crashes on HOST": lambda host: host.unit.crash(restarts=False),
     "unit crashes on HOST, and systemd restarts it": lambda host: host.unit.crash(restarts=True),
+    "unit exits with success on HOST, and systemd restarts it": lambda host: host.unit.recycle(),
     "unit cannot start on HOST": _set("is_broken", True, of_unit=True),
     "unit file is invalid on HOST": _set("is_unloadable", True, of_unit=True),
     "unit needs N s to stop on HOST": lambda host, ns: setattr(host.unit, "stop_ms", (ns // MS, ns // MS)),

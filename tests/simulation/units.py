@@ -62,16 +62,20 @@ class Unit:
         self.is_broken = self.is_unloadable = False
         self.stop_fault: StopFault | None = None
         self.stop_ms: tuple[int, int] = host.world.profile.stop_ms
-        self._job = 0
+        self._job = self._invocations = 0
+        self._last_success = ""
         self.lose_power()
 
     @property
     def is_running(self) -> bool:
         return self._applications.runs_at(self._host, UNIT)
 
-    def systemctl(self, argv: Sequence[str], on_line: Callable[[UnitStatus], None]) -> int:
-        """Execute a `systemctl` command and return its duration in ns."""
-        if "show" in argv:
+    def systemctl(self, argv: Sequence[str], on_line: Callable[[UnitStatus | str], None]) -> int:
+        """Execute a `systemctl` or `journalctl` command and return its duration in ns."""
+        if argv[0] == "journalctl":
+            if f"INVOCATION_ID={self._last_success}" in argv:
+                on_line(self._last_success)
+        elif "show" in argv:
             own = self._status._replace(load="bad-setting") if self.is_unloadable else self._status
             for name in argv[argv.index("--") + 1:]:
                 on_line(own if name == UNIT else _INACTIVE)
@@ -96,7 +100,8 @@ class Unit:
             self._status = self._status._replace(conditions_met=False)
             return 0
         now, span_ns = self._world.now, self._rng.between(0, START_MS * MS)
-        self._status = _INACTIVE._replace(active=Activity.ACTIVATING, start_began_ns=now, main_started_ns=now)
+        self._status = _INACTIVE._replace(active=Activity.ACTIVATING, start_began_ns=now)
+        self._begin_run()
         self.survived_stop = False
         if self.is_broken or self.is_unloadable:
             self._exit(Activity.FAILED, "exit-code")
@@ -125,9 +130,23 @@ class Unit:
     def crash(self, *, restarts: bool) -> None:
         """Kill the unit's process. If `restarts` is set, systemd restarts it immediately."""
         if self._status.is_active and restarts:
-            self._set(restarts=self._status.restarts + 1)
+            self._restart_automatically()
         elif self._status.is_active:
             self._exit(Activity.FAILED, "signal")
+
+    def recycle(self) -> None:
+        """Let the unit's process exit with status 0, and restart it immediately."""
+        if self._status.is_active:
+            self._last_success = self._status.invocation
+            self._restart_automatically()
+
+    def _restart_automatically(self) -> None:
+        self._set(restarts=self._status.restarts + 1, stop_began_ns=self._world.now)
+        self._begin_run()
+
+    def _begin_run(self) -> None:
+        self._invocations += 1
+        self._set(invocation=str(self._invocations), main_started_ns=self._world.now)
 
     def repair(self) -> None:
         """Clear all injected failures, and kill any processes left by a failed stop."""

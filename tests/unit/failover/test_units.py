@@ -36,6 +36,25 @@ def test_p5_each_automatic_restart_counts_once_even_across_a_manual_restart():
     assert faults(*polls) == [(second, Reason.RESTARTED, WEB) for second in (2, 2, 5, 5, 6)]
 
 
+@pytest.mark.parametrize(("last", "ran_ns", "restarts", "has_succeeded", "failures"), [
+    (Activity.ACTIVE, 5 * SECOND, 1, True, 0),
+    (Activity.AUTO_RESTART, 5 * SECOND, 1, True, 0),
+    (Activity.ACTIVE, 5 * SECOND - 1, 1, True, 1),
+    (Activity.ACTIVE, HOUR, 1, False, 1),
+    (Activity.ACTIVE, HOUR, 3, True, 2),
+    (Activity.ACTIVATING, HOUR, 1, True, 1),      # the main process's start time is that of an earlier run
+])
+def test_p5_a_restart_is_no_failure_after_a_long_successful_run(last, ran_ns, restarts, has_succeeded,
+                                                                failures):
+    watch = UnitWatch(WEB, STARTED_NS)
+    watch.observe(0, {WEB: ACTIVE._replace(active=last, invocation="first")})
+    seen = {WEB: ACTIVE._replace(invocation="second", restarts=restarts,
+                                 stop_began_ns=ACTIVE.main_started_ns + ran_ns)}
+    clean_runs = watch.long_runs(seen) if has_succeeded else []
+    assert len(watch.observe(SECOND, seen, clean_runs)) == failures
+    assert not watch.long_runs(seen)
+
+
 def test_a_manual_restart_is_no_fault_however_long_it_takes():
     stopping = ACTIVE._replace(active=Activity.DEACTIVATING, has_job=True)
     assert not faults((0, ACTIVE), (1, stopping), (900, stopping), (901, CRASHED._replace(has_job=True)),
