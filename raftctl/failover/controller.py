@@ -128,6 +128,7 @@ class _Activation:
         self.gated: dict[Group, Resource] = {}
         self.tasks: dict[Resource, _Task] = {}
         self.restarting: dict[str, bool] = {}
+        self.restarts: dict[str, int] = {}
         self.intact = journal.intact
         self.stop_cause: Cause | None = None
         self.stop_error, self.stop_failures = journal.stop_error, journal.stop_failures
@@ -217,7 +218,8 @@ class Controller:
             stop_error=stop_error, stop_failures=run.stop_failures,
             units=tuple(each.name for each in _of_kind(resources, Kind.UNIT)),
             waiting_for=tuple(each.name for each, task in run.tasks.items()
-                              if not task.is_done or (active and run.restarting.get(each.name))))
+                              if not task.is_done or (active and run.restarting.get(each.name))),
+            restarts=sum(run.restarts.values()))
 
     @property
     def has_outdated_resources(self) -> bool:
@@ -328,6 +330,7 @@ class Controller:
 
     def _on_restarting(self, event: model.Restarting) -> None:
         self._run.restarting[event.name] = event.in_progress
+        self._run.restarts[event.name] = event.restarts
 
     def _on_health(self, event: model.HealthChanged) -> None:
         self._health.update(event)

@@ -23,6 +23,10 @@ class Kind(enum.Enum):
     HOOK = "hook"            # `start` or `stop`: not a resource, but run in sequence with the SCRIPT
 
 
+# The name of the one resource that stands for all `lead` commands.
+COMMANDS = "lead commands"
+
+
 class Script(NamedTuple):
     """A hook. `argv[0]` is its absolute path; `retry` is how often it runs again after a failure."""
 
@@ -220,10 +224,14 @@ class Fault(NamedTuple):
 
 
 class Restarting(NamedTuple):
-    """Whether systemd or an administrator is restarting the started resource `name`."""
+    """Whether systemd or an administrator is restarting the started resource `name`.
+
+    `restarts` changes with every restart, even with one that was over too soon to be seen in progress.
+    """
 
     name: str
     in_progress: bool
+    restarts: int = 0
 
 
 class HealthChanged(NamedTuple):
@@ -374,3 +382,5 @@ class Report(NamedTuple):
     """The units that were started here, or else the configured ones."""
     waiting_for: tuple[str, ...] = ()
     """The resources that are starting, restarting or stopping right now."""
+    restarts: int = 0
+    """Changes whenever systemd or an administrator has restarted a running resource."""

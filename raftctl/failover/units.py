@@ -176,6 +176,8 @@ class UnitWatch:
 
     def __init__(self, unit: str, since_ns: int) -> None:
         self._unit, self._since_ns = unit, since_ns
+        self.restarts = 0
+        """How many polls have found a watched unit in a new run, whoever restarted it."""
         self._expected = {unit}
         self._last: Statuses = {}
         self._away_since_ns: dict[str, int] = {}
@@ -212,6 +214,7 @@ class UnitWatch:
                 self._expected.add(name)
             if name in self._expected:
                 last = self._last.get(name, status)
+                self.restarts += status.invocation != last.invocation
                 crashes = _automatic_restarts(last, status) - (last.invocation in clean_runs)
                 faults += [Cause(Reason.RESTARTED, name)] * crashes
                 faults += filter(None, [self._outage(now_ns, name, status)])

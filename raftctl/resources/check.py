@@ -1,7 +1,8 @@
 """Runs the `check` and `monitor` scripts of one node and reports their verdicts to the resource controller.
 
 Checks run on every host, also while the node process restarts, and affect the host's eligibility. Monitors
-run only while the resources do, and their failure is a resource failure. `failover.checks` has the rules.
+run only while the resources do, and their failure is a resource failure. `failover.checks` and
+`failover.monitors` have the rules.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Sequence
 from typing import Callable
 
 from raftctl.config.schema import Check, NodeConfig
+from raftctl.failover import monitors
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import CheckReport, CheckStatus, Result, Verdict
 from raftctl.failover.event_names import CHECK, MONITOR
@@ -22,7 +24,6 @@ from raftctl.resources.driver import Post
 from raftctl.resources.environment import hook_environment, hook_input
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookProcess, Outcome
-from raftctl.resources.settings import COMMANDS
 from raftctl.util.event_loop import Timer
 from raftctl.util.process_id import Group
 from raftctl.util.quantities import SECOND, render_duration
@@ -46,10 +47,11 @@ class Probe:
         self.label = f"{event} {number}"
         self.check: Check | None = None
         self.status = CheckStatus("")
+        self.has_passed = False             # since the last `configure`
         self._process: HookProcess | None = None
         self._is_started = False
         self._awaits_result = False         # False once the process has been killed
-        self._next_ns = 0
+        self._next_ns = 0                   # 0 until the start period begins
         # During a run its timeout; after SIGKILL the next failure; otherwise the next run.
         self._timer = Timer()
 
@@ -57,14 +59,17 @@ class Probe:
         """Stop, and use `check` from the next `start`. The verdict of `status` holds until runs change it."""
         self.stop()
         self.check = check
+        self.has_passed = False
+        self._next_ns = 0
         if check:
             self.status = status._replace(name=os.path.basename(check.argv[0]), required=check.required,
                                           last=None, streak=0)
 
     def start(self) -> None:
-        """Run the script after its start period, and then at every interval. Idempotent."""
+        """Run the script at every interval, after one start period per `configure`. Idempotent."""
         if self.check and not self._is_started:
-            self._is_started, self._next_ns = True, self._loop.now() + self.check.start_period_ns
+            self._is_started = True
+            self._next_ns = self._next_ns or self._loop.now() + self.check.start_period_ns
             self._schedule()
 
     def stop(self) -> None:
@@ -136,6 +141,7 @@ class Probe:
         self._schedule()
 
     def _record(self, check: Check, result: Result) -> None:
+        self.has_passed |= result.passed
         before = self.status
         status = self.status = before.after(result, fall=check.fall, rise=check.rise, unix_time=time.time())
         log, tag = self._context.log, self._event.title()
@@ -232,7 +238,7 @@ class Monitors(_ProbeSet):
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
         super().__init__(lambda number: Probe(context, node, lease, MONITOR, number, self._report_failure))
         self._post = post
-        self._record = 0
+        self._report = Report()
         self.reload(node)
 
     def reload(self, node: NodeConfig) -> None:
@@ -240,14 +246,13 @@ class Monitors(_ProbeSet):
 
     def follow(self, report: Report) -> None:
         """Run the monitors while the controller's `report` says that all resources are running."""
-        # A `lead` command that connects later takes the controller through STARTING, but restarts nothing.
-        is_up = report.state in (State.STARTING, State.RUNNING) and set(report.waiting_for) <= {COMMANDS}
-        if self._is_started and not (is_up and report.record == self._record):
-            self.stop()
-        if report.state is State.RUNNING and is_up and not self._is_started:
-            self._record = report.record
-            for probe in self._probes:
+        for probe in self._probes:
+            if monitors.starts_over(self._report, report, has_passed=probe.has_passed):
                 probe.configure(probe.check, CheckStatus("", Verdict.PASSING))
+        self._report = report
+        if not monitors.is_up(report):
+            self.stop()
+        elif report.state is State.RUNNING:
             self.start()
 
     def _report_failure(self, probe: Probe) -> None:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from raftctl.config.schema import HOOK_TIMEOUT_NS, NodeConfig
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, START_HOOK, STOP_HOOK
-from raftctl.failover.model import Kind, Resource, Script, Settings
+from raftctl.failover.model import COMMANDS, Kind, Resource, Script, Settings
 from raftctl.resources.process import GRACE_NS
 from raftctl.util.quantities import SECOND
 
-# The name of the one resource that stands for all `lead` commands.
-COMMANDS = "lead commands"
 # systemd's DefaultTimeoutStopSec, used until the unit has been asked for its own.
 _UNIT_STOP_TIMEOUT_NS = 90 * SECOND
 

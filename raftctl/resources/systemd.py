@@ -311,7 +311,7 @@ class UnitDriver(Driver):
                         if self._watches.get(unit) is watch:
                             self._post(Fault(cause))
                     if self._watches.get(unit) is watch:
-                        self._post(Restarting(unit, watch.is_restarting))
+                        self._post(Restarting(unit, watch.is_restarting, watch.restarts))
             yield ACTIVE_POLL_NS if self._watches else STANDBY_POLL_NS
         self._report([], [])
 

@@ -1117,6 +1117,8 @@ MUTANTS = (
            ">= CLEAN_RUN_NS", ">= 0", ("unit failover/units",)),
     Mutant("unit_counts_as_started_when_systemctl_exits", "failover/units.py",
            "status.is_active or (status.has_job and not error)", "not error", ("unit failover/units",)),
+    Mutant("restarts_postpone_the_monitor_for_ever", "failover/monitors.py",
+           "return has_passed and (", "return (", ("unit resources/check",)),
     Mutant("monitor_failure_is_ignored", "resources/check.py",
            "self._post(Fault(cause))", "pass", ("unit resources/check",)),
     Mutant("only_electable_witness_waits_a_full_timeout", "raft/election.py",

@@ -18,13 +18,12 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.checks import CheckReport, Result, Verdict
 from raftctl.failover.eligibility import HostHealth
 from raftctl.failover.events import Changes, Facts
-from raftctl.failover.model import Eligibility, Failure, Fault, Report, State
+from raftctl.failover.model import COMMANDS, Eligibility, Failure, Fault, Report, State
 from raftctl.lease_state import LeaseState
 from raftctl.resources.check import HealthChecks, Monitors, Probe
 from raftctl.resources.context import NodeContext
 from raftctl.resources.output import SHOWN_LIMIT, shown_line
 from raftctl.resources.process import HookProcess, Outcome
-from raftctl.resources.settings import COMMANDS
 from raftctl.util import process_groups
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
@@ -394,8 +393,40 @@ def test_a_monitor_is_suspended_while_a_unit_restarts(monitors, clock):
     clock.run(60_000)
     assert not FakeProcess.runs
     monitors.follow(RUNNING)
-    clock.run(10_000)
+    clock.run(0)
     assert len(FakeProcess.runs) == 1
+
+
+RESTARTS = pytest.mark.parametrize("reports", [
+    [RUNNING._replace(restarts=1)],
+    [RUNNING._replace(waiting_for=("web.service",)), RUNNING._replace(restarts=1)],
+], ids=["between two polls", "seen by a poll"])
+
+
+@RESTARTS
+def test_a_restart_renews_the_start_period_of_a_monitor_that_has_passed(monitors, clock, reports):
+    monitors.follow(RUNNING)
+    clock.run(10_000)
+    finish_runs(clock, 0, 1, 1)
+    for report in reports:
+        monitors.follow(report)
+    FakeProcess.runs[-1].exit_killed()
+    clock.run(9999)
+    assert len(FakeProcess.runs) == 4
+    clock.run(1)
+    finish_runs(clock, 1, 1)
+    assert not monitors.faults
+
+
+@RESTARTS
+def test_p5_restarts_do_not_postpone_the_failure_of_a_monitor_that_has_not_passed(monitors, clock, reports):
+    monitors.follow(RUNNING)
+    clock.run(9000)
+    for report in reports:
+        monitors.follow(report)
+    clock.run(1000)
+    finish_runs(clock, 1, 1, 1)
+    assert len(monitors.faults) == 1
 
 
 def test_a_lead_command_that_connects_later_does_not_disturb_the_monitor(monitors, clock):

@@ -1,0 +1,22 @@
+"""Decides from the controller's reports when a `monitor` script runs, and when its start period applies."""
+
+from __future__ import annotations
+
+from raftctl.failover.model import COMMANDS, Report, State
+
+
+def is_up(report: Report) -> bool:
+    """Return True if no resource that a monitor may test is stopped, starting or restarting."""
+    # A `lead` command that connects later takes the controller through STARTING, but restarts nothing.
+    return report.state in (State.STARTING, State.RUNNING) and set(report.waiting_for) <= {COMMANDS}
+
+
+def starts_over(before: Report, report: Report, *, has_passed: bool) -> bool:
+    """Return True if a monitor forgets its failures, and gets a new start period once the resources are up.
+
+    `before` is the previous report. A unit's restart has this effect only if the monitor `has_passed` since
+    it last started over. Otherwise a service that keeps restarting and never works would never fail.
+    """
+    if report.record != before.record or not (report.state is State.RUNNING or is_up(report)):
+        return True
+    return has_passed and (report.restarts != before.restarts or not is_up(report))
