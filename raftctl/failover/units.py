@@ -96,7 +96,9 @@ class UnitStatus(NamedTuple):
 
     @property
     def starts_at_boot(self) -> bool:
-        return self.file.startswith("enabled")
+        # "enabled-runtime" is a link in /run, which a reboot removes and `systemctl disable` does not. A
+        # generator may recreate it, but typically for another unit, such as Debian's postgresql.service.
+        return self.file == "enabled"
 
 
 Statuses = Mapping[str, UnitStatus]

@@ -231,7 +231,7 @@ class ProblemCode(enum.Enum):
         'if it tests a service that runs only on the leader, use "monitor" instead of "check"')
     RESOURCE_FAILED = ("resource_failed", _PROBLEM, "{detail}", "fix the cause; failures expire after "
                        "{limit} minutes, or clear them with: {command}")
-    UNIT_INACTIVE = ("unit_inactive", _PROBLEM, "{subject} is not active",
+    UNIT_INACTIVE = ("unit_inactive", _PROBLEM, "{subject} or one of its parts is not active",
                      "wait if it is restarting; otherwise it fails over after {limit} s")
     STOP_FAILED = ("stop_failed", _CRITICAL, "{detail}; no other host will take over",
                    "fix the cause (raftctl keeps retrying), or " + _CONFIRM_STOP)
@@ -249,8 +249,8 @@ class ProblemCode(enum.Enum):
         "off{detail}", "power it off, then run: raftctl fence confirm {subject}")
     UNIT_ACTIVE_ON_STANDBY = ("unit_active_on_standby", _CRITICAL, "{subject} is active on a standby, so it "
                               "may be running twice", "systemctl disable --now {subject}")
-    UNIT_ENABLED = ("unit_enabled", _PROBLEM, "{subject} starts at boot even on a standby",
-                    "systemctl disable {subject}")
+    UNIT_ENABLED = ("unit_enabled", _PROBLEM, "{subject} is enabled at boot, but only raftctl should "
+                    "start it", "systemctl disable {subject}")
     DROP_IN_MISSING = ("drop_in_missing", _PROBLEM, "missing or outdated drop-in, so a standby may start: "
                        "{names}", "raftctl svcinstall")
     DROP_IN_LEFTOVER = ("drop_in_leftover", _PROBLEM, "leftover drop-in blocks a unit that is not in "

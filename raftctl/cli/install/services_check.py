@@ -87,9 +87,9 @@ def warnings(node: NodeConfig) -> list[str]:
     return [
         *(f"{unit} is active, but raftctl did not start it; run: systemctl disable --now {unit}"
           for unit in rogue),
-        *(f"{unit} starts at boot, even on a standby; run: systemctl disable {unit}"
+        *(f"{unit} is enabled at boot, but only raftctl should start it; run: systemctl disable {unit}"
           for unit, state in states.items() if state.starts_at_boot and unit not in rogue),
-        *(f'{trigger} starts {unit}, even on a standby; add it to "services", and run: '
+        *(f'{trigger} may start {unit}, but only raftctl should; add it to "services", and run: '
           f"systemctl disable --now {trigger}" for trigger, unit in triggers.items()),
         *(f"{unit} stays active when {' or '.join(state.parts)} fails; list that unit instead"
           for unit, state in states.items() if state.type == "oneshot" and state.parts),

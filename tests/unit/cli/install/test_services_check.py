@@ -44,8 +44,15 @@ def test_units_that_start_without_raftctl_get_warnings(host, capfd):
     assert message == (
         f"raftctl: {host.path}: warning: localhost: a.service is active, but raftctl did not start it; run: "
         "systemctl disable --now a.service\n"
-        f"raftctl: {host.path}: warning: localhost: b.timer starts at boot, even on a standby; run: "
-        "systemctl disable b.timer\n")
+        f"raftctl: {host.path}: warning: localhost: b.timer is enabled at boot, but only raftctl should "
+        "start it; run: systemctl disable b.timer\n")
+
+
+def test_a_unit_that_only_a_generator_has_enabled_gets_no_warning(host):
+    """`systemctl disable` would not clear it."""
+    node = host.configure()
+    host.write("file-a.service", "enabled-runtime")
+    assert services_check.warnings(node) == []
 
 
 def test_a_unit_that_hides_the_failure_of_its_parts_is_named(host):
