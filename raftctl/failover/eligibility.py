@@ -57,8 +57,10 @@ class HostHealth:
         elif change.source in self._problems:
             solved = not_none(self._problems.pop(change.source).problem)
             if solved.reason in (Reason.INTERFACE_DOWN, Reason.UNIT_UNLOADABLE):
-                # That problem explains why its resource failed, so the failures go away with it.
+                # That problem explains why its resource failed, so the failures and the backoff end with it.
                 self._failures = [each for each in self._failures if each[1].cause.subject != solved.subject]
+                if self._backoff_cause and self._backoff_cause.subject == solved.subject:
+                    self._backoff_cause = self._backoff_until_ns = None
 
     def record(self, now: Now, cause: Cause) -> bool:
         """Count a failure, and return whether the resources must leave this host because of it."""

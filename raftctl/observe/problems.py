@@ -224,7 +224,8 @@ class ProblemCode(enum.Enum):
                     "run the check to see its output: raftctl hook test check")
     UNIT_UNLOADABLE = ("unit_unloadable", _PROBLEM, "{detail}",
                        "see systemctl status {subject}, fix it, then run: systemctl daemon-reload")
-    INTERFACE_DOWN = "interface_down", _PROBLEM, "{detail}", "check the interface: ip address"
+    INTERFACE_DOWN = ("interface_down", _PROBLEM, "{detail}", "check the interface: ip address; a VIP that "
+                      'is meant to be outside the local subnets needs "dev" in "vip"')
     UNHEALTHY = "unhealthy", _PROBLEM, "{detail}", "see the raftctl log"
     CHECK_NEEDS_LEADER = (
         "check_needs_leader", _PROBLEM, "the check fails on every standby",

@@ -31,7 +31,7 @@ _DRIVER_HUNG = "a network driver is hung"
 
 
 class NoInterfaceError(Exception):
-    """A VIP cannot be assigned on this host."""
+    """A VIP cannot be assigned on this host. The message may outlast the problem in a failure record."""
 
 
 def find_interface(kernel: RouteSocket, wanted: VirtualAddress) -> int:
@@ -43,8 +43,7 @@ def find_interface(kernel: RouteSocket, wanted: VirtualAddress) -> int:
             raise NoInterfaceError(f"{wanted.address}: this host has no interface {wanted.device}") from None
     index = kernel.interface_for(wanted.address)
     if index is None:
-        raise NoInterfaceError(f"{wanted.address} is not in a local subnet; specify its interface: "
-                               f'{{"address": "{wanted.address}", "dev": "eth0"}}')
+        raise NoInterfaceError(f"{wanted.address} is not in a local subnet")
     return index
 
 

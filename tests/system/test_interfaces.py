@@ -64,8 +64,7 @@ def test_lost_carrier_or_subnet_is_debounced_and_the_leader_recovers_at_once(loo
     until(None)
     run("ip address del 10.97.0.1/24 dev nic")
     run("ip link set far down")
-    until("10.97.0.50 is not in a local subnet; specify its interface: "
-          '{"address": "10.97.0.50", "dev": "eth0"}')
+    until("10.97.0.50 is not in a local subnet")
     run("ip address add 10.97.0.1/24 dev nic")
     until("10.97.0.50: nic is down or has no carrier")
     watcher.watch.close()

@@ -73,7 +73,9 @@ def _local_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:
                 try:
                     find_interface(kernel, vip)
                 except NoInterfaceError as problem:
-                    found.append(f'"vip": this host would be unable to lead: {problem}')
+                    advice = "" if vip.device else (
+                        f'; specify its interface: {{"address": "{vip.address}", "dev": "eth0"}}')
+                    found.append(f'"vip": this host would be unable to lead: {problem}{advice}')
             # raftctl always sets a lifetime, so a permanent address belongs to another program.
             permanent = {one.placed.address: one.placed.interface for one in kernel.addresses()
                      if one.is_permanent}

@@ -322,6 +322,7 @@ def test_failures_caused_by_a_missing_interface_disappear_when_it_returns():
     host.post(model.Fault(Cause(Reason.RESOURCE_FAILED, "vip")))
     host.post(model.HealthChanged("interfaces", None))
     assert [failure.cause.subject for failure in host.report.failures] == ["db"]
+    assert (host.report.eligibility, host.report.cause.subject) == (Eligibility.LAST_RESORT, "db")
 
 
 # --- failed stops
