@@ -23,7 +23,7 @@ from raftctl.config.own_address import HostNotListed
 from raftctl.failover.model import ClusterView
 from raftctl.server import main as server_main
 from raftctl.storage.datadir_rename import Origin, write_origin
-from raftctl.util.installation import program
+from raftctl.util.installation import child_program, program
 
 CLUSTER = {
     "nodes": [
@@ -73,7 +73,7 @@ def test_start_runs_all_nodes_or_the_selected_one(supervisor, config):
     assert main(["-c", config, "start"]) == 0
     assert main(["-c", config, "start", "--node", "b"]) == 0
     assert [[node.name for node in call.nodes] for call in supervisor.calls] == [["a", "b"], ["b"]]
-    assert supervisor.calls[0].program == program()
+    assert supervisor.calls[0].program == child_program()
 
 
 def test_start_returns_the_status_of_the_supervisor(supervisor, config):
