@@ -327,7 +327,7 @@ class LeadProcess:
         self._log.info("%s: stopping: %s", self, reason)
         self._send(ipc.LeadTerminating(reason))
         self._termination = Termination(self._loop, self.group, kill_after_ns, self._finish,
-                                        self._report_stuck)
+                                        self._report_stuck, user=self.peer.user)
 
     def _exited(self) -> None:
         """Handle the exit of the group's leader, and terminate the rest of the group."""
@@ -380,7 +380,7 @@ class LeadProcess:
         """Close the connection, and kill the group unless it is KEPT, because the supervisor is exiting."""
         if self.group:
             if self.phase is not Phase.KEPT:
-                process_groups.send_signal(self.group, signal.SIGKILL)
+                process_groups.send_signal(self.group, signal.SIGKILL, user=self.peer.user)
             self._drop_group()
         self._disconnect()
         self.phase = Phase.GONE

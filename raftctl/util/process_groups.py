@@ -25,6 +25,9 @@ from raftctl.util.process_id import Group
 _STATE, _PARENT, _GROUP, _SESSION, _THREADS, _START_TIME, _STATUS = 0, 1, 2, 3, 17, 19, 49
 _ZOMBIE_STATES = (b"Z", b"X")
 
+# `os.killpg` and a group, or `os.kill` and a process.
+_Target = tuple[Callable[[int, int], None], int]
+
 
 def of(pid: int) -> Group:
     """Return the group led by `pid`. Its `start_ticks` is 0 if the process is gone."""
@@ -62,24 +65,57 @@ def has_leader(group: Group) -> bool:
     return group.start_ticks != 0 and of(group.number) == group
 
 
-def send_signal(group: Group, number: int = signal.SIGTERM) -> bool:
-    """Signal `group` and its descendants' groups. Return False if no process could be signaled."""
-    return signal_groups(_with_descendants(group.number), number)
+def send_signal(group: Group, number: int = signal.SIGTERM, *, user: int = 0) -> bool:
+    """Signal `group` and its descendants' groups. Return False if no process could be signaled.
+
+    Processes that the uid `user` could not signal itself are skipped.
+    """
+    return signal_groups(_with_descendants(group.number), number, user)
 
 
-def signal_groups(groups: Iterable[int], number: int) -> bool:
+def signal_groups(groups: Sequence[int], number: int, user: int = 0) -> bool:
     """Signal `groups`, then send SIGCONT, because a stopped process does not act on SIGTERM.
 
-    Return False if no process could be signaled.
+    Return False if no process could be signaled. For `user`, see `send_signal`.
     """
     delivered = False
-    for group in groups:
-        # The first signal may already have killed the group.
+    for kill, target in _targets(groups, user):
+        # The first signal may already have killed the target.
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(group, number)
+            kill(target, number)
             delivered = True
-            os.killpg(group, signal.SIGCONT)
+            kill(target, signal.SIGCONT)
     return delivered
+
+
+def _targets(groups: Sequence[int], user: int) -> list[_Target]:
+    """Return the targets that reach those processes of `groups` which `user` may signal.
+
+    A group is signaled as a whole if possible, because only that includes a child that is being forked.
+    """
+    members: dict[int, list[int]] = {group: [] for group in groups}
+    # The kernel applies the rule itself if this process has no more rights than `user`.
+    if user not in (0, os.geteuid()):
+        for pid, fields in _processes():
+            if int(fields[_GROUP]) in members:
+                members[int(fields[_GROUP])].append(pid)
+    targets: list[_Target] = []
+    for group, pids in members.items():
+        allowed = [pid for pid in pids if _may_signal(user, pid)]
+        targets += [(os.killpg, group)] if allowed == pids else [(os.kill, pid) for pid in allowed]
+    return targets
+
+
+def _may_signal(user: int, pid: int) -> bool:
+    """Return True if `user` is the real or saved uid of `pid` (kill(2)), or the process is gone."""
+    try:
+        with open(f"/proc/{pid}/status", "rb") as file:
+            _, real, _, saved, _ = next(line for line in file if line.startswith(b"Uid:")).split()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    except OSError:
+        return False
+    return user in (int(real), int(saved))
 
 
 def descendant_groups(group: Group) -> list[Group]:
@@ -224,12 +260,13 @@ class Termination:
     """
 
     def __init__(self, loop: Scheduler, group: Group, grace_ns: int, on_end: Callable[[], None],
-                 on_stuck: Callable[[str], None]) -> None:
-        """A `grace_ns` of 0 skips SIGTERM."""
+                 on_stuck: Callable[[str], None], *, user: int = 0) -> None:
+        """A `grace_ns` of 0 skips SIGTERM. For `user`, see `send_signal`."""
+        self._user = user
         self._loop, self._on_end, self._on_stuck = loop, on_end, on_stuck
         self._groups = _with_descendants(group.number)
         if grace_ns:
-            signal_groups(self._groups, signal.SIGTERM)
+            signal_groups(self._groups, signal.SIGTERM, user)
         self.kill_at = loop.now() + grace_ns
         self._kill_timer = loop.at(self.kill_at, self._kill)
         self._poll_ns = _FIRST_POLL_NS
@@ -243,9 +280,9 @@ class Termination:
             self.kill_at, self._kill_timer = kill_at, self._loop.at(kill_at, self._kill)
 
     def _kill(self) -> None:
-        delivered = signal_groups(self._groups, signal.SIGKILL)
-        why = ("survived SIGKILL (stuck in disk or network I/O?)" if delivered else
-               "can't be killed by the daemon's user")
+        delivered = signal_groups(self._groups, signal.SIGKILL, self._user)
+        who = f"user {self._user}" if self._user else "the daemon's user"
+        why = "survived SIGKILL (stuck in disk or network I/O?)" if delivered else f"can't be killed by {who}"
         self._kill_timer = self._loop.after(KILL_TIMEOUT_NS, lambda: self._on_stuck(why))
 
     def poll(self) -> None:

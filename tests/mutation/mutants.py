@@ -1596,6 +1596,8 @@ MUTANTS = (
     Mutant("any_user_can_run_lead", "resources/command.py",
            "not permissions.has_write_access(sock, peer, self._allowed)", "False",
            ("unit resources/command",)),
+    Mutant("lead_client_signals_other_users", "resources/command_client.py",
+           "self._report_stuck, user=self.peer.user)", "self._report_stuck)", ("unit resources/command",)),
     Mutant("offered_process_is_not_validated", "resources/command_client.py",
            "    if (found.parent, found.group, found.session, user) != (peer.pid, pid, pid, peer.user):",
            "    if False:", ("unit resources/command",)),

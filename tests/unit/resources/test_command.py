@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import signal
 import subprocess
+import sys
 import time
 
 import pytest
@@ -15,7 +17,7 @@ from support.live_resources import TIMEOUT_S
 from raftctl import ipc
 from raftctl.failover import controller
 from raftctl.failover.causes import Reason
-from raftctl.failover.model import Eligibility, NodeReady, Notice, Signal, State
+from raftctl.failover.model import Eligibility, Kind, NodeReady, Notice, Signal, State
 from raftctl.lease_state import GROUPS_LIMIT
 from raftctl.net import permissions
 from raftctl.resources import command_client
@@ -133,7 +135,7 @@ def test_p6_a_command_that_survives_sigkill_is_a_failed_stop_until_it_exits(worl
     world.lead()
     client.run_command("exec sleep 600")
     with monkeypatch.context() as patch:          # as in uninterruptible sleep
-        patch.setattr(process_groups, "signal_groups", lambda groups, number: True)
+        patch.setattr(process_groups, "signal_groups", lambda groups, number, user: True)
         world.lose()
         world.manager.post(Signal.FORCE_STOP)
         world.until(lambda: world.has_sent(Notice.STOP_FAILED) and world.report.problems)
@@ -411,3 +413,20 @@ def test_a_second_stop_signal_kills_at_once(world):
 def test_the_lease_state_has_room_for_all_commands():
     """Besides them: the VIP process, a script, an event hook, a check and the separator."""
     assert ipc.LEAD_LIMIT + 5 <= GROUPS_LIMIT
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_p8_only_processes_that_the_client_could_signal_are_signaled(world):
+    """The command stands for one that has become root through a set-user-ID program."""
+    client = world.client()
+    world.lead()
+    child = world.directory / "child"
+    program = "import os, time; os.setuid(65534); print(os.getpid(), flush=True); time.sleep(600)"
+    client.run_command(f"{shlex.join([sys.executable, '-c', program])} > {shlex.quote(str(child))}; "
+                       "exec sleep 600")
+    world.until(lambda: child.exists() and child.read_text())
+    (command,) = world.manager.drivers[Kind.COMMAND]._clients
+    command.peer = command.peer._replace(user=65534)
+    command.terminate("the test", SECOND)
+    world.until(lambda: not os.path.exists(f"/proc/{int(child.read_text())}"))
+    assert client.process.poll() is None

@@ -143,7 +143,7 @@ class World:
         monkeypatch.setattr(process_groups, "_children", lambda pid: [])
         monkeypatch.setattr(process_groups, "signal_groups", self._send)
 
-    def _send(self, groups, number):
+    def _send(self, groups, number, user):
         self.sent.append((self.loop.now_ns // MS, number))
         return self.can_signal
 
