@@ -12,11 +12,10 @@ from typing import Callable, NamedTuple
 from raftctl.failover.checks import Verdict
 from raftctl.failover.model import State
 from raftctl.kv.jobs import JOB_PREFIX, JobRecord
+from raftctl.kv.records import parse_record
 from raftctl.observe.history import was_lost
 from raftctl.observe.report import MemberRow, StatusReply
-from raftctl.util import codec
 from raftctl.util.instants import Instant
-from raftctl.util.strict_json import parse_object
 from raftctl.version import __version__
 
 SYNC_PERIOD_NS = 3_600_000_000_000
@@ -117,7 +116,7 @@ def _job_successes(sources: MetricSources) -> list[Sample]:
     for key, (value, _) in sorted(sources.job_records.items()):
         # Any client can write these keys. `once` reports an invalid value.
         with contextlib.suppress(ValueError):
-            success = codec.decode(JobRecord, parse_object(value)).last_success
+            success = parse_record(JobRecord, value).last_success
             samples.append(Sample(success or 0, (("name", key.decode().removeprefix(JOB_PREFIX)),)))
     return samples
 

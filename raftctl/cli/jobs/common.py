@@ -14,6 +14,7 @@ from typing import TypeVar
 from raftctl.cli import output
 from raftctl.client import Item
 from raftctl.config.interpreter import read_interpreter
+from raftctl.kv.records import parse_record
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import CANNOT_EXECUTE, COMMAND_NOT_FOUND, OWN_FAILURE
@@ -71,8 +72,8 @@ def encode(record: object) -> str:
 def decode(record_type: type[T], item: Item) -> T:
     """Return the record in `item`; raise `JobError` if something else was stored under that key."""
     try:
-        return codec.decode(record_type, json.loads(item.value))
-    except (ValueError, RecursionError):
+        return parse_record(record_type, item.value)
+    except ValueError:
         raise JobError(f"{item.key} has an invalid value; to reset it, run: raftctl del {item.key}") from None
 
 

@@ -277,8 +277,14 @@ def test_heartbeat_or_result_never_overwrites_a_later_claim(cluster, monkeypatch
     assert [cluster.record._replace(last_success=None)] == later
 
 
-def test_invalid_record_is_reported(cluster, capfd):
-    cluster.store("[]")
+ODD_RUN = encode(Run(Claim("a", START, 0, "UTC"), period_s=0, host="h1", started=START))
+
+
+@pytest.mark.parametrize("value", [
+    "[]", '{"lastSuccess": 1e300}', '{"lastSuccess": 1e999}', '{"lastSuccess": NaN}', f'{{"run": {ODD_RUN}}}',
+    '{"claims": [{"id": "a", "at": -99999999999999999, "utcOffset": 0, "zone": "UTC"}]}'])
+def test_invalid_record_is_reported(cluster, capfd, value):
+    cluster.store(value)
     assert (cluster.once(), cluster.starts, error_lines(capfd)) == (OWN_FAILURE, 0, 1)
 
 
