@@ -7,6 +7,7 @@ interpreter in its #! line if it is not.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 from collections.abc import Sequence
@@ -16,6 +17,8 @@ _HEAD_SIZE = 256
 # Programs that execute a file given as an argument. Version suffixes are ignored.
 _INTERPRETERS = ("ash", "bash", "bun", "busybox", "dash", "deno", "env", "ksh", "lua", "mksh", "node",
                  "nodejs", "perl", "php", "pypy", "python", "ruby", "sh", "tclsh", "zsh")
+# What separates the words of a shell command, roughly.
+_SEPARATORS = re.compile(r"""[\s;&|()`'"]+""")
 
 
 class NoInterpreter(ValueError):
@@ -82,6 +85,18 @@ def executed_files(script: str, arguments: Sequence[str]) -> list[str]:
         files = (os.path.join("/", arg) for arg in arguments if arg[:1] != "-")
         found += [file for file in files if os.path.isfile(file)][:1]
     return found
+
+
+def wrapped_files(arguments: Sequence[str]) -> list[str]:
+    """Guess which files a wrapper such as `sh -c`, `timeout` or `env` executes, given its `arguments`."""
+    words = [word for argument in arguments
+             for word in ([argument] if os.path.isfile(argument) else _SEPARATORS.split(argument))]
+    found = []
+    for index, word in enumerate(words):
+        program = shutil.which(os.path.join("/", word) if "/" in word else word)
+        if program:
+            found += executed_files(program, words[index + 1:])
+    return list(dict.fromkeys(found))
 
 
 def script_argv(script: str, arguments: list[str]) -> list[str]:

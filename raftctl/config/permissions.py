@@ -15,8 +15,8 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import raftctl
-from raftctl.config.interpreter import executed_files
-from raftctl.config.schema import Config
+from raftctl.config.interpreter import executed_files, wrapped_files
+from raftctl.config.schema import Config, NodeConfig
 from raftctl.util.errors import UsageError
 from raftctl.util.fs import reason
 
@@ -112,6 +112,21 @@ def untrusted_scripts(loaded: Config) -> list[str]:
             continue                # `script_check.problems` reports it
         except ValueError as error:
             found.append(f'{loaded.path}: "{event}": {argv[0]}: {error}')
+    return found
+
+
+def untrusted_arguments(node: NodeConfig) -> list[str]:
+    """Return a warning for each program that a script's arguments name and that others can write.
+
+    The daemon does not refuse these, because only the script knows whether it runs them, and as whom.
+    """
+    found = []
+    for event, script in node.scripts:
+        enforced = executed_files(script.argv[0], script.argv[1:])
+        for file in wrapped_files(script.argv[1:]):
+            why = "" if file in enforced else why_untrusted(file, 0)
+            if why:
+                found.append(f'"{event}" may run {file} as root, but {why}; {_HINT}')
     return found
 
 

@@ -108,8 +108,10 @@ def _with_settings(node: NodeConfig) -> list[tuple[CheckedScript, Script | schem
 # --- warnings
 
 def all_warnings(node: NodeConfig) -> list[str]:
-    """Return warnings about the settings, listeners, services and VIPs of `node`."""
-    return [*_value_warnings(node), *_listener_warnings(node), *services_check.warnings(node),
+    """Return warnings about the settings, scripts, listeners, services and VIPs of `node`."""
+    as_root = script_check.runs_as_root(installed_unit.service_user(node))
+    return [*_value_warnings(node), *(permissions.untrusted_arguments(node) if as_root else ()),
+            *_listener_warnings(node), *services_check.warnings(node),
             *services_check.dropin_warnings(node), *vip_check.warnings(node)]
 
 

@@ -213,6 +213,17 @@ def test_non_root_service_may_own_its_scripts(tmp_path, script, capfd):
     assert "belongs to user 65534" in refused(config(tmp_path, events={"leader": "leader.sh"}), capfd)
 
 
+@as_root
+@pytest.mark.parametrize("command", ["sh -c '{} || exit 1'", "timeout 5 {}", "env A=1 /bin/sh {}"])
+def test_untrusted_script_behind_a_wrapper_gets_a_warning(tmp_path, script, capfd, command):
+    path = config(tmp_path, check=command.format(script))
+    for owner, count in ((65534, 1), (0, 0)):
+        os.chown(script, owner, owner)
+        assert check_config.run(options(path, json=True)) == 0
+        warnings = json.loads(capfd.readouterr().out)["nodes"][0]["warnings"]
+        assert sum(str(script) in warning for warning in warnings) == count
+
+
 def test_suspicious_settings_get_warnings(tmp_path, capfd, monkeypatch):
     add = {
         "clusterNodes": ["tcp://h2:8089"],
