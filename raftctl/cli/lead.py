@@ -125,7 +125,6 @@ class LeadClient:
             self._paths = [locate.lead_socket(path)
                            for path in client.locate_daemon(self._options).sockets]
         problems = []
-        is_denied = False
         for path in self._paths:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             try:
@@ -137,14 +136,14 @@ class LeadClient:
                     sock.sendall(ipc.encode(hello))
             except OSError as error:
                 sock.close()
+                # An inaccessible directory, such as another user's home, may not hold a socket at all.
+                if error.errno == errno.EACCES and os.path.exists(path):
+                    raise RaftctlError(f"{path}: permission denied: {WHO_MAY_LEAD}") from None
                 problems.append(f"{path} ({str(error.strerror or error).lower()})")
-                is_denied = is_denied or error.errno == errno.EACCES
                 continue
             self._sock, self._reader = sock, ipc.MessageReader(ipc.TO_LEAD)
             self._loop.watch(sock, READ, functools.partial(self._receive, sock))
             return
-        if is_denied:
-            raise RaftctlError(f"cannot connect to {' or '.join(problems)}: {WHO_MAY_LEAD}")
         if not (self._options.restart or self._command):
             raise Unreachable(f"no daemon at {' or '.join(problems)}")
         if has_exited:

@@ -22,7 +22,7 @@ from raftctl.net import unix_socket
 from raftctl.resources.environment import hook_input
 from raftctl.util import codec, linux
 from raftctl.util.errors import RaftctlError
-from raftctl.util.exit_status import OWN_FAILURE
+from raftctl.util.exit_status import OWN_FAILURE, TIMED_OUT
 
 WAITING = "raftctl: waiting for this node to become the leader\n"
 
@@ -181,14 +181,18 @@ def test_p6_cmd_terminated_by_the_next_supervisor_is_restarted(tmp_path):
                 os.close(start_cmd(sock))
 
 
-def test_user_who_may_not_open_the_socket_is_not_kept_waiting(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_visible, status", [(True, OWN_FAILURE), (False, TIMED_OUT)])
+def test_denied_socket_ends_the_wait_but_a_denied_directory_does_not(tmp_path, monkeypatch, is_visible,
+                                                                     status):
     def deny(sock, path):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
     write_config(tmp_path, ".")
+    if is_visible:
+        (tmp_path / "command.lead.sock").touch()
     monkeypatch.setattr(unix_socket, "connect_unix", deny)
-    arguments = ["-c", str(tmp_path / "n.json"), "lead", "--restart", "--timeout", "20", "--", "true"]
-    assert main(arguments) == OWN_FAILURE
+    arguments = ["-c", str(tmp_path / "n.json"), "lead", "--restart", "--timeout", "0.1", "--", "true"]
+    assert main(arguments) == status
 
 
 def test_exit_status_of_cmd_is_returned_without_a_daemon(tmp_path):
