@@ -1,8 +1,9 @@
-"""Isolates tests from the source tree and the user's raftctl, and adds --rounds and --time-limit."""
+"""Isolates tests from the source tree, the user's raftctl and DNS, and adds --rounds and --time-limit."""
 
 import faulthandler
 import os
 import signal
+import socket
 import sys
 
 import pytest
@@ -19,6 +20,21 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, lambda number, frame: None)
 for path in (os.path.join(TOP, "tests"), TOP):
     sys.path.insert(0, path)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def no_dns():
+    """Make every name but localhost unknown in this process, whatever the name servers would do."""
+    getaddrinfo = socket.getaddrinfo
+
+    def look_up(host, port, family=0, type=0, proto=0, flags=0):
+        if host != "localhost":
+            flags |= socket.AI_NUMERICHOST
+        return getaddrinfo(host, port, family, type, proto, flags)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(socket, "getaddrinfo", look_up)
+        yield
 
 
 def pytest_addoption(parser):

@@ -11,9 +11,9 @@ from support.reloading import reload
 
 
 def write_hook(directory, name, *lines):
-    """Write a hook in which `$RAFTCTL` runs the CLI with the node's configuration; return its path."""
+    """Write a hook in which `raftctl` runs the CLI with the node's configuration; return its path."""
     path = directory / name
-    program = f'RAFTCTL="{shlex.join(PROGRAM)} -c $RAFTCTL_CONFIG"'
+    program = f'raftctl() {{ {shlex.join(PROGRAM)} -c "$RAFTCTL_CONFIG" "$@"; }}'
     path.write_text("\n".join(["#!/bin/sh", program, *lines, ""]))
     path.chmod(0o755)
     return str(path)
@@ -22,7 +22,7 @@ def write_hook(directory, name, *lines):
 def test_p6_follower_hook_can_use_the_store_during_shutdown_and_after_a_crash(tmp_path):
     """Otherwise a hook that saves its state first would fail and leave the application running."""
     saves = write_hook(tmp_path, "follower", '[ "$RAFTCTL_PREVIOUS_STATE" = LEADER ] || exit 0',
-                       "$RAFTCTL put $RAFTCTL_ADDRESS $RAFTCTL_TERM && $RAFTCTL get $RAFTCTL_ADDRESS")
+                       "raftctl put $RAFTCTL_ADDRESS $RAFTCTL_TERM && raftctl get $RAFTCTL_ADDRESS")
     with Cluster(tmp_path, 3, events={"leader": "/bin/true", "follower": saves}).start() as cluster:
         for method in ("stop", "kill_node"):
             leader = cluster.leader()

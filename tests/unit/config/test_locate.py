@@ -205,7 +205,7 @@ def test_daemon_is_found_until_its_data_is_moved(file, tmp_path, monkeypatch):
     monkeypatch.setattr(default_paths, "SYSTEM_UNITS", str(tmp_path))
     previous, new = tmp_path / "previous", tmp_path / "new"
     for directory in (previous, new):            # `new` is a disk that was mounted for this
-        directory.mkdir()
+        directory.mkdir(0o711)
     config = file({**LOCAL, "dataDir": "previous"})
     unit = render(load(config, environ={}), None, ["/bin/sh"])
     (tmp_path / unit.file_name).write_text(unit.text)
