@@ -20,8 +20,8 @@ from raftctl.net.handshake import Handshake, complete
 from raftctl.raft.messages import ORIGIN, Append, AppendReply, Position, Vote
 from raftctl.raft.wire_format import encode_message
 
-# Well above the limit of 256 connections per listener.
-MANY = 500
+# Above the limit of 256 connections per listener, but two such floods fit into 1024 file descriptors.
+MANY = 320
 HTTP = (b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 40\r\n\r\n"
         b'{"action":"put","key":"k","value":"v"}\n')
 PAYLOADS = {

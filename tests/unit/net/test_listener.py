@@ -270,7 +270,7 @@ def test_connection_flood_affects_neither_existing_nor_new_peers():
     with listening() as (listener, events), contextlib.ExitStack() as stack:
         peer, established = dial(listener.port, hello("h1"))
         stack.callback(peer.close)
-        for count in range(520):
+        for count in range(320):
             stack.enter_context(connect(listener.port))
             if count % 40 == 39:
                 dial(listener.port, hello("h4"))[0].close()

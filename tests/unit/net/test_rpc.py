@@ -271,7 +271,7 @@ def test_connection_flood_affects_neither_existing_nor_new_clients():
     with serving() as listener, contextlib.ExitStack() as stack:
         old = stack.enter_context(connect(listener.port))
         exchange(old, {"action": "put", "value": ""})
-        for count in range(520):
+        for count in range(320):
             stack.enter_context(connect(listener.port))
             if count % 40 == 39:
                 with connect(listener.port) as other:
