@@ -10,6 +10,7 @@ import shutil
 import stat
 
 import pytest
+from support.journal_file import write_journal
 
 from raftctl.storage import datadir
 from raftctl.storage.datadir import (
@@ -140,7 +141,7 @@ def test_the_lock_is_not_inherited_by_hooks(tmp_path):
 def test_p4_copied_directory_never_adopts_the_originals_journal(tmp_path):
     """The original may be the leader on this host, and its processes would be killed (pitfall 1.3)."""
     original = opened(tmp_path / "data")
-    (tmp_path / "data" / "resources.json").write_text("its own")
+    write_journal(tmp_path / "data", b"its own")
     shutil.copytree(tmp_path / "data", tmp_path / "copy")
     first = opened(tmp_path / "copy")
     assert first.journal == "its own" and not first.same_lock and first.same_boot
