@@ -89,6 +89,16 @@ class LeaderChanges:
         if leader:
             self._led_term, self._led_by = view.term, leader
 
+    def observe_problems(self, view: View, problems: tuple[Cause, ...]) -> None:
+        """Send STEP_DOWN in advance if this leader's disk is read-only.
+
+        Its next write ends the process (P3.2), even that of a switchover, and would look like a crash.
+        """
+        cause = next((each for each in problems if each.reason is Reason.DISK_READ_ONLY), None)
+        if cause and view.role == LEADER and view.term > self._step_down.term:
+            self._step_down = LeaderChange(view.term, self._address, public(cause))
+            self._broadcast(STEP_DOWN, encode_record(self._step_down))
+
     def _explain(self, term: int) -> LeaderChange:
         if self._led_term <= self._step_down.term < term:
             return self._step_down._replace(term=term)

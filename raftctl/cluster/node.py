@@ -324,6 +324,7 @@ class Node:
         """Handle the latest report of this host's resource controller."""
         self._must_reconcile = True
         self.leadership.receive_report(report)
+        self._leader_changes.observe_problems(self.core.view(), report.problems)
 
     def stop(self, now: Instant) -> None:
         """Start a graceful shutdown: demote and stop campaigning, but send heartbeats until `resign`."""

@@ -14,6 +14,8 @@ class Reason(enum.Enum):
     CHECK_FAILED = "check_failed"
     UNIT_UNLOADABLE = "unit_unloadable"
     INTERFACE_DOWN = "interface_down"
+    DISK_FULL = "disk_full"
+    DISK_READ_ONLY = "disk_read_only"
     # Resource failures.
     SCRIPT_FAILED = "script_failed"
     RESOURCE_FAILED = "resource_failed"
@@ -43,7 +45,6 @@ class Reason(enum.Enum):
     DRAINED = "drained"
     REMOVED = "removed"
     PREEMPTED = "preempted"
-    DISK_FULL = "disk_full"
     DISK_HUNG = "disk_hung"
     PAUSED = "paused"
     UNKNOWN = "unknown"
@@ -67,6 +68,8 @@ _TEXTS = {
     Reason.CHECK_FAILED: "check failed{on}",
     Reason.UNIT_UNLOADABLE: "{subject} cannot be loaded{on}",
     Reason.INTERFACE_DOWN: "the interface for {subject} is unusable{on}",
+    Reason.DISK_FULL: "disk full{on}",
+    Reason.DISK_READ_ONLY: "disk read-only{on}",
     Reason.SCRIPT_FAILED: "{subject} hook failed{on}",
     Reason.RESOURCE_FAILED: "{subject} failed{on}",
     Reason.RESTARTED: "{subject} failed{on} and was restarted by systemd",
@@ -92,7 +95,6 @@ _TEXTS = {
     Reason.DRAINED: "{host} drained",
     Reason.REMOVED: "{host} removed from the cluster",
     Reason.PREEMPTED: "{host} preempted by a host with a higher priority",
-    Reason.DISK_FULL: "disk full{on}",
     Reason.DISK_HUNG: "disk not responding{on}",
     Reason.PAUSED: "return to the host that has the resources during the pause",
     Reason.UNKNOWN: "{host} stepped down",

@@ -20,7 +20,7 @@ from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.history import entries_within, was_lost
-from raftctl.observe.problems import Problem, ProblemCode, ProblemReport
+from raftctl.observe.problems import WRITES_REFUSED, Problem, ProblemCode, ProblemReport
 from raftctl.observe.report import MemberReport, MemberRow, UnreachedPeer
 from raftctl.raft.ineligibility import Ineligibility
 from raftctl.raft.messages import ORIGIN, Position
@@ -492,7 +492,7 @@ def _replicas(cluster: ClusterFacts) -> Iterator[Problem]:
     for row in cluster.members:
         if row.disk_full:
             if row.address != cluster.address and not (row.report and row.report.disk_full):
-                yield Problem(ProblemCode.DISK_FULL, row.name, "its dataDir")
+                yield Problem(ProblemCode.DISK_FULL, row.name, "its dataDir", detail=WRITES_REFUSED)
         elif row.instance in lagging and not row.problem:
             yield Problem(ProblemCode.PEER_LAGGING, row.name, limit=LAG_LIMIT_NS // SECOND)
 

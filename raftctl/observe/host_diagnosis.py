@@ -17,7 +17,7 @@ from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.eligibility import FAILURE_WINDOW_NS
 from raftctl.failover.model import Eligibility, Failure, Report, State
 from raftctl.failover.units import STOPPED_GRACE_NS
-from raftctl.observe.problems import SLOW_WRITE_MS, Problem, ProblemCode
+from raftctl.observe.problems import SLOW_WRITE_MS, WRITES_REFUSED, Problem, ProblemCode
 from raftctl.observe.report import CauseSummary, FailureSummary, ResourceSummary
 from raftctl.observe.summary import counted
 from raftctl.resources.guards import flag_path
@@ -31,6 +31,8 @@ _HEALTH_CODES = {
     Reason.CHECK_FAILED: ProblemCode.CHECK_FAILED,
     Reason.UNIT_UNLOADABLE: ProblemCode.UNIT_UNLOADABLE,
     Reason.INTERFACE_DOWN: ProblemCode.INTERFACE_DOWN,
+    Reason.DISK_FULL: ProblemCode.DISK_FULL,
+    Reason.DISK_READ_ONLY: ProblemCode.DISK_READ_ONLY,
 }
 
 
@@ -66,9 +68,10 @@ def diagnose_host(host: HostFacts) -> list[Problem]:
 
 def _disk(host: HostFacts) -> Iterator[Problem]:
     view, directory = host.status.view, host.config.data_dir
+    is_reported = any(cause.reason is Reason.DISK_FULL for cause in host.resources.problems)
     if view.is_full:
-        yield Problem(ProblemCode.DISK_FULL, subject=directory)
-    elif host.free_bytes is not None and host.free_bytes < SEGMENT_SIZE:
+        yield Problem(ProblemCode.DISK_FULL, subject=directory, detail=WRITES_REFUSED)
+    elif host.free_bytes is not None and host.free_bytes < SEGMENT_SIZE and not is_reported:
         yield Problem(ProblemCode.DISK_NEARLY_FULL, subject=directory, number=host.free_bytes >> 20)
     if host.write_ms is not None and host.write_ms >= SLOW_WRITE_MS and not view.is_hung:
         yield Problem(ProblemCode.DISK_SLOW, seconds=host.write_ms / 1000)
@@ -96,7 +99,8 @@ def _failed_stop(host: HostFacts) -> Iterator[Problem]:
 
 def _health(host: HostFacts) -> Iterator[Problem]:
     for cause in host.resources.problems:
-        if cause.reason is not Reason.CHECK_PENDING:
+        is_reported = cause.reason is Reason.DISK_FULL and host.status.view.is_full
+        if cause.reason is not Reason.CHECK_PENDING and not is_reported:
             effect = _health_effect(host) if cause == host.resources.cause else ""
             yield Problem(_HEALTH_CODES.get(cause.reason, ProblemCode.UNHEALTHY), subject=cause.subject,
                           detail=host.describe(cause) + effect, reason=cause.reason)

@@ -17,6 +17,8 @@ from raftctl.util.quantities import render_size
 
 # A healthy disk completes a write much faster than this, even under load.
 SLOW_WRITE_MS = 1000
+# The detail of DISK_FULL once the space reserved for the log is used up too.
+WRITES_REFUSED = "disk is full; writes are refused"
 
 
 class Severity(enum.Enum):
@@ -211,7 +213,9 @@ class ProblemCode(enum.Enum):
         'delete keys, or raise "storeLimit" on all hosts and ' + _RESTART_ALL)
     STORE_LIMITS_DIFFER = ("store_limits_differ", _PROBLEM, '"storeLimit" differs between hosts: {detail}',
                            "set the same value on all hosts and " + _RESTART_ALL)
-    DISK_FULL = "disk_full", _PROBLEM, "disk is full; writes are refused", "free up space for {subject}"
+    DISK_FULL = "disk_full", _PROBLEM, "{detail}", "free up space for {subject}"
+    DISK_READ_ONLY = ("disk_read_only", _PROBLEM, "{detail}",
+                      _DMESG + ", then repair the file system of {subject}")
     DISK_NEARLY_FULL = ("disk_nearly_full", _PROBLEM, "disk has {number} MiB left; writes will fail once the "
                         "space reserved for the log is used up", "free up space for {subject}")
     DISK_SLOW = "disk_slow", _PROBLEM, "disk is slow: the current write has taken {seconds:.1f} s", _DMESG

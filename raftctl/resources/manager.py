@@ -23,6 +23,7 @@ from raftctl.failover.model import Journal, Kind, Now, Report
 from raftctl.failover.notices import encode_notice
 from raftctl.resources.command import CommandDriver
 from raftctl.resources.context import NodeContext
+from raftctl.resources.disk import ProbeDisk, probe_disk
 from raftctl.resources.driver import Driver, Post
 from raftctl.resources.lease import LEADER, LeaseWatch
 from raftctl.resources.orphans import OrphanDriver
@@ -83,6 +84,7 @@ class Platform(NamedTuple):
 
     make_drivers: Callable[[NodeContext, NodeConfig, LeaseWatch, Post], Mapping[Kind, Driver]] = make_drivers
     save_journal: Callable[[Loop, str, Journal | None, Callable[[str], None]], None] = save_journal
+    probe_disk: ProbeDisk = probe_disk
 
 
 LINUX = Platform()

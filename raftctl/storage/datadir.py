@@ -36,6 +36,7 @@ from raftctl.util.errors import REJOIN_HINT, DiskError, DiskFull, Malformed, Not
 from raftctl.version import FORMAT_LEVEL
 
 _DATA = ("log", "snapshots")
+IDENTITY_FILE = "instance"
 JOURNAL_FILE = "resources.json"
 # The journal contains the arguments of two scripts, each limited by `execve`.
 _JOURNAL_LIMIT = 128 << 10
@@ -102,7 +103,7 @@ class Directory:
 
     @property
     def identity_path(self) -> str:
-        return os.path.join(self.path, "instance")
+        return os.path.join(self.path, IDENTITY_FILE)
 
     @property
     def log_path(self) -> str:

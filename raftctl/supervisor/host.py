@@ -15,6 +15,7 @@ from raftctl.lease_state import LeaseState
 from raftctl.resources.check import HealthChecks, Monitors
 from raftctl.resources.command import CommandDriver
 from raftctl.resources.context import NodeContext
+from raftctl.resources.disk import DiskCheck
 from raftctl.resources.dropins import DropInWatch
 from raftctl.resources.event_hooks import EventHooks
 from raftctl.resources.fence import Fence
@@ -44,6 +45,7 @@ class Host:
                                                           self._report_changed, platform)
         post = self.resources.post
         self.check = HealthChecks(context, node, self.lease, post)
+        self._disk = DiskCheck(context, node.data_dir, platform.probe_disk, post)
         self._dropins = DropInWatch(context, node)
         self._interfaces = self.interfaces_type(context, node.virtual_addresses, lambda: self.lease.is_leader,
                                                 post)
@@ -123,7 +125,7 @@ class Host:
     def close(self) -> None:
         """Kill all child processes, because the supervisor is exiting."""
         for part in (self.fence, self.resources, self.event_hooks, self.check, self._monitors,
-                     self._interfaces, self._dropins):
+                     self._disk, self._interfaces, self._dropins):
             part.close()
 
     def _report_changed(self, report: Report) -> None:

@@ -61,6 +61,7 @@ class Host:
         self.journal: str | None = None
         self.durable_journal: str | None = None
         self.journal_fails = False
+        self.disk_problem: Cause | None = None      # what the supervisor's probe finds
         self.check_passes = self.monitor_passes = True
         self.unit = Unit(self)
         self.lead_group: Group | None = None     # process group of the latest `lead` command

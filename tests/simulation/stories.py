@@ -14,7 +14,7 @@ from scenarios.parse import BadScript, Command, compose, parse
 
 from raftctl.cluster.requests import RequestKind
 from raftctl.config import schema
-from raftctl.failover.causes import summarize
+from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.raft.inputs import Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.util.quantities import SECOND
@@ -174,6 +174,9 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "the supervisor is killed on HOST": Host.kill_supervisor,
     "check fails on HOST": _set("check_passes", False),
     "check passes on HOST": _set("check_passes", True),
+    "the disk is full on HOST": _set("disk_problem", Cause(Reason.DISK_FULL)),
+    "the disk is read-only on HOST": _set("disk_problem", Cause(Reason.DISK_READ_ONLY)),
+    "the disk is fine on HOST": _set("disk_problem", None),
     "monitor fails on HOST": _set("monitor_passes", False),
     "monitor passes on HOST": _set("monitor_passes", True),
     "unit crashes on HOST": lambda host: host.unit.crash(restarts=False),

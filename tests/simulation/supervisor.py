@@ -165,8 +165,9 @@ class Supervisor:
         context = NodeContext(self.loop, log)
         context.groups = SimpleNamespace(attach=_ignore, register=_ignore)
         self._reports = context.reports
+        platform = Platform(self._make_drivers, self._save, lambda loop, path, done: done(host.disk_problem))
         self.parts = _Parts(context, self._node, self._notify, self._shut_down,
-                            lambda: host.clock.at(self.world.now), Platform(self._make_drivers, self._save))
+                            lambda: host.clock.at(self.world.now), platform)
         self.parts.resources._perform = functools.partial(log.perform, self.parts.resources._perform)
 
     def _make_drivers(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post

@@ -92,6 +92,12 @@ def test_p3_leader_with_a_full_disk_switches_over_and_every_node_reports_the_dis
             members = host.request("status")["members"]
             return [row["address"] for row in members if row["diskFull"]]
 
+        def log_is_full():
+            # The disk probe may have caused the switchover while the log still had room.
+            put(full, next(numbers))
+            return full.request("status")["diskFull"]
+
+        wait_for(log_is_full, "the log has no more room")
         wait_for(lambda: all(full_disks(host) == [full.address] for host in cluster.hosts),
                  "all hosts report the full disk")
         for host in cluster.hosts:

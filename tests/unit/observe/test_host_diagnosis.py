@@ -7,6 +7,7 @@ from support.facts import host_facts, node_status
 
 from raftctl import ipc
 from raftctl.cluster.visible_state import SilentHost, Wait
+from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Report, State
 from raftctl.observe.host_diagnosis import diagnose_host
 
@@ -26,6 +27,13 @@ def test_slow_and_full_disks_are_reported():
     assert codes(write_ms=1500) == ["disk_slow"]
     assert codes(free_bytes=0) == ["disk_nearly_full"]
     assert codes(free_bytes=0, status=node_status(is_full=True)) == ["disk_full"]
+
+
+def test_a_disk_that_fails_the_probe_is_reported_once():
+    full = Report(problems=(Cause(Reason.DISK_FULL),))
+    assert codes(resources=full, free_bytes=0) == ["disk_full"]
+    assert codes(resources=full, free_bytes=0, status=node_status(is_full=True)) == ["disk_full"]
+    assert codes(resources=Report(problems=(Cause(Reason.DISK_READ_ONLY),))) == ["disk_read_only"]
 
 
 def test_drop_ins_a_failed_reload_and_a_missing_listener_are_reported():
