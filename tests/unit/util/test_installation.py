@@ -72,6 +72,8 @@ def test_child_inherits_the_interpreter_options(options):
     top = os.path.dirname(program()[1])
     out = subprocess.run([sys.executable, *options, "-c", code, top], stdout=subprocess.PIPE, text=True,
                           timeout=60, check=True).stdout.splitlines()
+    if sys.version_info >= (3, 15) and "utf8" not in options:       # UTF-8 mode is the default
+        options = [*options, "-X", "utf8"]
     assert out == [" ".join([sys.executable, *options, program()[1]]), " ".join(program())]
 
 
