@@ -172,10 +172,12 @@ def test_p6_a_restarted_client_waits_until_the_old_group_has_exited(world):
     """Otherwise a service manager would run the same program twice on one host."""
     killed = world.client()
     world.lead()
-    killed.run_command("while :; do sleep 0.05; done", trap="trap 'sleep 0.3; exit 0' TERM")
+    exit_flag = world.directory / "exit_flag"
+    killed.run_command(f"while [ ! -e {exit_flag} ]; do sleep 0.05; done", trap="trap '' TERM")
     killed.sock.close()
     restarted = world.client()
     assert restarted.receives_nothing() and process_groups.is_alive(killed.process.pid)
+    exit_flag.touch()
     assert restarted.receive_kind() == "lead_prepare"
     assert not process_groups.is_alive(killed.process.pid)
 
