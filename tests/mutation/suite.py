@@ -17,6 +17,7 @@ from pathlib import Path
 from simulation.profiles import SHORT
 from support.paths import TOP
 
+from mutation.anchors import replacements
 from mutation.mutants import MUTANTS, Mutant
 
 EXIT_INTERNAL_ERROR, EXIT_DISK_ERROR = 70, 74
@@ -43,7 +44,8 @@ class Workspace:
         """Return the first killer that detects `mutant`, or None if it survives. Raises `NoVerdict`."""
         path = self._top / "raftctl" / mutant.file
         original = path.read_text(encoding="utf-8")
-        self._write(path, original.replace(mutant.before, mutant.after))
+        (mutated,) = replacements(original, mutant.before, mutant.after)
+        self._write(path, mutated)
         try:
             return next((killer for killer in mutant.killers if self._fails(killer)), None)
         finally:
@@ -88,7 +90,8 @@ def _arguments(killer: str) -> list[str]:
 def anchor_count(mutant: Mutant) -> int:
     """Return how often the text that `mutant` replaces occurs in its file. It must occur once."""
     path = TOP / "raftctl" / mutant.file
-    return path.read_text(encoding="utf-8").count(mutant.before) if path.exists() else 0
+    source = path.read_text(encoding="utf-8") if path.exists() else ""
+    return len(replacements(source, mutant.before, mutant.after))
 
 
 def run_mutants(mutants: Sequence[Mutant], jobs: int) -> int:

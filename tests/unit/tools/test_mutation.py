@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+
+import pytest
+from mutation.anchors import replacements
 from mutation.mutants import MUTANTS, Mutant
 from mutation.suite import Workspace, main
 
@@ -10,6 +14,29 @@ NO_VOTE = Mutant("no_quorum", "raft/quorum.py", "// 2 + 1", "// 2 + 100", ("scen
 
 def test_mutant_names_are_unique():
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
+
+
+LAYOUTS = (
+    'if ready and size > 1_000:\n    send(peer, f"{size} bytes left")\n',
+    "if (\n    ready  # why\n    and size > 1000\n):\n\n    # why\n    send(\n        peer,\n"
+    "        f'{size} bytes '\n        'left',\n    )\n",
+)
+
+
+@pytest.mark.parametrize("source", LAYOUTS)
+@pytest.mark.parametrize("before, after, expected", [
+    ("if ready and", "if", "if size > 1000: send(peer, f'{size} bytes left')"),
+    ('size > 1_000:\n    send(peer, f"{size} bytes left")', "size:\n    pass", "if ready and size: pass"),
+    ('send(\n  peer,\n  f"{size} bytes left",\n)', "drop()", "if ready and size > 1000: drop()")])
+def test_an_anchor_matches_in_any_layout(source, before, after, expected):
+    (mutated,) = replacements(source, before, after)
+    assert ast.dump(ast.parse(mutated)) == ast.dump(ast.parse(expected))
+
+
+def test_an_anchor_matches_neither_comments_nor_code_with_another_meaning():
+    source = "x = not (a or b)  # not a or b\nif x:\n    f()\ng()\n"
+    assert replacements(source, "not a or b", "") == replacements(source, "f()\n    g()", "") == []
+    assert len(replacements(source, "x", "y")) == 2
 
 
 def test_a_workspace_does_not_keep_the_previous_mutant(tmp_path):
