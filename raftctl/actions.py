@@ -282,8 +282,11 @@ class ApiAction(Generic[RequestT, ReplyT]):
 
     def __init__(self, name: str, request_type: type[RequestT], reply_type: type[ReplyT] | str,
                  *traits: Trait, max_timeout_ms: int = MAX_TIMEOUT_MS) -> None:
-        self.name, self.request_type, self._reply_type = name, request_type, reply_type
-        self.traits, self.max_timeout_ms = traits, max_timeout_ms
+        self.name = name
+        self.request_type = request_type
+        self._reply_type = reply_type
+        self.traits = traits
+        self.max_timeout_ms = max_timeout_ms
         self.is_audited = Trait.AUDITED in traits       # enum lookups are slow before Python 3.12
         ACTIONS[name] = self
 

@@ -54,7 +54,8 @@ _RETRY_S = 0.1
 # Timeout for querying the cluster ID of each node in a cluster file.
 _PROBE_S = 0.5
 # Values of SO_LINGER: whether closing a connection sends a reset or a FIN, see socket(7).
-_RESET, _FIN = struct.pack("ii", 1, 0), struct.pack("ii", 0, 0)
+_RESET = struct.pack("ii", 1, 0)
+_FIN = struct.pack("ii", 0, 0)
 # The modules that are imported on demand, to keep short commands fast; see `preload`.
 _FOR_REQUESTS = ("raftctl.ipc", "raftctl.net.permissions", "raftctl.net.sockets", "raftctl.observe.report")
 _FOR_LOCATING = ("raftctl.config.loader", "raftctl.storage.datadir_rename")
@@ -345,7 +346,8 @@ class CommandClient:
 
     def __init__(self, endpoints: Sequence[Endpoint], *, timeout_s: float = 5.0,
                  is_trusted_uid: Callable[[int], bool] | None = None, must_be_local: bool = False) -> None:
-        self._is_trusted_uid, self._must_be_local = is_trusted_uid, must_be_local
+        self._is_trusted_uid = is_trusted_uid
+        self._must_be_local = must_be_local
         self._endpoints = endpoints
         self.timeout_s = timeout_s
         self._sock: socket.socket | None = None
@@ -406,7 +408,8 @@ class CommandClient:
 
         Raises `Unreachable` if the stream ends early or stalls.
         """
-        remaining, chunk = size, self._lines.contents[:size]
+        remaining = size
+        chunk = self._lines.contents[:size]
         while True:
             yield chunk
             remaining -= len(chunk)
@@ -440,12 +443,14 @@ class CommandClient:
         return not_none(self._sock)
 
     def _connect(self, deadline_s: float) -> None:
-        problems, errnos = [], set()
+        problems = []
+        errnos = set()
         for endpoint in self._endpoints:
             where = endpoint[1] if endpoint[0] == "unix" else f"{endpoint[1]}:{endpoint[2]}"
             try:
                 self._sock = _connect(endpoint, deadline_s)
-                self.where, self._lines = where, LineReader(protocol.REPLY_LIMIT)
+                self.where = where
+                self._lines = LineReader(protocol.REPLY_LIMIT)
                 if endpoint[0] == "tcp":
                     self._verify_server()
                 return
@@ -458,7 +463,8 @@ class CommandClient:
 
     def _verify_server(self) -> None:
         """Raise `Unreachable` or `OSError` unless the TCP server may be the node."""
-        ours, theirs = self._connected.getsockname()[0], self._connected.getpeername()[0]
+        ours = self._connected.getsockname()[0]
+        theirs = self._connected.getpeername()[0]
         if ours == theirs or is_loopback(theirs):
             if self._is_trusted_uid:
                 self._verify_owner(self._is_trusted_uid)
@@ -680,7 +686,8 @@ class Client:
 
     def __init__(self, daemon: Daemon, timeout: float = DEFAULT_TIMEOUT_S) -> None:
         _import_all(_FOR_REQUESTS)
-        self._daemon, self.timeout = daemon, timeout
+        self._daemon = daemon
+        self.timeout = timeout
         # A request takes a connection out of this list, so none is shared. `pop` and `append` are atomic,
         # whereas a lock would make requests wait for a watch, and could be inherited while it is held.
         self._idle: list[CommandClient] = []

@@ -40,7 +40,9 @@ GROUPS_LIMIT = 37
 _GROUP_SIZE = 16
 _NO_GROUP = Group(0, 0)
 # Byte offsets of the two values' sequence counters, and of the first slot. Each value has two slots.
-_STATE_AT, _GROUPS_AT, _SLOTS_AT = 8, 16, 64
+_STATE_AT = 8
+_GROUPS_AT = 16
+_SLOTS_AT = 64
 _READ_TRIES = 1000
 
 
@@ -52,11 +54,13 @@ class _SharedValue:
     intact, and a reader detects a torn value regardless of the order in which the CPU stores the bytes.
     """
 
-    _NUMBER, _CHECKSUM = struct.Struct("=Q"), struct.Struct("=I")
+    _NUMBER = struct.Struct("=Q")
+    _CHECKSUM = struct.Struct("=I")
 
     def __init__(self, memory: mmap.mmap, at: int, slots: tuple[int, int], layout: struct.Struct) -> None:
         """`at` is the byte offset of the counter, a multiple of 8. `slots` are the offsets of the slots."""
-        self._memory, self._layout = memory, layout
+        self._memory = memory
+        self._layout = layout
         # The counter is written by one aligned store of 8 bytes, which other processes never see torn.
         # `struct.pack_into` would write zeros first, and the writer may be stopped at that moment.
         self._sequence = memoryview(memory)[at:at + 8].cast("Q")

@@ -142,7 +142,8 @@ def _verify_exited(held: contextlib.ExitStack, node: NodeConfig, log: logging.Lo
         log.info("skipping cleanup: %s: the last process may still be running: %s", node.data_dir,
                  last.why_unknown)
         return None
-    identity, journal = last.identity, load_journal(read_journal(node.data_dir), node, log)
+    identity = last.identity
+    journal = load_journal(read_journal(node.data_dir), node, log)
     if journal and journal.pause:
         log.info("the cluster is paused; leaving this host's resources running")
     sender = Sender(node, identity.cluster_id, identity.instance, identity.incarnation)
@@ -224,8 +225,11 @@ class Cleanup:
     """The cleanup for one node. Runs on the event loop."""
 
     def __init__(self, loop: Loop, exited: ExitedNode) -> None:
-        self._loop, self._exited, self._log = loop, exited, exited.log
-        node, log = exited.sender.node, exited.log
+        self._loop = loop
+        self._exited = exited
+        self._log = exited.log
+        node = exited.sender.node
+        log = exited.log
         self._peers = PeerNotifier(loop, log)
         self._resources = ResourceManager(NodeContext(loop, log), node, LeaseWatch(loop, lambda: None),
                                           self._notify, lambda: self._pending.discard(_Task.STOP_RESOURCES))

@@ -26,7 +26,8 @@ from raftctl.version import __version__
 # The default of --timeout: how long a command waits for the daemon's reply.
 REPLY_S = 5.0
 # The largest --timeout for a single request, and for commands that poll.
-LONGEST_REPLY_S, LONGEST_WAIT_S = MAX_TIMEOUT_MS / 1000, 86400.0
+LONGEST_REPLY_S = MAX_TIMEOUT_MS / 1000
+LONGEST_WAIT_S = 86400.0
 
 # Options that take a value and may precede a command (raftctl's own, or the CMD of `lead`).
 _WITH_VALUE = ("-c", "--config", "--node", "--join", "--timeout")

@@ -79,7 +79,9 @@ class LeadClient:
     """
 
     def __init__(self, options: argparse.Namespace, grace_ns: int, loop: Loop) -> None:
-        self._options, self._grace_ns, self._loop = options, grace_ns, loop
+        self._options = options
+        self._grace_ns = grace_ns
+        self._loop = loop
         self._paths: list[str] = []
         self._sock: socket.socket | None = None
         self._reader = ipc.MessageReader(ipc.TO_LEAD)
@@ -141,7 +143,8 @@ class LeadClient:
                     raise RaftctlError(f"{path}: permission denied: {WHO_MAY_LEAD}") from None
                 problems.append(f"{path} ({str(error.strerror or error).lower()})")
                 continue
-            self._sock, self._reader = sock, ipc.MessageReader(ipc.TO_LEAD)
+            self._sock = sock
+            self._reader = ipc.MessageReader(ipc.TO_LEAD)
             self._loop.watch(sock, READ, functools.partial(self._receive, sock))
             return
         if not (self._options.restart or self._command):
@@ -179,7 +182,8 @@ class LeadClient:
                 raise _Done(INTERRUPTED_BY_CLUSTER)
 
     def _receive(self, sock: socket.socket) -> None:
-        data, messages = b"", []
+        data = b""
+        messages = []
         try:
             data = sock.recv(65536)
             messages = self._reader.receive(data)
@@ -249,7 +253,8 @@ class LeadClient:
 
     def _receive_go(self, message: ipc.LeadGo) -> None:
         if self._command and not self._is_running:
-            self._is_running, self._is_kept = True, False
+            self._is_running = True
+            self._is_kept = False
             self._timeout.cancel()
             self._wait_notice.cancel()
             self._command.release(hook_environment(os.environ, message.hook_input))
@@ -258,8 +263,10 @@ class LeadClient:
         """Handle the exit of CMD's entire process group."""
         if self._command is None:
             return
-        command, self._command = self._command, None
-        had_started, self._is_running = self._is_running, False
+        command = self._command
+        self._command = None
+        had_started = self._is_running
+        self._is_running = False
         status = command.reap()
         if had_started and not message.lost:
             raise _Done(status)
@@ -275,7 +282,9 @@ class LeadClient:
         """
         if self._command is None:
             return 0
-        command, self._command, self._is_running = self._command, None, False
+        command = self._command
+        self._command = None
+        self._is_running = False
         results: list[str] = []                # "" on success, or why the group survived
         with contextlib.closing(Loop()) as loop:        # signals and messages have to wait
             Termination(loop, process_groups.of(command.pid), self._grace_ns, lambda: results.append(""),

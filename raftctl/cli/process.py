@@ -195,7 +195,8 @@ def _exec_command(argv: Sequence[str], environment: dict[str, str]) -> int:
     try:
         os.execvpe(argv[0], list(argv), environment)
     except (OSError, ValueError) as error:
-        number, why = getattr(error, "errno", 0), reason(error) if isinstance(error, OSError) else error
+        number = getattr(error, "errno", 0)
+        why = reason(error) if isinstance(error, OSError) else error
         if number == errno.ENOENT and "/" in argv[0] and os.path.exists(argv[0]):
             why = "the interpreter in its #! line does not exist"
         output.report(f"{argv[0]}: {why}")

@@ -277,7 +277,8 @@ def describe(loaded: Config, directory: str) -> list[str]:
     rows += [
         (node.name, str(node.address), str(node.command_port), str(node.log_file)) for node in loaded.nodes
     ]
-    first, last = loaded.nodes[0].name, loaded.nodes[-1].name
+    first = loaded.nodes[0].name
+    last = loaded.nodes[-1].name
     prefix = shlex.join([*display_program(), "-c", loaded.path])
     examples = ((first, "state"), (first, "put greeting hello"), (last, "get greeting"))
     return [

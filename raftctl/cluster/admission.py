@@ -444,7 +444,8 @@ class OwnRefusals:
     def set_members(self, addresses: tuple[str, ...]) -> None:
         """Record the member addresses of the latest committed configuration."""
         gone = [address for address in self._removed + self._members if address not in addresses]
-        self._removed, self._members = tuple(dict.fromkeys(gone))[-REMOVED_LIMIT:], addresses
+        self._removed = tuple(dict.fromkeys(gone))[-REMOVED_LIMIT:]
+        self._members = addresses
         self._update()
 
     def _update(self) -> None:
@@ -453,7 +454,8 @@ class OwnRefusals:
 
     def refused(self, address: str) -> tuple[Decision, ...]:
         """Record a refusal by the peer at `address`; return the decisions to log."""
-        known, self._refusals[address] = self.by, self._refusals.get(address, 0) + 1
+        known = self.by
+        self._refusals[address] = self._refusals.get(address, 0) + 1
         self._update()
         if self.by == known:
             return ()

@@ -29,7 +29,10 @@ class Affiliation:
     def __init__(self, identity: Identity, cluster_id: str, bootstrap: Bootstrap | None, core: Core,
                  peers: Peers, ports: Ports) -> None:
         """`bootstrap` is None if the data directory already belongs to a cluster."""
-        self._identity, self._core, self._peers, self._ports = identity, core, peers, ports
+        self._identity = identity
+        self._core = core
+        self._peers = peers
+        self._ports = ports
         self.cluster_id = cluster_id
         # None while the node has a cluster, but entry 1 is not in its log.
         self.protocol: Bootstrap | Holder | None = bootstrap

@@ -40,9 +40,12 @@ class Applier:
 
         Later entries that are known to be committed are applied here, before any client gets a response.
         """
-        self._core, self._requests = core, requests
-        self.snapshots, self.changes = SnapshotSchedule(log_bytes), ChangeTracker()
-        self.store, self.applied = store, core.view().snapshot_index
+        self._core = core
+        self._requests = requests
+        self.snapshots = SnapshotSchedule(log_bytes)
+        self.changes = ChangeTracker()
+        self.store = store
+        self.applied = core.view().snapshot_index
         self._loader: Loader | None = None
         self._loading: SnapshotMark | None = None
         self._loaded: Contents | None = None         # the contents of `_loading`, once complete
@@ -55,7 +58,8 @@ class Applier:
         A malformed snapshot must not reach the disk, because every start would fail to load it.
         """
         if chunk.offset == 0:
-            self._loader, self._loading = Loader(), chunk.mark
+            self._loader = Loader()
+            self._loading = chunk.mark
         if self._loader is None or self._loading != chunk.mark:
             raise InvariantError(f"snapshot chunk out of order: {chunk.mark.position}, offset {chunk.offset}")
         self._loader.feed(chunk.data)
@@ -109,13 +113,15 @@ class Applier:
 
     def take_compared(self) -> tuple[int, Image] | None:
         """Return, once, the index of the last COMPARISON entry, and the store as of that entry."""
-        taken, self._compared = self._compared, None
+        taken = self._compared
+        self._compared = None
         return taken
 
     def _install(self, mark: SnapshotMark) -> None:
         require(self._loaded is not None and self._loading == mark, "installed snapshot was not loaded",
                 mark.position)
-        self.store, self.applied = Store(self._loaded), mark.position.index
+        self.store = Store(self._loaded)
+        self.applied = mark.position.index
         self._loader = self._loading = self._loaded = None
         self.snapshots.restart()
         self._requests.restore(self.store, mark.position)

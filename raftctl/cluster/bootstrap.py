@@ -92,7 +92,8 @@ class Holder:
 
     def effects(self) -> tuple[Effect, ...]:
         """Return the pending effects in order, and clear them."""
-        taken, self._effects = tuple(self._effects), []
+        taken = tuple(self._effects)
+        self._effects = []
         return taken
 
     def deadline(self) -> int | None:
@@ -240,7 +241,8 @@ class Bootstrap:
 
     def effects(self) -> tuple[Effect, ...]:
         """Return the pending effects in order, and clear them."""
-        taken, self._effects = tuple(self._effects), []
+        taken = tuple(self._effects)
+        self._effects = []
         return taken + (self._holder.effects() if self._holder else ())
 
     def deadline(self) -> int | None:
@@ -276,7 +278,8 @@ class Bootstrap:
         if is_new and len(self._last_instance) >= UNLISTED_LIMIT:
             return
         self._last_instance[address] = hello.instance
-        former, knew_cluster = self._clusters.get(address), bool(self._clusters)
+        former = self._clusters.get(address)
+        knew_cluster = bool(self._clusters)
         if hello.cluster_id:
             self._record_cluster(now, address, hello.cluster_id, hello.instance)
         elif former and former[1] != hello.instance:
@@ -322,7 +325,8 @@ class Bootstrap:
     def adopted(self) -> None:
         """Become a holder, now that entry 1 and the cluster ID are durable."""
         require(self._adopting is not None and self._holder is None, "adopted without Adopt")
-        body, self._adopting = self._adopting or b"", None
+        body = self._adopting or b""
+        self._adopting = None
         self._holder = Holder(self._instance, body, author=self._author)
         for address, hello in self._open.items():
             self._holder.connected(self._now, address, hello)
@@ -387,7 +391,8 @@ class Bootstrap:
     # --- decisions
 
     def _advance(self, now: int) -> None:
-        self._now, self._started = now, now if self._started is None else self._started
+        self._now = now
+        self._started = now if self._started is None else self._started
         if not self.is_fresh:
             return
         if self._join or self._clusters:
@@ -433,7 +438,8 @@ class Bootstrap:
 
     def _adopt(self, body: bytes, pending_acks: list[str]) -> None:
         require(self.is_fresh, "entry 1 adopted twice")
-        self._adopting, self._pending_acks = body, pending_acks
+        self._adopting = body
+        self._pending_acks = pending_acks
         self._effects.append(Adopt(body))
 
     def _refuse_bootstrap(self) -> BootstrapRefusal | None:

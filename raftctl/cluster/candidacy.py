@@ -23,7 +23,8 @@ class Candidacy:
 
     def __init__(self, *, eligible: bool, preempt_delay_ns: int | None) -> None:
         """`eligible` applies until the first report. If `preempt_delay_ns` is None, never preempt."""
-        self._is_eligible_at_start, self._preempt_delay_ns = eligible, preempt_delay_ns
+        self._is_eligible_at_start = eligible
+        self._preempt_delay_ns = preempt_delay_ns
         self._stable_since: Instant | None = None
         self.drained = False
         self.due: Instant | None = None

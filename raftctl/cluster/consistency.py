@@ -72,7 +72,9 @@ class StoreComparison:
 
     def __init__(self, own: Instance, send: Callable[[int, bytes], None], every: int = EVERY_NS) -> None:
         """`send(kind, body)` sends a frame to all connected peers. `every` is the interval in ns."""
-        self._own, self._send, self._every = own, send, every
+        self._own = own
+        self._send = send
+        self._every = every
         self._since: Instant | None = None               # the last comparison, or the start
         self._digests: dict[Instance, Digest] = {}
         self.is_busy = False                             # this node's digest is being computed
@@ -88,7 +90,8 @@ class StoreComparison:
 
     def start(self, now: Instant) -> None:
         """Record that a COMPARISON entry was applied. The caller computes the digest and calls `digested`."""
-        self._since, self.is_busy = now, True
+        self._since = now
+        self.is_busy = True
 
     @property
     def own_frame(self) -> tuple[int, bytes] | None:
@@ -101,7 +104,8 @@ class StoreComparison:
 
     def digested(self, digest: Digest) -> None:
         """Record the digest of this node's store and send it to all peers."""
-        self._digests[self._own], self.is_busy = digest, False
+        self._digests[self._own] = digest
+        self.is_busy = False
         self._send(STORE_DIGEST, encode_digest(digest))
 
     def observe(self, member: Instance, body: bytes) -> None:
@@ -115,7 +119,8 @@ class StoreComparison:
         this node exits. Digests of other entries are ignored, so a difference stands until the member sends
         an equal digest or is replaced.
         """
-        members, before = [member.instance for member in configuration.members], self.drift
+        members = [member.instance for member in configuration.members]
+        before = self.drift
         self._digests = {member: self._digests[member] for member in members if member in self._digests}
         own = self._digests.get(self._own)
         if own is None:

@@ -30,7 +30,9 @@ class DialTargets:
     """The addresses to dial. Use only in a tick."""
 
     def __init__(self, own_address: str, listed: tuple[str, ...], own_instance: Instance = "") -> None:
-        self._own, self._own_instance, self._listed = own_address, own_instance, listed
+        self._own = own_address
+        self._own_instance = own_instance
+        self._listed = listed
         self._addresses: dict[Instance, str] = {}
         self._introduced: tuple[str, ...] = ()
         self._callers: dict[str, Instant] = {}

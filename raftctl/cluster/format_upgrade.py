@@ -23,7 +23,9 @@ class Upgrades(NodeRequestHandler):
 
     def __init__(self, own: Instance, core: Core, reached: dict[str, Outbound]) -> None:
         """`reached` holds the established connections by address."""
-        self._own, self._core, self._reached = own, core, reached
+        self._own = own
+        self._core = core
+        self._reached = reached
         self._queue: dict[int, NodeRequest] = {}
 
     def submit(self, request: NodeRequest) -> None:
@@ -53,7 +55,8 @@ class Upgrades(NodeRequestHandler):
 
     def advance(self, now: Instant, level: int, requests: ClientRequests) -> None:
         """Process the queued requests. `level` is the store's current format level."""
-        queue, self._queue = self._queue, {}
+        queue = self._queue
+        self._queue = {}
         for token in queue:
             highest, refusal = self._highest()
             if self._core.role != LEADER:

@@ -34,21 +34,26 @@ class Batch:
         self.size = 0                         # of the last batch; 0 once it has completed
         self._started_at = LONG_AGO
         # The next batch starts at `_due`, or once the last has completed and `_expected` requests are held.
-        self._due, self._expected = LONG_AGO, 0
+        self._due = LONG_AGO
+        self._expected = 0
 
     def take(self, now: Instant) -> Iterable[int]:
         """Return the tokens to pass to the core now, if any. Called on each tick, before `Core.ready`."""
         is_complete = not self.size and len(self.held) >= self._expected
         if not self.held or not (is_complete or now.reached(self._due)):
             return ()
-        taken, self.held = self.held, {}
+        taken = self.held
+        self.held = {}
         self.in_flight.update(taken)
-        self.size, self._started_at, self._due = len(taken), now, now.plus(HOLD_NS)
+        self.size = len(taken)
+        self._started_at = now
+        self._due = now.plus(HOLD_NS)
         return taken
 
     def end_tick(self, now: Instant) -> Instant | None:
         """Check whether the last batch has completed. Return when the next tick is needed, or None."""
         if self.size and not self.in_flight:
-            self._expected, self.size = len(self.held) + self.size, 0
+            self._expected = len(self.held) + self.size
+            self.size = 0
             self._due = now.plus(min(now.since(self._started_at) // 2, RETURN_NS))
         return self._due if self.held else None

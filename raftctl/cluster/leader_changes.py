@@ -64,11 +64,16 @@ class LeaderChanges:
     def __init__(self, own: Instance, address: str, broadcast: Callable[[int, bytes], None],
                  step_down_cause: Callable[[], Cause | None]) -> None:
         """`step_down_cause` returns why this node just released its term; None for an interim leader."""
-        self._own, self._address = own, address
-        self._broadcast, self._step_down_cause = broadcast, step_down_cause
-        self._led_term, self._led_by = 0, ""        # the latest leader that this node has seen
+        self._own = own
+        self._address = address
+        self._broadcast = broadcast
+        self._step_down_cause = step_down_cause
+        # The latest leader that this node has seen.
+        self._led_term = 0
+        self._led_by = ""
         self._step_down = LeaderChange(0, "", Cause(Reason.STARTUP))
-        self._announcer, self._change = "", self._step_down
+        self._announcer = ""
+        self._change = self._step_down
 
     def current(self, view: View) -> LeaderChange | None:
         """Return the change that led to the leader of `view`, or None if it is not known."""
@@ -83,11 +88,13 @@ class LeaderChanges:
             self._step_down = LeaderChange(own.term, self._address, public(cause)) if cause else own
             self._broadcast(STEP_DOWN, encode_record(self._step_down))
         if view.role == LEADER and not self.current(view):
-            self._announcer, self._change = self._own, self._explain(view.term)
+            self._announcer = self._own
+            self._change = self._explain(view.term)
             self._broadcast(LEADER_CHANGE, encode_record(self._change))
         leader = self._address if view.role == LEADER else view.leader_address
         if leader:
-            self._led_term, self._led_by = view.term, leader
+            self._led_term = view.term
+            self._led_by = leader
 
     def observe_problems(self, view: View, problems: tuple[Cause, ...]) -> None:
         """Send STEP_DOWN in advance if this leader's disk is read-only.
@@ -117,4 +124,5 @@ class LeaderChanges:
 
     def receive_change(self, sender: Instance, change: LeaderChange, view: View) -> None:
         if change.term > view.term or (change.term == view.term and view.role != LEADER):
-            self._announcer, self._change = sender, change
+            self._announcer = sender
+            self._change = change

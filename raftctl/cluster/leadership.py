@@ -63,8 +63,13 @@ class LeaderRole:
 
         See `Takeover` for `delay` and `needs_proof`, and `Candidacy` for `preempt_delay_ns`.
         """
-        self._core, self._applier, self._requests, self._switchovers = core, applier, requests, switchovers
-        self._own, self._report, self._pauses = own, report, pauses
+        self._core = core
+        self._applier = applier
+        self._requests = requests
+        self._switchovers = switchovers
+        self._own = own
+        self._report = report
+        self._pauses = pauses
         self._takeover = Takeover(own, delay, self._name, needs_proof=needs_proof, last_ack=core.last_ack)
         self._resign_by: Instant | None = None
         self._confirmations = confirmations
@@ -77,7 +82,9 @@ class LeaderRole:
         # Whether this LEADER's resources have started, or it has none.
         self.has_started = False
         self.wait: Wait | None = None
-        self.index, self.allows_processes, self.has_resigned = 0, False, False
+        self.index = 0
+        self.allows_processes = False
+        self.has_resigned = False
 
     def receive_report(self, report: Report) -> None:
         """Store the latest report from this host's resource controller."""
@@ -108,12 +115,14 @@ class LeaderRole:
         is_leader = self._core.role == LEADER
         if is_leader and not self._is_authoritative(now):
             return
-        queue, self._confirmations.queue = self._confirmations.queue, {}
+        queue = self._confirmations.queue
+        self._confirmations.queue = {}
         for request in queue.values():
             self._respond(request.token, self._confirm_fence(request) if is_leader else None)
 
     def _confirm_fence(self, request: NodeRequest) -> NodeResponse:
-        last, name = self._last, request.body.decode("utf-8", "replace")
+        last = self._last
+        name = request.body.decode("utf-8", "replace")
         is_blocking = self._takeover.awaits(last, self._core.term) or (last.stop_failures and not last.done)
         if is_blocking and self._host_of(last).name == name:
             self._takeover.confirm_fenced(self._core.term, last.index)
@@ -138,10 +147,12 @@ class LeaderRole:
         index = self._takeover.orphaned_record(self._last)
         if index:
             self._report(None, encode_notice(Notice.STOPPED if has_stopped else Notice.ORPHANED, index))
-        self._resign_by, self._is_orphaned = now, True
+        self._resign_by = now
+        self._is_orphaned = True
 
     def _update_health(self, now: Instant) -> None:
-        core, last = self._core, self._last
+        core = self._core
+        last = self._last
         is_incumbent = self._led_term > 0 and (
             last.instance == self._own or (core.role == LEADER and core.term == self._led_term))
         health = self._candidacy.health(now, self._takeover.host, is_incumbent=is_incumbent,
@@ -215,7 +226,8 @@ class LeaderRole:
 
     def _move_cause(self) -> Cause | None:
         """Return why the core wants another leader; None if this node is only an interim leader."""
-        core, host = self._core, self._takeover.host
+        core = self._core
+        host = self._takeover.host
         if not core.why_ineligible(self._own):
             return Cause(Reason.DISK_FULL if core.is_full else Reason.PREEMPTED)
         if self._led_term != core.term:
@@ -245,7 +257,8 @@ class LeaderRole:
         if self._resign_by:
             settled = self._core.role != LEADER or self._takeover.is_settled(self._last, self._core.term)
             if settled or now.reached(self._resign_by):
-                self._resign_by, self.has_resigned = None, True
+                self._resign_by = None
+                self.has_resigned = True
                 self._core.step(now, Resigned("its supervisor is gone") if self._is_orphaned else Resigned())
         pause = self._pause._replace(is_on=self._pauses.covers(self._pause))
         for rejected in self._switchovers.advance(now, self._core, self._takeover, self._last, pause):
@@ -255,14 +268,17 @@ class LeaderRole:
 
     def _take_over(self, now: Instant, yield_reason: str, *, stops: bool) -> Instant | None:
         """Execute the current `TakeoverPlan`: update `index` and `wait`, and send any proposal or notice."""
-        leadership, is_ready, view = None, True, self._core.view()
+        leadership = None
+        is_ready = True
+        view = self._core.view()
         if view.role == LEADER:
             is_ready = self._is_current
             is_eligible = not stops and now.within(view.lease_end)
             leadership = LeaderView(view.term, self._core.led_since, is_ready, is_eligible,
                                     self._switchovers.reason or yield_reason, self._pause)
         plan = self._takeover.decide(now, self._last, leadership)
-        self.index, self.allows_processes = plan.record, plan.allows_processes
+        self.index = plan.record
+        self.allows_processes = plan.allows_processes
         silent = self._host_of(self._last) if plan.fence else None
         self.wait = (Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent)
                      if plan.blocker else None)

@@ -87,7 +87,9 @@ class Pauses(NodeRequestHandler):
     """Handles pause and resume requests. Call only within a tick."""
 
     def __init__(self, own: Instance, core: Core, switchovers: Switchovers) -> None:
-        self._own, self._core, self._switchovers = own, core, switchovers
+        self._own = own
+        self._core = core
+        self._switchovers = switchovers
         self._queue: dict[int, _Queued] = {}
         self._proposed: _Proposal | None = None
         self._next_return: Instant | None = None
@@ -172,8 +174,10 @@ class Pauses(NodeRequestHandler):
 
     def _abandon(self) -> list[tuple[int, NodeResponse | None]]:
         """Pass all requests on to the next leader, except one whose entry may already be in its log."""
-        proposed, self._proposed = self._proposed, None
-        queue, self._queue = self._queue, {}
+        proposed = self._proposed
+        self._proposed = None
+        queue = self._queue
+        self._queue = {}
         unknown = NodeResponse(ErrorCode.UNKNOWN_OUTCOME)
         return [(token, unknown if proposed and proposed.token == token else None) for token in queue]
 
@@ -213,7 +217,8 @@ class Pauses(NodeRequestHandler):
 
     def _has_taken_effect(self, context: PauseContext) -> bool:
         """Return True if the active host has applied the latest pause or resume."""
-        last, host = context.last, context.host
+        last = context.last
+        host = context.host
         if last.done:
             return True
         if last.instance == self._own:

@@ -118,7 +118,8 @@ class JoinAttempt:
         self._first_at: int | None = None
         self._was_contacted = False
         self._reply: JoinReply | None = None
-        self._leader, self._replied_at = "", 0
+        self._leader = ""
+        self._replied_at = 0
 
     def sent(self, now: int) -> None:
         """Record that a JOIN was sent."""
@@ -133,7 +134,9 @@ class JoinAttempt:
 
     def replied(self, now: int, leader: str, reply: JoinReply) -> None:
         """Handle a JOIN_REPLY from the address `leader`."""
-        self._leader, self._reply, self._replied_at = leader, reply, now
+        self._leader = leader
+        self._reply = reply
+        self._replied_at = now
 
     @property
     def refusal(self) -> Refusal | None:
@@ -179,7 +182,8 @@ class Admissions:
     """Admits joining nodes as learners, and promotes learners to voters. Call only within a tick."""
 
     def __init__(self, heartbeat_ns: int, election_max_ns: int) -> None:
-        self._heartbeat_ns, self._silence_ns = heartbeat_ns, REPLACED_AFTER_ELECTIONS * election_max_ns
+        self._heartbeat_ns = heartbeat_ns
+        self._silence_ns = REPLACED_AFTER_ELECTIONS * election_max_ns
         self._joiners: dict[str, _Joiner] = {}
 
     @property
@@ -208,7 +212,8 @@ class Admissions:
         Each JOIN gets at most one reply. `reached` holds the established connections by address. `places`
         maps instances, including this leader, to their current addresses.
         """
-        configuration, replies = core.configuration, []
+        configuration = core.configuration
+        replies = []
         wanted = self._promote(now, core) if core.may_change else None
         for address, joiner in list(self._joiners.items()):
             if configuration.find(joiner.instance) or now.since(joiner.at) > _JOINER_TTL_NS:
@@ -301,7 +306,9 @@ class Removals(NodeRequestHandler):
     def __init__(self, own: str, pinned_to: Callable[[], Instance] = str,
                  awaited: Callable[[], Instance] = str) -> None:
         """`own` is this node's instance. See `Store.pinned_to` and `LeaderRole.awaited` for the callbacks."""
-        self._own, self._pinned_to, self._awaited = own, pinned_to, awaited
+        self._own = own
+        self._pinned_to = pinned_to
+        self._awaited = awaited
         self._queue: dict[int, Removal] = {}
 
     def submit(self, request: NodeRequest) -> None:
@@ -328,7 +335,8 @@ class Removals(NodeRequestHandler):
 
         The latter is None if no removal can start. Each request is returned only once.
         """
-        responses, to_remove = [], None
+        responses = []
+        to_remove = None
         # A missing member proves nothing in an uncommitted configuration, or in that of a deposed leader.
         is_current = core.is_settled and now.within(core.view().holds_until)
         for token, removal in list(self._queue.items()):
@@ -375,8 +383,12 @@ class MemberChanges:
                  requests: ClientRequests, reached: dict[str, Outbound], own: Member) -> None:
         """`reached` holds the established connections by address. `own` has this node's current address."""
         self._own = own
-        self._core, self._admissions, self._removals = core, admissions, removals
-        self._switchovers, self._requests, self._reached = switchovers, requests, reached
+        self._core = core
+        self._admissions = admissions
+        self._removals = removals
+        self._switchovers = switchovers
+        self._requests = requests
+        self._reached = reached
         self._must_notify = True       # set when the membership changes or a peer connects
 
     @property
@@ -437,7 +449,8 @@ class MemberChanges:
         """Return the pending WELCOME frames for admitted nodes and notices for removed nodes."""
         if not self._must_notify or not self._core.is_settled:
             return []
-        self._must_notify, frames = False, []
+        self._must_notify = False
+        frames = []
         for address, (generation, hello) in self._reached.items():
             if self._core.configuration.find(hello.instance) is None:
                 notice = self._core.removal_notice(hello.instance)

@@ -86,7 +86,9 @@ class Applicant:
     """
 
     def __init__(self, own: str, instance: Instance, target: str) -> None:
-        self._own, self._target, self._instance = own, target, instance
+        self._own = own
+        self._target = target
+        self._instance = instance
         self._bootstrap = Bootstrap(own, instance, (), target, _forbid_bootstrap)
         self._is_admitted = False
         self._refusal: Refusal | None = None

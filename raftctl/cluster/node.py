@@ -87,13 +87,20 @@ class Node:
 
         `bootstrap` is None if the data directory already belongs to a cluster.
         """
-        self.identity, self.core, self.ports, self._timing = identity, core, ports, settings.timing
-        own, timing = identity.instance, settings.timing
+        self.identity = identity
+        self.core = core
+        self.ports = ports
+        self._timing = settings.timing
+        own = identity.instance
+        timing = settings.timing
         self.peers = Peers(identity, cluster_id, core, ports, memory, timing.election_max)
-        transport, reached = self.peers.transport, self.peers.reached
+        transport = self.peers.transport
+        reached = self.peers.reached
         removals = Removals(own, lambda: self.applier.store.pinned_to, lambda: self.leadership.awaited)
-        switchovers, confirmations = Switchovers(own, timing.election_max), FenceConfirmations()
-        self._upgrades, pauses = Upgrades(own, core, reached), Pauses(own, core, switchovers)
+        switchovers = Switchovers(own, timing.election_max)
+        confirmations = FenceConfirmations()
+        self._upgrades = Upgrades(own, core, reached)
+        pauses = Pauses(own, core, switchovers)
         self.requests = ClientRequests(store, core.step, transport.forward, {
             RequestKind.REMOVE: removals,
             RequestKind.RERUN: switchovers,
@@ -130,7 +137,8 @@ class Node:
 
     def connected(self, now: Instant, address: Address, generation: int, hello: Hello) -> None:
         """Handle a new outgoing connection."""
-        peer, self._must_reconcile = str(address), True
+        peer = str(address)
+        self._must_reconcile = True
         if self.affiliation.applicant:
             self.affiliation.applicant.connected(now.boot, peer, hello)
             return
@@ -150,7 +158,8 @@ class Node:
     def disconnected(self, now: Instant, address: Address, generation: int, reason: str,
                      exclusion: PeerRefusalCode | None = None, *, is_up: bool = False) -> None:
         """Handle a closed connection or a failed dial. The arguments are those of `ConnectionDown`."""
-        peer, self._must_reconcile = str(address), True
+        peer = str(address)
+        self._must_reconcile = True
         if self.affiliation.applicant:
             self.affiliation.applicant.disconnected(peer, reason)
             return
@@ -210,7 +219,8 @@ class Node:
             self._receive_control(now, hello, kind, body)
 
     def _receive_raft(self, now: Instant, hello: Hello, body: bytes) -> None:
-        message, peers = read_raft_message(hello, body), self.peers
+        message = read_raft_message(hello, body)
+        peers = self.peers
         if not self.affiliation.cluster_id or peers.own_refusals.by or not self._is_of_this_cluster(hello):
             return
         check_against(self.core, self.identity.instance, message)
@@ -250,7 +260,8 @@ class Node:
             self._leader_changes.receive_change(hello.instance, decode_change(body), self.core.view())
 
     def _receive_join(self, now: Instant, hello: Hello, body: bytes) -> None:
-        request, view = decode_join(body), self.core.view()
+        request = decode_join(body)
+        view = self.core.view()
         if view.role == LEADER:
             self._admissions.submit(now, request)
             return
@@ -413,7 +424,8 @@ class Node:
     def _reconcile(self, now: Instant) -> None:
         """Advance all parts other than the core, flush what they gave to the core, and publish the status."""
         self._must_reconcile = False
-        view, peers = self.core.view(), self.peers
+        view = self.core.view()
+        peers = self.peers
         if peers.own_refusals.by:
             # Treat a refused node as a follower: if its old data names no other member, it would still lead.
             view = view._replace(role=FOLLOWER, leader=None)
@@ -429,7 +441,8 @@ class Node:
         self._update_peers(now)
         self._publish_due = None
         if not self._must_reconcile:
-            decisions, self._decisions = tuple(self._decisions), []
+            decisions = tuple(self._decisions)
+            self._decisions = []
             self.ports.publish(self.status(), decisions)
         self._is_busy = self.leadership.is_busy or self._member_changes.is_busy
         self._reconcile_due = min(filter(None, (
@@ -446,7 +459,8 @@ class Node:
             self.peers.transport.to(*frame)
 
     def _advance_leadership(self, now: Instant) -> Instant | None:
-        previous_wait, peers = self.leadership.wait, self.peers
+        previous_wait = self.leadership.wait
+        peers = self.peers
         blocker = peers.other_clusters.check(now, self.core.view(), self.applier.store.takeover)
         conflict = peers.other_clusters.conflict
         self.requests.conflict = conflict.summary if conflict else ""
@@ -482,8 +496,12 @@ class Node:
 
     def status(self) -> NodeStatus:
         """Return the current state. It is published on every change, and once per heartbeat during writes."""
-        view, store, peers, leadership = self.core.view(), self.applier.store, self.peers, self.leadership
-        protocol, applicant = self.affiliation.protocol, self.affiliation.applicant
+        view = self.core.view()
+        store = self.applier.store
+        peers = self.peers
+        leadership = self.leadership
+        protocol = self.affiliation.protocol
+        applicant = self.affiliation.applicant
         refusal = protocol.refusal if protocol else None
         return NodeStatus(
             view=view, applied=self.applier.applied, stopping=self._stopping,

@@ -23,7 +23,9 @@ class Peers:
 
     def __init__(self, identity: Identity, cluster_id: str, core: Core, ports: Ports, memory: Memory,
                  election_max_ns: int) -> None:
-        self._core, self._ports, self.memory = core, ports, memory
+        self._core = core
+        self._ports = ports
+        self.memory = memory
         self.reached: dict[str, Outbound] = {}       # the established outgoing connections, by address
         self.own_refusals = OwnRefusals()
         self.transport = Transport(identity.address, ports, self.reached, self.own_refusals)

@@ -46,7 +46,8 @@ class FormerAddress:
                      and core.view().removed == ORIGIN)
         self.address = member.address if member and has_moved else ""
         self.is_copy = False
-        self._own_address, self._memory = own_address, memory
+        self._own_address = own_address
+        self._memory = memory
         memory.closed = self.refusal
         memory.set_members(known)
 
@@ -79,7 +80,8 @@ class FormerAddress:
         self._memory.dialed(address, instance)
         if address != self.address or self.is_copy:
             return ()
-        self.is_copy, self.address = is_copy, address if is_copy else ""
+        self.is_copy = is_copy
+        self.address = address if is_copy else ""
         self._memory.closed = self.refusal
         if is_copy:
             return (Decision(f"{address} is using this data directory", "is a copy, and stays inactive"),)

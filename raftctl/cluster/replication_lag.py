@@ -35,7 +35,8 @@ class ReplicationLag:
 
         Call this at least once a second. Members that are missing from `positions` are forgotten.
         """
-        checkpoints, lagging = {}, []
+        checkpoints = {}
+        lagging = []
         for member, index in positions.items():
             if index >= commit_index:
                 continue
@@ -46,4 +47,5 @@ class ReplicationLag:
             checkpoints[member] = checkpoint
             if is_late or checkpoint.was_lagging:
                 lagging.append(member)
-        self._checkpoints, self.lagging = checkpoints, tuple(lagging)
+        self._checkpoints = checkpoints
+        self.lagging = tuple(lagging)

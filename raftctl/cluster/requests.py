@@ -137,7 +137,10 @@ class ClientRequests:
         `handlers` process their kinds of request on the leader, and report back through `accepted`, `reject`,
         `transferred` or `complete`. `store_limit` is in bytes.
         """
-        self._store, self._step, self._forward, self._handlers = store, step, forward, handlers
+        self._store = store
+        self._step = step
+        self._forward = forward
+        self._handlers = handlers
         self._quota = Quota(store_limit)
         self._callers: dict[int, str] = {}                 # token of a REMOVE → its sender
         self._switched_over: set[int] = set()              # tokens of removals that caused a switchover
@@ -149,7 +152,8 @@ class ClientRequests:
         self._forwarded: dict[int, tuple[str, int]] = {}   # token → (recipient's address, term)
         self.responses: list[tuple[NodeRequest, NodeResponse]] = []
         self._leader_address: str | None = None
-        self.leads, self._term = False, 0
+        self.leads = False
+        self._term = 0
         self._must_retry = False                           # route `_waiting` again on the next tick
         self.is_busy = False                               # `submit_batches` and `due` have work to do
         self.conflict = ""                                 # `OtherClusters.conflict`, set by `Node`
@@ -157,7 +161,8 @@ class ClientRequests:
         self._batches = {kind: Batch() for kind in _INPUTS}
 
     def take_responses(self) -> list[tuple[NodeRequest, NodeResponse]]:
-        taken, self.responses = self.responses, []
+        taken = self.responses
+        self.responses = []
         return taken
 
     # --- requests
@@ -244,7 +249,8 @@ class ClientRequests:
             self.retry(now)
         for kind, batch in self._batches.items():
             for token in batch.take(now) if batch.held else ():
-                request, refusal = self._open[token], None
+                request = self._open[token]
+                refusal = None
                 if self.conflict and not _is_for_restart_lock(request):
                     refusal = Refusal(RefusalReason.CLUSTER_CONFLICT, detail=self.conflict)
                 elif kind == RequestKind.PROPOSE:
@@ -258,7 +264,8 @@ class ClientRequests:
         """Return when the next tick is needed, or None. Called at the end of each tick."""
         if self._must_retry:
             return now
-        deadlines, self.is_busy = [], False
+        deadlines = []
+        self.is_busy = False
         for batch in self._batches.values():
             if batch.size or batch.held:
                 self.is_busy = True
@@ -278,7 +285,8 @@ class ClientRequests:
         if request.kind == RequestKind.READ and token in self._forwarded:
             self.complete(token, refuse(Refusal(RefusalReason.LEADER_TIMEOUT, self._forwarded[token][0])))
             return
-        handler, batch = self._handlers.get(request.kind), self._batches.get(request.kind)
+        handler = self._handlers.get(request.kind)
+        batch = self._batches.get(request.kind)
         untouched = (token in self._waiting or (handler is not None and handler.withdraw(token))
                      or (batch is not None and token in batch.held)) and token not in self._switched_over
         unknown = request.kind != RequestKind.READ and not untouched
@@ -422,7 +430,9 @@ class ClientRequests:
         leads = view.role == LEADER
         if (leads, address, view.term) == (self.leads, self._leader_address, self._term):
             return
-        self.leads, self._leader_address, self._term = leads, address, view.term
+        self.leads = leads
+        self._leader_address = address
+        self._term = view.term
         if not leads:
             self._quota.lost()
         held = [self._open[token] for batch in self._batches.values() for token in batch.held]
@@ -443,7 +453,9 @@ class ClientRequests:
 
     def retry(self, now: Instant) -> None:
         """Route the waiting requests again, after a leader has become known or reachable."""
-        waiting, self._waiting, self._must_retry = self._waiting, {}, False
+        waiting = self._waiting
+        self._waiting = {}
+        self._must_retry = False
         for request in waiting.values():
             self._route(now, request)
 
@@ -523,7 +535,8 @@ def decode_reply(body: bytes) -> tuple[int, NodeResponse]:
     if len(body) < _REPLY.size or body[_REPLY.size - 1] >= len(_CODES):
         raise ProtocolError(f"invalid forward reply length: {len(body)} bytes")
     token, revision, has_payload, number = _REPLY.unpack_from(body)
-    code, payload = _CODES[number], body[_REPLY.size:] if has_payload else None
+    code = _CODES[number]
+    payload = body[_REPLY.size:] if has_payload else None
     if code and payload is not None:
         refusal = sanitize(decode_record(Refusal, payload, lenient=True))
         return token, NodeResponse(code, revision, refusal=refusal)

@@ -58,7 +58,10 @@ class SnapshotSchedule:
 
     def begin(self, now: Instant) -> None:
         self._replaces_lost = self._is_lost
-        self._in_progress, self._is_lost, self._applied, self._last = True, False, 0, now
+        self._in_progress = True
+        self._is_lost = False
+        self._applied = 0
+        self._last = now
 
     def end(self, *, succeeded: bool) -> None:
         """Record the outcome of the snapshot.
@@ -66,6 +69,7 @@ class SnapshotSchedule:
         A failed snapshot is retried after the usual log growth, or after `RETRY_NS` if it replaces a lost
         one.
         """
-        self._in_progress, self._last_failed = False, not succeeded
+        self._in_progress = False
+        self._last_failed = not succeeded
         if self._replaces_lost and not succeeded:
             self._is_lost = True

@@ -71,7 +71,8 @@ class OtherClusters:
     def __init__(self, own: Instance, own_address: str, listed: tuple[str, ...],
                  reached: Container[str], election_max: int) -> None:
         """`reached` holds the addresses of the established connections."""
-        self._own, self._reached = own, reached
+        self._own = own
+        self._reached = reached
         self._leaderless = max(10 * election_max, LEADERLESS_NS)
         self._listed = tuple(address for address in listed if address != own_address)
         self._probed: dict[str, None] = {}
@@ -101,7 +102,9 @@ class OtherClusters:
         if address not in self._listed:
             return
         self._probed[address] = None
-        former, state, since = self._others.get(address), hello.cluster_state, None
+        former = self._others.get(address)
+        state = hello.cluster_state
+        since = None
         if (former and not self._may_lead
                 and (former.cluster_id, former.state) == (hello.cluster_id, ClusterState.LEADS)):
             since = former.leaderless_since or now if state == ClusterState.NO_LEADER else None
@@ -113,7 +116,9 @@ class OtherClusters:
 
         `last` is the latest takeover record that this node has applied.
         """
-        self._checked, self.due, self.conflict = now, None, None
+        self._checked = now
+        self.due = None
+        self.conflict = None
         if self._led == LONG_AGO or now.since(self._led) > self._leaderless:
             self._may_lead = False
             self._probed.clear()

@@ -85,7 +85,8 @@ class Switchovers(NodeRequestHandler):
 
     def __init__(self, own: Instance, wait_ns: int) -> None:
         """`wait_ns` is how long a TRANSFER waits for the successor that it names."""
-        self._own, self._wait_ns = own, wait_ns
+        self._own = own
+        self._wait_ns = wait_ns
         self._queue: list[_Queued] = []
         self._waiting: list[_Queued] = []
         self._watchers: list[int] = []
@@ -107,7 +108,8 @@ class Switchovers(NodeRequestHandler):
     def withdraw(self, token: int) -> bool:
         """Drop a request. Return True if it was waiting for a successor; a started switchover continues."""
         self._watchers = [watch for watch in self._watchers if watch != token]
-        before, self._waiting = self._waiting, [queued for queued in self._waiting if queued.token != token]
+        before = self._waiting
+        self._waiting = [queued for queued in self._waiting if queued.token != token]
         return self._waiting != before
 
     def request(self, token: int, to: Instance | None, why: str = _BY_OPERATOR,
@@ -139,7 +141,8 @@ class Switchovers(NodeRequestHandler):
         """Continue the current switchover or start the next one, and return the rejected requests."""
         if not (self._current or self._queue or self._waiting or self._watchers):
             return []           # the common case
-        self._queue, self._waiting = self._waiting + self._queue, []
+        self._queue = self._waiting + self._queue
+        self._waiting = []
         refused = self._reject_if_deposed(core.role == LEADER, core.term)
         for queued in self._queue:
             refusal = self._check(now, core, queued.to, last, pause)
@@ -168,7 +171,8 @@ class Switchovers(NodeRequestHandler):
         return _check_rerun(core, to) if to == self._own else core.why_no_transfer(now, to)
 
     def _reject_if_deposed(self, leads: bool, term: int) -> list[Rejected]:
-        current, refused = self._current, []
+        current = self._current
+        refused = []
         if current and (not leads or current.term != term):
             self._current = None
             refused += [] if current.is_transferring else [Rejected(current.token, _LOST)]
@@ -182,7 +186,8 @@ class Switchovers(NodeRequestHandler):
     def _continue(self, now: Instant, core: Core, takeover: Takeover, last: Record) -> list[Rejected]:
         current = self._current
         if current and not current.is_transferring:
-            is_clear, reason = takeover.is_clear(last, current.term), None
+            is_clear = takeover.is_clear(last, current.term)
+            reason = None
             if takeover.has_failed(last):
                 reason = RefusalReason.STOP_FAILED
             elif now.reached(current.deadline):

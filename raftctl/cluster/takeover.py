@@ -113,8 +113,11 @@ class Takeover:
         If `needs_proof`, silence never counts as evidence that another host's resources have stopped.
         `last_ack` returns when an instance last acknowledged this leader, or None.
         """
-        self._own, self._delay, self._name = own, delay, name
-        self._needs_proof, self._last_ack = needs_proof, last_ack
+        self._own = own
+        self._delay = delay
+        self._name = name
+        self._needs_proof = needs_proof
+        self._last_ack = last_ack
         self.host: Report | None = None
         self._authorized = 0         # the last record under which the supervisor was told to start
         self._granted = 0            # the term in which the wait ended
@@ -289,8 +292,10 @@ class Takeover:
         """
         if not self.awaits(last, leadership.term) or self._has_stopped(last):
             return 0
-        instance, index = last.instance, last.index
-        remote, ack = self._remote.get(instance), self._last_ack(instance)
+        instance = last.instance
+        index = last.index
+        remote = self._remote.get(instance)
+        ack = self._last_ack(instance)
         is_stopping = remote is not None and remote.record == index and not now.reached(remote.until)
         is_responsive = ack is not None and not now.reached(ack.plus(SILENT_NS))
         is_silent = now.reached(self._silence_start(now, leadership, SILENT_NS))
@@ -319,7 +324,8 @@ class Takeover:
 
     def _wait_deadline(self, now: Instant, last: Record, leadership: LeaderView) -> Instant | None:
         """Return when the wait for other hosts' resources ends at the latest, or None if there is no wait."""
-        end, orphaned = self._record_deadline(now, last, leadership), self._orphaned_elsewhere(now, last)
+        end = self._record_deadline(now, last, leadership)
+        orphaned = self._orphaned_elsewhere(now, last)
         deadline = leadership.since.plus(max(self._delay, ORPHANED_TTL_NS))
         if orphaned is None or now.reached(deadline):
             return end

@@ -27,7 +27,10 @@ class Transport:
 
     def __init__(self, own_address: str, ports: Ports, reached: dict[str, Outbound],
                  own_refusals: OwnRefusals) -> None:
-        self._own, self._ports, self._reached, self._own_refusals = own_address, ports, reached, own_refusals
+        self._own = own_address
+        self._ports = ports
+        self._reached = reached
+        self._own_refusals = own_refusals
         self._members: dict[Instance, Address] = {}      # where each instance was reached
         self._last: tuple[Message | None, bytes] = None, b""
 

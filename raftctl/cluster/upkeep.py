@@ -20,7 +20,11 @@ class Upkeep:
 
     def __init__(self, own: Instance, core: Core, applier: Applier, peers: Peers, ports: Ports,
                  compare_every_ns: int) -> None:
-        self._own, self._core, self._applier, self._peers, self._ports = own, core, applier, peers, ports
+        self._own = own
+        self._core = core
+        self._applier = applier
+        self._peers = peers
+        self._ports = ports
         self.comparison = StoreComparison(own, peers.transport.to_all, compare_every_ns)
         self.lag = ReplicationLag()
         self._level = FIRST_LEVEL       # the highest level that this process has recorded on disk

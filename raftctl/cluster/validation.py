@@ -97,7 +97,8 @@ def _check_first_chunk(message: Install) -> None:
 
 def check_against(core: Core, own: Instance, message: Message) -> None:
     """Raise `ProtocolError` if no honest peer could send `message` to `own`, given the state of `core`."""
-    term, own_term = _term_of(message), core.term
+    term = _term_of(message)
+    own_term = core.term
     if term > own_term and messages.is_term_jump(term, own_term):
         raise ProtocolError(
             f"{type(message).__name__} in term {term}, but this node is in {own_term}: {TERM_GAP_TEXT}")

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 # A generated unit starts with two lines: the marker, then its origin. The origin is the configuration file,
 # followed by a node if the unit runs only one of the file's nodes.
 MARKER = "# written by raftctl svcinstall"
-ORIGIN, NODE_OF_ORIGIN = "# for ", " --node "
+ORIGIN = "# for "
+NODE_OF_ORIGIN = " --node "
 _USER = "User="
 
 
@@ -81,7 +82,8 @@ def unit_of(config: str | None, service_name: str) -> str:
 
 def start_hint(found: Location) -> str:
     """Suggest how to start the daemon and, for a service, how to find out why it is down."""
-    command, name = start_command(found), found.service_name
+    command = start_command(found)
+    name = found.service_name
     is_service = unit_of(found.path, name)
     return f"{command}, or see why it is down: systemctl status {name}" if is_service else command
 

@@ -123,7 +123,8 @@ def _address(fields: Fields, context: Context) -> Address:
 
 def _initial_members(fields: Fields) -> tuple[Address, ...] | None:
     """Return the initial members, including the witness, or None without "clusterNodes"."""
-    listed, witness = fields.get("clusterNodes"), fields.get("witness")
+    listed = fields.get("clusterNodes")
+    witness = fields.get("witness")
     if witness is None:
         return listed
     if listed is None:
@@ -188,7 +189,8 @@ def _timing(fields: Fields) -> tuple[int, int, int]:
     If only one election timeout is set, the other follows in the ratio of their defaults. A derived maximum
     is at least 1 s, because it also decides when a connection counts as dead.
     """
-    least, most = schema.ELECTION_MIN_NS, schema.ELECTION_MAX_NS
+    least = schema.ELECTION_MIN_NS
+    most = schema.ELECTION_MAX_NS
     scaled_min = fields.get("election max", most) * least // most
     shortest = fields.get("election min", max(SHORTEST_ELECTION, min(least, scaled_min)))
     longest = fields.get("election max", max(quantities.SECOND, shortest * most // least))

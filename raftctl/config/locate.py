@@ -142,7 +142,8 @@ def _data_socket(data_dir: str) -> str:
     return os.path.join(data_dir, "command.sock")
 
 
-_SCHEME, _DEFAULT_PORT = "tcp://", 8089
+_SCHEME = "tcp://"
+_DEFAULT_PORT = 8089
 
 
 class Location:
@@ -150,7 +151,9 @@ class Location:
 
     def __init__(self, path: str, keys: dict[str, Any], data_dirs: tuple[str, ...]) -> None:
         """`path`: the configuration file, absolute. `keys`: the node's keys, folded name → value."""
-        self.path, self.data_dirs, self._keys = path, data_dirs, keys
+        self.path = path
+        self.data_dirs = data_dirs
+        self._keys = keys
         self.sockets = tuple(socket for directory in data_dirs for socket in sockets_of(directory))
         self.command_port: int | None = keys.get("commandport")
         self.command_host: str = keys.get("commandhost", COMMAND_HOST).strip("[]")

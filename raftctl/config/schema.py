@@ -52,8 +52,12 @@ PREEMPT_DELAY_NS = 30 * quantities.SECOND
 STORE_LIMIT = 64 << 20
 # Defaults for hooks and for the health check.
 HOOK_TIMEOUT_NS = 30 * quantities.SECOND
-CHECK_INTERVAL_NS, CHECK_TIMEOUT_NS, FALL, RISE = 2 * quantities.SECOND, quantities.SECOND, 3, 2
-MONITOR_INTERVAL_NS, MONITOR_TIMEOUT_NS = 5 * quantities.SECOND, 10 * quantities.SECOND
+CHECK_INTERVAL_NS = 2 * quantities.SECOND
+CHECK_TIMEOUT_NS = quantities.SECOND
+FALL = 3
+RISE = 2
+MONITOR_INTERVAL_NS = 5 * quantities.SECOND
+MONITOR_TIMEOUT_NS = 10 * quantities.SECOND
 
 
 class Check(NamedTuple):
@@ -488,7 +492,8 @@ def _read_script(spec: Any, example: str, keys: Mapping[str, tuple[Callable[[Any
     parsers = {"run": lambda value: _argv(value, example), **{key: parse for key, (parse, _) in keys.items()}}
     found = {key: default for key, (_, default) in keys.items()}
     if not isinstance(spec, dict):
-        found["run"], spec = _argv(spec, example), {}
+        found["run"] = _argv(spec, example)
+        spec = {}
     for name, value in spec.items():
         key = next((key for key in parsers if fold(key) == fold(name)), None)
         if key is None:

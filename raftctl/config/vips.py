@@ -51,7 +51,8 @@ def parse(value: Any) -> VirtualAddress:
     if literal[0] in ((0, 0xFE, 0xFF) if is_ipv6 else (0, 127, *range(224, 256))):
         raise UsageError(f"{written} cannot be used as a VIP; choose a unicast address on the hosts' network")
     longest = 128 if is_ipv6 else 32
-    prefix, device = fields.get("prefix", longest), fields.get("dev")
+    prefix = fields.get("prefix", longest)
+    device = fields.get("dev")
     if type(prefix) is not int or not 1 <= prefix <= longest:
         raise UsageError(f'"prefix": {excerpt(prefix)} is not a prefix length; use 1 to {longest}')
     if device is not None and not (isinstance(device, str) and 0 < len(device) <= _DEVICE_LIMIT):

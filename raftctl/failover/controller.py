@@ -94,7 +94,9 @@ class _Task:
     """The latest operation on one resource. `due_ns` is when to kill it, give it up or retry it."""
 
     def __init__(self, call: Call, due_ns: int, progress: Progress = Progress.PENDING) -> None:
-        self.call, self.due_ns, self.progress = call, due_ns, progress
+        self.call = call
+        self.due_ns = due_ns
+        self.progress = progress
 
     @property
     def is_done(self) -> bool:
@@ -122,8 +124,11 @@ class _Activation:
     """
 
     def __init__(self, journal: Journal) -> None:
-        self.record, self.term, self.started_at = journal.record, journal.term, journal.started_at
-        self.started_ns, self.resources = journal.started_ns, journal.resources
+        self.record = journal.record
+        self.term = journal.term
+        self.started_at = journal.started_at
+        self.started_ns = journal.started_ns
+        self.resources = journal.resources
         self.groups = list(journal.groups)
         self.gated: dict[Group, Resource] = {}
         self.tasks: dict[Resource, _Task] = {}
@@ -131,9 +136,11 @@ class _Activation:
         self.restarts: dict[str, int] = {}
         self.intact = journal.intact
         self.stop_cause: Cause | None = None
-        self.stop_error, self.stop_failures = journal.stop_error, journal.stop_failures
+        self.stop_error = journal.stop_error
+        self.stop_failures = journal.stop_failures
         self.failed_to_stop: list[Resource] = []
-        self.known_stopped, self.blocks_cluster = journal.known_stopped, journal.blocks_cluster
+        self.known_stopped = journal.known_stopped
+        self.blocks_cluster = journal.blocks_cluster
 
     @property
     def is_worth_retrying(self) -> bool:
@@ -165,7 +172,8 @@ class Controller:
         self._run = _Activation(Journal())
         self._instance = ""
         self._view = ClusterView()
-        self._pause_index, self._paused = 0, False
+        self._pause_index = 0
+        self._paused = False
         self._offered_record = self._stopped_through = 0
         self._commands = 0
         self._stop_timeouts_ns: dict[str, int] = {}
@@ -175,12 +183,16 @@ class Controller:
         # The `start` and `stop` hooks: the one in progress, and those that are due.
         self._hook: _Task | None = None
         self._start_hook_due = self._stop_hook_due = self._has_run_start_hook = False
-        self._shutting_down, self._shutdown_pending = True, False      # until the first `NodeReady`
+        # Until the first `NodeReady`.
+        self._shutting_down = True
+        self._shutdown_pending = False
         self._is_forced = False         # after a second stop signal, scripts are not retried
 
     def step(self, now: Now, event: model.Event) -> list[model.Action]:
         """Apply `event` and return the actions, in order. Send `report()` before performing them."""
-        self._now, self._actions, self.deadline_ns = now, [], None
+        self._now = now
+        self._actions = []
+        self.deadline_ns = None
         if now.lease_ns:
             self._kill_at_ns = now.ns + now.lease_ns + self._settings.kill_after_ns
         else:
@@ -201,12 +213,14 @@ class Controller:
 
     def report(self) -> Report:
         """Return what the node needs to know after the last step."""
-        run, resources = self._run, self._expected_resources()
+        run = self._run
+        resources = self._expected_resources()
         active = self.state in (State.STARTING, State.RUNNING)
         eligibility, cause = self._health.rate(active=active)
         stop_error = run.stop_error if run.stop_failures else None
         if stop_error:
-            eligibility, cause = Eligibility.INELIGIBLE, stop_error
+            eligibility = Eligibility.INELIGIBLE
+            cause = stop_error
         return Report(
             self.state, self._is_idle, run.record, self._stopped_through, has_resources=bool(resources),
             stop_limit_ns=sum(self._stop_limit_ns(each) for each in resources if each.kind is not Kind.VIP),
@@ -237,7 +251,8 @@ class Controller:
     # --- events
 
     def _on_recover(self, event: model.Recover) -> None:
-        self._instance, self._journal = event.instance, JournalSync(event.journal)
+        self._instance = event.instance
+        self._journal = JournalSync(event.journal)
         journal = event.journal or Journal()
         if journal.instance != event.instance:
             journal = journal._replace(record=0, term=0, pause=0)      # its indexes refer to another log
@@ -247,7 +262,8 @@ class Controller:
         run = self._run = _Activation(journal)
         vip = _of_kind(self._settings.resources, Kind.VIP)
         if journal.pause:
-            self._pause_index, self._paused = journal.pause, True
+            self._pause_index = journal.pause
+            self._paused = True
             run.intact = run.intact and _of_kind(run.resources, Kind.VIP) == vip
             self._needs_initial_stop = not run.resources
             self._detach()
@@ -263,9 +279,11 @@ class Controller:
         if event.instance != self._instance:
             self._instance = event.instance
             self._run.record = self._offered_record = self._stopped_through = 0
-            self._pause_index, self._paused = 0, False
+            self._pause_index = 0
+            self._paused = False
             self._on_view(self._view)
-        self._start_hook_due, self._stop_hook_due = True, False
+        self._start_hook_due = True
+        self._stop_hook_due = False
         self._shutting_down = self._shutdown_pending = False
 
     def _on_view(self, view: ClusterView) -> None:
@@ -273,7 +291,8 @@ class Controller:
         self._offered_record = max(self._offered_record, view.record)
         # A node that has just started reports old pauses while it replays its log.
         if view.pause_index > self._pause_index:
-            self._pause_index, self._paused = view.pause_index, view.paused
+            self._pause_index = view.pause_index
+            self._paused = view.paused
         if view.last_stop_failed and view.last_record == self._run.record:
             self._run.blocks_cluster = True
 
@@ -288,7 +307,8 @@ class Controller:
 
     def _on_shutdown(self, event: model.Shutdown) -> None:
         self._shutting_down = self._shutdown_pending = True
-        self._start_hook_due, self._stop_hook_due = False, event.orderly and self._has_run_start_hook
+        self._start_hook_due = False
+        self._stop_hook_due = event.orderly and self._has_run_start_hook
 
     def _on_signal(self, signal: model.Signal) -> None:
         if signal is not model.Signal.FORCE_STOP:
@@ -300,12 +320,14 @@ class Controller:
                 self._actions.append(task.call._replace(op=Op.KILL))
 
     def _on_completed(self, event: model.Completed) -> None:
-        resource, error = event.resource, event.error
+        resource = event.resource
+        error = event.error
         task = self._hook if resource.kind is Kind.HOOK else self._run.tasks.get(resource)
         if task is None or task.call.op is not event.op or task.is_done:
             return      # superseded by a later operation
         if error and not self._is_forced and task.call.attempt <= _retries(resource, event.op):
-            task.progress, task.due_ns = Progress.BACKOFF, self._now.ns + RETRY_DELAY_NS
+            task.progress = Progress.BACKOFF
+            task.due_ns = self._now.ns + RETRY_DELAY_NS
         elif task is self._hook:
             self._hook = None
         elif event.op is Op.STOP:
@@ -360,7 +382,8 @@ class Controller:
     # --- states
 
     def _advance_stopped(self) -> None:
-        view, wanted = self._view, self._expected_resources()
+        view = self._view
+        wanted = self._expected_resources()
         if not (view.record and wanted):
             self._stopped_through = max(self._stopped_through, self._offered_record)
         if self._paused:
@@ -395,7 +418,8 @@ class Controller:
         self._fire(Trigger.SUCCEED)
 
     def _advance_running(self) -> None:
-        run, commands = self._run, self._settings.commands
+        run = self._run
+        commands = self._settings.commands
         if self._stop_if_required():
             return
         self._open_gates()
@@ -405,7 +429,8 @@ class Controller:
         if self._commands and not _of_kind(run.resources, Kind.COMMAND):
             added += (commands,)
         if added:
-            run.resources, run.intact = _in_start_order((*run.resources, *added)), False
+            run.resources = _in_start_order((*run.resources, *added))
+            run.intact = False
             self._fire(Trigger.START)
         elif self._has_only_finished_commands and not self._commands:
             self._stop(Cause(Reason.IDLE))
@@ -443,7 +468,8 @@ class Controller:
             self._stop_all(run.stop_cause or Cause(Reason.RECOVERY))
 
     def _advance_unmanaged(self) -> None:
-        run, view = self._run, self._view
+        run = self._run
+        view = self._view
         if self._has_only_finished_commands and run.is_settled:
             self._close_record()
         if self._is_idle:
@@ -468,7 +494,8 @@ class Controller:
 
     def _stop_if_required(self) -> bool:
         """Start stopping and return True, unless the resources may run at this instant (P2, P6.1)."""
-        view, run = self._view, self._run
+        view = self._view
+        run = self._run
         if self._shutting_down:
             reason = Reason.SHUTDOWN
         elif view.role is not Role.LEADER:
@@ -505,7 +532,9 @@ class Controller:
     def _stop(self, cause: Cause) -> None:
         """Stop the resources that were started."""
         run = self._run
-        run.stop_cause, run.intact, run.failed_to_stop = cause, False, []
+        run.stop_cause = cause
+        run.intact = False
+        run.failed_to_stop = []
         run.gated.clear()
         if run.stop_error and run.stop_error.reason is not Reason.STOP_UNVERIFIABLE:
             run.stop_error = None      # this attempt decides again
@@ -540,7 +569,8 @@ class Controller:
         if task.progress is Progress.BACKOFF:
             self._retry_if_due(task)
         elif task.progress is Progress.PENDING and (is_urgent or self._is_due(task.due_ns)):
-            task.progress, task.due_ns = Progress.KILLED, self._now.ns + KILL_WAIT_NS
+            task.progress = Progress.KILLED
+            task.due_ns = self._now.ns + KILL_WAIT_NS
             self._wake_at(task.due_ns)
             self._actions.append(task.call._replace(op=Op.KILL))
         elif task.progress is Progress.KILLED and self._is_due(task.due_ns):
@@ -587,7 +617,8 @@ class Controller:
     @property
     def _is_record_closed(self) -> bool:
         """True if the cluster no longer waits for this host's resources."""
-        view, record = self._view, self._run.record
+        view = self._view
+        record = self._run.record
         return not record or view.last_record > record or (view.last_record == record and view.last_closed)
 
     def _stop_timeout_ns(self, resource: Resource) -> int:
@@ -619,7 +650,8 @@ class Controller:
             else:
                 self._retry_if_due(hook)
         if self._start_hook_due and not self._hook and self.state not in (State.STARTING, State.STOPPING):
-            self._start_hook_due, self._has_run_start_hook = False, True
+            self._start_hook_due = False
+            self._has_run_start_hook = True
             if self._settings.start_hook:
                 self._call(Op.START, self._settings.start_hook)
 
@@ -654,7 +686,8 @@ class Controller:
         return resources
 
     def _wanted_journal(self) -> Journal | None:
-        run, pause = self._run, self._pause_index if self.state is State.UNMANAGED else 0
+        run = self._run
+        pause = self._pause_index if self.state is State.UNMANAGED else 0
         # Cleaning up after a run that left no journal needs none either.
         if not (pause or run.stop_error or (run.resources and (run.record or self._journal.saved))):
             return None

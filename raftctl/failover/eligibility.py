@@ -70,7 +70,8 @@ class HostHealth:
         repeats = sum(failure.cause.subject == cause.subject for failure in self.failures)
         if cause.reason is Reason.RESTARTED and repeats < RESTART_LIMIT:
             return False
-        self._backoff_cause, self._backoff_until_ns = cause, None
+        self._backoff_cause = cause
+        self._backoff_until_ns = None
         return True
 
     def clear_failures(self) -> None:

@@ -106,7 +106,8 @@ class Changes:
 
     def observe_members(self, members: tuple[str, ...]) -> list[HookEvent]:
         """Compare the members (addresses) of the configuration, () if the node is in no cluster."""
-        before, self._members = self._members, members
+        before = self._members
+        self._members = members
         self._facts = self._facts._replace(members=members)
         if before is None:
             return []
@@ -130,7 +131,8 @@ class Changes:
         """
         if has_quorum is None:
             return []
-        before, self._has_quorum = self._has_quorum, has_quorum
+        before = self._has_quorum
+        self._has_quorum = has_quorum
         if has_quorum == before or (has_quorum and before is None):
             return []
         event = QUORUM_REGAINED if has_quorum else QUORUM_LOST
@@ -141,7 +143,8 @@ class Changes:
         causes = [cause for cause in (report.stop_error, *report.problems,
                                       *(failure.cause for failure in reversed(report.failures)))
                   if cause and cause.reason is not Reason.CHECK_PENDING]
-        before, self._is_healthy = self._is_healthy, not causes
+        before = self._is_healthy
+        self._is_healthy = not causes
         if self._is_healthy == before:
             return []
         event, reason = (UNHEALTHY, describe(causes[0])) if causes else (HEALTHY, "no problems remain")

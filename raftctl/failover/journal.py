@@ -66,4 +66,5 @@ class JournalSync:
             self.retry_at_ns = now_ns + _RETRY_NS
         elif self._write:
             self.saved = self._write.journal
-        self._write, self.error = None, error
+        self._write = None
+        self.error = error

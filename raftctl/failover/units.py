@@ -24,7 +24,8 @@ LONGEST_STOP_NS = HOUR
 # systemd gets this long to act on its own timeout before raftctl kills the unit.
 STOP_MARGIN_NS = 5 * SECOND
 # How long leftover processes get to exit, and how long a killed unit gets to disappear.
-LEFTOVER_WAIT_NS, KILLED_WAIT_NS = 2 * SECOND, 8 * SECOND
+LEFTOVER_WAIT_NS = 2 * SECOND
+KILLED_WAIT_NS = 8 * SECOND
 # How long a busy mount is retried at shutdown, after which no raftctl is left to retry it.
 UNMOUNT_RETRY_NS = 10 * SECOND
 
@@ -177,7 +178,8 @@ class UnitWatch:
     """
 
     def __init__(self, unit: str, since_ns: int) -> None:
-        self._unit, self._since_ns = unit, since_ns
+        self._unit = unit
+        self._since_ns = since_ns
         self.restarts = 0
         """How many polls have found a watched unit in a new run, whoever restarted it."""
         self._expected = {unit}
@@ -205,7 +207,8 @@ class UnitWatch:
 
         `clean_runs` are those of `long_runs` that are known to have succeeded. Their restart is no fault.
         """
-        faults, group = [], group_of(self._unit, statuses, with_triggered=False)
+        faults = []
+        group = group_of(self._unit, statuses, with_triggered=False)
         # A member may have been removed or unloaded.
         self._away_since_ns = {name: ns for name, ns in self._away_since_ns.items() if name in group}
         self._down_since_ns = {name: ns for name, ns in self._down_since_ns.items() if name in group}
@@ -278,7 +281,8 @@ class UnitStop:
     """
 
     def __init__(self, unit: str, since_ns: int) -> None:
-        self._unit, self._since_ns = unit, since_ns
+        self._unit = unit
+        self._since_ns = since_ns
         self._requested = {unit}
         self._parts: dict[str, None] = {}
         self._leftovers_since_ns: dict[str, int] = {}

@@ -76,8 +76,10 @@ class VipSchedule:
         elapsed_ns = RENEW_INTERVAL_NS if self._renewed is None else now.since(self._renewed)
         if elapsed_ns < RENEW_INTERVAL_NS:
             return VipActions(wait_ns=min(left_ns, RENEW_INTERVAL_NS - elapsed_ns))
-        self._renewed, self._renewals = now, self._renewals + 1
+        self._renewed = now
+        self._renewals = self._renewals + 1
         waiting = tuple(at for at in self._announcements if not now.reached(at))
-        announce, self._announcements = waiting != self._announcements, waiting
+        announce = waiting != self._announcements
+        self._announcements = waiting
         return VipActions(renew=True, announce=announce, probe=self._renewals % _RENEWALS_PER_PROBE == 0,
                           wait_ns=min(left_ns, RENEW_INTERVAL_NS))

@@ -60,12 +60,15 @@ def decode(body: bytes) -> StoreCommand:
         operation, flags = _HEAD.unpack_from(body)
         if operation not in (PUT, DELETE) or flags not in (0, _CONDITIONAL):
             raise Malformed(f"store command has unknown operation {operation} or flags {flags}")
-        if_revision, offset = None, _HEAD.size
+        if_revision = None
+        offset = _HEAD.size
         if flags:
-            (if_revision,), offset = _REVISION.unpack_from(body, offset), offset + _REVISION.size
+            (if_revision,) = _REVISION.unpack_from(body, offset)
+            offset = offset + _REVISION.size
         (size,) = _KEY_SIZE.unpack_from(body, offset)
         start = offset + _KEY_SIZE.size
-        key, value = body[start : start + size], body[start + size :]
+        key = body[start : start + size]
+        value = body[start + size :]
         if not 0 < size <= KEY_LIMIT or len(key) != size or not is_text(key):
             raise Malformed(f"store command has an invalid key ({size} bytes)")
     except struct.error as error:

@@ -14,10 +14,12 @@ from raftctl.util import quantities
 from raftctl.util.errors import UsageError
 
 JOB_PREFIX = OWN_PREFIX + "once/"
-DAY_S, WEEK_S = 86_400, 7 * 86_400
+DAY_S = 86_400
+WEEK_S = 7 * 86_400
 # A running `once` updates the record at this interval. After `SILENCE_MS`, its run is unknown. That is about
 # one election, so a run whose host lost power hardly delays the next leader.
-HEARTBEAT_S, SILENCE_MS = 1.0, 3000
+HEARTBEAT_S = 1.0
+SILENCE_MS = 3000
 
 _PERIODS = {"minute": 60, "hour": 3600, "day": DAY_S, "week": WEEK_S}
 _FIRST_MONDAY_S = 4 * DAY_S         # 1970-01-05

@@ -44,7 +44,8 @@ class Image:
     """An encodable snapshot of `size` bytes. Usable from any thread, provided `contents` never changes."""
 
     def __init__(self, contents: Contents) -> None:
-        self._contents, self.level = contents, contents.level
+        self._contents = contents
+        self.level = contents.level
         count = len(contents.items)
         self._takeover = encode_state(contents.takeover, contents.pause)
         self.size = _LENGTH.size + _HEADER.size + len(self._takeover) + count * _KEY_COST + contents.bytes
@@ -68,7 +69,8 @@ class Image:
                 data = b"".join(parts)
                 whole = held - held % SLICE_BYTES
                 yield from (data[start:start + SLICE_BYTES] for start in range(0, whole, SLICE_BYTES))
-                parts, held = [data[whole:]], held - whole
+                parts = [data[whole:]]
+                held = held - whole
         if held:
             yield b"".join(parts)
 
@@ -115,7 +117,8 @@ class Loader:
         if len(record) < _KEY.size:
             raise Malformed(f"invalid store snapshot record length: {len(record)} bytes")
         revision, size = _KEY.unpack_from(record)
-        key, value = record[_KEY.size:_KEY.size + size], record[_KEY.size + size:]
+        key = record[_KEY.size:_KEY.size + size]
+        value = record[_KEY.size + size:]
         if not 0 < size <= KEY_LIMIT or len(key) != size or not is_text(key) or key in found.items:
             raise Malformed(f"store snapshot has an invalid key ({size} bytes)")
         if not self._revision < revision <= found.applied or len(value) > VALUE_LIMIT:

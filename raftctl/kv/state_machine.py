@@ -87,7 +87,8 @@ class Store:
     def apply_level(self, index: int, body: bytes) -> None:
         """Apply a LEVEL entry. The level never decreases. Raise like `apply`."""
         require(index > self.applied, "entry applied twice or out of order", index, self.applied)
-        self.level, self.applied = max(self.level, decode_level(body)), index
+        self.level = max(self.level, decode_level(body))
+        self.applied = index
 
     def get(self, key: bytes) -> tuple[bytes, int] | None:
         """Return (value, revision) for `key`, or None if it is absent.

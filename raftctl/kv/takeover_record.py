@@ -125,7 +125,8 @@ Content = Union[Record, Done, Pause, Managed, StopFailed]
 
 def decode(index: int, term: int, body: bytes) -> Content:
     """Decode a TAKEOVER entry. Raise `Malformed` if it is invalid."""
-    kind, size = body[:1], len(body)
+    kind = body[:1]
+    size = len(body)
     if kind == bytes([OPEN]) and size > _OPEN.size:
         _, delay, limit = _OPEN.unpack_from(body)
         return Record(index, term, _text(body[_OPEN.size:]), delay, limit)
@@ -183,7 +184,8 @@ def decode_state(data: bytes) -> tuple[Record | None, Pause]:
     if size < _PAUSED.size:
         raise Malformed(f"invalid takeover record length: {size} bytes")
     index, is_on, at, length = _PAUSED.unpack_from(data)
-    by, data = data[_PAUSED.size:_PAUSED.size + length], data[_PAUSED.size + length:]
+    by = data[_PAUSED.size:_PAUSED.size + length]
+    data = data[_PAUSED.size + length:]
     if len(by) < length or 0 < len(data) <= _RECORD.size:
         raise Malformed(f"invalid takeover record length: {size} bytes")
     pause = _pause(index, is_on, at, by)

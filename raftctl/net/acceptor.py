@@ -28,9 +28,12 @@ from raftctl.net.permissions import peer_credentials
 from raftctl.util.errors import ProtocolError
 
 # TCP keep-alive: idle time before the first probe, interval between probes, number of probes.
-_IDLE_S, _PROBE_S, _PROBES = 60, 15, 4
+_IDLE_S = 60
+_PROBE_S = 15
+_PROBES = 4
 # Limits on the time and bytes spent on draining a client's unread input after the last reply.
-_DRAIN_S, _DRAIN_BYTES = 1.0, 1024 * 1024
+_DRAIN_S = 1.0
+_DRAIN_BYTES = 1024 * 1024
 # A listener is stalled if it leaves a connection waiting for this long. Must exceed `_EVICTION_WAIT_S`.
 STALLED_S = 2.0
 
@@ -73,7 +76,8 @@ class OpenConnections:
     """
 
     def __init__(self, cap: int = CAP, is_known: IsKnown = _never_known) -> None:
-        self._cap, self._is_known = cap, is_known
+        self._cap = cap
+        self._is_known = is_known
         self._changed = threading.Condition()
         self._open: dict[socket.socket, None] = {}
         # Maps each connection to its source (host or uid), oldest first.
@@ -89,7 +93,8 @@ class OpenConnections:
 
         During a flood, waits up to `_EVICTION_WAIT_S` for evicted connections to close.
         """
-        is_known, source = self._is_known(sock), _source(sock)
+        is_known = self._is_known(sock)
+        source = _source(sock)
         with self._changed:
             is_full = (len(self._open) >= self._cap
                           or (len(self._unauthenticated) >= MAX_UNAUTHENTICATED and not is_known))
@@ -224,7 +229,8 @@ class PartialMessage:
 
     def __init__(self, partial_messages: PartialMessages, sock: socket.socket, *,
                  is_authenticated: bool) -> None:
-        self.sock, self.is_authenticated = sock, is_authenticated
+        self.sock = sock
+        self.is_authenticated = is_authenticated
         self.is_evicted = False
         self._partial_messages = partial_messages
         self._is_tracked = False
@@ -344,7 +350,8 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
             has_backlog = not self._thread.is_alive() or is_readable(self.socket, 0.0)
         except ValueError:
             return False            # another thread has just stopped this server and closed its socket
-        since_s, now_s = self._backlog_since_s, time.monotonic()
+        since_s = self._backlog_since_s
+        now_s = time.monotonic()
         if not has_backlog or since_s is None:
             self._backlog_since_s = now_s if has_backlog else None
             return False

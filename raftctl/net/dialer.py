@@ -43,7 +43,9 @@ CONNECT_S = 2.0
 # An inbound connection is closed after this many times `election max` without data.
 SILENT_ELECTIONS = 2
 # The redial backoff doubles up to a maximum, which is lower while a node is bootstrapping or joining.
-_FIRST_BACKOFF_S, MAX_BACKOFF_S, JOINING_BACKOFF_S = 0.05, 1.0, 0.25
+_FIRST_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 1.0
+JOINING_BACKOFF_S = 0.25
 # A connection that closes sooner than this does not reset the backoff.
 _STABLE_NS = 1_000_000_000
 # An idle connection is pinged after this fraction of the silence timeout.
@@ -53,7 +55,8 @@ _SEND_BUFFER = 256 * 1024
 _NOTSENT_LOWAT = 16 * 1024
 _MS_NS = 1_000_000
 # The position of tcpi_min_rtt (µs) in `struct tcp_info` (linux/tcp.h), and its value until first measured.
-_MIN_RTT, _NOT_MEASURED = struct.Struct("148xI"), 0xFFFFFFFF
+_MIN_RTT = struct.Struct("148xI")
+_NOT_MEASURED = 0xFFFFFFFF
 
 # (address family, socket address)
 SocketAddress = tuple[int, tuple[Any, ...]]
@@ -158,8 +161,12 @@ class Dialer:
         max_backoff_s: Callable[[], float] = lambda: MAX_BACKOFF_S,
         cached_addresses: Callable[[Address], Sequence[SocketAddress]] = lambda address: (),
     ) -> None:
-        self.own_hello, self.secrets, self.check_peer, self.post = own_hello, secrets, check_peer, post
-        self.silence_ns, self.max_backoff_s = silence_ns, max_backoff_s
+        self.own_hello = own_hello
+        self.secrets = secrets
+        self.check_peer = check_peer
+        self.post = post
+        self.silence_ns = silence_ns
+        self.max_backoff_s = max_backoff_s
         self.cached_addresses = cached_addresses
         self.log_limiter = LogLimiter(_log)
         # Shared by all peers, so that a peer that is removed and added again never reuses a generation.
@@ -218,7 +225,8 @@ class Dialer:
         end_s = time.monotonic() + deadline_s
         with self._lock:
             self._closed = True
-            connections, self._connections = self._connections, {}
+            connections = self._connections
+            self._connections = {}
         for connection in connections.values():
             connection.stop(end_s)
         for connection in connections.values():
@@ -227,7 +235,8 @@ class Dialer:
 
 class _Connection:
     def __init__(self, dialer: Dialer, address: Address) -> None:
-        self._dialer, self._address = dialer, address
+        self._dialer = dialer
+        self._address = address
         self.waker = Waker()
         self.queue = SendQueue(self.waker.wake)
         self._thread = threading.Thread(target=self._run, name=f"out-{address.host}:{address.port}",
@@ -239,7 +248,8 @@ class _Connection:
         self._refused_hello: Hello | None = None
         self.sock: socket.socket | None = None       # of the current connection
         # The peer's last known IP addresses, and whether to try them before resolving its name.
-        self._cached_addresses, self._prefer_cached = dialer.cached_addresses(address), True
+        self._cached_addresses = dialer.cached_addresses(address)
+        self._prefer_cached = True
 
     @property
     def status(self) -> ConnectionStatus:
@@ -289,7 +299,8 @@ class _Connection:
 
     def _connect_and_serve(self) -> bool:
         """Dial and run the connection until it closes. Return True if it lasted for `_STABLE_NS`."""
-        dialer, generation = self._dialer, next(self._dialer.generations)
+        dialer = self._dialer
+        generation = next(self._dialer.generations)
         sock: socket.socket | None = None
         handshake: Handshake | None = None
         try:
@@ -301,7 +312,8 @@ class _Connection:
             own = dialer.own_hello(str(self._address), generation)
             handshake = Handshake(True, own, dialer.secrets, dialer.check_peer)
             established = complete(sock, handshake, time.monotonic() + HANDSHAKE_S, self._is_readable)
-            self._cached_addresses, self._prefer_cached = [(sock.family, sock.getpeername())], True
+            self._cached_addresses = [(sock.family, sock.getpeername())]
+            self._prefer_cached = True
             self._redial_requested.clear()
         except _Redial:
             self._prefer_cached = True
@@ -336,7 +348,9 @@ class _Connection:
     def _up(self, sock: socket.socket, established: Established, generation: int) -> None:
         # Attach first, because the node may send a frame as soon as it sees `ConnectionUp`.
         self.queue.attach(sock.send, established.session.encrypt)
-        self._since, self._error, self.sock = clock.now(), None, sock
+        self._since = clock.now()
+        self._error = None
+        self.sock = sock
         self._dialer.log_limiter.recovered(
             str(self._address), f"connected to {self._address}, instance {established.theirs.instance}",
             or_new=True)
@@ -347,7 +361,8 @@ class _Connection:
         self._since = None
         if self.waker.is_stopped:
             return
-        self._error, reason = error, describe(error)
+        self._error = error
+        reason = describe(error)
         line = f"no connection to {self._address}: {reason}"
         self._dialer.log_limiter.problem(str(self._address), reason, line, level)
         exclusion = error.code if isinstance(error, Excluded) else None
@@ -356,7 +371,8 @@ class _Connection:
 
     def _serve(self, sock: socket.socket, established: Established) -> Exception:
         """Flush and ping until the connection closes, and return the cause."""
-        queue, waker = self.queue, self.waker
+        queue = self.queue
+        waker = self.waker
         # The peer's silence timeout may be shorter than ours.
         peer_silence_ns = SILENT_ELECTIONS * established.theirs.election_min_ns or self._dialer.silence_ns
         ping_after_s = min(self._dialer.silence_ns, peer_silence_ns) * _PING_FRACTION / 1e9

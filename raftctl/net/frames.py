@@ -41,7 +41,8 @@ class FrameReader:
     """
 
     def __init__(self, limit: int = PART_SIZE, message_limit: int = MESSAGE_LIMIT) -> None:
-        self._limit, self._message_limit = limit, message_limit
+        self._limit = limit
+        self._message_limit = message_limit
         self._buffer = b""
         self._parts: bytearray | None = None
         self._parts_kind = 0
@@ -58,7 +59,8 @@ class FrameReader:
         """
         if self._buffer:
             data = b"".join((self._buffer, data))
-        start, end = 0, len(data)
+        start = 0
+        end = len(data)
         # Check the length without waiting for the kind, so that garbage is rejected at once.
         while end - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(data, start)
@@ -87,7 +89,8 @@ class FrameReader:
         if not kind & PART:
             raise ProtocolError(f"unknown frame kind {kind}")
         if self._parts is None:
-            self._parts, self._parts_kind = bytearray(), kind & _KIND
+            self._parts = bytearray()
+            self._parts_kind = kind & _KIND
         if kind & _KIND != self._parts_kind:
             raise ProtocolError(f"interleaved parts of frame kinds {self._parts_kind} and {kind & _KIND}")
         if len(self._parts) + len(body) > self._message_limit:
@@ -95,5 +98,6 @@ class FrameReader:
         self._parts += body
         if kind & MORE:
             return None
-        message, self._parts = Frame(self._parts_kind, bytes(self._parts)), None
+        message = Frame(self._parts_kind, bytes(self._parts))
+        self._parts = None
         return message

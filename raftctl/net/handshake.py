@@ -41,7 +41,8 @@ HANDSHAKE_S = 5.0
 _MAX_MESSAGE = 1000
 _RECEIVE_SIZE = 16384
 # How a stream starts without TLS (the high byte of a frame length), and with it (RFC 8446 §5.1).
-_PLAIN_START, _TLS_START = b"\x00", b"\x16"
+_PLAIN_START = b"\x00"
+_TLS_START = b"\x16"
 
 _log = logging.getLogger(__name__)
 
@@ -139,7 +140,9 @@ class Handshake:
         self.own = own
         self.theirs: Hello | None = None
         self.result: Established | None = None
-        self._is_dialer, self._uses_tls, self._check_peer = dialer, bool(secrets), check_peer
+        self._is_dialer = dialer
+        self._uses_tls = bool(secrets)
+        self._check_peer = check_peer
         self._session = new_session(secrets, is_server=not dialer)
         self._has_received = False
         self._hello_frame = frames.encode(hello.HELLO, hello.encode_hello(own))
@@ -150,7 +153,8 @@ class Handshake:
     def outgoing(self) -> bytes:
         """Return and clear the bytes to send. After an error, they tell the peer why, if possible."""
         if self._session.is_open:
-            unsent, self._unsent = self._unsent, b""
+            unsent = self._unsent
+            self._unsent = b""
             return self._session.encrypt(unsent)
         return self._session.encrypt(b"")
 
@@ -175,7 +179,8 @@ class Handshake:
         if first_byte != (_PLAIN_START if self._uses_tls else _TLS_START):
             return
         # The peer can read only an unencrypted refusal. It says no more than a TLS alert would.
-        self._session, self._unsent = PlainSession(), b""
+        self._session = PlainSession()
+        self._unsent = b""
         texts = ("it has no secret, but this host has one", "it has a secret, but this host has none")
         here, there = texts if self._uses_tls else reversed(texts)
         if not self._is_dialer:

@@ -46,7 +46,8 @@ _RECEIVE_SIZE = 256 * 1024
 _SECOND_NS = 1_000_000_000
 _SUPERVISOR_KINDS = (RAFT, PING, NOTICE)
 # `wrong_keys` considers this many handshakes, up to this age. A refused node redials every second.
-_RECENT_HANDSHAKES, _RECENT_S = 16, 3.0
+_RECENT_HANDSHAKES = 16
+_RECENT_S = 3.0
 
 _log = logging.getLogger(__name__)
 
@@ -92,7 +93,8 @@ class PeerServer:
     ) -> None:
         # Load OpenSSL now: by the time a peer connects, an upgrade may have replaced this program.
         new_session(secrets, is_server=True)
-        self._host, self._allow_remote = host, bool(secrets) or insecure
+        self._host = host
+        self._allow_remote = bool(secrets) or insecure
         bind_host, warning = peer_listen_host(host, is_member=is_member)
         sockets = bind_tcp(bind_host, port, key="address", allow_remote=self._allow_remote)
         if warning:
@@ -221,8 +223,11 @@ class PeerServer:
         # SO_RCVTIMEO makes a read one system call; Python's timeout would add a poll before each.
         sock.settimeout(None)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, self._receive_timeout)
-        hello, decrypt, frames = established.theirs, established.session.decrypt, FrameReader()
-        buffer, is_first = memoryview(bytearray(_RECEIVE_SIZE)), True
+        hello = established.theirs
+        decrypt = established.session.decrypt
+        frames = FrameReader()
+        buffer = memoryview(bytearray(_RECEIVE_SIZE))
+        is_first = True
         while True:
             try:
                 count = sock.recv_into(buffer)

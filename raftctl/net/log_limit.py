@@ -27,8 +27,10 @@ class _TokenBucket:
     """Allows a burst of `burst` lines, then one every `interval_s` seconds."""
 
     def __init__(self, burst: int, interval_s: float, now_s: float) -> None:
-        self._burst, self._interval_s = burst, interval_s
-        self._tokens, self._refilled_at_s = float(burst), now_s
+        self._burst = burst
+        self._interval_s = interval_s
+        self._tokens = float(burst)
+        self._refilled_at_s = now_s
         self.suppressed = 0
 
     def take(self, now_s: float) -> bool:
@@ -43,7 +45,8 @@ class _TokenBucket:
 
     def take_summary(self, lines: str = "lines") -> str:
         """Return a suffix that reports the suppressed lines, and reset the count."""
-        count, self.suppressed = self.suppressed, 0
+        count = self.suppressed
+        self.suppressed = 0
         return f" ({count} {lines} suppressed)" if count else ""
 
 
@@ -57,7 +60,8 @@ class LogLimiter:
 
     def __init__(self, log: logging.Logger, now_s: Callable[[], float] = time.monotonic) -> None:
         """`now_s` is a monotonic clock in seconds."""
-        self._log, self._now_s = log, now_s
+        self._log = log
+        self._now_s = now_s
         self._lock = threading.Lock()
         self._sources: collections.OrderedDict[str, _Source] = collections.OrderedDict()
         self._new_sources = _TokenBucket(NEW_SOURCES, NEW_SOURCE_S, now_s())
@@ -94,7 +98,8 @@ class LogLimiter:
             return None
         if reason != state.reason and not state.take(now_s):
             return None
-        state.reason, state.repeat_at_s = reason, now_s + REPEAT_S
+        state.reason = reason
+        state.repeat_at_s = now_s + REPEAT_S
         return summary or state.take_summary()
 
     def _admit_recovery(self, source: str, or_new: bool, now_s: float) -> str | None:

@@ -18,11 +18,13 @@ REPLY_LIMIT = 8 * LINE_LIMIT
 # The maximum length of a line from a client without write access, and of a first line without a newline.
 PUBLIC_LINE_LIMIT = 4096
 # The default and maximum time before the daemon replies "timeout".
-DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS = 5_000, 600_000
+DEFAULT_TIMEOUT_MS = 5_000
+MAX_TIMEOUT_MS = 600_000
 # The limit for `transfer` and `drain`, which wait for resources to stop.
 MAX_SWITCHOVER_MS = 86_400_000
 # The default and the maximum number of entries in a reply to `history`.
-DEFAULT_ENTRIES, MAX_HISTORY_ENTRIES = 20, 1000
+DEFAULT_ENTRIES = 20
+MAX_HISTORY_ENTRIES = 1000
 
 
 class LineReader:
@@ -91,8 +93,12 @@ class CommandError(errors.RaftctlError):
                  revision: int | None = None, is_member: bool | None = None) -> None:
         super().__init__(message)
         self.exit_status, default_hint = ERROR_CODES[code]
-        self.code, self.message, self.hint = code, message, hint or default_hint
-        self.reason, self.revision, self.is_member = reason, revision, is_member
+        self.code = code
+        self.message = message
+        self.hint = hint or default_hint
+        self.reason = reason
+        self.revision = revision
+        self.is_member = is_member
 
     def as_object(self) -> dict[str, object]:
         """Return the "error" member of the reply."""

@@ -125,7 +125,8 @@ class CommandServer:
                  has_secret: bool = False, insecure: bool = False, cap: int = CAP,
                  partial_messages: PartialMessages | None = None,
                  access: sockets.Access = sockets.PRIVATE) -> None:
-        self.handler, self._unix = handler, unix
+        self.handler = handler
+        self._unix = unix
         self._log_limiter = LogLimiter(_log)
         self._partial_messages = partial_messages or PartialMessages()
         self.port: int | None = None
@@ -238,9 +239,11 @@ class Connection:
     def __init__(self, server: CommandServer, sock: socket.socket, caller: Caller,
                  connections: OpenConnections, partial: PartialMessage) -> None:
         self.sock = sock
-        self._handler, self._dispatcher = server.handler, server.dispatcher
+        self._handler = server.handler
+        self._dispatcher = server.dispatcher
         self._caller = caller._replace(is_disconnected=lambda: is_closed(sock))
-        self._connections, self._partial = connections, partial
+        self._connections = connections
+        self._partial = partial
         self._is_evictable = True
         self._lines = LineReader(LINE_LIMIT if caller.can_write else PUBLIC_LINE_LIMIT)
         self._has_request = self._is_closing = False
@@ -334,7 +337,8 @@ class Connection:
         """Wait for the reply to the last request, and send whatever was deferred to this thread."""
         if not self._in_flight.acquire(timeout=max(self._deadline_s - time.monotonic(), 0)):
             self._expire()
-        deferred, self._deferred = self._deferred, None
+        deferred = self._deferred
+        self._deferred = None
         for part in deferred() if deferred else ():
             self.sock.sendall(part)
         self._in_flight.release()
@@ -397,9 +401,11 @@ class Connection:
         """Send the reply to `request`, now or when it is ready."""
         # The request itself is not kept, as it may hold a large value.
         self._id_member = f'"id":{to_json(request["id"])}' if "id" in request else ""
-        self._members_first, self._is_sending = request.get("action") == "state", False
+        self._members_first = request.get("action") == "state"
+        self._is_sending = False
         if isinstance(reply, Pending):
-            self._pending, self._deadline_s = reply, time.monotonic() + reply.timeout_s
+            self._pending = reply
+            self._deadline_s = time.monotonic() + reply.timeout_s
             reply.start(self._send)
         elif isinstance(reply, Stream):
             self._deferred = lambda: itertools.chain((self._encode(reply.head),), reply.parts)
@@ -525,7 +531,8 @@ class Dispatcher:
         """Wake the connections whose request is past its deadline, and find the next deadline."""
         with self._lock:
             connections = list(self._parked.values())
-        now_s, self._due_s = time.monotonic(), math.inf
+        now_s = time.monotonic()
+        self._due_s = math.inf
         for connection in connections:
             due_s = connection.due_s
             if due_s <= now_s:

@@ -33,7 +33,8 @@ class SendQueue:
 
     def __init__(self, wake: Callable[[], None], limit: int = DEFAULT_LIMIT) -> None:
         self._lock = threading.Lock()
-        self._wake, self._limit = wake, limit
+        self._wake = wake
+        self._limit = limit
         self._write: Callable[[bytes], int] | None = None
         self._encrypt: Callable[[bytes], bytes] = bytes
         self.broken: OSError | None = None
@@ -55,7 +56,9 @@ class SendQueue:
         """Start sending through `encrypt` and `write`, which behaves like a non-blocking `socket.send`."""
         with self._lock:
             self._clear()
-            self.broken, self._write, self._encrypt = None, write, encrypt
+            self.broken = None
+            self._write = write
+            self._encrypt = encrypt
             self.last_put_s = time.monotonic()
 
     def detach(self) -> None:
@@ -128,7 +131,9 @@ class SendQueue:
         except BlockingIOError:
             self._unsent = data
         except OSError as error:
-            self._write, self.broken, self._unsent = None, error, b""
+            self._write = None
+            self.broken = error
+            self._unsent = b""
             return False
         return not self._unsent
 
@@ -154,11 +159,13 @@ class SendQueue:
         frame = self._take(queue)
         if len(frame.body) <= PART_SIZE:
             return frame
-        self._split, self._split_at = frame, 0
+        self._split = frame
+        self._split_at = 0
         return self._next_part()
 
     def _next_part(self) -> Frame:
-        (kind, body), start = not_none(self._split), self._split_at
+        (kind, body) = not_none(self._split)
+        start = self._split_at
         self._split_at = end = start + PART_SIZE
         if end < len(body):
             return Frame(kind | PART | MORE, body[start:end])

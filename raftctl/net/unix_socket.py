@@ -80,5 +80,6 @@ def _connect(sock: socket.socket, path: str) -> None:
 
 def is_owned_by(directory: int, uid: int) -> bool:
     """Return True if `uid` owns the open directory and neither it nor its parent is world-writable."""
-    own, parent = os.fstat(directory), os.stat("..", dir_fd=directory)
+    own = os.fstat(directory)
+    parent = os.stat("..", dir_fd=directory)
     return own.st_uid == uid and not (own.st_mode | parent.st_mode) & _OTHERS_WRITE

@@ -34,7 +34,8 @@ STORE_WARNING_PERCENT = 80
 # By default, `svcrestart` waits this long for a restarted node, then exits and leaves the lock in place.
 STALE_LOCK_NS = 600 * SECOND
 # Losing the leader or the lease this many times within this many minutes counts as flapping.
-FLAPS, FLAP_WINDOW_MIN = 5, 10
+FLAPS = 5
+FLAP_WINDOW_MIN = 10
 
 _CONNECTION_CODES: dict[DialFailure | PeerRefusalCode | None, ProblemCode] = {
     DialFailure.CONNECTION_REFUSED: ProblemCode.PEER_DOWN,
@@ -145,7 +146,8 @@ def connection_code(connection: ConnectionStatus) -> ProblemCode:
 
 
 def _pause(cluster: ClusterFacts) -> Iterator[Problem]:
-    pause, runs_at = cluster.status.pause, cluster.status.runs_at
+    pause = cluster.status.pause
+    runs_at = cluster.status.runs_at
     if not (pause.is_on and cluster.members):
         return
     host = next((row for row in cluster.members if row.address == runs_at), None)
@@ -158,9 +160,12 @@ def _pause(cluster: ClusterFacts) -> Iterator[Problem]:
 
 
 def _other_clusters(cluster: ClusterFacts) -> Iterator[Problem]:
-    status, service = cluster.status, cluster.config.service_name
+    status = cluster.status
+    service = cluster.config.service_name
     for other in status.other_clusters:
-        code, detail, if_lost = ProblemCode.OTHER_CLUSTER, other.cluster_id, ""
+        code = ProblemCode.OTHER_CLUSTER
+        detail = other.cluster_id
+        if_lost = ""
         if status.cluster_state is ClusterState.LEADS:
             if other.state is ClusterState.LEADS:
                 code = ProblemCode.SPLIT_BRAIN
@@ -181,7 +186,8 @@ def _other_clusters(cluster: ClusterFacts) -> Iterator[Problem]:
 
 def _participation(cluster: ClusterFacts) -> Iterator[Problem]:
     """Yield why this node is not participating in the cluster, or any problems with the quorum."""
-    status, own = cluster.status, cluster.own_row
+    status = cluster.status
+    own = cluster.own_row
     if status.view.removed != ORIGIN:
         yield from _waiting(cluster)
     elif status.moving:
@@ -244,7 +250,8 @@ def _restored_from_images(cluster: ClusterFacts) -> Problem | None:
         connection = cluster.connections.get(parse(row.address))
         hello = connection.refused_hello if connection else None
         if hello and hello.instance == row.instance:
-            is_refused, knows_leader = True, hello.cluster_state is not ClusterState.NO_LEADER
+            is_refused = True
+            knows_leader = hello.cluster_state is not ClusterState.NO_LEADER
             last_entries[row.address] = hello.last
         elif row.report and row.report.last_entry:
             knows_leader = row.report.leader is not None
@@ -391,12 +398,16 @@ def _flapping(cluster: ClusterFacts) -> Iterator[Problem]:
 def _lost_leaders(history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
     """Return the entries that record a new leader whose predecessor did not transfer leadership."""
     losses = []
-    term, cause, was_stopped = 0, "", False
+    term = 0
+    cause = ""
+    was_stopped = False
     for entry in history:
         if entry.event is HistoryEvent.STOPPING:
             was_stopped = True
         elif entry.event is HistoryEvent.STARTED and was_stopped:
-            term, was_stopped = 0, False        # this node did not see what happened in between
+            # This node did not see what happened in between.
+            term = 0
+            was_stopped = False
         elif entry.event in (HistoryEvent.LOST, HistoryEvent.LEADERLESS, HistoryEvent.EXITED):
             cause = entry.cause
         if entry.event in (HistoryEvent.ELECTED, HistoryEvent.LOST) and entry.leader and entry.term != term:
@@ -479,7 +490,8 @@ def _has_only_vips(report: MemberReport) -> bool:
 # --- data
 
 def _divergence(cluster: ClusterFacts) -> Iterator[Problem]:
-    drift, own = cluster.status.drift, cluster.own_row
+    drift = cluster.status.drift
+    own = cluster.own_row
     if drift and own:
         names = tuple(row.name for row in cluster.members if row.instance in drift.others)
         yield Problem(ProblemCode.STORE_OUTVOTED if drift.agreeing else ProblemCode.STORE_DIVERGED,
@@ -506,7 +518,8 @@ def _store(cluster: ClusterFacts) -> Iterator[Problem]:
 
 
 def _restart_lock(cluster: ClusterFacts) -> Iterator[Problem]:
-    lock, key = cluster.status.restart_lock, RESTART_LOCK_KEY.decode()
+    lock = cluster.status.restart_lock
+    key = RESTART_LOCK_KEY.decode()
     # Without a leader the local store may be outdated, and the lock could not be deleted anyway.
     if not (lock and cluster.status.leader_address and cluster.members):
         return

@@ -107,11 +107,14 @@ def check_host(options: Sequence[str], timeout_s: float) -> HostReport:
     A separate process survives a hung file system, and runs the same program as the next start would.
     """
     try:
-        report, error = read_peer_report(HostReport, run_child([*options, "host-check"], timeout_s)), ""
+        report = read_peer_report(HostReport, run_child([*options, "host-check"], timeout_s))
+        error = ""
     except RaftctlError as failure:
-        report, error = None, str(failure)
+        report = None
+        error = str(failure)
     except OSError as failure:
-        report, error = None, reason(failure)
+        report = None
+        error = reason(failure)
     problem = Problem(ProblemCode.HOST_NOT_CHECKED, detail=error or "unexpected output")
     return report or HostReport((to_finding(problem),))
 
@@ -120,7 +123,8 @@ def status_findings(status: StatusReply) -> list[Finding]:
     """Return the problems from `status` as findings, or a single finding that summarizes the cluster."""
     findings = [Finding(Topic.CLUSTER, Severity.PROBLEM, problem.problem, problem.hint, problem.code)
                 for problem in status.problems]
-    headline, blocker = summary.headline(status), summary.why_not_promoted(status)
+    headline = summary.headline(status)
+    blocker = summary.why_not_promoted(status)
     if blocker:
         findings.append(to_finding(Problem(ProblemCode.NO_ACTIVE_LEADER, detail=f"{headline}: {blocker}")))
     code = ProblemCode.CLUSTER_OK if status.members else ProblemCode.NO_ACTIVE_LEADER
@@ -179,7 +183,8 @@ def _timing(names: Mapping[str, str], reports: _Reports, timeouts: Sequence[str]
         needed_ms = ELECTION_TO_BROADCAST * (trip_ms + write_ms)
         code = ProblemCode.TIMING_OK
         if min(configured) < needed_ms:
-            code, advised_ms = ProblemCode.ELECTION_TOO_SHORT, needed_ms
+            code = ProblemCode.ELECTION_TOO_SHORT
+            advised_ms = needed_ms
         yield Problem(code, subject=_duration(min(configured)), limit=_round_up(needed_ms), detail=(
             f"{ELECTION_TO_BROADCAST} x (round trip {_duration(trip_ms)} from {route} + write "
             f"{_duration(write_ms)} on {disk}) is {_duration(needed_ms)}"))

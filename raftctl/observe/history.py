@@ -32,7 +32,8 @@ QUEUE_LIMIT = 256
 # How many entries stay in memory: enough for several minutes of flapping.
 RECENT_LIMIT = 64
 # In characters. Both the cause and the operator's name may come from a client.
-CAUSE_LIMIT, BY_LIMIT = 1024, 256
+CAUSE_LIMIT = 1024
+BY_LIMIT = 256
 # How many past leaders are remembered, for events that are reported late.
 _KNOWN_LEADERS_LIMIT = 8
 # More entries than the file can hold.
@@ -61,17 +62,22 @@ class History:
 
         `describe_silent` lists the unresponsive voters, and `explain` describes a leader change.
         """
-        self._path, self._describe_silent, self._explain = path, describe_silent, explain
+        self._path = path
+        self._describe_silent = describe_silent
+        self._explain = explain
         self._worker = worker = Worker("history", QUEUE_LIMIT)
         # `flush` waits until all earlier entries are written.
-        self.start, self.flush, self.stop = worker.start, worker.flush, worker.stop
+        self.start = worker.start
+        self.flush = worker.flush
+        self.stop = worker.stop
         self._lock = threading.Lock()
         self._dropped = 0
         self._failed = False
         self._leaders: tuple[_KnownLeader, ...] = (_KnownLeader(0.0, term, None),)      # replaced atomically
         self._is_leader = self._removed = False
         self._configuration: Configuration | None = None
-        self._pause, self._last_index = Pause(), last_index
+        self._pause = Pause()
+        self._last_index = last_index
         self._leaderships: Leaderships | None = None
         # The newest entries, including those of the previous process but no `PROGRAM_EVENTS`. Any thread may
         # read them without disk access.
@@ -84,22 +90,27 @@ class History:
         """
         view = status.view
         self._observe_leader(status, is_leader, decisions[-1].cause if decisions else "")
-        was_removed, self._removed = self._removed, view.removed != ORIGIN
+        was_removed = self._removed
+        self._removed = view.removed != ORIGIN
         if self._removed and not was_removed:
             self.record(HistoryEvent.REMOVED, Cause(Reason.REMOVED))
-        old, new = self._configuration, view.configuration
+        old = self._configuration
+        new = view.configuration
         self._configuration = new
         if old and old is not new and (changes := _describe_changes(old, new)):
             self.record(HistoryEvent.MEMBERS, ", ".join(changes))
         self._observe_pause(status)
 
     def _observe_leader(self, status: NodeStatus, is_leader: bool, detail: str) -> None:
-        view, leader, former = status.view, status.leader_address, self._leaders[-1]
+        view = status.view
+        leader = status.leader_address
+        former = self._leaders[-1]
         has_changed = (former.term, former.address) != (view.term, leader)
         if has_changed:
             current = _KnownLeader(time.time(), view.term, leader, view.role == LEADER)
             self._leaders = (*self._leaders[1 - _KNOWN_LEADERS_LIMIT:], current)
-        was_leader, self._is_leader = self._is_leader, is_leader
+        was_leader = self._is_leader
+        self._is_leader = is_leader
         if was_leader and not is_leader:
             self.record(HistoryEvent.LOST, self._why_lost(status, former, detail),
                         released_term=view.released_term)
@@ -123,7 +134,8 @@ class History:
         return Cause(Reason.LEASE_EXPIRED, detail=self._describe_silent())
 
     def _observe_pause(self, status: NodeStatus) -> None:
-        before, self._pause = self._pause, status.pause
+        before = self._pause
+        self._pause = status.pause
         if status.pause.index <= max(before.index, self._last_index):
             return
         if status.pause.is_on:
@@ -140,8 +152,10 @@ class History:
         A `Cause` supplies both the code and the text of the entry.
         """
         if isinstance(cause, Cause):
-            code, cause = cause.reason, describe(cause, with_output=True)
-        leaders, now_s = self._leaders, time.time()
+            code = cause.reason
+            cause = describe(cause, with_output=True)
+        leaders = self._leaders
+        now_s = time.time()
         # A leader with a time in the future was seen before this host's clock was set back.
         leader = leaders[-1] if at_s is None else next(
             (known for known in reversed(leaders) if not at_s < known.since_s <= now_s), leaders[0])
@@ -204,7 +218,8 @@ def entries_within(entries: Sequence[HistoryEntry], now_s: float, span_s: float)
 
     Entries from the future are omitted: they were written before this host's clock was set back.
     """
-    since, now = clock.wall_text(now_s - span_s), clock.wall_text(now_s)
+    since = clock.wall_text(now_s - span_s)
+    now = clock.wall_text(now_s)
     return [entry for entry in entries if since <= entry.time <= now]
 
 

@@ -67,7 +67,8 @@ def diagnose_host(host: HostFacts) -> list[Problem]:
 
 
 def _disk(host: HostFacts) -> Iterator[Problem]:
-    view, directory = host.status.view, host.config.data_dir
+    view = host.status.view
+    directory = host.config.data_dir
     is_reported = any(cause.reason is Reason.DISK_FULL for cause in host.resources.problems)
     if view.is_full:
         yield Problem(ProblemCode.DISK_FULL, subject=directory, detail=WRITES_REFUSED)
@@ -78,7 +79,9 @@ def _disk(host: HostFacts) -> Iterator[Problem]:
 
 
 def _failed_stop(host: HostFacts) -> Iterator[Problem]:
-    report, last, hook = host.resources, host.status.last_record, host.supervisor.hooks.failed_follower
+    report = host.resources
+    last = host.status.last_record
+    hook = host.supervisor.hooks.failed_follower
     error = report.stop_error
     if error is None:
         if hook:
@@ -139,7 +142,9 @@ def _vips(host: HostFacts) -> Iterator[Problem]:
 
 
 def _fencing(host: HostFacts) -> Iterator[Problem]:
-    wait, last, fence = host.status.wait, host.status.last_record, host.supervisor.fence
+    wait = host.status.wait
+    last = host.status.last_record
+    fence = host.supervisor.fence
     if wait is None or wait.silent is None or not wait.needs_proof:
         return
     failure = ""

@@ -89,7 +89,8 @@ class Leaderships:
     def _start(self, leader: str, term: int, at_s: float, cause: str) -> None:
         self._end(at_s, is_seen=True)
         started = Tenure(leader, term, at_s, self._cause or cause, at_s)
-        self.tenures, self._cause = (*self.tenures[1 - LEADERSHIPS_LIMIT:], started), ""
+        self.tenures = (*self.tenures[1 - LEADERSHIPS_LIMIT:], started)
+        self._cause = ""
 
     def _end(self, at_s: float, *, is_seen: bool) -> None:
         last = self.tenures[-1] if self.tenures else None

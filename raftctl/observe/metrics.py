@@ -59,10 +59,13 @@ class Counters:
         """Record that the write started at `since` is durable. Disk thread."""
         duration_ns = now.since(since)
         if now.boot - self._period >= SYNC_PERIOD_NS:
-            self._period, self._marks = now.boot, (self._marks[1], (self.syncs, self.sync_ns))
-            self._longest_previous, self._longest_current = self._longest_current, 0
+            self._period = now.boot
+            self._marks = (self._marks[1], (self.syncs, self.sync_ns))
+            self._longest_previous = self._longest_current
+            self._longest_current = 0
         self._longest_current = max(self._longest_current, duration_ns)
-        self.syncs, self.sync_ns = self.syncs + 1, self.sync_ns + duration_ns
+        self.syncs = self.syncs + 1
+        self.sync_ns = self.sync_ns + duration_ns
         self.longest_sync_ns = max(self.longest_sync_ns, duration_ns)
 
     @property

@@ -25,7 +25,8 @@ REFRESH_S = 10
 DAY_S = 86_400
 CHANGES_LIMIT = 6
 # In characters. A longer cause is truncated, and a longer headline gets a smaller font.
-CAUSE_LIMIT, SHORT_HEADLINE = 120, 16
+CAUSE_LIMIT = 120
+SHORT_HEADLINE = 16
 # The minimum width of a bar in percent, so that even the shortest leadership is visible.
 _MIN_BAR_WIDTH = 0.4
 
@@ -75,7 +76,9 @@ class Overview(NamedTuple):
 def render(overview: Overview) -> bytes:
     """Return the whole page."""
     status = overview.shortened
-    members, problems, state = status.members, status.problems, status.state
+    members = status.members
+    problems = status.problems
+    state = status.state
     page, body = _new_page(summary.headline(status))
     _add_header(body, summary.describe_leader(status), summary.verdict(status),
                 "error" if problems else "ok", _facts(overview),
@@ -111,7 +114,8 @@ def _add_header(body: Element, headline: str, verdict: str, icon: str, facts: li
 
 def _facts(overview: Overview) -> list[str]:
     """Return lines about the current leader and its resources."""
-    status, tenure_s = overview.shortened, _tenure_s(overview)
+    status = overview.shortened
+    tenure_s = _tenure_s(overview)
     tenure = f"for {render_age(max(int(tenure_s * 1000), 0))}" if tenure_s is not None else ""
     voters = f"{status.voters_reachable} of {status.voters} voters reachable, {status.voters_needed} needed"
     blocker = summary.why_not_promoted(status)
@@ -146,7 +150,8 @@ def _add_problems(body: Element, problems: Sequence[ProblemReport]) -> None:
 # --- members and timeline
 
 def _add_members(parent: Element, overview: Overview) -> None:
-    section, rows = _add(parent, "section", "members"), overview.status.members
+    section = _add(parent, "section", "members")
+    rows = overview.status.members
     has_leader = any(row.is_leader for row in rows)
     _add(section, "h2", "", "Members and leadership timeline")
     items = _add(section, "ul")
@@ -176,7 +181,8 @@ def _add_member(items: Element, overview: Overview, address: str, name: str, ico
     if overview.leaderships:
         _add_bar(lane, "known", overview.position(overview.leaderships[0].started_s), 100.0)
     for tenure in tenures:
-        start, end = overview.position(tenure.started_s), overview.position(tenure.ended_s or overview.at_s)
+        start = overview.position(tenure.started_s)
+        end = overview.position(tenure.ended_s or overview.at_s)
         seen_until = overview.position(tenure.seen_until_s) if tenure.ended_s else end
         _add_bar(lane, "led", start, seen_until)
         if seen_until < end:
@@ -207,7 +213,8 @@ def _describe_member(row: MemberRow, *, has_leader: bool) -> tuple[str, str]:
 
 
 def _add_changes(parent: Element, overview: Overview) -> None:
-    section, tenures = _add(parent, "section", "changes"), overview.last_day
+    section = _add(parent, "section", "changes")
+    tenures = overview.last_day
     _add(section, "h2", "", "Leader changes (UTC)")
     items = _add(section, "ol")
     leaders = [overview.names.get(tenure.leader) or parse(tenure.leader).short for tenure in tenures]

@@ -84,7 +84,11 @@ class ProblemCode(enum.Enum):
     def __new__(cls, value: str, severity: Severity, message: str, hint: str = "",  # noqa: PYI034 (no Self)
                 topic: Topic = Topic.CLUSTER) -> ProblemCode:
         row = object.__new__(cls)
-        row._value_, row.severity, row.message, row.hint, row.topic = value, severity, message, hint, topic
+        row._value_ = value
+        row.severity = severity
+        row.message = message
+        row.hint = hint
+        row.topic = topic
         return row
 
     OTHER = "other", _PROBLEM, "{detail}"       # also stands for a code from a newer release
@@ -423,7 +427,8 @@ class Problem(NamedTuple):
 
     def render(self) -> ProblemReport:
         fields = {**self._asdict(), "names": join_names(self.names), "size": render_size(self.size)}
-        message, hint = self.code.message.format_map(fields), self.code.hint.format_map(fields)
+        message = self.code.message.format_map(fields)
+        hint = self.code.hint.format_map(fields)
         if self.if_lost:
             hint += f"; if that host is permanently lost, reinstall it or run: {self.if_lost}"
         return ProblemReport(f"{self.host}: {message}" if self.host else message, hint or None,

@@ -95,7 +95,9 @@ def running_resources(status: StatusReply) -> list[str]:
     lines = []
     paused_at = status.pause.runs_at if status.pause else None
     for row, report in ((row, row.report) for row in status.members if row.report):
-        name, hook, resources = row.name, report.last_hook, report.resources
+        name = row.name
+        hook = report.last_hook
+        resources = report.resources
         lines += [f"{command.command} {command.state.value} on {name} since {command.since}"
                   for command in report.lead_commands if command.state is not LeadState.WAITING]
         units = ", ".join(unit for unit in report.services if unit not in resources.waiting_for)

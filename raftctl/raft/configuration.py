@@ -172,7 +172,8 @@ def why_no_change(state: RaftState, wanted: Configuration) -> RefusalReason | No
         return RefusalReason.BUSY
     if state.transfer:
         return RefusalReason.BUSY             # the successor would never catch up
-    before, after = dict.fromkeys(state.configuration.voters), dict.fromkeys(wanted.voters)
+    before = dict.fromkeys(state.configuration.voters)
+    after = dict.fromkeys(wanted.voters)
     removed = [voter for voter in before if voter not in after]
     changed = removed + [voter for voter in after if voter not in before]
     if len(changed) > 1 or wanted.cluster_id != state.configuration.cluster_id:

@@ -115,9 +115,12 @@ class Core:
         changed = summary != self._published or bool(state.decisions)
         view = self.view() if changed or state.lease_end != self._published_lease else None
         renews_lease = view is not None and not changed and now.within(self._published_lease)
-        self._published, self._published_lease = summary, state.lease_end
-        installed, state.installed = state.installed, None
-        move, state.eligibility.pending_move = state.eligibility.pending_move, None
+        self._published = summary
+        self._published_lease = state.lease_end
+        installed = state.installed
+        state.installed = None
+        move = state.eligibility.pending_move
+        state.eligibility.pending_move = None
         ready = Ready(tuple(state.messages), write, committed, reads,
                       tuple(state.accepted), tuple(state.refused), tuple(state.transferred),
                       tuple(state.decisions), self._deadline(now), view, installed,

@@ -126,10 +126,15 @@ class RaftState:
 
     def __init__(self, own: Instance, incarnation: int, timing: Timing, restored: Restored, now: Instant,
                  random: Callable[[], float], eligibility: EligibilityTable) -> None:
-        self.own, self.incarnation, self.timing, self.random = own, incarnation, timing, random
+        self.own = own
+        self.incarnation = incarnation
+        self.timing = timing
+        self.random = random
         self._restore(restored)
         self._take_newest_configuration()
-        self.role, self.released_term = FOLLOWER, 0       # as in `View`
+        # As in `View`.
+        self.role = FOLLOWER
+        self.released_term = 0
         self.leader: Instance | None = None
         self.eligibility = eligibility
         self.connections: dict[Instance, int] = {}        # peer -> generation of our outgoing connection
@@ -165,7 +170,8 @@ class RaftState:
         self.pending_ack: Acknowledgment | None = None
 
         self.progress: dict[Instance, PeerProgress] = {}  # this block is valid only on the leader
-        self.rounds, self.reads = Rounds(), Reads()
+        self.rounds = Rounds()
+        self.reads = Reads()
         self.heartbeat_due = LONG_AGO                     # read rounds do not postpone it
         # `caught_up_index` trails the commit index by one or two heartbeats. Under constant writes, a peer
         # with a slow disk would never reach the commit index itself (dissertation §4.2.1).
@@ -187,7 +193,8 @@ class RaftState:
 
     def _restore(self, restored: Restored) -> None:
         self.log = Log(restored.entries, restored.base)
-        self.hard, self.hard_dirty = restored.hard_state, False
+        self.hard = restored.hard_state
+        self.hard_dirty = False
         self.term = self.hard.term                  # shorthand for `hard.term`
         self.snapshots = restored.snapshots         # the latest two, oldest first
         self.partial: Partial | None = None         # the snapshot being received
@@ -256,7 +263,8 @@ class RaftState:
         # The latest configuration in the log applies, committed or not (dissertation §4.1).
         index, body = self.configuration_at(self.log.last_index)
         self.configuration = configurations.decode(body) if index else NO_MEMBERS
-        self.configuration_index, self.voters = index, self.configuration.voters
+        self.configuration_index = index
+        self.voters = self.configuration.voters
 
     def _configure(self) -> None:
         self._take_newest_configuration()
@@ -339,7 +347,8 @@ class RaftState:
         changed = self.hard._replace(**changes)
         if changed != self.hard:
             require(changed.term >= self.hard.term, "term decreased", self.hard, changed)
-            self.hard, self.term = changed, changed.term
+            self.hard = changed
+            self.term = changed.term
             self.hard_dirty = True
 
     @property
@@ -372,7 +381,8 @@ class RaftState:
             return None
         self.write_number += 1
         chunk = self.partial.take_chunk(self.write_number) if self.partial else None
-        base, self.new_base = self.new_base, None
+        base = self.new_base
+        self.new_base = None
         drop_upto = self.drop_upto if self.drop_upto > self.dropped_upto else 0
         self.dropped_upto = self.drop_upto
         hard = self.hard if self.hard_dirty else None
@@ -394,7 +404,8 @@ class RaftState:
         require(write.number == number, "unexpected write completion", number)
         self.durable_index = max(self.durable_index, write.last_index)
         self.durable_term = write.term
-        self.pending_write, self.persisted_number = None, number
+        self.pending_write = None
+        self.persisted_number = number
         if self._held:
             due = [held for held, (need, _) in self._held.items() if need <= number]
             self.messages += [(held[0], self._held.pop(held)[1]) for held in due]
@@ -439,7 +450,8 @@ class RaftState:
         self.progress = {}
         for request in self.reads.drop():
             self.refuse(request, Refusal(RefusalReason.NO_LEADER))
-        transfer, self.transfer = self.transfer, None
+        transfer = self.transfer
+        self.transfer = None
         for held in transfer.held if transfer else ():
             self.refuse(held.request, Refusal(RefusalReason.NO_LEADER))
         if transfer and transfer.request is not None:

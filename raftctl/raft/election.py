@@ -68,7 +68,8 @@ def start_pre_vote(state: RaftState, now: Instant) -> None:
         cause = "is the only voter"
     if state.role != PRE_CANDIDATE or now.reached(state.requested_at.plus(state.timing.election_min)):
         # Not on a retry of the same pre-vote, which can happen several times per round trip.
-        state.requested_at, state.latency_ns = now, 0
+        state.requested_at = now
+        state.latency_ns = 0
     # A pre-candidate has given up on its leader.
     state.become_follower(now, state.term, None)
     state.role = PRE_CANDIDATE
@@ -155,7 +156,9 @@ def start_election(state: RaftState, now: Instant, cause: str, token: Release | 
     # Only voters that replied to the pre-vote are known to be alive. A dead host can appear connected for
     # several seconds.
     state.awaited = dict.fromkeys(state.connections if token else state.votes, True)
-    state.role, state.votes, state.token = CANDIDATE, {}, token
+    state.role = CANDIDATE
+    state.votes = {}
+    state.token = token
     _start_grace_period(state, now)
     state.decide(cause, f"becomes candidate in term {state.term}")
     for peer in state.configuration.voters:
@@ -234,7 +237,8 @@ def count_votes(state: RaftState, now: Instant) -> None:
         return
     if state.own not in state.votes:
         # The vote requests were held until now.
-        state.requested_at, state.latency_ns = now, 0
+        state.requested_at = now
+        state.latency_ns = 0
         _start_grace_period(state, now)
     state.votes[state.own] = True
     granted = {peer: True for peer, vote in state.votes.items() if vote}

@@ -29,10 +29,12 @@ RANK_MS = 10
 
 def randomize(state: RaftState, now: Instant) -> None:
     """Choose a new random election timeout and restart the timer."""
-    low, high = state.timing.election_min, state.timing.election_max
+    low = state.timing.election_min
+    high = state.timing.election_max
     rivals = [voter for voter in state.voters if voter not in (state.own, state.leader)]
     fraction = state.eligibility.place_in_range(state.random(), rivals)
-    state.election_wait, state.election_drawn_at = low + int(fraction * (high - low)), now
+    state.election_wait = low + int(fraction * (high - low))
+    state.election_drawn_at = now
     _set_deadline(state, now.plus(state.election_wait))
 
 
@@ -125,4 +127,5 @@ def campaign_due(state: RaftState) -> Instant:
 
 
 def _set_deadline(state: RaftState, deadline: Instant) -> None:
-    state.election_deadline, state.timer_was_late = deadline, False
+    state.election_deadline = deadline
+    state.timer_was_late = False

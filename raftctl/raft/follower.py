@@ -83,7 +83,8 @@ def _take_entries(state: RaftState, message: Append) -> int | None:
     if not state.log.holds(message.previous):
         require(message.previous.index > state.commit_index, "committed entry conflicts", message.previous)
         return None
-    present, new = 0, message.entries
+    present = 0
+    new = message.entries
     if message.previous.index < state.log.last_index:
         for entry in message.entries:
             if not state.log.holds(entry.position):

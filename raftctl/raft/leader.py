@@ -132,8 +132,12 @@ class PeerProgress:
 def become_leader(state: RaftState, now: Instant, votes: int) -> None:
     """Become leader and append a no-op, which commits the entries of earlier terms (Raft §8)."""
     total = len(state.configuration.voters)
-    state.role, state.leader, state.votes = LEADER, state.own, {}
-    state.rounds, state.reads, state.progress = Rounds(), Reads(), {}
+    state.role = LEADER
+    state.leader = state.own
+    state.votes = {}
+    state.rounds = Rounds()
+    state.reads = Reads()
+    state.progress = {}
     state.lease_end = state.last_contact = state.grace_end = now
     state.throttle.reset()
     state.term_start = state.log.last_index + 1
@@ -248,7 +252,8 @@ def start_round(state: RaftState, now: Instant, peers: Iterable[Instance]) -> No
         if peer not in state.connections:
             continue
         progress = state.progress[peer]
-        progress.sent_round, progress.requested_at = number, now
+        progress.sent_round = number
+        progress.requested_at = now
         previous = progress.next_index - 1
         if progress.probing or previous < state.log.base.index:
             _send_append(state, peer, progress)
@@ -264,7 +269,9 @@ def replicate(state: RaftState, now: Instant) -> None:
         # If one of these voters has just failed, the reads wait for the next heartbeat, which goes to all.
         start_round(state, now, _fastest_quorum(state))
         lease.renew(state, now)       # a single voter is its own quorum
-    last, append, length = state.log.last_index, None, 0
+    last = state.log.last_index
+    append = None
+    length = 0
     for peer, progress in state.progress.items():
         if progress.next_index > last or peer not in state.connections:
             continue
@@ -383,7 +390,8 @@ def _record_reply(state: RaftState, now: Instant, peer: Instance,
     if message.generation != state.connections.get(peer):
         state.decide(f"ack from {state.name(peer)} on old connection {message.generation}", "ignores it")
         return None
-    progress.last_ack, progress.has_replied = now, True
+    progress.last_ack = now
+    progress.has_replied = True
     if message.round > progress.acked_round:
         progress.acked_round = min(message.round, state.rounds.current)
         progress.latency_ns = now.since(progress.requested_at)

@@ -63,9 +63,11 @@ def best_successor(state: RaftState, now: Instant, *, waits: bool = True, with_r
     excluded if `with_room` is set. If `above` is given, only voters with `preempt` and a higher priority
     qualify. If `below` is given, only those with a lower penalty and outlook do.
     """
-    ranked, min_index = [], state.caught_up_index if waits else state.commit_index
+    ranked = []
+    min_index = state.caught_up_index if waits else state.commit_index
     for peer, progress in state.progress.items():
-        report, is_full = state.eligibility.of(peer), progress.room != UNLIMITED
+        report = state.eligibility.of(peer)
+        is_full = progress.room != UNLIMITED
         if (with_room and is_full) or (above is not None
                                        and not (report.preempt and report.priority > above)):
             continue
@@ -80,7 +82,8 @@ def best_successor(state: RaftState, now: Instant, *, waits: bool = True, with_r
 
 def why_no_successor(state: RaftState, now: Instant, peer: Instance) -> Refusal | None:
     """Return why `peer` cannot lead next, regardless of its log, or None if it can."""
-    progress, name = state.progress.get(peer), state.name(peer)
+    progress = state.progress.get(peer)
+    name = state.name(peer)
     if peer == state.own:
         return Refusal(RefusalReason.SUCCESSOR_IS_LEADER, name)
     if progress is None or not state.configuration.is_voter(peer):
@@ -208,7 +211,8 @@ def receive_timeout_now(state: RaftState, now: Instant, peer: Instance, message:
 
 
 def _why_not_lead(state: RaftState, now: Instant, message: TimeoutNow) -> str:
-    token, sticky = message.token, state.sticky
+    token = message.token
+    sticky = state.sticky
     if token.term != state.term:
         return f"is in term {state.term}"
     if not state.is_voter or state.is_removed:

@@ -136,7 +136,8 @@ def receive_release(state: RaftState, now: Instant, message: Release, by: Instan
     if not was_sticky or state.leader != message.instance:
         state.decide(cause, "takes no action")
         return
-    state.leader, state.pending_ack = None, None
+    state.leader = None
+    state.pending_ack = None
     state.throttle.reset()
     if not state.can_campaign:
         state.decide(cause, "waits for the next leader")

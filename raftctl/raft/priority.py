@@ -38,7 +38,8 @@ class EligibilityTable:
     """
 
     def __init__(self, own_instance: Instance, own: EligibilityReport) -> None:
-        self.own_instance, self.own = own_instance, own
+        self.own_instance = own_instance
+        self.own = own
         self.must_report = own != DEFAULT_REPORT         # never cleared, as peers remember the last report
         self.sent_at: Instant | None = None
         self.next_move: Instant | None = None
@@ -47,7 +48,8 @@ class EligibilityTable:
 
     def change(self, **fields: Any) -> bool:
         """Update this node's report. Return True if it changed."""
-        before, self.own = self.own, self.own._replace(**fields)
+        before = self.own
+        self.own = self.own._replace(**fields)
         self.must_report = self.must_report or self.own != before
         return self.own != before
 

@@ -36,7 +36,8 @@ class Reads:
     def drop(self) -> list[int]:
         """Remove and return all pending requests."""
         dropped = [request for request, _, _ in self._in_round] + self.waiting
-        self._in_round, self.waiting = [], []
+        self._in_round = []
+        self.waiting = []
         return dropped
 
 

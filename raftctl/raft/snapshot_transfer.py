@@ -59,10 +59,13 @@ class Partial:
     )
 
     def __init__(self, term: int, mark: SnapshotMark, leader: Instance) -> None:
-        self.term, self.mark, self.leader = term, mark, leader
+        self.term = term
+        self.mark = mark
+        self.leader = leader
         self.generation = self.round = 0
         self.received = self.durable = 0
-        self.has_room, self.early = False, b""
+        self.has_room = False
+        self.early = b""
         self._chunk: Chunk | None = Chunk(mark, 0, b"")
         self._number = 0
 
@@ -87,7 +90,8 @@ class Partial:
 
     def take_chunk(self, number: int) -> Chunk | None:
         """Take the waiting chunk, if any, for write `number`."""
-        taken, self._chunk = self._chunk, None
+        taken = self._chunk
+        self._chunk = None
         if taken is not None:
             self._number = number
         return taken
@@ -96,7 +100,8 @@ class Partial:
         """Record that write `number` is durable. Return True if it contained a chunk of this snapshot."""
         if number != self._number:
             return False
-        self._number, self.durable = 0, self.received
+        self._number = 0
+        self.durable = self.received
         return True
 
 
@@ -116,7 +121,8 @@ class Sending:
     __slots__ = ("mark", "offset", "requested_at")
 
     def __init__(self, mark: SnapshotMark) -> None:
-        self.mark, self.offset = mark, 0
+        self.mark = mark
+        self.offset = 0
         self.requested_at: Instant | None = None
 
 
@@ -211,7 +217,8 @@ def received(transfer: Sending, position: Position, offset: int) -> bool:
     """Record that the peer has the snapshot up to `offset`. Return True if the offset changed."""
     if transfer.mark.position != position or offset == transfer.offset or offset >= transfer.mark.size:
         return False
-    transfer.offset, transfer.requested_at = offset, None
+    transfer.offset = offset
+    transfer.requested_at = None
     return True
 
 
@@ -222,7 +229,8 @@ def receive_install(state: RaftState, now: Instant, peer: Instance, generation: 
         return
     partial = state.partial
     if partial and partial.is_complete:            # already installing
-        partial.generation, partial.round = generation, message.round
+        partial.generation = generation
+        partial.round = message.round
         return
     index = message.mark.position.index
     if index <= state.commit_index:
@@ -232,7 +240,8 @@ def receive_install(state: RaftState, now: Instant, peer: Instance, generation: 
         return
     if partial is None or (partial.term, partial.mark) != (message.term, message.mark):
         state.partial = partial = Partial(message.term, message.mark, peer)
-    partial.generation, partial.round = generation, message.round
+    partial.generation = generation
+    partial.round = message.round
     if not partial.has_room and message.offset == 0:
         partial.early = message.data
     if not partial.is_settled:

@@ -67,7 +67,8 @@ class _Layout:
         self._struct = struct.Struct(form)
         self.size = self._struct.size
         self.pack = self._struct.pack
-        self._bounds, self._values = bounds, tuple(bound.values for bound in bounds)
+        self._bounds = bounds
+        self._values = tuple(bound.values for bound in bounds)
 
     def read(self, what: str, data: bytes, offset: int = 1) -> tuple[int, ...]:
         """Unpack the fields at `offset`. Raise `Malformed`, naming `what`, if truncated or out of range."""
@@ -96,8 +97,10 @@ _INSTALL = _Layout("!QQQQQ", TERM, INCARNATION, ELECTION_MIN, ROUND, OFFSET)
 _MARK = _Layout("!QQQQI", *_TERM_INDEX, INDEX, IMAGE, COUNT)
 
 PRE_VOTE, PRE_VOTE_REPLY, VOTE, VOTE_REPLY, APPEND, APPEND_REPLY, RELEASE, TIMEOUT_NOW = range(1, 9)
-INSTALL, INSTALL_REPLY = 9, 10
-ELIGIBILITY, REMOVED = 11, 12
+INSTALL = 9
+INSTALL_REPLY = 10
+ELIGIBILITY = 11
+REMOVED = 12
 
 
 def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
@@ -258,7 +261,8 @@ def _decode_append(data: bytes) -> Append:
     entries = decode_entries(data, 1 + _APPEND.size)
     if len(entries) != count:
         raise Malformed(f"Append has {len(entries)} entries instead of {count}")
-    expected, newest = prev_index, prev_term
+    expected = prev_index
+    newest = prev_term
     for entry in entries:
         expected += 1
         if entry.index != expected or not newest <= entry.term <= term:

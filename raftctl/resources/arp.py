@@ -18,17 +18,23 @@ import time
 from collections.abc import Mapping, Sequence
 
 _ETHERNET = 1               # linux/if_arp.h
-_ARP, _IPV6 = 0x0806, 0x86DD
-_REQUEST, _REPLY = 1, 2
+_ARP = 0x0806
+_IPV6 = 0x86DD
+_REQUEST = 1
+_REPLY = 2
 _FOR_IPV4 = struct.pack("!HHBB", _ETHERNET, 0x0800, 6, 4)
 _ARP_PACKET = struct.Struct("!6sH6s4s6s4s")    # _FOR_IPV4, operation, sender MAC and IP, target MAC and IP
-_BROADCAST_MAC, _ZERO_MAC, _NO_ADDRESS = b"\xff" * 6, bytes(6), bytes(4)
+_BROADCAST_MAC = b"\xff" * 6
+_ZERO_MAC = bytes(6)
+_NO_ADDRESS = bytes(4)
 
 _IPV6_HEADER = struct.Struct("!IHBB16s16s")
 _PSEUDO_HEADER = struct.Struct("!16s16sII")
 _MESSAGE = struct.Struct("!BBHI16s")          # type, code, checksum, flags, target
-_SOLICITATION, _ADVERTISEMENT = 135, 136
-_IS_ROUTER, _OVERRIDE = 0x80000000, 0x20000000
+_SOLICITATION = 135
+_ADVERTISEMENT = 136
+_IS_ROUTER = 0x80000000
+_OVERRIDE = 0x20000000
 _HARDWARE_OPTION = b"\x02\x01"                # option header: target link-layer address, 8 bytes in total
 _ALL_NODES = socket.inet_pton(socket.AF_INET6, "ff02::1")
 _SOLICITED_NODE = socket.inet_pton(socket.AF_INET6, "ff02::1:ff00:0")
@@ -38,7 +44,8 @@ _HOP_LIMIT = 255
 _FILTER = 1
 _ADVERTISEMENTS_ONLY = ((1 << 256) - 1 - (1 << _ADVERTISEMENT)).to_bytes(32, "little")
 # linux/sockios.h: SIOCGIFHWADDR, and its ifreq: name, kind, address.
-_SIOCGIFHWADDR, _IFREQ = 0x8927, struct.Struct("=16s2x6s16x")
+_SIOCGIFHWADDR = 0x8927
+_IFREQ = struct.Struct("=16s2x6s16x")
 _ROUTER_SETTING = "/proc/sys/net/ipv6/conf/{}/forwarding"
 
 

@@ -42,8 +42,12 @@ class Probe:
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, event: str, number: int,
                  on_result: Callable[[Probe], None]) -> None:
-        self._context, self._loop, self._node, self._lease = context, context.loop, node, lease
-        self._event, self._on_result = event, on_result
+        self._context = context
+        self._loop = context.loop
+        self._node = node
+        self._lease = lease
+        self._event = event
+        self._on_result = on_result
         self.label = f"{event} {number}"
         self.check: Check | None = None
         self.status = CheckStatus("")
@@ -90,7 +94,8 @@ class Probe:
 
     def _schedule(self) -> None:
         self._timer.cancel()
-        check, now_ns = self.check, self._loop.now()
+        check = self.check
+        now_ns = self._loop.now()
         if not (check and self._is_started):
             return
         if self._process:
@@ -108,7 +113,8 @@ class Probe:
         def log_output(line: str) -> None:
             self._context.log.debug("[%s] %s", self._event.title(), line)
 
-        self._next_ns, self._awaits_result = self._loop.now() + check.interval_ns, True
+        self._next_ns = self._loop.now() + check.interval_ns
+        self._awaits_result = True
         self._timer = self._loop.after(check.timeout_ns, lambda: self._time_out(check, process))
         process = self._process = self.process_type(self._loop, log_output,
                                                     lambda outcome: self._exited(check, process, outcome))
@@ -144,7 +150,8 @@ class Probe:
         self.has_passed |= result.passed
         before = self.status
         status = self.status = before.after(result, fall=check.fall, rise=check.rise, unix_time=time.time())
-        log, tag = self._context.log, self._event.title()
+        log = self._context.log
+        tag = self._event.title()
         text = ": ".join(filter(None, (result.status, "" if result.passed else result.output)))
         if status.verdict is not before.verdict:
             log.log(logging.INFO if result.passed else logging.ERROR, "[%s] %s is %s, %s", tag, status.name,
@@ -186,7 +193,8 @@ class _ProbeSet:
 
     def _configure(self, checks: Sequence[Check], initial: Verdict) -> None:
         """Leave unchanged scripts running. A changed one keeps its verdict, and a new one gets `initial`."""
-        changed, free = list(checks), []
+        changed = list(checks)
+        free = []
         for probe in self._probes:
             if probe.check and probe.check in changed:
                 changed.remove(probe.check)
@@ -211,7 +219,8 @@ class HealthChecks(_ProbeSet):
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
         super().__init__(lambda number: Probe(context, node, lease, CHECK, number, self._publish))
-        self._reports, self._post = context.reports, post
+        self._reports = context.reports
+        self._post = post
         context.reports.add(CheckReport, lambda: self.report)
         self._configure(node.checks, Verdict.UNKNOWN)
         self._publish(*self._probes)

@@ -37,8 +37,12 @@ class CommandDriver(Driver):
     """All `lead` commands of one node, as one resource."""
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
-        self._context, self._node, self._lease, self._post = context, node, lease, post
-        self._loop, self._log = context.loop, context.log
+        self._context = context
+        self._node = node
+        self._lease = lease
+        self._post = post
+        self._loop = context.loop
+        self._log = context.log
         # Looked up once, at startup, because it may wait for a directory service.
         self._allowed = permissions.group_id(permissions.GROUP)
         self._listener: socket.socket | None = None
@@ -85,7 +89,8 @@ class CommandDriver(Driver):
         self._clients.clear()
 
     def _begin(self, call: Call) -> None:
-        self._call, self._is_pending = call, True
+        self._call = call
+        self._is_pending = True
         self._sync_soon()
 
     def _set_paused(self, call: Call, *, paused: bool) -> None:

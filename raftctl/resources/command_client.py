@@ -44,7 +44,9 @@ _STATES = {Phase.WAITING: LeadState.WAITING, Phase.PREPARING: LeadState.WAITING,
            Phase.OFFERED: LeadState.WAITING, Phase.RUNNING: LeadState.RUNNING, Phase.KEPT: LeadState.RUNNING,
            Phase.STOPPING: LeadState.STOPPING}
 # Maximum lengths in characters: of `command`, of its program, and of a reason in the history.
-COMMAND_LIMIT, _PROGRAM_LIMIT, _REASON_LIMIT = 80, 50, 300
+COMMAND_LIMIT = 80
+_PROGRAM_LIMIT = 50
+_REASON_LIMIT = 300
 # Shown by `status` for a group whose `raftctl lead` has not reconnected yet.
 _UNKNOWN_COMMAND = "from a previous run"
 # A connection without a HELLO is closed after this time.
@@ -127,8 +129,11 @@ class LeadProcess:
 
     def __init__(self, context: NodeContext, on_offer: Callable[[LeadProcess], None],
                  on_change: Callable[[], None]) -> None:
-        self._loop, self._log, self._reports = context.loop, context.log, context.reports
-        self._on_offer, self._on_change = on_offer, on_change
+        self._loop = context.loop
+        self._log = context.log
+        self._reports = context.reports
+        self._on_offer = on_offer
+        self._on_change = on_change
         self._sock: socket.socket | None = None
         self.peer = Peer(0, 0, 0)
         self.phase = Phase.NEW
@@ -141,7 +146,9 @@ class LeadProcess:
         self._pidfd = -1
         self._has_exited = False
         self.stuck = False                         # the group has survived SIGKILL
-        self.command, self._why, self._lost = "", "", False
+        self.command = ""
+        self._why = ""
+        self._lost = False
         self._restarts = False
         self._termination: Termination | None = None
         self._hello = Timer()                      # set while waiting for HELLO
@@ -180,7 +187,8 @@ class LeadProcess:
 
     def connect(self, sock: socket.socket, peer: Peer) -> None:
         """Take ownership of `sock`, which must be non-blocking."""
-        self._sock, self.peer = sock, peer
+        self._sock = sock
+        self.peer = peer
         self._hello.cancel()
         self._hello = self._loop.after(_HELLO_TIMEOUT_NS, lambda: self.refuse("timed out waiting for hello"))
         self._loop.watch(sock, READ, lambda: self._read(sock))
@@ -189,7 +197,10 @@ class LeadProcess:
 
     def take_over(self, group: Group, pidfd: int, term: int) -> None:
         """Adopt `group`, which a previous run left running during a pause, and its leader's `pidfd`."""
-        self.group, self._pidfd, self.term, self.command = group, pidfd, term, _UNKNOWN_COMMAND
+        self.group = group
+        self._pidfd = pidfd
+        self.term = term
+        self.command = _UNKNOWN_COMMAND
         self.peer = Peer(_parent(group), 0, 0)
         self._reconnect_deadline_ns = self._loop.now() + _HELLO_TIMEOUT_NS
         self._enter(Phase.KEPT)
@@ -220,7 +231,8 @@ class LeadProcess:
         # A process that is terminated before GO never became CMD, so `status` still shows it as waiting.
         state = LeadState.WAITING if phase is Phase.STOPPING and not self.term else _STATES.get(phase)
         if state is not self._state:
-            self._state, self.since = state, time.time()
+            self._state = state
+            self.since = time.time()
         self._report()
 
     def _report(self) -> None:
@@ -248,7 +260,8 @@ class LeadProcess:
         if not self._hello.is_set:
             raise ProtocolError("the client sent a second hello")
         self._hello.cancel()
-        self.command, self._restarts = sanitize(message.command), message.restart
+        self.command = sanitize(message.command)
+        self._restarts = message.restart
         if self.group:
             self._log.info("%s: reconnected", self)
             self._report()
@@ -269,7 +282,9 @@ class LeadProcess:
             raise ProtocolError("the client sent an unsolicited offer")
         self.group = read_offer(self._descriptors[0], self.peer)
         self._pidfd = self._descriptors.pop(0)
-        self._has_exited, self._why, self._lost = False, "", False
+        self._has_exited = False
+        self._why = ""
+        self._lost = False
         self._enter(Phase.OFFERED)
         self._loop.watch(self._pidfd, READ, self._exited)
         self._on_offer(self)
@@ -322,7 +337,8 @@ class LeadProcess:
         if self._termination:
             self._termination.kill_within(kill_after_ns)
             return
-        self._why, self._lost = reason, not self._has_exited
+        self._why = reason
+        self._lost = not self._has_exited
         self._enter(Phase.STOPPING)
         self._log.info("%s: stopping: %s", self, reason)
         self._send(ipc.LeadTerminating(reason))
@@ -363,7 +379,11 @@ class LeadProcess:
         os.close(self._pidfd)
         if self._termination:
             self._termination.cancel()
-        self._pidfd, self.group, self.term, self.stuck, self._termination = -1, None, 0, False, None
+        self._pidfd = -1
+        self.group = None
+        self.term = 0
+        self.stuck = False
+        self._termination = None
 
     def _disconnect(self) -> None:
         self._hello.cancel()

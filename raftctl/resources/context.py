@@ -28,8 +28,10 @@ class NodeContext:
     """The loop, log, process groups and reports of one node, across its restarts. Not thread-safe."""
 
     def __init__(self, loop: Loop, log: logging.Logger) -> None:
-        self.loop, self.log = loop, log
-        self.groups, self.reports = RunningGroups(), NodeReports(loop)
+        self.loop = loop
+        self.log = log
+        self.groups = RunningGroups()
+        self.reports = NodeReports(loop)
         self.hook_failures: dict[str, int] = {}        # event → how often its hook has failed
 
 
@@ -111,7 +113,8 @@ class NodeReports:
     def flush(self) -> None:
         """Immediately send everything that `send_soon` and `queue` have deferred."""
         self._timer.cancel()
-        soon, self._soon = self._soon, {}
+        soon = self._soon
+        self._soon = {}
         for kind in soon:
             self.send(kind)
         self._send_queue()

@@ -58,7 +58,8 @@ class Driver(abc.ABC):
 
 def stop_facts(lease: LeaseWatch, call: Call) -> Facts:
     """Return the state passed to a script or command when `call` stops it. It is never LEADER."""
-    facts, cause = lease.facts, call.cause or Cause(Reason.DEMOTED)
+    facts = lease.facts
+    cause = call.cause or Cause(Reason.DEMOTED)
     if cause.reason is Reason.RECOVERY and call.term:
         return facts._replace(term=call.term, reason=describe(cause))
     if facts.state == LEADER:

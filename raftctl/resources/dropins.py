@@ -46,7 +46,8 @@ def path_of(directory: str, unit: str) -> str:
 
 def render(service_name: str, unit: str, after: Sequence[str] = ()) -> str:
     """Return the drop-in for `unit`, which is ordered after the units `after`."""
-    flag, own_unit = guards.flag_path(service_name), f"{service_name}.service"
+    flag = guards.flag_path(service_name)
+    own_unit = f"{service_name}.service"
     would_cycle = any(other in after for other in (own_unit, *_LATE_TARGETS))
     return (_HEADER.format(service=service_name)
             + _BODY.format(flag=flag, quoted_flag=shlex.quote(flag), quoted_unit=shlex.quote(unit))
@@ -96,7 +97,8 @@ class DropInWatch:
     """Reports the `GuardStatus` of an installed service to its node. Runs on the event loop."""
 
     def __init__(self, context: NodeContext, node: NodeConfig) -> None:
-        self._context, self._node = context, node
+        self._context = context
+        self._node = node
         self.status = GuardStatus()
         self._timer = Timer()
         self._is_closed = False
@@ -116,7 +118,8 @@ class DropInWatch:
         self._timer.cancel()
 
     def _poll(self) -> None:
-        node, now_ns = self._node, self._context.loop.now()
+        node = self._node
+        now_ns = self._context.loop.now()
         if node.services or not self._expires_ns or self.status != GuardStatus() or self._wanted:
             self._context.loop.in_thread("drop-ins", lambda: self._inspect(node, now_ns), self._report)
         else:
@@ -131,7 +134,8 @@ class DropInWatch:
             except RaftctlError:
                 # The unit driver reports that systemd does not answer.
                 return self.status._replace(forced=guards.is_forced(node.service_name))
-            self._inputs, self._expires_ns = inputs, now_ns + _QUERY_NS
+            self._inputs = inputs
+            self._expires_ns = now_ns + _QUERY_NS
         return compare(node.service_name, self._wanted, installed)
 
     def _report(self, status: GuardStatus) -> None:

@@ -22,7 +22,8 @@ class EventHooks:
     """The queue of notification hooks. Runs on the event loop. Only the supervisor's exit waits for it."""
 
     def __init__(self, context: NodeContext, node: NodeConfig) -> None:
-        self._loop, self._log = context.loop, context.log
+        self._loop = context.loop
+        self._log = context.log
         self.runner = HookRunner(context, node, "events", self._finished)
         self._changes = Changes(str(node.address))
         self._queue = EventQueue()
@@ -80,7 +81,8 @@ class EventHooks:
     def _advance(self) -> None:
         """Start the next hook, unless one is running or waiting for a retry."""
         if self._may_run and self._current is None and len(self._queue):
-            self._current, self._attempt = self._queue.take(), 1
+            self._current = self._queue.take()
+            self._attempt = 1
             self._run_current()
         elif self._is_draining and self._current is None:
             self.is_finished = True

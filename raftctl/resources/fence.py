@@ -31,7 +31,10 @@ class Fence:
     """The fence hook of one node, across its restarts. Runs on the event loop."""
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch) -> None:
-        self._loop, self._reports, self._lease, self._hook = context.loop, context.reports, lease, node.fence
+        self._loop = context.loop
+        self._reports = context.reports
+        self._lease = lease
+        self._hook = node.fence
         self.runner = HookRunner(context, node, EVENT, self._finished)
         self._target = FenceTarget()
         self._running: FenceTarget | None = None         # the target of the running script
@@ -43,7 +46,9 @@ class Fence:
     def set_target(self, target: FenceTarget) -> None:
         """Fence `target`, and give up on any previous one."""
         if target != self._target:
-            self._target, self._attempts, self._not_before_ns = target, 0, 0
+            self._target = target
+            self._attempts = 0
+            self._not_before_ns = 0
             self._reconcile()
 
     def cancel(self) -> None:
@@ -52,7 +57,9 @@ class Fence:
 
     def reload(self, node: NodeConfig) -> None:
         """Use the fence hook of `node` from now on; a pending retry runs at once."""
-        self._hook, self._attempts, self._not_before_ns = node.fence, 0, 0
+        self._hook = node.fence
+        self._attempts = 0
+        self._not_before_ns = 0
         self._reconcile()
 
     def _left_ns(self) -> int:
@@ -77,7 +84,8 @@ class Fence:
 
     @property
     def _is_off(self) -> bool:
-        last, target = self._last, self._target
+        last = self._last
+        target = self._target
         return last.is_off and (last.term, last.record) == (target.term, target.record)
 
     def _run(self, hook: Script) -> None:
@@ -95,7 +103,8 @@ class Fence:
             self._reconcile()
 
     def _finished(self, outcome: Outcome) -> None:
-        target, self._running = not_none(self._running), None
+        target = not_none(self._running)
+        self._running = None
         self._reports.add_to_history(HistoryEvent.FENCED if outcome.succeeded else HistoryEvent.FENCE_FAILED,
                                      f"{target.member}: {outcome.full_text}")
         if target == self._target:

@@ -53,15 +53,20 @@ class InterfaceWatch:
     def __init__(self, context: NodeContext, wanted: Sequence[VirtualAddress],
                  is_leader: Callable[[], bool], post: Post) -> None:
         """`is_leader` returns True while this host holds the lease, and therefore the VIPs."""
-        self._loop, self._log, self._post = context.loop, context.log, post
-        self._wanted, self._is_leader = wanted, is_leader
+        self._loop = context.loop
+        self._log = context.log
+        self._post = post
+        self._wanted = wanted
+        self._is_leader = is_leader
         self._problem: str | None = None        # why this host cannot hold the VIPs
-        self._was_usable, self._since_ns = True, self._loop.now()
+        self._was_usable = True
+        self._since_ns = self._loop.now()
         # The timer for the next check or, during a check, for its timeout.
         self._timer = Timer()
         self._is_checking = self._is_queued = False
         if wanted:
-            self._kernel, self._events = RouteSocket(), RouteEvents()
+            self._kernel = RouteSocket()
+            self._events = RouteEvents()
             self._loop.watch(self._events, READ, self._read)
             self._checked(self._find_problem(), is_first=True)
 
@@ -81,9 +86,11 @@ class InterfaceWatch:
 
     def _checked(self, problem: str | None, *, is_first: bool = False) -> None:
         """Handle a check's result. Keep polling after a problem, because new routes trigger no events."""
-        self._is_checking, now_ns = False, self._loop.now()
+        self._is_checking = False
+        now_ns = self._loop.now()
         if (problem is None) != self._was_usable:
-            self._was_usable, self._since_ns = problem is None, now_ns
+            self._was_usable = problem is None
+            self._since_ns = now_ns
         elapsed_ns = now_ns - self._since_ns
         if not problem and self._problem and elapsed_ns < _STABLE_NS and not self._is_leader():
             self._set_problem(_RECOVERING)
@@ -96,7 +103,8 @@ class InterfaceWatch:
             self._timer = self._loop.after(_DEBOUNCE_NS, self._check)
 
     def _set_problem(self, problem: str | None) -> None:
-        before, why = self._problem or "", problem or ""
+        before = self._problem or ""
+        why = problem or ""
         if why != before:
             self._problem = problem
             self._log.warning("VIP: %s", why or "the interface has recovered")

@@ -33,7 +33,9 @@ class LeaseWatch:
 
     def __init__(self, loop: Loop, on_change: Callable[[], None], now: Callable[[], Instant] = clock.now
                  ) -> None:
-        self._loop, self._on_change, self._now = loop, on_change, now
+        self._loop = loop
+        self._on_change = on_change
+        self._now = now
         # The last state that the node reported, or that its exit implies.
         self.reported = Facts()
         # Whether `reported` may trigger event hooks: the current process sent it, or a leader has died.
@@ -60,7 +62,8 @@ class LeaseWatch:
     def detach(self, reason: str) -> None:
         """Clear the leadership, because the node process has exited. The next process reports a new state."""
         self.is_known = self.reported.state == LEADER
-        self._lease_state, self.reported = None, self.reported.without_leader(reason)
+        self._lease_state = None
+        self.reported = self.reported.without_leader(reason)
         self.refresh()
 
     @property
@@ -80,7 +83,8 @@ class LeaseWatch:
 
         The function stays bound to the lease state of the current node process, even after a later `attach`.
         """
-        lease_state, now = self._lease_state, self._now
+        lease_state = self._lease_state
+        now = self._now
         return lambda: lease_state.left_ns(term, now) if lease_state else 0
 
     @property

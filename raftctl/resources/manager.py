@@ -101,15 +101,21 @@ class ResourceManager:
                  notify: Callable[[bytes], None], on_shutdown: Callable[[], None],
                  on_report: Callable[[Report], None] = lambda report: None, platform: Platform = LINUX
                  ) -> None:
-        self._context, self._lease, self._data_dir, self._platform = context, lease, node.data_dir, platform
-        self._notify, self._on_shutdown, self._on_report = notify, on_shutdown, on_report
+        self._context = context
+        self._lease = lease
+        self._data_dir = node.data_dir
+        self._platform = platform
+        self._notify = notify
+        self._on_shutdown = on_shutdown
+        self._on_report = on_report
         self.controller = Controller(controller_settings(node))
         self.report = self.controller.report()
         self.is_saving = False
         self._journal_error = ""
         self._events: collections.deque[model.Event] = collections.deque()
         self._is_stepping = self._is_closed = False
-        self._timer, self._timer_ns = Timer(), 0
+        self._timer = Timer()
+        self._timer_ns = 0
         context.reports.add(Report, lambda: self.report)
         self.drivers = platform.make_drivers(context, node, lease, self.post)
 
@@ -193,5 +199,6 @@ class ResourceManager:
     def _saved(self, error: str) -> None:
         if error and error != self._journal_error:
             self._context.log.error("cannot write the resource journal, will retry: %s", error)
-        self.is_saving, self._journal_error = False, error
+        self.is_saving = False
+        self._journal_error = error
         self.post(model.JournalWritten(error))

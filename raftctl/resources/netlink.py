@@ -32,27 +32,48 @@ _BUFFER = 65536
 _TRIES = 20
 
 # linux/netlink.h: types and flags of messages.
-_ERROR, _DONE = 2, 3
+_ERROR = 2
+_DONE = 3
 _DUMP_INTERRUPTED = 0x10                                # the dump changed while it was being read
-_REQUEST, _ACK, _REPLACE, _DUMP, _CREATE = 0x1, 0x4, 0x100, 0x300, 0x400
+_REQUEST = 0x1
+_ACK = 0x4
+_REPLACE = 0x100
+_DUMP = 0x300
+_CREATE = 0x400
 # linux/rtnetlink.h
-_NEW_LINK, _DELETE_LINK, _SET_LINK = 16, 17, 19
-_NEW_ADDRESS, _DELETE_ADDRESS, _GET_ADDRESS = 20, 21, 22
+_NEW_LINK = 16
+_DELETE_LINK = 17
+_SET_LINK = 19
+_NEW_ADDRESS = 20
+_DELETE_ADDRESS = 21
+_GET_ADDRESS = 22
 _GET_ROUTE = 26
-_LINK_EVENTS, _IPV4_EVENTS, _IPV6_EVENTS = 0x1, 0x10, 0x100
-_SCOPE_GLOBAL, _SCOPE_HOST = 0, 254
-_ROUTE_TO, _ROUTE_INTERFACE, _ROUTE_GATEWAY = 1, 4, 5
-_UNICAST, _LOCAL = 1, 2
+_LINK_EVENTS = 0x1
+_IPV4_EVENTS = 0x10
+_IPV6_EVENTS = 0x100
+_SCOPE_GLOBAL = 0
+_SCOPE_HOST = 254
+_ROUTE_TO = 1
+_ROUTE_INTERFACE = 4
+_ROUTE_GATEWAY = 5
+_UNICAST = 1
+_LOCAL = 2
 # Return the routing table entry, which names the interface even for a local address.
 _FIB_MATCH = 0x2000
 # linux/if_addr.h, linux/if.h
-_PREFIX_ADDRESS, _OWN_ADDRESS, _LIFETIMES = 1, 2, 6
-_NO_DAD, _PERMANENT = 0x02, 0x80
+_PREFIX_ADDRESS = 1
+_OWN_ADDRESS = 2
+_LIFETIMES = 6
+_NO_DAD = 0x02
+_PERMANENT = 0x80
 _CARRIER = 0x10000
 # linux/if_link.h, linux/ip.h: IFLA_AF_SPEC, IFLA_INET_CONF, IPV4_DEVCONF_PROMOTE_SECONDARIES
-_PROTOCOLS, _SETTINGS, _PROMOTE_SECONDARIES = 26, 1, 20
+_PROTOCOLS = 26
+_SETTINGS = 1
+_PROMOTE_SECONDARIES = 20
 # linux/sockios.h, linux/if.h: SIOCGIFFLAGS, IFF_UP, IFF_RUNNING
-_GET_FLAGS, _UP_AND_RUNNING = 0x8913, 0x41
+_GET_FLAGS = 0x8913
+_UP_AND_RUNNING = 0x41
 
 _HEADER = struct.Struct("=IHHII")           # nlmsghdr: size, type, flags, number, port
 _ATTRIBUTE = struct.Struct("=HH")           # rtattr: size, type
@@ -217,7 +238,8 @@ class RouteSocket:
 
     def order(self, virtual: Container[InterfaceAddress]) -> AddressOrder:
         """Return the position of the `virtual` addresses among this host's IPv4 addresses."""
-        numbered, leading = set(), []
+        numbered = set()
+        leading = []
         for body in self._query(_GET_ADDRESS, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
             placed = _decode_address(body).placed
             if placed in virtual:

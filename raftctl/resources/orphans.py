@@ -18,7 +18,8 @@ class OrphanDriver(Driver):
     """Sends SIGTERM to the groups that still exist, and SIGKILL after the resource's stop timeout."""
 
     def __init__(self, context: NodeContext, post: Post) -> None:
-        self._context, self._post = context, post
+        self._context = context
+        self._post = post
         self._terminations: dict[Group, Termination] = {}
         self._call: Call | None = None
 

@@ -11,7 +11,8 @@ from raftctl.util.quantities import SECOND
 _CHUNK = 4096
 _LINE_LIMIT = 4096
 # A hook's output budget: the burst size and the sustained rate, which amounts to 700 MB a day.
-_BURST_BYTES, _BYTES_PER_SECOND = 256 * 1024, 8 * 1024
+_BURST_BYTES = 256 * 1024
+_BYTES_PER_SECOND = 8 * 1024
 # The approximate size of a log line's prefix: time, address and event.
 _PREFIX_BYTES = 80
 # The number of characters that `status` shows from the last line of a hook or check.
@@ -30,9 +31,11 @@ class Output:
         self._fd = fd
         self._on_line = on_line
         self._rest = b""
-        self._budget_bytes, self._refilled_ns = _BURST_BYTES, loop.now()
+        self._budget_bytes = _BURST_BYTES
+        self._refilled_ns = loop.now()
         # The number of lines suppressed since the last logged one, and the newest of them.
-        self._suppressed, self._newest = 0, b""
+        self._suppressed = 0
+        self._newest = b""
         self.is_open = True
         os.set_blocking(fd, False)
         loop.watch(fd, READ, self._read)
@@ -49,18 +52,21 @@ class Output:
         for line in lines:
             self._add_line(line)
         if len(self._rest) >= _LINE_LIMIT:
-            line, self._rest = self._rest, b""
+            line = self._rest
+            self._rest = b""
             self._add_line(line)
 
     def _add_line(self, line: bytes) -> None:
         now_ns = self._loop.now()
         gained = (now_ns - self._refilled_ns) * _BYTES_PER_SECOND // SECOND
         if gained:
-            self._budget_bytes, self._refilled_ns = min(self._budget_bytes + gained, _BURST_BYTES), now_ns
+            self._budget_bytes = min(self._budget_bytes + gained, _BURST_BYTES)
+            self._refilled_ns = now_ns
         # After dropping lines, wait for a second's worth of budget, so that several lines in a row are
         # logged.
         if self._budget_bytes < (_BYTES_PER_SECOND if self._suppressed else len(line) + _PREFIX_BYTES):
-            self._suppressed, self._newest = self._suppressed + 1, line
+            self._suppressed = self._suppressed + 1
+            self._newest = line
             return
         self._report_suppressed(self._suppressed)
         self._log_line(line)

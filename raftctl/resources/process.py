@@ -68,9 +68,11 @@ def resolve(argv: Sequence[str]) -> Resolved:
             permissions.require_trusted_script(script, arguments, os.getuid())
         return Resolved(tuple(interpreter.script_argv(script, arguments)))
     except FileNotFoundError as error:
-        message, status = f"{'it' if error.filename else 'its interpreter'} does not exist", NOT_FOUND
+        message = f"{'it' if error.filename else 'its interpreter'} does not exist"
+        status = NOT_FOUND
     except interpreter.NoInterpreter as error:
-        message, status = str(error), NOT_FOUND
+        message = str(error)
+        status = NOT_FOUND
     except (ValueError, RaftctlError) as error:
         message = str(error)
     except OSError as error:
@@ -129,7 +131,10 @@ class HookProcess:
 
     def __init__(self, loop: Loop, on_line: Callable[[str], None], on_end: Callable[[Outcome], None],
                  on_stuck: Callable[[], None] = lambda: None) -> None:
-        self._loop, self._on_line, self._on_end, self._on_stuck = loop, on_line, on_end, on_stuck
+        self._loop = loop
+        self._on_line = on_line
+        self._on_end = on_end
+        self._on_stuck = on_stuck
         self._process: subprocess.Popen[bytes] | None = None
         self._input = b""
         self._timeout = Timer()
@@ -293,9 +298,13 @@ class HookRunner:
     def __init__(self, context: NodeContext, node: NodeConfig, queue: str, on_end: Callable[[Outcome], None],
                  on_stuck: Callable[[], None] = lambda: None, *, is_resource: bool = False) -> None:
         """`queue` is its name in `RunningGroups`. With `is_resource`, the next leader waits for it (P6)."""
-        self._context, self._queue, self._is_resource = context, queue, is_resource
-        self._on_end, self._on_stuck = on_end, on_stuck
-        self._address, self._config = str(node.address), node.path
+        self._context = context
+        self._queue = queue
+        self._is_resource = is_resource
+        self._on_end = on_end
+        self._on_stuck = on_stuck
+        self._address = str(node.address)
+        self._config = node.path
         self._event = ""
         self._process: HookProcess | None = None
         # Pipes of finished hooks, to which background processes may still write.
@@ -331,7 +340,8 @@ class HookRunner:
         self._context.log.log(level, "[Event: %s] %s", self._event, text)
 
     def _finished(self, outcome: Outcome) -> None:
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         self._keep_open(process.output if process else None)
         self._context.groups.register(self._queue, None, is_resource=self._is_resource)
         if outcome.succeeded:

@@ -25,7 +25,9 @@ class ScriptDriver(Driver):
     """Runs one hook at a time. A stop terminates a `leader` hook that is still running."""
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
-        self._context, self._lease, self._post = context, lease, post
+        self._context = context
+        self._lease = lease
+        self._post = post
         self._runner = HookRunner(context, node, "leader", self._finished, self._stuck, is_resource=True)
         self._running: Call | None = None
         self._next: Call | None = None
@@ -71,7 +73,8 @@ class ScriptDriver(Driver):
         call = self._next
         if call is None or self._running:
             return
-        self._next, name = None, _hook_name(call)
+        self._next = None
+        name = _hook_name(call)
         script = call.resource.start if call.op is Op.START else call.resource.stop
         if script is None:
             self._post(Completed(call.resource, call.op))
@@ -90,7 +93,9 @@ class ScriptDriver(Driver):
         self._post(HealthChanged("hooks", Cause(Reason.STOP_FAILED, f"{name} hook", "it survived SIGKILL")))
 
     def _finished(self, outcome: Outcome) -> None:
-        call, group, superseded = self._running, self._group, self._next is not None
+        call = self._running
+        group = self._group
+        superseded = self._next is not None
         self._running = self._group = None
         self._run_next()
         self._post(HealthChanged("hooks", None))

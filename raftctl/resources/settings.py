@@ -19,7 +19,8 @@ def kill_after_ns(takeover_delay_ns: int) -> int:
 
 def controller_settings(node: NodeConfig) -> Settings:
     hooks = dict(node.events)
-    leader, follower = hooks.get(LEADER_HOOK), hooks.get(FOLLOWER_HOOK)
+    leader = hooks.get(LEADER_HOOK)
+    follower = hooks.get(FOLLOWER_HOOK)
     addresses = tuple(each.address for each in node.virtual_addresses)
     resources = [Resource(Kind.VIP, ", ".join(addresses), GRACE_NS, addresses=addresses)] if addresses else []
     resources += [Resource(Kind.UNIT, unit, _UNIT_STOP_TIMEOUT_NS) for unit in node.services]

@@ -26,9 +26,11 @@ from raftctl.resources.systemctl import RESPONSE_TIMEOUT_NS, SHOW, find_success,
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 
-ACTIVE_POLL_NS, STANDBY_POLL_NS = SECOND, 5 * SECOND
+ACTIVE_POLL_NS = SECOND
+STANDBY_POLL_NS = 5 * SECOND
 # A stop is polled often at first, because most take milliseconds.
-_FIRST_STOP_POLL_NS, _LONGEST_STOP_POLL_NS = SECOND // 100, SECOND // 2
+_FIRST_STOP_POLL_NS = SECOND // 100
+_LONGEST_STOP_POLL_NS = SECOND // 2
 # systemd enforces TimeoutStartSec=. A unit without one may be a database that needs the time to recover.
 _START_TIMEOUT_NS = HOUR
 _START_POLL_NS = SECOND // 4
@@ -62,7 +64,9 @@ class _Routine:
     """Runs `steps` on the loop. `processes` holds its systemctl process until that has been reaped."""
 
     def __init__(self, loop: Loop, processes: list[HookProcess], steps: _Steps[None]) -> None:
-        self._loop, self._processes, self._steps = loop, processes, steps
+        self._loop = loop
+        self._processes = processes
+        self._steps = steps
         self._process: HookProcess | None = None
         self._is_canceled = False
         self._timer = loop.after(0, lambda: self._resume(None))
@@ -106,7 +110,10 @@ class UnitDriver(Driver):
     """Starts, stops and watches units. On every host it also reports unloadable and misplaced ones."""
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
-        self._context, self._node, self._lease, self._post = context, node, lease, post
+        self._context = context
+        self._node = node
+        self._lease = lease
+        self._post = post
         self._loop = context.loop
         # The drop-ins name the service that is running, whatever a reload says.
         self._service = node.service_name
@@ -154,7 +161,8 @@ class UnitDriver(Driver):
         super().adopt(call)
 
     def reload(self, node: NodeConfig) -> None:
-        removed, self._node = [unit for unit in self._node.services if unit not in node.services], node
+        removed = [unit for unit in self._node.services if unit not in node.services]
+        self._node = node
         for unit in removed:
             self._post(HealthChanged(f"unit {unit}", None))
         self._poll_now()
@@ -270,7 +278,9 @@ class UnitDriver(Driver):
         unit = call.resource.name
         if not stop.is_forced:
             self._context.log.info("stopping %s", unit)
-        step, delay_ns, logged = stop.first_step(), _FIRST_STOP_POLL_NS, set()
+        step = stop.first_step()
+        delay_ns = _FIRST_STOP_POLL_NS
+        logged = set()
         while not step.is_finished:
             for names, options in ((step.stop, ()), (step.stop_unordered, _UNORDERED)):
                 if names:
@@ -290,7 +300,8 @@ class UnitDriver(Driver):
         self._post(Completed(call.resource, Op.STOP, step.error))
 
     def _poll_stop(self, stop: UnitStop) -> _Steps[StopStep]:
-        own_unit, exiting = f"{self._service}.service", None
+        own_unit = f"{self._service}.service"
+        exiting = None
         found = yield from self._query((*stop.units, own_unit, _SHUTDOWN))
         if found and (found[_SHUTDOWN].has_job
                       or (found[own_unit].has_job and found[own_unit].active is Activity.DEACTIVATING)):
@@ -301,7 +312,8 @@ class UnitDriver(Driver):
     def _poll(self) -> _Steps[None]:
         while self._node.services or self._watches:
             # An operation may begin or finish while the query runs, which makes the response stale.
-            watches, owned = dict(self._watches), set(self._owned)
+            watches = dict(self._watches)
+            owned = set(self._owned)
             found = yield from self._query((*self._node.services, *watches))
             if found is not None:
                 self._survey(found, owned | self._owned)

@@ -38,14 +38,19 @@ class VipDriver(Driver):
     process_type = VipProcess
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
-        self._context, self._loop, self._lease, self._post = context, context.loop, lease, post
+        self._context = context
+        self._loop = context.loop
+        self._lease = lease
+        self._post = post
         self._configured = node.virtual_addresses
         self._call: Call | None = None       # the latest one, until no process is needed for it any more
         self._is_pending = False
         self._process: VipProcess | None = None
-        self._respawn, self._failure = Timer(), Timer()
+        self._respawn = Timer()
+        self._failure = Timer()
         # For `status`: when the VIPs were added, and any problems with them.
-        self._since, self._problem = 0.0, ""
+        self._since = 0.0
+        self._problem = ""
         self._conflicts: dict[str, str] = {}
         context.reports.add(ipc.VipReport, self._report)
 
@@ -93,7 +98,8 @@ class VipDriver(Driver):
         self._close_process()
 
     def _begin(self, call: Call) -> None:
-        self._call, self._is_pending = call, True
+        self._call = call
+        self._is_pending = True
         self._failure.cancel()
         if self._process:
             self._send_op(self._process, call.op)
@@ -135,7 +141,8 @@ class VipDriver(Driver):
 
     def _receive(self, message: ipc.VipState) -> None:
         known = self._problems()
-        self._problem, self._conflicts = message.problem, message.conflicts
+        self._problem = message.problem
+        self._conflicts = message.conflicts
         for problem in self._problems():
             if problem not in known:
                 self._context.log.error("VIP: %s", problem)
@@ -175,7 +182,9 @@ class VipDriver(Driver):
 
     def _forget(self) -> None:
         """Drop the call and the problems, which no process is left to confirm or clear."""
-        self._call, self._problem, self._conflicts = None, "", {}
+        self._call = None
+        self._problem = ""
+        self._conflicts = {}
         self._failure.cancel()
         self._context.reports.send_soon(ipc.VipReport)
 

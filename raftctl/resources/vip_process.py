@@ -92,7 +92,8 @@ class VipProcess:
     def __init__(self, loop: Loop, wanted: Sequence[VirtualAddress], left_ns: Callable[[], int],
                  on_message: Callable[[ipc.VipState], None]) -> None:
         """Start the process. Raises `OSError`."""
-        self._loop, self._on_message = loop, on_message
+        self._loop = loop
+        self._on_message = on_message
         self._kill_timer = Timer()
         self.is_keeping = False
         self._reader = ipc.MessageReader(ipc.FROM_VIP)
@@ -171,8 +172,11 @@ class _Renewal:
 
     def __init__(self, sock: socket.socket, wanted: Sequence[VirtualAddress],
                  left_ns: Callable[[], int]) -> None:
-        self._socket, self._wanted, self._left_ns = sock, wanted, left_ns
-        self._kernel, self._neighbors = RouteSocket(), Neighbors()
+        self._socket = sock
+        self._wanted = wanted
+        self._left_ns = left_ns
+        self._kernel = RouteSocket()
+        self._neighbors = Neighbors()
         self._events = RouteEvents(additions=True)
         self._placed: tuple[InterfaceAddress, ...] = ()          # empty until the interfaces are found
         self._order: AddressOrder | None = None               # None if it must be reread
@@ -250,7 +254,8 @@ class _Renewal:
         # Remove VIPs kept from a pause whose interface or prefix has since been reconfigured, because they
         # would never expire.
         self._kernel.remove([each for each in self._find_ours() if each not in placed])
-        self._placed, self._order = placed, None
+        self._placed = placed
+        self._order = None
         # Record the interfaces that already lack a carrier, because no event will report that.
         self._without_carrier.update((each.interface, None) for each in placed
                          if not is_running(socket.if_indextoname(each.interface)))
@@ -312,7 +317,8 @@ class _Renewal:
             interfaces = _interface_names(self._placed)
             for address, interface in list(interfaces.items()) * announcements:
                 self._neighbors.announce(interface, address)
-            previous, self._conflicts = self._conflicts, self._neighbors.probe(interfaces, _REPLY_TIMEOUT_S)
+            previous = self._conflicts
+            self._conflicts = self._neighbors.probe(interfaces, _REPLY_TIMEOUT_S)
             # Neighbors may have cached the other host's MAC address, so announce again.
             for address in set(previous).difference(self._conflicts):
                 self._neighbors.announce(interfaces[address], address)

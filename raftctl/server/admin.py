@@ -74,7 +74,9 @@ class AdminHandlers:
     """Each public method handles one action; see `_route` in server/api.py."""
 
     def __init__(self, status: Status, pending: PendingRequests, joining: ClusterJoiner) -> None:
-        self._status, self._pending, self._joining = status, pending, joining
+        self._status = status
+        self._pending = pending
+        self._joining = joining
 
     def bootstrap(self, request: Empty, timeout_s: float, caller: Caller) -> BootstrapReply:
         hint = "check raftctl status to see whether it succeeded"
@@ -222,7 +224,8 @@ def _leadership_lost(error: CommandError) -> CommandError | None:
 def _wait(status: Status, is_met: Callable[[NodeStatus], object], deadline_s: float) -> NodeStatus:
     """Return the node's status once it satisfies `is_met`, or at `deadline_s` (monotonic clock)."""
     while True:
-        node, left_s = status.latest, deadline_s - time.monotonic()
+        node = status.latest
+        left_s = deadline_s - time.monotonic()
         if is_met(node) or left_s <= 0:
             return node
         status.wait_for_change(min(_POLL_S, left_s))
@@ -266,7 +269,10 @@ class ClusterJoiner:
         other cluster. `pending_target` is the address that this node was already joining when it started, if
         any.
         """
-        self._status, self._call, self._leave, self._pending_target = status, call, leave, pending_target
+        self._status = status
+        self._call = call
+        self._leave = leave
+        self._pending_target = pending_target
 
     def join(self, address: str, timeout_s: float, is_disconnected: Callable[[], bool], *,
              discards: bool) -> None:
@@ -304,7 +310,9 @@ class DrainHandlers:
     def __init__(self, status: Status, pending: PendingRequests, eligibility: EligibilityState,
                  switch_over: Callable[..., str]) -> None:
         """`switch_over` is `AdminHandlers.switch_over`."""
-        self._status, self._pending, self._eligibility = status, pending, eligibility
+        self._status = status
+        self._pending = pending
+        self._eligibility = eligibility
         self._switch_over = switch_over
 
     def drain(self, request: DrainRequest, timeout_s: float, caller: Caller) -> DrainReply:
@@ -312,7 +320,8 @@ class DrainHandlers:
 
         Unless forced, an eligible leader is drained only if another host can take over.
         """
-        forced, other = request.force, self._other_member(request.member, timeout_s)
+        forced = request.force
+        other = self._other_member(request.member, timeout_s)
         if other:
             action = RemoteActionKind.FORCE_DRAIN if forced else RemoteActionKind.DRAIN
             warning = self._run_remotely(action, other, timeout_s)
@@ -381,7 +390,8 @@ class PauseHandlers:
     """Handles `pause` and `resume`. `cluster/maintenance.py` decides when they have taken effect."""
 
     def __init__(self, status: Status, pending: PendingRequests) -> None:
-        self._status, self._pending = status, pending
+        self._status = status
+        self._pending = pending
 
     def pause(self, request: Empty, timeout_s: float, caller: Caller) -> PauseReply:
         """Enter maintenance mode: no resources are started or stopped on any host until `resume` (P6)."""
@@ -400,7 +410,8 @@ class PauseHandlers:
             if (error.code not in (ErrorCode.NO_LEADER, ErrorCode.UNKNOWN_OUTCOME)
                     or error.reason == RefusalReason.SUPERSEDED.value):
                 raise
-            done, node = "paused" if is_on else "resumed", self._status.latest
+            done = "paused" if is_on else "resumed"
+            node = self._status.latest
             is_committed = node.pause.is_on == is_on            # committed, but not yet in effect
             leader = node.leader_address
             why = ("there is no leader" if leader is None else

@@ -124,9 +124,13 @@ class CommandHandlers:
                  eligibility: EligibilityState, find: Callable[[bytes], tuple[bytes, int] | None],
                  report: Callable[[], DoctorReport]) -> None:
         """`report()` builds this node's report for `doctor`."""
-        self._status, self._history, self._find, self._report = status, history, find, report
+        self._status = status
+        self._history = history
+        self._find = find
+        self._report = report
         self._pending = PendingRequests(inbox, lambda: status.lease_left_s())
-        self.deliver, self.watches = self._pending.deliver, Watches(inbox, status)
+        self.deliver = self._pending.deliver
+        self.watches = Watches(inbox, status)
         self.stopping = False
         # Why this node cannot listen on its address yet, or "" once it is listening.
         self.cannot_listen = ""
@@ -171,7 +175,8 @@ class CommandHandlers:
         if route is None:
             raise CommandError(ErrorCode.UNKNOWN_ACTION,
                                f"unknown action {name!r}; known: {', '.join(sorted(self._routes))}")
-        action, run = route.action, route.run if may_wait else route.run_nonblocking
+        action = route.action
+        run = route.run if may_wait else route.run_nonblocking
         if run is None:
             return None
         if (self.stopping or self.cannot_listen) and Trait.ALWAYS_SERVED not in action.traits:
@@ -260,7 +265,9 @@ class CommandHandlers:
     # --- the store
 
     def _get(self, request: GetRequest, timeout_s: float, caller: Caller) -> str | Pending:
-        text, key, is_stale = request.key, _key(request.key), request.stale
+        text = request.key
+        key = _key(request.key)
+        is_stale = request.stale
         found = self._find(key) if is_stale else None
         if found:
             return _format_value(text, *found)
@@ -271,18 +278,22 @@ class CommandHandlers:
         return self._pending.key_request(RequestKind.READ, key, text, _format_value, timeout_s)
 
     def _keys(self, request: KeysRequest, timeout_s: float, caller: Caller) -> str | Stream:
-        is_stale, is_streamed = request.stale, request.stream
+        is_stale = request.stale
+        is_streamed = request.stream
         self._status.check_initialized(allow_removed=is_stale)
-        prefix, after = _utf8(request.prefix, "prefix"), _utf8(request.after, "after")
+        prefix = _utf8(request.prefix, "prefix")
+        after = _utf8(request.after, "after")
         copy = self._look_up(Store.keys, timeout_s, is_stale=is_stale)
         items = ((to_json(key.decode("utf-8")), 0) for key in _in_order(copy, prefix, after))
         return _paged_reply("keys", items, self._undecided(prefix, after) if is_stale else {}, is_streamed)
 
     def _read(self, request: ReadRequest, timeout_s: float, caller: Caller) -> str | Stream:
         """Return several entries in key order, from a single point in time."""
-        is_stale, is_streamed = request.stale, request.stream
+        is_stale = request.stale
+        is_streamed = request.stream
         self._status.check_initialized(allow_removed=is_stale)
-        prefix, after = _utf8(request.prefix, "prefix"), _utf8(request.after, "after")
+        prefix = _utf8(request.prefix, "prefix")
+        after = _utf8(request.after, "after")
         wanted = None if request.keys is None else _key_set(request.keys)
         copy = self._look_up(_copy_keys(wanted), timeout_s, is_stale=is_stale)
         found = _in_order(copy if wanted is None else filter(copy.__contains__, wanted), prefix, after)
@@ -345,7 +356,8 @@ class CommandHandlers:
         return copy
 
     def _put(self, request: PutRequest, timeout_s: float, caller: Caller) -> Pending:
-        key, value = _key(request.key), decode_value(request.value, request.encoding)
+        key = _key(request.key)
+        value = decode_value(request.value, request.encoding)
         if_revision = _checked_revision(request.if_rev)
         if request.if_absent:
             if if_revision:
@@ -381,7 +393,8 @@ def _pages(name: str, items: Iterable[tuple[str, int]]) -> Iterator[str]:
     for text, item_size in items:
         if len(page) == MAX_PAGE_KEYS or size >= _PAGE_BYTES:
             yield f'"{name}":[{",".join(page)}],"more":true'
-            page, size = [], 0
+            page = []
+            size = 0
         page.append(text)
         size += item_size
     yield f'"{name}":[{",".join(page)}],"more":false'
@@ -438,5 +451,6 @@ def _format_value(key: str, value: bytes, revision: int) -> str:
     try:
         text = value.decode("utf-8")
     except UnicodeDecodeError:
-        text, encoding = base64.b64encode(value).decode("ascii"), '"encoding":"base64",'
+        text = base64.b64encode(value).decode("ascii")
+        encoding = '"encoding":"base64",'
     return f'"key":{to_json(key)},"value":{to_json(text)},{encoding}"revision":{revision}'

@@ -38,7 +38,8 @@ class DoctorReporter:
     """Builds this node's report. Thread-safe."""
 
     def __init__(self, config: NodeConfig, counters: Counters, dialer: Dialer) -> None:
-        self._counters, self._dialer = counters, dialer
+        self._counters = counters
+        self._dialer = dialer
         self.reloaded(config)
 
     def reloaded(self, config: NodeConfig) -> None:
@@ -48,7 +49,9 @@ class DoctorReporter:
 
     def make(self) -> DoctorReport:
         """Return the report. This may block for a little longer than `HOST_CHECK_S`."""
-        config, syncs, round_trips = self._config, self._counters.recent_syncs, self._dialer.round_trips()
+        config = self._config
+        syncs = self._counters.recent_syncs
+        round_trips = self._dialer.round_trips()
         reloadable, needs_restart = self._changed_keys()
         return DoctorReport(
             version=__version__, clock_s=time.time(), election_min_ms=config.election_min_ns / MILLISECOND,
@@ -87,7 +90,8 @@ class DoctorReporter:
 def examine_cluster(status: StatusReply, own_report: Callable[[], DoctorReport], pending: PendingRequests,
                     history: History, timeout_s: float) -> DoctorReply:
     """Collect the reports of all members within `timeout_s`, and apply the rules to them."""
-    deadline_s, own = time.monotonic() + timeout_s, status.state.address
+    deadline_s = time.monotonic() + timeout_s
+    own = status.state.address
     local: dict[str, object] = {}
     thread = threading.Thread(target=lambda: local.update({own: codec.encode(own_report())}), daemon=True)
     thread.start()
@@ -95,9 +99,11 @@ def examine_cluster(status: StatusReply, own_report: Callable[[], DoctorReport],
     remote = fetch_reports(pending, DOCTOR, peers, min(timeout_s, HOST_CHECK_S + REPORT_TIMEOUT_S))
     thread.join(max(deadline_s - time.monotonic(), 0.001))
     try:
-        entries, problems = history.read(MAX_HISTORY_ENTRIES, programs=False), []
+        entries = history.read(MAX_HISTORY_ENTRIES, programs=False)
+        problems = []
     except RaftctlError as error:
-        entries, problems = [], [Problem(ProblemCode.HISTORY_UNREADABLE, detail=str(error))]
+        entries = []
+        problems = [Problem(ProblemCode.HISTORY_UNREADABLE, detail=str(error))]
     timeouts = [entry.time for entry in entries_within(entries, time.time(), _DAY_S)
                 if entry.event is not HistoryEvent.ELECTED
                 and entry.code in (Reason.UNREACHABLE, Reason.LEASE_EXPIRED)]

@@ -57,12 +57,14 @@ class EligibilityState:
 
     def __init__(self, drain: Drain, inbox: Inbox, *, has_check: bool) -> None:
         """With `has_check`, the verdict is unknown until the supervisor's first report."""
-        self.drain, self._inbox = drain, inbox
+        self.drain = drain
+        self._inbox = inbox
         self.checks = CheckReport((CheckStatus("", since=time.time()),) if has_check else ())
 
     def take(self, report: CheckReport) -> list[CheckStatus]:
         """Store the supervisor's report, and return the checks that have reached a new verdict."""
-        before, self.checks = self.checks, report
+        before = self.checks
+        self.checks = report
         return report.changes_since(before)
 
     def apply_drain(self) -> None:

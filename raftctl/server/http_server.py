@@ -159,7 +159,9 @@ def _encode_reply(method: str, page: Page) -> bytes:
 
 
 TIMEOUT_S = 2.0
-OK, MISDIRECTED, UNAVAILABLE = 200, 421, 503
+OK = 200
+MISDIRECTED = 421
+UNAVAILABLE = 503
 # Another web site can make its own name resolve to this host (DNS rebinding), and then read these pages
 # through a visitor's browser. So they are served only under IP addresses and the names of this cluster.
 _HOST_CHECKED_PATHS = ("/", "/status")
@@ -176,7 +178,10 @@ class Pages:
 
     def __init__(self, node: NodeConfig, status: Status, handlers: CommandHandlers, history: History,
                  log_lines_dropped: Callable[[], int]) -> None:
-        self._node, self._status, self._handlers, self._history = node, status, handlers, history
+        self._node = node
+        self._status = status
+        self._handlers = handlers
+        self._history = history
         self._log_lines_dropped = log_lines_dropped
         history.track_leaderships()
 

@@ -189,8 +189,12 @@ class KeyRequest(Pending):
 
     def __init__(self, pending: PendingRequests, token: int, item: NodeRequest | NodeCall[None], key: str,
                  format_reply: FormatReply, timeout_s: float) -> None:
-        self._pending, self._token, self._item = pending, token, item
-        self._key, self._format_reply, self.timeout_s = key, format_reply, timeout_s
+        self._pending = pending
+        self._token = token
+        self._item = item
+        self._key = key
+        self._format_reply = format_reply
+        self.timeout_s = timeout_s
 
     def start(self, send: SendReply) -> None:
         """Post the request to the node. The command server calls this once it can send the reply."""
@@ -255,7 +259,8 @@ class PendingRequests:
     """Tracks requests that await the node's response. Thread-safe, but `deliver` must run within a tick."""
 
     def __init__(self, inbox: Inbox, lease_left_s: Callable[[], float]) -> None:
-        self._inbox, self._lease_left_s = inbox, lease_left_s
+        self._inbox = inbox
+        self._lease_left_s = lease_left_s
         # Tokens go to the leader and come back with its response. The first one is random, so that responses
         # meant for the previous process match nothing, and attackers cannot guess a token.
         self._tokens = itertools.count(1 + int(random_fraction() * 2**53))
@@ -331,6 +336,7 @@ class PendingRequests:
                 return False
 
     def _submit(self, kind: RequestKind, body: bytes) -> tuple[_Waiter, int]:
-        waiter, token = _Waiter(), next(self._tokens)
+        waiter = _Waiter()
+        token = next(self._tokens)
         self.post(token, waiter, NodeRequest(token, kind, body))
         return waiter, token

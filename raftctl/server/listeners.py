@@ -42,8 +42,12 @@ class ClientListeners:
     def __init__(self, node: NodeConfig, handlers: CommandHandlers, status: Status, history: History,
                  log_lines_dropped: Callable[[], int], partial_messages: PartialMessages) -> None:
         """Bind the Unix sockets; raise `UsageError` on failure."""
-        self._node, self._handlers, self._status, self._history = node, handlers, status, history
-        self._log_lines_dropped, self._partial_messages = log_lines_dropped, partial_messages
+        self._node = node
+        self._handlers = handlers
+        self._status = status
+        self._history = history
+        self._log_lines_dropped = log_lines_dropped
+        self._partial_messages = partial_messages
         path = command_socket(node)
         public_path = public_socket(path)
         self._access = Access(group_id(GROUP))
@@ -59,7 +63,8 @@ class ClientListeners:
             self._unbound["command_port"] = functools.partial(self._command_listener, node.command_port)
         if node.http:
             self._unbound["http"] = functools.partial(self._http_listener, *node.http)
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._log_limiter = LogLimiter(_log)
         self._lead_path = lead_socket(path)
         # Path of each unix socket → device and inode of its file.

@@ -83,7 +83,8 @@ class Alarm:
         timer.name = "alarm"
         timer.daemon = True
         timer.start()
-        self._timer, self._fires = timer, deadline
+        self._timer = timer
+        self._fires = deadline
 
     def _fire(self) -> None:
         while True:
@@ -119,7 +120,9 @@ class TickLoop:
     def __init__(self, node: Node, inbox: Inbox, counters: Counters,
                  close_connection: Callable[[FrameIn, ProtocolError], None]) -> None:
         """`close_connection` closes the connection of a peer that violated the protocol (`PeerServer`)."""
-        self.node, self._inbox, self._counters = node, inbox, counters
+        self.node = node
+        self._inbox = inbox
+        self._counters = counters
         self._close_connection = close_connection
         self._alarm = Alarm(lambda: inbox.post(Wake()))
         # Until ticks have started, this process cannot have led, so it has nothing to release.
@@ -254,7 +257,8 @@ class HangLog:
 
     def update(self, now: Instant, *, is_hung: bool) -> None:
         """Log any change of `View.is_hung`."""
-        since, path = self._writer.in_flight_since, self._writer.active_path
+        since = self._writer.in_flight_since
+        path = self._writer.active_path
         if is_hung and self._since is None and since is not None:
             self._since = since
             _log.error("%s: the disk is not responding: a write has been blocked for %.1f s; this node will "
@@ -278,21 +282,32 @@ class NodePorts:
                  members_changed: Callable[[tuple[str, ...]], None], history: History,
                  quorum: Quorum, run_remote_action: Callable[[NodeRequest, RemoteAction], None],
                  disconnect: Callable[[], None]) -> None:
-        self.submit, self.respond = writer.submit, handlers.deliver
-        self.take_snapshot, self.read_chunk = snapshotter.take, snapshotter.read
+        self.submit = writer.submit
+        self.respond = handlers.deliver
+        self.take_snapshot = snapshotter.take
+        self.read_chunk = snapshotter.read
         self.digest = snapshotter.digest
-        self.adopt_cluster, self.adopt_level = directory.adopt_cluster, directory.adopt_level
-        self.send, self.dial = dialer.send, dialer.set_targets
-        self.run_remote_action, self.disconnect = run_remote_action, disconnect
-        self._identity, self._data_dir, self._status = identity, directory.path, status
-        self._lease_state, self._watches = lease_state, handlers.watches
-        self._notify, self._members_changed = notify, members_changed
-        self._history, self._quorum = history, quorum
+        self.adopt_cluster = directory.adopt_cluster
+        self.adopt_level = directory.adopt_level
+        self.send = dialer.send
+        self.dial = dialer.set_targets
+        self.run_remote_action = run_remote_action
+        self.disconnect = disconnect
+        self._identity = identity
+        self._data_dir = directory.path
+        self._status = status
+        self._lease_state = lease_state
+        self._watches = handlers.watches
+        self._notify = notify
+        self._members_changed = members_changed
+        self._history = history
+        self._quorum = quorum
         self._reported_members: tuple[str, ...] | None = None
         self._hang_log = HangLog(writer)
         self._published = PublishedLease()
         self._led_term = 0
-        self._state, self._previous = "", "UNINITIALIZED"
+        self._state = ""
+        self._previous = "UNINITIALIZED"
         self._configuration: Configuration | None = None
         self._members: tuple[str, ...] = ()
         self._waiting: str | None = None
@@ -342,7 +357,8 @@ class NodePorts:
         members = tuple(member.address for member in configuration.members)
         if self._configuration is None or members != self._members:
             self._members_changed(members)
-        self._configuration, self._members = configuration, members
+        self._configuration = configuration
+        self._members = members
 
     def _report_cluster(self, now: Instant, status: NodeStatus) -> None:
         """Send the supervisor the members and the quorum state, for its hooks."""

@@ -105,8 +105,9 @@ def main(argv: Sequence[str]) -> int:
     rest = [argument for argument in argv if argument != "node"]
     options = dict(zip(rest[::2], rest[1::2]))
     try:
-        own, supervisor_fd, lease_fd = (
-            options["--node"], int(options["--supervisor-fd"]), int(options["--lease-fd"]))
+        own = options["--node"]
+        supervisor_fd = int(options["--supervisor-fd"])
+        lease_fd = int(options["--lease-fd"])
     except (KeyError, ValueError):
         raise errors.UsageError("the `node` command is internal; see: raftctl help start") from None
     with open(_STANDARD_INPUT, "rb", closefd=False) as stdin:
@@ -196,13 +197,16 @@ class RunningNode:
 
     def __init__(self, config: NodeConfig, supervisor_fd: int, lease_fd: int, logs: Logs,
                  after_stop: Sequence[str]) -> None:
-        self._config, self._logs, self._after_stop = config, logs, after_stop
+        self._config = config
+        self._logs = logs
+        self._after_stop = after_stop
         self._lease_state = LeaseState.attach(lease_fd)
         self._supervisor = SupervisorChannel(supervisor_fd, self._on_message, lambda: _die(
             logs, errors.RaftctlError("the supervisor has stopped reading messages; exiting")))
         self._notify = self._supervisor.send
         self._inbox = Inbox()
-        self._contacts, self._log_limiter = Contacts(), LogLimiter(_log)
+        self._contacts = Contacts()
+        self._log_limiter = LogLimiter(_log)
         self._admission: Admission | None = None
         opened = self._directory = open_directory(config.data_dir, new_instance=random_id)
         self._notify(ipc.DirectoryOpened(opened.identity.instance, opened.journal, opened.same_lock,
@@ -219,7 +223,8 @@ class RunningNode:
         return str(self._config.join) if self._config.join else None
 
     def _build(self, data: Data) -> None:
-        config, own = self._config, self._directory.identity
+        config = self._config
+        own = self._directory.identity
         listed = tuple(str(address) for address in config.cluster_nodes)
         identity = self._identity = Identity(str(config.address), own.instance, own.incarnation,
                                              random_id(8), listed)
@@ -249,7 +254,8 @@ class RunningNode:
 
     def _build_network(self, data: Data) -> None:
         config = self._config
-        self._peer_memory, self._partial_messages = data.peer_memory, PartialMessages()
+        self._peer_memory = data.peer_memory
+        self._partial_messages = PartialMessages()
         self._silence_ns = SILENT_ELECTIONS * config.election_max_ns
         self._peer_addresses = PeerAddresses(
             self._notify, self._identity.address, config.data_dir,
@@ -326,7 +332,9 @@ class RunningNode:
         self._loop.tick_or_post(Persisted(number, has_room))
 
     def _hello(self, expected: str, generation: int) -> Hello:
-        status, config, identity = self._status.latest, self._config, self._identity
+        status = self._status.latest
+        config = self._config
+        identity = self._identity
         term, last = self._node.durable
         own = Hello(VERSION, PEER, status.cluster_id, identity.address, expected,
                     identity.instance, identity.incarnation, identity.start_id, term, last, status.fresh,
@@ -555,12 +563,15 @@ class RunningNode:
 
     def _reload(self, message: ipc.ReloadNode) -> None:
         """Apply the settings that the supervisor has read from the configuration and checked."""
-        log_file, log_level, secrets = message.log_file, message.log_level, message.secrets
+        log_file = message.log_file
+        log_level = message.log_level
+        secrets = message.secrets
         try:
             descriptor = None if log_file == self._config.log_file else open_target(log_file)
         except errors.UsageError as error:
             _log.error("%s; this node keeps logging to the previous destination", error)
-            log_file, descriptor = self._config.log_file, None
+            log_file = self._config.log_file
+            descriptor = None
         self._logs.switch(log_file, descriptor, log_level)
         # A node runs no hooks; it keeps their events only to report them.
         self._config = self._config._replace(

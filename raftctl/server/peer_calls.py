@@ -61,7 +61,9 @@ class RemoteActions:
 
         A `RaftctlError` or `OSError` from these functions is sent to the requester as a refusal.
         """
-        self._inbox, self._handle, self._topics = inbox, handle, topics
+        self._inbox = inbox
+        self._handle = handle
+        self._topics = topics
         self._waiting: dict[str, list[int]] = {}       # topic in progress → tokens of the waiting requests
 
     def execute(self, request: NodeRequest, action: RemoteAction) -> None:

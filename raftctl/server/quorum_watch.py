@@ -68,7 +68,8 @@ class Quorum:
     """
 
     def __init__(self, own: str, contacts: Contacts, election_max_ns: int) -> None:
-        self._own, self._contacts = own, contacts
+        self._own = own
+        self._contacts = contacts
         self._silence_ns = SILENT_ELECTIONS * election_max_ns
         self._voter_since: dict[str, Instant] = {}
         self._checked: Instant | None = None
@@ -87,7 +88,8 @@ class Quorum:
         if self.has_quorum is not False and is_recent:
             return False
         self._checked = now
-        before, result = self.has_quorum, self._evaluate(now, status)
+        before = self.has_quorum
+        result = self._evaluate(now, status)
         # One failed check is not enough: a process that was suspended has not read its pending frames yet.
         is_first_failure = result is False and not self._last_failed
         self._last_failed = result is False
@@ -105,7 +107,8 @@ class Quorum:
         self._voter_since = {voter.instance: self._voter_since.get(voter.instance, now) for voter in voters}
         others = [voter for voter in voters if voter.instance != self._own]
         silent = self._contacts.silent(others, now, self._silence_ns)
-        reachable, needed = len(voters) - len(silent), quorum_size(view.configuration.voters)
+        reachable = len(voters) - len(silent)
+        needed = quorum_size(view.configuration.voters)
         details = f": {', '.join(silent.values())}" if silent else ""
         self.reason = f"{reachable} of {len(voters)} voters are reachable, {needed} are needed{details}"
         if reachable >= needed or status.leader_address not in (None, own.address, *silent):

@@ -36,7 +36,10 @@ class PeerAddresses:
     def __init__(self, notify: Callable[[ipc.PeersResolved], None], own: str, data_dir: str,
                  resolve_own: Callable[[], None] = lambda: None) -> None:
         """`resolve_own` is called after each pass; it is `PeerServer.listen_at_new_addresses`."""
-        self._notify, self._own, self._data_dir, self._resolve_own = notify, own, data_dir, resolve_own
+        self._notify = notify
+        self._own = own
+        self._data_dir = data_dir
+        self._resolve_own = resolve_own
         self._known = _read_known(data_dir)
         # Address → the peer's socket addresses from the last lookup, which may predate this process.
         self._cache = {address: _socket_addresses(parse(address), endpoint["ip"])

@@ -44,7 +44,9 @@ class Snapshotter:
 
     def __init__(self, snapshots: Snapshots, post: Callable[[SnapshotSaved | Digest | ChunkRead], None],
                  failed: Callable[[BaseException], None]) -> None:
-        self._snapshots, self._post, self._failed = snapshots, post, failed
+        self._snapshots = snapshots
+        self._post = post
+        self._failed = failed
         # At most one snapshot, one digest and one read for each peer are pending at a time, so the
         # SimpleQueue needs no bound.
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()

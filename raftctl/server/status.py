@@ -85,17 +85,25 @@ class Status:
         `indexes()` returns the current commit and applied indexes; those in `NodeStatus` may be a heartbeat
         behind. `last_entry()` returns the last durable log entry.
         """
-        self.counters, self._eligibility = Counters(), eligibility
+        self.counters = Counters()
+        self._eligibility = eligibility
         # The main thread replaces this.
         self.supervisor = ipc.SupervisorReports()
         # Configuration key → why the node cannot listen on that address yet.
         self.not_listening: dict[str, str] = {}
-        self.free_bytes, self._recent_history, self._wrong_keys = free_bytes, recent_history, wrong_keys
-        self._indexes, self._last_entry = indexes, last_entry
+        self.free_bytes = free_bytes
+        self._recent_history = recent_history
+        self._wrong_keys = wrong_keys
+        self._indexes = indexes
+        self._last_entry = last_entry
         self.resources = Report()       # the controller's last report; the main thread replaces it
-        self._contacts, self._write_since = contacts, write_since
-        self._identity, self._inbox, self._connections = identity, inbox, connections
-        self.address, self.instance = identity.address, identity.instance
+        self._contacts = contacts
+        self._write_since = write_since
+        self._identity = identity
+        self._inbox = inbox
+        self._connections = connections
+        self.address = identity.address
+        self.instance = identity.instance
         self.config = node          # the configuration that replies describe; a reload replaces it
         self.latest = status
         self._state = "UNINITIALIZED"
@@ -105,7 +113,8 @@ class Status:
 
     def update(self, status: NodeStatus, state: str) -> bool:
         """Replace `latest`; return True if the visible state, term or leader has changed."""
-        before, self.latest = self.latest, status
+        before = self.latest
+        self.latest = status
         if status.leader_address is None and before.leader_address is not None:
             self._leaderless_since = clock.now()
         if status.restart_lock != before.restart_lock:
@@ -114,7 +123,9 @@ class Status:
                    != (self._state, before.view.term, before.leader_address))
         self.counters.record_leader(status.view.term, status.leader_address, status.view.released_term)
         if state != self._state:
-            self._state, self._since, self._state_since = state, time.time(), clock.now()
+            self._state = state
+            self._since = time.time()
+            self._state_since = clock.now()
         if (changed or status.view.configuration is not before.view.configuration
                 or status.joining != before.joining):
             with self._changed:
@@ -183,8 +194,10 @@ class Status:
 
         `with_output` includes the output of hooks and checks, which may contain secrets.
         """
-        now, status = clock.now(), self.latest
-        view, state = status.view, status.state(now, self.instance)
+        now = clock.now()
+        status = self.latest
+        view = status.view
+        state = status.state(now, self.instance)
         if unconfirmed and state == "LEADER":
             state = "CANDIDATE"
         member = view.configuration.find(self.instance)
@@ -318,7 +331,9 @@ class Status:
                  if row.version and not row.problem and row.address != self.address]
         reports = {address: read_peer_report(MemberReport, value) for address, value in fetch(peers).items()}
         members = _add_reports(rows, {**reports, self.address: self.report(state)})
-        now, status = clock.now(), self.latest        # read once: the event loop may replace it at any time
+        # Read once: the event loop may replace it at any time.
+        now = clock.now()
+        status = self.latest
         return self._reply(state, with_output=with_output, facts=ClusterFacts(
             self.config, status, self.address, self.instance, self._identity.listed, members,
             self._connections(), now, silence_ms=self._silence_ms,
@@ -328,8 +343,11 @@ class Status:
             unix_time=time.time(), wrong_keys=tuple(self._wrong_keys().items())))
 
     def _reply(self, state: StateReply, facts: ClusterFacts, *, with_output: bool) -> StatusReply:
-        status, hooks = facts.status, self.supervisor.hooks
-        view, pause, change = status.view, status.pause, status.leader_change
+        status = facts.status
+        hooks = self.supervisor.hooks
+        view = status.view
+        pause = status.pause
+        change = status.leader_change
         failed_hook = _hook_row(hooks.failed_follower, with_output=with_output)
         return StatusReply(
             state=state, members=facts.members, problems=diagnose(facts),
@@ -353,8 +371,11 @@ class Status:
 
     def report(self, state: StateReply | None = None) -> MemberReport:
         """Return this member's report without calling into the event loop. Pass `state` to reuse it."""
-        state, status, config = state or self.state(), self.latest, self.config
-        hooks, vip = self.supervisor.hooks, self.supervisor.vip
+        state = state or self.state()
+        status = self.latest
+        config = self.config
+        hooks = self.supervisor.hooks
+        vip = self.supervisor.vip
         vips = tuple(each.address for each in config.virtual_addresses)
         return MemberReport(
             state=state.state, term=state.term, commit_index=state.commit_index,
@@ -389,7 +410,8 @@ class Status:
 
         That is shorter than `_silence_ms`, so a hung member leaves this list before it counts as silent.
         """
-        now, connections = clock.now(), self._connections()
+        now = clock.now()
+        connections = self._connections()
         limit_ms = self.config.election_max_ns // MILLISECOND
         addresses = []
         for member in self.latest.view.configuration.members:
@@ -413,7 +435,8 @@ class Status:
 
     def _members(self, node: Node, now: Instant) -> list[MemberRow]:
         """Return a row for each member, without its report. Event loop only."""
-        view, connections = node.core.view(), self._connections()
+        view = node.core.view()
+        connections = self._connections()
         if view.removed != ORIGIN:
             return []       # the configuration predates this node's removal
         members = sorted(view.configuration.members, key=lambda member: parse(member.address))
@@ -451,13 +474,17 @@ class Status:
             silent_ms = min(row.last_contact_ms or 0, now.since(self._started) // MILLISECOND)
             if connection is None or silent_ms <= self._silence_ms:
                 return row
-            code, problem = ProblemCode.PEER_SILENT, f"silent for {silent_ms / 1000:.1f} s"
+            code = ProblemCode.PEER_SILENT
+            problem = f"silent for {silent_ms / 1000:.1f} s"
         elif row.address in node.peers.reached:
-            code, problem = ProblemCode.DATA_REPLACED, "the node at this address has different data"
+            code = ProblemCode.DATA_REPLACED
+            problem = "the node at this address has different data"
         elif connection and connection.problem:
-            code, problem = connection_code(connection), connection.problem
+            code = connection_code(connection)
+            problem = connection.problem
         else:
-            code, problem = ProblemCode.CONNECTING, "connecting"
+            code = ProblemCode.CONNECTING
+            problem = "connecting"
         return row._replace(problem=problem, problem_code=code)
 
 

@@ -46,7 +46,8 @@ MAX_MISSED_PINGS = 4
 # less between two checks.
 _SET_BACK_S = 0.1
 # How long to wait for the VIP process to exit, and how often to poll.
-_VIP_TIMEOUT_S, _POLL_S = 0.4, 0.005
+_VIP_TIMEOUT_S = 0.4
+_POLL_S = 0.005
 
 
 class Directive(enum.Enum):
@@ -72,12 +73,14 @@ class SupervisorChannel:
         """
         self._socket = socket.socket(fileno=fd)
         self._socket.set_inheritable(False)
-        self._on_message, self._on_full = on_message, on_full
+        self._on_message = on_message
+        self._on_full = on_full
         self._lock = threading.Lock()
         self._reader = ipc.MessageReader(ipc.TO_NODE)
         self._pending: collections.deque[ipc.ToNode] = collections.deque()
         self._supervisor = peer_credentials(self._socket)[0]       # its pid
-        self._expects_pings, self._missed_pings = False, 0
+        self._expects_pings = False
+        self._missed_pings = 0
         self._wall_ahead_s = -math.inf                  # wall minus monotonic clock, at the last check
 
     def send(self, message: ipc.FromNode, *descriptors: int) -> None:
@@ -138,7 +141,8 @@ class SupervisorChannel:
         clock. Stepping that clock back by an hour would delay reconnects and election timers by an hour.
         After a signal, Python recomputes the remaining timeout from the monotonic clock.
         """
-        before_s, self._wall_ahead_s = self._wall_ahead_s, time.time() - time.monotonic()
+        before_s = self._wall_ahead_s
+        self._wall_ahead_s = time.time() - time.monotonic()
         if self._wall_ahead_s < before_s - _SET_BACK_S:
             signal.signal(signal.SIGURG, lambda number, frame: None)        # SIG_IGN would not interrupt
             for thread in threading.enumerate():

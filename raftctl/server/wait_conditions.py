@@ -30,7 +30,9 @@ class ConditionWaiter:
 
         `is_disconnected()` returns whether the client has closed its connection.
         """
-        self._status, self._confirmed_state, self._is_stopping = status, confirmed_state, is_stopping
+        self._status = status
+        self._confirmed_state = confirmed_state
+        self._is_stopping = is_stopping
         self._is_disconnected = is_disconnected
 
     def wait(self, request: WaitRequest, timeout_s: float) -> WaitReply:
@@ -73,7 +75,8 @@ class ConditionWaiter:
 
     def _quorum(self, request: WaitRequest, timeout_s: float) -> str:
         found = self._cluster(timeout_s)
-        reachable, needed = found.voters_reachable, found.voters_needed
+        reachable = found.voters_reachable
+        needed = found.voters_needed
         if not needed:
             return _problems_of(found) or "this node is not in a cluster"
         return "" if reachable >= needed else _problems_of(found) or f"{reachable} of {needed} voters"

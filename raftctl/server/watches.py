@@ -39,7 +39,8 @@ class Watches:
     """Serves `watch` requests. Thread-safe."""
 
     def __init__(self, inbox: Inbox, status: Status) -> None:
-        self._inbox, self._status = inbox, status
+        self._inbox = inbox
+        self._status = status
         self._lock = threading.Lock()
         # Prefixes are scanned one at a time, or the scanning threads would starve the node of the GIL.
         self._scanning = threading.Lock()
@@ -66,7 +67,8 @@ class Watches:
         """
         if not request.wait_ms:
             return self.observe(keys, timeout_s)
-        end_s, wakeup = time.monotonic() + request.wait_ms / 1000, threading.Event()
+        end_s = time.monotonic() + request.wait_ms / 1000
+        wakeup = threading.Event()
         self._admit(caller, wakeup)
         try:
             while True:
@@ -114,7 +116,8 @@ class Watches:
 
     def _read(self, keys: KeyRange, timeout_s: float, notify: Callable[[], None] | None) -> Observation:
         def read(node: Node, now: Instant) -> Observation:
-            store, changes = node.applier.store, node.applier.changes
+            store = node.applier.store
+            changes = node.applier.changes
             if notify:
                 changes.unsubscribe(keys, notify)
                 changes.subscribe(keys, notify)

@@ -91,8 +91,12 @@ class Directory:
 
         `journal` is what `read_journal` returned at this start.
         """
-        self.path, self.identity, self.journal = path, identity, journal
-        self._lock, self._files, self._before = lock, files, before
+        self.path = path
+        self.identity = identity
+        self.journal = journal
+        self._lock = lock
+        self._files = files
+        self._before = before
         # The node loop writes `instance` and the disk thread restores it.
         self._writing = threading.Lock()
         self._is_being_removed = False
@@ -156,7 +160,8 @@ class Directory:
             with guarded(self.lock_path, "checking the lock"):
                 is_lock_replaced = not self.is_locked and file_exists(self._files, self.lock_path)
             # Compare contents, because an overwritten file keeps its inode.
-            expected, found = encode_identity(self.identity), b""
+            expected = encode_identity(self.identity)
+            found = b""
             with guarded(self.identity_path, "reading"), contextlib.suppress(FileNotFoundError):
                 found = read_file(self._files, self.identity_path, len(expected) + 1)
             if self._is_being_removed or is_lock_replaced or found == expected:
@@ -243,7 +248,8 @@ def locked_directory(path: str, *, deadline_s: float, files: Files = SYSTEM) -> 
         found = _read_identity(files, path)
         if found is None:
             raise FileNotFoundError(errno.ENOENT, "no instance", path)
-        now, why_unknown = _with_current_boot(found, files, path, lock), ""
+        now = _with_current_boot(found, files, path, lock)
+        why_unknown = ""
         if found.boot_id != now.boot_id:
             why_unknown = "it was started before this host was booted"
         elif not _has_same_lock(found, now):
@@ -300,7 +306,8 @@ def read_journal(data_dir: str) -> str | None:
 def _open_trusted(path: str, flags: int) -> int:
     """Open a regular file that only this user or root can have written; raise `OSError` for any other."""
     descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
-    file, directory = os.fstat(descriptor), os.stat(os.path.dirname(path))
+    file = os.fstat(descriptor)
+    directory = os.stat(os.path.dirname(path))
     trusted = (0, os.geteuid())
     if (not stat.S_ISREG(file.st_mode) or file.st_uid not in trusted or directory.st_uid not in trusted
             or (file.st_mode | directory.st_mode) & _WRITABLE_BY_OTHERS):

@@ -28,7 +28,9 @@ class DiskWatch:
     def __init__(self, directory: Directory, wal: Wal, snapshots: Snapshots,
                  take_snapshot: Callable[[], None]) -> None:
         """`take_snapshot` requests a snapshot of the in-memory store and must not block."""
-        self._directory, self._wal, self._snapshots = directory, wal, snapshots
+        self._directory = directory
+        self._wal = wal
+        self._snapshots = snapshots
         self._take_snapshot = take_snapshot
         self._last_warning = ""
         # Space available to this user in the data directory, or None if unknown.

@@ -47,7 +47,10 @@ class DataFileError(DiskError):
 
     def __init__(self, path: str, problem: str, hint: str, offset: int | None = None) -> None:
         super().__init__(f"{path}: {problem}; {hint}")
-        self.path, self.problem, self.hint, self.offset = path, problem, hint, offset
+        self.path = path
+        self.problem = problem
+        self.hint = hint
+        self.offset = offset
 
 
 class UnusablePath(UsageError):
@@ -222,7 +225,8 @@ def write_all(files: Files, path: str, descriptor: int, data: bytes | memoryview
             return
         if not written:
             raise DiskError(f"{path}: the disk is not accepting writes; {_FREE_SPACE_HINT}")
-        data, offset = memoryview(data)[written:], offset + written
+        data = memoryview(data)[written:]
+        offset = offset + written
 
 
 def file_exists(files: Files, path: str, descriptor: int | None = None) -> bool:
@@ -245,7 +249,8 @@ def read_range(files: Files, descriptor: int, offset: int, size: int) -> bytes:
         if not part:
             break
         parts.append(part)
-        offset, size = offset + len(part), size - len(part)
+        offset = offset + len(part)
+        size = size - len(part)
     return b"".join(parts)
 
 

@@ -35,7 +35,8 @@ from raftctl.util.errors import REJOIN_HINT, Malformed, NotAllowed, RaftctlError
 LOCKS = "/proc/locks"
 _PID_LIMIT = 32
 # A running node's writes can look like damage, so damage counts only if two consecutive reads agree.
-_MAX_ATTEMPTS, _PAUSE_S = 6, 0.1
+_MAX_ATTEMPTS = 6
+_PAUSE_S = 0.1
 
 
 class FileState(enum.Enum):
@@ -130,10 +131,12 @@ def survey(path: str, files: Files = SYSTEM) -> Survey:
 def _survey_once(path: str, files: Files) -> Survey:
     faults: list[DataFileError] = []
     _require_data_dir(path, files)
-    holder, lock_path = LockHolder(None, None), os.path.join(path, "lock")
+    holder = LockHolder(None, None)
+    lock_path = os.path.join(path, "lock")
     with _collecting(lock_path, faults):
         holder = find_holder(files, lock_path)
-    identity, is_being_removed = None, False
+    identity = None
+    is_being_removed = False
     with _collecting(path, faults):
         found = datadir.read_identity(files, path)
         if found is None:
@@ -143,7 +146,9 @@ def _survey_once(path: str, files: Files) -> Survey:
     problem = datadir.format_level_problem(path, identity.level) if identity else ""
     if problem:
         raise RaftctlError(problem)
-    log, segments, kept = _SpanReplay(identity.instance if identity else ""), [], []
+    log = _SpanReplay(identity.instance if identity else "")
+    segments = []
+    kept = []
     # Data that is being removed may be incomplete, so it is not read.
     if not is_being_removed:
         kept = _read_snapshots(os.path.join(path, "snapshots"), files, faults)
@@ -229,7 +234,8 @@ def _read_snapshots(directory: str, files: Files, faults: list[DataFileError]) -
         names = files.names(directory)
     found = []
     for name in names:
-        path, snapshot = os.path.join(directory, name), SnapshotInfo(name, FileState.DAMAGED, 0)
+        path = os.path.join(directory, name)
+        snapshot = SnapshotInfo(name, FileState.DAMAGED, 0)
         with _collecting(path, faults):
             snapshot = snapshot._replace(size=_size_and_head(files, path)[0])
             state, mark = _examine_snapshot(directory, name, files)

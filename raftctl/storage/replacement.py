@@ -12,7 +12,8 @@ from typing import Callable
 
 from raftctl.storage.disk_io import SYSTEM, Files, file_exists, guarded, guarded_path
 
-NEXT, FORMER = "next", "former"
+NEXT = "next"
+FORMER = "former"
 
 
 def replace_data(path: str, write: Callable[[str], None], files: Files = SYSTEM) -> None:
@@ -37,7 +38,8 @@ def finish_replacement(files: Files, path: str) -> None:
 
     The caller must hold the lock. Safe to repeat after a crash.
     """
-    staged, former = os.path.join(path, NEXT), os.path.join(path, FORMER)
+    staged = os.path.join(path, NEXT)
+    former = os.path.join(path, FORMER)
     if not files.is_directory(staged):
         return
     with guarded_path(path, "installing new data", retry_if_full=True):

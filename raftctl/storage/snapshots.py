@@ -36,7 +36,9 @@ from raftctl.storage.disk_io import (
 )
 from raftctl.util.errors import DiskFull, Malformed, not_none, require
 
-OWN, INSTALLED, DAMAGED = ".own", ".part", ".damaged"
+OWN = ".own"
+INSTALLED = ".part"
+DAMAGED = ".damaged"
 _UNKNOWN_FILE_HINT = "use the raftctl release that wrote it, or move it out of the directory"
 
 MAGIC = b"raftctl\x00snapshot"
@@ -61,7 +63,8 @@ class Snapshots:
     """
 
     def __init__(self, path: str, files: Files) -> None:
-        self.path, self._files = path, files
+        self.path = path
+        self._files = files
         self.marks: tuple[SnapshotMark, ...] = ()
         self.warnings: list[str] = []
         self._lock = threading.Lock()
@@ -85,7 +88,8 @@ class Snapshots:
         return snapshots
 
     def _load(self) -> None:
-        files, path = self._files, self.path
+        files = self._files
+        path = self.path
         with guarded(path, "opening the snapshots"):
             if not files.is_directory(path):
                 files.make_directory(path, 0o700)
@@ -103,7 +107,8 @@ class Snapshots:
         self._prune(include_damaged=False)
 
     def _examine(self, name: str) -> None:
-        files, path = self._files, os.path.join(self.path, name)
+        files = self._files
+        path = os.path.join(self.path, name)
         try:
             mark, descriptor = open_verified(files, self.path, name)
         except Malformed as error:
@@ -117,7 +122,8 @@ class Snapshots:
 
     def _reinstate(self, name: str) -> None:
         """Reinstate a quarantined snapshot if it now verifies. The read error may have been transient."""
-        files, path = self._files, os.path.join(self.path, name)
+        files = self._files
+        path = os.path.join(self.path, name)
         try:
             mark, descriptor = open_backup(path, files)
         except (Malformed, OSError):
@@ -169,7 +175,8 @@ class Snapshots:
 
     def _publish(self, draft: Draft) -> None:
         """Durably rename a finished draft, and only then prune older snapshots."""
-        files, path = self._files, self._path_of(draft.mark)
+        files = self._files
+        path = self._path_of(draft.mark)
         with self._publishing:
             if any(mark.position == draft.mark.position for mark in self.marks):
                 draft.abandon()      # a snapshot of the same entry has the same contents
@@ -264,11 +271,16 @@ class Draft:
 
         `publish` is called to rename the file once it is durable.
         """
-        self.path, self.mark, self.length = path, mark, 0
-        self._files, self._publish, self._unsynced = files, publish, 0
+        self.path = path
+        self.mark = mark
+        self.length = 0
+        self._files = files
+        self._publish = publish
+        self._unsynced = 0
         head = _encode_head(mark)
         self.descriptor = make_file(files, path, os.O_EXCL, file_size(mark))
-        self._offset, self._crc = 0, 0
+        self._offset = 0
+        self._crc = 0
         self._put(head)
 
     def write(self, data: bytes) -> None:
@@ -329,7 +341,8 @@ def read_stream(read: Callable[[int], bytes]) -> tuple[SnapshotMark, list[bytes]
     `read(size)` may return fewer bytes only at end of stream. Raises `Malformed`.
     """
     mark, head = _read_head(lambda _, size: read(size))
-    body, crc = [], zlib.crc32(head)
+    body = []
+    crc = zlib.crc32(head)
     for offset in range(0, mark.size, SLICE):
         size = min(SLICE, mark.size - offset)
         body.append(read(size))
@@ -419,7 +432,8 @@ def _examine(files: Files, path: str, descriptor: int) -> SnapshotMark:
         # The page cache may have data that never reached the disk (P3.3).
         files.forget_cached(descriptor)
         mark, head = _read_head(functools.partial(read_range, files, descriptor))
-        size, crc = file_size(mark), zlib.crc32(head)
+        size = file_size(mark)
+        crc = zlib.crc32(head)
         if files.size(descriptor) != size:
             raise Malformed(f"has {files.size(descriptor)} bytes instead of {size}")
         for part in read_body(files, mark, descriptor):

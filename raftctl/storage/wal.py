@@ -76,12 +76,17 @@ class Wal:
     """
 
     def __init__(self, log_path: str, instance: str, files: Files, snapshots: Snapshots | None) -> None:
-        self._log_path, self._instance, self._files, self._snapshots = log_path, instance, files, snapshots
+        self._log_path = log_path
+        self._instance = instance
+        self._files = files
+        self._snapshots = snapshots
         self.path = self.active_path = log_path
         self._descriptor: int | None = None
         self._next: int | None = None
         self._number = self._end = self._previous = self._size = self._seed = 0
-        self._hard_state, self._memory, self._committed = HardState(), b"", 0
+        self._hard_state = HardState()
+        self._memory = b""
+        self._committed = 0
         self._last = ORIGIN
         self._max_indexes: list[int] = []      # the highest needed index of each segment; see `Replay`
         self._drop_upto = 0
@@ -107,7 +112,8 @@ class Wal:
         return wal, recovered
 
     def _load(self, must_exist: bool) -> Recovered:
-        files, log_path = self._files, self._log_path
+        files = self._files
+        log_path = self._log_path
         with guarded(log_path, "creating the log"):
             if not files.is_directory(log_path) and not must_exist:
                 files.make_directory(log_path, 0o700)
@@ -120,10 +126,15 @@ class Wal:
         replay = Replay(self._instance)
         numbers = segment_numbers(log_path, names)
         replay_segments(replay, log_path, numbers, self._read, must_exist=must_exist)
-        self._hard_state, self._memory, self._last = replay.hard_state, replay.memory, replay.last
-        self._committed, self._number = replay.committed, replay.number
+        self._hard_state = replay.hard_state
+        self._memory = replay.memory
+        self._last = replay.last
+        self._committed = replay.committed
+        self._number = replay.number
         self._max_indexes = replay.max_indexes
-        self._end, self._previous, self._seed = replay.end, replay.previous, replay.seed
+        self._end = replay.end
+        self._previous = replay.previous
+        self._seed = replay.seed
         if self._number:
             self._reopen_last(replay.tail, replay.cut_bytes)
         else:
@@ -193,18 +204,23 @@ class Wal:
             else:
                 self._rotate()
         self._write(record, self._end)
-        self._end, self._previous = self._end + len(record), checksum
+        self._end = self._end + len(record)
+        self._previous = checksum
         self._hard_state = write.hard_state or self._hard_state
         self._memory = self._memory if write.memory is None else write.memory
         if write.base:
-            self._last, self._max_indexes = write.base, [0] * len(self._max_indexes)
+            self._last = write.base
+            self._max_indexes = [0] * len(self._max_indexes)
         if write.entries:
             self._last = write.entries[-1].position
             self._max_indexes[-1] = self._last.index
 
     def _write(self, data: bytes, offset: int) -> None:
-        files, path, descriptor = self._files, self.path, not_none(self._descriptor)
-        self.active_path, doing = path, "writing"
+        files = self._files
+        path = self.path
+        descriptor = not_none(self._descriptor)
+        self.active_path = path
+        doing = "writing"
         try:
             write_all(files, path, descriptor, data, offset)
             doing = "syncing"
@@ -224,13 +240,15 @@ class Wal:
             Segment(self._instance, self._number + 1, self._last, self._previous, self._seed))
         if self._descriptor is not None:
             self._files.close(self._descriptor)
-        self._descriptor, self._next = self._next, None
+        self._descriptor = self._next
+        self._next = None
         self._number += 1
         self._max_indexes.append(0)
         self.path = segment_path(self._log_path, self._number)
         self._size = self._files.size(not_none(self._descriptor))
         self._write(header, 0)
-        self._end, self._previous = SECTOR, decode_segment(header)[1]
+        self._end = SECTOR
+        self._previous = decode_segment(header)[1]
 
     # --- between writes
 
@@ -272,7 +290,8 @@ class Wal:
         return max(self._size - self._size // VOTES_SHARE - self._end, 0) if self.full else None
 
     def _preallocate_next(self) -> None:
-        files, path = self._files, segment_path(self._log_path, self._number + 1)
+        files = self._files
+        path = segment_path(self._log_path, self._number + 1)
         self.active_path = path
         descriptor = make_file(files, path, 0, SEGMENT_SIZE)
         try:
@@ -321,12 +340,17 @@ class WalWriter:
         `on_space(bytes left, message)` reports a full disk, and `on_space(None, "")` its recovery. `check`
         runs between writes every `period_s` seconds, and at shutdown. Any exception goes to `failed`.
         """
-        self._wal, self._persisted, self._failed, self._on_space = wal, persisted, failed, on_space
+        self._wal = wal
+        self._persisted = persisted
+        self._failed = failed
+        self._on_space = on_space
         # Holds at most one write and the None that stops the thread.
         self._writes: queue.SimpleQueue[Write | None] = queue.SimpleQueue()
         self.in_flight_since: Instant | None = None
         self._reported_space: int | None = None
-        self._check, self._period_s, self._check_at_s = check, period_s, time.monotonic() + period_s
+        self._check = check
+        self._period_s = period_s
+        self._check_at_s = time.monotonic() + period_s
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
 
     @property
@@ -355,7 +379,8 @@ class WalWriter:
                 if write is None:
                     break
                 has_space = self._wal.append(write)
-                since, self.in_flight_since = self.in_flight_since, None
+                since = self.in_flight_since
+                self.in_flight_since = None
                 self._persisted(write.number, has_space, not_none(since))
                 self._maintain()
             self._check()

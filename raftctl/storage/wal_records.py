@@ -170,8 +170,10 @@ def decode_items(data: bytes, committed: int = 0) -> Write:
         offset = start + size
         if not last < kind <= _ENTRIES or offset > len(data):
             raise Malformed(f"invalid item: kind {kind}, {size} bytes at offset {start} of {len(data)}")
-        found[kind], last = data[start:offset], kind
-    hard_state, base = found.get(_HARD_STATE), found.get(_BASE)
+        found[kind] = data[start:offset]
+        last = kind
+    hard_state = found.get(_HARD_STATE)
+    base = found.get(_BASE)
     if base is not None and len(base) != _POSITION.size:
         raise Malformed(f"invalid base length: {len(base)} bytes")
     return Write(0, decode_hard_state(hard_state) if hard_state is not None else None,

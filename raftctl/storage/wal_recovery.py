@@ -43,7 +43,9 @@ class Replay:
 
     def __init__(self, instance: str) -> None:
         self._instance = instance
-        self.hard_state, self.memory, self.committed = HardState(), b"", 0
+        self.hard_state = HardState()
+        self.memory = b""
+        self.committed = 0
         self.base = self.last = ORIGIN
         self.entries: list[Entry] = []
         self.number = self.end = self.previous = self.tail = self.cut_bytes = self.seed = 0
@@ -65,7 +67,10 @@ class Replay:
             raise DataFileError(path, f"has the header of segment {segment.number}",
                                 f"rename it accordingly; or {REJOIN_HINT}", 0)
         self._check_continuity(path, segment)
-        self.number, self.previous, self.end, self.tail = number, previous, SECTOR, 0
+        self.number = number
+        self.previous = previous
+        self.end = SECTOR
+        self.tail = 0
         self.seed = segment.seed
         self.max_indexes.append(0)
         self._replay(path, data, is_last)
@@ -99,7 +104,8 @@ class Replay:
                 raise _damaged(path, offset, str(error)) from error
             self.previous = head.crc
             self._apply_record(path, offset, write)
-            self.tail, self.end = offset, offset + head.size
+            self.tail = offset
+            self.end = offset + head.size
 
     def _apply_record(self, path: str, offset: int, write: Write) -> None:
         if offset == SECTOR and (write.hard_state is None or write.memory is None):
@@ -220,7 +226,8 @@ def replay_segments(replay: Replay, log_path: str, numbers: list[int], read: Cal
         numbers = numbers[:-1]
         last = read(numbers[-1]) if numbers else b""
     for number in numbers:
-        path, is_last = segment_path(log_path, number), number == numbers[-1]
+        path = segment_path(log_path, number)
+        is_last = number == numbers[-1]
         replay.feed(path, number, last if is_last else read(number), is_last=is_last)
         # Only the last segment may be empty, as the process may have died just after starting it. Even that
         # is corruption if all earlier segments were removed.

@@ -64,7 +64,8 @@ class Pinger:
 
     def __init__(self, loop: Loop, on_hung: Callable[[], None]) -> None:
         """`on_hung` is called once for each process that stops responding."""
-        self._loop, self._on_hung = loop, on_hung
+        self._loop = loop
+        self._on_hung = on_hung
         self._timer = Timer()
         self.missed_pings = 0           # consecutive pings without a reply
 
@@ -188,7 +189,10 @@ class NodeSupervisor:
     """Supervises one node across restarts. Runs on the event loop."""
 
     def __init__(self, supervisor: SupervisorContext, node: NodeConfig, log: logging.Logger) -> None:
-        self._supervisor, self._loop, self.config, self.log = supervisor, supervisor.loop, node, log
+        self._supervisor = supervisor
+        self._loop = supervisor.loop
+        self.config = node
+        self.log = log
         context = NodeContext(self._loop, log)
         self._reports = context.reports
         self._peers = PeerNotifier(self._loop, log, supervisor.changed)
@@ -205,7 +209,8 @@ class NodeSupervisor:
         self._cluster_id = ""
         self._endpoints: tuple[ipc.PeerEndpoint, ...] = ()
         self._stop_requested = self._was_opened = self._is_file_refused = False
-        self.phase, self.ever_ready = NodePhase.DOWN, False
+        self.phase = NodePhase.DOWN
+        self.ever_ready = False
         # True once the node has been ready or is waiting for an address, so `systemctl start` can return.
         self.has_started = False
         self.status_text = "starting"
@@ -339,9 +344,12 @@ class NodeSupervisor:
                 self._was_opened = True
                 self._host.recover(message)
         elif isinstance(message, ipc.NodeLoaded):
-            self._loaded, self._cluster_id, self._child.has_lock = message, message.cluster_id, True
+            self._loaded = message
+            self._cluster_id = message.cluster_id
+            self._child.has_lock = True
         elif isinstance(message, ipc.WaitingToListen):
-            self.status_text, self.has_started = message.text, True
+            self.status_text = message.text
+            self.has_started = True
         elif isinstance(message, ipc.NodeListening):
             self._on_ready()
         elif isinstance(message, ipc.StatusLine):

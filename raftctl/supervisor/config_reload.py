@@ -42,7 +42,9 @@ class ConfigReload:
 
     def __init__(self, loop: Loop, loaded: Config, nodes: Sequence[NodeConfig],
                  done: Callable[[ReloadedConfig | None, str], None]) -> None:
-        self._loop, self._path, self._done = loop, loaded.path, done
+        self._loop = loop
+        self._path = loaded.path
+        self._done = done
         self._nodes = tuple(nodes)
         self._log_files = [loaded.log_file, *(node.log_file for node in nodes)]
         # `_deadline` is unset while `_is_reading` if the reader thread has timed out.
@@ -58,7 +60,8 @@ class ConfigReload:
             return
         log_files = tuple(self._log_files)
         self._loop.in_thread("reload", lambda: self._read(log_files), self._on_read)
-        self._is_reading, self._is_queued = True, False
+        self._is_reading = True
+        self._is_queued = False
         self._deadline = self._loop.after(DEADLINE_NS, self._time_out)
 
     def _read(self, log_files: Sequence[str | None]) -> tuple[ReloadedConfig | None, str]:

@@ -35,7 +35,8 @@ class Host:
     def __init__(self, context: NodeContext, node: NodeConfig, notify: Callable[[bytes], None],
                  on_shutdown: Callable[[], None], now: Callable[[], Instant] = clock.now,
                  platform: Platform = LINUX) -> None:
-        self._context, self._node = context, node
+        self._context = context
+        self._node = node
         self._view = ClusterView()
         self.lease = LeaseWatch(context.loop, self._lease_changed, now)
         self.event_hooks = EventHooks(context, node)
@@ -57,7 +58,8 @@ class Host:
 
     def recover(self, opened: ipc.DirectoryOpened) -> None:
         """Recover from the previous run, using the journal that the first node process read."""
-        same_lock, same_boot = opened.same_lock, opened.same_boot
+        same_lock = opened.same_lock
+        same_boot = opened.same_boot
         text = opened.journal
         if text is not None and same_boot and not same_lock:
             self._context.log.warning("the data directory is a copy; not stopping the original's resources")

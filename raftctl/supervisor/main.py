@@ -46,7 +46,8 @@ def run(
     """
     os.chdir("/")
     logs: list[Logs] = []
-    before, threading.excepthook = threading.excepthook, lambda args: _die(logs, args.exc_value)
+    before = threading.excepthook
+    threading.excepthook = lambda args: _die(logs, args.exc_value)
     try:
         logs.append(setup(_LABEL, loaded.log_file, loaded.log_level))
         logs += [setup(str(node.address), node.log_file, node.log_level, _logger_name(node))

@@ -88,7 +88,8 @@ class Delivery:
         endpoints: tuple[PeerEndpoint, ...], on_done: Callable[[dict[str, str]], None],
     ) -> None:
         """`own` is the node's hello, with the supervisor role and no expected address."""
-        self._loop, self._on_done = loop, on_done
+        self._loop = loop
+        self._on_done = on_done
         self._results = {endpoint.address: "has no known IP address" for endpoint in endpoints}
         self._open: dict[socket.socket, str] = {}          # connection → address of its peer
         for endpoint in endpoints:
@@ -158,7 +159,9 @@ class PeerNotifier:
     """Sends frames to the peers of one node. `on_end` is called when a delivery succeeds or fails."""
 
     def __init__(self, loop: Loop, log: logging.Logger, on_end: Callable[[], None] = lambda: None) -> None:
-        self._loop, self._log, self._on_end = loop, log, on_end
+        self._loop = loop
+        self._log = log
+        self._on_end = on_end
         self.in_flight: list[Delivery] = []
 
     def release(self, sender: Sender, term: int, endpoints: tuple[PeerEndpoint, ...]) -> None:

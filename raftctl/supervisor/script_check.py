@@ -46,7 +46,8 @@ def examine(event: str, hook: Script, *, as_root: bool) -> CheckedScript:
     mode = owner = interpreter = problem = None
     try:
         found = os.stat(path)
-        mode, owner = f"{stat.S_IMODE(found.st_mode):04o}", user_name(found.st_uid)
+        mode = f"{stat.S_IMODE(found.st_mode):04o}"
+        owner = user_name(found.st_uid)
         if not stat.S_ISREG(found.st_mode):
             raise ValueError("not a regular file")
         first = script_argv(path, [])[0]

@@ -46,7 +46,9 @@ class ServiceStatus:
     """Reports state changes of `nodes` to systemd. Runs on the event loop."""
 
     def __init__(self, loop: Loop, nodes: Sequence[NodeSupervisor]) -> None:
-        self._loop, self._nodes, self._log = loop, nodes, logging.getLogger()
+        self._loop = loop
+        self._nodes = nodes
+        self._log = logging.getLogger()
         self._sent_status = ""
         self._has_sent_ready = self._is_stopping = False
 

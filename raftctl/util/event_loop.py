@@ -44,7 +44,8 @@ class Timer:
         self._callback = None
 
     def fire(self) -> None:
-        callback, self._callback = self._callback, None
+        callback = self._callback
+        self._callback = None
         if callback:
             callback()
 
@@ -145,7 +146,8 @@ class Loop:
             # An earlier callback in this iteration may have removed or replaced the watch.
             if self._selector.get_map().get(key.fd) is key:
                 key.data()
-        signals, self._signals = self._signals, collections.Counter()
+        signals = self._signals
+        self._signals = collections.Counter()
         for number in sorted(signals.elements()):
             self.on_signal(number)
         now = self.now()

@@ -31,7 +31,8 @@ class SafePath:
     __slots__ = ("_directory", "_follow_last", "_path")
 
     def __init__(self, path: str, *, follow_last: bool = True) -> None:
-        self._path, self._follow_last = path, follow_last
+        self._path = path
+        self._follow_last = follow_last
         self._directory: int | None = None
 
     def __enter__(self) -> tuple[str, int | None]:
@@ -52,7 +53,8 @@ class SafePath:
 
     def _walk(self) -> str:
         """Open each directory in turn and return the last component, or "." if there is none."""
-        remaining, links = _parts(os.path.abspath(self._path)), 0
+        remaining = _parts(os.path.abspath(self._path))
+        links = 0
         while remaining:
             name = remaining.pop()
             if not remaining and not self._follow_last:

@@ -61,7 +61,8 @@ def display_program() -> list[str]:
     """Return the argv prefix to show to users: "raftctl" if that is on the PATH, else `program()`."""
     import shutil  # imported late: every command loads this module
 
-    found, args = shutil.which("raftctl"), program()
+    found = shutil.which("raftctl")
+    args = program()
     return ["raftctl"] if found and os.path.realpath(found) == os.path.realpath(args[-1]) else args
 
 

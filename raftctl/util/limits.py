@@ -9,7 +9,8 @@ from raftctl.util.quantities import HOUR, MILLISECOND
 
 # Includes learners.
 MEMBER_LIMIT = 7
-SHORTEST_ELECTION, LONGEST_ELECTION = 20 * MILLISECOND, HOUR
+SHORTEST_ELECTION = 20 * MILLISECOND
+LONGEST_ELECTION = HOUR
 LONGEST_TAKEOVER_DELAY = HOUR
 HIGHEST_PRIORITY = 255
 # Maximum length, in characters, of an instance or cluster ID and of a node name.

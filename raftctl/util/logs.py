@@ -56,7 +56,8 @@ class Logs:
     """A log created by `setup`. Thread-safe."""
 
     def __init__(self, sink: _Sink, level: str, logger: logging.Logger) -> None:
-        self._sink, self._logger = sink, logger
+        self._sink = sink
+        self._logger = logger
         self._worker = Worker("log", QUEUE_LIMIT)
         self._handler = _Handler(self._worker, self._write)
         self._failed = 0           # lines that the sink failed to write
@@ -161,7 +162,8 @@ class _Handler(logging.Handler):
 
     def __init__(self, worker: Worker, write: Callable[[_Line], None]) -> None:
         super().__init__()
-        self._worker, self._write = worker, write
+        self._worker = worker
+        self._write = write
         self.dropped = 0
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -183,8 +185,10 @@ class _Sink:
     """
 
     def __init__(self, address_text: str, path: str | None) -> None:
-        self._label, self._path = address_text, path
-        self._descriptor, self._is_journal = open_target(path), _is_journal()
+        self._label = address_text
+        self._path = path
+        self._descriptor = open_target(path)
+        self._is_journal = _is_journal()
         self._is_torn = False       # the last line was only partly written (full disk)
 
     def write(self, line: _Line) -> bool:
@@ -224,10 +228,13 @@ class _Sink:
     def switch(self, path: str | None, descriptor: int) -> None:
         """Switch to `descriptor`, the result of `open_target(path)`."""
         self.close()
-        self._path, self._descriptor, self._is_torn = path, descriptor, False
+        self._path = path
+        self._descriptor = descriptor
+        self._is_torn = False
 
     def close(self) -> None:
-        path, self._path = self._path, None
+        path = self._path
+        self._path = None
         if path is not None:
             # NFS may report a full disk only on close, which costs nothing but log lines.
             with contextlib.suppress(OSError):

@@ -22,7 +22,13 @@ from typing import Any, Callable, NamedTuple, Protocol
 from raftctl.util.process_id import Group
 
 # Zero-based fields of /proc/PID/stat after the command name; see proc(5).
-_STATE, _PARENT, _GROUP, _SESSION, _THREADS, _START_TIME, _STATUS = 0, 1, 2, 3, 17, 19, 49
+_STATE = 0
+_PARENT = 1
+_GROUP = 2
+_SESSION = 3
+_THREADS = 17
+_START_TIME = 19
+_STATUS = 49
 _ZOMBIE_STATES = (b"Z", b"X")
 
 # `os.killpg` and a group, or `os.kill` and a process.
@@ -125,7 +131,9 @@ def descendant_groups(group: Group) -> list[Group]:
 
 def _with_descendants(group: int) -> list[int]:
     """Return `group` followed by the groups of its leader's descendants."""
-    groups, parents = {group: None}, [group]            # an ordered set
+    # An ordered set.
+    groups = {group: None}
+    parents = [group]
     while parents:
         for child in _children(parents.pop()):
             with contextlib.suppress(OSError):          # the child has exited
@@ -263,7 +271,9 @@ class Termination:
                  on_stuck: Callable[[str], None], *, user: int = 0) -> None:
         """A `grace_ns` of 0 skips SIGTERM. For `user`, see `send_signal`."""
         self._user = user
-        self._loop, self._on_end, self._on_stuck = loop, on_end, on_stuck
+        self._loop = loop
+        self._on_end = on_end
+        self._on_stuck = on_stuck
         self._groups = _with_descendants(group.number)
         if grace_ns:
             signal_groups(self._groups, signal.SIGTERM, user)
@@ -277,7 +287,8 @@ class Termination:
         kill_at = self._loop.now() + span_ns
         if kill_at < self.kill_at:
             self._kill_timer.cancel()
-            self.kill_at, self._kill_timer = kill_at, self._loop.at(kill_at, self._kill)
+            self.kill_at = kill_at
+            self._kill_timer = self._loop.at(kill_at, self._kill)
 
     def _kill(self) -> None:
         delivered = signal_groups(self._groups, signal.SIGKILL, self._user)

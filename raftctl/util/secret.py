@@ -7,7 +7,8 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-_KEY, _CERTIFICATE = b"PRIVATE KEY", b"CERTIFICATE"
+_KEY = b"PRIVATE KEY"
+_CERTIFICATE = b"CERTIFICATE"
 _BLOCK = rb"-----BEGIN (PRIVATE KEY|CERTIFICATE)-----([A-Za-z0-9+/=\s]+)-----END \1-----"
 _BYTES_PER_LINE = 48
 _FINGERPRINT_BYTES = 8

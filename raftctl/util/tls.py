@@ -20,7 +20,8 @@ if not ssl.HAS_TLSv1_3:
 
 # From openssl/x509_vfy.h. Without PARTIAL_CHAIN, OpenSSL considers only the first of several trusted
 # certificates with the same subject. NO_CHECK_TIME keeps a wrong clock from locking a host out.
-_PARTIAL_CHAIN, _NO_CHECK_TIME = 0x80000, 0x200000
+_PARTIAL_CHAIN = 0x80000
+_NO_CHECK_TIME = 0x200000
 # OpenSSL's codes for the alerts by which a peer rejects our certificate.
 _REJECTION_ALERTS = ("TLSV1_ALERT_UNKNOWN_CA", "SSLV3_ALERT_BAD_CERTIFICATE", "TLSV1_ALERT_DECRYPT_ERROR")
 # The most plaintext in one record (RFC 8446 §5.1).
@@ -60,7 +61,8 @@ class TlsSession:
 
     def __init__(self, secrets: tuple[Secret, ...], *, is_server: bool) -> None:
         self._accepted = secrets
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._ssl = _context(secrets, is_server).wrap_bio(self._incoming, self._outgoing, is_server)
         self.secrets: tuple[Secret, ...] = ()
         self.is_open = False
@@ -108,7 +110,8 @@ class TlsSession:
         theirs = next((secret for secret in self._accepted if secret.certificate == certificate), None)
         if theirs is None:
             raise KeyMismatch(_UNKNOWN_KEY)
-        self.secrets, self.is_open = (self._accepted[0], theirs), True
+        self.secrets = (self._accepted[0], theirs)
+        self.is_open = True
 
 
 def _translate(error: ssl.SSLError) -> ProtocolError:
@@ -128,7 +131,8 @@ def check_secrets(secrets: tuple[Secret, ...]) -> None:
     for position in range(len(secrets)):
         rotated = secrets[position:] + secrets[:position]
         try:
-            client, server = TlsSession(rotated, is_server=False), TlsSession(rotated, is_server=True)
+            client = TlsSession(rotated, is_server=False)
+            server = TlsSession(rotated, is_server=True)
             for sender, receiver in ((client, server), (server, client), (client, server)):
                 receiver.decrypt(sender.encrypt(b""))
         except (ssl.SSLError, ValueError, ProtocolError):

@@ -25,7 +25,9 @@ def sync_rate(directory: str, seconds: float) -> float:
     try:
         os.posix_fallocate(descriptor, 0, 16 << 20)
         os.fsync(descriptor)
-        count, offset, started = 0, 0, time.monotonic()
+        count = 0
+        offset = 0
+        started = time.monotonic()
         while time.monotonic() - started < seconds:
             for _ in range(SYNC_BATCH):
                 os.pwrite(descriptor, RECORD, offset)
@@ -83,11 +85,13 @@ def reply_to_line(data: bytes) -> bytes:
 
 def reply_to_call(data: bytes) -> bytes:
     """Reply like etcd: headers, a 30-byte message and trailers."""
-    at, replies = len(grpc_client.PREFACE) if data.startswith(grpc_client.PREFACE) else 0, []
+    at = len(grpc_client.PREFACE) if data.startswith(grpc_client.PREFACE) else 0
+    replies = []
     while at < len(data):
         if data[at + 3] == grpc_client.DATA:
             stream = int.from_bytes(data[at + 5:at + 9], "big")
-            frame, end = grpc_client.frame, grpc_client.END_HEADERS | grpc_client.END_STREAM
+            frame = grpc_client.frame
+            end = grpc_client.END_HEADERS | grpc_client.END_STREAM
             replies.append(frame(grpc_client.HEADERS, grpc_client.END_HEADERS, stream, b"\x88")
                            + frame(grpc_client.DATA, 0, stream, bytes(35))
                            + frame(grpc_client.HEADERS, end, stream, b"\x00\x0bgrpc-status\x010"))
@@ -100,7 +104,8 @@ def reply_to_call(data: bytes) -> bytes:
 @contextlib.contextmanager
 def echo_servers() -> Iterator[int]:
     """Run a leader that replies once either of two followers has echoed a request, and yield its port."""
-    processes, listeners = [], [_listener() for _ in range(3)]
+    processes = []
+    listeners = [_listener() for _ in range(3)]
     ports = [listener.getsockname()[1] for listener in listeners]
     try:
         for listener, target in zip(listeners, (_follow, _follow, _lead)):

@@ -51,7 +51,8 @@ def percentile(values: Sequence[float], percent: float) -> float:
 def median(values: Sequence[float]) -> float:
     if not values:
         raise ValueError("no values")
-    ordered, middle = sorted(values), len(values) // 2
+    ordered = sorted(values)
+    middle = len(values) // 2
     return ordered[middle] if len(ordered) % 2 else (ordered[middle - 1] + ordered[middle]) / 2
 
 
@@ -147,7 +148,8 @@ def machine(directory: str) -> Report:
 
 def filesystem(directory: str) -> str:
     """Return the file system type of `directory`. On tmpfs, syncs are free and results are misleading."""
-    found, real = (0, "unknown"), os.path.realpath(directory)
+    found = (0, "unknown")
+    real = os.path.realpath(directory)
     with open("/proc/self/mounts", encoding="utf-8", errors="replace") as file:
         for line in file:
             place, kind = line.split()[1:3]

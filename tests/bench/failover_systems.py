@@ -21,9 +21,16 @@ from common import WAIT_TIMEOUT_S, DefaultCluster, Host, free_ports, send, wait_
 from support.namespaces import SUBNET, Network
 from systems import spawn
 
-NODE, SUPERVISOR, CGROUP = "kill -9 of the node", "kill -9 of the supervisor", "kill -9 of the whole cgroup"
-POWER, PAUSE, STOP, TRANSFER = "power loss", "SIGSTOP of the node", "graceful stop", "transfer"
-PARTITION, OUT, IN = "partition", "one-way cut, leader cannot send", "one-way cut, leader cannot receive"
+NODE = "kill -9 of the node"
+SUPERVISOR = "kill -9 of the supervisor"
+CGROUP = "kill -9 of the whole cgroup"
+POWER = "power loss"
+PAUSE = "SIGSTOP of the node"
+STOP = "graceful stop"
+TRANSFER = "transfer"
+PARTITION = "partition"
+OUT = "one-way cut, leader cannot send"
+IN = "one-way cut, leader cannot receive"
 CUTS: dict[str, Callable[[Network, int], None]] = {
     PARTITION: Network.isolate, OUT: Network.cut_outgoing, IN: Network.cut_incoming}
 KINDS = (NODE, SUPERVISOR, CGROUP, PAUSE, STOP, TRANSFER, POWER, *CUTS)
@@ -208,7 +215,8 @@ class Etcd(System):
         peers = [f"http://{ip}:{port}" for ip, port in zip(ips, ports)]
         self._clients = list(zip(ips, ports[3:]))
         listed = ",".join(f"node{number}={peer}" for number, peer in enumerate(peers))
-        self._commands, self._members = [], []
+        self._commands = []
+        self._members = []
         for number, peer in enumerate(peers):
             client = "http://{}:{}".format(*self._clients[number])
             self._commands.append([
@@ -288,9 +296,12 @@ class Keepalived(System):
         """`address` is the last octet of the VIP, and also the virtual router ID."""
         super().__init__(network)
         self.name = f"keepalived, advert {advert_s:g} s"
-        self._stack, self._fifo = stack, Fifo(os.path.join(directory, f"keepalived{address}.fifo"))
+        self._stack = stack
+        self._fifo = Fifo(os.path.join(directory, f"keepalived{address}.fifo"))
         self._address = f"{SUBNET}{address}"
-        self._commands, self._daemons, self._peer_addresses = [], [], []
+        self._commands = []
+        self._daemons = []
+        self._peer_addresses = []
         for number in range(3):
             place = os.path.join(directory, f"keepalived{address}-{number}")
             os.mkdir(place)

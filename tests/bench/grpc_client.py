@@ -12,8 +12,16 @@ import struct
 
 from load import VALUE, Session, own_key
 
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
-END_STREAM, ACK, END_HEADERS = 1, 1, 4
+DATA = 0
+HEADERS = 1
+RST_STREAM = 3
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
+WINDOW_UPDATE = 8
+END_STREAM = 1
+ACK = 1
+END_HEADERS = 4
 HEAD = 9
 _WINDOW = (1 << 31) - 1
 _INITIAL_WINDOW_SIZE = 4
@@ -65,16 +73,21 @@ class Call(Session):
     def request(self) -> bytes:
         self._stream += 2
         self._got = 0
-        headers, self._headers = self._headers, LATER_HEADERS
+        headers = self._headers
+        self._headers = LATER_HEADERS
         return (frame(HEADERS, END_HEADERS, self._stream, headers)
                 + frame(DATA, END_STREAM, self._stream, self._message))
 
     def receive(self, data: bytes) -> bool | None:
         if self._rest:
             data = self._rest + data
-        at, size, done = 0, len(data), None
+        at = 0
+        size = len(data)
+        done = None
         while size - at >= HEAD:
-            length, kind, flags = int.from_bytes(data[at:at + 3], "big"), data[at + 3], data[at + 4]
+            length = int.from_bytes(data[at:at + 3], "big")
+            kind = data[at + 3]
+            flags = data[at + 4]
             if size - at < HEAD + length:
                 break
             is_present = int.from_bytes(data[at + 5:at + 9], "big") == self._stream

@@ -121,13 +121,18 @@ def drive(endpoint: int | str, clients: int, warm_s: float, seconds: float,
             theirs.close()
             running.append((process, ours))
     latencies: list[int] = []
-    refused, replies, cpu_s, counted_s = 0, 0, 0.0, seconds
+    refused = 0
+    replies = 0
+    cpu_s = 0.0
+    counted_s = seconds
     for process, ours in running:
         if not ours.poll(warm_s + seconds + WAIT_TIMEOUT_S):
             raise AssertionError("a load generator timed out")
         data, bad, more, spent_s, end = ours.recv()
         latencies.extend(array.array("q", data))
-        refused, replies, cpu_s = refused + bad, replies + more, cpu_s + spent_s
+        refused = refused + bad
+        replies = replies + more
+        cpu_s = cpu_s + spent_s
         counted_s = max(counted_s, (end - window[0]) / 1e9)
         process.join(WAIT_TIMEOUT_S)
     client_us = round(cpu_s / max(replies, 1) * 1e6, 1)
@@ -156,24 +161,31 @@ def _connected(stack: contextlib.ExitStack, poller: select.epoll, endpoint: int 
 
 def _generate(result: Any, endpoint: int | str, sessions: list[Session], window: tuple[int, int]) -> None:
     """Run one generator process. All replies are checked, but only those within `window` are timed."""
-    latencies, refused, replies = array.array("q"), 0, 0
+    latencies = array.array("q")
+    refused = 0
+    replies = 0
     begin, end = window
     with select.epoll() as poller, contextlib.ExitStack() as stack:
         sockets = _connected(stack, poller, endpoint, len(sessions))
-        session_of, sent = dict(zip(sockets, sessions)), {}
+        session_of = dict(zip(sockets, sessions))
+        sent = {}
         cpu_s = time.process_time()
         for descriptor, session in session_of.items():
             sent[descriptor] = time.monotonic_ns()
             sockets[descriptor].sendall(session.greeting + session.request())
-        now, left, unanswered = 0, len(sessions), set(sockets)
+        now = 0
+        left = len(sessions)
+        unanswered = set(sockets)
         while left and (now < end or unanswered):
             for descriptor, _ in poller.poll(WAIT_TIMEOUT_S):
-                data, session = sockets[descriptor].recv(65536), session_of[descriptor]
+                data = sockets[descriptor].recv(65536)
+                session = session_of[descriptor]
                 if not data:
                     raise ConnectionError("the server closed a client's connection")
                 done = session.receive(data)
                 now = time.monotonic_ns()
-                request, session.pending = session.pending, b""
+                request = session.pending
+                session.pending = b""
                 if done is not None:
                     replies += 1
                     refused += not done

@@ -43,7 +43,8 @@ def load(store: Store, kind: str, clients: int, warm_s: float, seconds: float) -
     """Run `clients` loops. Return the latencies in ns within the window, and the number of failures."""
     begin = time.monotonic_ns() + int(warm_s * 1e9)
     end = begin + int(seconds * 1e9)
-    latencies, failures = [], []
+    latencies = []
+    failures = []
 
     def submit(key):
         sent = time.monotonic_ns()

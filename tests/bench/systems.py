@@ -22,7 +22,9 @@ import load
 from common import WAIT_TIMEOUT_S, DefaultCluster, free_ports, wait_for
 from load import Load, Session
 
-WRITE, READ, STALE = "write", "read", "stale read"
+WRITE = "write"
+READ = "read"
+STALE = "stale read"
 
 
 def own_gets(number: int, client: int, stale: bool = False) -> Session:

@@ -150,7 +150,8 @@ def _seal_segment(header: bytes, committed: bytes, *records: bytes) -> bytes:
         head = _with_crc(struct.pack("!4sII4s8sI", wal_records.BATCH, len(items),
                                      wal_records.zero_sectors(body, len(data)), previous, committed,
                                      zlib.crc32(body)))
-        data, previous = data + head + body, head[-4:]
+        data = data + head + body
+        previous = head[-4:]
     return data + bytes(2 * wal_records.SECTOR)
 
 

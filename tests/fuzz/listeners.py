@@ -166,7 +166,9 @@ _FRAMES = (
 def peer_stream(rng: Random) -> bytes:
     """Return a hello and one more message, with a mutation in either of them or in the framing."""
     own = _HELLO._replace(role=hello.SUPERVISOR) if rng.random() < 0.1 else _HELLO
-    greeting, (kind, *parts), choice = encode_record(own), rng.choice(_FRAMES), rng.random()
+    greeting = encode_record(own)
+    (kind, *parts) = rng.choice(_FRAMES)
+    choice = rng.random()
     if choice < 0.2:
         # Another instance, or the daemon would remember a higher term and refuse the valid hello as outdated.
         greeting = mutate(rng, encode_record(own._replace(instance=rng.randbytes(16).hex())))

@@ -46,7 +46,8 @@ def mutate_one(rng: Random, parts: Sequence[bytes]) -> list[bytes]:
 def mutate_bytes(rng: Random, valid: bytes) -> bytes:
     data = bytearray(valid)
     for _ in range(rng.choice((1, 1, 1, 2, 4))):
-        start, size = rng.randrange(len(data) + 1), rng.choice((1, 1, 2, 4, 8))
+        start = rng.randrange(len(data) + 1)
+        size = rng.choice((1, 1, 2, 4, 8))
         old = data[start:start + size]
         # Most replacements keep the length, or a binary format would reject nearly every case at once.
         end, new = rng.choice((
@@ -66,12 +67,15 @@ def mutate_bytes(rng: Random, valid: bytes) -> bytes:
 def _mutate_json(rng: Random, document: Any) -> bytes:
     slots = list(_slots(document))
     parent, key = rng.choice(slots)
-    old, choice, text = parent[key], rng.random(), rng.choice(_VALUES)
+    old = parent[key]
+    choice = rng.random()
+    text = rng.choice(_VALUES)
     if choice < 0.1:
         del parent[key]
     elif choice < 0.2:
         other, other_key = rng.choice(slots)
-        parent[key], text = _HOLE, json.dumps(other[other_key])
+        parent[key] = _HOLE
+        text = json.dumps(other[other_key])
     elif choice < 0.25:
         parent[key] = old * 100 if isinstance(old, list) else [old]
     elif choice < 0.6 and isinstance(old, str):

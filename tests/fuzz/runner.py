@@ -43,7 +43,8 @@ def inputs(name: str, seed: int) -> Iterator[bytes]:
 
 def run(target: Target, cases: Iterable[bytes], deadline_s: float = WAIT_TIMEOUT_S) -> Result:
     """Feed `cases` to a new subject until one of them fails or takes longer than `deadline_s`."""
-    count, data = 0, b""
+    count = 0
+    data = b""
     with tempfile.TemporaryDirectory(prefix="fuzz-") as directory:
         try:
             with target.setup(Path(directory)) as subject:
@@ -63,7 +64,8 @@ def _deadline(seconds: float) -> Iterator[None]:
     def expire(number, frame):
         raise Hang(f"no result after {seconds:g} s")
 
-    handler, timer = signal.signal(signal.SIGALRM, expire), signal.setitimer(signal.ITIMER_REAL, seconds)
+    handler = signal.signal(signal.SIGALRM, expire)
+    timer = signal.setitimer(signal.ITIMER_REAL, seconds)
     try:
         yield
     finally:
@@ -95,12 +97,14 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
 
 
 def main(arguments: list[str]) -> int:
-    options, status = _parse(arguments), 0
+    options = _parse(arguments)
+    status = 0
     names = options.only or list(TARGETS)
     logging.getLogger("raftctl").addHandler(logging.NullHandler())      # warnings about damaged files
     print(f"seed {options.seed}", flush=True)
     for name in names:
-        cases, start_s = inputs(name, options.seed), time.monotonic()
+        cases = inputs(name, options.seed)
+        start_s = time.monotonic()
         result = run(TARGETS[name], [options.replay.read_bytes()] if options.replay
                      else itertools.islice(cases, options.cases) if options.cases
                      else _for_seconds(cases, options.minutes * 60 / len(names)))

@@ -22,7 +22,8 @@ from raftctl.raft.messages import (
 
 # The daemon dials some of the addresses that it receives. No mutation of this one is likely to reach a node.
 ADDRESS = "tcp://127.99.99.99:9"
-CLUSTER_ID, INSTANCE = "c" * 32, "a" * 32
+CLUSTER_ID = "c" * 32
+INSTANCE = "a" * 32
 MEMBERS = configuration.encode(configuration.configuration(
     CLUSTER_ID, [Member(INSTANCE, ADDRESS, True), Member("b" * 32, "tcp://[::1]:9", False)]))
 PUT = command_format.encode_put(b"key", b"value", 0)

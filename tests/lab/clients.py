@@ -81,7 +81,8 @@ class Client:
 
 def operations(lines):
     """Parse a client's log. The last line may be truncated, and the last request may have no reply."""
-    found, request = [], None
+    found = []
+    request = None
     for line in lines:
         if not line.endswith("\n"):
             break

@@ -61,8 +61,13 @@ class Counter:
     """One key and the process that increments it."""
 
     def __init__(self, lab, host, pause_s=0.0):
-        self.key, self.low, self.high, self.newest = f"of-{host}", 0, 0, 0
-        self._lab, self._host, self._pause_s = lab, host, pause_s
+        self.key = f"of-{host}"
+        self.low = 0
+        self.high = 0
+        self.newest = 0
+        self._lab = lab
+        self._host = host
+        self._pause_s = pause_s
         self.violation = None      # a description, once one is detected
         self.failures = []         # the error code or exception of each failed request
         self.longest_stall_s = 0.0      # between two acknowledged writes

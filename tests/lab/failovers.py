@@ -85,7 +85,10 @@ class Round:
     """The context passed to a fault."""
 
     def __init__(self, lab, listener, leader, rng):
-        self.lab, self.listener, self.leader, self.rng = lab, listener, leader, rng
+        self.lab = lab
+        self.listener = listener
+        self.leader = leader
+        self.rng = rng
         self.others = [host for host in HOSTS if host != leader]
 
     def on_leader(self, line, status=0):
@@ -219,7 +222,9 @@ def sequence(rng, count, only, faults):
     guaranteed, not_guaranteed = faults
     names = [name for name in guaranteed if re.search(only, name)]
     others = [name for name in not_guaranteed if re.search(only, name)]
-    found, deck, index = [], [], 0
+    found = []
+    deck = []
+    index = 0
     while len(found) < count:
         if others and (not names or len(found) % UNGUARANTEED_PERIOD == UNGUARANTEED_PERIOD - 1):
             found.append(others[index % len(others)])
@@ -238,7 +243,8 @@ def run(lab, options, after_round=lambda leader: None, faults=(GUARANTEED, NOT_G
     """
     guaranteed, not_guaranteed = faults
     rng = random.Random(options.seed)
-    seen, broken = {}, []
+    seen = {}
+    broken = []
     with HeartbeatListener(lab) as listener, logs_on_failure(lab):
         leader = wait_for("one leader that runs the resource", lambda: settled(lab, listener), SETTLE_S)
         after_round(leader)
@@ -280,8 +286,10 @@ def lines_since(listener, started):
 
 def check_round(listener, label, started, hosts, seen):
     """Record and print the result of a round. Return False if it violated P6."""
-    (number, name, is_guaranteed), lines = label, lines_since(listener, started)
-    overlaps, gaps = timeline.overlaps(lines), [round(gap) for gap in timeline.gaps_ms(lines)]
+    (number, name, is_guaranteed) = label
+    lines = lines_since(listener, started)
+    overlaps = timeline.overlaps(lines)
+    gaps = [round(gap) for gap in timeline.gaps_ms(lines)]
     row = seen.setdefault(name, [0, 0, []])
     row[:] = [row[0] + 1, row[1] + bool(overlaps), row[2] + gaps]
     suffix = "" if not overlaps else ", OVERLAP" + ("" if is_guaranteed else " (not guaranteed)")

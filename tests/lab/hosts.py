@@ -87,7 +87,8 @@ class Lab:
     @contextlib.contextmanager
     def quiet_unless_failed(self):
         """Buffer the command log, and print it only if the block fails."""
-        output, log = [], self.log
+        output = []
+        log = self.log
         self.log = output.append
         try:
             yield

@@ -32,7 +32,8 @@ class PowerSwitch:
     """Serves fence requests by calling `kill(host)` if the host is on. Use as a context manager."""
 
     def __init__(self, lab, kill):
-        self._lab, self._kill = lab, kill
+        self._lab = lab
+        self._kill = kill
         self._thread = threading.Thread(target=self._serve, daemon=True)
 
     def __enter__(self):

@@ -16,7 +16,8 @@ from power_switch import FENCE, PowerSwitch, find
 
 SIZE_BYTES = 256 << 20
 NOBODY = (1 << 32) - 2          # the user to which NFS maps root (root squash)
-EXT4_IOC_SHUTDOWN, WITHOUT_FLUSH = 0x8004587D, 2
+EXT4_IOC_SHUTDOWN = 0x8004587D
+WITHOUT_FLUSH = 2
 
 
 class SharedDisk:
@@ -26,7 +27,8 @@ class SharedDisk:
     """
 
     def __init__(self, lab, hosts, name):
-        self._lab, self._name = lab, name
+        self._lab = lab
+        self._name = name
         self._path = os.path.join(lab.directory, "disk")
         self._devices = dict.fromkeys(hosts, "")
         self._power = threading.Lock()

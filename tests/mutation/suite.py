@@ -20,7 +20,8 @@ from support.paths import TOP
 from mutation.anchors import replacements
 from mutation.mutants import MUTANTS, Mutant
 
-EXIT_INTERNAL_ERROR, EXIT_DISK_ERROR = 70, 74
+EXIT_INTERNAL_ERROR = 70
+EXIT_DISK_ERROR = 74
 TIMEOUT_S = 120
 SEEDS = 150
 
@@ -36,7 +37,8 @@ class Workspace:
     """A copy of the checkout for one worker. It is reused, so only the mutated file is compiled again."""
 
     def __init__(self, directory: Path) -> None:
-        self._top, self._bytecode = directory / "checkout", directory / "bytecode"
+        self._top = directory / "checkout"
+        self._bytecode = directory / "bytecode"
         self._writes = 0
         shutil.copytree(TOP, self._top, ignore=shutil.ignore_patterns(".*", "__pycache__"))
 
@@ -99,7 +101,8 @@ def run_mutants(mutants: Sequence[Mutant], jobs: int) -> int:
     idle: queue.SimpleQueue[Workspace] = queue.SimpleQueue()
 
     def attempt(mutant: Mutant) -> bool:
-        workspace, started = idle.get(), time.monotonic()
+        workspace = idle.get()
+        started = time.monotonic()
         try:
             killer = workspace.killer_of(mutant)
         except NoVerdict as error:

@@ -31,7 +31,9 @@ class Row:
     """The results for one fault."""
 
     def __init__(self) -> None:
-        self.rounds, self.overlaps, self.is_broken = 0, 0, False
+        self.rounds = 0
+        self.overlaps = 0
+        self.is_broken = False
         self.gaps: list[float] = []
 
 
@@ -53,7 +55,9 @@ def main(arguments: Sequence[str]) -> int:
         network = None if missing else stack.enter_context(namespaces.Network(3))
         if missing:
             print(f"skipping partitions: {missing}")
-        rng, tables, is_broken = Random(options.seed), [], False
+        rng = Random(options.seed)
+        tables = []
+        is_broken = False
         for manager, numbers in halves(rng, options.rounds, options.by):
             os.mkdir(os.path.join(directory, manager))
             has_check = any(fault.needs_check and re.search(options.only, fault.name) for fault in FAULTS)
@@ -116,7 +120,8 @@ def pick(rng: Random, among: Sequence[Fault]) -> Fault:
 def one_round(world: World, leader: Host, faults: tuple[Fault, Fault | None], rng: Random,
               label: tuple[int, str, Row]) -> Host:
     """Run one round and return the new leader."""
-    (fault, second), (number, name, row) = faults, label
+    (fault, second) = faults
+    (number, name, row) = label
     before = len(world.events())
     running = [line for line in world.events() if line[2] == "begin"][-1:]
     fault.act(world, leader, rng)
@@ -127,7 +132,8 @@ def one_round(world: World, leader: Host, faults: tuple[Fault, Fault | None], rn
     by_hand = not fault.guaranteed or bool(timeline.overlaps(running + world.events()[before:]))
     found = world.settle(by_hand=by_hand)
     lines = running + world.events()[before:]
-    overlaps, gaps = timeline.overlaps(lines), timeline.gaps_ms(lines)
+    overlaps = timeline.overlaps(lines)
+    gaps = timeline.gaps_ms(lines)
     row.rounds += 1
     row.overlaps += len(overlaps) > 0
     row.gaps += gaps

@@ -18,7 +18,8 @@ from rounds.world import World, send
 
 Act = Callable[[World, Host, Random], None]
 # What starts and stops the application.
-HOOKS, LEAD = "hooks", "lead"
+HOOKS = "hooks"
+LEAD = "lead"
 
 
 class Fault(NamedTuple):

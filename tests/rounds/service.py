@@ -23,7 +23,8 @@ class Service:
 
     def __init__(self, host: Host, arguments: Sequence[str]) -> None:
         """`arguments` are passed to the application."""
-        self._host, self._argv = host, [sys.executable, os.path.abspath(application.__file__), *arguments]
+        self._host = host
+        self._argv = [sys.executable, os.path.abspath(application.__file__), *arguments]
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._is_held = False

@@ -34,7 +34,8 @@ class World(HookCluster):
         `has_check` adds a health check. It is optional because it doubles the CPU cost of a quiet round.
         """
         super().__init__(directory, SLOW_S, (f"{delay_s} s",) * len(SLOW_S), network=network, **SETTINGS)
-        self.network, self.delay_s = network, delay_s
+        self.network = network
+        self.delay_s = delay_s
         for host in self.hosts:
             if has_check:
                 host.settings["check"] = {"run": self._check(host), "interval": "300 ms", "timeout": "5 s",
@@ -116,7 +117,8 @@ class World(HookCluster):
 
     def kill_application(self, host: Host) -> None:
         """Kill the command of `lead`, and log that before the service can be restarted."""
-        service, victims = self.services[host], self.application_pids(host)
+        service = self.services[host]
+        victims = self.application_pids(host)
         had = str(host.port) in self.running_on()
         service.hold()
         send(victims, signal.SIGKILL)

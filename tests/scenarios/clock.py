@@ -11,7 +11,8 @@ class Clock:
     """The two clocks of one host, as functions of true time in ns. Readings never decrease."""
 
     def __init__(self, true_ns: int, start: Instant) -> None:
-        self._since, self._start = true_ns, start
+        self._since = true_ns
+        self._start = start
         self.boot_ppm = self.raw_ppm = PPM
 
     def read(self, true_ns: int) -> Instant:
@@ -20,8 +21,10 @@ class Clock:
                        self._start.raw + passed * self.raw_ppm // PPM)
 
     def set_rates(self, true_ns: int, boot_ppm: int, raw_ppm: int) -> None:
-        self._start, self._since = self.read(true_ns), true_ns
-        self.boot_ppm, self.raw_ppm = boot_ppm, raw_ppm
+        self._start = self.read(true_ns)
+        self._since = true_ns
+        self.boot_ppm = boot_ppm
+        self.raw_ppm = raw_ppm
 
     def true_time_of(self, true_ns: int, end: Instant) -> int:
         """Return the first true time, not before `true_ns`, at which both clocks have reached `end`."""

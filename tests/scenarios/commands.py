@@ -86,8 +86,10 @@ def cluster(args: Args) -> World:
     options = ("learners", "election", "heartbeat", "latency", "disk", "leader", "term", "log", "priority",
                "preempt")
     first = next((place for place, arg in enumerate(args) if arg in options), len(args))
-    setup, given = Setup(), pairs(args[first:], options)
-    setup.voters, setup.learners = list(args[:first]), given.get("learners", [])
+    setup = Setup()
+    given = pairs(args[first:], options)
+    setup.voters = list(args[:first])
+    setup.learners = given.get("learners", [])
     if "election" in given:
         least, most = given["election"][0].split("-")
         setup.timing = Timing(setup.timing.heartbeat, ns(least), ns(most))
@@ -122,7 +124,8 @@ def set_timeout(world: World, args: Args) -> None:
 
 
 def set_timing(world: World, args: Args) -> None:
-    node, (least, most) = down(world, args[0]), args[1].split("-")
+    node = down(world, args[0])
+    (least, most) = args[1].split("-")
     node.timing = node.timing._replace(election_min=ns(least), election_max=ns(most))
 
 
@@ -162,7 +165,8 @@ def run(world: World, args: Args) -> int:
 # --- requests
 
 def propose(world: World, args: Args) -> None:
-    node, text = running(world, args[0]), " ".join(args[1:])
+    node = running(world, args[0])
+    text = " ".join(args[1:])
     node.deliver(Proposed(world.next_request(node, f"propose {text}"), COMMAND, text.encode()))
 
 
@@ -361,7 +365,8 @@ def show(world: World, args: Args) -> None:
 def _state(node: Node) -> str:
     if node.core is None or node.view is None:
         return "down"
-    view, entries = node.view, log_of(node)
+    view = node.view
+    entries = log_of(node)
     last = entries[-1].position if entries else Position(0, 0)
     text = f"{'paused ' if node.paused else ''}{view.role} term {view.term}"
     if view.role != "leader":

@@ -57,7 +57,8 @@ class Disk:
         self.commit_index = write.committed or self.commit_index
         if write.base is not None:
             require(any(mark.position == write.base for mark in self.marks), "a base without its snapshot")
-            self.entries, self.base = self._committed(write.base.index), write.base
+            self.entries = self._committed(write.base.index)
+            self.base = write.base
         for entry in write.entries:
             require(self.base.index < entry.index <= len(self.entries) + 1, "gap in the log on disk",
                     entry.position)

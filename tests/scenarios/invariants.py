@@ -104,7 +104,8 @@ class Invariants:
                       f"{voted} and {candidate} in term {term}")
 
     def _acknowledged(self, node: Node, target: str, message: AppendReply) -> None:
-        disk, leader = node.disk, self._world.nodes.get(target)
+        disk = node.disk
+        leader = self._world.nodes.get(target)
         assert node.core is not None
         self._require(message.match <= disk.last_index, "acknowledged beyond the disk", node, message)
         # Stickiness to a later leader supersedes it: that election proves that the earlier lease expired.
@@ -137,7 +138,8 @@ class Invariants:
     def stepped(self, node: Node) -> None:
         """Check everything that a step or a `Ready` of `node` could have violated."""
         assert node.core is not None
-        view, log = node.core.view(), log_of(node)
+        view = node.core.view()
+        log = log_of(node)
         self._log_matching(node, log)
         if view.role == LEADER:
             self._leading(node, view.term, log)
@@ -186,7 +188,8 @@ class Invariants:
         # Except for the bootstrap entry, the leader commits first. It may release its term in the same step.
         led = self._leaders.get(view.term) == node.name
         self._require(led or index == 1, "committed by a follower", node, index)
-        nodes, voters = self._world.nodes, view.configuration.voters
+        nodes = self._world.nodes
+        voters = view.configuration.voters
         held = [name for name in voters if name in nodes and nodes[name].disk.entries[:index] == log[:index]]
         self._require(len(held) >= quorum_size(voters), "committed without a quorum of disks", node,
                       f"{index} held by {' '.join(held)}")

@@ -23,7 +23,8 @@ class Connection:
     __slots__ = ("broken", "generation", "last_arrival_ns", "route")
 
     def __init__(self, route: Route, generation: int) -> None:
-        self.route, self.generation = route, generation
+        self.route = route
+        self.generation = generation
         self.broken = False
         self.last_arrival_ns = 0
 
@@ -34,7 +35,10 @@ class Rule:
     __slots__ = ("copies", "kind", "route", "times")
 
     def __init__(self, route: Route, kind: str | None, times: int, copies: int) -> None:
-        self.route, self.kind, self.times, self.copies = route, kind, times, copies
+        self.route = route
+        self.kind = kind
+        self.times = times
+        self.copies = copies
 
 
 class Network:

@@ -24,7 +24,10 @@ class Node:
     """A process that can crash, be paused, and restart from the same disk."""
 
     def __init__(self, world: World, name: str, clock: Clock, disk: Disk) -> None:
-        self.world, self.name, self.clock, self.disk = world, name, clock, disk
+        self.world = world
+        self.name = name
+        self.clock = clock
+        self.disk = disk
         self.core: Core | None = None
         self.view: View | None = None
         self.incarnation = 0
@@ -73,7 +76,8 @@ class Node:
         self.disk.crash()
         self.core = self.view = self._deadline = None
         self.paused = False
-        self._inbox, self.requests = [], {}
+        self._inbox = []
+        self.requests = {}
         self._timer += 1
         self.world.network.node_down(self.name)
 
@@ -81,7 +85,8 @@ class Node:
         """Process an overdue timer and then all queued inputs, in one batch (pitfall 7.3)."""
         self.paused = False
         late = self._deadline is not None and self.now.reached(self._deadline)
-        inputs, self._inbox = self._inbox, []
+        inputs = self._inbox
+        self._inbox = []
         self.process(([TimerFired()] if late else []) + inputs)
         if not late:
             self._arm(self._deadline)
@@ -188,7 +193,9 @@ class Node:
 
     def sync_later(self) -> None:
         """Complete the write in flight after the disk's delay."""
-        write, delay, incarnation = self.disk.in_flight, self.disk.delay_ns, self.incarnation
+        write = self.disk.in_flight
+        delay = self.disk.delay_ns
+        incarnation = self.incarnation
         if write is None or delay is None:
             return
 

@@ -21,5 +21,6 @@ class Trace:
             self._lines.append(line)
 
     def take(self) -> list[str]:
-        lines, self._lines = self._lines, []
+        lines = self._lines
+        self._lines = []
         return lines

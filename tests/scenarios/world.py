@@ -46,7 +46,8 @@ class World:
     """The nodes and their network. Disks, clocks and timeouts can be set up before `begin` starts them."""
 
     def __init__(self, setup: Setup) -> None:
-        self.setup, self.timing = setup, setup.timing
+        self.setup = setup
+        self.timing = setup.timing
         self.now_ns = 0
         self.has_started = False
         self.request = 0
@@ -90,7 +91,8 @@ class World:
 
     def run_to(self, true_ns: int) -> None:
         """Run all events up to and including `true_ns`."""
-        count, moment = 0, -1
+        count = 0
+        moment = -1
         while self._events and self._events[0][0] <= true_ns:
             when, _, act = heapq.heappop(self._events)
             count = count + 1 if when == moment else 0

@@ -13,14 +13,17 @@ if TYPE_CHECKING:
     from simulation.hosts import Host
     from simulation.world import World
 
-HOOKS, LEAD, UNIT = "hooked application", "lead command", "app.service"
+HOOKS = "hooked application"
+LEAD = "lead command"
+UNIT = "app.service"
 
 
 class Applications:
     """Tracks where the application runs. `kinds` lists its components in this run."""
 
     def __init__(self, world: World) -> None:
-        self._world, profile = world, world.profile
+        self._world = world
+        profile = world.profile
         self._running: list[tuple[Host, str]] = []
         self.kinds: tuple[str, ...] = world.rng.child("kinds").choice(profile.kinds)
         self.needs_proof = world.rng.child("proof").chance(profile.required_fence) and profile.fences
@@ -30,7 +33,8 @@ class Applications:
 
     def start(self, host: Host, kind: str) -> None:
         self._world.announce(host.name, f"{kind} starts")
-        host.orphan, host.was_halted = None, False
+        host.orphan = None
+        host.was_halted = False
         self.check_failed_stops(host)
         others = [other for other, part in self._running
                   if other is not host and self._must_stop_first(other, part, host)]
@@ -65,11 +69,13 @@ class Applications:
 
     def check_start(self, host: Host) -> None:
         """Check that `host` has the lease, a durable journal entry and a committed, open takeover record."""
-        world, supervisor = self._world, host.supervisor
+        world = self._world
+        supervisor = host.supervisor
         world.pauses.check_not_paused(host, "a resource starts")
         if not supervisor.parts.lease.left_ns:
             world.fail("P5: start without the lease", host.name)
-        record, journal = supervisor.report.record, peek_journal(host.durable_journal)
+        record = supervisor.report.record
+        journal = peek_journal(host.durable_journal)
         if journal.record != record or not journal.resources:
             world.fail("P6: start not journaled", f"{host.name}: {record}, {journal}")
         if host.process is None:

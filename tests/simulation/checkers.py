@@ -129,12 +129,15 @@ class Checkers:
         for mark in restored.snapshots[-1:]:
             first, covered = self._covered_by(host, mark.position)
             entries = entries if entries[:len(covered)] == covered else covered
-        disk, known = self._disks[key], self.clusters.at(first).last_index
+        disk = self._disks[key]
+        known = self.clusters.at(first).last_index
         if restored.committed > min(first + len(entries), max(known, 1)):
             self._fail("P1: recovered commit index too high", f"{host.name}: "
                        f"{restored.committed} of {first + len(entries)}, {known} are committed")
         if host.is_rolled_back:
-            disk.hard, disk.entries = HardState(), []       # a rollback legitimately loses state (P7)
+            # A rollback legitimately loses state (P7).
+            disk.hard = HardState()
+            disk.entries = []
         if hard.term < disk.hard.term or (hard.term == disk.hard.term and disk.hard.vote
                                           and hard.vote != disk.hard.vote):
             self._fail("P3: durable vote lost", f"{host.name}: {disk.hard}, found {hard}")
@@ -147,7 +150,9 @@ class Checkers:
         if common < len(disk.entries) and not replaced:
             self._fail("P3: durable entries lost",
                        f"{host.name}: {len(disk.entries)} were durable, {common} found")
-        disk.hard, disk.first, disk.entries = hard, first, entries
+        disk.hard = hard
+        disk.first = first
+        disk.entries = entries
 
     def process_exited(self, process: Process) -> None:
         self._changed = True
@@ -315,7 +320,8 @@ class Checkers:
                 return
         cluster = self.clusters.at(state.commit_index)
         for index in range(max(seen, state.log.base.index) + 1, state.commit_index + 1):
-            entry, known = state.log.entry(index), cluster.find(index)
+            entry = state.log.entry(index)
+            known = cluster.find(index)
             if known:
                 if known != entry:
                     self._fail("P1: State Machine Safety",

@@ -20,7 +20,9 @@ TIMEOUT_MS = (200, 1500)
 GRACE_MS = 500
 
 # Outcomes. An UNKNOWN operation may have taken effect, or may still do so.
-DONE, REFUSED, UNKNOWN = "done", "refused", "unknown"
+DONE = "done"
+REFUSED = "refused"
+UNKNOWN = "unknown"
 
 
 class Operation(NamedTuple):
@@ -93,7 +95,8 @@ class Clients:
             self._think(client)
             return
         self._token += 1
-        process, token = rng.choice(processes), self._token
+        process = rng.choice(processes)
+        token = self._token
         key = rng.choice(KEYS) if kind != "state" else b""
         written = f"v{token}".encode() if kind in ("put", "cas") else None
         expected = self._revisions[key] if kind == "cas" else None

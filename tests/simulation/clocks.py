@@ -13,11 +13,14 @@ class HostClock:
     """BOOTTIME and MONOTONIC_RAW as functions of simulated time. Rates are clock ns per simulated ns."""
 
     def __init__(self, boot_rate: float = 1.0, raw_rate: float = 1.0) -> None:
-        self.boot_rate, self.raw_rate = boot_rate, raw_rate
+        self.boot_rate = boot_rate
+        self.raw_rate = raw_rate
         self._since = 0
-        self._boot, self._raw = float(BOOT_ORIGIN), float(RAW_ORIGIN)
+        self._boot = float(BOOT_ORIGIN)
+        self._raw = float(RAW_ORIGIN)
         self._runs_boot = self._runs_raw = True
-        self._cached_at, self._cached = -1, Instant(0, 0)
+        self._cached_at = -1
+        self._cached = Instant(0, 0)
         self.changes = 0               # number of stops and restarts
 
     def at(self, now: int) -> Instant:
@@ -25,7 +28,8 @@ class HostClock:
             span = now - self._since
             boot = self._boot + (span * self.boot_rate if self._runs_boot else 0)
             raw = self._raw + (span * self.raw_rate if self._runs_raw else 0)
-            self._cached_at, self._cached = now, Instant(int(boot), int(raw))
+            self._cached_at = now
+            self._cached = Instant(int(boot), int(raw))
         return self._cached
 
     def change(self, now: int, *, runs_raw: bool = True, runs_boot: bool = True) -> None:
@@ -33,8 +37,10 @@ class HostClock:
         span = now - self._since
         self._boot += span * self.boot_rate if self._runs_boot else 0
         self._raw += span * self.raw_rate if self._runs_raw else 0
-        self._since, self._cached_at = now, -1
-        self._runs_boot, self._runs_raw = runs_boot, runs_raw
+        self._since = now
+        self._cached_at = -1
+        self._runs_boot = runs_boot
+        self._runs_raw = runs_raw
         self.changes += 1
 
     def reaches(self, now: int, deadline: Instant) -> int:

@@ -25,7 +25,10 @@ class Cluster:
 
     def __init__(self, cluster_id: str, first: Position = ORIGIN,
                  items: dict[bytes, tuple[bytes, int]] | None = None, began: int = 0) -> None:
-        self.cluster_id, self.first, self.items, self.began = cluster_id, first, items or {}, began
+        self.cluster_id = cluster_id
+        self.first = first
+        self.items = items or {}
+        self.began = began
         self.committed: list[Entry] = []
         self.committed_in: list[int] = []    # term in which each entry was seen committed; nondecreasing
 

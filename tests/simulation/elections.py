@@ -18,7 +18,9 @@ POLL_MS = 2
 DEPOSING_FAULTS = ("kill_leader", "stop_leader", "transfer", "kill_all", "power_all", "isolate_leader",
                    "partition")
 # In units of election max: USUAL_PERCENT of all runs must elect within USUAL, and every run within LONGEST.
-USUAL, USUAL_PERCENT, LONGEST = 3, 99, 10
+USUAL = 3
+USUAL_PERCENT = 99
+LONGEST = 10
 
 
 def depose_leader(world: World) -> int:
@@ -37,10 +39,12 @@ def time_to_lead(world: World, term: int) -> int:
     The time counts from when a quorum is up and the network is whole. A leader that still holds `term` after
     election min was not deposed.
     """
-    begin, timing = world.now, world.profile.timing
+    begin = world.now
+    timing = world.profile.timing
     while True:
         world.run_until(world.now + POLL_MS * MS)
-        leader, span = _leader(world), world.now - begin
+        leader = _leader(world)
+        span = world.now - begin
         if leader and leader.published and (leader.published.view.term > term or span > timing.election_min):
             return span
         if span > LONGEST * timing.election_max:

@@ -67,15 +67,19 @@ def heal(world: World) -> None:
         if host.process and host.process.machine.peers.former_address.is_copy:
             host.end_process("restarts after its copy has stopped")
     for host in world.hosts:
-        host.disk_ms, host.disk_hangs = world.profile.disk_ms, False
+        host.disk_ms = world.profile.disk_ms
+        host.disk_hangs = False
         host.resume()
         host.free_space()
         if host.has_wrong_list:
-            host.listed, host.join, host.has_wrong_list = world.addresses, None, False
+            host.listed = world.addresses
+            host.join = None
+            host.has_wrong_list = False
             host.end_process("is restarted with the right list")
         host.start()
         host.set_check(passes=not rng.chance(world.profile.failing_checks))
-        host.journal_fails, host.monitor_passes = False, True
+        host.journal_fails = False
+        host.monitor_passes = True
         host.unit.repair()
     _fix_hooks(world)
     if world.bootstrapped:
@@ -476,7 +480,8 @@ def _corrupt_snapshot(world: World, rng: Rng, host: Host) -> None:
     state = host.process.machine.core._state
     if len(state.snapshots) < 2 or state.log.base.index > state.snapshots[0].position.index:
         return       # the newest snapshot replaced the log, so it is the only copy
-    mark, snapshots = state.snapshots[-1], host.process.snapshots
+    mark = state.snapshots[-1]
+    snapshots = host.process.snapshots
     host.lose_power()
     host.disk.damage(f"{snapshots.path}/{name_of(mark)}", rng.between(0, 60))
 
@@ -613,7 +618,8 @@ def _remove(world: World, rng: Rng, host: Host) -> None:
 
 def _rejoin(world: World, host: Host, instance: str) -> None:
     if host.process and host.process.instance == instance and _is_removed(world, instance):
-        host.listed, host.join = (), next(other.address for other in world.hosts if other is not host)
+        host.listed = ()
+        host.join = next(other.address for other in world.hosts if other is not host)
         host.wipe()
 
 

@@ -35,7 +35,11 @@ class Host:
 
     def __init__(self, world: World, number: int, listed: tuple[str, ...], join: str | None,
                  clock: HostClock, *, is_copy: bool = False) -> None:
-        self.world, self.number, self.listed, self.join, self.clock = world, number, listed, join, clock
+        self.world = world
+        self.number = number
+        self.listed = listed
+        self.join = join
+        self.clock = clock
         self.is_copy = is_copy
         self.name = f"h{number}" + ("copy" if is_copy else "")
         self.address = f"tcp://h{number}:8089"
@@ -120,7 +124,8 @@ class Host:
         try:
             self.process = Process(self)
         except DiskError as fault:
-            self.is_down, self.lacked_space = True, isinstance(fault, DiskFull)
+            self.is_down = True
+            self.lacked_space = isinstance(fault, DiskFull)
             self.world.trace(self.name, f"start refused: {fault}")
             return
         except Died:
@@ -144,7 +149,8 @@ class Host:
 
     def end_process(self, why: str, *, closes: bool = True, releases: bool = True) -> None:
         """Kill the node process and schedule a restart. `closes`: the kernel closes its connections."""
-        process, self.process = self.process, None
+        process = self.process
+        self.process = None
         if process is None:
             return
         self.world.trace(self.name, why)
@@ -246,13 +252,15 @@ class Host:
     def roll_back(self) -> None:
         """Replace the data directory with the backup (P7, pitfall 3.5)."""
         self.end_process("its data directory is rolled back")
-        self.disk, self.backup = self.backup or FakeDisk(), None
+        self.disk = self.backup or FakeDisk()
+        self.backup = None
         self.is_rolled_back = True
 
     def wipe(self) -> None:
         """Replace the disk with an empty one."""
         self.end_process("loses its disk", closes=True)
-        self.disk, self.backup = FakeDisk(), None
+        self.disk = FakeDisk()
+        self.backup = None
         self.is_rolled_back = False
         self.is_down = False
 
@@ -335,7 +343,8 @@ class Host:
 
     def disk_failed(self, fault: DiskError) -> None:
         """Exit with status 74, which prevents a restart (P3)."""
-        self.is_down, self.lacked_space = True, isinstance(fault, DiskFull)
+        self.is_down = True
+        self.lacked_space = isinstance(fault, DiskFull)
         if self.lacked_space:
             self.world.fail("P3: node exited on a full disk", f"{self.name}: {fault}")
         self.end_process(f"exits: {fault}")
@@ -346,7 +355,8 @@ class Host:
         if self.is_frozen or self.disk_hangs:
             self.world.after(10 * MS, self._written, process)
             return
-        write, process.pending = process.pending, None
+        write = process.pending
+        process.pending = None
         try:
             process.append(write)
         except DiskError as fault:

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from simulation.world import World
 
 MS = 1_000_000
-FIRST_NS, LONGEST_NS = 2000 * MS, 16_000 * MS
+FIRST_NS = 2000 * MS
+LONGEST_NS = 16_000 * MS
 TICK_NS = 30 * MS
 
 
@@ -32,7 +33,8 @@ class _Disk:
 
 def _is_replaceable(process: Process) -> bool:
     """Return True if a majority without this leader is ahead of its disk, responsive and not stuck itself."""
-    core, now = process.machine.core, process.now
+    core = process.machine.core
+    now = process.now
     voters = core.configuration.voters
     ahead = [peer for peer, progress in core.progress.items()
              if peer in voters and progress.match_index > core.durable[1].index

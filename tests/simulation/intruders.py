@@ -105,7 +105,8 @@ def _conflict(process: Process) -> Append:
 
 
 def _invalid_command(process: Process) -> Append:
-    term, last = process.machine.core.term + 1, process.machine.core._state.log.last
+    term = process.machine.core.term + 1
+    last = process.machine.core._state.log.last
     return _append(process, entries=(Entry(term, last.index + 1, COMMAND, b"no command"),), commit=HIGH >> 1)
 
 

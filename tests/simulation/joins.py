@@ -45,10 +45,13 @@ class Join:
     """One `raftctl join`, as `server/admin.py` and the shutdown path of `server/main.py` perform it."""
 
     def __init__(self, joins: Joins, host: Host, target: str, rng: Rng) -> None:
-        self._joins, self._world, self.host = joins, host.world, host
+        self._joins = joins
+        self._world = host.world
+        self.host = host
         self._process = host.process
         self._target = JoinTarget(target, host.new_instance())
-        self._discards, self._dies_at = rng.chance(0.5), rng.between(0, 12)
+        self._discards = rng.chance(0.5)
+        self._dies_at = rng.between(0, 12)
         self._deadline = self._world.now + rng.between(*TIMEOUT_MS) * MS
         self._world.trace(host.name, f"is asked to join {target}{' and discard its data' * self._discards}")
         self._process.post(("call", self._apply))

@@ -23,7 +23,8 @@ MS = 1_000_000
 ARRIVAL_MS = 400
 OFFER_MS = 8
 START_MS = 3
-EXIT_MS, SLOW_EXIT_MS = 100, 4000
+EXIT_MS = 100
+SLOW_EXIT_MS = 4000
 GONE_MS = 1000
 
 
@@ -34,11 +35,16 @@ class Command:
 
     def __init__(self, supervisor: Supervisor, on_offer: Callable[[Command], None],
                  on_change: Callable[[], None]) -> None:
-        self._host, self._loop = supervisor.host, supervisor.loop
-        self._on_offer, self._on_change = on_offer, on_change
+        self._host = supervisor.host
+        self._loop = supervisor.loop
+        self._on_offer = on_offer
+        self._on_change = on_change
         self._applications = supervisor.world.applications
         self._rng = supervisor.rng.child(LEAD)
-        self.phase, self.group, self.term, self.advertised = Phase.WAITING, None, 0, ""
+        self.phase = Phase.WAITING
+        self.group = None
+        self.term = 0
+        self.advertised = ""
         self._number = 0            # counts process groups
         self._has_started = False     # CMD has started
         self._is_connected = True       # `raftctl lead` is connected
@@ -59,7 +65,8 @@ class Command:
 
     def _later(self, span: int, action: Callable[[], None]) -> None:
         """Call `action` in `span` ns, unless the phase has changed by then."""
-        phase, number = self.phase, self._number
+        phase = self.phase
+        number = self._number
 
         def check() -> None:
             if (phase, number) == (self.phase, self._number):
@@ -72,18 +79,22 @@ class Command:
 
     def _offer(self) -> None:
         self._number += 1
-        self.phase, self.group, self._has_started = Phase.OFFERED, self._host.new_group(), False
+        self.phase = Phase.OFFERED
+        self.group = self._host.new_group()
+        self._has_started = False
         self._on_offer(self)
 
     def go(self, hook_input: HookInput) -> None:
-        self.phase, self.term = Phase.RUNNING, hook_input.term
+        self.phase = Phase.RUNNING
+        self.term = hook_input.term
         self._applications.check_start(self._host)
         self._on_change()
         self._loop.after(self._rng.between(0, START_MS * MS), functools.partial(self._begin, self._number))
 
     def _begin(self, number: int) -> None:
         if number == self._number and self.phase in (Phase.RUNNING, Phase.KEPT):
-            self._has_started, self._host.lead_group = True, self.group
+            self._has_started = True
+            self._host.lead_group = self.group
             self._applications.start(self._host, LEAD)
 
     def terminate(self, reason: str, kill_after_ns: int) -> None:
@@ -101,7 +112,8 @@ class Command:
         """Terminate the whole process group."""
         if self.group:
             self._exited()
-            self.phase, self.term = Phase.WAITING if self._is_connected else Phase.GONE, 0
+            self.phase = Phase.WAITING if self._is_connected else Phase.GONE
+            self.term = 0
             self._on_change()
 
     def _exited(self) -> None:
@@ -117,14 +129,18 @@ class Command:
     # --- maintenance mode
 
     def set_paused(self, *, paused: bool, term: int) -> None:
-        self.phase, self.term = Phase.KEPT if paused else Phase.RUNNING, term
+        self.phase = Phase.KEPT if paused else Phase.RUNNING
+        self.term = term
         if not paused and not self._is_connected:
             self._later(GONE_MS * MS, lambda: self._is_connected or self.terminate("raftctl lead exited", 0))
 
     def take_over(self, group: Group, term: int) -> None:
         """Adopt the CMD that the previous supervisor left running."""
-        self.phase, self.term, self.group = Phase.KEPT, term, group
-        self._has_started, self._is_connected = True, False
+        self.phase = Phase.KEPT
+        self.term = term
+        self.group = group
+        self._has_started = True
+        self._is_connected = False
 
     def reconnect(self) -> bool:
         """Reattach `raftctl lead` to its CMD. Return False if CMD is being stopped."""

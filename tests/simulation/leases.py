@@ -41,7 +41,8 @@ class Leases:
         Extending stickiness weakens nothing. Once any clock has been stopped, time alone changes which
         holders are stale, so every tick counts.
         """
-        state, lease_state = process.machine.core._state, process.lease_state
+        state = process.machine.core._state
+        lease_state = process.lease_state
         sticky_until = process.sticky_until
         seen = (lease_state.lease_end, state.configuration, state.configuration_index <= state.commit_index)
         former, was_leading, before, until = self._seen.get(process.key, (None, False, seen, sticky_until))

@@ -35,7 +35,8 @@ def unexplained(history: list[Operation]) -> str | None:
     wanted = sum(1 << place for place, one in enumerate(operations) if one.outcome == DONE)
     stack = [(0, _Key(None, 0, 0))]
     dead: set[tuple[int, _Key]] = set()
-    furthest, steps = 0, 0
+    furthest = 0
+    steps = 0
     while stack:
         placed, key = stack.pop()
         if placed & wanted == wanted:

@@ -21,14 +21,17 @@ REDIAL_MS = (5, 250)
 # Cap on latency: TCP would give up, and a healed network delivers no ancient frames.
 LONGEST_MS = 400
 # A supervisor abandons a delivery after one second.
-NOTIFY_RETRY_MS, NOTIFY_TRIES = 5, 200
+NOTIFY_RETRY_MS = 5
+NOTIFY_TRIES = 200
 
 
 class Connection:
     """One outgoing connection. The dialer's `hello` is delivered with each frame."""
 
     def __init__(self, dialer: Process, acceptor: Process, hello: Hello, opened: int) -> None:
-        self.dialer, self.acceptor, self.hello = dialer, acceptor, hello
+        self.dialer = dialer
+        self.acceptor = acceptor
+        self.hello = hello
         self.route = dialer.address, acceptor.address
         self.is_open = True
         self.stalled_since = 0
@@ -42,7 +45,9 @@ class Network:
 
     def __init__(self, world: World, latency_ms: tuple[float, float], slow: float) -> None:
         """`slow` is the fraction of frames that take ten times as long."""
-        self._world, self._latency, self._slow = world, latency_ms, slow
+        self._world = world
+        self._latency = latency_ms
+        self._slow = slow
         self._rng = world.rng.child("network")
         self._cut: dict[tuple[str, str], int] = {}      # route → number of active cuts
         self._connections: list[Connection] = []
@@ -74,7 +79,8 @@ class Network:
                 self._transmit_stalled(connection)
 
     def _transmit_stalled(self, connection: Connection) -> None:
-        stalled, connection.stalled = connection.stalled, []
+        stalled = connection.stalled
+        connection.stalled = []
         connection.stalled_since = connection.requeued = 0
         if not connection.is_open:
             return
@@ -89,7 +95,8 @@ class Network:
             return
         host = self._world.host_at(address)
         other = host.process if host else None
-        refusal, exclusion = "no answer", None
+        refusal = "no answer"
+        exclusion = None
         if other is None or not other.is_reachable:
             refusal = "refused"
         elif process.is_reachable and not (self.is_cut(process.address, address)

@@ -51,7 +51,8 @@ class Process(Ports):
 
     def __init__(self, host: Host) -> None:
         """Start from the host's disk. Raises `DiskError` or `Died` if startup fails."""
-        self.host, self.world = host, host.world
+        self.host = host
+        self.world = host.world
         self.address = host.address
         self.is_alive = True
         self.targets: tuple[str, ...] = ()
@@ -75,15 +76,19 @@ class Process(Ports):
         self._open()
 
     def _open(self) -> None:
-        host, rng = self.host, self.host.rng.child(f"start {self.host.starts}")
+        host = self.host
+        rng = self.host.rng.child(f"start {self.host.starts}")
         self.start_id = f"s{self.host.number}-{self.host.starts}" + ("copy" if host.is_copy else "")
         directory = open_directory(DATA, new_instance=host.new_instance, files=host.disk, deadline_s=0.0)
         self._directory = switch_instance(directory, host.new_instance, host.disk)
         identity = self._directory.identity
-        self.instance, self.incarnation = identity.instance, identity.incarnation
+        self.instance = identity.instance
+        self.incarnation = identity.incarnation
         data = open_data(self._directory, host.disk)
         identity = self._directory.identity
-        self._journal, self.snapshots, self.peer_memory = data.wal, data.snapshots, data.peer_memory
+        self._journal = data.wal
+        self.snapshots = data.snapshots
+        self.peer_memory = data.peer_memory
         self._snapshotter = Snapshotter(self)
         self.key = self.instance + ("/copy" if host.is_copy else "")     # one disk, one process at a time
         self.world.checkers.recovered(self, data.restored)
@@ -177,7 +182,8 @@ class Process(Ports):
         self._tick_scheduled = False
         if not self.is_alive or self.host.is_frozen:
             return
-        items, self._inbox = self._inbox, []
+        items = self._inbox
+        self._inbox = []
         try:
             for item in items:
                 _STEPS[item[0]](self, *item[1:])

@@ -40,13 +40,15 @@ MS = 1_000_000
 FIRST_TOKEN = 1 << 41           # above the tokens of transfers
 SIZES = (1, 3, 5, 3)            # the cluster cycles through these sizes
 HOSTS = 6
-POLL_MS, MAX_POLLS = 150, 40
+POLL_MS = 150
+MAX_POLLS = 40
 FOLLOWS_MANUAL = 0.75
 STATUS_MS = 1000                # time for a starting node to learn which peers reject it
 TRIES = 5
 # The wall clock advances one minute between commands that create a cluster. `first_position` assumes an upper
 # bound on the number of elections and writes per unit of wall time.
-BEGIN_S, STEP_S = 1_798_000_000, 60
+BEGIN_S = 1_798_000_000
+STEP_S = 60
 
 
 class Backup(NamedTuple):
@@ -269,7 +271,8 @@ class Operator:
         if self._is_busy or not self._backups:
             return
         self._is_busy = True
-        backup, host = rng.choice(self._backups), rng.choice(self._world.hosts)
+        backup = rng.choice(self._backups)
+        host = rng.choice(self._world.hosts)
         others = [other for other in self._world.hosts if other is not host and not other.is_down]
         for other in others:
             other.is_down = True
@@ -314,7 +317,8 @@ class Operator:
         """
         follows_manual = self._is_over or rng.chance(FOLLOWS_MANUAL)
         self._world.checkers.clusters.is_leftover = not follows_manual
-        self._absent, self._is_busy = len(others), bool(others)
+        self._absent = len(others)
+        self._is_busy = bool(others)
         for host in others:
             is_wiped = follows_manual or rng.chance(0.5)
             self._world.after(rng.between(50, 2000) * MS, self._rejoin, host, member, is_wiped)

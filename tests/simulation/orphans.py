@@ -38,7 +38,8 @@ class Orphan:
     """
 
     def __init__(self, host: Host) -> None:
-        self.host, self.world = host, host.world
+        self.host = host
+        self.world = host.world
         self._rng = host.rng.child(f"orphan {host.starts}")
         self.notified: list[Process] = []
         self.in_pause = host.has_journaled_pause      # later leaders learn from the log that it keeps running
@@ -92,7 +93,8 @@ class AfterStop(Supervisor):
 
     def run(self, done: Callable[[], None]) -> None:
         """Release the term and recover from the journal; then call `done`."""
-        process, text = self._known, self.host.journal
+        process = self._known
+        text = self.host.journal
         term = process.machine.core.view().term
         self.world.trace(self.host.name, f"after-stop releases term {term}")
         self.world.checkers.released(process, term)

@@ -53,7 +53,8 @@ def _run(name: str, seed: int, on_trace: Callable[[str], None] | None,
     profile = PROFILES.get(name) or SHORT_PROFILES[name]
     world = World(profile, seed, on_trace)
     drawn = faults.plan(profile, world.rng.child("plan")) if plan is None else plan
-    failure, leaderless = None, 0
+    failure = None
+    leaderless = 0
     try:
         leaderless = _execute(world, drawn)
     except Violation as found:

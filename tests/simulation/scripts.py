@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 MS = 1_000_000
 FENCE_MS = 2500
-OK, FAILED = Outcome(True, "status 0"), Outcome(False, "status 1")
+OK = Outcome(True, "status 0")
+FAILED = Outcome(False, "status 1")
 
 
 class ScriptProcess:
@@ -29,8 +30,12 @@ class ScriptProcess:
 
     def __init__(self, loop: Loop, on_line: Callable, on_end: Callable[[Outcome], None],
                  on_stuck: Callable = lambda: None) -> None:
-        self._loop, self._on_end, self._supervisor = loop, on_end, loop.supervisor
-        self._host, self._world, self._rng = loop.supervisor.host, loop.supervisor.world, loop.supervisor.rng
+        self._loop = loop
+        self._on_end = on_end
+        self._supervisor = loop.supervisor
+        self._host = loop.supervisor.host
+        self._world = loop.supervisor.world
+        self._rng = loop.supervisor.rng
         self._on_line = on_line
         self._input: HookInput | None = None
         self._is_finished = self._is_ending = False
@@ -64,7 +69,8 @@ class ScriptProcess:
         self._after(50, lambda: self._finish(FAILED if fails else OK))
 
     def _run_follower(self) -> None:
-        host, world = self._host, self._world
+        host = self._host
+        world = self._world
         world.pauses.check_not_paused(host, "follower runs")
         span = self._rng.between(*(each * MS for each in world.profile.stop_ms))
         # The application is independent of the supervisor, so it stops even if the supervisor dies.

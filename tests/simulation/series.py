@@ -57,7 +57,8 @@ class _Tally:
             self.leaderless.setdefault(name, []).extend(spans)
         for one in runs:
             self.done[name] += 1
-            self.events, self.responses = self.events + one.events, self.responses + one.responses
+            self.events = self.events + one.events
+            self.responses = self.responses + one.responses
             self.excused += one.excused
             if one.violation:
                 self.broken[name].append(one.seed)
@@ -103,7 +104,9 @@ def run_series(names: Sequence[str], seeds: range, jobs: int) -> int:
 
     Profiles are interleaved, so that all have similar coverage if SIGINT or SIGTERM ends the series.
     """
-    tally, total, stopped = _Tally(names), len(names) * len(seeds), False
+    tally = _Tally(names)
+    total = len(names) * len(seeds)
+    stopped = False
     futures: dict[Any, str] = {}
     # Workers inherit the loaded modules. Since Python 3.14, forking is no longer the default.
     pool = concurrent.futures.ProcessPoolExecutor(jobs, multiprocessing.get_context("fork"), _init_worker)
@@ -129,7 +132,8 @@ def run_series(names: Sequence[str], seeds: range, jobs: int) -> int:
 
 
 def _collect(futures: dict[Any, str], tally: _Tally, total: int) -> None:
-    last_report, done = time.monotonic(), queue.SimpleQueue()
+    last_report = time.monotonic()
+    done = queue.SimpleQueue()
     # Avoid `as_completed`: an interrupt can leave its locks held, and the pool would never shut down.
     with _signals_blocked():
         for future in futures:

@@ -11,11 +11,13 @@ def shrink(result: Result) -> tuple[Fault, ...]:
     plan = list(result.plan)
     size = max(len(plan) // 2, 1)
     while True:
-        start, shorter = 0, False
+        start = 0
+        shorter = False
         while start < len(plan):
             rest = plan[:start] + plan[start + size:]
             if run(result.profile, result.seed, plan=tuple(rest)).rule == result.rule:
-                plan, shorter = rest, True
+                plan = rest
+                shorter = True
             else:
                 start += size
         if size == 1 and not shorter:

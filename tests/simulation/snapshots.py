@@ -30,7 +30,8 @@ class Snapshotter:
         self._slices: Iterator[bytes] = iter(())
 
     def take(self, mark: SnapshotMark, image: Image) -> None:
-        self._mark, self._slices = mark, image.slices()
+        self._mark = mark
+        self._slices = image.slices()
         self._later(self._begin)
 
     def _later(self, step: Callable[[], None]) -> None:

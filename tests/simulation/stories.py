@@ -83,7 +83,8 @@ class Story:
 
     def execute(self, sentence: str) -> None:
         """Execute `sentence` once for each host that it names."""
-        names, numbers = re.findall(r"\bh\d\b", sentence), re.findall(r"([\d.]+) s\b", sentence)
+        names = re.findall(r"\bh\d\b", sentence)
+        numbers = re.findall(r"([\d.]+) s\b", sentence)
         form = re.sub(r"[\d.]+ s\b", "N s", re.sub(r"\bh\d\b((,| and) h\d)*", "HOST", sentence))
         if form not in SENTENCES:
             raise BadScript("unknown sentence; see SENTENCES in tests/simulation/stories.py")
@@ -107,7 +108,8 @@ class Story:
 
 
 def _status(host: Host) -> str:
-    process, world = host.process, host.world
+    process = host.process
+    world = host.world
     parts = [process.published.state(process.now, process.instance).lower() if process else "down"]
     if process and process.published.wait:
         parts[0] += f" ({_short(process.published.wait.reason)})"
@@ -202,7 +204,9 @@ SENTENCES: dict[str, Callable[..., object]] = {
 
 def run_text(text: str, name: str = "story") -> str:
     """Return `text` with its log regenerated. Raises `BadScript`, or `Violation` from a checker."""
-    pieces, logs, story = parse(text, name), [], None
+    pieces = parse(text, name)
+    logs = []
+    story = None
     with scaled():
         for command in (piece for piece in pieces if isinstance(piece, Command)):
             try:

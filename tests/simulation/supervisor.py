@@ -44,7 +44,8 @@ class Loop:
     """The supervisor's event loop on simulated time. It freezes with its host."""
 
     def __init__(self, supervisor: Supervisor) -> None:
-        self.supervisor, self._world = supervisor, supervisor.world
+        self.supervisor = supervisor
+        self._world = supervisor.world
 
     def now(self) -> int:
         return self._world.now
@@ -71,7 +72,8 @@ class _Log:
     """Sends the supervisor's log to the trace, and resource transitions to the story log as well."""
 
     def __init__(self, host: Host) -> None:
-        self._host, self._write = host, host.world.trace
+        self._host = host
+        self._write = host.world.trace
 
     def perform(self, perform: Callable[[Action], None], action: Action) -> None:
         """Wrap `ResourceManager._perform` to announce the line that it logs for a transition."""
@@ -119,7 +121,8 @@ class _OrphanDriver(Driver):
     """Only a `lead` command can outlive its supervisor here."""
 
     def __init__(self, supervisor: Supervisor, post: Post) -> None:
-        self._supervisor, self._post = supervisor, post
+        self._supervisor = supervisor
+        self._post = post
 
     def start(self, call: Call) -> None:
         raise AssertionError("leftover processes are never started")
@@ -132,7 +135,9 @@ class _OrphanDriver(Driver):
 
 
 def _configuration(host: Host) -> NodeConfig:
-    profile, kinds, address = host.world.profile, host.world.applications.kinds, parse(host.address)
+    profile = host.world.profile
+    kinds = host.world.applications.kinds
+    address = parse(host.address)
     retry = int(host.rng.child("retry").chance(0.3))
     events = tuple((name, Script(("/" + name,), HOOK_TIMEOUT_NS, retry)) for name in ("leader", "follower")
                    if HOOKS in kinds)
@@ -148,11 +153,13 @@ class Supervisor:
     """The supervisor of one host, from one start of the service to its end. `parts` is the real `Host`."""
 
     def __init__(self, host: Host, name: str = "supervisor") -> None:
-        self.host, self.world = host, host.world
+        self.host = host
+        self.world = host.world
         self.rng = host.rng.child(f"{name} {host.starts}")
         # Limited, because the backoff grows and the run must make progress after healing.
         self.fence_failures_left = 3
-        self.is_alive, self.has_shut_down = True, False
+        self.is_alive = True
+        self.has_shut_down = False
         self.process: Process | None = None
         self._known: Process | None = None
         self._last_state: tuple = ()
@@ -184,7 +191,8 @@ class Supervisor:
     def _save(self, loop: Loop, data_dir: str, journal: Journal | None, on_done: Callable[[str], None]
               ) -> None:
         """Rename, then sync. Either may fail, and a power loss between them may undo the rename."""
-        host, text = self.host, encode_journal(journal).decode() if journal else None
+        host = self.host
+        text = encode_journal(journal).decode() if journal else None
 
         def later(step: Callable[[], None]) -> None:
             loop.after(self.rng.between(0, WRITE_MS * MS),
@@ -215,7 +223,8 @@ class Supervisor:
         """Handle the messages `opened` and `ready` of a new node process."""
         is_first = self._known is None
         self.process = self._known = process
-        self._last_state, self._fence = (), FenceTarget()
+        self._last_state = ()
+        self._fence = FenceTarget()
         self.parts.attach(_FakeLeaseState(process))
         if is_first:
             self.parts.recover(ipc.DirectoryOpened(
@@ -240,7 +249,8 @@ class Supervisor:
         output = state, status.leader_address, status.cluster_view(state)
         if output == self._last_state:
             return
-        previous, self._last_state = (self._last_state or ("UNINITIALIZED",))[0], output
+        previous = (self._last_state or ("UNINITIALIZED",))[0]
+        self._last_state = output
         if state == "LEADER" != previous:
             self.world.announce(self.host.name, "is the leader")
         self._later(process, self.parts.receive_state, ipc.StateChanged(
@@ -289,7 +299,8 @@ class Supervisor:
             self._notify_peers(NOTICE, self._known.lease_state.term, body)
 
     def _notify_peers(self, kind: int, term: int, body: bytes) -> None:
-        known, address = self._known, self.host.address
+        known = self._known
+        address = self.host.address
         hello = Hello(VERSION, SUPERVISOR, known.machine.cluster_id, address, "",
                       known.instance, known.incarnation, "", term)
         self.world.network.notify(address, hello, kind, {

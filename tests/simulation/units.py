@@ -56,7 +56,9 @@ class Unit:
     """
 
     def __init__(self, host: Host) -> None:
-        self._host, self._world, self._applications = host, host.world, host.world.applications
+        self._host = host
+        self._world = host.world
+        self._applications = host.world.applications
         self._rng = host.rng.child("unit")
         self.record = 0
         self.is_broken = self.is_unloadable = False
@@ -99,7 +101,8 @@ class Unit:
             self._world.announce(self._host.name, f"systemd skips the start of {UNIT}")
             self._status = self._status._replace(conditions_met=False)
             return 0
-        now, span_ns = self._world.now, self._rng.between(0, START_MS * MS)
+        now = self._world.now
+        span_ns = self._rng.between(0, START_MS * MS)
         self._status = _INACTIVE._replace(active=Activity.ACTIVATING, start_began_ns=now)
         self._begin_run()
         self.survived_stop = False
@@ -115,7 +118,8 @@ class Unit:
         if self._status.active not in (Activity.ACTIVE, Activity.ACTIVATING):
             return
         self._set(active=Activity.DEACTIVATING, stop_began_ns=self._world.now)
-        fault, self.survived_stop = self.stop_fault, self.stop_fault is not None
+        fault = self.stop_fault
+        self.survived_stop = self.stop_fault is not None
         self._queue(self._rng.between(*(each * MS for each in self.stop_ms)), lambda: self._stopped(fault))
 
     def _stopped(self, fault: StopFault | None) -> None:
@@ -150,7 +154,9 @@ class Unit:
 
     def repair(self) -> None:
         """Clear all injected failures, and kill any processes left by a failed stop."""
-        self.is_broken, self.is_unloadable, self.stop_fault = False, False, None
+        self.is_broken = False
+        self.is_unloadable = False
+        self.stop_fault = None
         if self.survived_stop and self._status.active is Activity.DEACTIVATING:
             self._exit(Activity.INACTIVE, "success")
         elif self.survived_stop:
@@ -159,7 +165,8 @@ class Unit:
 
     def lose_power(self) -> None:
         self._job += 1
-        self._status, self.survived_stop = _INACTIVE, False
+        self._status = _INACTIVE
+        self.survived_stop = False
         GUARDS.forbid(self._host.name, UNIT)
 
     def _exit(self, active: Activity, result: str) -> None:

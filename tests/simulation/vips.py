@@ -92,8 +92,11 @@ class Process:
 
     def __init__(self, loop: Any, wanted: Sequence[VirtualAddress], left_ns: Callable[[], int],
                  on_news: Callable[[dict[str, Any]], None]) -> None:
-        self._supervisor, self._left_ns, self._on_news = loop.supervisor, left_ns, on_news
-        self.host, self._world = self._supervisor.host, self._supervisor.world
+        self._supervisor = loop.supervisor
+        self._left_ns = left_ns
+        self._on_news = on_news
+        self.host = self._supervisor.host
+        self._world = self._supervisor.world
         self._rng = self._supervisor.rng.child(f"addresses {self._world.now}")
         self._schedule = VipSchedule()
         self.status: int | None = None

@@ -34,7 +34,8 @@ class Violation(Exception):
 
     def __init__(self, rule: str, now_ns: int, detail: object, excuse: str | None = None) -> None:
         super().__init__(f"{rule}: at {now_ns / MS:.3f} ms: {detail}")
-        self.rule, self.excuse = rule, excuse
+        self.rule = rule
+        self.excuse = excuse
 
 
 class World:
@@ -45,7 +46,8 @@ class World:
 
     def __init__(self, profile: Profile, seed: int, on_trace: Callable[[str], None] | None = None,
                  rng: Rng | None = None) -> None:
-        self.profile, self.seed = profile, seed
+        self.profile = profile
+        self.seed = seed
         self.rng = rng or Rng(f"{profile.seed_label or profile.name} {seed}")
         self.now = 0
         self.events = 0
@@ -67,9 +69,11 @@ class World:
         self.network = Network(self, profile.latency_ms, profile.slow)
         self.checkers = Checkers(self)
         self.chunk_triggers = ChunkTriggers()
-        self.applications, self.kernels = Applications(self), Kernels(self)
+        self.applications = Applications(self)
+        self.kernels = Kernels(self)
         self.clients = Clients(self, profile.clients)
-        self.transfers, self.pauses = Transfers(self), Pauses(self)
+        self.transfers = Transfers(self)
+        self.pauses = Pauses(self)
         self.operator = Operator(self)
         self.joins: Joins | None = None
         if profile.bootstrap == ("apart",):

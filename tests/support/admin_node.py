@@ -30,7 +30,9 @@ class Node:
                                      NodeResponse(None, 0, b"i2"))
         kinds = {kind.name.lower(): kind for kind in RequestKind} | {"remote": RequestKind.REMOTE_ACTION}
         self.replies.update({kinds[kind]: answer for kind, answer in replies.items()})
-        self.submitted, self.calls, self.notes = [], [], []
+        self.submitted = []
+        self.calls = []
+        self.notes = []
         self.latest = SimpleNamespace(view=SimpleNamespace(role=role, configuration=MEMBERS, removed=ORIGIN),
                                      leader_address="tcp://h1:1", pause=Pause(), runs_at="tcp://h1:1")
         self.drain = Drain(str(directory))
@@ -44,7 +46,8 @@ class Node:
             self.submitted.append((item.kind, item.body))
             self.actions.deliver(item, self.replies[item.kind])
 
-    address, instance = "tcp://h1:1", "i1"
+    address = "tcp://h1:1"
+    instance = "i1"
 
     successor = True
 

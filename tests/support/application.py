@@ -13,7 +13,8 @@ import signal
 import sys
 import time
 
-LOG, RESOURCE = "application.log", "resource"
+LOG = "application.log"
+RESOURCE = "resource"
 # Once this file exists in the test's directory, every instance exits immediately.
 OVER = "over"
 COMMAND = [sys.executable, "-I", "-S", os.path.abspath(__file__)]

@@ -91,7 +91,8 @@ def wait_for(condition: Callable[[], Any], what: str | Callable[[], str]) -> Any
     `what` describes the expected state. If it is a function, it is called only on failure, so it can report
     the actual state. Polling backs off from 10 to 50 ms to save CPU time.
     """
-    deadline, pause_s = time.monotonic() + WAIT_TIMEOUT_S, 0.01
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
+    pause_s = 0.01
     while time.monotonic() < deadline:
         value = condition()
         if value:
@@ -148,7 +149,9 @@ class Host:
 
     def __init__(self, directory: str, port: int, settings: dict[str, Any], ip: str = "127.0.0.1",
                  inside: Sequence[str] = ()) -> None:
-        self.port, self.address, self._inside = port, f"tcp://{ip}:{port}", list(inside)
+        self.port = port
+        self.address = f"tcp://{ip}:{port}"
+        self._inside = list(inside)
         # Set to run another checkout or release instead of PROGRAM.
         self.program: Sequence[str] = ()
         self.directory = os.path.join(directory, str(port))

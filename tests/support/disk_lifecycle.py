@@ -41,7 +41,11 @@ class Model:
     """The expected state of the log. Entries through index `dropped` may have been compacted."""
 
     def __init__(self):
-        self.hard, self.memory, self.base, self.entries, self.dropped = HardState(), b"", ORIGIN, [], 0
+        self.hard = HardState()
+        self.memory = b""
+        self.base = ORIGIN
+        self.entries = []
+        self.dropped = 0
         self.committed = 0
 
     def copy(self):
@@ -54,7 +58,8 @@ class Model:
         self.memory = self.memory if write.memory is None else write.memory
         self.committed = write.committed or self.committed
         if write.base:
-            self.base, self.entries = write.base, []
+            self.base = write.base
+            self.entries = []
         for each in write.entries:
             del self.entries[each.index - self.base.index - 1:]
             self.entries.append(each)
@@ -75,7 +80,8 @@ class Workload:
     """`acknowledged` and `in_flight` model the log without and with the write that may be interrupted."""
 
     def __init__(self, disk):
-        self.disk, self.finished = disk, False
+        self.disk = disk
+        self.finished = False
         self.acknowledged = self.in_flight = Model()
         self.marks = []         # durable, newest first
         self.pending = None       # a snapshot that may have become durable
@@ -88,7 +94,8 @@ class Workload:
     def write(self, **fields):
         """Append a write. `between` lists the partial states that a large write passes through."""
         one = Write(1, fields.pop("hard", None), fields.pop("entries", ()), **fields)
-        self.between, self.in_flight = [], self.acknowledged.copy()
+        self.between = []
+        self.in_flight = self.acknowledged.copy()
         for count in range(1, len(one.entries)):
             part = self.acknowledged.copy()
             part.apply(one._replace(entries=one.entries[:count]))

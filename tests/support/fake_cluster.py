@@ -37,16 +37,26 @@ class Host(Ports):
     """One node and its ports. Persisted state survives `kill`; `wipe` starts over with a new instance."""
 
     def __init__(self, world: World, address: str, listed: tuple[str, ...], join: str | None) -> None:
-        self.world, self.address, self.listed, self.join = world, address, listed, join
+        self.world = world
+        self.address = address
+        self.listed = listed
+        self.join = join
         self.first_address = address
         self.up: set = set()                  # the addresses that it is connected to
-        self.incarnation, self.wiped = 0, 0
-        self.hard, self.cluster_id, self.committed = HardState(), "", 0
-        self.log, self.base, self.snapshots, self.part = [], ORIGIN, {}, b""
+        self.incarnation = 0
+        self.wiped = 0
+        self.hard = HardState()
+        self.cluster_id = ""
+        self.committed = 0
+        self.log = []
+        self.base = ORIGIN
+        self.snapshots = {}
+        self.part = b""
         self.has_room = True                  # for snapshots and the level
         self.max_level = self.level = FIRST_LEVEL     # the format levels of its release and its data
         self.release = __version__
-        self.alive, self.exit_reason = False, ""
+        self.alive = False
+        self.exit_reason = ""
 
     @property
     def instance(self) -> str:
@@ -54,13 +64,17 @@ class Host(Ports):
 
     def start(self) -> None:
         self.incarnation += 1
-        self.alive, self.targets, self.replies, self.decisions = True, (), {}, []
+        self.alive = True
+        self.targets = ()
+        self.replies = {}
+        self.decisions = []
         self.refused: dict = {}               # address → when its last failed dial was reported
         self.published: NodeStatus | None = None
         if self.log and not self.base.index and not self.cluster_id:
             self.cluster_id = decode(self.log[0].body).cluster_id
         draw = random.Random(f"{self.address} {self.incarnation}").random
-        loader, marks = Loader(), tuple(self.snapshots)
+        loader = Loader()
+        marks = tuple(self.snapshots)
         if marks:
             loader.feed(self.snapshots[marks[-1]])
         store = Store(loader.finish() if marks else None)
@@ -99,8 +113,13 @@ class Host(Ports):
 
     def forget(self) -> None:
         """Lose everything except the instance ID, as if no write had reached the disk."""
-        self.hard, self.cluster_id, self.committed = HardState(), "", 0
-        self.log, self.base, self.snapshots, self.part = [], ORIGIN, {}, b""
+        self.hard = HardState()
+        self.cluster_id = ""
+        self.committed = 0
+        self.log = []
+        self.base = ORIGIN
+        self.snapshots = {}
+        self.part = b""
 
     def hello(self, expected: str = "") -> Hello:
         status = self.published or self.replica.status()
@@ -141,19 +160,22 @@ class Host(Ports):
 
     def written(self, write: Write) -> None:
         """Apply `write` to the fake disk."""
-        self.hard, self.committed = write.hard_state or self.hard, write.committed or self.committed
+        self.hard = write.hard_state or self.hard
+        self.committed = write.committed or self.committed
         if write.chunk:
             self.part = (self.part if write.chunk.offset else b"") + write.chunk.data
             if write.chunk.is_last:
                 self.keep(write.chunk.mark, self.part)
         if write.base:
-            self.base, self.log = write.base, []
+            self.base = write.base
+            self.log = []
         for entry in write.entries:
             del self.log[entry.index - self.base.index - 1:]
             self.log.append(entry)
         if write.drop_upto > self.base.index:
             gone = write.drop_upto - self.base.index
-            self.base, self.log = self.log[gone - 1].position, self.log[gone:]
+            self.base = self.log[gone - 1].position
+            self.log = self.log[gone:]
 
     def adopt_cluster(self, cluster_id: str) -> None:
         self.cluster_id = cluster_id
@@ -199,11 +221,15 @@ class Host(Ports):
 
 class World:
     def __init__(self, *, needs_proof: bool = False) -> None:
-        self.now_ms, self.generation, self._count = 1000, 0, 0
+        self.now_ms = 1000
+        self.generation = 0
+        self._count = 0
         self.needs_proof = needs_proof
         self.nodes: dict[str, Host] = {}
         self.unreachable: set = set()      # addresses that cannot be dialed
-        self.log_bytes, self.chunk_bytes, self.compare_every = LOG_BYTES, 50, EVERY_NS
+        self.log_bytes = LOG_BYTES
+        self.chunk_bytes = 50
+        self.compare_every = EVERY_NS
         self.queue: list[tuple[int, Host, int, str, Any]] = []
 
     @property
@@ -218,7 +244,8 @@ class World:
         address = f"tcp://h:{port}"
         node = Host(self, address, tuple(f"tcp://h:{other}" for other in listed),
                     f"tcp://h:{join}" if join else None)
-        node.up, node.links = set(), {}
+        node.up = set()
+        node.links = {}
         self.nodes[address] = node
         node.start()
         node.tick()
@@ -239,7 +266,8 @@ class World:
                         node.replica.disconnected(self.instant, parse(target), 0, "connection refused")
                         node.tick()
                     continue
-                theirs, ours = other.hello(), node.hello(target)
+                theirs = other.hello()
+                ours = node.hello(target)
                 refusal = admission.check_hello(ours, theirs)
                 if (refusal and refusal.code is admission.PeerRefusalCode.CLUSTER
                         and self.now_ms >= node.refused.get(target, 0) + REDIAL_MS):

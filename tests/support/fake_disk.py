@@ -49,12 +49,17 @@ class FakeDisk(Files):
     """
 
     def __init__(self, names=("/",), *, fail_at=0, die_at=0, code=errno.EIO):
-        self.is_full, self.full_at, self.allocations = False, 0, 0
+        self.is_full = False
+        self.full_at = 0
+        self.allocations = 0
         self.out_of_inodes = False
         self.keeps_cache = False
         self.names_now = dict.fromkeys(names)
         self.names_stored = dict(self.names_now)
-        self.count, self.fail_at, self.die_at, self.code = 0, fail_at, die_at, code
+        self.count = 0
+        self.fail_at = fail_at
+        self.die_at = die_at
+        self.code = code
         self._open = {}
 
     def _step(self):
@@ -67,8 +72,10 @@ class FakeDisk(Files):
     def restarted(self):
         """Return the disk as the next process finds it, with the page cache intact."""
         after = FakeDisk()
-        after.names_now, after.names_stored = dict(self.names_now), dict(self.names_stored)
-        after.is_full, after.keeps_cache = self.is_full, self.keeps_cache
+        after.names_now = dict(self.names_now)
+        after.names_stored = dict(self.names_stored)
+        after.is_full = self.is_full
+        after.keeps_cache = self.keeps_cache
         return after
 
     def copied(self):
@@ -78,7 +85,8 @@ class FakeDisk(Files):
         for name, file in self.names_now.items():
             if file is not None and id(file) not in copies:
                 copies[id(file)] = copy = _File()
-                copy.cached, copy.stored = bytearray(file.cached), bytearray(file.cached)
+                copy.cached = bytearray(file.cached)
+                copy.stored = bytearray(file.cached)
             after.names_now[name] = None if file is None else copies[id(file)]
         after.names_stored = dict(after.names_now)
         return after
@@ -97,8 +105,10 @@ class FakeDisk(Files):
         for file in {id(file): file for file in reached.values() if file is not None}.values():
             size = len(file.cached) if keep() else len(file.stored)
             file.store([sector for sector in sorted(file.dirty) if sector * SECTOR < size and keep()], size)
-            file.cached, file.dirty = bytearray(file.stored), set()
-        after.names_now, after.names_stored = dict(reached), dict(reached)
+            file.cached = bytearray(file.stored)
+            file.dirty = set()
+        after.names_now = dict(reached)
+        after.names_stored = dict(reached)
         after.is_full = self.is_full
         return after
 

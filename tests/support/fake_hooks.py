@@ -24,8 +24,10 @@ from raftctl.util.instants import Instant
 
 MS = 1_000_000
 SECOND = 1000 * MS
-OK, FAILED = Outcome(True, "status 0"), Outcome(False, "status 1")
-OWN, OTHER = "tcp://h1:1", "tcp://h2:1"
+OK = Outcome(True, "status 0")
+FAILED = Outcome(False, "status 1")
+OWN = "tcp://h1:1"
+OTHER = "tcp://h2:1"
 LOG = logging.getLogger("test hooks")
 
 
@@ -33,7 +35,9 @@ class FakeLoop:
     """An event loop whose clock advances only in `run`."""
 
     def __init__(self):
-        self.now_ns, self.timers, self.numbers = 0, [], itertools.count()
+        self.now_ns = 0
+        self.timers = []
+        self.numbers = itertools.count()
 
     def now(self):
         return self.now_ns
@@ -76,12 +80,20 @@ class FakeProcess:
     pid = os.getpid()
 
     def __init__(self, loop, on_line, on_end, on_stuck=None):
-        self.output, self._on_line, self._on_end, self.on_stuck = FakeOutput(), on_line, on_end, on_stuck
-        self.why, self.is_running, self.line, self._loop = "", False, "", loop
+        self.output = FakeOutput()
+        self._on_line = on_line
+        self._on_end = on_end
+        self.on_stuck = on_stuck
+        self.why = ""
+        self.is_running = False
+        self.line = ""
+        self._loop = loop
 
     def start(self, script, environment, document, timeout_ns, on_spawn=None):
         self.timeout_ns = timeout_ns
-        self.argv, self.script, self.input = script, script[0], document
+        self.argv = script
+        self.script = script[0]
+        self.input = document
         if FakeProcess.spawn_fails:
             self._loop.after(0, lambda: self._on_end(Outcome(False, "cannot start", was_spawned=False)))
         elif on_spawn:
@@ -144,8 +156,12 @@ class World:
     """
 
     def __init__(self, names, directory, retry=0, services=(), journal=None):
-        self.loop, self.lease_state, self.done, self.notices = FakeLoop(), LeaseState.create(), [], []
-        self.journal, self.slow_writes = journal, None
+        self.loop = FakeLoop()
+        self.lease_state = LeaseState.create()
+        self.done = []
+        self.notices = []
+        self.journal = journal
+        self.slow_writes = None
         self.node = node(names, retry, str(directory))._replace(services=services)
         self.context = NodeContext(self.loop, LOG)
         self.host = Host(self.context, self.node, self.notices.append, lambda: self.done.append(1),

@@ -15,7 +15,8 @@ from support.keys import KEY_A, KEY_B
 
 DEADLINE_S = 10.0
 LONG_NS = 600 * 1_000_000_000       # a timeout that no test reaches
-SECRET, OTHER = KEY_A, KEY_B
+SECRET = KEY_A
+OTHER = KEY_B
 
 
 def hello(name="h1", **changes):

@@ -22,7 +22,8 @@ from raftctl.util.instants import Instant
 
 def main() -> None:
     # Importing argparse would dominate the startup time.
-    path, options = sys.argv[1], dict(zip(sys.argv[5::2], sys.argv[6::2]))
+    path = sys.argv[1]
+    options = dict(zip(sys.argv[5::2], sys.argv[6::2]))
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     control = socket.socket(socket.AF_UNIX)
@@ -33,7 +34,9 @@ def main() -> None:
     selector = selectors.DefaultSelector()
     selector.register(control, selectors.EVENT_READ)
     selector.register(supervisor, selectors.EVENT_READ)
-    commands, reader, ignores_pings = control.makefile("r"), ipc.MessageReader(ipc.TO_NODE), False
+    commands = control.makefile("r")
+    reader = ipc.MessageReader(ipc.TO_NODE)
+    ignores_pings = False
     while True:
         for key, _ in selector.select():
             if key.fileobj is control:

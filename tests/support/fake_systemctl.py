@@ -61,7 +61,8 @@ class FakeSystemctl:
     """Installs the fake in `directory`, which the caller must add to PATH."""
 
     def __init__(self, directory):
-        self.directory, self._units = directory, directory / "units"
+        self.directory = directory
+        self._units = directory / "units"
         self._units.mkdir(parents=True)
         script = directory / "systemctl"
         script.write_text(SCRIPT)

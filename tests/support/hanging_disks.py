@@ -41,7 +41,9 @@ class FrozenDisks:
     """
 
     def __init__(self, hosts, monkeypatch):
-        self._hosts, self._mounted, self._frozen = hosts, [], []
+        self._hosts = hosts
+        self._mounted = []
+        self._frozen = []
 
     def __enter__(self):
         if os.geteuid() != 0:
@@ -56,7 +58,8 @@ class FrozenDisks:
         return self
 
     def _mount(self, host):
-        image, directory = os.path.join(host.directory, "image"), data_dir(host)
+        image = os.path.join(host.directory, "image")
+        directory = data_dir(host)
         with open(image, "wb") as file:
             file.truncate(SIZE_MIB << 20)
         os.mkdir(directory)

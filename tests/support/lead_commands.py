@@ -21,7 +21,8 @@ from support.live_resources import TIMEOUT_S, LiveResources
 class World(LiveResources):
     def __init__(self, directory, delay_s=2.0, journal=None):
         super().__init__(directory, takeover_delay_ns=int(delay_s * SECOND))
-        self.clients, self.path = [], str(directory / "lead.sock")
+        self.clients = []
+        self.path = str(directory / "lead.sock")
         self.boot(journal)
         self.listen()
 
@@ -69,7 +70,9 @@ class Client:
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.connect(world.path)
         self.sock.setblocking(False)
-        self.data, self.process, self.is_closed = b"", None, False
+        self.data = b""
+        self.process = None
+        self.is_closed = False
 
     def send(self, kind, *descriptors, **fields):
         ipc.send_nowait(self.sock, json.dumps(dict(fields, kind=kind)).encode() + b"\n", descriptors)

@@ -21,15 +21,21 @@ from raftctl.util.instants import LONG_AGO
 from support.fake_hooks import OWN, SECOND, node
 
 TIMEOUT_S = 20.0
-PAUSE, RESUME = 20, 21
+PAUSE = 20
+RESUME = 21
 
 
 class LiveResources:
     """`config` replaces fields of the node's configuration. Call `boot` before anything else."""
 
     def __init__(self, directory, **config):
-        self.directory, self.loop, self.lease_state = directory, Loop(), LeaseState.create()
-        self.view, self.notices, self.shutdowns, self.history = ClusterView(), [], [], []
+        self.directory = directory
+        self.loop = Loop()
+        self.lease_state = LeaseState.create()
+        self.view = ClusterView()
+        self.notices = []
+        self.shutdowns = []
+        self.history = []
         self.context = NodeContext(self.loop, logging.getLogger("test"))
         self.context.reports.add_to_history = lambda event, text: self.history.append((event.value, text))
         self.lease = LeaseWatch(self.loop, lambda: self.manager.post(self.view))

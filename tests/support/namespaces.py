@@ -86,7 +86,8 @@ class Network:
 
     def processes(self, number: int) -> list[int]:
         """Return the PIDs on a host, except the process that keeps its namespace alive."""
-        namespace, found = os.readlink(self._namespace(number)), []
+        namespace = os.readlink(self._namespace(number))
+        found = []
         for name in filter(str.isdigit, os.listdir("/proc")):
             with contextlib.suppress(OSError):
                 if os.readlink(f"/proc/{name}/ns/net") == namespace:
@@ -99,7 +100,8 @@ class Network:
     def _add_host(self, number: int) -> None:
         keeper = subprocess.Popen(["unshare", "--net", "sleep", "infinity"], stdin=subprocess.DEVNULL)
         self._keepers.append(keeper)
-        own, deadline = os.stat("/proc/thread-self/ns/net").st_ino, time.monotonic() + TIMEOUT_S
+        own = os.stat("/proc/thread-self/ns/net").st_ino
+        deadline = time.monotonic() + TIMEOUT_S
         while os.stat(f"/proc/{keeper.pid}/ns/net").st_ino == own:
             if time.monotonic() > deadline:
                 raise TimeoutError("unshare did not create a namespace")

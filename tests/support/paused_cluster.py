@@ -30,7 +30,8 @@ class PausableCluster(ThreeNodes):
         node.tick()
 
     def request_pause(self, node=None, *, is_on=True, run_ms=50):
-        node, token = node or self.leader, self.world.count()
+        node = node or self.leader
+        token = self.world.count()
         request = NodeRequest(token, RequestKind.PAUSE, pause_body(is_on=is_on))
         node.replica.submit(self.world.instant, request)
         node.tick()

@@ -18,8 +18,10 @@ class Connection:
     """One relayed connection, with all that the dialer `sent` and `received`."""
 
     def __init__(self, dialer: socket.socket, listener: socket.socket) -> None:
-        self.dialer, self.listener = dialer, listener
-        self.sent, self.received = bytearray(), bytearray()
+        self.dialer = dialer
+        self.listener = listener
+        self.sent = bytearray()
+        self.received = bytearray()
         self.is_closed = False
 
     def cut(self) -> None:
@@ -71,7 +73,8 @@ class Proxy:
                 return
             for sock in (dialer, listener):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection, intercept = Connection(dialer, listener), self.intercept
+            connection = Connection(dialer, listener)
+            intercept = self.intercept
             if intercept:
                 intercept(connection)
                 return

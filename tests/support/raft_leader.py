@@ -39,7 +39,8 @@ class Leader:
         members = [Member("n1", "n1", True), Member("n2", "n2", True)]
         entry = Entry(1, 1, CONFIGURATION, encode(configuration("c", members)))
         self.now = Instant(0, 0)
-        timing, restored = Timing(100 * MS, 500 * MS, 1000 * MS), Restored(HardState(1), (entry,))
+        timing = Timing(100 * MS, 500 * MS, 1000 * MS)
+        restored = Restored(HardState(1), (entry,))
         self.core = Core("n1", 1, timing, restored, self.now, lambda: 0.0)
         self.sent = []
         self.accepted = self.refused = 0

@@ -43,7 +43,8 @@ class Node:
         restored = Restored(HardState(1), (BOOTSTRAP_ENTRY,))
         self.core = Core(name, 1, Timing(100 * MS, 500 * MS, 1000 * MS), restored, self.now, lambda: 0.0,
                          report)
-        self.sent, self.replies = [], []
+        self.sent = []
+        self.replies = []
         for peer in ("n1", "n2", "n3"):
             if peer != name:
                 self.give(PeerConnected(peer, 1, 1))

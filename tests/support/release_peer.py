@@ -19,7 +19,9 @@ class Peer:
 
     def __init__(self, address, secrets=(), host="127.0.0.1"):
         self.address = address
-        self.frames, self.hellos, self.problems = [], [], []
+        self.frames = []
+        self.hellos = []
+        self.problems = []
         self._secrets = secrets
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, 0), family=family)

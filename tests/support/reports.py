@@ -6,7 +6,10 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Eligibility, Report, State
 
 LIMIT = 5_000_000_000
-STOPPED, STARTING, RUNNING, STOP_FAILED = State.STOPPED, State.STARTING, State.RUNNING, State.STOP_FAILED
+STOPPED = State.STOPPED
+STARTING = State.STARTING
+RUNNING = State.RUNNING
+STOP_FAILED = State.STOP_FAILED
 BUSY_MOUNT = Cause(Reason.STOP_FAILED, "srv.mount", "still mounted")
 CRASH = Cause(Reason.RESOURCE_FAILED, "web.service")
 FAILED_CHECK = Cause(Reason.CHECK_FAILED, "check", "status 7")

@@ -19,7 +19,8 @@ class InlineInbox:
     """A stand-in for the inbox that runs each posted call immediately."""
 
     def __init__(self, node):
-        self.node, self.dropped = node, 0
+        self.node = node
+        self.dropped = 0
 
     def post(self, call):
         call.run(self.node.replica, self.node.world.instant)
@@ -28,9 +29,15 @@ class InlineInbox:
 class Settings:
     """The fields of `NodeConfig` that `Status` reads."""
 
-    name, data_dir, service_name = "n1", "/data", "raft-web"
-    election_min_ns, election_max_ns = 500_000_000, 1_000_000_000
-    has_workload, virtual_addresses, services, events = False, (), (), ()
+    name = "n1"
+    data_dir = "/data"
+    service_name = "raft-web"
+    election_min_ns = 500_000_000
+    election_max_ns = 1_000_000_000
+    has_workload = False
+    virtual_addresses = ()
+    services = ()
+    events = ()
     store_limit = 1000
 
 
@@ -38,7 +45,9 @@ class StatusProbe:
     """The `Status` of one fake node, with controllable contacts and connections."""
 
     def __init__(self, node):
-        self.node, self.contacts, self.problems = node, Contacts(), {}
+        self.node = node
+        self.contacts = Contacts()
+        self.problems = {}
         self.inbox = InlineInbox(node)
         self.write_since = None
         self.eligibility = EligibilityState(self, self.inbox, has_check=False)

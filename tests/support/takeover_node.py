@@ -25,9 +25,12 @@ class Node:
         self.acks = {}          # instance → instant of its last acknowledgement
         self.takeover = Takeover(own, delay_ms * MS, lambda instance: f"<{instance}>",
                                  needs_proof=needs_proof, last_ack=self.acks.get)
-        self.own, self.log, self.has_work, self.limit = (
-            own, log if log is not None else Log(), has_work, limit_ms * MS)
-        self.polled_ms, self.term = 0, None
+        self.own = own
+        self.log = log if log is not None else Log()
+        self.has_work = has_work
+        self.limit = limit_ms * MS
+        self.polled_ms = 0
+        self.term = None
         self.supervisor(STOPPED)
 
     def supervisor(self, state, index=0, stopped_through=0):
@@ -39,7 +42,8 @@ class Node:
         start = self.polled_ms if term == self.term else since_ms
         for before in range(start + 100, ms if term else 0, 100):
             self._poll_once(before, term, since_ms, fields)
-        self.polled_ms, self.term = ms, term
+        self.polled_ms = ms
+        self.term = term
         return self._poll_once(ms, term, since_ms, fields)
 
     def _poll_once(self, ms, term, since_ms, fields):
@@ -54,7 +58,8 @@ class Node:
 
 class Log:
     def __init__(self):
-        self.index, self.last = 10, NO_RECORD
+        self.index = 10
+        self.last = NO_RECORD
 
     def append(self, term, body):
         self.index += 10

@@ -41,7 +41,8 @@ class ThreeNodes:
         return [node for node in self.world.nodes.values() if node is not self.leader]
 
     def submit(self, kind=RequestKind.TRANSFER, to="", node=None):
-        node, token = node or self.leader, self.world.count()
+        node = node or self.leader
+        token = self.world.count()
         body = encode_transfer(to, "") if kind is RequestKind.TRANSFER else to.encode()
         node.replica.submit(self.world.instant, NodeRequest(token, kind, body))
         node.tick()

@@ -16,7 +16,8 @@ from support.web import fetch, web_cluster
 
 RULES = example("raftctl-operations.7", "alert: RaftctlNoLeader")
 ALERTS = set(re.findall(r"alert: (\w+)", RULES))
-BEFORE_MIN, AFTER_MIN = 70, 10
+BEFORE_MIN = 70
+AFTER_MIN = 10
 
 
 def snapshot(hosts):

@@ -221,7 +221,8 @@ def test_stream_reset_is_an_error_only_before_the_response(grpc_client):
 
 def test_later_calls_use_indexed_headers(grpc_client):
     session = grpc_client.puts(0, 0)
-    first, second = session.request(), session.request()
+    first = session.request()
+    second = session.request()
     assert b"/etcdserverpb.KV/Put" in first and b"/etcdserverpb.KV/Put" not in second
     assert second[9:15] == bytes((0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe))
     assert (first[5:9], second[5:9]) == (b"\0\0\0\1", b"\0\0\0\3")

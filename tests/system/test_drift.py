@@ -36,7 +36,8 @@ def test_p1_6_neither_of_two_diverged_hosts_exits_and_the_bad_one_can_rejoin(tmp
     bad = other_release(tmp_path / "bad", FAST_CHECKS, CORRUPTION)
     with Cluster(tmp_path, 2) as cluster:
         first, second = cluster.hosts
-        first.program, second.program = good, bad
+        first.program = good
+        second.program = bad
         cluster.start().leader()
         assert first.raftctl("put", "key", "good").returncode == DONE
         wait_for(lambda: "store_diverged" in first.problem_codes(), "status reports the divergence")

@@ -146,7 +146,8 @@ def test_p6_restarted_host_stops_its_leftover_application_first(applications):
         host.start()
 
         def runs_again():
-            state, lines = host.state(), [line[2] for line in world.lines()]
+            state = host.state()
+            lines = [line[2] for line in world.lines()]
             assert state != "LEADER" or "end" in lines, lines
             return state == "LEADER" and lines == ["begin", "end", "begin"]
         wait_for(runs_again, "the application has restarted")

@@ -20,7 +20,8 @@ def check_failed_sync(cluster, disks, error, message, hint):
     first = cluster.leader()
     for key in range(20):
         assert first.request("put", key=f"key {key}", value=f"{error} {key}")["ok"]
-    term, before = first.request("state")["term"], len(first.log_text())
+    term = first.request("state")["term"]
+    before = len(first.log_text())
     disks.fail(first, error)
     first.request("put", key="key 20", value=f"{error} 20")
     assert first.supervisor.wait(60) == 74

@@ -14,7 +14,8 @@ from support import cluster
 from raftctl.config.json_file import read_object
 from raftctl.storage.reader import survey
 
-SEED, CASES = 1, 30
+SEED = 1
+CASES = 30
 
 
 @pytest.fixture(scope="module")

@@ -92,7 +92,8 @@ def treat_a_hung_check_as_failed(world):
 
 
 def test_failing_monitor_moves_the_resources_and_reload_clears_the_failure(tmp_path):
-    world, events = CheckedCluster(tmp_path), tmp_path / "events"
+    world = CheckedCluster(tmp_path)
+    events = tmp_path / "events"
     notify = ["/bin/sh", "-c", f'echo "$RAFTCTL_ADDRESS $RAFTCTL_EVENT $RAFTCTL_REASON" >> {events}']
     events.touch()
     for host in world.cluster.hosts:

@@ -67,7 +67,8 @@ def test_p6_resources_are_stopped_with_the_scripts_that_started_them(tmp_path):
 
 
 def test_p6_failed_follower_hook_is_reported_and_runs_again_after_a_restart(tmp_path):
-    fixed, ran = tmp_path / "fixed", tmp_path / "ran"
+    fixed = tmp_path / "fixed"
+    ran = tmp_path / "ran"
     follower = write_hook(tmp_path, "follower", f"test -e {fixed} && echo stopped >> {ran}")
     with Cluster(tmp_path, 3, events={"leader": "/bin/true", "follower": follower}).start() as cluster:
         host = cluster.leader()

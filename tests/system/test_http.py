@@ -79,7 +79,8 @@ def test_p8_idle_connections_and_garbage_affect_neither_http_nor_leadership(clus
 
 
 def test_graceful_shutdown_returns_503_and_then_closes_the_port(tmp_path):
-    script, may_exit = tmp_path / "slow.sh", tmp_path / "may_exit"
+    script = tmp_path / "slow.sh"
+    may_exit = tmp_path / "may_exit"
     script.write_text(f"#!/bin/sh\nwhile [ ! -e {may_exit} ]; do sleep 0.1; done\n")
     script.chmod(0o700)
     with web_cluster(tmp_path, 1, events={"stop": str(script), "follower": str(script)}) as cluster:

@@ -22,8 +22,10 @@ class Writer:
     """Writes to the hosts round-robin. `acknowledged` maps each key to the last value acknowledged."""
 
     def __init__(self, hosts):
-        self._hosts, self._stopped = hosts, threading.Event()
-        self.acknowledged, self._number = {}, 0
+        self._hosts = hosts
+        self._stopped = threading.Event()
+        self.acknowledged = {}
+        self._number = 0
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 

@@ -23,7 +23,9 @@ def inspect(host, *args):
 def test_inspect_finds_no_damage_under_load_and_all_acknowledged_writes_after_a_kill(tmp_path):
     with Cluster(tmp_path, 1) as cluster:
         host = cluster.start().leader()
-        written, stop, allowed = [], threading.Event(), threading.Semaphore(0)
+        written = []
+        stop = threading.Event()
+        allowed = threading.Semaphore(0)
 
         def write():
             while allowed.acquire(timeout=WAIT_TIMEOUT_S) and not stop.is_set():

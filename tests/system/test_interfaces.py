@@ -36,7 +36,8 @@ def loop():
 
 class Watcher:
     def __init__(self, loop, *, is_leader, device=None):
-        self.loop, self.problem = loop, None
+        self.loop = loop
+        self.problem = None
         context = NodeContext(loop, logging.getLogger("test"))
         vip = VirtualAddress("10.97.0.50", 32, device)
         self.watch = InterfaceWatch(context, (vip,), lambda: is_leader, self._post)
@@ -98,7 +99,8 @@ def test_follower_recovers_only_after_its_interface_is_stable(loop):
 
 def test_p6_hung_network_driver_does_not_block_the_supervisor(loop, monkeypatch):
     """The supervisor must still stop the resources of a host that this driver has cut off."""
-    unblocked, addresses = threading.Event(), RouteSocket.addresses
+    unblocked = threading.Event()
+    addresses = RouteSocket.addresses
     run("ip address add 10.97.0.2/24 dev nic")
     watcher = Watcher(loop, is_leader=True)
     monkeypatch.setattr(RouteSocket, "addresses", lambda kernel: unblocked.wait(20) and addresses(kernel))

@@ -31,7 +31,10 @@ class Job:
     """Runs shell scripts in the test's directory, under a lock that no other test uses."""
 
     def __init__(self, directory):
-        self.directory, self.name, self.processes, self.pids = directory, directory.name, [], []
+        self.directory = directory
+        self.name = directory.name
+        self.processes = []
+        self.pids = []
 
     def start(self, host, script, *options):
         self.processes.append(host.spawn("lock", *options, self.name, "--", "sh", "-c",
@@ -43,7 +46,8 @@ class Job:
 
     def hold(self, host, script, *options):
         """Start a script, and wait until it has written the file `pids`."""
-        process, path = self.start(host, script, *options), self.directory / "pids"
+        process = self.start(host, script, *options)
+        path = self.directory / "pids"
         wait_for(lambda: path.exists() and path.read_text().endswith("\n"), "the command runs")
         self.pids = list(map(int, path.read_text().split()))
         return process

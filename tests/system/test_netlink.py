@@ -65,7 +65,8 @@ def can_bind(address):
 
 
 def wait_for(events, expected):
-    deadline, missing = time.monotonic() + LIMIT_S, list(expected)
+    deadline = time.monotonic() + LIMIT_S
+    missing = list(expected)
     while missing:
         assert select.select([events], [], [], deadline - time.monotonic())[0], f"missing: {missing}"
         received = events.read()
@@ -176,14 +177,16 @@ class FakeDumpSocket:
     """A fake socket that replies to each request with the next address dump."""
 
     def __init__(self, *dumps):
-        self._dumps, self._sequence = iter(dumps), 0
+        self._dumps = iter(dumps)
+        self._sequence = 0
 
     def send(self, request):
         self._sequence += 1
 
     def recv(self, size):
         flags, bodies = next(self._dumps)
-        address, done = netlink._NEW_ADDRESS, netlink._DONE
+        address = netlink._NEW_ADDRESS
+        done = netlink._DONE
         return b"".join(netlink._message(kind, flags, self._sequence, body)
                         for kind, body in [*((address, body) for body in bodies), (done, bytes(4))])
 

@@ -50,7 +50,8 @@ def last_success(host, name):
 
 
 def test_job_runs_once_on_the_leader_and_every_node_exports_its_success(cluster, tmp_path):
-    leader, before = cluster.leader(), int(time.time())
+    leader = cluster.leader()
+    before = int(time.time())
     assert statuses(spawn(cluster.hosts * 2, tmp_path / "plain")) == {0}
     assert (tmp_path / "plain").read_text().split() == [str(leader.port)]
     for host in cluster.hosts:
@@ -80,7 +81,8 @@ def test_job_runs_during_a_pause(cluster, tmp_path):
 
 
 def test_live_run_makes_the_next_slot_skip(cluster, tmp_path):
-    leader, may_exit = cluster.leader(), tmp_path / "may_exit"
+    leader = cluster.leader()
+    may_exit = tmp_path / "may_exit"
     job = ("once", "slow", "--per", "1s", "--")
     first = leader.spawn(*job, "sh", "-c", f"while [ ! -e {may_exit} ]; do sleep 0.1; done")
     try:

@@ -12,7 +12,9 @@ from support.cluster import Cluster, Host, free_ports, wait_for
 def move(host, port, listed=None):
     """Stop the host and change the port in its configuration file."""
     host.stop()
-    previous, host.port, host.address = host.address, port, f"tcp://127.0.0.1:{port}"
+    previous = host.address
+    host.port = port
+    host.address = f"tcp://127.0.0.1:{port}"
     host.settings["address"] = host.address
     host.settings["clusterNodes"] = listed or [host.address if address == previous else address
                                                for address in host.settings["clusterNodes"]]
@@ -39,7 +41,9 @@ def test_p7_members_can_change_ports_but_a_clone_cannot_take_over(tmp_path):
 
 
 def check_port_change_under_writes(cluster, leader):
-    stop, failed, written = threading.Event(), [], [0]
+    stop = threading.Event()
+    failed = []
+    written = [0]
 
     def write():
         while not stop.wait(0.02):
@@ -102,8 +106,10 @@ def check_all_ports_change(cluster):
 
 def test_data_directory_is_renamed_when_port_changes(tmp_path):
     with Cluster(tmp_path, 1) as cluster:
-        host, (port,) = cluster.hosts[0], free_ports(1)
-        parent, previous = host.settings.pop("dataDir"), host.port
+        host = cluster.hosts[0]
+        (port,) = free_ports(1)
+        parent = host.settings.pop("dataDir")
+        previous = host.port
         listed = host.settings.pop("clusterNodes")
         assert listed == [host.address]
 

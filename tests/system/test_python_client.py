@@ -130,7 +130,8 @@ def test_an_interrupted_request_does_not_leave_its_reply_to_the_next(client, mon
 
 
 def test_without_a_reply_only_a_write_has_an_unknown_outcome(host, client):
-    pid, client.timeout = host.node_pid, 0.01
+    pid = host.node_pid
+    client.timeout = 0.01
     os.kill(pid, signal.SIGSTOP)
     try:
         with pytest.raises(raftctl.OutcomeUnknown) as unknown:

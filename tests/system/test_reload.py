@@ -37,7 +37,8 @@ def fresh_host(tmp_path):
 
 
 def test_new_leader_hook_runs_without_restarting_node(fresh_host, tmp_path):
-    pid, term = fresh_host.node_pid, fresh_host.request("state")["term"]
+    pid = fresh_host.node_pid
+    term = fresh_host.request("state")["term"]
     marker = tmp_path / "ran"
     script = tmp_path / "hook.sh"
     script.write_text(f"#!/bin/sh\necho $RAFTCTL_EVENT $RAFTCTL_TERM >> {marker}\n")
@@ -54,7 +55,8 @@ def test_new_leader_hook_runs_without_restarting_node(fresh_host, tmp_path):
 
 
 def open_files(pid):
-    directory, paths = f"/proc/{pid}/fd", []
+    directory = f"/proc/{pid}/fd"
+    paths = []
     for name in os.listdir(directory):
         with contextlib.suppress(FileNotFoundError):        # closed meanwhile
             paths.append(os.readlink(os.path.join(directory, name)))
@@ -109,7 +111,8 @@ def test_p9_invalid_file_changes_nothing_and_logs_one_line(host, content, detail
 def test_restarted_node_uses_configuration_of_its_supervisor(fresh_host, settings):
     """If it read the file again, it could start without its data, or not at all."""
     assert fresh_host.request("put", key="k", value="v")["ok"]
-    term, before = fresh_host.request("state")["term"], dict(fresh_host.settings)
+    term = fresh_host.request("state")["term"]
+    before = dict(fresh_host.settings)
     if settings:
         fresh_host.settings.update(settings)
         fresh_host.write_config()
@@ -153,7 +156,8 @@ def test_health_check_is_added_changed_and_removed_while_leading(host, tmp_path)
 
 def test_sigusr1_and_sigusr2_do_not_affect_leadership(host):
     """Operators send these out of habit: keepalived dumps its state on SIGUSR1, and nginx reopens its log."""
-    before, term = host.node_pid, host.request("state")["term"]
+    before = host.node_pid
+    term = host.request("state")["term"]
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         for pid in (host.supervisor.pid, before):
             os.kill(pid, number)

@@ -13,7 +13,8 @@ from support.cluster import Cluster, raftctl, wait_for
 
 def test_daemons_survive_replacement_of_their_zipapp(tmp_path):
     """Pitfall 10.1: a late import would read the new file at the offsets of the old one."""
-    program, other = str(tmp_path / "raftctl.pyz"), str(tmp_path / "other.pyz")
+    program = str(tmp_path / "raftctl.pyz")
+    other = str(tmp_path / "other.pyz")
     assert raftctl("pack", "-o", program).returncode == 0
     assert raftctl("pack", "--compile", "-o", other).returncode == 0
     hook = ["/bin/sh", "-c", "echo $RAFTCTL_EVENT"]

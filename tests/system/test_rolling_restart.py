@@ -18,7 +18,10 @@ class Services:
     """Stands in for systemd on all hosts of a cluster."""
 
     def __init__(self, cluster, directory, monkeypatch):
-        self.cluster, self.restarted, self.down, self.lock = cluster, [], 0, threading.Lock()
+        self.cluster = cluster
+        self.restarted = []
+        self.down = 0
+        self.lock = threading.Lock()
         self.host = svcinstall.SystemdHost(True, booted=str(directory), systemctl=("true",))
         self.comes_back = True
         monkeypatch.setattr(svcinstall, "run_systemctl", self.systemctl)

@@ -14,7 +14,9 @@ class Writer:
     """Writes consecutive keys through all hosts, and records the acknowledged ones."""
 
     def __init__(self, cluster):
-        self._cluster, self.acknowledged, self._stop = cluster, [], threading.Event()
+        self._cluster = cluster
+        self.acknowledged = []
+        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
     def __enter__(self):

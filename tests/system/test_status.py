@@ -78,7 +78,8 @@ def test_cluster_file_commands_pick_a_node_automatically(cluster):
 
 
 def test_large_prefix_read_is_paginated(cluster):
-    leader, value = cluster.leader(), "x" * 200_000
+    leader = cluster.leader()
+    value = "x" * 200_000
     for number in range(6):
         assert leader.request("put", key=f"large/{number}", value=value)["ok"]
     first = leader.request("read", prefix="large/")

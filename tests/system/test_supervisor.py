@@ -294,7 +294,8 @@ def test_p3_node_is_not_restarted_after_disk_error(start_supervisor):
 
 def test_supervisor_keeps_running_until_last_node_has_failed(start_supervisor):
     supervisor = start_supervisor(2, events=())
-    first, second = supervisor.node(), supervisor.node()
+    first = supervisor.node()
+    second = supervisor.node()
     second.start_up()
     first.exit(74)
     second.kill()

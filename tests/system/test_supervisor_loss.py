@@ -26,7 +26,8 @@ def slow_cluster(directory):
 def leader_unaffected(world):
     """Check that the leader, its term and its resources are unchanged for 1.5 s after the block."""
     leader = world.wait_healthy()
-    term, lines = leader.request("state")["term"], world.lines()
+    term = leader.request("state")["term"]
+    lines = world.lines()
     yield leader
     end = time.monotonic() + 1.5
     while time.monotonic() < end:

@@ -135,7 +135,8 @@ def test_p8_command_port_answers_queries_but_gives_no_access_to_the_store(cluste
 @pytest.fixture(scope="module")
 def backup(cluster, tmp_path_factory):
     """A backup file. A cluster that is restored from it sends its contents to new members as a snapshot."""
-    leader, path = cluster.leader(), str(tmp_path_factory.mktemp("backup") / "backup")
+    leader = cluster.leader()
+    path = str(tmp_path_factory.mktemp("backup") / "backup")
     put(leader, snapshot_key="snapshot_value")
     assert leader.raftctl("backup", path).returncode == 0
     return path
@@ -225,7 +226,8 @@ def test_p8_replayed_connection_is_closed_and_changes_nothing(cluster):
 def impersonate(sock, key_file, *, is_server):
     """Present the key in `key_file` and trust anyone. Return the plaintext received, or the error."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.load_cert_chain(key_file)
     sock.settimeout(WAIT_TIMEOUT_S)
     try:
@@ -238,7 +240,8 @@ def impersonate(sock, key_file, *, is_server):
 
 
 def test_p8_proxy_with_its_own_certificate_is_rejected_by_both_sides(cluster, tmp_path):
-    key_file, results = tmp_path / "attacker", []
+    key_file = tmp_path / "attacker"
+    results = []
     write_secret(key_file, KEY_C)
     with undisturbed(cluster) as (leader, follower):
         proxy = cluster.proxies[follower]
@@ -261,8 +264,10 @@ class Writer:
     """Writes new keys through `host`, one after the other, until `stop` is set."""
 
     def __init__(self, host, stop):
-        self.host, self._stop = host, stop
-        self.acknowledged, self.errors = [], []
+        self.host = host
+        self._stop = stop
+        self.acknowledged = []
+        self.errors = []
 
     def run(self):
         while not self._stop.is_set():

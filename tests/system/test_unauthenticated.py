@@ -117,7 +117,8 @@ def test_p8_many_stalled_connections_do_not_affect_cluster(cluster):
 def test_p8_unfinished_messages_use_bounded_memory(cluster):
     """This cluster has no secret, so any client is accepted as a peer."""
     with leader_unaffected(cluster) as leader, contextlib.ExitStack() as stack:
-        before, cluster_id = memory_mb(leader), leader.request("state")["clusterId"]
+        before = memory_mb(leader)
+        cluster_id = leader.request("state")["clusterId"]
         for number in range(30):
             sock = stack.enter_context(socket.create_connection(("127.0.0.1", leader.port), 10))
             handshake(sock, cluster_id, f"tcp://outsider{number}:1")

@@ -28,7 +28,8 @@ class Monitor:
         for number in range(network.count):
             with network.on(number):
                 self._kernels.append(RouteSocket())
-        self.holders, self.overlaps = [], []
+        self.holders = []
+        self.overlaps = []
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._poll, daemon=True)
 
@@ -52,7 +53,8 @@ class Monitor:
             for one, other in itertools.combinations(range(len(now)), 2):
                 if now[one] and before[other] and (now[other] or before[one]):
                     self.overlaps.append((time.monotonic(), one, other))
-            self.holders, before = [host for host, has_it in enumerate(now) if has_it], now
+            self.holders = [host for host, has_it in enumerate(now) if has_it]
+            before = now
 
 
 def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):

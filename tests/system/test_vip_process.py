@@ -39,7 +39,8 @@ class Process:
     """A VIP process whose lease is controlled by the test."""
 
     def __init__(self, wanted=WANTED, lease_s=LIMIT_S, left_ns=None):
-        self.wanted, self.lease_state = wanted, LeaseState.create()
+        self.wanted = wanted
+        self.lease_state = LeaseState.create()
         self.lease(lease_s)
         self.pid, self.sock = vip_process.start(
             wanted, left_ns or (lambda: self.lease_state.left_ns(TERM, clock.now)))

@@ -14,7 +14,8 @@ from support.cluster import PROGRAM, TOP, WAIT_TIMEOUT_S, Host, free_ports, raft
 @pytest.mark.parametrize("is_packed", [False, True])
 def test_daemon_restarts_node_and_runs_hooks_after_directory_is_removed(tmp_path, is_packed):
     """The program and the configuration file are given as relative paths."""
-    host, directory = Host(str(tmp_path), free_ports(1)[0], {}), tmp_path / "release"
+    host = Host(str(tmp_path), free_ports(1)[0], {})
+    directory = tmp_path / "release"
     directory.mkdir()
     host.settings["events"] = {"leader": ["/bin/sh", "-c", "pwd"]}
     host.write_config()

@@ -329,7 +329,8 @@ def test_socket_of_an_untrusted_user_is_rejected(tmp_path):
 
 
 def test_connect_retries_while_the_backlog_is_full(tmp_path):
-    path, waiting = str(tmp_path / "command.sock"), []
+    path = str(tmp_path / "command.sock")
+    waiting = []
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen(0)

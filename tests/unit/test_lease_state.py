@@ -76,7 +76,8 @@ def test_lease_state_is_close_on_exec_and_cannot_shrink():
 
 def test_node_attaches_to_a_lease_state_from_another_release(monkeypatch):
     """This happens when the node dies between an upgrade and the restart of the service."""
-    resource, state = Group(5, 6), PublishedLease(1, 2, True, Instant(3, 4))
+    resource = Group(5, 6)
+    state = PublishedLease(1, 2, True, Instant(3, 4))
     with monkeypatch.context() as patch:
         patch.setattr("raftctl.lease_state.GROUPS_LIMIT", 9)
         supervisors = LeaseState.create()

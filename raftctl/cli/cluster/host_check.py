@@ -72,7 +72,8 @@ def _configuration(node: NodeConfig) -> list[Problem]:
 
 
 def _scripts(node: NodeConfig) -> list[Problem]:
-    scripts, command = check_config.examine_scripts(node), _command(node.path or "")
+    scripts = check_config.examine_scripts(node)
+    command = _command(node.path or "")
     # If a whole command line was mistaken for a path, its arguments must not leave this host.
     problems = [Problem(ProblemCode.SCRIPT_UNUSABLE, subject=script.event, command=command,
                         detail=script.problem.replace(script.argv[0], script.argv[0].partition(" ")[0]))
@@ -85,7 +86,8 @@ def _scripts(node: NodeConfig) -> list[Problem]:
 
 def _space(node: NodeConfig) -> Problem:
     """Check that the disk has room for one more snapshot and two log segments."""
-    directory, needed = check_config.nearest(node.data_dir), node.store_limit + 2 * SEGMENT_SIZE
+    directory = check_config.nearest(node.data_dir)
+    needed = node.store_limit + 2 * SEGMENT_SIZE
     command = f"df -h {shlex.quote(directory)}"
     try:
         stats = os.statvfs(directory)

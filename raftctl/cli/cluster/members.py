@@ -62,7 +62,8 @@ def join(options: argparse.Namespace) -> int:
 
 def _report_waits(daemon: client.Daemon, finished: threading.Event) -> None:
     """Report what the joining node is waiting for until `finished` is set. Runs in its own thread."""
-    reporter, delay_s = _WaitReporter(), _FIRST_POLL_S
+    reporter = _WaitReporter()
+    delay_s = _FIRST_POLL_S
     while not finished.wait(delay_s):
         delay_s = _POLL_INTERVAL_S
         try:
@@ -113,12 +114,16 @@ class _WaitReporter:
     """
 
     def __init__(self) -> None:
-        self._reason, self._since_s, self._is_reported = "", 0.0, False
+        self._reason = ""
+        self._since_s = 0.0
+        self._is_reported = False
 
     def update(self, reason: str) -> None:
         now_s = time.monotonic()
         if reason != self._reason:
-            self._reason, self._since_s, self._is_reported = reason, now_s, False
+            self._reason = reason
+            self._since_s = now_s
+            self._is_reported = False
         elif not self._is_reported and now_s >= self._since_s + _REPORT_AFTER_S:
             self._is_reported = True
             output.report(f"{reason} ...")
@@ -129,7 +134,8 @@ def _show_joined(options: argparse.Namespace, reply: StatusReply, *, keep_listed
 
     A node that was removed from another cluster may still list that cluster's hosts.
     """
-    state, node = reply.state, _read_file(options)
+    state = reply.state
+    node = _read_file(options)
     listed = set(map(str, node.cluster_nodes)) if node else set()
     members = {member.address for member in reply.members}
     addresses = sorted(members | (listed if keep_listed else set()), key=parse)

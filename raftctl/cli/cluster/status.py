@@ -30,7 +30,8 @@ from raftctl.util.quantities import render_age, render_size
 _RECENT_MS = 1000
 _WATCH_PERIOD_S = 1.0
 # --watch shows this many leader changes, out of this many history entries.
-_CHANGES, _ENTRIES = 5, 200
+_CHANGES = 5
+_ENTRIES = 200
 
 _Note = tuple[str, str]     # a label and its text
 
@@ -108,7 +109,8 @@ def describe(status: StatusReply, *, verbose: bool = False) -> list[str]:
 def _notes(status: StatusReply) -> Iterator[_Note]:
     """Yield informational notes, as opposed to problems."""
     if status.members and status.store_limit:
-        used, limit = status.store_bytes, status.store_limit
+        used = status.store_bytes
+        limit = status.store_limit
         yield "store", f"{used} bytes of {render_size(limit)} ({100 * used // limit}%)"
     yield from (("address", text) for text in summary.vips(status.members))
     drained = [row.name for row in status.members if row.report and row.report.drained]
@@ -135,7 +137,8 @@ def _details(status: StatusReply) -> Iterator[_Note]:
     if status.last_hook:
         yield "last hook", _describe_hook(status.last_hook)
     yield "last decision", status.last_decision
-    incoming, outgoing = status.frames_dropped, sum(row.frames_dropped for row in status.members)
+    incoming = status.frames_dropped
+    outgoing = sum(row.frames_dropped for row in status.members)
     if incoming or outgoing:
         yield "dropped", f"{incoming} messages from peers, {outgoing} to peers, since the node started"
 
@@ -227,7 +230,10 @@ def _check(options: argparse.Namespace) -> int:
         is_denied = isinstance(error, client.DaemonUnreachable) and error.is_access_problem
         if is_denied or error.exit_status in (USAGE, NOT_ALLOWED):
             raise
-        level, text, data = CRITICAL, str(error), ""        # the daemon is down or hung
+        # The daemon is down or hung.
+        level = CRITICAL
+        text = str(error)
+        data = ""
     _print_check(level, text, data)
     return level
 

@@ -65,7 +65,8 @@ class ProgressLine:
     """A context manager that shows progress on standard error if that is a terminal."""
 
     def __init__(self, total: int, unit: str) -> None:
-        self._total, self._unit = total, unit
+        self._total = total
+        self._unit = unit
         self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
         self._next_s = time.monotonic() + _REDRAW_INTERVAL_S
 
@@ -313,7 +314,8 @@ def _require_not_behind(state: StateReply, mark: SnapshotMark, contents: Content
 
     Warns if the backup is from another cluster, whose final term is unknown.
     """
-    term, revision = state.term, state.last_applied
+    term = state.term
+    revision = state.last_applied
     if term < mark.position.term or revision < contents.applied:
         raise RaftctlError(
             f"the running cluster (term {term}, revision {revision}) is behind the backup (term "

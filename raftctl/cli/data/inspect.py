@@ -46,7 +46,8 @@ def run(options: argparse.Namespace) -> int:
 
 def _lines(found: Survey, *, with_log: bool, as_json: bool) -> Iterator[str]:
     """Yield the output line by line, because the full text is many times larger than the log."""
-    entries, last = found.log.entries if with_log else [], found.log.last
+    entries = found.log.entries if with_log else []
+    last = found.log.last
     if as_json:
         text = output.json_text(_to_json(found))
         yield text[:-1] + ', "entries": [' if with_log else text
@@ -57,7 +58,8 @@ def _lines(found: Survey, *, with_log: bool, as_json: bool) -> Iterator[str]:
         return
     yield from describe(found)
     if entries:
-        index, term = max(len(str(last.index)), 5), max(len(str(last.term)), 4)
+        index = max(len(str(last.index)), 5)
+        term = max(len(str(last.term)), 4)
         row = f"{{:<{index}}}  {{:<{term}}}  {{:13}}  {{:<6}}  {{}}"
         yield from ("", row.format("INDEX", "TERM", "KIND", "BYTES", "DETAILS"))
         for entry in entries:
@@ -80,7 +82,8 @@ def _check_member_records(found: Survey) -> Survey:
 
 def _to_json(found: Survey) -> dict[str, Any]:
     """Return the JSON object, without the log entries. A field is None if it is absent or unknown."""
-    identity, hard = found.identity, found.log.hard_state
+    identity = found.identity
+    hard = found.log.hard_state
     members = found.members and {
         "index": found.members.entry_index, "committed": found.members.is_committed,
         "clusterId": found.members.value.cluster_id,
@@ -130,14 +133,17 @@ def _describe_entry(entry: Entry) -> tuple[dict[str, Any], str]:
     try:
         more, text = _describe_body(entry)
     except Malformed as error:
-        more, text = {"problem": str(error)}, str(error)
+        more = {"problem": str(error)}
+        text = str(error)
     return {**entry.position._asdict(), "kind": _KINDS[entry.kind], "size": len(entry.body), **more}, text
 
 
 def _describe_body(entry: Entry) -> tuple[dict[str, Any], str]:
     if entry.kind == COMMAND:
         found = command_format.decode(entry.body)
-        operation, key, size = _OPERATIONS[found.operation], found.key.decode(), len(found.value)
+        operation = _OPERATIONS[found.operation]
+        key = found.key.decode()
+        size = len(found.value)
         text = f"{operation} {_quoted(key)}"
         if operation == "put":
             text += f", value of {size} byte{'' if size == 1 else 's'}"
@@ -167,7 +173,8 @@ def _describe_takeover(found: takeover_record.Content) -> tuple[dict[str, Any], 
         return ({"operation": "stop_failed", "record": found.record, "failures": found.failures},
                 f"the resources of record {found.record} failed to stop (attempt {found.failures})")
     if isinstance(found, takeover_record.Pause):
-        operation, at = "pause" if found.is_on else "resume", clock.wall_text(found.at)
+        operation = "pause" if found.is_on else "resume"
+        at = clock.wall_text(found.at)
         return ({"operation": operation, "at": at, "by": found.by or None},
                 f"{operation} at {at}" + (f" by {found.by}" if found.by else ""))
     return ({"operation": "open", "instance": found.instance, "delayMs": found.delay / quantities.MILLISECOND,
@@ -214,7 +221,8 @@ def _verdict(found: Survey) -> str:
 
 
 def _identity_rows(found: Survey) -> list[tuple[str, str]]:
-    identity, holder = found.identity, found.holder
+    identity = found.identity
+    holder = found.holder
     by = f"pid {holder.pid}" if holder.pid else "a process in another namespace"
     lock = {True: f"held by {by}: the node is running, so its last record may be incomplete",
             False: "not held by any visible process",
@@ -227,7 +235,10 @@ def _identity_rows(found: Survey) -> list[tuple[str, str]]:
 
 
 def _state_rows(found: Survey) -> list[tuple[str, str]]:
-    hard, base, last, members = found.log.hard_state, found.log.base, found.log.last, found.members
+    hard = found.log.hard_state
+    base = found.log.base
+    last = found.log.last
+    members = found.members
     is_damaged = any(item.state is FileState.DAMAGED for item in found.segments)
     caveat = " (before the damage)" if is_damaged else ""
     log = (f"no entries after {base.index}" if last == base else

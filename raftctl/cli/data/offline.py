@@ -54,7 +54,8 @@ def find_as_started(config: str | None, **flags: bool) -> Config | None:
 
     with contextlib.suppress(HostNotListed):
         load(config, environ=os.environ, bind_problem=collect, **flags)
-    found, problems = [], []
+    found = []
+    problems = []
     for host in hosts:
         try:
             # Skip a host with several entries: its file must specify each node's address explicitly.
@@ -124,7 +125,8 @@ def become_owner(node: NodeConfig) -> None:
         name = installed_unit.service_user(node)
         if os.path.isdir(node.data_dir):
             found = os.stat(node.data_dir)
-            owner, group = found.st_uid, found.st_gid
+            owner = found.st_uid
+            group = found.st_gid
         elif name is None:
             return
         else:

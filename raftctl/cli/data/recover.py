@@ -65,7 +65,8 @@ _GRACE_S = 0.2
 _EPOCH_S = 1_577_836_800
 # Assumed long-term averages: at most this many writes, and one election, per second.
 _MAX_WRITES_PER_S = 10_000
-_TERM_STEP, _INDEX_STEP = 10**6, 10**9
+_TERM_STEP = 10**6
+_INDEX_STEP = 10**9
 
 
 class ProbeResult(NamedTuple):
@@ -182,7 +183,8 @@ def _probe_and_check(node: NodeConfig, own: DirectoryIdentity, survivor: Survivo
 
 def _warn(node: NodeConfig, survivor: Survivor, lost: Sequence[Member],
           found: Mapping[str, ProbeResult]) -> None:
-    own, names = node.address.short, " and ".join(parse(member.address).short for member in lost)
+    own = node.address.short
+    names = " and ".join(parse(member.address).short for member in lost)
     up = [parse(member.address).host for member in lost
           if found[member.address].failure is DialFailure.CONNECTION_REFUSED]
     for host in up:

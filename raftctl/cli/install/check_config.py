@@ -256,7 +256,8 @@ def _script_row(node: NodeConfig, script: CheckedScript, settings: Script | sche
         else:
             limits += f", rise {settings.rise}{'' if settings.required else ', not required'}"
     else:
-        label, limits = f"hook {script.event}", f"{limits}, retry {script.retry}"
+        label = f"hook {script.event}"
+        limits = f"{limits}, retry {script.retry}"
         limits += ", required" if settings.required else ""
     found = (f"mode {script.mode}, owner {script.owner}, run by {script.interpreter}"
              if script.problem is None else "WOULD NOT RUN")

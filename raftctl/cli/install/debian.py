@@ -141,7 +141,9 @@ def _tar(files: dict[str, bytes], executable: Container[str], date_s: int) -> by
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.GNU_FORMAT) as archive:
         for name in sorted({*directories, *files}):
             entry = tarfile.TarInfo(f"./{name}" if name else ".")
-            entry.mtime, entry.uname, entry.gname = date_s, "root", "root"
+            entry.mtime = date_s
+            entry.uname = "root"
+            entry.gname = "root"
             entry.mode = 0o755
             if name in files:
                 entry.size = len(files[name])

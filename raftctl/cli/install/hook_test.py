@@ -42,9 +42,11 @@ from raftctl.util.fs import reason
 # systemd.exec(5): the PATH of a system service that sets none with Environment=.
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # systemd.exec(5): the defaults of WorkingDirectory= and UMask=.
-_SERVICE_DIRECTORY, _SERVICE_UMASK = "/", 0o022
+_SERVICE_DIRECTORY = "/"
+_SERVICE_UMASK = 0o022
 _STATUS_TIMEOUT_S = 2.0
-_RERUN_TIMEOUT_S, _RERUN_HINT = 60.0, "it reruns the leader's own hooks"
+_RERUN_TIMEOUT_S = 60.0
+_RERUN_HINT = "it reruns the leader's own hooks"
 
 
 class _Leader(enum.Enum):
@@ -201,7 +203,8 @@ def _daemon_state(status: StatusReply | None, node: NodeConfig) -> tuple[tuple[s
     listed = tuple(map(str, node.cluster_nodes)) or (str(node.address),)
     if not status:
         return listed, _Daemon.DOWN
-    state, pause = status.state, status.pause
+    state = status.state
+    pause = status.pause
     # While the cluster is paused, the resources need not be on the leader.
     is_leader = (pause.runs_at if pause else state.leader) == str(node.address)
     members = tuple(row.address for row in status.members) or listed
@@ -305,7 +308,8 @@ def service_account(node: NodeConfig) -> ServiceAccount:
     caller can't switch to the account, or if a third user could choose what it runs by editing the
     configuration; `UsageError` for an unknown user.
     """
-    name, caller = installed_unit.service_user(node), os.geteuid()
+    name = installed_unit.service_user(node)
+    caller = os.geteuid()
     account = ServiceAccount(caller, os.getegid(), tuple(os.getgroups()), {"PATH": SERVICE_PATH})
     if caller != 0:
         is_installed = installed_unit.unit_of(node.path, node.service_name)

@@ -18,9 +18,13 @@ def run(options: argparse.Namespace) -> int:
     if options.deb:
         if options.compile:
             raise UsageError("--compile cannot be used with --deb: the package is for any Python version")
-        name, packed, mode = debian.FILE_NAME, debian.package(), 0o644
+        name = debian.FILE_NAME
+        packed = debian.package()
+        mode = 0o644
     else:
-        name, packed, mode = "raftctl.pyz", pyz.archive(compiled=options.compile), 0o755
+        name = "raftctl.pyz"
+        packed = pyz.archive(compiled=options.compile)
+        mode = 0o755
     path = options.output or name
     if os.path.isdir(path):
         raise UsageError(f"{path} is a directory; give a file name: -o {os.path.join(path, name)}")

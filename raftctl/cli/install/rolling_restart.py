@@ -196,7 +196,8 @@ class _RestartLock:
 
     def __init__(self, find: Callable[[], Daemon], name: str, health_problem: str) -> None:
         """`health_problem` is why the node could not lead before the restart, or "" if it could."""
-        self.name, self._problem_before = name, health_problem
+        self.name = name
+        self._problem_before = health_problem
         self._find = find
         self._revision = 0
         self._had_resources = self._has_transferred = False
@@ -346,7 +347,8 @@ def _failure(row: MemberRow) -> str:
 
 def _health_problem(status: StatusReply) -> str:
     """Return the health problem that keeps the node from leading, or "" if there is none."""
-    cause, is_unhealthy = status.resources.cause, status.resources.eligibility is Eligibility.UNHEALTHY
+    cause = status.resources.cause
+    is_unhealthy = status.resources.eligibility is Eligibility.UNHEALTHY
     return cause.text if is_unhealthy and cause and cause.code is not Reason.CHECK_PENDING else ""
 
 

@@ -57,7 +57,8 @@ RESTART_SCRIPTS = "/etc/needrestart/restart.d"
 PACKAGED_PROGRAM = "/usr/bin/raftctl"
 _COMMAND_TIMEOUT_S = 60.0
 # These systemctl commands wait for READY, or for the stop; systemd has its own timeouts for both.
-_SLOW, _SLOW_S = ("start", "restart", "disable"), 3600.0
+_SLOW = ("start", "restart", "disable")
+_SLOW_S = 3600.0
 
 
 class SystemdHost(NamedTuple):

@@ -55,7 +55,8 @@ def _node_conflicts(node: NodeConfig) -> list[str]:
 
     A literal address in that list is already refused when the configuration is loaded.
     """
-    found, deadline_s = [], time.monotonic() + _LOOKUP_S
+    found = []
+    deadline_s = time.monotonic() + _LOOKUP_S
     for host in dict.fromkeys(address.host for address in node.cluster_nodes):
         with contextlib.suppress(OSError, UnicodeError):
             known = {info[4][0] for info in resolve_host(host, 0, deadline_s)}

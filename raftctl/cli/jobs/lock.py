@@ -53,14 +53,18 @@ class _Lock:
     """This process's side of one lock. `renewed` is when the last successful write was sent."""
 
     def __init__(self, cluster: Client, name: str, ttl_ms: int) -> None:
-        self._cluster, self.name, self._key = cluster, name, LOCK_PREFIX + name
+        self._cluster = cluster
+        self.name = name
+        self._key = LOCK_PREFIX + name
         self.record = LockRecord(clock.random_id(8), socket.gethostname(), os.getpid(), 0.0, ttl_ms)
-        self.revision, self.renewed = 0, LONG_AGO
+        self.revision = 0
+        self.renewed = LONG_AGO
         self.may_release = False        # the key may hold our record, and no command of ours is running
 
     def acquire(self, wait_s: float) -> bool:
         """Return False if another process still has the lock after `wait_s`. Raises `JobError`."""
-        end_s, outage = time.monotonic() + wait_s, Outage()
+        end_s = time.monotonic() + wait_s
+        outage = Outage()
         # Even -n waits out an election.
         give_up_s = max(end_s, time.monotonic() + DEFAULT_TIMEOUT_S)
         while True:
@@ -76,7 +80,8 @@ class _Lock:
                     state = self._cluster.poll(self._key, since=state,
                                                wait_s=min(held_s, end_s - time.monotonic()))
                     outage.end()
-                self.record, self.may_release = self.record._replace(since=time.time()), True
+                self.record = self.record._replace(since=time.time())
+                self.may_release = True
                 if not self._write(state.revision):
                     continue
                 if self.is_valid(self.record.terminate_ns // 2):

@@ -54,8 +54,12 @@ class _Job:
     """One invocation of `once`."""
 
     def __init__(self, cluster: Client, name: str, claim: Claim, period_s: int, *, force: bool) -> None:
-        self._cluster, self._name, self._key = cluster, name, JOB_PREFIX + name
-        self._claim, self._period_s, self._force = claim, period_s, force
+        self._cluster = cluster
+        self._name = name
+        self._key = JOB_PREFIX + name
+        self._claim = claim
+        self._period_s = period_s
+        self._force = force
         self._state: KeySnapshot | None = None
         self._in_doubt: tuple[str, int] | None = None       # value and revision of an unanswered claim
         self._previous: Run | None = None                   # the unfinished run, as first seen
@@ -63,7 +67,8 @@ class _Job:
 
     def acquire(self, timeout_s: float) -> bool:
         """Return True once this invocation has the slot, or False if another has. Raises `JobError`."""
-        end_s, problem = time.monotonic() + timeout_s, _NOT_CLAIMED
+        end_s = time.monotonic() + timeout_s
+        problem = _NOT_CLAIMED
         while True:
             try:
                 outcome = self._attempt(max(end_s, self._claiming_until_s) - time.monotonic())
@@ -155,7 +160,8 @@ class _Job:
         except OSError as error:
             output.report(f"{argv[0]}: {reason(error)}")
             status = CANNOT_EXECUTE
-        duration_s, end_s = round(time.monotonic() - started_s, 3), time.monotonic() + _WRITE_TIMEOUT_S
+        duration_s = round(time.monotonic() - started_s, 3)
+        end_s = time.monotonic() + _WRITE_TIMEOUT_S
         success = None if status else time.time()
         while error_text := self._update(lambda run: run._replace(exit_status=status, duration_s=duration_s),
                                          success):

@@ -18,7 +18,8 @@ from raftctl.util.errors import UsageError
 from raftctl.util.exit_status import CANNOT_EXECUTE, DONE
 from raftctl.util.fs import reason
 
-_FIRST_BACKOFF_S, _MAX_BACKOFF_S = 1.0, 60.0
+_FIRST_BACKOFF_S = 1.0
+_MAX_BACKOFF_S = 60.0
 
 
 def run(options: argparse.Namespace) -> int:
@@ -29,7 +30,9 @@ def run(options: argparse.Namespace) -> int:
         check_command(options.cmd)
     with Client(client.find_any(options), options.timeout) as cluster:
         state = _next_state(cluster, options, None, None)
-        first_version, has_changed, backoff_s = state.version, False, _FIRST_BACKOFF_S
+        first_version = state.version
+        has_changed = False
+        backoff_s = _FIRST_BACKOFF_S
         while True:
             has_changed = has_changed or state.version != first_version
             status = _handle(options, state)
@@ -44,7 +47,8 @@ def run(options: argparse.Namespace) -> int:
 def _next_state(cluster: Client, options: argparse.Namespace, state: KeySnapshot | None,
                 retry_at_s: float | None) -> KeySnapshot:
     """Wait for a state other than `state`, or return `state` again at the monotonic time `retry_at_s`."""
-    key, outage = options.prefix if options.key is None else options.key, Outage()
+    key = options.prefix if options.key is None else options.key
+    outage = Outage()
     while True:
         wait_s = MAX_WAIT_S if retry_at_s is None else retry_at_s - time.monotonic()
         if state and wait_s <= 0:
@@ -65,7 +69,8 @@ def _handle(options: argparse.Namespace, state: KeySnapshot) -> int:
     """Print `state`, or run CMD for it and return its exit status."""
     if options.key is None:
         line = output.json_text({"prefix": options.prefix, "entries": list(map(_as_json, state.items))})
-        data, variables = f"{line}\n".encode(), {"RAFTCTL_PREFIX": options.prefix}
+        data = f"{line}\n".encode()
+        variables = {"RAFTCTL_PREFIX": options.prefix}
     else:
         item = state.item
         absent = {"key": options.key, "value": None, "revision": 0}

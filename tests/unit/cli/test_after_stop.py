@@ -166,7 +166,8 @@ def test_p6_service_finds_its_node_without_dns(data, tmp_path, monkeypatch, star
                                 "insecure": True, "dataDir": data}))
     if started_as:
         write_origin(data, Origin(str(path), started_as))
-    names, done = [], []
+    names = []
+    done = []
 
     def getaddrinfo(host, *_, **__):
         names.append(host)
@@ -252,7 +253,8 @@ def test_invalid_configuration_is_an_error_without_a_journal(data, tmp_path, cap
 
 def test_groups_are_read_from_the_inherited_lease_state():
     lease_state = LeaseState.create()
-    resource, other = process_groups.of(os.getpid()), process_groups.of(os.getppid())
+    resource = process_groups.of(os.getpid())
+    other = process_groups.of(os.getppid())
     lease_state.publish_groups((resource,), (other,))
     assert after_stop._read_lease_state(os.dup(lease_state.fd)) == ((resource,), (other,))
     lease_state.close()
@@ -332,7 +334,8 @@ def test_p6_stopping_resources_does_not_wait_for_the_log(tmp_path, peer, monkeyp
 
 
 def test_p4_journal_term_is_released_first_and_a_later_log_term_afterward(monkeypatch):
-    released, unblock = [], threading.Event()
+    released = []
+    unblock = threading.Event()
     monkeypatch.setattr(after_stop.PeerNotifier, "release", lambda notifier, sender, term, endpoints: (
         released.append(term), unblock.set()))
     for term in (7, 9):

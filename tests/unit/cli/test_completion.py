@@ -99,7 +99,8 @@ def test_a_shell_completes_a_line(name, tmp_path):
     try:
         os.write(inside, f"{begin}\rraftctl svcuni\t--dr\t--fo\t\r".encode())
         os.set_blocking(inside, False)
-        end_s, shown = time.monotonic() + PATIENCE_S, b""
+        end_s = time.monotonic() + PATIENCE_S
+        shown = b""
         while not message.exists():
             assert time.monotonic() < end_s, shown
             time.sleep(0.02)

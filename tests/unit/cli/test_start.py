@@ -126,7 +126,9 @@ def test_p9_local_reports_a_full_disk(supervisor, monkeypatch, tmpdir_root, capf
 
 def test_start_waits_for_a_local_address(supervisor, config, monkeypatch, capfd):
     """At boot, exiting with status 2 would be permanent, because the unit does not restart after it."""
-    load, notified, attempts = start.load, [], []
+    load = start.load
+    notified = []
+    attempts = []
 
     def late(*arguments, **options):
         attempts.append(arguments)
@@ -147,7 +149,8 @@ def test_start_waits_for_a_local_address(supervisor, config, monkeypatch, capfd)
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2])
 def test_reload_signal_does_not_kill_a_waiting_start(supervisor, config, monkeypatch, number):
     """`systemctl reload` sends SIGHUP, as the service counts as started."""
-    load, notified = start.load, []
+    load = start.load
+    notified = []
 
     def corrected(*arguments, **options):
         if not notified:
@@ -171,7 +174,8 @@ def test_reload_signal_does_not_kill_a_waiting_start(supervisor, config, monkeyp
 def test_host_that_ran_before_starts_while_dns_is_down(
         supervisor, tmp_path, monkeypatch, reason, starts):
     """Otherwise restarting all nodes, as in an upgrade, would take the cluster down until DNS recovers."""
-    path, data = tmp_path / "c.json", tmp_path / "data"
+    path = tmp_path / "c.json"
+    data = tmp_path / "data"
     data.mkdir()
     listed = ["tcp://h1:8089", "tcp://h1:8090", "tcp://h2:8089", "tcp://h3:9080"]
     # The HTTP port collides with h3's address, but h3 has its own file.
@@ -195,7 +199,9 @@ def test_host_that_ran_before_starts_while_dns_is_down(
 
 def test_start_refuses_to_leave_data_behind_in_the_old_directory(supervisor, tmp_path, monkeypatch, capfd):
     """Changing "dataDir" and restarting without `svcinstall` would otherwise start with an empty store."""
-    path, old, new = tmp_path / "c.json", tmp_path / "a b", tmp_path / "new"
+    path = tmp_path / "c.json"
+    old = tmp_path / "a b"
+    new = tmp_path / "new"
     monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
 
     def run(directory, **others):
@@ -220,7 +226,9 @@ def test_start_refuses_to_leave_data_behind_in_the_old_directory(supervisor, tmp
 
 def test_hung_dns_lookup_does_not_delay_ready(supervisor, config, monkeypatch, capfd):
     """With unreachable name servers, resolving a list of hosts takes minutes."""
-    load, notified, unblock = start.load, [], threading.Event()
+    load = start.load
+    notified = []
+    unblock = threading.Event()
 
     def notify(text):
         notified.append(text)
@@ -404,7 +412,8 @@ class SignalAtLine:
     """A trace function that signals this process just before the `count`th executed line of cli/start.py."""
 
     def __init__(self, count, number):
-        self.left, self.number = count, number
+        self.left = count
+        self.number = number
 
     def __call__(self, frame, event, argument):
         if frame.f_code.co_filename != start.__file__:
@@ -418,7 +427,8 @@ class SignalAtLine:
 
 @pytest.mark.parametrize("number", (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
 def test_a_signal_at_any_moment_leaves_nothing_behind(supervisor, tmpdir_root, number):
-    outside, waiting = [], []
+    outside = []
+    waiting = []
     supervisor.during = lambda loaded, observer: waiting.extend(signal.sigpending()) or 0
     old = signal.signal(number, lambda *_: outside.append(1))
     try:

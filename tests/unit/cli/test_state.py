@@ -272,7 +272,8 @@ def modules(*command):
 
 def test_packed_state_command_imports_few_modules(tmp_path):
     """Each module costs 0.2 to 8 ms."""
-    packed, bare = tmp_path / "raftctl.pyz", tmp_path / "bare.pyz"
+    packed = tmp_path / "raftctl.pyz"
+    bare = tmp_path / "bare.pyz"
     assert main(["pack", "-o", str(packed)]) == 0
     subprocess.run([sys.executable, "-c", "import sys, zipfile\n"
                     "zipfile.ZipFile(sys.argv[1], 'w').writestr('__main__.py', 'pass')", str(bare)],

@@ -165,7 +165,8 @@ def test_snapshot_is_taken_daily_if_anything_changed():
     world = three(log_bytes=1 << 30)
     leader = by_role(world)[0]
     write(world, leader, 2)
-    applier, now = leader.replica.applier, world.instant
+    applier = leader.replica.applier
+    now = world.instant
     assert applier.take_snapshot(now) is None
     assert applier.take_snapshot(now.plus(EVERY_NS - 2000 * 1_000_000)) is None
     mark, image = applier.take_snapshot(now.plus(EVERY_NS))
@@ -178,7 +179,8 @@ def test_comparison_entries_alone_trigger_the_daily_snapshot():
     world = three(log_bytes=1 << 30)
     leader = by_role(world)[0]
     write(world, leader, 1)
-    applier, now = leader.replica.applier, world.instant
+    applier = leader.replica.applier
+    now = world.instant
     applier.take_snapshot(now)
     applier.take_snapshot(now.plus(EVERY_NS))
     applier.snapshots.end(succeeded=True)
@@ -195,7 +197,8 @@ def test_large_store_needs_more_writes_between_snapshots():
     for number in range(8):
         world.call(leader, RequestKind.PROPOSE, command_format.encode_put(b"large%d" % number, b"x" * 5000))
     world.run(50)
-    before, since = index_of(leader), leader.replica.applier.snapshots._applied
+    before = index_of(leader)
+    since = leader.replica.applier.snapshots._applied
     write(world, leader, (10_000 - since) // 230)      # a quarter of 40,000, at about 210 per write
     assert index_of(leader) == before
     write(world, leader, 20)

@@ -61,7 +61,8 @@ def test_lowest_address_bootstraps_when_all_listed_nodes_are_fresh_and_connected
 
 
 def test_addresses_are_ordered_by_host_then_numeric_port():
-    low, high = "tcp://h1:999", "tcp://h1:8089"
+    low = "tcp://h1:999"
+    high = "tcp://h1:8089"
     bootstrap = Bootstrap(low, "a", (high,), None, lambda: "c1")
     bootstrap.connected(0, high, hello_of(True, (low, high), "", "b"))
     assert [type(effect) for effect in bootstrap.effects()] == [Adopt]
@@ -442,7 +443,8 @@ class World:
         )
 
     def hello(self, address):
-        running, (instance, body) = self.nodes[address], self.disk[address]
+        running = self.nodes[address]
+        (instance, body) = self.disk[address]
         return hello_of(running.is_fresh, ADDRESSES, cluster_id_in(body) if body else "", instance)
 
     def crash(self, address, wiped):
@@ -481,7 +483,8 @@ class World:
         self.start(self.to_start.pop(0))
 
     def dial(self, source, target):
-        ours, theirs = self.hello(source), self.hello(target)
+        ours = self.hello(source)
+        theirs = self.hello(target)
         if ours.cluster_id and theirs.cluster_id and ours.cluster_id != theirs.cluster_id:
             return
         self.wire[source, target] = (self.disk[source][0], [])

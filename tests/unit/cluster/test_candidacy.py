@@ -37,7 +37,8 @@ def rate_standbys(three, *ratings):
 
 @pytest.mark.parametrize("rating", [UNHEALTHY, DEGRADED])
 def test_p5_unhealthy_leader_keeps_resources_until_a_better_host_exists(three, rating):
-    old, index = three.leader, three.start_resources()
+    old = three.leader
+    index = three.start_resources()
     rate_standbys(three, rating, UNHEALTHY)
     three.report(old, RUNNING, index, **rating)
     three.world.run(20_000)
@@ -60,7 +61,8 @@ def test_p5_a_standby_is_promoted_unless_a_required_check_fails(three, rating, l
 
 
 def test_p5_the_former_leader_restarts_if_its_successor_becomes_unhealthy_first(three):
-    old, index = three.leader, three.start_resources()
+    old = three.leader
+    index = three.start_resources()
     three.report(old, RUNNING, index, **UNHEALTHY)
     three.world.run(500)
     assert old.state == "CANDIDATE"
@@ -71,7 +73,8 @@ def test_p5_the_former_leader_restarts_if_its_successor_becomes_unhealthy_first(
 
 
 def test_p5_an_unhealthy_leader_that_lost_its_quorum_leads_again_if_no_host_is_better(three):
-    old, index = three.leader, three.start_resources()
+    old = three.leader
+    index = three.start_resources()
     rate_standbys(three, UNHEALTHY, UNHEALTHY)
     for node in three.others:
         node.kill()
@@ -85,7 +88,8 @@ def test_p5_an_unhealthy_leader_that_lost_its_quorum_leads_again_if_no_host_is_b
 
 
 def test_p5_an_unhealthy_former_leader_is_not_promoted_once_another_host_has_taken_over(three):
-    old, index = three.leader, three.start_resources()
+    old = three.leader
+    index = three.start_resources()
     rate_standbys(three, {}, UNHEALTHY)
     three.report(old, STOPPED, stopped_through=index, **UNHEALTHY)
     three.world.run(1000)
@@ -158,7 +162,8 @@ def test_p6_responsive_host_is_fenced_only_after_its_retry_fails(three):
 
 
 def test_p6_a_supervisors_notice_of_a_failed_stop_blocks_the_next_leader(three):
-    old, index = three.leader, three.start_resources()
+    old = three.leader
+    index = three.start_resources()
     old.kill()
     for node in three.others:
         node.replica.leadership.receive_notice(three.world.instant, old.instance,
@@ -168,7 +173,8 @@ def test_p6_a_supervisors_notice_of_a_failed_stop_blocks_the_next_leader(three):
 
 
 def test_p6_late_stop_failure_blocks_a_leader_that_has_not_started(three):
-    old, index = three.leader, three.start_resources()
+    old = three.leader
+    index = three.start_resources()
     rate_standbys(three, UNHEALTHY, UNHEALTHY)
     old.kill()
     three.world.run(15_000)
@@ -195,7 +201,8 @@ def test_p6_fence_confirm_closes_a_failed_stop_even_if_that_host_is_the_raft_lea
 
 
 def test_p6_a_node_that_shuts_down_commits_its_failed_stop_before_it_resigns(three):
-    old, index = three.leader, three.start_resources()
+    old = three.leader
+    index = three.start_resources()
     old.replica.stop(three.world.instant)
     old.replica.receive_report(report(STOP_FAILED, index))
     old.replica.resign(three.world.instant)

@@ -91,7 +91,8 @@ def test_p1_6_returning_member_is_compared():
 def test_p1_6_a_peer_that_reconnects_gets_the_last_digest():
     world, leader, (away, _) = cluster(3)
     away.kill()
-    sent, send = [], leader.send
+    sent = []
+    send = leader.send
 
     def record(address, kind, body, urgent):
         if kind == STORE_DIGEST:

@@ -99,7 +99,8 @@ def test_5_5_two_of_three_voters_need_space_and_learners_do_not_count(full, refu
 
 
 def test_5_5_full_disk_and_its_recovery_are_logged_once():
-    leader, causes = Leader(), []
+    leader = Leader()
+    causes = []
     for room in (UNLIMITED, 9000, 100, UNLIMITED):
         leader.core.step(leader.now, DiskSpace(room))
         causes.append([decision.cause for decision in leader.core.ready(leader.now).decisions])
@@ -165,7 +166,8 @@ class Follower:
 
     def sync(self):
         while self.write:
-            number, self.write = self.write.number, None
+            number = self.write.number
+            self.write = None
             self.give(Persisted(number))
 
     def append(self, previous, *entries):
@@ -256,7 +258,8 @@ class SlowLeader(Leader):
 
     def sync(self):
         """Complete the pending write; return the indexes of its entries."""
-        done, self.write = self.write, None
+        done = self.write
+        self.write = None
         self.give(Persisted(done.number))
         return [one.index for one in done.entries]
 

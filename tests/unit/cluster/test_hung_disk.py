@@ -46,7 +46,9 @@ class HangingNode(Node):
     """A `Node` whose disk can be made to hang."""
 
     def __init__(self, name, report=DEFAULT_REPORT):
-        self.hangs, self.write, self.deadline = False, None, None
+        self.hangs = False
+        self.write = None
+        self.deadline = None
         super().__init__(name, report)
 
     def give(self, *inputs):
@@ -60,10 +62,12 @@ class HangingNode(Node):
             ready = self.core.ready(self.now)
             self.sent += ready.messages
             self.replies += ready.accepted + ready.refused + ready.transferred
-            self.write, self.deadline = ready.write or self.write, ready.deadline
+            self.write = ready.write or self.write
+            self.deadline = ready.deadline
             if self.write is None or self.hangs:
                 return
-            number, self.write = self.write.number, None
+            number = self.write.number
+            self.write = None
             self.core.step(self.now, Persisted(number))
 
     def hang(self):
@@ -151,7 +155,8 @@ def test_p3_2_3_completion_of_the_wrong_write_breaks_an_invariant(leader, number
 
 
 def test_5_5_hang_and_recovery_are_reported_to_peers(follower):
-    bad, good = EligibilityReport(healthy=False, incarnation=1), EligibilityReport(incarnation=1)
+    bad = EligibilityReport(healthy=False, incarnation=1)
+    good = EligibilityReport(incarnation=1)
     follower.at(HANG_MS).give(TimerFired())
     assert follower.taken(EligibilityReport) == [("n1", bad), ("n3", bad)]
     follower.give(PeerConnected("n3", 2, 1))
@@ -227,7 +232,9 @@ def test_7_3_late_timer_is_excused_only_once(leader):
 
 
 def test_5_5_threshold_doubles_with_each_hang_in_the_last_minute():
-    watch, now, spans = HangWatch(), Instant(0, 0), []
+    watch = HangWatch()
+    now = Instant(0, 0)
+    spans = []
     for _ in range(5):
         spans.append(watch.begin(now).span)
         watch = watch.begin(now).end(now)

@@ -22,7 +22,8 @@ REPLY = JoinReply("i7", Refusal(RefusalReason.CLUSTER_FULL, limit=7), True)
 
 def test_request_and_reply_round_trip():
     for flag in (True, False):
-        request, reply = JoinRequest("tcp://h4:8089", "i4", flag), REPLY._replace(is_final=flag)
+        request = JoinRequest("tcp://h4:8089", "i4", flag)
+        reply = REPLY._replace(is_final=flag)
         assert decode_join(encode_join(request)) == request
         assert decode_join_reply(encode_join_reply(reply)) == reply
 

@@ -22,7 +22,8 @@ class Follower:
     """A core that follows n2 in term 1, with an instant disk. `written` records each write."""
 
     def __init__(self, committed=0, entries=()):
-        self.now, self.written = Instant(0, 0), []
+        self.now = Instant(0, 0)
+        self.written = []
         entries = (Entry(1, 1, CONFIGURATION, MEMBERS), *entries)
         restored = Restored(HardState(1), entries, committed=committed)
         self.core = Core("n1", 1, TIMING, restored, self.now, lambda: 0.0)

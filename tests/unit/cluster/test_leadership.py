@@ -92,7 +92,8 @@ def test_p6_idle_supervisor_causes_only_the_takeover_delay():
 def test_p6_all_peers_are_notified_before_the_release(monkeypatch):
     three = ThreeNodes()
     index = three.start_resources()
-    sent, send = [], three.leader.send
+    sent = []
+    send = three.leader.send
     monkeypatch.setattr(three.leader, "send", lambda address, kind, body, urgent: (
         sent.append((str(address), kind, body)), send(address, kind, body, urgent))[1])
     orphan(three)

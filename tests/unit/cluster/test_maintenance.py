@@ -136,7 +136,8 @@ def test_p6_pause_waits_until_the_resources_have_started():
 def test_p6_silent_active_host_blocks_failover_during_and_after_a_pause():
     cluster = PausableCluster()
     cluster.pause()
-    old, new = cluster.leader, cluster.lose_leader()
+    old = cluster.leader
+    new = cluster.lose_leader()
     assert new.state == "CANDIDATE" and new.published.wait.until is None
     assert new.published.cause == f"the cluster is paused, and its resources are on {old.address}"
     assert new.published.fence.record == 0, "no fencing during a pause"
@@ -155,7 +156,8 @@ def test_p6_silent_active_host_blocks_failover_during_and_after_a_pause():
 def test_p6_leadership_moves_only_to_the_active_host():
     cluster = PausableCluster()
     cluster.pause()
-    old, new = cluster.leader, cluster.lose_leader()
+    old = cluster.leader
+    new = cluster.lose_leader()
     other = next(node for node in cluster.world.nodes.values() if node.alive and node is not new)
     token = cluster.submit(RequestKind.TRANSFER, other.instance, new)
     cluster.world.run(50)
@@ -230,7 +232,8 @@ def test_p6_resume_waits_for_a_restarting_daemon_and_moves_nothing():
 def test_p6_other_leader_cannot_confirm_a_pause_for_the_active_host():
     cluster = PausableCluster()
     token = cluster.request_pause()
-    old, new = cluster.leader, cluster.lose_leader()
+    old = cluster.leader
+    new = cluster.lose_leader()
     assert token not in old.replies and new.published.pause.is_on
     old.start()
     cluster.world.run(20)

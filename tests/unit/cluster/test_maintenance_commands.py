@@ -46,7 +46,8 @@ def test_p6_host_drained_during_a_pause_leads_until_the_resume():
     cluster.pause()
     cluster.leader.replica.set_drained(True)
     cluster.leader.tick()
-    old, new = cluster.leader, cluster.lose_leader()
+    old = cluster.leader
+    new = cluster.lose_leader()
     old.start()
     cluster.world.run(100)
     cluster.confirm_pause(old)

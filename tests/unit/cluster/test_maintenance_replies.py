@@ -51,7 +51,9 @@ def test_p6_deposed_leader_does_not_answer_a_pause():
     """The operator would trust the response and restart the database, causing a failover."""
     cluster = PausableCluster()
     cluster.pause()
-    host, stale = cluster.leader, cluster.lose_leader()      # the daemon of `host` is being restarted
+    # The daemon of `host` is being restarted.
+    host = cluster.leader
+    stale = cluster.lose_leader()
     cut(cluster.world, stale)
     host.start()
     cluster.world.run(20)
@@ -129,7 +131,8 @@ def test_p6_pause_waits_for_a_leader_hook_added_by_a_reload():
 
 def test_p6_pause_waits_for_the_leader_hook_after_a_lease_gap():
     cluster = PausableCluster()
-    leader, first = cluster.leader, cluster.index
+    leader = cluster.leader
+    first = cluster.index
     heal = cut(cluster.world, leader)
     while leader.published.state(cluster.world.instant, leader.instance) == "LEADER":
         cluster.world.run(1)

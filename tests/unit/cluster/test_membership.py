@@ -14,7 +14,8 @@ from raftctl.util.limits import MEMBER_LIMIT
 from raftctl.util.refusals import RefusalReason
 
 MS = 1_000_000
-HEARTBEAT, ELECTION_MAX = 100 * MS, 1000 * MS
+HEARTBEAT = 100 * MS
+ELECTION_MAX = 1000 * MS
 SILENCE_MS = REPLACED_AFTER_ELECTIONS * ELECTION_MAX // MS
 NOW = Instant(100_000 * MS, 100_000 * MS)
 
@@ -65,7 +66,8 @@ def admits(address, *, count=3, ack_ms=None, led_ms=60_000, reached="new"):
     core = SimpleNamespace(
         configuration=configuration("c", members), may_change=True, caught_up_index=7,
         progress={member.instance: progress for member in members}, led_since=NOW.plus(-led_ms * MS))
-    admissions, there = Admissions(HEARTBEAT, ELECTION_MAX), {
+    admissions = Admissions(HEARTBEAT, ELECTION_MAX)
+    there = {
         address: SimpleNamespace(hello=SimpleNamespace(instance=reached))}
     admissions.submit(NOW, JoinRequest(address, "new"))
     wanted, replies = admissions.advance(NOW, core, there, {})
@@ -92,7 +94,8 @@ def test_p7_only_a_current_leader_declares_a_successor_uninvited(is_settled, lea
     core = SimpleNamespace(
         configuration=configuration("c", [Member("n1", "tcp://h:1", True)]), may_change=True,
         is_settled=is_settled, view=lambda: SimpleNamespace(lease_end=NOW.plus(lease_ms * MS)))
-    admissions, there = Admissions(HEARTBEAT, ELECTION_MAX), {
+    admissions = Admissions(HEARTBEAT, ELECTION_MAX)
+    there = {
         "tcp://h:9": SimpleNamespace(hello=SimpleNamespace(instance="new"))}
     admissions.submit(NOW, JoinRequest("tcp://h:9", "new", is_successor=True))
     wanted, ((_, reply),) = admissions.advance(NOW, core, there, {})

@@ -25,7 +25,8 @@ def swap(world, one, other):
     one.kill()
     other.kill()
     one.address, other.address = other.address, one.address
-    world.nodes[one.address], world.nodes[other.address] = one, other
+    world.nodes[one.address] = one
+    world.nodes[other.address] = other
 
 
 def members(world):
@@ -35,7 +36,8 @@ def members(world):
 @pytest.mark.parametrize(("kept", "wiped"), list(itertools.permutations((1, 2, 3), 2)))
 def test_p7_nodes_swap_addresses_and_one_loses_its_disk(kept, wiped):
     world, _ = bootstrapped()
-    kept, wiped = world.nodes[f"tcp://h:{kept}"], world.nodes[f"tcp://h:{wiped}"]
+    kept = world.nodes[f"tcp://h:{kept}"]
+    wiped = world.nodes[f"tcp://h:{wiped}"]
     swap(world, kept, wiped)
     wiped.wipe()
     start(world, kept, wiped)
@@ -85,7 +87,8 @@ def test_leave_removes_the_local_host(tmp_path):
     start(world, moved)
     world.run(20_000)
     handler = AdminNode(tmp_path, remove=NodeResponse(ErrorCode.REFUSED))
-    handler.address, handler.instance = moved.address, moved.instance
+    handler.address = moved.address
+    handler.instance = moved.instance
     handler.refusal("remove", address=moved.address)        # the request that `leave` sends
     ((_, body),) = handler.submitted
     answer = world.call(moved, RequestKind.REMOVE, body, 1000)

@@ -54,7 +54,9 @@ def test_p3_joining_an_unreachable_address_loses_nothing():
 
 def test_p3_admission_counts_only_once_it_is_committed():
     world = World()
-    leads, follows, lone = world.add(1, (1, 2)), world.add(2, (1, 2)), world.add(3)
+    leads = world.add(1, (1, 2))
+    follows = world.add(2, (1, 2))
+    lone = world.add(3)
     world.run(2500)
     leader, other = (leads, follows) if leads.state == "LEADER" else (follows, leads)
     other.kill()

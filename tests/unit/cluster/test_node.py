@@ -61,7 +61,8 @@ def test_small_append_is_not_sent_as_urgent(monkeypatch):
     """A peer rejects an append that overtakes the previous one, and both would be resent."""
     world = three()
     (leader,) = world.leaders()
-    seen, send = [], leader.send
+    seen = []
+    send = leader.send
     monkeypatch.setattr(leader, "send", lambda address, kind, body, urgent: (
         seen.append((b"small" in body, urgent)), send(address, kind, body, urgent))[1])
     world.call(leader, RequestKind.PROPOSE, command_format.encode_put(b"small", b"v"))
@@ -527,7 +528,8 @@ def test_p8_malformed_forwarded_write_is_never_appended(body):
     """Once committed, it would crash every node at every start."""
     world = three()
     (leader,) = world.leaders()
-    peer, last = next(node for node in world.nodes.values() if node is not leader), leader.log[-1]
+    peer = next(node for node in world.nodes.values() if node is not leader)
+    last = leader.log[-1]
     with pytest.raises(ProtocolError, match="malformed write"):
         leader.replica.receive(
             world.instant, peer.hello(), FORWARD, struct.pack("!QB", 1, RequestKind.PROPOSE) + body

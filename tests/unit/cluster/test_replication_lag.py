@@ -7,7 +7,8 @@ from raftctl.util.quantities import SECOND
 
 def seconds_lagging(commit_index, position):
     """Return the seconds of one minute in which the member lags; the arguments map a second to an index."""
-    lag, seconds = ReplicationLag(), []
+    lag = ReplicationLag()
+    seconds = []
     for second in range(60):
         lag.update(Instant(second * SECOND, second * SECOND), commit_index(second), {"a": position(second)})
         seconds += [second] if lag.lagging else []

@@ -85,7 +85,9 @@ def test_drain_does_not_report_an_interim_leader_during_another_switchover(tmp_p
 def test_drain_overtaken_by_undrain_is_reported_as_canceled(tmp_path):
     node = Node(tmp_path)
     del node.replies[RequestKind.TRANSFER]                       # a slow stop
-    responses, posted, post = [], queue.SimpleQueue(), node.post
+    responses = []
+    posted = queue.SimpleQueue()
+    post = node.post
     node.post = lambda item: (posted.put(item), post(item))
 
     def drain():
@@ -178,7 +180,8 @@ def test_fence_confirm_does_not_apply_to_a_later_failure():
     """Otherwise a confirmation queued on a partitioned node could cause a split brain."""
     three = ThreeNodes(needs_proof=True)
     first = three.start_resources()
-    world, host = three.world, three.leader
+    world = three.world
+    host = three.leader
     host.kill()                                      # power failure
     world.run(8000)
     second, = raft_leaders(world)
@@ -251,7 +254,8 @@ def test_interrupted_transfer_does_not_claim_that_nothing_changed():
 def test_interrupted_leader_removal_has_an_unknown_outcome():
     three = ThreeNodes()
     index = three.start_resources()
-    leader, world = three.leader, three.world
+    leader = three.leader
+    world = three.world
     token = submit(world, leader, RequestKind.REMOVE, encode_removal(leader.address, forced=False), 500)
     three.report(leader, STOPPED, stopped_through=index)           # its resources have stopped
     while leader.replica.core.role == "leader":
@@ -268,7 +272,8 @@ def test_transfer_fails_if_leadership_returns_to_the_same_host(tmp_path):
     """Otherwise `raftctl transfer && reboot` would reboot the active host."""
     three = ThreeNodes()
     index = three.start_resources()
-    former, world = three.leader, three.world
+    former = three.leader
+    world = three.world
     witness = next(node for node in world.nodes.values() if node is not former)
     witness.replica.core._state.eligibility.change(priority=0)
     witness.tick()
@@ -315,7 +320,9 @@ def test_appended_upgrade_does_not_claim_that_nothing_changed(newer):
 
 def test_frozen_daemon_drops_requests_whose_clients_have_disconnected(tmp_path, monkeypatch):
     """During SIGSTOP or suspend the kernel queues the request, and its timeout starts only when read."""
-    path, node, found = str(tmp_path / "s"), Served(), []
+    path = str(tmp_path / "s")
+    node = Served()
+    found = []
     monkeypatch.setattr(rpc, "is_closed", lambda sock: found.append(is_closed(sock)) or found[-1])
     frozen = CommandServer(None, path, node)         # it listens, and no thread runs
     with socket.socket(socket.AF_UNIX) as client:

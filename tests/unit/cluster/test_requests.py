@@ -36,7 +36,9 @@ class Node:
     """A `ClientRequests` that records the tokens it has `proposed` to the core and `sent` to a leader."""
 
     def __init__(self):
-        self.now, self.proposed, self.sent = Instant(0, 0), [], []
+        self.now = Instant(0, 0)
+        self.proposed = []
+        self.sent = []
         self.requests = ClientRequests(Store(), self._step, self._forward, {}, STORE_LIMIT)
 
     def _step(self, now, given):
@@ -235,7 +237,8 @@ def test_concurrent_writes_share_one_record():
 def test_reads_and_writes_do_not_block_each_other():
     world = World()
     leader = leader_of(world)
-    write, read = world.count(), world.count()
+    write = world.count()
+    read = world.count()
     leader.replica.submit(world.instant, NodeRequest(write, RequestKind.PROPOSE, PUT))
     leader.tick()
     leader.replica.submit(world.instant, NodeRequest(read, RequestKind.READ, b"key"))
@@ -247,7 +250,8 @@ def test_reads_and_writes_do_not_block_each_other():
 def test_held_request_goes_to_the_next_leader():
     world = World()
     leader = leader_of(world)
-    first, held = world.count(), world.count()
+    first = world.count()
+    held = world.count()
     for token in (first, held):
         leader.replica.submit(world.instant, NodeRequest(token, RequestKind.PROPOSE, PUT))
         leader.tick()
@@ -263,7 +267,8 @@ def test_held_request_goes_to_the_next_leader():
 def test_held_request_that_times_out_is_not_executed():
     world = World()
     leader = leader_of(world)
-    first, held = world.count(), world.count()
+    first = world.count()
+    held = world.count()
     for token in (first, held):
         leader.replica.submit(world.instant, NodeRequest(token, RequestKind.PROPOSE, PUT))
         leader.tick()

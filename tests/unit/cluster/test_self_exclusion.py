@@ -11,7 +11,8 @@ from raftctl.cluster.requests import NodeRequest, RequestKind
 from raftctl.kv.command_format import encode_put
 from raftctl.util.addresses import parse
 
-H1, H2 = "tcp://h1:8089", "tcp://h2:8089"
+H1 = "tcp://h1:8089"
+H2 = "tcp://h2:8089"
 
 
 def test_p7_single_refusal_is_ignored():

@@ -13,7 +13,9 @@ from raftctl.raft.inputs import LEADER, View
 from raftctl.util.instants import LONG_AGO, Instant
 
 MS = 1_000_000
-H1, H2, H3 = "tcp://h1:8089", "tcp://h2:8089", "tcp://h3:8089"
+H1 = "tcp://h1:8089"
+H2 = "tcp://h2:8089"
+H3 = "tcp://h3:8089"
 
 
 def at(ms):

@@ -65,7 +65,8 @@ def test_p6_stop_is_committed_before_the_release(three):
 def test_p2_p6_old_leader_never_reports_leader_again_during_a_switchover(three, monkeypatch):
     """The term is released in the same tick in which the record is closed."""
     index = three.start_resources()
-    leader, states = three.leader, []
+    leader = three.leader
+    states = []
     show = leader.publish
     monkeypatch.setattr(leader, "publish", lambda *shown: (show(*shown), states.append(leader.state))[0])
     three.submit()
@@ -90,7 +91,8 @@ def test_p6_a_transfer_that_is_refused_changes_nothing(three):
     three.world.run(ELECTION_MAX_MS)
     assert three.leader.replies[token].code == "refused"
     assert three.world.leaders() == [three.leader] and three.record(three.leader) == index
-    first, second = three.submit(), three.submit()
+    first = three.submit()
+    second = three.submit()
     three.world.run(10)
     assert three.leader.replies[second].refusal.reason is RefusalReason.TRANSFER_IN_PROGRESS
     assert first not in three.leader.replies
@@ -155,7 +157,8 @@ def test_transfer_right_after_the_successor_is_undrained_succeeds():
 
 
 def test_p6_resources_keep_running_while_a_transfer_waits_for_its_successor(three):
-    index, other = three.start_resources(), three.others[0]
+    index = three.start_resources()
+    other = three.others[0]
     stop(three, other)
     three.world.run(7)                  # so that the deadline does not fall on a heartbeat
     token = three.submit(to=other.instance)
@@ -168,7 +171,8 @@ def test_p6_resources_keep_running_while_a_transfer_waits_for_its_successor(thre
 
 def test_p6_resources_do_not_stop_for_a_restarted_successor_that_is_still_drained(three):
     """Its previous process replied recently, and the new one has not reported its eligibility yet."""
-    index, other = three.start_resources(), three.others[0]
+    index = three.start_resources()
+    other = three.others[0]
     set_health(three, other, False)
     three.world.run(50)
     other.kill()
@@ -247,7 +251,8 @@ def test_p6_taken_over_completes_once_the_resources_have_started(three):
 
 
 def test_p5_taken_over_reports_a_failed_start_even_if_another_host_takes_over(three):
-    token, index = three.submit(RequestKind.TAKEN_OVER), three.record(three.leader)
+    token = three.submit(RequestKind.TAKEN_OVER)
+    index = three.record(three.leader)
     failed = {"eligibility": Eligibility.INELIGIBLE, "cause": CRASH}
     three.report(three.leader, State.STOPPING, index, **failed)
     three.world.run(5)
@@ -267,7 +272,8 @@ def test_p6_follower_forwards_taken_over(three):
 
 def test_taken_over_on_a_frozen_leader_is_forwarded_to_its_successor(three):
     # The node loses leadership and learns of the new leader in the same tick.
-    former, token = three.leader, three.submit(RequestKind.TAKEN_OVER)
+    former = three.leader
+    token = three.submit(RequestKind.TAKEN_OVER)
     former.alive = False                                   # like SIGSTOP: connections stay open
     three.world.run(4000)
     (three.leader,) = three.world.leaders()

@@ -38,7 +38,8 @@ def notify(three, new, old, notice, index, span_ms):
 def slow_stop(**settings):
     """Kill the leader's node, and let its supervisor report a slow stop."""
     three = ThreeNodes(**settings)
-    index, old = three.start_resources(), three.leader
+    index = three.start_resources()
+    old = three.leader
     three.report(old, RUNNING, index, stop_limit_ns=60_000_000_000)
     three.world.run(50)
     old.kill()

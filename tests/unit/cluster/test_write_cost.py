@@ -36,7 +36,8 @@ def three_nodes():
 
 def counted(monkeypatch, owner, name, matches=lambda *_: True):
     """Record the calls of `owner.name` whose arguments satisfy `matches`."""
-    calls, former = [], getattr(owner, name)
+    calls = []
+    former = getattr(owner, name)
 
     def count(*arguments):
         if matches(*arguments):
@@ -74,7 +75,8 @@ def test_write_does_not_trigger_a_reconcile(monkeypatch):
     world, leader = three_nodes()
     while leader.replica.core._state.heartbeat_due != world.instant.plus(50 * MS):
         world.run(1)                 # until halfway between two heartbeats
-    reconciles, views = counted(monkeypatch, Node, "_reconcile"), counted(monkeypatch, Core, "view")
+    reconciles = counted(monkeypatch, Node, "_reconcile")
+    views = counted(monkeypatch, Core, "view")
     assert world.call(leader, RequestKind.PROPOSE, PUT, 5).code is None
     assert reconciles == views == []
 
@@ -141,8 +143,11 @@ def test_read_falls_back_to_the_other_follower_at_the_next_heartbeat(monkeypatch
 
 def test_p2_batch_shares_one_timestamp_taken_after_it_arrived(monkeypatch):
     """Stickiness that starts before its message was sent could end before the lease does."""
-    calls, arrivals, moments = [], [], iter(range(1000, 2000))
-    persisted, end = Persisted(1), []
+    calls = []
+    arrivals = []
+    moments = iter(range(1000, 2000))
+    persisted = Persisted(1)
+    end = []
     machine = SimpleNamespace(
         submit=lambda now, item: calls.append(("request", now.boot)),
         persisted=lambda now, *_: calls.append(("disk", now.boot)),

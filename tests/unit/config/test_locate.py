@@ -94,7 +94,8 @@ def test_locate_agrees_with_the_loader_on_valid_files(file, monkeypatch):
     monkeypatch.setattr(own_address, "find_bind_problem", own_address.assume("127.0.0.1", "h1"))
     defaults = {**load.__kwdefaults__, "bind_problem": own_address.find_bind_problem}
     monkeypatch.setattr(load, "__kwdefaults__", defaults)
-    draw, taken = random.Random(20261220), 0
+    draw = random.Random(20261220)
+    taken = 0
     for _ in range(2400):
         content = {**draw.choice(list(FILES.values())), "insecure": True}
         for _ in range(draw.choice((1, 1, 2))):
@@ -203,7 +204,8 @@ def test_daemon_is_found_after_a_port_change(file, tmp_path):
 def test_daemon_is_found_until_its_data_is_moved(file, tmp_path, monkeypatch):
     """Monitoring and backups must keep working between a change of "dataDir" and the restart."""
     monkeypatch.setattr(default_paths, "SYSTEM_UNITS", str(tmp_path))
-    previous, new = tmp_path / "previous", tmp_path / "new"
+    previous = tmp_path / "previous"
+    new = tmp_path / "new"
     for directory in (previous, new):            # `new` is a disk that was mounted for this
         directory.mkdir(0o711)
     config = file({**LOCAL, "dataDir": "previous"})

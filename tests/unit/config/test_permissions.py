@@ -82,7 +82,8 @@ def test_acl_write_access_is_untrusted(config):
 
 
 def test_writable_data_is_untrusted(config):
-    loaded, data = load(str(config), environ={}), config.parent / "d"
+    loaded = load(str(config), environ={})
+    data = config.parent / "d"
     assert permissions.problems(loaded, ()) == []
     for made in (data / "log" / "0000000001", data / "instance"):
         made.parent.mkdir(parents=True, exist_ok=True)
@@ -100,7 +101,8 @@ def test_writable_data_is_untrusted(config):
 
 
 def test_all_program_modules_are_checked(config, tmp_path, monkeypatch):
-    loaded, package = load(str(config), environ={}), tmp_path / "checkout" / "raftctl"
+    loaded = load(str(config), environ={})
+    package = tmp_path / "checkout" / "raftctl"
     (package / "net").mkdir(parents=True)
     for path in (package / "__init__.py", package / "net" / "client.py", package.parent / "raftctl.py"):
         path.write_text("")

@@ -14,12 +14,14 @@ from raftctl.util.process_id import Group
 
 S = 1_000_000_000
 VIP = Resource(Kind.VIP, "vip", 2 * S, addresses=("10.0.0.50",))
-DB, WEB = Resource(Kind.UNIT, "db", 90 * S), Resource(Kind.UNIT, "web", 90 * S)
+DB = Resource(Kind.UNIT, "db", 90 * S)
+WEB = Resource(Kind.UNIT, "web", 90 * S)
 HOOKS = Resource(Kind.SCRIPT, "hooks", 30 * S, Script(("/leader",), S), Script(("/follower",), S))
 COMMANDS = Resource(Kind.COMMAND, "commands", 30 * S)
 START, STOP = (Resource(Kind.HOOK, name, S, Script((f"/{name}",), S)) for name in ("start", "stop"))
 GROUP = Group(42, 7)
-BUSY, UNVERIFIABLE = Cause(Reason.STOP_FAILED, "db"), Cause(Reason.STOP_UNVERIFIABLE, "db")
+BUSY = Cause(Reason.STOP_FAILED, "db")
+UNVERIFIABLE = Cause(Reason.STOP_UNVERIFIABLE, "db")
 SCRIPT_ERROR = Cause(Reason.SCRIPT_FAILED, "hook")
 
 
@@ -29,9 +31,16 @@ class Host:
     def __init__(self, *resources, journal=None, same_boot=True, **hooks):
         self.settings = model.Settings(resources, COMMANDS, 2 * S, **hooks)
         self.controller = Controller(self.settings)
-        self.ns, self.lease_ns, self.disk_is_slow = 100 * S, 0, False
-        self.journal, self.write, self.calls, self.pending, self.notices = journal, None, [], {}, []
-        self.is_down, self.view = False, ClusterView()
+        self.ns = 100 * S
+        self.lease_ns = 0
+        self.disk_is_slow = False
+        self.journal = journal
+        self.write = None
+        self.calls = []
+        self.pending = {}
+        self.notices = []
+        self.is_down = False
+        self.view = ClusterView()
         self.post(model.Recover("i1", journal, same_boot))
         self.post(model.NodeReady("i1"))
 
@@ -54,7 +63,8 @@ class Host:
             self.sync()
 
     def sync(self, error=""):
-        write, self.write = self.write, None
+        write = self.write
+        self.write = None
         if not error:
             self.journal = write.journal and parse_journal(encode_journal(write.journal).decode())
         self.post(model.JournalWritten(error))
@@ -81,7 +91,8 @@ class Host:
         return self.take()
 
     def take(self):
-        calls, self.calls = self.calls, []
+        calls = self.calls
+        self.calls = []
         return calls
 
     def wait(self, seconds):

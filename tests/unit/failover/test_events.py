@@ -194,7 +194,10 @@ def test_p5_flapping_keeps_the_latest_of_each_event_and_counts_all_drops():
     """Pitfall 9.5."""
     rng = random.Random(5)
     for _ in range(200):
-        queue, last, put, gone = EventQueue(), {}, 0, 0
+        queue = EventQueue()
+        last = {}
+        put = 0
+        gone = 0
         for term in range(int(rng.random() * 200)):
             event = ("candidate", "state", "leader change", "quorum lost")[int(rng.random() * 4)]
             last[event] = make_event(event, term)

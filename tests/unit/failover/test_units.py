@@ -9,7 +9,9 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.units import Activity, StopStep, UnitStatus, UnitStop, UnitWatch
 from raftctl.util.quantities import HOUR, SECOND
 
-WEB, PART, MOUNT = "web.service", "part.service", "data.mount"
+WEB = "web.service"
+PART = "part.service"
+MOUNT = "data.mount"
 STARTED_NS = 100
 INACTIVE = UnitStatus()
 ACTIVE = UnitStatus(Activity.ACTIVE, has_processes=True, start_began_ns=110, main_started_ns=110)
@@ -144,7 +146,8 @@ def test_p6_parts_are_stopped_even_after_systemd_has_forgotten_their_owner():
 
 
 def test_p6_during_a_shutdown_a_group_stops_in_its_own_order_without_waiting_for_raftctl():
-    stop, queued = UnitStop(WEB, STARTED_NS), ACTIVE._replace(has_job=True)
+    stop = UnitStop(WEB, STARTED_NS)
+    queued = ACTIVE._replace(has_job=True)
     part = queued._replace(before=(WEB, "raftctl.service"))
     for owner, due in ((queued._replace(members=(PART,)), WEB), (INACTIVE, PART)):
         step = stop.advance(0, {WEB: owner, PART: part}, has_lease=True, exiting={})
@@ -180,14 +183,16 @@ def test_p6_during_a_shutdown_a_busy_mount_is_retried_for_a_while_after_its_firs
 
 
 def test_a_member_that_a_timer_starts_may_finish():
-    watch, db = UnitWatch("db", 0), UnitStatus(Activity.ACTIVE, members=("backup",))
+    watch = UnitWatch("db", 0)
+    db = UnitStatus(Activity.ACTIVE, members=("backup",))
     for second, activity in ((1, Activity.ACTIVE), (2, Activity.INACTIVE), (60, Activity.INACTIVE)):
         backup = UnitStatus(activity, triggers=("backup.timer",))
         assert watch.observe(second * 10**9, {"db": db, "backup": backup}) == []
 
 
 def test_a_member_that_has_been_removed_is_not_restarting():
-    watch, db = UnitWatch("db", 0), UnitStatus(Activity.ACTIVE, members=("old",))
+    watch = UnitWatch("db", 0)
+    db = UnitStatus(Activity.ACTIVE, members=("old",))
     for activity in (Activity.ACTIVE, Activity.INACTIVE):
         watch.observe(1, {"db": db, "old": UnitStatus(activity)})
     assert watch.is_restarting

@@ -20,7 +20,8 @@ from raftctl.kv.jobs import (
 )
 from raftctl.util.errors import UsageError
 
-FREE, TAKEN = SlotState.FREE, SlotState.TAKEN
+FREE = SlotState.FREE
+TAKEN = SlotState.TAKEN
 HOUR_S = 3600
 
 
@@ -35,7 +36,8 @@ def utc(at):
 
 def check(period_s, last_time, our_time, offset_at_last=None):
     """If the two times have different offsets, the clocks have changed just before `our_time`."""
-    last, ours = claim(last_time, "theirs"), claim(our_time)
+    last = claim(last_time, "theirs")
+    ours = claim(our_time)
     before = last.utc_offset if offset_at_last is None else offset_at_last
     return check_slot(JobRecord((last,)), ours, period_s, ours.at,
                       lambda at: before if at < ours.at else ours.utc_offset)
@@ -106,7 +108,8 @@ class ClockChange(NamedTuple):
 
     def runs(self, period_s, times):
         """Invoke `once` at each of `times`, and return those at which it gets a slot."""
-        record, runs = JobRecord(), []
+        record = JobRecord()
+        runs = []
         for at in times:
             ours = Claim(str(len(runs)), at, self.offset_at(at), "")
             if check_slot(record, ours, period_s, at, self.offset_at) is FREE:

@@ -28,7 +28,10 @@ class FakeLeader:
     """A leader with a 10 KiB store limit. Proposals stay in flight until `apply`."""
 
     def __init__(self):
-        self.store, self.proposed, self.tokens, self.now = Store(), [], 0, NOW
+        self.store = Store()
+        self.proposed = []
+        self.tokens = 0
+        self.now = NOW
         self.requests = ClientRequests(self.store, lambda now, given: self.proposed.append(given), None, {},
                                10 * KIB)
         self.leads(True)

@@ -95,7 +95,8 @@ def test_p1_an_entry_is_never_applied_twice(index):
 
 def test_equal_entries_give_equal_digests_regardless_of_reads():
     draw = random.Random(1)
-    one, other = Store(), Store()
+    one = Store()
+    other = Store()
     for index in range(1, 300):
         key = f"k{int(draw.random() * 9)}".encode()
         condition = None if draw.random() < 0.6 else int(draw.random() * index)

@@ -53,7 +53,8 @@ def test_unauthenticated_limit_ignores_trusted_connections(monkeypatch):
     connections = OpenConnections(cap=100)
     with contextlib.ExitStack() as stack:
         ends = [stack.enter_context(end) for _ in range(8) for end in socket.socketpair()]
-        ours, theirs = ends[::2], ends[1::2]
+        ours = ends[::2]
+        theirs = ends[1::2]
         for sock in ours[:5]:
             assert connections.admit(sock)
             connections.trust(sock, is_authenticated=True)
@@ -68,7 +69,8 @@ def test_new_connection_waits_for_evicted_ones_to_close(monkeypatch):
     """Otherwise a burst would be rejected while the evicted threads are still exiting."""
     monkeypatch.setattr(acceptor, "_HEADROOM", 1)
     monkeypatch.setattr(acceptor, "_EVICTION_WAIT_S", DEADLINE_S)
-    connections, admitted = OpenConnections(cap=1), []
+    connections = OpenConnections(cap=1)
+    admitted = []
     with contextlib.ExitStack() as stack:
         socks = [sock for _ in range(2) for sock in map(stack.enter_context, socket.socketpair())]
         assert connections.admit(socks[0])
@@ -105,7 +107,8 @@ def listener(monkeypatch):
 
 
 def test_listener_is_stalled_only_while_a_connection_is_waiting(listener, monkeypatch):
-    (servers, sock), release = listener, threading.Event()
+    (servers, sock) = listener
+    release = threading.Event()
     monkeypatch.setattr(acceptor.Server, "service_actions", lambda self: release.wait(DEADLINE_S))
     servers.start()
     address = sock.getsockname()

@@ -307,7 +307,8 @@ def test_idle_connection_is_pinged():
 
 def test_ping_is_scheduled_well_before_the_peer_times_out(monkeypatch):
     """Checks the poll timeout rather than elapsed time, so that load does not matter."""
-    waits_s, poll = [], dialer._poll
+    waits_s = []
+    poll = dialer._poll
 
     def polled(poller, until_s):
         waits_s.append(until_s - time.monotonic())
@@ -372,7 +373,8 @@ def test_redial_skips_the_backoff():
 
 def test_set_targets_closes_only_removed_peers():
     with Acceptor() as one, Acceptor() as two, dialing(one.address, two.address) as (outbound, events):
-        sock_one, sock_two = one.accept_peer()[0], two.accept_peer()[0]
+        sock_one = one.accept_peer()[0]
+        sock_two = two.accept_peer()[0]
         events.wait_kind(ConnectionUp, 2)
         outbound.set_targets([two.address])
         assert read_all(sock_one) == b""
@@ -426,7 +428,8 @@ def test_close_interrupts_a_hung_handshake():
 
 
 def test_socket_options_bound_timeouts_and_buffers(monkeypatch):
-    seen, configure = [], dialer._configure
+    seen = []
+    configure = dialer._configure
     monkeypatch.setattr(dialer, "_configure",
                         lambda sock, silence: (configure(sock, silence), seen.append(sock))[0])
     with Acceptor() as peer, dialing(peer.address, silence_ns=2_000_000_000) as (_, events):

@@ -20,7 +20,9 @@ class FakeConnection:
     def __init__(self, on_due=lambda: None):
         self.client, self.sock = socket.socketpair()
         self.wakeups = queue.SimpleQueue()
-        self.on_due, self.is_dispatched, self.returned = on_due, False, []
+        self.on_due = on_due
+        self.is_dispatched = False
+        self.returned = []
 
     def dispatch(self, data):
         self.is_dispatched = True
@@ -63,7 +65,8 @@ def test_connection_can_park_while_deadlines_are_scanned(dispatcher):
         added.append(FakeConnection())
         added[-1].park_in(dispatcher)
 
-    first, second = FakeConnection(park_another), FakeConnection(park_another)
+    first = FakeConnection(park_another)
+    second = FakeConnection(park_another)
     threads = [connection.park_in(dispatcher) for connection in (first, second)]
     for connection in (first, second):
         connection.client.sendall(b"x")
@@ -74,7 +77,8 @@ def test_connection_can_park_while_deadlines_are_scanned(dispatcher):
 
 def test_late_wakeup_is_safe_while_a_connection_parks_again(dispatcher):
     """The connection's thread has already sent the deferred reply when the dispatcher handles the wakeup."""
-    connection, poller = FakeConnection(), dispatcher._poller
+    connection = FakeConnection()
+    poller = dispatcher._poller
 
     def register(sock, events):
         dispatcher.wake(connection)

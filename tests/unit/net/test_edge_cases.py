@@ -29,8 +29,10 @@ from raftctl.util.errors import NoLeader, Unreachable
 
 def test_p8_timed_out_status_request_leaves_no_work_for_the_node():
     """Otherwise an unauthenticated client could queue unlimited work with "timeoutMs": 1."""
-    posted, replica = [], SimpleNamespace(call=lambda now, function: calls.append(function))
-    calls, seen = [], StatusProbe(roles(bootstrapped()[0])[0])
+    posted = []
+    replica = SimpleNamespace(call=lambda now, function: calls.append(function))
+    calls = []
+    seen = StatusProbe(roles(bootstrapped()[0])[0])
     seen.status._inbox = SimpleNamespace(post=posted.append)
     with pytest.raises(NoLeader):
         seen.status.ping_loop(0)
@@ -170,7 +172,9 @@ class FrozenPoller:
     """A poller that blocks until `resume` is called."""
 
     def __init__(self, poller):
-        self._poller, self._release, self.is_reached = poller, threading.Event(), False
+        self._poller = poller
+        self._release = threading.Event()
+        self.is_reached = False
 
     def poll(self, timeout_s):
         self.is_reached = True
@@ -192,12 +196,14 @@ def test_restarted_peer_is_reached_at_once_despite_a_dead_address(monkeypatch):
         server.start()
         return server
 
-    server, events = serve(), EventLog()
+    server = serve()
+    events = EventLog()
     address = parse(f"tcp://h2:{server.port}")
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, port, *_, **__: [
         (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port))
         for ip in (("127.0.0.9", "127.0.0.1") if host == "h2" else (host,))])
-    dials, connect_one = threading.Event(), dialer._connect_one
+    dials = threading.Event()
+    connect_one = dialer._connect_one
     monkeypatch.setattr(dialer, "_connect_one", lambda sock, sockaddr, waker: (
         sockaddr[0] == "127.0.0.9" and dials.set(), connect_one(sock, sockaddr, waker)))
     cached = [(socket.AF_INET, (ip, address.port)) for ip in ("127.0.0.1", "127.0.0.9")]
@@ -212,7 +218,8 @@ def test_restarted_peer_is_reached_at_once_despite_a_dead_address(monkeypatch):
         server.close(DEADLINE_S)
         events.wait_kind(dialer.ConnectionDown)
         assert dials.wait(DEADLINE_S)
-        server, start_s = serve(address.port), time.monotonic()
+        server = serve(address.port)
+        start_s = time.monotonic()
         outbound.redial(address)                             # as when the peer dials this node
         events.wait_kind(dialer.ConnectionUp, 2)
         assert time.monotonic() - start_s < 1

@@ -24,7 +24,8 @@ from raftctl.util.tls import TlsSession
 
 ONE = hello("first-host", generation=4, cluster_id="our-cluster")._replace(name="first-name")
 TWO = hello("second-host", cluster_id="our-cluster")._replace(name="second-name")
-DIALER, LISTENER = 0, 1
+DIALER = 0
+LISTENER = 1
 ROTATION = [(KEY_A,), (KEY_A, KEY_B), (KEY_B, KEY_A), (KEY_B,)]
 MISMATCHES = [
     ((KEY_A,), (KEY_B,)),
@@ -183,7 +184,8 @@ def test_reflected_handshake_is_rejected():
 
 @pytest.mark.parametrize("sender, receiver", [(DIALER, LISTENER), (LISTENER, DIALER)])
 def test_recorded_handshake_cannot_be_replayed(sender, receiver):
-    flights, later = record(sides())[sender], sides()[receiver]
+    flights = record(sides())[sender]
+    later = sides()[receiver]
     with pytest.raises(ProtocolError):
         for data in flights:
             later.receive(data)
@@ -305,7 +307,8 @@ def test_listener_loads_openssl_at_startup_only_if_there_is_a_secret(has_secret)
 
 
 def test_p7_peer_memory_rejects_an_outdated_incarnation():
-    peer_memory, own = PeerMemory(), hello("h1")
+    peer_memory = PeerMemory()
+    own = hello("h1")
     assert peer_memory(own, hello("h2", incarnation=5, start_id="a")) is None
     assert peer_memory(own, hello("h2", incarnation=5, start_id="a")) is None
     assert peer_memory(own, hello("h2", incarnation=5, start_id="b")).code == PeerRefusalCode.OUTDATED
@@ -314,7 +317,8 @@ def test_p7_peer_memory_rejects_an_outdated_incarnation():
 
 
 def test_peer_memory_ignores_refused_peers_and_supervisors():
-    peer_memory, own = PeerMemory(), hello("h1")
+    peer_memory = PeerMemory()
+    own = hello("h1")
     assert peer_memory(own, hello("h2", incarnation=9, cluster_id="d")).code == PeerRefusalCode.CLUSTER
     assert peer_memory(own, hello("h2", incarnation=9, role="supervisor", start_id="")) is None
     assert peer_memory(own, hello("h2", incarnation=5)) is None
@@ -322,7 +326,8 @@ def test_peer_memory_ignores_refused_peers_and_supervisors():
 
 def test_peer_memory_evicts_the_least_recently_seen(monkeypatch):
     monkeypatch.setattr(admission, "MAX_NON_MEMBERS", 3)
-    peer_memory, own = PeerMemory(), hello("h1")
+    peer_memory = PeerMemory()
+    own = hello("h1")
     member = hello("h2", incarnation=5)
     assert peer_memory(own, member) is None
     for number in range(20):

@@ -178,7 +178,8 @@ def test_revoking_the_secret_that_the_listener_presented_closes_the_connection()
 
 
 def test_frames_in_flight_are_dropped_when_the_secret_is_revoked():
-    reads, release = threading.Event(), threading.Event()
+    reads = threading.Event()
+    release = threading.Event()
 
     def pinged(hello):
         reads.set()
@@ -199,7 +200,8 @@ def test_frames_in_flight_are_dropped_when_the_secret_is_revoked():
 def test_connection_closes_if_its_secret_is_revoked_during_the_handshake():
     accepted = []
     with listening((SECRET, OTHER), accepted=accepted.append) as (listener, _):
-        sock, side = connect(listener.port), Handshake(True, hello("h1"), (OTHER, SECRET), admit)
+        sock = connect(listener.port)
+        side = Handshake(True, hello("h1"), (OTHER, SECRET), admit)
         sock.sendall(side.outgoing())
         side.receive(sock.recv(4096))
         listener.set_secrets((SECRET,))
@@ -322,7 +324,8 @@ def test_p8_oldest_partial_message_is_evicted_at_the_limit():
 
 
 def test_p8_unauthenticated_partial_messages_are_evicted_first():
-    partial_messages, pairs = PartialMessages(10 * PIECE), [socket.socketpair() for _ in range(4)]
+    partial_messages = PartialMessages(10 * PIECE)
+    pairs = [socket.socketpair() for _ in range(4)]
     trusted, first, second, other = (
         PartialMessage(partial_messages, pair[0], is_authenticated=number in (0, 3))
         for number, pair in enumerate(pairs))
@@ -346,7 +349,8 @@ class SocketProxy:
     """Wraps a server's listening socket so that a subclass can override `accept`."""
 
     def __init__(self, server):
-        self._server, self._sock = server, server.socket
+        self._server = server
+        self._sock = server.socket
 
     def __getattr__(self, name):
         return getattr(self._sock, name)
@@ -390,7 +394,8 @@ def test_accept_backs_off_when_the_host_is_out_of_descriptors(monkeypatch):
 
     with listening() as (listener, events):
         server = listener._servers._servers[0]
-        original, server.socket = server.socket, Exhausted(server)
+        original = server.socket
+        server.socket = Exhausted(server)
         with connect(listener.port):
             pauses.wait(lambda pause: pause == acceptor._EXHAUSTED_PAUSE_S, 3)
             server.socket = original

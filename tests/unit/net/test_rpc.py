@@ -688,7 +688,8 @@ def test_keep_alive_detects_a_vanished_client_within_minutes(monkeypatch):
 
 
 def test_long_line_is_not_copied_on_every_read(monkeypatch):
-    contents, copied = LineReader.contents.fget, []
+    contents = LineReader.contents.fget
+    copied = []
     monkeypatch.setattr(LineReader, "contents",
                         property(lambda self: (copied.append(self.buffered), contents(self))[1]))
     with serving() as listener, connect(listener.port) as client:

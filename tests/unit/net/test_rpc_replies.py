@@ -21,7 +21,9 @@ from raftctl.net.rpc import CommandServer, Connection, Pending
 
 class FakePending(Pending):
     def __init__(self, node, request):
-        self.node, self.request, self.timeout_s = node, request, node.timeout_s
+        self.node = node
+        self.request = request
+        self.timeout_s = node.timeout_s
 
     def start(self, send):
         self.node.received.put((self.request, send))
@@ -39,9 +41,13 @@ class Node:
 
     def __init__(self):
         self.received = queue.SimpleQueue()
-        self.auto_reply, self.timeout_s, self.value = True, 60.0, ""
-        self.expired, self.cancel_results = threading.Event(), []
-        self.can_cancel, self.sent = True, 0
+        self.auto_reply = True
+        self.timeout_s = 60.0
+        self.value = ""
+        self.expired = threading.Event()
+        self.cancel_results = []
+        self.can_cancel = True
+        self.sent = 0
         self._thread = threading.Thread(target=self._reply_to_all, daemon=True)
         self._thread.start()
 
@@ -222,7 +228,8 @@ def test_close_ends_connections_with_outstanding_requests(node):
 def test_reply_racing_with_cancel_is_sent_once(node, port, monkeypatch):
     monkeypatch.setattr(rpc, "EXPIRY_S", 0.05)
     node.hold()
-    node.timeout_s, node.can_cancel = 0.05, False
+    node.timeout_s = 0.05
+    node.can_cancel = False
     with connect(port) as sock:
         sock.sendall(line(n=5))
         deadline_s = time.monotonic() + DEADLINE_S
@@ -283,7 +290,8 @@ def test_short_replies_survive_backpressure(node, port):
 def test_request_is_not_dispatched_while_a_reply_is_deferred():
     """The dispatcher can see the second request before it wakes the connection's thread."""
     ours, theirs = socket.socketpair()
-    woken, value = [], "x" * 2_000_000
+    woken = []
+    value = "x" * 2_000_000
     caller = Caller(True, "root@h1", "unix")
     with ours, theirs:
         listener = SimpleNamespace(handler=lambda *_: {"value": value},

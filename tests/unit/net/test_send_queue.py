@@ -10,7 +10,8 @@ from raftctl.net.handshake import Handshake
 from raftctl.net.send_queue import SendQueue
 from raftctl.util.errors import InvariantError
 
-BULK, URGENT = 16, 17
+BULK = 16
+URGENT = 17
 
 
 class Wire:
@@ -27,7 +28,8 @@ class Wire:
     def connect(self):
         dialed, accepted = run_handshake(Handshake(True, hello("h1"), (SECRET,), admit),
                                          Handshake(False, hello("h2"), (SECRET,), admit))
-        self._reader, self._decrypt = FrameReader(), accepted.session.decrypt
+        self._reader = FrameReader()
+        self._decrypt = accepted.session.decrypt
         self._taken = b""
         self.queue.attach(self._write, dialed.session.encrypt)
 
@@ -47,7 +49,8 @@ class Wire:
 
     def received(self):
         """Return the frames that arrived since the last call."""
-        data, self._taken = self._taken, b""
+        data = self._taken
+        self._taken = b""
         return feed(self._reader, self._decrypt(data)) if data else []
 
     def drain(self, step):
@@ -123,7 +126,8 @@ def test_messages_of_all_sizes_arrive_intact(size):
 
 def test_multi_part_message_does_not_overtake():
     wire = Wire(room=1)
-    first, second = b"a" * (2 * PART_SIZE), b"b" * (2 * PART_SIZE)
+    first = b"a" * (2 * PART_SIZE)
+    second = b"b" * (2 * PART_SIZE)
     wire.queue.put(BULK, first)
     wire.queue.put(URGENT, second, urgent=True)
     assert wire.drain(50_000) == [Frame(BULK, first), Frame(URGENT, second)]

@@ -28,7 +28,8 @@ from raftctl.util.quantities import SECOND
 
 H1, H2, H3 = map(address, ("h1", "h2", "h3"))
 LEADERLESS = node_status(leader_address=None)
-UNHEALTHY, WITNESS = Ineligibility.UNHEALTHY, Ineligibility.WITNESS
+UNHEALTHY = Ineligibility.UNHEALTHY
+WITNESS = Ineligibility.WITNESS
 REFUSED = ConnectionStatus(None, "connection refused", 0, failure=DialFailure.CONNECTION_REFUSED)
 
 
@@ -52,7 +53,8 @@ def test_pause_is_critical_if_resources_may_be_down():
 
 
 def test_member_without_the_shared_resources_is_reported_before_it_leads():
-    others, bare = [row(name, report=report()) for name in ("h1", "h2")], report(has_leader_hook=False)
+    others = [row(name, report=report()) for name in ("h1", "h2")]
+    bare = report(has_leader_hook=False)
     assert codes(*others, row("h3", report=bare)) == [Code.STANDBY_LACKS_RESOURCES]
     assert codes(*others, row("h3", report=bare._replace(state="LEADER"))) == [Code.LEADER_LACKS_RESOURCES]
     for accepted in (row("h3"), row("h3", report=bare, ineligible=WITNESS),
@@ -230,7 +232,8 @@ def test_recover_is_suggested_only_if_all_voters_are_known_and_leaderless():
 
 
 def test_it_is_critical_if_no_host_is_eligible():
-    leader, unhealthy = row("h1", ineligible=UNHEALTHY, is_leader=True), row("h2", ineligible=UNHEALTHY)
+    leader = row("h1", ineligible=UNHEALTHY, is_leader=True)
+    unhealthy = row("h2", ineligible=UNHEALTHY)
     found = problems(leader, unhealthy, row("h3", Code.PEER_TIMEOUT))[0]
     assert found.code is Code.NO_ELIGIBLE_HOST and found.critical and "raftctl undrain h1" in found.hint
     assert codes(leader, unhealthy, row("h3")) == []
@@ -240,7 +243,8 @@ def test_it_is_critical_if_no_host_is_eligible():
 
 def test_missing_standby_is_reported_unless_the_others_are_witnesses():
     leader = row("h1", is_leader=True)
-    unhealthy, witness = row("h2", ineligible=UNHEALTHY), row("h3", ineligible=WITNESS)
+    unhealthy = row("h2", ineligible=UNHEALTHY)
+    witness = row("h3", ineligible=WITNESS)
     (found,) = problems(leader, unhealthy, row("h3", ineligible=UNHEALTHY, report=report(drained=True)))
     assert (found.code, found.hint) == (Code.NO_STANDBY, "raftctl undrain h3")
     assert codes(leader, unhealthy, witness) == [Code.NO_STANDBY]

@@ -28,7 +28,8 @@ class Recorder:
     """A history that collects entries in memory. `drain` returns them as (event, leader, code)."""
 
     def __init__(self, silent="", last_index=0):
-        self.silent, self.entries = silent, []
+        self.silent = silent
+        self.entries = []
         self.history = History("/nowhere", lambda: self.silent, last_index=last_index)
         self.history._enqueue = self.entries.append
 
@@ -60,7 +61,8 @@ NOISE = Decision("5:10 on a quorum", "commits 10")
 
 
 def test_a_follower_records_the_election_and_the_loss_of_its_leader_once(status):
-    recorder, leader = Recorder(), status.leader_address
+    recorder = Recorder()
+    leader = status.leader_address
     recorder.history.observe(status, False, [FOLLOWS, NOISE])
     recorder.history.observe(status, False, [NOISE])
     assert recorder.drain() == [("elected", leader, Reason.STARTUP)]
@@ -79,7 +81,8 @@ def test_new_term_of_the_same_leader_is_recorded(status):
 
 
 def test_a_leader_whose_lease_expires_names_the_silent_voters(status):
-    recorder, own = Recorder("tcp://h2:1 silent for 612 ms"), status.leader_address
+    recorder = Recorder("tcp://h2:1 silent for 612 ms")
+    own = status.leader_address
     elected = status._replace(view=status.view._replace(role=LEADER))
     for leads in (False, True, True, False):
         recorder.history.observe(elected, leads, [])
@@ -164,7 +167,8 @@ def test_new_member_records_the_leader_once_it_knows_the_address(status):
 
 
 def test_pause_and_resume_are_recorded_with_the_operator(status):
-    recorder, leader = Recorder(), status.leader_address
+    recorder = Recorder()
+    leader = status.leader_address
     paused = status._replace(pause=Pause(8, True, 1_800_000_000, "root@h2"), runs_at=leader)
     for seen in (status, paused, paused, paused._replace(pause=Pause(9, False, 1_800_000_100, "ann@h3"))):
         recorder.history.observe(seen, False, [])
@@ -226,7 +230,8 @@ def test_exit_of_the_previous_process_has_its_term(tmp_path, status):
 
 
 def test_late_event_has_the_leader_of_its_time(status, monkeypatch):
-    recorder, own = Recorder(), status.leader_address
+    recorder = Recorder()
+    own = status.leader_address
     monkeypatch.setattr(time, "time", lambda: 100.0)
     recorder.history.observe(status, True, [LEASED])
     monkeypatch.setattr(time, "time", lambda: 101.0)
@@ -244,7 +249,8 @@ def test_late_event_has_the_leader_of_its_time(status, monkeypatch):
 def test_hung_disk_does_not_block_and_dropped_entries_are_counted(tmp_path, monkeypatch):
     monkeypatch.setattr(history_module, "QUEUE_LIMIT", 4)
     history = History(str(tmp_path / "history"), str)
-    proceed, is_writing = threading.Event(), threading.Event()
+    proceed = threading.Event()
+    is_writing = threading.Event()
     append = history_module.append_entries
 
     def hang(path, entries):

@@ -43,13 +43,15 @@ def test_time_while_this_node_was_down_is_uncertain():
 
 
 def test_exit_entry_shortens_the_uncertain_period_in_either_order():
-    restart, exited = (60, "started", 2, None), (40, "exited", 2, None)
+    restart = (60, "started", 2, None)
+    exited = (40, "exited", 2, None)
     for entries in ((exited, restart), (restart, exited)):
         assert tenures(*BOOTSTRAP, *entries) == [Tenure("a", 2, 2, "votes 2/3", 40, 60)]
 
 
 def test_late_entry_is_not_a_leader_change():
-    lost, elected = (9, "leaderless", 2, None, "a silent"), (11, "elected", 3, "b")
+    lost = (9, "leaderless", 2, None, "a silent")
+    elected = (11, "elected", 3, "b")
     for late in ((8, "hook-failed", 2, "a", "password"), (10, "hook-failed", 2, None, "password")):
         assert tenures(*BOOTSTRAP, lost, late) == [Tenure("a", 2, 2, "votes 2/3", 9, 9)]
         assert tenures(*BOOTSTRAP, lost, elected, late) == [

@@ -26,7 +26,9 @@ class Reader(HTMLParser):
 
     def __init__(self, page):
         super().__init__()
-        self.open, self.elements, self.texts = [], [], {}
+        self.open = []
+        self.elements = []
+        self.texts = {}
         self.feed(page.decode("utf-8"))
         self.close()
         assert self.open == []

@@ -43,7 +43,7 @@ PRIVATE_IMPORTS = [("raftctl.net.unix_socket", "_socket"), ("raftctl.util.strict
 # Names with an underscore that the library reference documents.
 DOCUMENTED_NAMES = {"_asdict", "_current_frames", "_exit", "_field_defaults", "_fields", "_replace"}
 
-MAX_FUNCTION_LINES = 60
+MAX_STATEMENTS = 50
 
 # Cron jobs call `state`, and each of these adds 6 to 26 ms to its startup.
 OPENSSL = ("_hashlib", "_ssl")
@@ -168,10 +168,29 @@ def test_invariants_do_not_use_assert():
             if isinstance(node, ast.Assert)] == []
 
 
+def count_statements(function):
+    return sum(isinstance(node, ast.stmt) for node in ast.walk(function))
+
+
 def test_functions_are_short():
+    """A constructor only lists its attributes."""
     assert [(module, node.name) for module in MODULES for node in ast.walk(parse(module))
-            if isinstance(node, ast.FunctionDef)
-            and node.end_lineno - node.lineno >= MAX_FUNCTION_LINES] == []
+            if isinstance(node, ast.FunctionDef) and node.name != "__init__"
+            and count_statements(node) > MAX_STATEMENTS] == []
+
+
+def packs_assignments(node):
+    """Return True for `a, b = x, y`, unless it is a swap."""
+    if not (isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Tuple)
+            and isinstance(node.value, ast.Tuple) and len(node.targets[0].elts) == len(node.value.elts)):
+        return False
+    read = {ast.unparse(part) for part in ast.walk(node.value)}
+    return not {ast.unparse(target) for target in node.targets[0].elts} <= read
+
+
+def test_there_is_one_assignment_per_line():
+    assert [(module, node.lineno) for module in MODULES for node in ast.walk(parse(module))
+            if packs_assignments(node)] == []
 
 
 def test_class_names_are_unique():

@@ -119,7 +119,8 @@ def test_an_ack_lets_more_entries_be_sent(leader):
 
 def test_acknowledged_entries_are_no_longer_in_flight(leader):
     leader.propose(5)
-    progress, last = leader.core.progress["n2"], leader.core.view().last_index
+    progress = leader.core.progress["n2"]
+    last = leader.core.view().last_index
     each = progress.in_flight_bytes // 5
     for answered in range(1, 6):
         leader.give(Received("n2", 1, AppendReply(2, 1, 1, True, last - 5 + answered, ORIGIN)))

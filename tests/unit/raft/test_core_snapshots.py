@@ -67,7 +67,11 @@ class Node:
         self.core = Core("n1", 1, TIMING, Restored(hard or HardState(3), entries, base, marks), self.now,
                          lambda: 0.0)
         self.stuck = False
-        self.sent, self.writes, self.committed, self.installed, self.chunks = [], [], [], [], []
+        self.sent = []
+        self.writes = []
+        self.committed = []
+        self.installed = []
+        self.chunks = []
         self.give(PeerConnected("n2", 1, 1))
 
     def give(self, *given):
@@ -129,7 +133,8 @@ def test_a_conflicting_log_is_replaced_with_the_last_chunk():
 
 
 def test_pitfall_4_3_a_misplaced_chunk_gets_the_current_offset():
-    node, mark = Node(), mark_of(3, 9)
+    node = Node()
+    mark = mark_of(3, 9)
     assert node.install(mark, 50, b"x") == InstallReply(4, 1, 1, Position(3, 9), 0)
     assert node.install(mark, 0, b"x" * 30).offset == 30
     assert node.install(mark, 0, b"x" * 30).offset == 30
@@ -215,7 +220,8 @@ def test_p3_an_installing_follower_ignores_other_snapshots_and_timeout_now():
 
 
 def test_pitfall_5_5_a_snapshot_that_does_not_fit_can_be_retried():
-    node, mark = Node((1, 2, 2), hard=HardState(4, None, 500 * MS)), mark_of(3, 9)
+    node = Node((1, 2, 2), hard=HardState(4, None, 500 * MS))
+    mark = mark_of(3, 9)
     node.stuck = True
     for _ in range(2):
         assert node.install(mark, 0, b"x" * 100) is None

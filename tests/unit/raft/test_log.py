@@ -24,7 +24,8 @@ def compacted(upto):
 
 @pytest.mark.parametrize("upto", range(len(TERMS) + 1))
 def test_compaction_preserves_everything_from_the_base_on(upto):
-    whole, log = log_of(), compacted(upto)
+    whole = log_of()
+    log = compacted(upto)
     assert (log.base, log.last, log.last_index) == (whole.position(upto), whole.last, 8)
     for index in range(upto, 9):
         assert log.position(index) == whole.position(index) and log.term_at(index) == whole.term_at(index)
@@ -38,10 +39,12 @@ def test_compaction_preserves_everything_from_the_base_on(upto):
 
 @pytest.mark.parametrize("upto", range(len(TERMS) + 1))
 def test_last_not_newer_is_exact_after_the_base_and_an_upper_bound_below(upto):
-    whole, log = log_of(), compacted(upto)
+    whole = log_of()
+    log = compacted(upto)
     for index in range(11):
         for term in range(7):
-            true, found = whole.last_not_newer(index, term), log.last_not_newer(index, term)
+            true = whole.last_not_newer(index, term)
+            found = log.last_not_newer(index, term)
             assert found == true if true >= upto else true <= found < max(upto, 1)
 
 
@@ -63,7 +66,8 @@ def test_an_index_past_the_end_has_no_term(log, lookup):
 
 @pytest.mark.parametrize("upto", range(6))
 def test_a_compacted_log_can_be_truncated_and_extended(upto):
-    whole, log = log_of(), compacted(upto)
+    whole = log_of()
+    log = compacted(upto)
     for one in (whole, log):
         one.truncate_from(6)
         one.append(Entry(7, 6, COMMAND, b"new"))

@@ -93,7 +93,8 @@ def test_a_node_with_the_default_report_sends_none(leader):
 
 
 def test_a_change_is_broadcast_immediately_and_repeated_every_election_max(follower):
-    bad, good = EligibilityReport(healthy=False, incarnation=1), EligibilityReport(incarnation=1)
+    bad = EligibilityReport(healthy=False, incarnation=1)
+    good = EligibilityReport(incarnation=1)
     follower.give(Health(False), Health(False))
     assert follower.taken(EligibilityReport) == [("n1", bad), ("n3", bad)]
     for ms in (100, 999, 1000, 1100, 2000):

@@ -53,13 +53,16 @@ class FakeProcess:
     runs: ClassVar[list] = []
 
     def __init__(self, loop, on_line, on_end):
-        self.output, self._on_end, self.line = FakeOutput(), on_end, ""
+        self.output = FakeOutput()
+        self._on_end = on_end
+        self.line = ""
         self.killed = ""
         self.alive = True
 
     def start(self, argv, environment, document, timeout_ns, on_spawn):
         assert timeout_ns is None and not any(run.alive and run.argv == argv for run in FakeProcess.runs)
-        self.argv, self.input = argv, document
+        self.argv = argv
+        self.input = document
         FakeProcess.runs.append(self)
         on_spawn(process_groups.of(self.pid))
 
@@ -86,7 +89,9 @@ class Checks(HealthChecks):
     """`checked` is the last status sent to the node, and `eligibility` the controller's rating."""
 
     def __init__(self, loop, node):
-        self.context, self.health, self.sent = NodeContext(loop, LOG), HostHealth(), []
+        self.context = NodeContext(loop, LOG)
+        self.health = HostHealth()
+        self.sent = []
         super().__init__(self.context, node, LEASE, self.health.update)
         self.context.reports.attach(self.sent.append)
 
@@ -343,7 +348,8 @@ def test_mixed_lists_and_misplaced_keys_are_refused(parse, value):
 
 
 def test_unhealthy_and_healthy_alternate_and_never_carry_a_scripts_output():
-    changes, failed = Changes("tcp://h1:1"), Cause(Reason.CHECK_FAILED, "web.sh", "status 1", "password")
+    changes = Changes("tcp://h1:1")
+    failed = Cause(Reason.CHECK_FAILED, "web.sh", "status 1", "password")
     crashed = (Failure(Cause(Reason.RESOURCE_FAILED, "web.service"), 0.0),)
     reports = [Report(problems=(Cause(Reason.CHECK_PENDING),)), Report(), Report(problems=(failed,)),
                Report(failures=crashed), Report(), Report(failures=crashed)]

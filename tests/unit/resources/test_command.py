@@ -206,7 +206,8 @@ def test_p6_a_new_term_restarts_the_command(world):
 
 
 def test_p6_a_shutdown_stops_all_commands_and_starts_none(world):
-    client, other = world.client(), world.client()
+    client = world.client()
+    other = world.client()
     world.lead()
     client.run_command()
     assert other.receive_kind() == "lead_prepare"
@@ -224,7 +225,8 @@ def test_p6_a_shutdown_stops_all_commands_and_starts_none(world):
 
 
 def test_p6_the_record_stays_open_while_another_command_runs(world):
-    first, second = world.client(), world.client()
+    first = world.client()
+    second = world.client()
     world.lead(record=12)
     first.run_command()
     second.run_command()

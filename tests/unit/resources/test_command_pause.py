@@ -17,7 +17,8 @@ from raftctl.resources.command_client import Peer
 from raftctl.util import process_groups
 from raftctl.util.quantities import SECOND
 
-PAUSED, RESUMED = {"kind": "lead_pause", "isOn": True}, {"kind": "lead_pause", "isOn": False}
+PAUSED = {"kind": "lead_pause", "isOn": True}
+RESUMED = {"kind": "lead_pause", "isOn": False}
 
 
 def restart(world):

@@ -132,7 +132,8 @@ def test_the_supervisor_reports_each_problem_for_as_long_as_it_exists(machine):
     node = machine.configure("a").nodes[0]
     machine.install()
     machine.flag.parent.mkdir()
-    polls, sent = [], []
+    polls = []
+    sent = []
     loop = SimpleNamespace(now=lambda: 1, in_thread=lambda name, call, on_done: on_done(call()),
                            after=lambda delay_ns, call: polls.append(call) or Timer())
     context = NodeContext(loop, None)

@@ -20,7 +20,8 @@ from raftctl.resources.process import HookRunner
 from raftctl.util.refusals import RefusalReason
 
 SILENT_MS = 1700
-ORDINARY, PROOF = "waiting for <n1> to stop its resources", "waiting for confirmation that <n1> is off"
+ORDINARY = "waiting for <n1> to stop its resources"
+PROOF = "waiting for confirmation that <n1> is off"
 
 
 # --- choosing the target

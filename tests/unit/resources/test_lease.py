@@ -17,7 +17,9 @@ END = Instant(1000 * MS, 2000 * MS)
 
 class World:
     def __init__(self):
-        self.loop, self.lease_state, self.now = FakeLoop(), LeaseState.create(), Instant(0, 0)
+        self.loop = FakeLoop()
+        self.lease_state = LeaseState.create()
+        self.now = Instant(0, 0)
         self.states = []
         self.lease = LeaseWatch(self.loop, self._on_change, lambda: self.now)
         self.lease.attach(self.lease_state)

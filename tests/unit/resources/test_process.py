@@ -137,7 +137,9 @@ def test_node_is_started_through_a_shell():
 
 
 def test_script_on_a_hung_file_system_times_out_without_blocking_others(loop, monkeypatch):
-    recovered, resolve, outcomes = threading.Event(), process.resolve, []
+    recovered = threading.Event()
+    resolve = process.resolve
+    outcomes = []
     monkeypatch.setattr(process, "resolve",
                         lambda argv: (argv[0] != "/hung" or recovered.wait()) and resolve(argv))
     for _ in range(40):
@@ -322,7 +324,8 @@ class Pipe:
     """A pipe read by `Output`, which also acts as a loop with a manual clock."""
 
     def __init__(self):
-        self.now_ns, self.lines = 0, []
+        self.now_ns = 0
+        self.lines = []
         self._reader, self._writer = os.pipe()
         self.output = Output(self, self._reader, self.lines.append)
 
@@ -346,7 +349,8 @@ class Pipe:
 
 
 def test_output_flood_is_rate_limited():
-    pipe, line = Pipe(), b"y" * 19 + b"\n"
+    pipe = Pipe()
+    line = b"y" * 19 + b"\n"
     pipe.write(line * 100_000)
     burst = len(pipe.lines)
     assert burst == 256 * 1024 // (19 + 80) and set(pipe.lines) == {"y" * 19}
@@ -488,7 +492,8 @@ def test_a_hook_that_cannot_be_started_has_failed_and_leaks_no_descriptor(loop, 
     def fail(*_, **__):
         raise error
 
-    outcomes, before = [], os.listdir("/proc/self/fd")
+    outcomes = []
+    before = os.listdir("/proc/self/fd")
     monkeypatch.setattr(owner, call, fail)
     HookProcess(loop, print, outcomes.append).start(["/bin/true"], {}, INPUT, 20 * SECOND)
     loop.run(lambda: outcomes)

@@ -20,7 +20,10 @@ class World:
     """Acts as both the loop and the node process. `capacity` is how many more messages it accepts."""
 
     def __init__(self):
-        self._timers, self.received, self.capacity, self.commands_now = [], [], 10**6, commands(1)
+        self._timers = []
+        self.received = []
+        self.capacity = 10**6
+        self.commands_now = commands(1)
         self.reports = NodeReports(self)
         self.reports.add(ipc.LeadCommandReport, lambda: ipc.LeadCommandReport(self.commands_now))
         self.reports.add(ipc.HookReport, lambda: None)
@@ -116,7 +119,8 @@ def test_flush_cancels_the_deferred_send(world):
 
 def test_p6_excess_process_groups_are_dropped_from_the_lease_state():
     """The groups of resources are always kept."""
-    lease_state, groups = LeaseState.create(), RunningGroups()
+    lease_state = LeaseState.create()
+    groups = RunningGroups()
     groups.attach(lease_state)
     for name in range(GROUPS_LIMIT - 3):
         groups.register(f"resource {name}", os.getpid(), is_resource=True)

@@ -35,7 +35,10 @@ RESOURCE = Resource(Kind.UNIT, WEB)
 
 class Harness:
     def __init__(self, fake):
-        self.fake, self.loop, self.events, self.reports = fake, Loop(), [], []
+        self.fake = fake
+        self.loop = Loop()
+        self.events = []
+        self.reports = []
         self.lease = SimpleNamespace(left_ns=HOUR)
         self.node = SimpleNamespace(services=(WEB,), service_name="raftctl")
         context = NodeContext(self.loop, logging.getLogger("units"))

@@ -25,7 +25,8 @@ from raftctl.util.quantities import SECOND
 
 HELD = ipc.VipState(True, "", {})
 NO_INTERFACE = HELD._replace(is_held=False, problem="no device")
-OLD, NEW = "10.0.0.50", "10.0.0.51"
+OLD = "10.0.0.50"
+NEW = "10.0.0.51"
 
 
 class World(LiveResources):
@@ -39,7 +40,10 @@ class World(LiveResources):
                          virtual_addresses=tuple(VirtualAddress(each, 32) for each in addresses))
         self._trace = directory / "trace"
         self._trace.touch()
-        self.messages, self.exit_status, self.pids, self.addresses = [HELD], 0, [], []
+        self.messages = [HELD]
+        self.exit_status = 0
+        self.pids = []
+        self.addresses = []
         driver = self.manager.drivers[Kind.VIP]
         driver.process_type = type("Process", (VipProcess,), {"start": self._start})
 

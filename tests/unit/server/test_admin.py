@@ -295,7 +295,8 @@ class RemoteCluster:
     """Three nodes that record the remote actions they receive."""
 
     def __init__(self):
-        self.world, self.done = World(), []
+        self.world = World()
+        self.done = []
         for port in (1, 2, 3):
             node = self.world.add(port, (1, 2, 3))
             node.on_remote_action = lambda *received, node=node: self.done.append((node, *received))

@@ -35,7 +35,8 @@ class Node:
 
     def __init__(self, response=None):
         self.response = response
-        self.notes, self.copy = [], {}
+        self.notes = []
+        self.copy = {}
         self.actions = CommandHandlers(self, self, None, self, None, self.copy.get, None)
 
     def post(self, item):
@@ -53,7 +54,8 @@ class Node:
     def record(self, event, cause, by=None):
         self.notes.append((event, cause, by))
 
-    address, instance = "tcp://h1:8089", "i1"
+    address = "tcp://h1:8089"
+    instance = "i1"
     is_initialized = True
     latest = SimpleNamespace(leader_address=None, view=SimpleNamespace(
         configuration=SimpleNamespace(members=(), voters=())))
@@ -203,7 +205,8 @@ class Leader(Node):
 
     def __init__(self, leases, response=None):
         super().__init__(response)
-        self.leases, self.posted = list(leases), []
+        self.leases = list(leases)
+        self.posted = []
 
     def post(self, item):
         self.posted.append(type(item).__name__)
@@ -310,7 +313,8 @@ def test_p3_request_tokens_differ_after_a_restart():
             pending.key_request(RequestKind.PROPOSE, b"", "k", str, 1.0).start(lambda *_: None)
         return {request.token for request in inbox.take(0.0)}
 
-    first, second = tokens_after_start(), tokens_after_start()
+    first = tokens_after_start()
+    second = tokens_after_start()
     assert len(first) == len(second) == 1000 and min(first) > 0
     assert not first & second
 
@@ -379,7 +383,8 @@ def test_p9_invalid_prefix_or_cursor_is_rejected(request_object):
 
 
 def test_read_returns_entries_in_key_order():
-    a1, a1b = ("a1", "A1", 5), ("a1b", "A1B", 6)
+    a1 = ("a1", "A1", 5)
+    a1b = ("a1b", "A1B", 6)
     assert Lagging().entries(prefix="a1") == ([a1, a1b], {"more": False})
     assert Lagging().entries(keys=["a1b", "none", "a1", "a1"]) == ([a1, a1b], {"more": False})
     assert Lagging().entries(keys=["a1b", "a1"], after="a1") == ([a1b], {"more": False})

@@ -16,7 +16,8 @@ from raftctl.server import doctor
 @pytest.mark.parametrize("change", ["mtime", "secret"])
 def test_changed_file_needs_a_reload_regardless_of_the_clock(tmp_path, monkeypatch, change):
     monkeypatch.setattr(doctor, "check_host", lambda options, timeout_s: None)
-    config, secret = tmp_path / "c.json", tmp_path / "secret"
+    config = tmp_path / "c.json"
+    secret = tmp_path / "secret"
     config.write_text('{"address": "tcp://h1:8089", "dataDir": "d"}')
     os.utime(config, (4e9, 4e9))
     write_secret(secret, KEY_A)

@@ -28,7 +28,8 @@ def test_only_a_new_verdict_is_returned_for_the_history(tmp_path):
 
 
 def test_worst_check_is_the_one_that_makes_the_host_ineligible():
-    optional, pending = BAD._replace(required=False), CheckStatus("new.sh")
+    optional = BAD._replace(required=False)
+    pending = CheckStatus("new.sh")
     ranked = (GOOD, optional, pending, BAD)
     assert tuple(CheckReport(ranked[:count]).worst for count in (1, 2, 3, 4)) == ranked
 

@@ -36,10 +36,12 @@ TIMEOUT_S = 20
 class FakeHandlers:
     """The part of `CommandHandlers` that the pages use."""
 
-    stopping, cannot_listen = False, ""
+    stopping = False
+    cannot_listen = ""
 
     def __init__(self, status):
-        self._status, self.watches = status, Watches(Inbox(), status)
+        self._status = status
+        self.watches = Watches(Inbox(), status)
 
     def cluster_status(self, timeout_s, *, with_output=False):
         assert not with_output
@@ -307,7 +309,8 @@ def test_check_metric_exists_only_if_a_check_is_configured(sites):
 
 
 def test_recent_syncs_cover_the_last_two_active_hours():
-    counters, minute = Counters(), 60 * 10 ** 9
+    counters = Counters()
+    minute = 60 * 10 ** 9
 
     def write(at_ns, span_ns):
         counters.record_sync(Instant(at_ns, at_ns), Instant(at_ns + span_ns, at_ns + span_ns))

@@ -63,7 +63,9 @@ def idle_node(**steps):
 
 
 def test_longest_tick_is_measured():
-    inbox, counters, busy_s = Inbox(), Counters(), 0.03
+    inbox = Inbox()
+    counters = Counters()
+    busy_s = 0.03
     loop = TickLoop(idle_node(), inbox, counters, print)
     thread = threading.Thread(target=loop.run)
     thread.start()
@@ -79,7 +81,8 @@ def test_longest_tick_is_measured():
 
 
 def test_p8_malformed_frame_closes_its_connection_and_the_loop_continues():
-    received, closed = [], []
+    received = []
+    closed = []
 
     def frame(now, hello, kind, body):
         received.append(body)
@@ -103,7 +106,9 @@ class RunningLoop:
     """A loop whose node thread is asleep. `frames` holds (name of the handling thread, body)."""
 
     def __init__(self, frame=lambda body: None):
-        self.frames, self.inbox, self.ticks = [], Inbox(), queue.Queue()
+        self.frames = []
+        self.inbox = Inbox()
+        self.ticks = queue.Queue()
         machine = idle_node(receive=lambda now, hello, kind, body: (
             self.frames.append((threading.current_thread().name, body)), frame(body)))
         machine.tick = self._tick
@@ -133,7 +138,8 @@ class RunningLoop:
 
 
 def test_reader_runs_the_tick_if_the_node_thread_is_asleep_and_posts_otherwise():
-    running, release = RunningLoop(), threading.Event()
+    running = RunningLoop()
+    release = threading.Event()
     running.deliver(b"1")
     running.inbox.post(NodeCall(lambda node, now: release.wait(TIMEOUT_S)))
     for body in (b"2", b"3"):
@@ -171,7 +177,8 @@ def test_exception_in_an_inline_tick_ends_the_process(monkeypatch):
 
 
 class Disk:
-    active_path, in_flight_since = "/data/log/0000000003", None
+    active_path = "/data/log/0000000003"
+    in_flight_since = None
 
 
 def at(ms):

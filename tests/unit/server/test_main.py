@@ -129,9 +129,12 @@ def test_a_stalled_listener_stops_the_pongs_unless_it_is_public(running, supervi
 def test_p5_initial_state_is_sent_before_ready_and_changes_after(
         running, supervisor, monkeypatch):
     """Regression: the `start` hook was given the state of the previous process."""
-    sent, sent_before = [], []
-    starting, may_start = threading.Event(), threading.Event()
-    start, send = TickLoop.start, SupervisorChannel.send
+    sent = []
+    sent_before = []
+    starting = threading.Event()
+    may_start = threading.Event()
+    start = TickLoop.start
+    send = SupervisorChannel.send
     monkeypatch.setattr(SupervisorChannel, "send", lambda self, message, *descriptors: (
         send(self, message, *descriptors), sent.append(type(message))))
     monkeypatch.setattr(TickLoop, "start", lambda loop: (
@@ -373,7 +376,8 @@ def test_member_reports_that_its_port_is_in_use(running, supervisor, taken, node
         thread = running(address=address)
         supervisor.wait_for(ipc.WaitingToListen)
         with CommandClient([("unix", command_socket(node))], timeout_s=TIMEOUT_S) as client:
-            status, expected = client.request({"action": "status"}), in_use("address", again)
+            status = client.request({"action": "status"})
+            expected = in_use("address", again)
     supervisor.wait_for(ipc.NodeListening)
     stop(supervisor, thread)
     assert len(status["members"]) == 1
@@ -403,7 +407,8 @@ def test_command_port_in_use_does_not_block_startup(running, supervisor, node, t
 def test_slow_lookup_of_the_own_name_is_reported(running, supervisor, monkeypatch, busy):
     """Otherwise `systemctl start` and the boot would hang for as long as the resolver does."""
     monkeypatch.setattr(main, "SLOW_LOOKUP_S", 0.01)
-    gate, bind_tcp = threading.Event(), sockets.bind_tcp
+    gate = threading.Event()
+    bind_tcp = sockets.bind_tcp
     monkeypatch.setattr("raftctl.net.listener.bind_tcp",
                         lambda *args, **more: (gate.wait(TIMEOUT_S), bind_tcp(*args, **more))[1])
     thread = running()

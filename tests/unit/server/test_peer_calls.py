@@ -32,7 +32,8 @@ class Target:
     """A fake inbox and node. Posted calls run only when the test calls `run_next`."""
 
     def __init__(self, handle=None, **topics):
-        self.calls, self.responses = queue.SimpleQueue(), {}
+        self.calls = queue.SimpleQueue()
+        self.responses = {}
         self.actions = RemoteActions(self, handle, topics)
 
     def post(self, call):
@@ -61,7 +62,8 @@ class Target:
 
 
 def test_concurrent_requests_share_one_report_up_to_a_limit():
-    release, builds = threading.Event(), []
+    release = threading.Event()
+    builds = []
 
     def status():
         assert release.wait(DEADLINE_S)
@@ -102,7 +104,9 @@ def test_failed_report_is_refused_with_a_reason(topic, refusal):
 
 
 def test_drains_run_one_at_a_time_on_behalf_of_the_requester():
-    release, requests, found = threading.Event(), [], {"drained": True, "problem": None}
+    release = threading.Event()
+    requests = []
+    found = {"drained": True, "problem": None}
 
     def handle(*request):
         requests.append(request)
@@ -132,7 +136,8 @@ class Members:
     """A fake inbox that responds with `replies`, by address. Other members never respond."""
 
     def __init__(self, **replies):
-        self.replies, self.expired = replies, []
+        self.replies = replies
+        self.expired = []
         self.pending = PendingRequests(self, lambda: 1.0)
 
     def post(self, item):

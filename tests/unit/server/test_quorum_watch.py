@@ -62,10 +62,13 @@ class World:
     """Node i1 among `count` voters, checked every 100 ms. The `active` peers send before each check."""
 
     def __init__(self, count=3):
-        self.contacts, self.now_ms = Contacts(), 0
+        self.contacts = Contacts()
+        self.now_ms = 0
         self.quorum = Quorum("i1", self.contacts, SILENCE_MS * MS // SILENT_ELECTIONS)
         self.configuration = self.of(*(f"i{number}" for number in range(1, count + 1)))
-        self.leader, self.removed, self.active = None, ORIGIN, []
+        self.leader = None
+        self.removed = ORIGIN
+        self.active = []
 
     @staticmethod
     def of(*instances, learners=()):
@@ -128,7 +131,8 @@ def test_suspended_process_reads_pending_frames_before_reporting_a_loss():
 
 def test_contact_with_a_leader_implies_a_quorum():
     world = World(5)
-    world.active, world.leader = ["i2"], "tcp://i2:1"
+    world.active = ["i2"]
+    world.leader = "tcp://i2:1"
     assert world.run(5000) == [(100, True)]
     world.leader = None
     assert world.run(1000) == [(5200, False)]
@@ -177,7 +181,9 @@ def watch_quorum(node):
     """Have `node` watch its quorum as `server/loop.py` does."""
     contacts = Contacts()
     node.quorum = Quorum(node.instance, contacts, fake_cluster.TIMING.election_max)
-    publish, receive, accepted = node.publish, node.replica.receive, node.replica.accepted
+    publish = node.publish
+    receive = node.replica.receive
+    accepted = node.replica.accepted
     node.publish = lambda status, decisions: (
         publish(status, decisions), node.quorum.check(node.world.instant, status))
     node.replica.receive = lambda now, hello, *rest: (contacts.record(hello, now), receive(now, hello, *rest))
@@ -207,7 +213,8 @@ def test_new_leader_reports_the_regained_quorum_promptly():
         world.unreachable = set()
         while not world.leaders():
             world.run(1)
-        leader, elected_ms = world.leaders()[0], world.now_ms
+        leader = world.leaders()[0]
+        elected_ms = world.now_ms
         while not leader.quorum.has_quorum:
             world.run(1)
         delays.append(world.now_ms - elected_ms)

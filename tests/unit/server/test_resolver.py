@@ -20,7 +20,9 @@ class FakeDns:
     """A fake resolver for the `known` names. Each lookup blocks until `gate` is released."""
 
     def __init__(self, monkeypatch):
-        self.known, self.queries, self.gate = {}, queue.Queue(), threading.Semaphore(0)
+        self.known = {}
+        self.queries = queue.Queue()
+        self.gate = threading.Semaphore(0)
         monkeypatch.setattr(resolver.socket, "getaddrinfo", self._look_up)
 
     def _look_up(self, host, port, **_):
@@ -35,7 +37,8 @@ class FakeDns:
 def resolving(monkeypatch, tmp_path):
     """Yield the fake resolver, the `PeerAddresses`, and a queue of the IPs sent to the supervisor."""
     monkeypatch.setattr(resolver, "REFRESH_S", 0.01)
-    names, reported = FakeDns(monkeypatch), queue.Queue()
+    names = FakeDns(monkeypatch)
+    reported = queue.Queue()
     addresses = PeerAddresses(lambda message: reported.put([[*one.ips] for one in message.endpoints]),
                               "tcp://h1:1", str(tmp_path))
     yield names, addresses, reported

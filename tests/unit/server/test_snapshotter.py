@@ -33,7 +33,8 @@ def mark_of(image, index=40):
 
 class World:
     def __init__(self, disk):
-        self.disk, self.results = disk, queue.Queue()
+        self.disk = disk
+        self.results = queue.Queue()
         self.snapshots = Snapshots.open("/snapshots", disk)
         self.snapshotter = Snapshotter(self.snapshots, self.results.put, self.results.put)
         self.snapshotter.start()
@@ -73,7 +74,9 @@ def test_snapshot_is_readable_in_chunks_and_loaded_after_a_restart(world):
 def test_pitfall_4_4_a_chunk_is_read_while_a_snapshot_is_being_written():
     disk = HungDisk()
     world = World(disk)
-    small, large = store_of(1), store_of(600)        # 12 MB, with syncs in between
+    # 12 MB, with syncs in between.
+    small = store_of(1)
+    large = store_of(600)
     mark = world.take(small)
     disk.hang()
     world.snapshotter.take(mark_of(large.image(), 41), large.image())
@@ -112,7 +115,8 @@ def test_p3_disk_failure_is_reported_and_stops_the_thread():
 def test_p3_disk_full_after_preallocation_is_a_failure(monkeypatch):
     error = DiskFull("/snapshots/1: no room")
     monkeypatch.setattr(Draft, "write", Mock(side_effect=error))
-    world, image = World(FakeDisk()), store_of(1).image()
+    world = World(FakeDisk())
+    image = store_of(1).image()
     world.snapshotter.take(mark_of(image), image)
     assert world.next_result() is error
 

@@ -78,7 +78,8 @@ def test_follower_reports_last_contact_and_the_error_for_a_dead_peer(world):
 def test_p2_leader_state_ends_before_messages_let_another_node_lead(world):
     """Those messages are sent during a tick, before `update`, while other threads serve requests."""
     probe = StatusProbe(roles(world)[0])
-    lease_state, unused = SimpleNamespace(publish=id), [Unused()] * 5
+    lease_state = SimpleNamespace(publish=id)
+    unused = [Unused()] * 5
     ports = NodePorts(probe.node.replica.identity, *unused, probe.status, lease_state, *unused, None)
     view = probe.node.published.view
     ports.publish_lease(view, renews=False)
@@ -89,10 +90,12 @@ def test_p2_leader_state_ends_before_messages_let_another_node_lead(world):
 
 def test_p2_lease_renewal_applies_only_to_the_same_term(world):
     probe = StatusProbe(roles(world)[0])
-    lease_state, unused = SimpleNamespace(publish=id), [Unused()] * 5
+    lease_state = SimpleNamespace(publish=id)
+    unused = [Unused()] * 5
     ports = NodePorts(probe.node.replica.identity, *unused, probe.status, lease_state, *unused, None)
     view = probe.node.published.view
-    later, much_later = view.lease_end.plus(10**9), view.lease_end.plus(10**10)
+    later = view.lease_end.plus(10**9)
+    much_later = view.lease_end.plus(10**10)
     ports.publish_lease(view._replace(lease_end=later), renews=True)
     assert probe.status.latest.view.lease_end == later
     ports.publish_lease(view._replace(term=view.term + 1, lease_end=much_later), renews=True)
@@ -101,7 +104,8 @@ def test_p2_lease_renewal_applies_only_to_the_same_term(world):
 
 def test_systemd_status_line_shows_the_wait_and_then_the_leader(world):
     leader, follower, _ = roles(world)
-    probe, sent_messages = StatusProbe(follower), []
+    probe = StatusProbe(follower)
+    sent_messages = []
     idle = Unused()
     quorum = SimpleNamespace(has_quorum=True, reason="", check=lambda now, shown: False)
     history = SimpleNamespace(observe=lambda *_: None)
@@ -179,7 +183,8 @@ def test_removed_node_reports_it_and_allows_only_stale_reads(world):
 
 def test_leader_without_the_lead_command_of_a_standby_is_critical(world):
     leader, follower, _ = map(StatusProbe, roles(world))
-    follower.others, leader.others = (leader,), (follower,)
+    follower.others = (leader,)
+    leader.others = (follower,)
     follower.hears_from(leader.node)
     leader.hears_from(follower.node)
     assert not follower.codes()
@@ -537,7 +542,8 @@ def test_failed_stop_of_an_old_record_is_cleared_by_a_reload(three):
 
 def test_eligible_hosts_must_have_the_same_resources(three):
     class Other(Settings):
-        services, virtual_addresses = ("a.service",), (virtual_addresses.parse("10.0.0.50"),)
+        services = ("a.service",)
+        virtual_addresses = (virtual_addresses.parse("10.0.0.50"),)
 
     three[1].status.config = Other
     three[1].deliver(ipc.LeadCommandReport((ROW,)))        # without --restart, like a cron job
@@ -629,8 +635,12 @@ def test_status_tolerates_concurrent_updates(three, monkeypatch):
 
 def test_lagging_follower_is_a_warning_everywhere_until_it_catches_up(three, world):
     leader, follower, slow = three
-    leader.others, follower.others, slow.others = [follower], [leader], []     # the slow link delays reports
-    submit, writes = slow.node.submit, []
+    # The slow link delays reports.
+    leader.others = [follower]
+    follower.others = [leader]
+    slow.others = []
+    submit = slow.node.submit
+    writes = []
     slow.node.submit = writes.append
 
     def problems_after(span_ms):

@@ -53,7 +53,8 @@ def test_p6_descendant_groups_are_published_before_their_shell_is_terminated():
     lease_state = LeaseState.create()
     script = "setsid sh -c 'trap \"\" TERM; echo $$; exec sleep 60' & wait"
     shell = subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, start_new_session=True)
-    resource, descendant = process_groups.of(shell.pid), process_groups.of(int(shell.stdout.readline()))
+    resource = process_groups.of(shell.pid)
+    descendant = process_groups.of(int(shell.stdout.readline()))
     lease_state.publish_groups([resource])
     supervisor_channel.terminate_groups(lease_state)
     assert shell.wait(20) == -signal.SIGTERM and process_groups.has_leader(descendant)
@@ -64,7 +65,8 @@ def test_p6_descendant_groups_are_published_before_their_shell_is_terminated():
 
 
 def test_p6_vips_are_removed_once_their_process_has_exited_and_the_kernel_has_none(monkeypatch):
-    lease_state, wanted = LeaseState.create(), (VirtualAddress("10.0.0.50", 32),)
+    lease_state = LeaseState.create()
+    wanted = (VirtualAddress("10.0.0.50", 32),)
     process = subprocess.Popen(["sleep", "60"], start_new_session=True)
     lease_state.publish_groups((process_groups.of(process.pid),))
     assert not supervisor_channel.wait_for_vip_removal(wanted, lease_state), "it may set them again"
@@ -121,7 +123,9 @@ def test_p6_supervisor_that_never_pings_after_ready_is_considered_hung(endpoints
 
 def test_no_pings_are_expected_before_ready(endpoints, monkeypatch):
     ours, channel = endpoints
-    polls, limit, select = [], 4 * supervisor_channel.MAX_MISSED_PINGS, supervisor_channel.select.select
+    polls = []
+    limit = 4 * supervisor_channel.MAX_MISSED_PINGS
+    select = supervisor_channel.select.select
 
     def counting_select(*arguments):
         polls.append(1)
@@ -136,7 +140,9 @@ def test_no_pings_are_expected_before_ready(endpoints, monkeypatch):
 def test_all_threads_are_interrupted_when_the_wall_clock_steps_back(endpoints, monkeypatch):
     """Otherwise a Python without sem_clockwait(3) stalls elections for the size of the step."""
     ours, channel = endpoints
-    ahead_s, signals, unblock = [0.0, 3600.0, 3599.95, 0.0], [], threading.Event()
+    ahead_s = [0.0, 3600.0, 3599.95, 0.0]
+    signals = []
+    unblock = threading.Event()
 
     def wall_clock():
         if not ahead_s:

@@ -28,7 +28,8 @@ class Node:
         self.shown = {"state": "FOLLOWER", "leader": H2, "term": 3, "address": "tcp://h1:8089",
                       "reason": "heard no leader"}
         self.rows = [{"address": H2, "name": "h2", "role": "voter", "problem": None}]
-        self.voters, self.problem = (2, 2), None
+        self.voters = (2, 2)
+        self.problem = None
         self.changed = threading.Condition()
         self.polls = 0
         self.stopping = False
@@ -90,9 +91,11 @@ def test_wait_for_leader_times_out_with_a_reason(node, fields, reason):
 
 
 def test_wait_for_quorum_reports_the_problems(node):
-    node.voters, node.problem = (1, 2), "no leader: 1 of 3 voters are reachable"
+    node.voters = (1, 2)
+    node.problem = "no leader: 1 of 3 voters are reachable"
     assert node.refusal(**{"for": "quorum"})[1].endswith("1 of 3 voters are reachable")
-    node.voters, node.problem = (0, 0), "waiting for tcp://h2:8089"
+    node.voters = (0, 0)
+    node.problem = "waiting for tcp://h2:8089"
     assert node.refusal(**{"for": "quorum"})[1].endswith("waiting for tcp://h2:8089")
 
 
@@ -116,7 +119,8 @@ def test_busy_node_reports_the_reason_from_the_previous_poll(node):
             raise found
         return read_status({"state": node.shown, "members": found})
 
-    node.cluster, node.rows[0]["problem"] = cluster, "connection refused"
+    node.cluster = cluster
+    node.rows[0]["problem"] = "connection refused"
     reason = node.refusal(timeout_s=WAIT_POLL_S * 1.9, **{"for": "member", "member": "h2"})
     assert reason == ("timeout", f"{H2}: connection refused")
     rows[:] = [NoLeader("too busy"), NoLeader("too busy")]
@@ -125,7 +129,8 @@ def test_busy_node_reports_the_reason_from_the_previous_poll(node):
 
 def test_wait_for_leader_fetches_the_status_only_at_the_end(node):
     node.change(leader=None)
-    polls, cluster = [], node.cluster
+    polls = []
+    cluster = node.cluster
     node.cluster = lambda state, timeout_s: (polls.append(timeout_s), cluster(state, timeout_s))[1]
     assert node.refusal(timeout_s=WAIT_POLL_S * 3.5, **{"for": "leader"})[0] == "timeout"
     assert polls and set(polls) == {WAIT_POLL_S}

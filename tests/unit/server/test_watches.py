@@ -24,7 +24,10 @@ class InlineNode:
     cluster_id = "cluster"
 
     def __init__(self):
-        self.store, self.changes, self.after_read, self.reads = {}, ChangeTracker(), None, 0
+        self.store = {}
+        self.changes = ChangeTracker()
+        self.after_read = None
+        self.reads = 0
         self.applier = self
         self.watches = Watches(self, self)
 
@@ -34,7 +37,8 @@ class InlineNode:
     def call(self, function, timeout_s):
         result = function(self, clock.now())
         self.reads += 1
-        after_read, self.after_read = self.after_read, None
+        after_read = self.after_read
+        self.after_read = None
         if after_read:
             after_read()
         return result
@@ -46,7 +50,8 @@ class InlineNode:
 
     def wait(self, after_read=None, *, wait_ms=MAX_WATCH_MS, is_disconnected=lambda: False):
         request = WatchRequest("k", False, self.watches.observe(KEY, 1).version, wait_ms)
-        self.after_read, self.reads = after_read, 0
+        self.after_read = after_read
+        self.reads = 0
         return self.watches.wait(KEY, request, Caller(True, "test", "unix", is_disconnected), 1)
 
 

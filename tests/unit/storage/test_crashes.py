@@ -67,7 +67,8 @@ def repeat_until_complete(attempt):
 @pytest.mark.parametrize("seed", range(6))
 def test_p3_power_cut_at_any_operation_loses_no_acknowledged_write(seed):
     def attempt(nth):
-        disk, acknowledged = FakeDisk(), []
+        disk = FakeDisk()
+        acknowledged = []
         disk.die_at = nth
         try:
             run(disk, (1, 2, 3), acknowledged)
@@ -90,7 +91,8 @@ def test_p3_recovery_syncs_directory_entries_left_by_a_killed_process():
             died = False
         except Died:
             died = True
-        second, acknowledged = disk.restarted(), []
+        second = disk.restarted()
+        acknowledged = []
         run(second, (1, 2), acknowledged)
         assert [each.index for each in recovered(second.power_cut()).entries] == acknowledged, nth
         return not died
@@ -115,7 +117,8 @@ def test_5_1_recovered_state_is_durable_even_if_it_was_never_synced():
 
 def test_5_1_recovery_after_a_failed_sync_bypasses_the_cache():
     def attempt(nth):
-        disk, acknowledged = FakeDisk(), []
+        disk = FakeDisk()
+        acknowledged = []
         disk.fail_at = nth
         try:
             run(disk, (1, 2), acknowledged)
@@ -133,7 +136,8 @@ def test_5_1_recovery_after_a_failed_sync_bypasses_the_cache():
 def test_p4_term_is_readable_after_a_kill_at_any_operation():
     """Includes a kill between a segment's header and its first record."""
     def attempt(nth):
-        disk, acknowledged = FakeDisk(), []
+        disk = FakeDisk()
+        acknowledged = []
         run(disk, (), [])
         disk.die_at = disk.count + nth
         try:

@@ -60,7 +60,8 @@ def test_other_users_can_traverse_but_not_list_the_directory(tmp_path):
 
 class _Parents(Files):
     def __init__(self, errors):
-        self.errors, self.synced = errors, []
+        self.errors = errors
+        self.synced = []
 
     def sync_directory(self, path):
         self.synced.append(path)
@@ -294,7 +295,8 @@ class _Failing(Files):
     """Fails one operation (mkdir, opening the lock, or writing `instance`) with errno `code`."""
 
     def __init__(self, operation, code):
-        self._operation, self._code = operation, code
+        self._operation = operation
+        self._code = code
 
     def _fail(self, operation):
         if operation == self._operation:
@@ -343,7 +345,8 @@ def test_p3_full_disk_at_startup_is_retryable(tmp_path, code):
 
 def test_p8_untrusted_journal_reads_as_empty(tmp_path):
     """It still counts as present, so the configured `follower` hook runs."""
-    journal, text = tmp_path / "resources.json", '{"instance":"n1","index":1,"term":1}'
+    journal = tmp_path / "resources.json"
+    text = '{"instance":"n1","index":1,"term":1}'
     tmp_path.chmod(0o755)
     journal.write_text(text)
     journal.chmod(0o600)

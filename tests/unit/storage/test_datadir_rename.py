@@ -21,7 +21,9 @@ from raftctl.storage.datadir_rename import (
 )
 from raftctl.util.errors import NotAllowed
 
-FILE, OLD, NEW = "/etc/r.json", "tcp://h1:8089", "tcp://h1:8090"
+FILE = "/etc/r.json"
+OLD = "tcp://h1:8089"
+NEW = "tcp://h1:8090"
 
 
 def make_data_dir(path, origin, *, data=True):
@@ -108,7 +110,8 @@ def instance_after_start(path, fresh):
 @pytest.mark.parametrize("name", ["a disk", "link"])
 def test_moving_data_aside_keeps_the_directory_itself_and_can_be_repeated(tmp_path, name):
     """A mount point can't be renamed, and a renamed symlink would leave the node on another disk."""
-    disk, path = tmp_path / "a disk", tmp_path / name
+    disk = tmp_path / "a disk"
+    path = tmp_path / name
     (disk / "lost+found").mkdir(parents=True)
     (tmp_path / "link").symlink_to("a disk")
     for instance in ("i1", "i2"):

@@ -249,7 +249,8 @@ def test_permission_error_is_not_damage(name):
                 raise PermissionError(13, "Permission denied")
     disk, _ = filled({"entries": entries(1, 2, 1)})
     disk.write_atomic(DATA + "/lock", b"1\n")
-    disk.__class__, disk.refused = Refusing, DATA + name
+    disk.__class__ = Refusing
+    disk.refused = DATA + name
     with pytest.raises(NotAllowed, match=f"^{re.escape(DATA + name)}: permission denied; use sudo"):
         survey(DATA, disk)
 

@@ -21,7 +21,8 @@ from raftctl.storage.snapshots import Snapshots
 from raftctl.storage.wal import Wal
 from raftctl.util.errors import DiskError
 
-OLD, NEW = Position(3, 50), Position(1000, 2000)
+OLD = Position(3, 50)
+NEW = Position(1000, 2000)
 
 
 class Killed(BaseException):
@@ -46,7 +47,9 @@ class Dying(Files):
     """Real files. Mutating operation number `at` kills the process or, given a `code`, fails."""
 
     def __init__(self, at, code=0):
-        self.count, self._at, self._code = 0, at, code
+        self.count = 0
+        self._at = at
+        self._code = code
         for name in ("write", "sync", "allocate", "make_directory", "sync_directory", "write_atomic",
                      "rename", "unlink", "remove_directory"):
             setattr(self, name, self._counted(getattr(UNSYNCED, name)))
@@ -104,7 +107,8 @@ def test_p6_survivor_does_not_wait_for_itself_to_be_fenced(path, runs_at, kept):
     """It was the leader, and no quorum recorded that its resources stopped."""
     node = SimpleNamespace(address="tcp://h1:8089", data_dir=path)
     store = Store(Contents({}, OLD.index, 0, Record(40, 3, runs_at, 3, 40)))
-    former, names = DirectoryIdentity("c-old", "old", 1, "", 0, 0), iter(("c-new", "new"))
+    former = DirectoryIdentity("c-old", "old", 1, "", 0, 0)
+    names = iter(("c-new", "new"))
     write_data(node, former, store, OLD, 1_800_000_000, lambda: next(names), UNSYNCED)
     snapshots = Snapshots.open(os.path.join(path, "snapshots"), UNSYNCED)
     found = load(snapshots.body(snapshots.marks[0]))
@@ -128,10 +132,15 @@ def test_p6_new_cluster_is_unpaused_and_does_not_wait_for_lost_hosts(path):
 
 @pytest.mark.parametrize("code", [0, errno.ENOSPC])
 def test_p3_interrupted_replacement_leaves_all_old_or_all_new_data(path, code):
-    found, at, before, files = set(), 0, started(path), Dying(1)
+    found = set()
+    at = 0
+    before = started(path)
+    files = Dying(1)
     while files.count >= at:
         at += 1
-        name, position, files = f"n{at}", Position(at + 10, NEW.index + at), Dying(at, code)
+        name = f"n{at}"
+        position = Position(at + 10, NEW.index + at)
+        files = Dying(at, code)
         with contextlib.suppress(Killed, DiskError):
             write(path, name, position, files)
         after = started(path)

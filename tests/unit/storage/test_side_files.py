@@ -96,7 +96,8 @@ def test_p3_removal_of_the_join_file_is_durable():
 @pytest.mark.parametrize("nth", range(1, 6))
 def test_p3_failed_write_leaves_no_join_file(nth):
     disk = fresh()
-    disk.fail_at, disk.code = nth, errno.ENOSPC
+    disk.fail_at = nth
+    disk.code = errno.ENOSPC
     with pytest.raises(OSError, match="No space"):
         write_join_target(DATA, TARGET, disk)
     assert read_join_target(DATA, disk) is None and read_join_target(DATA, disk.power_cut()) is None
@@ -123,7 +124,8 @@ def used():
 
 @pytest.mark.parametrize("keep_probability", [0.0, 0.5, 1.0])
 def test_p3_crash_during_a_join_leaves_the_old_data_or_an_empty_node(used, keep_probability):
-    coin, outcomes = random.Random(1), []
+    coin = random.Random(1)
+    outcomes = []
     for step in range(1, 100):
         disk = used.copied()
         disk.die_at = step

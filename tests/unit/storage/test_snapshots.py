@@ -50,7 +50,9 @@ def damage(disk, found, at, value=None):
     file.stored[:] = file.cached
 
 
-FIRST, SECOND, THIRD = mark(4, 1, 100), mark(9, 2, 700), mark(20, 2, 0)
+FIRST = mark(4, 1, 100)
+SECOND = mark(9, 2, 700)
+THIRD = mark(20, 2, 0)
 
 
 def test_snapshots_are_recovered_newest_first():
@@ -220,7 +222,8 @@ def test_5_2_any_bit_flip_falls_back_to_the_older_snapshot():
 def test_4_1_bad_sector_falls_back_to_the_older_snapshot(monkeypatch):
     disk, _ = disk_with(FIRST, SECOND)
     after = disk.power_cut()
-    bad, read = after.names_now[f"{PATH}/{name_of(SECOND)}"], after.read
+    bad = after.names_now[f"{PATH}/{name_of(SECOND)}"]
+    read = after.read
 
     def reading(descriptor, size, offset):
         if after._open[descriptor] is bad and offset + size > 512:

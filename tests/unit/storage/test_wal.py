@@ -31,7 +31,10 @@ class Failing(Files):
                 "unlink", "rename")
 
     def __init__(self, nth=0, code=errno.EIO, short=False):
-        self.count, self._nth, self._code, self._short = 0, nth, code, short
+        self.count = 0
+        self._nth = nth
+        self._code = code
+        self._short = short
 
     def __getattribute__(self, name):
         found = super().__getattribute__(name)
@@ -142,7 +145,8 @@ def test_record_with_a_missing_sector_is_discarded_only_at_the_tail(tmp_path):
 
 def test_5_3_stale_bytes_after_a_shorter_write_never_revive(tmp_path):
     data, ends = filled(tmp_path, write(1, entry(1)), write(2, entry(2, size=2000)), write(3, entry(3)))
-    path, torn = os.path.join(str(tmp_path), "log", segment_name(1)), ends[1] - ends[1] % SECTOR
+    path = os.path.join(str(tmp_path), "log", segment_name(1))
+    torn = ends[1] - ends[1] % SECTOR
     with open(path, "r+b") as file:
         file.truncate(torn)
         file.truncate(len(data))

@@ -212,7 +212,8 @@ def test_missing_first_segment_is_rejected_without_a_snapshot():
 
 def test_renamed_segment_is_rejected():
     disk, _, _ = four_segments()
-    first, third = f"{LOG}/{1:010d}", f"{LOG}/{3:010d}"
+    first = f"{LOG}/{1:010d}"
+    third = f"{LOG}/{3:010d}"
     disk.names_now[first], disk.names_now[third] = disk.names_now[third], disk.names_now[first]
     with pytest.raises(DiskError, match="log/0000000001: has the header of segment 3"):
         opened(disk.restarted())
@@ -359,7 +360,8 @@ def test_5_5_running_out_of_inodes_counts_as_a_full_disk():
 def test_5_5_space_left_excludes_the_vote_reserve():
     wal = full_disk()[1]
     assert wal.space_left == SEGMENT - SEGMENT // 16 - wal._end
-    before, end = wal.space_left, wal._end
+    before = wal.space_left
+    end = wal._end
     wal.append(write(entry(6)))
     assert before - wal.space_left == wal._end - end
 

@@ -21,8 +21,13 @@ class SlowWal:
     """A log whose appends block on `go`, then raise `error` if it is set."""
 
     def __init__(self):
-        self.go, self.started, self.error, self.closed = threading.Semaphore(0), queue.Queue(), None, False
-        self.full, self.space_left, self.accepts_chunk = "", None, True
+        self.go = threading.Semaphore(0)
+        self.started = queue.Queue()
+        self.error = None
+        self.closed = False
+        self.full = ""
+        self.space_left = None
+        self.accepts_chunk = True
 
     def append(self, write):
         self.started.put(write.number)
@@ -40,7 +45,8 @@ class SlowWal:
 
 @pytest.fixture
 def world():
-    wal, events = SlowWal(), queue.Queue()
+    wal = SlowWal()
+    events = queue.Queue()
     writer = WalWriter(wal, lambda number, ok, _: events.put(number if ok else (number, "no chunk")),
                        events.put, lambda space, full: events.put((space, full)), period_s=3600.0)
     writer.start()
@@ -82,7 +88,8 @@ def test_p3_failed_write_is_reported_once_and_stops_the_thread(world, error):
 
 
 def test_5_5_hung_sync_exposes_the_submit_time():
-    disk, events = HungDisk(), queue.Queue()
+    disk = HungDisk()
+    events = queue.Queue()
     disk.make_directory("/data")
     writer = WalWriter(Wal.open("/data/log", "n1", disk)[0], lambda number, *_: events.put(number),
                        events.put, None, period_s=3600.0)
@@ -123,7 +130,8 @@ def test_5_5_rejected_chunk_is_reported_with_its_write(world):
 def full(monkeypatch):
     """Yield (writer, disk, events) for a disk with no space beyond the preallocated segment."""
     monkeypatch.setattr(wal_module, "SEGMENT_SIZE", 4096)
-    disk, events = FakeDisk(("/", "/data")), queue.Queue()
+    disk = FakeDisk(("/", "/data"))
+    events = queue.Queue()
     wal, _ = Wal.open("/data/log", "n1", disk)
     writer = WalWriter(wal, lambda number, *_: events.put(number), events.put,
                        lambda space, full: events.put((space, full)), wal.maintain, period_s=0.05)
@@ -199,7 +207,8 @@ def test_p3_check_runs_while_idle_and_at_shutdown():
 
 
 def test_p3_failed_check_is_reported_as_a_failure():
-    events, fault = queue.Queue(), DiskError("gone")
+    events = queue.Queue()
+    fault = DiskError("gone")
 
     def check():
         raise fault

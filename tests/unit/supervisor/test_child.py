@@ -140,7 +140,8 @@ def test_p6_node_that_becomes_ready_during_shutdown_is_pinged(loop, monkeypatch)
     """Without pings it would consider the supervisor hung, and kill it during the `follower` hook."""
     node = crash_node(loop, monkeypatch, [], term=7, incarnation=3)
     sent = []
-    node._process, node.phase = SimpleNamespace(pid=7, send=sent.append), NodePhase.STOP_REQUESTED
+    node._process = SimpleNamespace(pid=7, send=sent.append)
+    node.phase = NodePhase.STOP_REQUESTED
     node._receive(ipc.NodeListening())
     assert [*map(type, sent)] == [ipc.Ping] and not node.ever_ready
     node._pinger.stop()

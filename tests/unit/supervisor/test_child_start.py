@@ -134,7 +134,8 @@ def loop(monkeypatch):
 
 
 def test_unresponsive_node_is_reported_once(loop):
-    pings, hung = [], []
+    pings = []
+    hung = []
     pinger = Pinger(loop, lambda: hung.append(len(pings)))
     pinger.start(lambda message: pings.append(message) or True)
     assert [*map(type, pings)] == [ipc.Ping] and pinger.missed_pings == 1

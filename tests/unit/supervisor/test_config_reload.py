@@ -50,7 +50,8 @@ class World:
         deadline = self.loop.after(TIMEOUT_S * 1_000_000_000, lambda: self.results.append("too late"))
         self.loop.run(lambda: len(self.results) >= count)
         deadline.cancel()
-        results, self.results = self.results, []
+        results = self.results
+        self.results = []
         return results[-1]
 
     def close(self):
@@ -146,7 +147,8 @@ def test_no_log_file_stays_open_if_one_fails(world, monkeypatch):
 
 def test_hung_read_times_out_and_its_late_result_is_discarded(world, monkeypatch):
     """A file on a dead mount must not block the supervisor (pitfall 9.4)."""
-    unblock, started = threading.Event(), threading.Event()
+    unblock = threading.Event()
+    started = threading.Event()
     real = config_reload.read
 
     def hang(*arguments):
@@ -166,7 +168,8 @@ def test_hung_read_times_out_and_its_late_result_is_discarded(world, monkeypatch
 
 def test_no_read_starts_while_another_is_hung(world, monkeypatch):
     """Repeated SIGHUPs on a dead mount must not pile up threads. One more read follows the hung one."""
-    unblock, started = threading.Event(), []
+    unblock = threading.Event()
+    started = []
     real = config_reload.read
 
     def hang(*arguments):
@@ -255,7 +258,8 @@ def test_default_data_directory_is_not_reported_as_a_separate_change():
 
 @pytest.mark.parametrize("before, after", [((), (KEY_B,)), ((KEY_B,), ())])
 def test_p8_enabling_or_disabling_secrets_needs_a_restart(before, after):
-    before, after = NODE._replace(secrets=before), NODE._replace(secrets=after)
+    before = NODE._replace(secrets=before)
+    after = NODE._replace(secrets=after)
     assert compare(before, after) == ([], ["secretFile"])
     assert update(before, after) == before
 

@@ -290,7 +290,8 @@ def test_follower_exit_triggers_no_event_until_the_next_state_report(make):
 
 
 def test_p6_running_hooks_are_in_the_lease_state_of_this_node_process_and_the_next(make):
-    world, own = make("leader", "state"), process_groups.of(os.getpid())
+    world = make("leader", "state")
+    own = process_groups.of(os.getpid())
     world.lead(5)
     assert world.lease_state.groups() == ((own,), (own,))
     world.host.detach("node exited")

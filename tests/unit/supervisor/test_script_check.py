@@ -12,7 +12,8 @@ from raftctl.util.quantities import SECOND
 
 
 class Node:
-    fence, monitors = None, ()
+    fence = None
+    monitors = ()
 
     def __init__(self, **events):
         self.events = tuple((event, Script((str(path),), SECOND, 0)) for event, path in events.items())
@@ -32,7 +33,8 @@ def test_unrunnable_hook_is_logged_for_its_node(tmp_path, caplog):
 
 
 def test_no_check_starts_while_another_is_hung(monkeypatch):
-    unblock, checked = threading.Event(), []
+    unblock = threading.Event()
+    checked = []
 
     def problems(node, as_root):
         checked.append(node)

@@ -15,7 +15,8 @@ from raftctl.util.event_loop import Loop
 @pytest.fixture(params=["path", "abstract"])
 def manager(request, tmp_path, monkeypatch):
     """A datagram socket at NOTIFY_SOCKET, in place of systemd."""
-    path, abstract = str(tmp_path / "notify"), f"@raftctl-test-{os.getpid()}-{tmp_path.name}"
+    path = str(tmp_path / "notify")
+    abstract = f"@raftctl-test-{os.getpid()}-{tmp_path.name}"
     name = path if request.param == "path" else abstract
     monkeypatch.setenv("NOTIFY_SOCKET", name)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
@@ -108,7 +109,8 @@ def test_watchdog_is_fed_only_while_all_nodes_respond(loop, sent):
     feed_watchdog(loop, {"WATCHDOG_USEC": "20000"}, nodes)
     loop.run(lambda: len(sent) >= 3)
     assert set(sent) == {"WATCHDOG=1"}
-    nodes[1].missed_pings, count = 3, len(sent)
+    nodes[1].missed_pings = 3
+    count = len(sent)
     run_for(loop, 30)
     assert len(sent) == count
 

@@ -26,7 +26,10 @@ class Node(socketserver.ThreadingUnixStreamServer):
     daemon_threads = True
 
     def __init__(self, path, fault):
-        self.value, self.revision, self.writes, self.fault = 0, 0, 0, fault
+        self.value = 0
+        self.revision = 0
+        self.writes = 0
+        self.fault = fault
         super().__init__(path, Requests)
 
     def reply(self, request):
@@ -34,7 +37,9 @@ class Node(socketserver.ThreadingUnixStreamServer):
             return {"ok": True, "value": str(self.value), "revision": self.revision}
         if request["ifRev"] != self.revision:
             return {"ok": False, "error": {"code": "compare_failed"}}
-        self.value, self.revision, self.writes = int(request["value"]), self.revision + 1, self.writes + 1
+        self.value = int(request["value"])
+        self.revision = self.revision + 1
+        self.writes = self.writes + 1
         reply = {"ok": True, "revision": self.revision}
         if self.writes == 5:
             self.fault(self)
@@ -48,7 +53,8 @@ class Requests(socketserver.StreamRequestHandler):
 
 
 def lose_a_write(node):
-    node.value, node.revision = node.value - 1, node.revision - 1
+    node.value = node.value - 1
+    node.revision = node.revision - 1
 
 
 def reset_revision(node):

@@ -86,7 +86,10 @@ def leader_without_a_committed_entry(world):
     found = state(follower(world))
     log = found.log
     log.truncate_from(world.checkers.committed)
-    found.hard, found.term, found.role, found.commit_index = HardState(99), 99, LEADER, 0
+    found.hard = HardState(99)
+    found.term = 99
+    found.role = LEADER
+    found.commit_index = 0
     world.checkers.after_tick(follower(world))
 
 
@@ -99,7 +102,8 @@ def committed_entry_that_changes(world):
 
 
 def commit_without_a_quorum(world):
-    process, found = leader(world), state(leader(world))
+    process = leader(world)
+    found = state(leader(world))
     found.append(Entry(found.term, found.log.last_index + 1, COMMAND, b"x"))
     found.commit_index = found.log.last_index
     world.checkers.after_tick(process)
@@ -168,13 +172,15 @@ def release_of_live_process(world):
 
 
 def rolled_back_node_admitted(world):
-    one, other = leader(world), follower(world)
+    one = leader(world)
+    other = follower(world)
     hello = other.hello(one.address, 9)
     world.checkers.memory.on_handshake(one, hello._replace(term=0), other)
 
 
 def rolled_back_node_votes_after_rejection(world):
-    one, other = leader(world), follower(world)
+    one = leader(world)
+    other = follower(world)
     other.host.is_rolled_back = True
     world.checkers.memory.excluded(other, one.address)
     world.checkers.memory.excluded(other, one.address)
@@ -182,7 +188,8 @@ def rolled_back_node_votes_after_rejection(world):
 
 
 def recovered_commit_index_too_high(world):
-    process, disk = follower(world), world.checkers._disk(follower(world))
+    process = follower(world)
+    disk = world.checkers._disk(follower(world))
     world.checkers.recovered(process, Restored(disk.hard, tuple(disk.entries), committed=len(disk.entries)))
     newest = disk.entries[-1]
     entries = (*disk.entries, newest._replace(index=newest.index + 1))
@@ -208,7 +215,8 @@ def restored_data_that_differs(world):
 
 
 def recovery_of_the_older_log(world):
-    process, other = follower(world), leader(world)
+    process = follower(world)
+    other = leader(world)
     del world.checkers._disk(process).entries[3:]
     world.checkers.recovered_from(process.instance, [other.instance], "c9", ABOVE_ALL, process.store)
 

@@ -88,7 +88,8 @@ def test_short_writes_are_completed(tmp_path, monkeypatch):
 
 def test_file_is_synced_before_the_rename_and_directory_after_it(tmp_path, monkeypatch):
     done = []
-    real_fsync, real_rename = os.fsync, os.rename
+    real_fsync = os.fsync
+    real_rename = os.rename
 
     def fsync(descriptor):
         done.append("directory" if stat.S_ISDIR(os.fstat(descriptor).st_mode) else "file")
@@ -184,7 +185,8 @@ def test_p9_root_rejects_a_data_directory_behind_another_users_symlink(home):
 
 def test_socket_chmod_does_not_follow_a_swapped_in_symlink(home, monkeypatch):
     """The directory's owner wins the race between bind and chmod."""
-    path, opened = str(home / "command.sock"), os.open
+    path = str(home / "command.sock")
+    opened = os.open
 
     def swap(name, flags, *rest, **where):
         if str(name).endswith("command.sock"):

@@ -162,7 +162,8 @@ def test_formatting_error_is_counted_as_a_dropped_line(opened, capfd):
 
 def test_log_reports_dropped_lines_after_a_full_disk(opened, monkeypatch):
     target, path = opened
-    real, space = os.write, [60]
+    real = os.write
+    space = [60]
 
     def write(descriptor, data):
         """Write only what fits, like write(2)."""
@@ -202,7 +203,9 @@ def test_pitfall_10_4_nfs_errors_do_not_stop_the_process(opened, monkeypatch, na
     target, path = opened
     log.info("before")
     target.flush()
-    real, failed, ours = getattr(os, name), [], path.stat()
+    real = getattr(os, name)
+    failed = []
+    ours = path.stat()
     if name == "close":
         path.unlink()
 

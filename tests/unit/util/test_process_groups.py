@@ -106,7 +106,9 @@ def test_p6_termination_includes_descendant_groups():
     program = "trap '' TERM; echo $$; exec sleep 600"
     first = subprocess.Popen(["sh", "-c", 'setsid sh -c "$0" & wait', program], stdout=subprocess.PIPE,
                              bufsize=0, start_new_session=True)
-    child, outcomes, loop = int(first.stdout.readline()), [], Loop()
+    child = int(first.stdout.readline())
+    outcomes = []
+    loop = Loop()
     assert process_groups.describe(child).session == child != first.pid
     Termination(loop, process_groups.of(first.pid), 100 * MS, lambda: outcomes.append(True),
                 outcomes.append)
@@ -123,7 +125,8 @@ def test_p6_many_groups_need_only_one_scan_of_proc(monkeypatch):
     script = "for each in 1 2 3 4 5 6 7 8; do setsid sh -c 'echo $$; exec sleep 600' & done; wait"
     first = subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, start_new_session=True)
     groups = [first.pid, *(int(first.stdout.readline()) for _ in range(8))]
-    scans, list_directory = [], os.listdir
+    scans = []
+    list_directory = os.listdir
     monkeypatch.setattr(os, "listdir", lambda path: (scans.append(path), list_directory(path))[1])
     assert process_groups.live_groups(groups) == groups and scans == ["/proc"]
     process_groups.send_signal(Group(first.pid, 0), signal.SIGKILL)
@@ -132,13 +135,17 @@ def test_p6_many_groups_need_only_one_scan_of_proc(monkeypatch):
 
 # --- termination, on a fake clock
 
-TERM, KILL = signal.SIGTERM, signal.SIGKILL
+TERM = signal.SIGTERM
+KILL = signal.SIGKILL
 
 
 class World:
     def __init__(self, monkeypatch):
-        self.loop, self.sent, self.events = FakeLoop(), [], []
-        self.is_alive, self.can_signal = True, True
+        self.loop = FakeLoop()
+        self.sent = []
+        self.events = []
+        self.is_alive = True
+        self.can_signal = True
         monkeypatch.setattr(process_groups, "live_groups", lambda groups: groups if self.is_alive else [])
         monkeypatch.setattr(process_groups, "_children", lambda pid: [])
         monkeypatch.setattr(process_groups, "signal_groups", self._send)

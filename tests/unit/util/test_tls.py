@@ -76,7 +76,8 @@ def shake(one, other):
 
 
 def connected(client_secrets=(KEY_A,), server_secrets=(KEY_A,)):
-    client, server = TlsSession(client_secrets, is_server=False), TlsSession(server_secrets, is_server=True)
+    client = TlsSession(client_secrets, is_server=False)
+    server = TlsSession(server_secrets, is_server=True)
     shake(client, server)
     assert client.is_open and server.is_open
     return client, server
@@ -86,7 +87,8 @@ class Foreign:
     """A peer with its own `context`, and the interface of a `TlsSession` during the handshake."""
 
     def __init__(self, context, session=None):
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self.ssl = context.wrap_bio(self._incoming, self._outgoing, is_server, session=session)
         self.decrypt(b"")
@@ -107,7 +109,8 @@ def foreign_context(tmp_path):
     """Return a function that creates a context which presents `secret`, if any, and verifies nothing."""
     def create(secret, *, is_server=False):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         if secret:
             write_secret(tmp_path / "secret", secret)
             context.load_cert_chain(tmp_path / "secret")
@@ -196,7 +199,8 @@ def test_records_can_be_split_at_any_byte():
 
 
 def test_data_in_the_same_read_as_the_end_of_the_handshake_is_returned():
-    client, server = TlsSession((KEY_A,), is_server=False), TlsSession((KEY_A,), is_server=True)
+    client = TlsSession((KEY_A,), is_server=False)
+    server = TlsSession((KEY_A,), is_server=True)
     server.decrypt(client.encrypt(b""))
     client.decrypt(server.encrypt(b""))
     assert server.decrypt(client.encrypt(b"one,") + client.encrypt(b"two.")) == b"one,two."
@@ -242,7 +246,8 @@ def test_p8_record_is_valid_only_in_its_own_connection_and_direction():
 
 
 def test_close_notify_ends_the_session(foreign_context):
-    client, server = Foreign(foreign_context(KEY_A)), TlsSession((KEY_A,), is_server=True)
+    client = Foreign(foreign_context(KEY_A))
+    server = TlsSession((KEY_A,), is_server=True)
     shake(client, server)
     with contextlib.suppress(ssl.SSLWantReadError):
         client.ssl.unwrap()

@@ -96,7 +96,9 @@ def test_member_reports_identify_the_leader_with_the_highest_term():
 
 def test_flags_show_why_a_member_cannot_lead_or_store():
     members = with_reports(h1={"drained": True, "failedHooks": ["leader"]}, h2={"diskHangs": True})
-    members[0]["ineligible"], members[1]["ineligible"], members[1]["diskFull"] = "unhealthy", "witness", True
+    members[0]["ineligible"] = "unhealthy"
+    members[1]["ineligible"] = "witness"
+    members[1]["diskFull"] = True
     lines = describe(dict(HEALTHY, members=members))
     assert [line.split("  ")[-1] for line in lines[2:5]] == [
         "FLAGS", "drained, leader hook failed", "disk full, disk hung"]
@@ -335,7 +337,8 @@ def test_status_queries_only_enough_nodes_to_cover_the_file(tmp_path, capfd):
     """h1 and h2 form a cluster, h3 is not in one, and h4 is down."""
     state = dict(STATE, state="UNINITIALIZED", clusterId="", lastApplied=0, name="h3",
                  address="tcp://h3:8089")
-    one, two = FakeDaemon(state=STATE, status=HEALTHY), FakeDaemon(state=STATE, status=HEALTHY)
+    one = FakeDaemon(state=STATE, status=HEALTHY)
+    two = FakeDaemon(state=STATE, status=HEALTHY)
     three = FakeDaemon(state=state, status=dict(STATUS, state=state, members=[], problems=[]))
     with one, two, three:
         assert run(cluster_file(tmp_path, one, two, three, None), "status") == 0
@@ -353,7 +356,8 @@ def test_write_is_refused_if_the_file_spans_two_clusters(tmp_path, capfd):
 
 
 def test_write_is_refused_if_the_file_spans_two_slow_clusters(tmp_path, capfd, monkeypatch):
-    retried, probe = threading.Event(), client._probe
+    retried = threading.Event()
+    probe = client._probe
 
     def recording_probe(daemon, limit_s):
         if limit_s != client._PROBE_S:

@@ -226,7 +226,8 @@ def test_torn_tail_is_reported_but_is_not_damage(data, capfd):
     wal.close()
     path = os.path.join(data, "log", "0000000001")
     with open(path, "r+b") as file:
-        size, last = os.path.getsize(path), file.read().rindex(b"btch")
+        size = os.path.getsize(path)
+        last = file.read().rindex(b"btch")
         file.truncate(last - last % SECTOR + 2 * SECTOR)
         file.truncate(size)
     status, out, _ = run_inspect(capfd, data, "--log")

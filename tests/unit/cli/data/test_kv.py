@@ -41,7 +41,8 @@ def test_get_prints_only_the_value(cli, raw):
 
 def test_largest_value_fits_in_a_request(cli, monkeypatch):
     """JSON encodes a control character in six bytes."""
-    raw, daemon = b"\0" * VALUE_LIMIT, FakeDaemon(put={"revision": 8})
+    raw = b"\0" * VALUE_LIMIT
+    daemon = FakeDaemon(put={"revision": 8})
     monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=io.BytesIO(raw)))
     assert cli(daemon, "put", "k", "-")[0] == 0
     (sent,) = daemon.requests

@@ -252,7 +252,8 @@ def test_restore_drops_the_restart_lock(config, tmp_path, capfd):
 
 
 def test_p3_new_cluster_keeps_the_format_level_of_its_data(config, tmp_path, monkeypatch, capfd):
-    path, data = write_backup(tmp_path / "backup", Contents({}, 3, 0, level=2)), str(tmp_path / "data")
+    path = write_backup(tmp_path / "backup", Contents({}, 3, 0, level=2))
+    data = str(tmp_path / "data")
     assert main(["-c", config, "restore", str(path)]) == 2
     assert f"{path}: format level 2 needs a newer raftctl; this one supports 1" in capfd.readouterr().err
     assert not os.path.exists(data)
@@ -355,7 +356,8 @@ class RunningCluster(FakeDaemon):
 
     def __init__(self, status, held=(), concurrent=()):
         super().__init__(status=status)
-        self.held, self._concurrent = dict(held), dict(concurrent)
+        self.held = dict(held)
+        self._concurrent = dict(concurrent)
 
     def reply(self, request):
         if request["action"] == "keys":

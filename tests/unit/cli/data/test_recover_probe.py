@@ -18,7 +18,8 @@ LAST = Position(4, 100)
 @pytest.fixture
 def node():
     """A running member's address, its records of peers, and its log of accepted connections."""
-    memory, accepted = PeerMemory(), EventLog()
+    memory = PeerMemory()
+    accepted = EventLog()
     own = hello("h2", term=4, last=LAST)
     server = PeerServer("127.0.0.1", 0, lambda expected, generation: own, (SECRET,), memory, EventLog(),
                         silence_ns=10**10, accepted=accepted)

@@ -103,7 +103,8 @@ def test_only_member_needs_no_recovery():
 
 
 def test_p6_tokens_and_revisions_increase_across_recoveries_and_restores():
-    sunday, monday = Position(10, 5_000), Position(90, 900_000)
+    sunday = Position(10, 5_000)
+    monday = Position(90, 900_000)
     seen = [first_position(monday, NOW_S)]
     # Restore the wrong backup, then an older one, then recover the result.
     seen.append(first_position(sunday, NOW_S + 60))

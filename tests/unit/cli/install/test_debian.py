@@ -29,7 +29,8 @@ def package(tmp_path_factory):
 
 def members(package):
     """Return name → content of an ar archive, see ar(5)."""
-    found, rest = {}, package.read_bytes()[8:]
+    found = {}
+    rest = package.read_bytes()[8:]
     while rest:
         size = int(rest[48:58])
         found[rest[:16].decode().strip()] = rest[60:60 + size]

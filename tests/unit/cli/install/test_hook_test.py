@@ -122,7 +122,8 @@ def test_p6_script_that_would_stop_or_duplicate_resources_needs_force(tmp_path, 
 
 def test_p6_script_needs_force_if_the_status_reply_cannot_be_decoded(tmp_path, monkeypatch):
     monkeypatch.setattr(hook_test, "adopt", lambda account: None)
-    script, marker = tmp_path / "hook.sh", tmp_path / "hook.sh.ran"
+    script = tmp_path / "hook.sh"
+    marker = tmp_path / "hook.sh.ran"
     script.write_text("#!/bin/sh\ntouch $0.ran\n")
     script.chmod(0o755)
     with FakeDaemon(status={"state": "not an object"}) as daemon:
@@ -168,7 +169,8 @@ def every(tmp_path, monkeypatch, capfd):
     return run
 
 
-OWN, OTHER = "tcp://127.0.0.1:8089", "tcp://127.0.0.1:8090"
+OWN = "tcp://127.0.0.1:8089"
+OTHER = "tcp://127.0.0.1:8090"
 
 
 @pytest.mark.parametrize("event, state, previous, leader, member", [

@@ -15,7 +15,9 @@ from raftctl.util.errors import NoLeader, UsageError
 from raftctl.util.fs import open_directory
 from raftctl.version import FORMAT_LEVEL
 
-OWN, SECOND, THIRD = "tcp://127.0.0.1:8089", "tcp://h2:8089", "tcp://h3:8089"
+OWN = "tcp://127.0.0.1:8089"
+SECOND = "tcp://h2:8089"
+THIRD = "tcp://h3:8089"
 
 
 class Store(FakeDaemon):
@@ -24,8 +26,14 @@ class Store(FakeDaemon):
 
     def __init__(self, holder=None, state="FOLLOWER", voters=(OWN, SECOND, THIRD)):
         super().__init__()
-        self.holder, self.revision, self.missed, self.cut, self.state = holder, 7, 0, set(), state
-        self.voters, self.check, self.level = voters, None, FORMAT_LEVEL
+        self.holder = holder
+        self.revision = 7
+        self.missed = 0
+        self.cut = set()
+        self.state = state
+        self.voters = voters
+        self.check = None
+        self.level = FORMAT_LEVEL
 
     def reply(self, request):
         self.requests.append(request)
@@ -56,7 +64,8 @@ class Store(FakeDaemon):
     def on_put(self, request):
         if request.get("ifRev") not in (None, self.revision if self.holder else 0):
             return {"code": "compare_failed"}
-        self.holder, self.revision = request["value"], self.revision + 1
+        self.holder = request["value"]
+        self.revision = self.revision + 1
         return {"revision": self.revision}
 
     def on_del(self, request):
@@ -376,7 +385,9 @@ class Serving(Store):
 
     def __init__(self, broken=(), **more):
         super().__init__(**more)
-        self.active, self.broken, self.failed = OWN, broken, set()
+        self.active = OWN
+        self.broken = broken
+        self.failed = set()
 
     def report(self, address):
         failures = [{"text": "web.service failed"}] * (address in self.failed)

@@ -160,7 +160,8 @@ def test_rename_is_refused_while_the_old_service_exists(world):
 
 
 def test_new_data_directory_is_refused_until_the_data_is_moved(world):
-    previous, new = world.directory / "a b$%", world.directory / "srv" / "new"
+    previous = world.directory / "a b$%"
+    new = world.directory / "srv" / "new"
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
     assert world.install() == 0
     world.calls()
@@ -177,7 +178,8 @@ def test_new_data_directory_is_refused_until_the_data_is_moved(world):
 
 
 def test_data_move_is_suggested_before_removing_the_old_unit(world):
-    previous, new = world.directory / "previous", world.directory / "new"
+    previous = world.directory / "previous"
+    new = world.directory / "new"
     world.config = write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
     assert world.install() == 0
     previous.mkdir(0o711)
@@ -337,7 +339,8 @@ def test_uninstall_is_refused_while_paused_with_running_resources(world):
 
 
 def test_uninstall_is_refused_while_paused_after_a_port_change(world):
-    previous, present = world.directory / "8089", world.directory / "8090"
+    previous = world.directory / "8089"
+    present = world.directory / "8090"
     write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
     world.install()
     write_config(world.directory, {**SINGLE, "dataDir": str(present)})
@@ -458,7 +461,8 @@ def test_needrestart_uses_svcrestart(world):
 
 def test_all_services_of_this_program_are_removed_without_their_configurations(world):
     world.install()
-    by_hand, others = world.units / "by-hand.service", world.units / "others.service"
+    by_hand = world.units / "by-hand.service"
+    others = world.units / "others.service"
     by_hand.write_text("[Unit]\n")
     others.write_text(world.unit.read_text().replace(program()[1], "/opt/raftctl.pyz"))
     os.unlink(world.config)
@@ -598,7 +602,9 @@ def test_user_service_needs_a_running_user_manager(world):
 
 def test_concurrent_installs_can_write_the_same_file(tmp_path, monkeypatch):
     """Such as the manual pages, which all services of a host share."""
-    path, rename, others = str(tmp_path / "raftctl.1"), os.rename, [b"text"]
+    path = str(tmp_path / "raftctl.1")
+    rename = os.rename
+    others = [b"text"]
 
     def late(*arguments, **options):
         while others:

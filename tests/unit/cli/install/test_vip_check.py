@@ -84,7 +84,9 @@ def test_p9_resolved_node_address_is_not_reported_as_foreign(files, monkeypatch)
 
 def test_hung_resolver_does_not_delay_warnings(files, monkeypatch):
     configured = node(files, "10.0.0.50")
-    expected, replies, answered = vip_check.warnings(configured), threading.Event(), []
+    expected = vip_check.warnings(configured)
+    replies = threading.Event()
+    answered = []
     monkeypatch.setattr(vip_check, "_LOOKUP_S", 0.01)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answered.append(replies.wait(20)) or [])
     found = vip_check.warnings(configured._replace(cluster_nodes=(Address("h1", 1), Address("h2", 1))))

@@ -35,8 +35,12 @@ class FakeClient:
 
     def __init__(self):
         self.now_s = self.written_s = 1000.0
-        self.item, self.revision, self.requests = None, 0, 0
-        self.before_put, self.after_put, self.failing = [], [], set()
+        self.item = None
+        self.revision = 0
+        self.requests = 0
+        self.before_put = []
+        self.after_put = []
+        self.failing = set()
 
     def __enter__(self):
         return self
@@ -52,7 +56,8 @@ class FakeClient:
 
     def store(self, value):
         self.revision += 1
-        self.item, self.written_s = Item(KEY, value.encode(), self.revision), self.now_s
+        self.item = Item(KEY, value.encode(), self.revision)
+        self.written_s = self.now_s
 
     def _request(self, name, if_revision=None):
         self.requests += 1

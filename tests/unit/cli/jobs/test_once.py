@@ -35,8 +35,11 @@ class MemoryCluster:
     gmtime, localtime, strftime = map(staticmethod, (time.gmtime, time.localtime, time.strftime))
 
     def __init__(self, directory):
-        self.now, self.written_at, self.item = float(START), 0.0, None
-        self.leads, self.is_down = True, False
+        self.now = float(START)
+        self.written_at = 0.0
+        self.item = None
+        self.leads = True
+        self.is_down = False
         self.events = []        # (seconds after START, function), in order
         self.faults = []        # each replaces one `put`, and gets a function that performs it
         self.puts = []
@@ -108,7 +111,8 @@ class MemoryCluster:
         self.store(encode(self.record._replace(run=run._replace(heartbeats=run.heartbeats + 1))))
 
     def promote(self):
-        self.leads, self.is_down = True, False
+        self.leads = True
+        self.is_down = False
 
     def once(self, *options, per="minute", then="true"):
         script = f"echo >> {self._starts}; {then}"
@@ -160,7 +164,8 @@ def test_failed_command_passes_on_its_status_and_is_not_retried(cluster, capfd, 
 
 
 def test_follower_waits_for_the_claim_and_exits_silently(cluster, capfd):
-    cluster.leads, cluster.events = False, [(30, cluster.claim_elsewhere)]
+    cluster.leads = False
+    cluster.events = [(30, cluster.claim_elsewhere)]
     assert (cluster.once(), cluster.starts, cluster.puts) == (0, 0, [])
     assert cluster.now == pytest.approx(START + 30, abs=1)
     assert capfd.readouterr() == ("", "")
@@ -168,14 +173,17 @@ def test_follower_waits_for_the_claim_and_exits_silently(cluster, capfd):
 
 @pytest.mark.parametrize("is_down", [False, True])
 def test_waiter_that_becomes_leader_claims_the_slot_of_its_invocation(cluster, capfd, is_down):
-    cluster.leads, cluster.is_down, cluster.events = False, is_down, [(45, cluster.promote)]
+    cluster.leads = False
+    cluster.is_down = is_down
+    cluster.events = [(45, cluster.promote)]
     assert (cluster.once(per="10s"), cluster.starts) == (0, 1)
     assert listed(capfd)["slot"] == "2027-01-15T08:00:00Z"
 
 
 @pytest.mark.parametrize("is_down", [False, True])
 def test_unclaimed_slot_is_reported_after_the_timeout(cluster, capfd, is_down):
-    cluster.leads, cluster.is_down = False, is_down
+    cluster.leads = False
+    cluster.is_down = is_down
     assert (cluster.once(), cluster.starts, error_lines(capfd)) == (TIMED_OUT, 0, 1)
     assert cluster.now == pytest.approx(START + 60, abs=1)
 
@@ -241,7 +249,8 @@ def test_force_does_not_reopen_slots_claimed_by_a_slightly_faster_clock(cluster)
 
 
 def test_late_run_does_not_list_a_later_slot_as_skipped(cluster, capfd):
-    cluster.leads, cluster.events = False, [(10, lambda: cluster.claim_elsewhere(10)), (11, cluster.promote)]
+    cluster.leads = False
+    cluster.events = [(10, lambda: cluster.claim_elsewhere(10)), (11, cluster.promote)]
     assert (cluster.once(per="10s"), cluster.starts) == (0, 1)
     assert listed(capfd).get("skippedSlot") is None
 
@@ -260,7 +269,8 @@ def test_result_is_recorded_after_a_lost_write(cluster, capfd):
 @pytest.mark.parametrize("races", [False, True], ids=["before the read", "between the read and the write"])
 @pytest.mark.parametrize("update", ["heartbeat", "result"])
 def test_heartbeat_or_result_never_overwrites_a_later_claim(cluster, monkeypatch, tmp_path, update, races):
-    later, done = [], tmp_path / "done"
+    later = []
+    done = tmp_path / "done"
 
     def claim_later_slot():
         cluster.claim_elsewhere(60, exit_status=None)
