@@ -10,12 +10,16 @@ import sys
 
 def main():
     if sys.version_info < (3, 9):
-        return refuse("Python %d.%d is too old; use 3.9 or newer (this is %s)"
-                      % (sys.version_info[0], sys.version_info[1], sys.executable))
+        return refuse(
+            "Python %d.%d is too old; use 3.9 or newer (this is %s)"
+            % (sys.version_info[0], sys.version_info[1], sys.executable)
+        )
     here = os.path.dirname(os.path.realpath(__file__))
     if not os.path.isfile(os.path.join(here, "raftctl", "__init__.py")):
-        return refuse("%s is only a launcher, and the raftctl/ directory next to it is missing; to deploy"
-                      " a single file, run: raftctl pack -o raftctl.pyz" % os.path.realpath(__file__))
+        return refuse(
+            "%s is only a launcher, and the raftctl/ directory next to it is missing; to deploy"
+            " a single file, run: raftctl pack -o raftctl.pyz" % os.path.realpath(__file__)
+        )
     from raftctl.cli.main import main as run
 
     return run()

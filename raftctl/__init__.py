@@ -14,10 +14,19 @@ if TYPE_CHECKING:
     from raftctl.client import Client, CompareFailed, Item, NothingChanged, Unavailable, connect
     from raftctl.util.errors import OutcomeUnknown, RaftctlError
 
-__all__ = ["Client", "CompareFailed", "Item", "NothingChanged", "OutcomeUnknown", "RaftctlError",
-           "Unavailable", "connect"]
+__all__ = [
+    "Client",
+    "CompareFailed",
+    "Item",
+    "NothingChanged",
+    "OutcomeUnknown",
+    "RaftctlError",
+    "Unavailable",
+    "connect",
+]
 
 if not TYPE_CHECKING:
+
     def __getattr__(name: str) -> object:
         """Import the client on first use, so that `raftctl state` stays fast."""
         if name not in __all__:

@@ -37,8 +37,9 @@ class Empty(NamedTuple):
 
 # --- observing
 
+
 class StatusRequest(NamedTuple):
-    no_output: bool = False             # omit the output of scripts
+    no_output: bool = False  # omit the output of scripts
 
 
 class HistoryRequest(NamedTuple):
@@ -46,7 +47,7 @@ class HistoryRequest(NamedTuple):
 
 
 class HistoryReply(NamedTuple):
-    entries: tuple[HistoryEntry, ...]   # oldest first
+    entries: tuple[HistoryEntry, ...]  # oldest first
 
 
 class WaitCondition(enum.Enum):
@@ -70,6 +71,7 @@ class WaitReply(NamedTuple):
 
 # --- the store
 
+
 class Encoding(enum.Enum):
     BASE64 = "base64"
 
@@ -87,13 +89,14 @@ def decode_value(text: str, encoding: Encoding | None) -> bytes:
     try:
         return base64.b64decode(text, validate=True) if encoding else text.encode()
     except ValueError as error:
-        raise CommandError(ErrorCode.BAD_REQUEST,
-                           f'"value" is not valid {"base64" if encoding else "UTF-8 text"}') from error
+        raise CommandError(
+            ErrorCode.BAD_REQUEST, f'"value" is not valid {"base64" if encoding else "UTF-8 text"}'
+        ) from error
 
 
 class GetRequest(NamedTuple):
     key: str
-    stale: bool = False                 # read the node's local copy
+    stale: bool = False  # read the node's local copy
 
 
 class KeyValue(NamedTuple):
@@ -112,7 +115,7 @@ class PutRequest(NamedTuple):
     key: str
     value: str
     encoding: Optional[Encoding] = None
-    if_rev: Optional[int] = None        # 0: the key must be absent
+    if_rev: Optional[int] = None  # 0: the key must be absent
     if_absent: bool = False
 
 
@@ -129,13 +132,13 @@ class KeysRequest(NamedTuple):
     prefix: str = ""
     after: str = ""
     stale: bool = False
-    stream: bool = False                # send all pages; the client joins them into one reply
+    stream: bool = False  # send all pages; the client joins them into one reply
 
 
 class KeysReply(NamedTuple):
     keys: tuple[str, ...]
     more: bool
-    undecided: tuple[str, ...] = ()     # absent keys whose last write may or may not be committed
+    undecided: tuple[str, ...] = ()  # absent keys whose last write may or may not be committed
 
 
 class ReadRequest(NamedTuple):
@@ -161,18 +164,18 @@ MAX_WATCH_MS = 60_000
 
 class WatchRequest(NamedTuple):
     key: str
-    prefix: bool = False                # `key` is a prefix
-    version: str = ""                   # from the previous reply
-    wait_ms: int = 0                    # how long to wait for another version
-    until_leader: bool = False          # also stop waiting if this node is LEADER
+    prefix: bool = False  # `key` is a prefix
+    version: str = ""  # from the previous reply
+    wait_ms: int = 0  # how long to wait for another version
+    until_leader: bool = False  # also stop waiting if this node is LEADER
 
 
 class WatchReply(NamedTuple):
     """Always streamed. `entries` is empty if `version` is that of the request."""
 
     version: str
-    ages_ms: dict[str, int]             # since the node applied each key under raftctl/
-    unchanged_ms: int                   # the age of such keys that `ages_ms` does not list
+    ages_ms: dict[str, int]  # since the node applied each key under raftctl/
+    unchanged_ms: int  # the age of such keys that `ages_ms` does not list
     entries: tuple[KeyValue, ...]
 
 
@@ -181,14 +184,15 @@ class BackupRequest(NamedTuple):
 
 
 class BackupReply(NamedTuple):
-    size: int                           # bytes that follow the reply
+    size: int  # bytes that follow the reply
     revision: int
     term: int
     keys: int
-    undecided: int                      # later log entries, which may or may not be committed
+    undecided: int  # later log entries, which may or may not be committed
 
 
 # --- membership
+
 
 class BootstrapReply(NamedTuple):
     cluster_id: str
@@ -205,13 +209,13 @@ class JoinClusterReply(NamedTuple):
 
 
 class RemoveRequest(NamedTuple):
-    address: str                        # or a member's name
+    address: str  # or a member's name
     force: bool = False
 
 
 class RemoveReply(NamedTuple):
     address: str
-    members: tuple[str, ...]            # those that remain
+    members: tuple[str, ...]  # those that remain
 
 
 class UpgradeReply(NamedTuple):
@@ -220,8 +224,9 @@ class UpgradeReply(NamedTuple):
 
 # --- switchover and maintenance
 
+
 class TransferRequest(NamedTuple):
-    to: Optional[str] = None            # None: the best candidate
+    to: Optional[str] = None  # None: the best candidate
 
 
 class LeaderReply(NamedTuple):
@@ -237,13 +242,13 @@ class FencedReply(NamedTuple):
 
 
 class DrainRequest(NamedTuple):
-    member: Optional[str] = None        # None: the node that receives the request
+    member: Optional[str] = None  # None: the node that receives the request
     force: bool = False
 
 
 class DrainReply(NamedTuple):
     drained: bool
-    problem: Optional[str] = None       # why the node is still the leader
+    problem: Optional[str] = None  # why the node is still the leader
 
 
 class UndrainRequest(NamedTuple):
@@ -262,15 +267,16 @@ class PauseReply(NamedTuple):
 
 # --- the table
 
+
 class Trait(enum.Enum):
     """A property of an action."""
 
-    PUBLIC = enum.auto()            # needs no permission
-    READ_ONLY = enum.auto()         # changes nothing, so a lost reply is harmless
-    ALWAYS_SERVED = enum.auto()     # served even while the node is stopping or cannot listen yet
-    STORE = enum.auto()             # a stopping node still serves it to clients on its own host
-    AUDITED = enum.auto()           # recorded in the history, with the client's name
-    REPORT = enum.auto()            # the client skips parts of the reply that only a later release knows
+    PUBLIC = enum.auto()  # needs no permission
+    READ_ONLY = enum.auto()  # changes nothing, so a lost reply is harmless
+    ALWAYS_SERVED = enum.auto()  # served even while the node is stopping or cannot listen yet
+    STORE = enum.auto()  # a stopping node still serves it to clients on its own host
+    AUDITED = enum.auto()  # recorded in the history, with the client's name
+    REPORT = enum.auto()  # the client skips parts of the reply that only a later release knows
 
 
 class ApiAction(Generic[RequestT, ReplyT]):
@@ -280,14 +286,20 @@ class ApiAction(Generic[RequestT, ReplyT]):
     double the startup time of `raftctl get`.
     """
 
-    def __init__(self, name: str, request_type: type[RequestT], reply_type: type[ReplyT] | str,
-                 *traits: Trait, max_timeout_ms: int = MAX_TIMEOUT_MS) -> None:
+    def __init__(
+        self,
+        name: str,
+        request_type: type[RequestT],
+        reply_type: type[ReplyT] | str,
+        *traits: Trait,
+        max_timeout_ms: int = MAX_TIMEOUT_MS,
+    ) -> None:
         self.name = name
         self.request_type = request_type
         self._reply_type = reply_type
         self.traits = traits
         self.max_timeout_ms = max_timeout_ms
-        self.is_audited = Trait.AUDITED in traits       # enum lookups are slow before Python 3.12
+        self.is_audited = Trait.AUDITED in traits  # enum lookups are slow before Python 3.12
         ACTIONS[name] = self
 
     @functools.cached_property
@@ -308,11 +320,14 @@ ACTIONS: dict[str, ApiAction[Any, Any]] = {}
 _OBSERVE = Trait.READ_ONLY, Trait.ALWAYS_SERVED, Trait.REPORT
 
 STATE: ApiAction[Empty, StateReply] = ApiAction(
-    "state", Empty, "raftctl.observe.report.StateReply", Trait.PUBLIC, *_OBSERVE)
+    "state", Empty, "raftctl.observe.report.StateReply", Trait.PUBLIC, *_OBSERVE
+)
 STATUS: ApiAction[StatusRequest, StatusReply] = ApiAction(
-    "status", StatusRequest, "raftctl.observe.report.StatusReply", Trait.PUBLIC, *_OBSERVE)
+    "status", StatusRequest, "raftctl.observe.report.StatusReply", Trait.PUBLIC, *_OBSERVE
+)
 DOCTOR: ApiAction[Empty, DoctorReply] = ApiAction(
-    "doctor", Empty, "raftctl.observe.doctor.DoctorReply", *_OBSERVE)
+    "doctor", Empty, "raftctl.observe.doctor.DoctorReply", *_OBSERVE
+)
 WAIT = ApiAction("wait", WaitRequest, WaitReply, Trait.PUBLIC, *_OBSERVE)
 HISTORY = ApiAction("history", HistoryRequest, HistoryReply, *_OBSERVE)
 
@@ -328,8 +343,9 @@ BOOTSTRAP = ApiAction("bootstrap", Empty, BootstrapReply, Trait.AUDITED)
 JOIN = ApiAction("join", JoinClusterRequest, JoinClusterReply, Trait.AUDITED)
 REMOVE = ApiAction("remove", RemoveRequest, RemoveReply, Trait.AUDITED)
 UPGRADE = ApiAction("upgrade", Empty, UpgradeReply, Trait.AUDITED)
-TRANSFER = ApiAction("transfer", TransferRequest, LeaderReply, Trait.AUDITED,
-                     max_timeout_ms=MAX_SWITCHOVER_MS)
+TRANSFER = ApiAction(
+    "transfer", TransferRequest, LeaderReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS
+)
 RERUN = ApiAction("rerun", Empty, LeaderReply, Trait.AUDITED)
 FENCED = ApiAction("fenced", FencedRequest, FencedReply, Trait.AUDITED)
 DRAIN = ApiAction("drain", DrainRequest, DrainReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS)
@@ -349,9 +365,11 @@ def authorize(name: str, caller: Caller) -> None:
         return
     if caller.transport == "tcp":
         raise CommandError(
-            ErrorCode.NOT_ALLOWED, "the command port answers only state, status and wait",
+            ErrorCode.NOT_ALLOWED,
+            "the command port answers only state, status and wait",
             hint="run raftctl on the node's host, as root or in the group raftctl, so that it uses the unix "
-                 "socket; from another host, use ssh")
+            "socket; from another host, use ssh",
+        )
     raise CommandError(ErrorCode.NOT_ALLOWED, f"permission denied for {caller.who}")
 
 

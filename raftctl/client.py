@@ -74,9 +74,9 @@ class _Rank(enum.IntEnum):
 class ConnectFailure(enum.Enum):
     """Why no daemon was reached."""
 
-    DENIED = enum.auto()            # this user may not connect
-    WRONG_USER = enum.auto()        # another user's program listens on the port
-    NOT_LOCAL = enum.auto()         # the configured command port is on another host
+    DENIED = enum.auto()  # this user may not connect
+    WRONG_USER = enum.auto()  # another user's program listens on the port
+    NOT_LOCAL = enum.auto()  # the configured command port is on another host
     ABSENT = enum.auto()
     REFUSED = enum.auto()
     TIMEOUT = enum.auto()
@@ -96,19 +96,20 @@ class DaemonUnreachable(Unreachable):
         return self.cause is ConnectFailure.DENIED
 
 
-_STARTING = ("the node is starting or shutting down; retry in a few seconds, and check its log if this "
-             "persists")
+_STARTING = (
+    "the node is starting or shutting down; retry in a few seconds, and check its log if this persists"
+)
 # These replace `_LOCAL_HINTS` while the node's supervisor is running.
 _SUPERVISED_HINTS = {
     ConnectFailure.ABSENT: _STARTING,
     ConnectFailure.REFUSED: _STARTING,
     ConnectFailure.TIMEOUT: "the node is hung or overloaded; a hung node is restarted automatically, so "
-                            "retry in a few seconds",
+    "retry in a few seconds",
 }
 # Hints for a local node. {start} is the command that starts it.
 _LOCAL_HINTS = {
     ConnectFailure.DENIED: "this user has no access: use sudo, chmod o+x the parent directories, or give "
-                           "the node a command_port",
+    "the node a command_port",
     ConnectFailure.WRONG_USER: "start the node: {start}",
     ConnectFailure.ABSENT: "start one: {start}",
     ConnectFailure.REFUSED: "start one: {start}",
@@ -118,8 +119,8 @@ _LOCAL_HINTS = {
 # For `state HOST PORT`.
 _REMOTE_HINTS = {
     ConnectFailure.ABSENT: "check that HOST is correct and up, and that its firewall allows the port",
-    ConnectFailure.REFUSED: 'start the node there and use its command_port, which listens only on '
-                            '127.0.0.1 unless "command_host" is set',
+    ConnectFailure.REFUSED: "start the node there and use its command_port, which listens only on "
+    '127.0.0.1 unless "command_host" is set',
     ConnectFailure.TIMEOUT: _LOCAL_HINTS[ConnectFailure.TIMEOUT],
     ConnectFailure.BAD_REPLY: "use the node's command_port, not its peer port",
 }
@@ -162,8 +163,12 @@ class Daemon(NamedTuple):
             time.sleep(_RETRY_S)
 
     def client(self, timeout_s: float) -> CommandClient:
-        return CommandClient(self.endpoints, timeout_s=timeout_s, is_trusted_uid=self.is_trusted_uid,
-                             must_be_local=bool(self.data_dirs))
+        return CommandClient(
+            self.endpoints,
+            timeout_s=timeout_s,
+            is_trusted_uid=self.is_trusted_uid,
+            must_be_local=bool(self.data_dirs),
+        )
 
     @contextlib.contextmanager
     def open(self, timeout_s: float) -> Iterator[CommandClient]:
@@ -179,8 +184,10 @@ class Daemon(NamedTuple):
         from raftctl import ipc
 
         if cause in _SUPERVISED_HINTS and any(map(ipc.has_supervisor, self.data_dirs)):
-            return (f"no reply from the node at {self.endpoints[0][1]}, but its supervisor is running: "
-                    f"{_SUPERVISED_HINTS[cause]}")
+            return (
+                f"no reply from the node at {self.endpoints[0][1]}, but its supervisor is running: "
+                f"{_SUPERVISED_HINTS[cause]}"
+            )
         hint = (_LOCAL_HINTS if self.start else _REMOTE_HINTS).get(cause)
         return f"{problem}; {hint.format(start=self.start)}" if hint else problem
 
@@ -191,7 +198,7 @@ def preload() -> None:
     A zipapp is reopened for each import, which fails once the file has been replaced (pitfall 10.1).
     """
     _import_all((*_FOR_REQUESTS, *_FOR_LOCATING))
-    with contextlib.suppress(ImportError):      # the loader reports that, if there is a secret
+    with contextlib.suppress(ImportError):  # the loader reports that, if there is a secret
         importlib.import_module("raftctl.util.tls")
 
 
@@ -212,8 +219,8 @@ def find_all(options: argparse.Namespace, retry_timeout_s: float = 0.0) -> list[
     concurrently, so a hung node causes little delay. If several are busy and none has reported a cluster, all
     are probed again with `retry_timeout_s`.
     """
-    chosen = (locate.choices(options.config, os.environ) if options.node is None
-              else [options.node])             # an unset shell variable, "", means no node
+    # An unset shell variable, "", means no node.
+    chosen = locate.choices(options.config, os.environ) if options.node is None else [options.node]
     found = [_daemon_at(_locate(options.config, choice))._replace(node=choice or "") for choice in chosen]
     if len(found) == 1:
         return found
@@ -224,8 +231,10 @@ def find_all(options: argparse.Namespace, retry_timeout_s: float = 0.0) -> list[
         ranks = [rank for rank, _ in probes]
         if retry_timeout_s and _Rank.IN_CLUSTER not in ranks and ranks.count(_Rank.BUSY) > 1:
             probes = list(pool.map(lambda daemon: _probe(daemon, retry_timeout_s), found))
-    return [daemon._replace(cluster=cluster)
-            for (_, cluster), daemon in sorted(zip(probes, found), key=lambda pair: pair[0][0])]
+    return [
+        daemon._replace(cluster=cluster)
+        for (_, cluster), daemon in sorted(zip(probes, found), key=lambda pair: pair[0][0])
+    ]
 
 
 def find_any(options: argparse.Namespace) -> Daemon:
@@ -260,8 +269,12 @@ def _daemon_at(location: Location) -> Daemon:
     if location.command_port is not None:
         host = _WILDCARDS.get(location.command_host, location.command_host)
         endpoints.append(("tcp", host, location.command_port))
-    return Daemon(tuple(endpoints), start_hint(location), lambda uid: _can_run_node(location, uid),
-                  data_dirs=location.data_dirs)
+    return Daemon(
+        tuple(endpoints),
+        start_hint(location),
+        lambda uid: _can_run_node(location, uid),
+        data_dirs=location.data_dirs,
+    )
 
 
 def _can_run_node(location: Location, uid: int) -> bool:
@@ -307,13 +320,20 @@ def _previous_location(location: Location) -> Location:
         return location
     try:
         listed = [str(parse(address)) for address in locate.choices(location.path, os.environ) if address]
-        previous = [path for directory in location.data_dirs
-                    for path, _ in find_orphaned(directory, location.path, listed)]
+        previous = [
+            path
+            for directory in location.data_dirs
+            for path, _ in find_orphaned(directory, location.path, listed)
+        ]
         # The systemd unit still has the previous "dataDir".
-        previous = previous or [path for unit in read_units(locate.SYSTEM_UNITS, location.path).values()
-                                for path in data_dirs_of(unit) if has_data(path)]
+        previous = previous or [
+            path
+            for unit in read_units(locate.SYSTEM_UNITS, location.path).values()
+            for path in data_dirs_of(unit)
+            if has_data(path)
+        ]
     except (OSError, RaftctlError):
-        return location                 # an unreadable directory belongs to another user
+        return location  # an unreadable directory belongs to another user
     return location.moved_to(previous[0]) if len(previous) == 1 else location
 
 
@@ -328,7 +348,7 @@ def at(host: str, port: int, config: str | None = None) -> Daemon:
     except UsageError:
         if config is not None:
             raise
-        return daemon       # a missing or broken file must not prevent a request to another node
+        return daemon  # a missing or broken file must not prevent a request to another node
     node = next((node for node in nodes if node.command_port == port), None)
     return daemon._replace(is_trusted_uid=_daemon_at(node).is_trusted_uid) if node else daemon
 
@@ -344,15 +364,21 @@ class CommandClient:
     "command_host" were a virtual IP, a standby would otherwise report the leader's state as its own.
     """
 
-    def __init__(self, endpoints: Sequence[Endpoint], *, timeout_s: float = 5.0,
-                 is_trusted_uid: Callable[[int], bool] | None = None, must_be_local: bool = False) -> None:
+    def __init__(
+        self,
+        endpoints: Sequence[Endpoint],
+        *,
+        timeout_s: float = 5.0,
+        is_trusted_uid: Callable[[int], bool] | None = None,
+        must_be_local: bool = False,
+    ) -> None:
         self._is_trusted_uid = is_trusted_uid
         self._must_be_local = must_be_local
         self._endpoints = endpoints
         self.timeout_s = timeout_s
         self._sock: socket.socket | None = None
-        self._pid = 0                       # the process that opened `_sock`
-        self.where = ""                     # the connected endpoint, for messages
+        self._pid = 0  # the process that opened `_sock`
+        self.where = ""  # the connected endpoint, for messages
         self._lines = LineReader(protocol.REPLY_LIMIT)
 
     def __enter__(self) -> Self:
@@ -378,8 +404,9 @@ class CommandClient:
             if self._pid != os.getpid() or poller.poll(0):
                 self.close()
 
-    def call(self, action: ApiAction[RequestT, ReplyT], request: RequestT, *,
-             daemon_timeout_s: float | None = None) -> ReplyT:
+    def call(
+        self, action: ApiAction[RequestT, ReplyT], request: RequestT, *, daemon_timeout_s: float | None = None
+    ) -> ReplyT:
         """Send a request and return its reply; raise `CommandError` for an error reply. See also `request`.
 
         The pages of a streamed list are joined into one reply; the timeout applies to each page. By default
@@ -400,8 +427,11 @@ class CommandClient:
         try:
             return codec.decode(action.reply_type, reply, lenient=Trait.REPORT in action.traits)
         except codec.DecodeError as error:
-            raise self._no_reply(f"invalid reply: {error}", ConnectFailure.BAD_REPLY,
-                                 is_read_only=Trait.READ_ONLY in action.traits) from None
+            raise self._no_reply(
+                f"invalid reply: {error}",
+                ConnectFailure.BAD_REPLY,
+                is_read_only=Trait.READ_ONLY in action.traits,
+            ) from None
 
     def receive(self, size: int) -> Iterator[bytes]:
         """Yield the `size` bytes that follow the last reply, in chunks. The timeout applies to each chunk.
@@ -419,11 +449,15 @@ class CommandClient:
                 self._connected.settimeout(self.timeout_s)
                 chunk = self._connected.recv(min(remaining, 1 << 18))
             except OSError as error:
-                raise DaemonUnreachable(f"{self.where}: {_reason(error)} with {remaining} bytes remaining",
-                                        ConnectFailure.BAD_REPLY) from None
+                raise DaemonUnreachable(
+                    f"{self.where}: {_reason(error)} with {remaining} bytes remaining",
+                    ConnectFailure.BAD_REPLY,
+                ) from None
             if not chunk:
-                raise DaemonUnreachable(f"{self.where}: connection closed with {remaining} bytes remaining",
-                                        ConnectFailure.BAD_REPLY)
+                raise DaemonUnreachable(
+                    f"{self.where}: connection closed with {remaining} bytes remaining",
+                    ConnectFailure.BAD_REPLY,
+                )
 
     def request(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send one JSON object and return the reply object, whether its "ok" is true or false.
@@ -470,8 +504,9 @@ class CommandClient:
                 self._verify_owner(self._is_trusted_uid)
         elif self._must_be_local:
             self.close()
-            raise DaemonUnreachable(f"the port {self.where} is on another host, so no request was sent",
-                                    ConnectFailure.NOT_LOCAL)
+            raise DaemonUnreachable(
+                f"the port {self.where} is on another host, so no request was sent", ConnectFailure.NOT_LOCAL
+            )
 
     def _verify_owner(self, is_trusted_uid: Callable[[int], bool]) -> None:
         """Raise `Unreachable` unless the listening socket belongs to a user who can run the node."""
@@ -482,8 +517,9 @@ class CommandClient:
         if untrusted or not uids:
             self.close()
             owner = f"untrusted uid {untrusted[0]}" if untrusted else "an unknown process"
-            raise DaemonUnreachable(f"the port {self.where} is held by {owner}, so no request was sent",
-                                    ConnectFailure.WRONG_USER)
+            raise DaemonUnreachable(
+                f"the port {self.where} is held by {owner}, so no request was sent", ConnectFailure.WRONG_USER
+            )
 
     def _exchange(self, request: dict[str, Any], deadline_s: float, *, is_read_only: bool) -> dict[str, Any]:
         data = json.dumps(request).encode("ascii") + b"\n"
@@ -499,8 +535,9 @@ class CommandClient:
         # Read even if sending failed: the node may have sent the reason before it closed.
         return self._read_reply(deadline_s, is_read_only=is_read_only, send_error=send_error)
 
-    def _read_reply(self, deadline_s: float, *, is_read_only: bool, send_error: OSError | None = None
-                    ) -> dict[str, Any]:
+    def _read_reply(
+        self, deadline_s: float, *, is_read_only: bool, send_error: OSError | None = None
+    ) -> dict[str, Any]:
         cause = ConnectFailure.BAD_REPLY
         try:
             line = self._read_line(deadline_s)
@@ -521,8 +558,10 @@ class CommandClient:
         self.close()
         if is_read_only:
             return DaemonUnreachable(f"no reply from {self.where} ({reason})", cause)
-        return OutcomeUnknown(f"no reply from {self.where} ({reason}): the request may or may not have taken "
-                              "effect; check raftctl status before retrying")
+        return OutcomeUnknown(
+            f"no reply from {self.where} ({reason}): the request may or may not have taken "
+            "effect; check raftctl status before retrying"
+        )
 
     def _read_line(self, deadline_s: float) -> bytes:
         while True:
@@ -609,8 +648,15 @@ def _reason(error: Exception) -> str:
 DEFAULT_TIMEOUT_S = 5.0
 # A blocking read is repeated after this long, which detects a node that has been cut off from the leader.
 MAX_WAIT_S = 20.0
-_TRANSIENT = (ErrorCode.NO_LEADER, ErrorCode.NOT_INITIALIZED, ErrorCode.CLUSTER_CONFLICT, ErrorCode.TIMEOUT,
-              ErrorCode.BUSY, ErrorCode.STOPPING, ErrorCode.UNKNOWN_OUTCOME)
+_TRANSIENT = (
+    ErrorCode.NO_LEADER,
+    ErrorCode.NOT_INITIALIZED,
+    ErrorCode.CLUSTER_CONFLICT,
+    ErrorCode.TIMEOUT,
+    ErrorCode.BUSY,
+    ErrorCode.STOPPING,
+    ErrorCode.UNKNOWN_OUTCOME,
+)
 
 
 class NothingChanged(RaftctlError):
@@ -667,8 +713,12 @@ class KeySnapshot(NamedTuple):
         return self.ages_ms.get(key, self.unchanged_ms)
 
 
-def connect(config: str | os.PathLike[str] | None = None, *, node: str | None = None,
-            timeout: float = DEFAULT_TIMEOUT_S) -> Client:
+def connect(
+    config: str | os.PathLike[str] | None = None,
+    *,
+    node: str | None = None,
+    timeout: float = DEFAULT_TIMEOUT_S,
+) -> Client:
     """Return a client for this host's daemon. `config` and `node` are as --config and --node.
 
     Raises `RaftctlError` if the configuration cannot be read. The first request opens the connection.
@@ -763,15 +813,23 @@ class Client:
                 except Unavailable:
                     time.sleep(_RETRY_S)
 
-    def poll(self, key: str, *, prefix: bool = False, since: KeySnapshot | None = None, wait_s: float = 0.0,
-             until_leader: bool = False) -> KeySnapshot:
+    def poll(
+        self,
+        key: str,
+        *,
+        prefix: bool = False,
+        since: KeySnapshot | None = None,
+        wait_s: float = 0.0,
+        until_leader: bool = False,
+    ) -> KeySnapshot:
         """Do one linearizable read that blocks while the state is still `since`. Not a stable interface.
 
         It returns after at most `wait_s` or `MAX_WAIT_S` and, with `until_leader`, once this node is LEADER.
         """
         wait_s = min(max(wait_s, 0.0), MAX_WAIT_S)
-        request = actions.WatchRequest(_checked(key), prefix, since.version if since else "",
-                                       math.ceil(wait_s * 1000), until_leader)
+        request = actions.WatchRequest(
+            _checked(key), prefix, since.version if since else "", math.ceil(wait_s * 1000), until_leader
+        )
         reply = self._call(actions.WATCH, request, wait_s)
         items = since.items if since and since.version == reply.version else tuple(map(_item, reply.entries))
         return KeySnapshot(reply.version, items, reply.ages_ms, reply.unchanged_ms)

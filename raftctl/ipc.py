@@ -42,6 +42,7 @@ LINE_LIMIT = 256 * 1024
 
 # --- from the node to the supervisor
 
+
 class DirectoryOpened(NamedTuple):
     """The node has locked its data directory. `journal` is the text of the resource journal, if any.
 
@@ -64,8 +65,7 @@ class NodeLoaded(NamedTuple):
 
 
 class WaitingToListen(NamedTuple):
-    """The node cannot listen for peers yet, because of `text`. It retries until it can send `NodeListening`.
-    """
+    """The node cannot listen for peers yet, because of `text`. It retries, then sends `NodeListening`."""
 
     text: str
 
@@ -125,12 +125,25 @@ class Pong(NamedTuple):
     """Sent from the node's event loop, and only while all its listeners accept connections."""
 
 
-FromNode = Union[DirectoryOpened, NodeLoaded, WaitingToListen, NodeListening, StatusLine, StateChanged,
-                 ClusterChanged, PeersResolved, NodeStopping, LeadSocket, FenceTarget, Pong]
+FromNode = Union[
+    DirectoryOpened,
+    NodeLoaded,
+    WaitingToListen,
+    NodeListening,
+    StatusLine,
+    StateChanged,
+    ClusterChanged,
+    PeersResolved,
+    NodeStopping,
+    LeadSocket,
+    FenceTarget,
+    Pong,
+]
 FROM_NODE: codec.Tagged[FromNode] = codec.Tagged(FromNode)
 
 
 # --- from the supervisor to the node; times are Unix times in seconds
+
 
 class Ping(NamedTuple):
     """Sent every `PING_EVERY_NS`."""
@@ -255,9 +268,23 @@ class ReloadStatus(NamedTuple):
     is_refused: bool = False
 
 
-ToNode = Union[Ping, StopNode, ResourcesStopped, ReloadNode, NodeExited, SupervisorEvent, Report, CheckReport,
-               HookReport, FenceResult, LeadCommandReport, VipReport, MisplacedUnits, GuardStatus,
-               ReloadStatus]
+ToNode = Union[
+    Ping,
+    StopNode,
+    ResourcesStopped,
+    ReloadNode,
+    NodeExited,
+    SupervisorEvent,
+    Report,
+    CheckReport,
+    HookReport,
+    FenceResult,
+    LeadCommandReport,
+    VipReport,
+    MisplacedUnits,
+    GuardStatus,
+    ReloadStatus,
+]
 TO_NODE: codec.Tagged[ToNode] = codec.Tagged(ToNode)
 
 
@@ -274,12 +301,14 @@ class SupervisorReports(NamedTuple):
 
     def updated(self, message: ToNode) -> SupervisorReports:
         """Return a copy in which `message` replaces the report of the same type, if there is one."""
-        changes: dict[str, Any] = {name: message for name, report in zip(self._fields, self)
-                                   if type(report) is type(message)}
+        changes: dict[str, Any] = {
+            name: message for name, report in zip(self._fields, self) if type(report) is type(message)
+        }
         return self._replace(**changes)
 
 
 # --- from `raftctl lead` to the supervisor
+
 
 class LeadHello(NamedTuple):
     """The first message. `command` describes CMD for `status`; `restart` is the option --restart."""
@@ -297,6 +326,7 @@ FROM_LEAD: codec.Tagged[FromLead] = codec.Tagged(FromLead)
 
 
 # --- from the supervisor to `raftctl lead`
+
 
 class LeadWait(NamedTuple):
     """The reply to `LeadHello` if the supervisor has no process for this client."""
@@ -341,6 +371,7 @@ TO_LEAD: codec.Tagged[ToLead] = codec.Tagged(ToLead)
 
 
 # --- from the VIP process to the supervisor
+
 
 class VipState(NamedTuple):
     """`is_held`: all VIPs are on this host. `problem`: the kernel's error, "" for none.
@@ -429,7 +460,7 @@ def receive_messages(sock: socket.socket, reader: MessageReader[M], descriptors:
         data, rights, _, _ = sock.recvmsg(_CHUNK, socket.CMSG_LEN(_DESCRIPTOR), flags)
     except BlockingIOError:
         return []
-    except ConnectionResetError:        # the other side closed with unread data
+    except ConnectionResetError:  # the other side closed with unread data
         return None
     for _, _, body in rights:
         descriptors += array.array("i", body)
@@ -442,11 +473,12 @@ def receive_messages(sock: socket.socket, reader: MessageReader[M], descriptors:
 # The socket has an abstract name (unix(7)): it needs no disk, disappears with the supervisor, and accepts no
 # messages. Any user can bind such a name, so it only affects the hints in error messages.
 
+
 def announce_supervisor(data_dir: str) -> socket.socket:
     """Bind the abstract name for this data directory; it stays until the returned socket is closed."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     sock.shutdown(socket.SHUT_RD)
-    with contextlib.suppress(OSError):      # another supervisor has bound it, and its node has the lock
+    with contextlib.suppress(OSError):  # another supervisor has bound it, and its node has the lock
         sock.bind(_supervisor_name(data_dir))
     return sock
 

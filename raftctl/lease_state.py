@@ -63,7 +63,7 @@ class _SharedValue:
         self._layout = layout
         # The counter is written by one aligned store of 8 bytes, which other processes never see torn.
         # `struct.pack_into` would write zeros first, and the writer may be stopped at that moment.
-        self._sequence = memoryview(memory)[at:at + 8].cast("Q")
+        self._sequence = memoryview(memory)[at : at + 8].cast("Q")
         self._body = self._NUMBER.size + layout.size
         self._slots = slots
 
@@ -71,19 +71,21 @@ class _SharedValue:
         sequence = self._sequence[0] + 1
         body = self._NUMBER.pack(sequence) + self._layout.pack(*values)
         start = self._slots[sequence % 2]
-        self._memory[start:start + self._body + self._CHECKSUM.size] = body + self._CHECKSUM.pack(
-            zlib.crc32(body))
+        self._memory[start : start + self._body + self._CHECKSUM.size] = body + self._CHECKSUM.pack(
+            zlib.crc32(body)
+        )
         self._sequence[0] = sequence
 
     def read(self) -> tuple[Any, ...]:
         for _ in range(_READ_TRIES):
             sequence = self._sequence[0]
             start = self._slots[sequence % 2]
-            slot = bytes(self._memory[start:start + self._body + self._CHECKSUM.size])
-            body = slot[:self._body]
+            slot = bytes(self._memory[start : start + self._body + self._CHECKSUM.size])
+            body = slot[: self._body]
             # The number differs if two values were written while this one was read.
-            if (self._NUMBER.unpack_from(body)[0] == sequence
-                    and self._CHECKSUM.unpack_from(slot, self._body)[0] == zlib.crc32(body)):
+            if self._NUMBER.unpack_from(body)[0] == sequence and self._CHECKSUM.unpack_from(slot, self._body)[
+                0
+            ] == zlib.crc32(body):
                 return self._layout.unpack_from(body, self._NUMBER.size)
         raise InvariantError("the lease state is corrupt")
 
@@ -120,7 +122,7 @@ class LeaseState:
         # Truncating the file would kill its readers with SIGBUS.
         fcntl.fcntl(fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
         lease_state = cls(fd, mmap.mmap(fd, size))
-        lease_state._memory[:len(_MAGIC)] = _MAGIC
+        lease_state._memory[: len(_MAGIC)] = _MAGIC
         lease_state.publish(PublishedLease())
         lease_state.publish_groups(())
         return lease_state
@@ -130,7 +132,7 @@ class LeaseState:
         """Map the supervisor's lease state and take ownership of `fd`. Raises `InvariantError`."""
         require(os.fstat(fd).st_size > _SLOTS_AT, "not a lease state", fd)
         memory = mmap.mmap(fd, 0)
-        require(memory[:len(_MAGIC)] == _MAGIC, "not a lease state", fd)
+        require(memory[: len(_MAGIC)] == _MAGIC, "not a lease state", fd)
         os.set_inheritable(fd, False)
         return cls(fd, memory)
 

@@ -10,7 +10,7 @@ import pytest
 
 TOP = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
-if not sys.pycache_prefix:         # tests/run sets a bytecode directory
+if not sys.pycache_prefix:  # tests/run sets a bytecode directory
     sys.dont_write_bytecode = True
     os.environ["PYTHONDONTWRITEBYTECODE"] = "1"
 for name in ("RAFTCTL_CONFIG", "NOTIFY_SOCKET"):
@@ -38,10 +38,16 @@ def no_dns():
 
 
 def pytest_addoption(parser):
-    parser.addoption("--rounds", type=int, default=0, metavar="N",
-                     help="run each test marked `rounds` N times")
-    parser.addoption("--time-limit", type=float, default=300, metavar="SECONDS",
-                     help="fail a test whose setup, call or teardown takes longer (0: no limit)")
+    parser.addoption(
+        "--rounds", type=int, default=0, metavar="N", help="run each test marked `rounds` N times"
+    )
+    parser.addoption(
+        "--time-limit",
+        type=float,
+        default=300,
+        metavar="SECONDS",
+        help="fail a test whose setup, call or teardown takes longer (0: no limit)",
+    )
 
 
 @pytest.hookimpl(hookwrapper=True)

@@ -87,8 +87,9 @@ def _nodes(options: argparse.Namespace) -> tuple[NodeConfig, ...]:
     if problem and not left:
         raise problem
     if problem:
-        output.report(f"{problem}; stopping the resources recorded in "
-                      f"{', '.join(node.data_dir for node in left)}")
+        output.report(
+            f"{problem}; stopping the resources recorded in {', '.join(node.data_dir for node in left)}"
+        )
     return (*found, *left)
 
 
@@ -122,8 +123,9 @@ def _read_lease_state(descriptor: int) -> PublishedGroups:
     return LeaseState.attach(descriptor).groups()
 
 
-def _verify_exited(held: contextlib.ExitStack, node: NodeConfig, log: logging.Logger,
-                   published: PublishedGroups) -> ExitedNode | None:
+def _verify_exited(
+    held: contextlib.ExitStack, node: NodeConfig, log: logging.Logger, published: PublishedGroups
+) -> ExitedNode | None:
     """Lock the node's data directory until `held` is closed, and return what its last process left there.
 
     Logs the reason and returns None if there is no proof that the process has exited (P4.3).
@@ -131,7 +133,7 @@ def _verify_exited(held: contextlib.ExitStack, node: NodeConfig, log: logging.Lo
     try:
         last = held.enter_context(locked_directory(node.data_dir, deadline_s=_LOCK_TIMEOUT_S))
     except FileNotFoundError:
-        return None          # no node was ever started there
+        return None  # no node was ever started there
     except RaftctlError as error:
         log.info("skipping cleanup: %s", error)
         return None
@@ -139,16 +141,18 @@ def _verify_exited(held: contextlib.ExitStack, node: NodeConfig, log: logging.Lo
         log.info("skipping cleanup: %s: %s", error.filename or node.data_dir, reason(error))
         return None
     if not last.has_exited:
-        log.info("skipping cleanup: %s: the last process may still be running: %s", node.data_dir,
-                 last.why_unknown)
+        log.info(
+            "skipping cleanup: %s: the last process may still be running: %s", node.data_dir, last.why_unknown
+        )
         return None
     identity = last.identity
     journal = load_journal(read_journal(node.data_dir), node, log)
     if journal and journal.pause:
         log.info("the cluster is paused; leaving this host's resources running")
     sender = Sender(node, identity.cluster_id, identity.instance, identity.incarnation)
-    return ExitedNode(sender, log, functools.partial(_term, node, last, log), _endpoints(node, log), journal,
-                      *published)
+    return ExitedNode(
+        sender, log, functools.partial(_term, node, last, log), _endpoints(node, log), journal, *published
+    )
 
 
 def _term(node: NodeConfig, last: LastProcess, log: logging.Logger) -> int:
@@ -164,8 +168,12 @@ def _term(node: NodeConfig, last: LastProcess, log: logging.Logger) -> int:
 
 def _endpoints(node: NodeConfig, log: logging.Logger) -> tuple[PeerEndpoint, ...]:
     try:
-        found = usable_endpoints([PeerEndpoint(peer["address"], tuple(peer["ip"]), peer["port"])
-                                  for peer in read_peers(node.data_dir)])
+        found = usable_endpoints(
+            [
+                PeerEndpoint(peer["address"], tuple(peer["ip"]), peer["port"])
+                for peer in read_peers(node.data_dir)
+            ]
+        )
         return tuple(endpoint for endpoint in found if endpoint.address != str(node.address))
     except RaftctlError as error:
         log.warning("cannot notify the peers, because the peer list is unreadable: %s", error)
@@ -173,6 +181,7 @@ def _endpoints(node: NodeConfig, log: logging.Logger) -> tuple[PeerEndpoint, ...
 
 
 # --- cleanup
+
 
 class ExitedNode(NamedTuple):
     """A node whose last process, `sender`, is known to have exited.
@@ -231,8 +240,13 @@ class Cleanup:
         node = exited.sender.node
         log = exited.log
         self._peers = PeerNotifier(loop, log)
-        self._resources = ResourceManager(NodeContext(loop, log), node, LeaseWatch(loop, lambda: None),
-                                          self._notify, lambda: self._pending.discard(_Task.STOP_RESOURCES))
+        self._resources = ResourceManager(
+            NodeContext(loop, log),
+            node,
+            LeaseWatch(loop, lambda: None),
+            self._notify,
+            lambda: self._pending.discard(_Task.STOP_RESOURCES),
+        )
         self._pending = set(_Task)
         self._released = self._term = 0
         if exited.journal and exited.journal.instance == exited.sender.instance:
@@ -269,8 +283,10 @@ class Cleanup:
             return
         self._pending.remove(_Task.READ_TERM)
         if term is None:
-            self._log.error("cannot release %s: timed out reading the log; check for a hung disk",
-                            f"terms after {self._released}" if self._released else "the term")
+            self._log.error(
+                "cannot release %s: timed out reading the log; check for a hung disk",
+                f"terms after {self._released}" if self._released else "the term",
+            )
         else:
             self._release(term)
 

@@ -35,8 +35,16 @@ _WITH_VALUE = ("-c", "--config", "--node", "--join", "--timeout")
 _COMMAND_OPTIONS = ("--join", "--timeout", "--json")
 
 # Commands of etcdctl and similar tools → ours.
-_SYNONYMS = {"set": "put", "rm": "del", "ls": "keys", "list": "keys",
-             "member": "status", "members": "status", "failover": "transfer", "switchover": "transfer"}
+_SYNONYMS = {
+    "set": "put",
+    "rm": "del",
+    "ls": "keys",
+    "list": "keys",
+    "member": "status",
+    "members": "status",
+    "failover": "transfer",
+    "switchover": "transfer",
+}
 _SERVICE_COMMANDS = ("stop", "restart", "reload")
 
 _DESCRIPTION = "Keep a virtual IP, systemd services and scripts on exactly one host."
@@ -74,7 +82,7 @@ class CommandGroup(enum.Enum):
     JOBS = "cron jobs and scripts"
     RECOVERY = "backup and recovery"
     OTHER = "other"
-    HIDDEN = "internal"     # run by raftctl itself, and never listed
+    HIDDEN = "internal"  # run by raftctl itself, and never listed
 
 
 class Command(NamedTuple):
@@ -102,11 +110,14 @@ def timeout(text: str, longest_s: float = LONGEST_REPLY_S, option: str = "--time
         try:
             seconds = quantities.parse_duration(text) / quantities.SECOND
         except UsageError:
-            raise UsageError(f'{option} "{text}" is not a duration; give seconds, or a number with a unit, '
-                             'such as "500 ms"') from None
+            raise UsageError(
+                f'{option} "{text}" is not a duration; give seconds, or a number with a unit, '
+                'such as "500 ms"'
+            ) from None
     if not 0 < seconds <= longest_s:
-        raise UsageError(f'{option} "{text}" is out of range; give seconds, more than 0, at most '
-                         f"{longest_s:g}")
+        raise UsageError(
+            f'{option} "{text}" is out of range; give seconds, more than 0, at most {longest_s:g}'
+        )
     return seconds
 
 
@@ -184,10 +195,19 @@ def _timeout(help_text: str, default_s: float | None, parse: Callable[[str], flo
     return _argument("--timeout", metavar="SECONDS", type=parse, default=default_s, help=help_text + default)
 
 
-CONFIG = _argument("-c", "--config", metavar="FILE", default=argparse.SUPPRESS,
-                   help="configuration file (default: $RAFTCTL_CONFIG, or /etc/raftctl/config.json)")
-NODE = _argument("--node", metavar="NODE", default=argparse.SUPPRESS,
-                 help="select a node of a cluster file by name, address or port")
+CONFIG = _argument(
+    "-c",
+    "--config",
+    metavar="FILE",
+    default=argparse.SUPPRESS,
+    help="configuration file (default: $RAFTCTL_CONFIG, or /etc/raftctl/config.json)",
+)
+NODE = _argument(
+    "--node",
+    metavar="NODE",
+    default=argparse.SUPPRESS,
+    help="select a node of a cluster file by name, address or port",
+)
 _JSON = _flag("--json", "print JSON")
 _YES = _flag("--yes", "do not ask for confirmation")
 _DRY_RUN = _flag("--dry-run", "print what would be done, and change nothing")
@@ -195,11 +215,16 @@ _STALE = _flag("--stale", "read this node's copy, which needs no leader but may 
 _FORCE_REMOVAL = _flag("--force", "proceed even if the remaining voters are not connected")
 _USER_SERVICE = _flag("--user", "use the user's systemd instance; does not need root")
 _TIMEOUT = _timeout("how long to wait for a reply", REPLY_S)
-_SWITCHOVER_TIMEOUT = _timeout("how long to wait (default: the resources' stop timeouts plus 60 s)", None,
-                               long_timeout)
+_SWITCHOVER_TIMEOUT = _timeout(
+    "how long to wait (default: the resources' stop timeouts plus 60 s)", None, long_timeout
+)
 _KEY = _argument("key", metavar="KEY", help="1 to 1024 bytes of UTF-8 text")
-_IF_REV = _argument("--if-rev", metavar="N", type=count,
-                    help="only if the key's revision is N; 0 means that it must not exist")
+_IF_REV = _argument(
+    "--if-rev",
+    metavar="N",
+    type=count,
+    help="only if the key's revision is N; 0 means that it must not exist",
+)
 _JOB_NAME = _argument("name", metavar="NAME", nargs="?", help="letters, digits and _ . @ : -")
 # `parse` fills this in, because argparse cannot match positional arguments that have options between them.
 _CMD = _argument("cmd", metavar="CMD", nargs="*", default=[], help="the command and its arguments, after --")
@@ -207,75 +232,137 @@ _MEMBER = _argument("name", metavar="NAME", nargs="?", type=non_empty, help="nam
 
 COMMANDS: dict[str, Command] = {
     "start": Command(
-        CommandGroup.SETUP, "start:run", "run the daemon in the foreground",
+        CommandGroup.SETUP,
+        "start:run",
+        "run the daemon in the foreground",
         "Runs the configured node, or all nodes of a cluster file, until SIGTERM or Ctrl-C. --local needs no "
         "configuration: it uses free ports and a temporary directory, which is removed on exit.\n"
         "Exit status: 0 stopped, 2 configuration error, 6 another daemon has locked the data directory, "
         "70 internal error, 74 disk error.",
         ("start --local 3", "start -c node.json --join h1"),
-        (_argument("--join", metavar="ADDRESS", type=non_empty,
-                   help="join this member's cluster instead of bootstrapping a new one"),
-         _argument("--local", metavar="N", type=count, help="run a local demo cluster of 1 to 7 nodes"),
-         _argument("--event", metavar="NAME=SCRIPT", action="append", default=[],
-                   help="with --local: run SCRIPT on an event (leader, follower, state, join, ...)"))),
+        (
+            _argument(
+                "--join",
+                metavar="ADDRESS",
+                type=non_empty,
+                help="join this member's cluster instead of bootstrapping a new one",
+            ),
+            _argument("--local", metavar="N", type=count, help="run a local demo cluster of 1 to 7 nodes"),
+            _argument(
+                "--event",
+                metavar="NAME=SCRIPT",
+                action="append",
+                default=[],
+                help="with --local: run SCRIPT on an event (leader, follower, state, join, ...)",
+            ),
+        ),
+    ),
     "keygen": Command(
-        CommandGroup.SETUP, "install.keygen:run", "create the secret that encrypts cluster traffic",
+        CommandGroup.SETUP,
+        "install.keygen:run",
+        "create the secret that encrypts cluster traffic",
         "Creates FILE with mode 0600, holding a private key and a self-signed certificate. Run it once, and "
         "copy FILE to every host as /etc/raftctl/secret. An existing file is never overwritten.\n"
         "It needs openssl, so you can run it on any machine; the servers need only Python's ssl module. To "
         "replace the key of a running cluster, see: raftctl help rotate",
         ("keygen secret", "keygen -"),
-        (_argument("file", metavar="FILE", nargs="?", type=non_empty,
-                   help="the file to create; - for standard output (default: the configuration's secret "
-                        "file, normally /etc/raftctl/secret)"),)),
+        (
+            _argument(
+                "file",
+                metavar="FILE",
+                nargs="?",
+                type=non_empty,
+                help="the file to create; - for standard output (default: the configuration's secret "
+                "file, normally /etc/raftctl/secret)",
+            ),
+        ),
+    ),
     "check-config": Command(
-        CommandGroup.SETUP, "install.check_config:run", "validate a configuration file",
+        CommandGroup.SETUP,
+        "install.check_config:run",
+        "validate a configuration file",
         "Prints the effective value of every key, and checks that the scripts can be run.\n"
         "Exit status 2: the file or one of its scripts is unusable; the first error is reported.",
         ("check-config", "check-config new.json"),
-        (_argument("file", metavar="FILE", nargs="?", type=non_empty, help="same as --config FILE"), _JSON)),
+        (_argument("file", metavar="FILE", nargs="?", type=non_empty, help="same as --config FILE"), _JSON),
+    ),
     "hook": Command(
-        CommandGroup.SETUP, "install.hook_test:run", "test a hook script, or rerun the hooks on the leader",
-        "\"hook test\" really runs the script, and shows its arguments, user, environment, output and exit "
+        CommandGroup.SETUP,
+        "install.hook_test:run",
+        "test a hook script, or rerun the hooks on the leader",
+        '"hook test" really runs the script, and shows its arguments, user, environment, output and exit '
         "status. It asks for confirmation before running leader on a standby, follower on the leader, or "
         "fence anywhere. RAFTCTL_TERM is 0, so a resource that checks the fencing token rejects the script.\n"
-        "\"hook rerun\" applies changed scripts: the leader stops its resources with the old follower "
+        '"hook rerun" applies changed scripts: the leader stops its resources with the old follower '
         "script, then starts them with the new scripts.\n"
         "Exit status: 0 the script succeeded, 1 it failed, 6 refused.",
         ("hook test check", "hook test fence --member h2", "hook rerun"),
-        (_argument("action", metavar="ACTION", choices=("test", "rerun"),
-                   help="test: run the script for EVENT now; rerun: restart the leader's resources"),
-         _argument("event", metavar="EVENT", nargs="?", help="leader, follower, candidate, state, "
-                   "leader-change, join, leave, quorum-lost, quorum-regained, unhealthy, healthy, start, "
-                   "stop, check, monitor or fence"),
-         _argument("--member", metavar="NAME", type=non_empty, help="RAFTCTL_MEMBER for the script"),
-         _argument("--term", metavar="N", type=count, help="RAFTCTL_TERM for the script (default: 0)"),
-         _flag("--force", "run it even if it may stop or duplicate resources, or power off a host"),
-         _JSON, _timeout("how long to wait for a rerun (default: 60 s)", None))),
+        (
+            _argument(
+                "action",
+                metavar="ACTION",
+                choices=("test", "rerun"),
+                help="test: run the script for EVENT now; rerun: restart the leader's resources",
+            ),
+            _argument(
+                "event",
+                metavar="EVENT",
+                nargs="?",
+                help="leader, follower, candidate, state, "
+                "leader-change, join, leave, quorum-lost, quorum-regained, unhealthy, healthy, start, "
+                "stop, check, monitor or fence",
+            ),
+            _argument("--member", metavar="NAME", type=non_empty, help="RAFTCTL_MEMBER for the script"),
+            _argument("--term", metavar="N", type=count, help="RAFTCTL_TERM for the script (default: 0)"),
+            _flag("--force", "run it even if it may stop or duplicate resources, or power off a host"),
+            _JSON,
+            _timeout("how long to wait for a rerun (default: 60 s)", None),
+        ),
+    ),
     "svcinstall": Command(
-        CommandGroup.SETUP, "install.svcinstall:install", "install the systemd service",
-        "Writes and enables the unit. Each unit listed in \"services\" gets a drop-in that keeps it from "
+        CommandGroup.SETUP,
+        "install.svcinstall:install",
+        "install the systemd service",
+        'Writes and enables the unit. Each unit listed in "services" gets a drop-in that keeps it from '
         "starting on a standby. The single-file build also installs the manual pages, the shell completions "
         "and the raftctl group. Needs root.\n"
         "--dry-run prints the unit on standard output, and the steps on standard error. --diff exits with "
         "status 1 if the unit would change. --hardened warns if a script may need more privileges.",
         ("svcinstall --now", "svcinstall --diff"),
-        (_DRY_RUN, _flag("--diff", "print how the unit would change, and change nothing"),
-         _flag("--hardened", "sandbox the service, like the key \"hardened\""),
-         _argument("--run-as", metavar="USER", type=non_empty,
-                   help="run the service as USER, overriding the key \"user\""),
-         _USER_SERVICE, _flag("--now", "also start the service"),
-         _flag("--force", "overwrite a unit that raftctl did not write"))),
+        (
+            _DRY_RUN,
+            _flag("--diff", "print how the unit would change, and change nothing"),
+            _flag("--hardened", 'sandbox the service, like the key "hardened"'),
+            _argument(
+                "--run-as",
+                metavar="USER",
+                type=non_empty,
+                help='run the service as USER, overriding the key "user"',
+            ),
+            _USER_SERVICE,
+            _flag("--now", "also start the service"),
+            _flag("--force", "overwrite a unit that raftctl did not write"),
+        ),
+    ),
     "svcuninstall": Command(
-        CommandGroup.SETUP, "install.svcinstall:uninstall", "stop and remove the systemd service",
-        "Also disables the units listed in \"services\" and removes their drop-ins. Data and configuration "
+        CommandGroup.SETUP,
+        "install.svcinstall:uninstall",
+        "stop and remove the systemd service",
+        'Also disables the units listed in "services" and removes their drop-ins. Data and configuration '
         "are kept.",
         ("svcuninstall",),
-        (_DRY_RUN, _flag("--all", "remove every service that runs this program"), _USER_SERVICE,
-         _flag("--now", "has no effect: the service is always stopped"),
-         _flag("--force", "proceed even if raftctl did not write the unit, or the cluster is paused"))),
+        (
+            _DRY_RUN,
+            _flag("--all", "remove every service that runs this program"),
+            _USER_SERVICE,
+            _flag("--now", "has no effect: the service is always stopped"),
+            _flag("--force", "proceed even if raftctl did not write the unit, or the cluster is paused"),
+        ),
+    ),
     "lead": Command(
-        CommandGroup.SETUP, "lead:run", "run a command only while this node is the leader",
+        CommandGroup.SETUP,
+        "lead:run",
+        "run a command only while this node is the leader",
         "Waits until this node is the leader, then runs CMD with the environment of a hook, including "
         "RAFTCTL_TERM. The signals INT, QUIT and TERM are forwarded to CMD's process group, and HUP, USR1 "
         "and USR2 to CMD alone.\n"
@@ -287,79 +374,144 @@ COMMANDS: dict[str, Command] = {
         "Other exit statuses: 123 CMD was stopped because leadership was lost, 124 timed out, 125 the daemon "
         "is unreachable or refused, 126 CMD cannot be executed, 127 CMD was not found.",
         ("lead --restart -- ./scheduler", "lead --timeout 5 -- ./make-report"),
-        (_argument("cmd", metavar="CMD", nargs="+", help="the command and its arguments, after --"),
-         _flag("--restart", "run CMD again whenever leadership returns, and wait while the daemon is down"),
-         _timeout("how long to wait for the first start of CMD (default: no limit)", None, long_timeout))),
-
+        (
+            _argument("cmd", metavar="CMD", nargs="+", help="the command and its arguments, after --"),
+            _flag(
+                "--restart", "run CMD again whenever leadership returns, and wait while the daemon is down"
+            ),
+            _timeout("how long to wait for the first start of CMD (default: no limit)", None, long_timeout),
+        ),
+    ),
     "status": Command(
-        CommandGroup.MONITORING, "cluster.status:run", "show the leader, the members and any problems",
+        CommandGroup.MONITORING,
+        "cluster.status:run",
+        "show the leader, the members and any problems",
         "Shows this node's view of the cluster, so it also works without a leader. The first line is a "
         "summary. Each problem comes with a hint on how to fix it.\n"
         "Exit status with --check: 0 healthy, 1 a problem, 2 no leader or no daemon, 3 invalid arguments, "
         "configuration or permissions.",
         ("status", "status --watch"),
-        (_argument("-v", "--verbose", action="store_true",
-                   help="also show the log, the health check and the last Raft decision"),
-         _flag("--watch", "refresh every second, and show recent leader changes"),
-         _flag("--check", "print one line with performance data, as a Nagios or Icinga plugin"),
-         _JSON, _TIMEOUT)),
+        (
+            _argument(
+                "-v",
+                "--verbose",
+                action="store_true",
+                help="also show the log, the health check and the last Raft decision",
+            ),
+            _flag("--watch", "refresh every second, and show recent leader changes"),
+            _flag("--check", "print one line with performance data, as a Nagios or Icinga plugin"),
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "state": Command(
-        CommandGroup.MONITORING, "state:run", "print this node's state; at most one node is LEADER",
-        "Prints { \"state\": \"LEADER\" }, or FOLLOWER, CANDIDATE, LEARNER or UNINITIALIZED.\n"
+        CommandGroup.MONITORING,
+        "state:run",
+        "print this node's state; at most one node is LEADER",
+        'Prints { "state": "LEADER" }, or FOLLOWER, CANDIDATE, LEARNER or UNINITIALIZED.\n'
         "With --is, it exits silently with 0 for yes and 1 for no. If the daemon is unreachable, it prints "
         "one line on standard error and exits with 3.",
         ("state", "state --is leader && ./make-report"),
-        (_argument("host", metavar="HOST", nargs="?", type=non_empty,
-                   help="query this host's command port instead; needs no configuration"),
-         _argument("port", metavar="PORT", nargs="?", type=up_to(65535), help="the command_port of HOST"),
-         _argument("--is", metavar="S[,S]", dest="states", type=states,
-                   help="exit with 0 if the node is in one of these states"),
-         _JSON, _TIMEOUT)),
+        (
+            _argument(
+                "host",
+                metavar="HOST",
+                nargs="?",
+                type=non_empty,
+                help="query this host's command port instead; needs no configuration",
+            ),
+            _argument("port", metavar="PORT", nargs="?", type=up_to(65535), help="the command_port of HOST"),
+            _argument(
+                "--is",
+                metavar="S[,S]",
+                dest="states",
+                type=states,
+                help="exit with 0 if the node is in one of these states",
+            ),
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "history": Command(
-        CommandGroup.MONITORING, "cluster.history:run", "show leader changes and their causes",
+        CommandGroup.MONITORING,
+        "cluster.history:run",
+        "show leader changes and their causes",
         "Shows the events that this node has recorded, oldest first. They survive restarts. If the daemon is "
         "down, its history file is read directly.",
         ("history --limit 50",),
-        (_argument("--limit", metavar="N", type=up_to(MAX_HISTORY_ENTRIES),
-                   help=f"show the newest N entries (default: {DEFAULT_ENTRIES})"),
-         _JSON, _TIMEOUT)),
+        (
+            _argument(
+                "--limit",
+                metavar="N",
+                type=up_to(MAX_HISTORY_ENTRIES),
+                help=f"show the newest N entries (default: {DEFAULT_ENTRIES})",
+            ),
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "doctor": Command(
-        CommandGroup.MONITORING, "cluster.doctor:run", "check all members and suggest fixes",
+        CommandGroup.MONITORING,
+        "cluster.doctor:run",
+        "check all members and suggest fixes",
         "Checks connectivity, disk latency and configuration differences on all members, and prints one line "
         "per check. It changes nothing and puts no load on the disks. If the daemon is down, only this host "
         "is checked.\n"
         "Exit status 1: there is a problem, or a check could not be completed.",
         ("doctor",),
-        (_JSON, _timeout("how long to wait for the members", 15.0))),
+        (_JSON, _timeout("how long to wait for the members", 15.0)),
+    ),
     "wait": Command(
-        CommandGroup.MONITORING, "cluster.wait:run", "wait for a leader, a quorum, a member or a state",
+        CommandGroup.MONITORING,
+        "cluster.wait:run",
+        "wait for a leader, a quorum, a member or a state",
         "CONDITION is leader (this node knows of a leader), quorum (it reaches a majority of the voters), "
         "member=NAME (that member is a healthy voter) or state=S[,S] (this node is in one of these states).\n"
         "Exit status: 0 the condition holds, 3 the daemon is unreachable, 4 timed out.",
         ("wait leader", "wait member=h3 --timeout 120"),
-        (_argument("condition", metavar="CONDITION", help="leader, quorum, member=NAME or state=S[,S]"),
-         _JSON, _timeout("how long to wait", 60.0, long_timeout))),
-
+        (
+            _argument("condition", metavar="CONDITION", help="leader, quorum, member=NAME or state=S[,S]"),
+            _JSON,
+            _timeout("how long to wait", 60.0, long_timeout),
+        ),
+    ),
     "transfer": Command(
-        CommandGroup.FAILOVER, "cluster.maintenance:transfer", "move leadership and resources elsewhere",
+        CommandGroup.FAILOVER,
+        "cluster.maintenance:transfer",
+        "move leadership and resources elsewhere",
         "The leader stops its resources, then transfers leadership to NAME, or to the best candidate. The "
         "command returns once the resources have started there, and prints the new leader.\n"
         "Exit status: 1 refused or failed, 4 no leader in time, 5 outcome unknown.",
         ("transfer", "transfer h2"),
-        (_MEMBER, _JSON, _SWITCHOVER_TIMEOUT)),
+        (_MEMBER, _JSON, _SWITCHOVER_TIMEOUT),
+    ),
     "drain": Command(
-        CommandGroup.FAILOVER, "cluster.maintenance:drain", "move leadership off a node and keep it off",
+        CommandGroup.FAILOVER,
+        "cluster.maintenance:drain",
+        "move leadership off a node and keep it off",
         "Drains this node, or the member NAME, which must be up. A drained node still votes and stores data. "
         "It stays drained across restarts, until you run undrain.\n"
         "Exit status 1: the node is down, or it is the leader and no other host can take over.",
         ("drain", "drain h2"),
-        (_MEMBER, _flag("--force", "drain the leader and stop its resources even without a successor"),
-         _JSON, _SWITCHOVER_TIMEOUT)),
+        (
+            _MEMBER,
+            _flag("--force", "drain the leader and stop its resources even without a successor"),
+            _JSON,
+            _SWITCHOVER_TIMEOUT,
+        ),
+    ),
     "undrain": Command(
-        CommandGroup.FAILOVER, "cluster.maintenance:undrain", "allow a drained node to lead again",
-        "Undrains this node, or the member NAME.", ("undrain", "undrain h2"), (_MEMBER, _JSON, _TIMEOUT)),
+        CommandGroup.FAILOVER,
+        "cluster.maintenance:undrain",
+        "allow a drained node to lead again",
+        "Undrains this node, or the member NAME.",
+        ("undrain", "undrain h2"),
+        (_MEMBER, _JSON, _TIMEOUT),
+    ),
     "pause": Command(
-        CommandGroup.FAILOVER, "cluster.maintenance:pause", "suspend failover (maintenance mode)",
+        CommandGroup.FAILOVER,
+        "cluster.maintenance:pause",
+        "suspend failover (maintenance mode)",
         "Use it for work on the network, on all hosts at once, or on raftctl itself. Resources stay where "
         "they are: no leader or follower hook runs, no service or lead command is started or stopped, and "
         "virtual IPs stay up even while the daemons are stopped. Resources that go down with their host are "
@@ -367,106 +519,191 @@ COMMANDS: dict[str, Command] = {
         "Returns once the host with the resources has paused, and prints its address.\n"
         "Exit status: 4 timed out and nothing changed, 5 it may still take effect.",
         ("pause",),
-        (_JSON, _timeout("how long to wait for resources that are still starting", 60.0))),
+        (_JSON, _timeout("how long to wait for resources that are still starting", 60.0)),
+    ),
     "resume": Command(
-        CommandGroup.FAILOVER, "cluster.maintenance:resume", "leave maintenance mode",
+        CommandGroup.FAILOVER,
+        "cluster.maintenance:resume",
+        "leave maintenance mode",
         "raftctl manages the resources again, without restarting them.\n"
         "Exit status: 1 their host is not responding, so no other host may start them; 4 timed out and "
         "nothing changed; 5 it may still take effect.",
         ("resume",),
-        (_JSON, _timeout("how long to wait", 60.0))),
+        (_JSON, _timeout("how long to wait", 60.0)),
+    ),
     "fence": Command(
-        CommandGroup.FAILOVER, "cluster.maintenance:fence", "confirm that an unreachable host is powered off",
+        CommandGroup.FAILOVER,
+        "cluster.maintenance:fence",
+        "confirm that an unreachable host is powered off",
         "If a required fence hook keeps failing, the new leader waits for this confirmation before it starts "
         "the resources; status names the host. Check that host first: if its resources are still running, "
         "they will run on two hosts.\n"
         "Exit status 1: the leader is not waiting for that host.",
         ("fence confirm h1",),
-        (_argument("action", metavar="ACTION", choices=("confirm",), help="confirm: the host NAME is off"),
-         _argument("name", metavar="NAME", type=non_empty, help="the host's name or address, as in status"),
-         _YES, _JSON, _TIMEOUT)),
+        (
+            _argument("action", metavar="ACTION", choices=("confirm",), help="confirm: the host NAME is off"),
+            _argument(
+                "name", metavar="NAME", type=non_empty, help="the host's name or address, as in status"
+            ),
+            _YES,
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "svcrestart": Command(
-        CommandGroup.FAILOVER, "install.rolling_restart:restart", "restart the service, one host at a time",
+        CommandGroup.FAILOVER,
+        "install.rolling_restart:restart",
+        "restart the service, one host at a time",
         "Takes a cluster-wide restart lock, waits until the cluster can spare this host, restarts the "
         "service, and releases the lock once the node has caught up. It is safe to run on all hosts at once. "
         "If the node fails to start, it keeps the lock, so the other hosts do not restart.\n"
         "Exit status 4: timed out.",
         ("svcrestart",),
-        (_flag("--all", "restart every service that runs this program"), _USER_SERVICE,
-         _timeout("how long to wait for the lock, and then for the node", 600.0, long_timeout))),
+        (
+            _flag("--all", "restart every service that runs this program"),
+            _USER_SERVICE,
+            _timeout("how long to wait for the lock, and then for the node", 600.0, long_timeout),
+        ),
+    ),
     "upgrade": Command(
-        CommandGroup.FAILOVER, "install.rolling_restart:finish_upgrade", "finalize an upgrade (irreversible)",
+        CommandGroup.FAILOVER,
+        "install.rolling_restart:finish_upgrade",
+        "finalize an upgrade (irreversible)",
         "Once all members run the new release, --finish enables formats that the old release cannot read. "
         "status says when it is due. Until then, any host can be downgraded.\n"
         "Exit status 1: a member runs an older release or is unreachable.",
         ("upgrade --finish",),
-        (_argument("--finish", action="store_true", required=True, help="use the new formats from now on"),
-         _YES, _JSON, _TIMEOUT)),
-
+        (
+            _argument("--finish", action="store_true", required=True, help="use the new formats from now on"),
+            _YES,
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "join": Command(
-        CommandGroup.MEMBERSHIP, "cluster.members:join", "add this node to an existing cluster",
+        CommandGroup.MEMBERSHIP,
+        "cluster.members:join",
+        "add this node to an existing cluster",
         "The node must be running as a single-node cluster. The command returns once it is a voter, and "
         "prints a clusterNodes line if its configuration is missing some members.\n"
         "Exit status: 1 refused, 4 not admitted in time (nothing changed in either case), 5 admitted but not "
         "yet a voter.",
         ("join h1",),
-        (_argument("address", metavar="ADDRESS", type=non_empty,
-                   help="address of any member; h1 means tcp://h1:8089"),
-         _flag("--discard-data", "join even if this node's store has keys; they will be lost"),
-         _JSON, _timeout("how long to wait", 60.0, long_timeout))),
+        (
+            _argument(
+                "address",
+                metavar="ADDRESS",
+                type=non_empty,
+                help="address of any member; h1 means tcp://h1:8089",
+            ),
+            _flag("--discard-data", "join even if this node's store has keys; they will be lost"),
+            _JSON,
+            _timeout("how long to wait", 60.0, long_timeout),
+        ),
+    ),
     "remove": Command(
-        CommandGroup.MEMBERSHIP, "cluster.members:remove", "remove a member from the cluster",
+        CommandGroup.MEMBERSHIP,
+        "cluster.members:remove",
+        "remove a member from the cluster",
         "Returns once the removal is committed. The removed node keeps its data and runs until you stop it.\n"
         "Exit status 1: no such member, it is the last voter, or too few of the others are connected.",
         ("remove h4",),
-        (_argument("name", metavar="NAME", type=non_empty, help="name or address of the member"),
-         _FORCE_REMOVAL, _JSON, _TIMEOUT)),
+        (
+            _argument("name", metavar="NAME", type=non_empty, help="name or address of the member"),
+            _FORCE_REMOVAL,
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "leave": Command(
-        CommandGroup.MEMBERSHIP, "cluster.members:leave", "remove this node from the cluster",
-        "Same as remove with this node's own address.", ("leave",), (_FORCE_REMOVAL, _JSON, _TIMEOUT)),
+        CommandGroup.MEMBERSHIP,
+        "cluster.members:leave",
+        "remove this node from the cluster",
+        "Same as remove with this node's own address.",
+        ("leave",),
+        (_FORCE_REMOVAL, _JSON, _TIMEOUT),
+    ),
     "bootstrap": Command(
-        CommandGroup.MEMBERSHIP, "cluster.members:bootstrap", "form a cluster without waiting for all nodes",
+        CommandGroup.MEMBERSHIP,
+        "cluster.members:bootstrap",
+        "form a cluster without waiting for all nodes",
         "A cluster normally forms by itself as soon as all listed nodes are running. If one of them will not "
         "come up, run this on exactly ONE node to form the cluster from those that are reachable.",
-        ("bootstrap",), (_JSON, _TIMEOUT)),
-
+        ("bootstrap",),
+        (_JSON, _TIMEOUT),
+    ),
     "get": Command(
-        CommandGroup.STORE, "data.kv:get", "print the value of one or more keys",
+        CommandGroup.STORE,
+        "data.kv:get",
+        "print the value of one or more keys",
         "A single value is printed unchanged, with a final newline only on a terminal. Several keys are "
         "printed one per line as key, tab, value, with backslashes and unprintable characters escaped. "
         "Without --stale, the result includes every write that has been acknowledged.\n"
         "Exit status 1: a key does not exist.",
         ("get color", "get --prefix app/"),
-        (_argument("key", metavar="KEY", nargs="+", help="1 to 1024 bytes of UTF-8 text"),
-         _flag("--prefix", "get all keys that start with KEY"),
-         _argument("-0", "--null", action="store_true",
-                   help="print keys and values unescaped, each terminated by NUL"),
-         _STALE, _JSON, _TIMEOUT)),
+        (
+            _argument("key", metavar="KEY", nargs="+", help="1 to 1024 bytes of UTF-8 text"),
+            _flag("--prefix", "get all keys that start with KEY"),
+            _argument(
+                "-0",
+                "--null",
+                action="store_true",
+                help="print keys and values unescaped, each terminated by NUL",
+            ),
+            _STALE,
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "put": Command(
-        CommandGroup.STORE, "data.kv:put", "set a key and print its revision",
-        "Prints \"revision N\". Put \"--\" before a value that starts with a dash.\n"
+        CommandGroup.STORE,
+        "data.kv:put",
+        "set a key and print its revision",
+        'Prints "revision N". Put "--" before a value that starts with a dash.\n'
         "Exit status: 1 --if-rev or --if-absent did not hold, 4 no leader in time (nothing changed in either "
         "case), 5 no reply, so the value may or may not have been stored.",
         ("put color blue", "put --if-absent owner h1", "put cert - < cert.pem"),
-        (_KEY, _argument("value", metavar="VALUE", help="at most 256 KiB; - reads bytes from standard input"),
-         _IF_REV, _flag("--if-absent", "only if the key does not exist"), _JSON, _TIMEOUT)),
+        (
+            _KEY,
+            _argument("value", metavar="VALUE", help="at most 256 KiB; - reads bytes from standard input"),
+            _IF_REV,
+            _flag("--if-absent", "only if the key does not exist"),
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "del": Command(
-        CommandGroup.STORE, "data.kv:delete", "delete a key and print the revision",
+        CommandGroup.STORE,
+        "data.kv:delete",
+        "delete a key and print the revision",
         "Exit status 1: the key does not exist, or --if-rev did not hold.",
-        ("del color",), (_KEY, _IF_REV, _JSON, _TIMEOUT)),
+        ("del color",),
+        (_KEY, _IF_REV, _JSON, _TIMEOUT),
+    ),
     "keys": Command(
-        CommandGroup.STORE, "data.kv:keys", "list keys",
+        CommandGroup.STORE,
+        "data.kv:keys",
+        "list keys",
         "Prints one key per line in byte order, with backslashes and unprintable characters escaped. Without "
         "--stale, the result includes every write that has been acknowledged.",
         ("keys", "keys app/"),
-        (_argument("prefix", metavar="PREFIX", nargs="?", default="", help="only keys with this prefix"),
-         _STALE,
-         _argument("-0", "--null", action="store_true",
-                   help="print keys unescaped, each terminated by NUL, for xargs -0"),
-         _JSON, _TIMEOUT)),
-
+        (
+            _argument("prefix", metavar="PREFIX", nargs="?", default="", help="only keys with this prefix"),
+            _STALE,
+            _argument(
+                "-0",
+                "--null",
+                action="store_true",
+                help="print keys unescaped, each terminated by NUL, for xargs -0",
+            ),
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "once": Command(
-        CommandGroup.JOBS, "jobs.once:run", "run a cron job once per period in the whole cluster",
+        CommandGroup.JOBS,
+        "jobs.once:run",
+        "run a cron job once per period in the whole cluster",
         "Use the same cron line on every host. The leader claims the current slot and runs CMD. The other "
         "hosts wait for the claim and exit silently with 0; one that becomes the leader meanwhile runs CMD "
         "instead. CMD is never killed or retried. If the previous run is still alive, the slot is skipped.\n"
@@ -475,16 +712,29 @@ COMMANDS: dict[str, Command] = {
         "Run it as root, or as a member of the raftctl group.\n"
         "Exit status: that of CMD, or 123 skipped, 124 no host claimed the slot in time, 125 another error, "
         "126 CMD cannot be executed, 127 CMD was not found.",
-        ("once backup --per day -- /usr/local/bin/backup", "once report --per 10min -- ./make-report",
-         "once --list"),
-        (_JOB_NAME, _CMD,
-         _argument("--per", metavar="PERIOD",
-                   help="minute, hour, day, week, or a duration that divides a day, such as 10min"),
-         _flag("--force", "run CMD now, on this host, whatever has been claimed or is running"),
-         _flag("--list", "show the last run of each job"), _JSON,
-         _timeout("how long to wait for a host to claim the slot", 60.0, long_timeout))),
+        (
+            "once backup --per day -- /usr/local/bin/backup",
+            "once report --per 10min -- ./make-report",
+            "once --list",
+        ),
+        (
+            _JOB_NAME,
+            _CMD,
+            _argument(
+                "--per",
+                metavar="PERIOD",
+                help="minute, hour, day, week, or a duration that divides a day, such as 10min",
+            ),
+            _flag("--force", "run CMD now, on this host, whatever has been claimed or is running"),
+            _flag("--list", "show the last run of each job"),
+            _JSON,
+            _timeout("how long to wait for a host to claim the slot", 60.0, long_timeout),
+        ),
+    ),
     "lock": Command(
-        CommandGroup.JOBS, "jobs.lock:run", "run a command while holding a cluster-wide lock",
+        CommandGroup.JOBS,
+        "jobs.lock:run",
+        "run a command while holding a cluster-wide lock",
         "Like flock(1), on any member. CMD gets a growing fencing token in RAFTCTL_LOCK_TOKEN. If the lock "
         "cannot be renewed, or this command is killed, CMD's process group is killed before the lock "
         "expires. The lock of a dead holder is free after its TTL.\n"
@@ -493,17 +743,41 @@ COMMANDS: dict[str, Command] = {
         "Exit status: that of CMD, or 1 (see -E) the lock is held, 123 the lock was lost and CMD was "
         "terminated, 125 another error, 126 CMD cannot be executed, 127 CMD was not found.",
         ("lock migrate -- ./migrate-database", "lock -n deploy -- ./deploy", "lock --list"),
-        (_JOB_NAME, _CMD,
-         _argument("-n", "--nonblock", action="store_true", help="fail if the lock is held"),
-         _argument("-w", "--wait", metavar="SECONDS", type=wait_time, default=math.inf,
-                   help="fail if the lock is still held after this time (default: no limit)"),
-         _argument("-E", "--conflict-exit-code", metavar="N", type=exit_code, default=1,
-                   help="the exit status if -n or -w fails (default: 1)"),
-         _argument("--ttl", metavar="SECONDS", type=lambda text: long_timeout(text, "--ttl"), default=15.0,
-                   help="how long the lock outlasts a dead holder (default: 15 s)"),
-         _flag("--list", "show the locks and their holders"), _JSON)),
+        (
+            _JOB_NAME,
+            _CMD,
+            _argument("-n", "--nonblock", action="store_true", help="fail if the lock is held"),
+            _argument(
+                "-w",
+                "--wait",
+                metavar="SECONDS",
+                type=wait_time,
+                default=math.inf,
+                help="fail if the lock is still held after this time (default: no limit)",
+            ),
+            _argument(
+                "-E",
+                "--conflict-exit-code",
+                metavar="N",
+                type=exit_code,
+                default=1,
+                help="the exit status if -n or -w fails (default: 1)",
+            ),
+            _argument(
+                "--ttl",
+                metavar="SECONDS",
+                type=lambda text: long_timeout(text, "--ttl"),
+                default=15.0,
+                help="how long the lock outlasts a dead holder (default: 15 s)",
+            ),
+            _flag("--list", "show the locks and their holders"),
+            _JSON,
+        ),
+    ),
     "watch": Command(
-        CommandGroup.JOBS, "jobs.watch:run", "print a key whenever it changes, or run a command",
+        CommandGroup.JOBS,
+        "jobs.watch:run",
+        "print a key whenever it changes, or run a command",
         "Prints the current state as a line of JSON, and then each newer state. Intermediate values may be "
         "skipped, but never the latest. It continues across leader changes and restarts.\n"
         "With CMD, it runs CMD for each state instead, one at a time, and retries a failed CMD with backoff. "
@@ -511,97 +785,169 @@ COMMANDS: dict[str, Command] = {
         "does not exist). For --prefix, it gets the line of JSON. The signals INT, QUIT and TERM are "
         "forwarded to CMD's process group, and end this command once the group has exited.",
         ("watch color", "watch --prefix app/", "watch app/config -- /usr/local/bin/apply-config"),
-        (_argument("key", metavar="KEY", nargs="?", type=non_empty, help="the key to watch"), _CMD,
-         _argument("--prefix", metavar="P", help="watch all keys that start with P"),
-         _flag("--once", "exit after the first change"), _TIMEOUT)),
-
+        (
+            _argument("key", metavar="KEY", nargs="?", type=non_empty, help="the key to watch"),
+            _CMD,
+            _argument("--prefix", metavar="P", help="watch all keys that start with P"),
+            _flag("--once", "exit after the first change"),
+            _TIMEOUT,
+        ),
+    ),
     "backup": Command(
-        CommandGroup.RECOVERY, "data.backup:back_up", "save the store to a file",
+        CommandGroup.RECOVERY,
+        "data.backup:back_up",
+        "save the store to a file",
         "Works on any node. Without --stale, the backup includes every write that has been acknowledged. "
         "FILE is replaced atomically. A summary is printed only on a terminal.\n"
         "Exit status 4: no leader in time, or no space for FILE; nothing was written.",
         ("backup /var/backups/raftctl.snap",),
-        (_argument("file", metavar="FILE", type=non_empty,
-                   help="the file to write, outside the data directory; - for standard output"),
-         _STALE, _JSON, _TIMEOUT)),
+        (
+            _argument(
+                "file",
+                metavar="FILE",
+                type=non_empty,
+                help="the file to write, outside the data directory; - for standard output",
+            ),
+            _STALE,
+            _JSON,
+            _TIMEOUT,
+        ),
+    ),
     "restore": Command(
-        CommandGroup.RECOVERY, "data.backup:restore", "restore a backup into a new or running cluster",
+        CommandGroup.RECOVERY,
+        "data.backup:restore",
+        "restore a backup into a new or running cluster",
         "Turns a stopped node without data into a single-node cluster with the keys in FILE. Restore on one "
         "host only, then start it; hosts without data that list it will join. Terms and revisions start "
         "above those of the old cluster.\n"
         "--into-running adds the missing keys to the running cluster instead. It is refused if the cluster's "
         "term or revision is lower than the backup's.",
         ("restore raftctl.snap", "restore --into-running raftctl.snap"),
-        (_argument("file", metavar="FILE", type=non_empty,
-                   help="a backup, or a snapshot from a data directory; - for standard input"),
-         _flag("--into-running", "add the missing keys to the running cluster"),
-         _flag("--replace", "with --into-running: also overwrite existing keys"),
-         _JSON, _timeout("with --into-running: how long to wait for each reply (default: 5 s)", None))),
+        (
+            _argument(
+                "file",
+                metavar="FILE",
+                type=non_empty,
+                help="a backup, or a snapshot from a data directory; - for standard input",
+            ),
+            _flag("--into-running", "add the missing keys to the running cluster"),
+            _flag("--replace", "with --into-running: also overwrite existing keys"),
+            _JSON,
+            _timeout("with --into-running: how long to wait for each reply (default: 5 s)", None),
+        ),
+    ),
     "recover": Command(
-        CommandGroup.RECOVERY, "data.recover:run", "form a new cluster after a permanent loss of quorum",
+        CommandGroup.RECOVERY,
+        "data.recover:run",
+        "form a new cluster after a permanent loss of quorum",
         "Run it on a surviving host with its node stopped; the new cluster starts with this host's data. It "
         "refuses if a member named in --lost responds, or if another survivor has a newer log.\n"
         "The lost hosts must be powered off. If they are merely unreachable, you will end up with two "
         "clusters. Before raftctl starts again on any other host, move that host's data aside (see: raftctl "
         "help aside).",
         ("recover --lost h2,h3",),
-        (_argument("--lost", metavar="NAME[,NAME]", required=True, help="the permanently lost members"),
-         _YES, _JSON)),
+        (
+            _argument("--lost", metavar="NAME[,NAME]", required=True, help="the permanently lost members"),
+            _YES,
+            _JSON,
+        ),
+    ),
     "inspect": Command(
-        CommandGroup.RECOVERY, "data.inspect:run", "examine a data directory or a backup for damage",
+        CommandGroup.RECOVERY,
+        "data.inspect:run",
+        "examine a data directory or a backup for damage",
         "Shows the identity, hard state, members, log and snapshots of a node, but never any values. It only "
         "reads and takes no lock, so the last record of a running node may be incomplete.\n"
         "Exit status: 0 intact (a torn last record is normal), 1 damaged, 2 no data directory, 6 permission "
         "denied.",
         ("inspect", "inspect --log /var/lib/raftctl/8089"),
-        (_argument("dir", metavar="DIR", nargs="?", type=non_empty,
-                   help="a data directory (default: the configured one) or a backup; - for standard input"),
-         _flag("--log", "also list the entries: index, term, kind, size, operation and key"), _JSON)),
-
+        (
+            _argument(
+                "dir",
+                metavar="DIR",
+                nargs="?",
+                type=non_empty,
+                help="a data directory (default: the configured one) or a backup; - for standard input",
+            ),
+            _flag("--log", "also list the entries: index, term, kind, size, operation and key"),
+            _JSON,
+        ),
+    ),
     "help": Command(
-        CommandGroup.OTHER, "manual:run", "show help for a command or topic",
+        CommandGroup.OTHER,
+        "manual:run",
+        "show help for a command or topic",
         "Without an argument, lists all commands and topics. The topics come from the manual pages. Name one "
         "by its title, or by any words from its title.",
         ("help config", "help replace a dead host", "help --example haproxy"),
-        (_argument("topic", metavar="TOPIC", nargs="*", help="a command, or words from a topic's title"),
-         _flag("--example", "print only the topic's example, ready to be saved to a file"))),
+        (
+            _argument("topic", metavar="TOPIC", nargs="*", help="a command, or words from a topic's title"),
+            _flag("--example", "print only the topic's example, ready to be saved to a file"),
+        ),
+    ),
     "completion": Command(
-        CommandGroup.OTHER, "completion:run", "print a shell completion script",
+        CommandGroup.OTHER,
+        "completion:run",
+        "print a shell completion script",
         "To enable it in the current shell, run: source <(raftctl completion bash). svcinstall and the "
         "Debian package install the scripts for all users.",
         ("completion fish > ~/.config/fish/completions/raftctl.fish",),
-        (_argument("shell", metavar="SHELL", choices=("bash", "zsh", "fish"), help="bash, zsh or fish"),)),
+        (_argument("shell", metavar="SHELL", choices=("bash", "zsh", "fish"), help="bash, zsh or fish"),),
+    ),
     "pack": Command(
-        CommandGroup.OTHER, "install.pack:run", "build a single-file executable or a Debian package",
+        CommandGroup.OTHER,
+        "install.pack:run",
+        "build a single-file executable or a Debian package",
         "The single file runs on any host with Python 3.9 or newer: python3 raftctl.pyz. The Debian package "
         "also contains the manual pages and shell completions.",
         ("pack -o /usr/local/bin/raftctl", "pack --deb"),
-        (_argument("-o", "--output", metavar="FILE", type=non_empty,
-                   help="output file (default: raftctl.pyz)"),
-         _flag("--deb", "build raftctl_VERSION_all.deb"),
-         _flag("--compile", "include bytecode for this Python version, for faster startup"))),
+        (
+            _argument(
+                "-o", "--output", metavar="FILE", type=non_empty, help="output file (default: raftctl.pyz)"
+            ),
+            _flag("--deb", "build raftctl_VERSION_all.deb"),
+            _flag("--compile", "include bytecode for this Python version, for faster startup"),
+        ),
+    ),
     "version": Command(CommandGroup.OTHER, "commands:version", "print the version", "", ("version",)),
-
     "after-stop": Command(
-        CommandGroup.HIDDEN, "after_stop:run", "clean up after the daemon has exited",
+        CommandGroup.HIDDEN,
+        "after_stop:run",
+        "clean up after the daemon has exited",
         "systemd runs this after the service has stopped, and a node runs it if its supervisor has died. It "
         "releases the term of the last node process, kills its scripts, and stops its resources. It does "
         "nothing if the data directory is locked, or has not been used since the last boot.",
         ("after-stop --data-dir /var/lib/raftctl/8089",),
-        (_argument("--data-dir", action="append", metavar="DIR",
-                   help="a node's data directory, in case the configuration has become unusable"),
-         _argument("--lease-fd", type=int, help=argparse.SUPPRESS))),
+        (
+            _argument(
+                "--data-dir",
+                action="append",
+                metavar="DIR",
+                help="a node's data directory, in case the configuration has become unusable",
+            ),
+            _argument("--lease-fd", type=int, help=argparse.SUPPRESS),
+        ),
+    ),
     "host-check": Command(
-        CommandGroup.HIDDEN, "cluster.host_check:run", "print this host's report for doctor, as JSON", "",
-        ("host-check",)),
+        CommandGroup.HIDDEN,
+        "cluster.host_check:run",
+        "print this host's report for doctor, as JSON",
+        "",
+        ("host-check",),
+    ),
     "complete": Command(
-        CommandGroup.HIDDEN, "completion:complete", "print completions for the shell completion scripts", "",
+        CommandGroup.HIDDEN,
+        "completion:complete",
+        "print completions for the shell completion scripts",
+        "",
         ("complete -- status --w",),
-        (_argument("words", metavar="WORD", nargs="*", help="the command line after \"raftctl\""),)),
-}  # fmt: skip
+        (_argument("words", metavar="WORD", nargs="*", help='the command line after "raftctl"'),),
+    ),
+}
 
-VISIBLE_COMMANDS = {name: command for name, command in COMMANDS.items()
-                    if command.group is not CommandGroup.HIDDEN}
+VISIBLE_COMMANDS = {
+    name: command for name, command in COMMANDS.items() if command.group is not CommandGroup.HIDDEN
+}
 
 
 def _terminal_width() -> int:
@@ -617,12 +963,12 @@ def _terminal_width() -> int:
 class Parser(argparse.ArgumentParser):
     """An argument parser that raises `UsageError`, and appends the details and examples of its `command`."""
 
-    hint = "raftctl --help"     # where an error message points to
+    hint = "raftctl --help"  # where an error message points to
     command: Command | None = None
 
     def __init__(self, **settings: Any) -> None:
         if sys.version_info >= (3, 14):
-            settings["color"] = False       # `output.write` would show the escape sequences as text
+            settings["color"] = False  # `output.write` would show the escape sequences as text
         super().__init__(**settings)
 
     def help_text(self) -> str:
@@ -631,8 +977,10 @@ class Parser(argparse.ArgumentParser):
             return self.format_help()
         import textwrap
 
-        paragraphs = [textwrap.fill(line, _terminal_width() - 2, break_on_hyphens=False) + "\n"
-                      for line in self.command.details.splitlines()]
+        paragraphs = [
+            textwrap.fill(line, _terminal_width() - 2, break_on_hyphens=False) + "\n"
+            for line in self.command.details.splitlines()
+        ]
         examples = "".join(f"  raftctl {example}\n" for example in self.command.examples)
         return "\n".join([self.format_help(), *paragraphs, f"examples:\n{examples}"])
 
@@ -649,7 +997,7 @@ def find_command(arguments: Sequence[str]) -> str | None:
     if found is None:
         return None
     require_command(found)
-    for argument in arguments[:arguments.index(found)]:
+    for argument in arguments[: arguments.index(found)]:
         if argument.partition("=")[0] in _COMMAND_OPTIONS:
             raise UsageError(f"{argument} must come after the command; see: raftctl help {found}")
     return found
@@ -664,7 +1012,7 @@ def parse(name: str | None, arguments: Sequence[str]) -> argparse.Namespace:
     options, unknown = parser.parse_known_args(_escape(arguments[:end]))
     if options.cmd or unknown:
         parser.error(f'unexpected argument "{[*options.cmd, *unknown][0]}"; CMD must follow --')
-    options.cmd = list(arguments[end + 1:])
+    options.cmd = list(arguments[end + 1 :])
     return options
 
 
@@ -674,8 +1022,10 @@ def _escape(arguments: Sequence[str]) -> list[str]:
     No real argument contains a NUL. The `type` of every argument removes it again; see `_add`.
     """
     separator = arguments.index("--") if "--" in arguments else None
-    return [f"{argument}\0" if argument.endswith("--") and position != separator else argument
-            for position, argument in enumerate(arguments)]
+    return [
+        f"{argument}\0" if argument.endswith("--") and position != separator else argument
+        for position, argument in enumerate(arguments)
+    ]
 
 
 def _unescape(text: str) -> str:
@@ -710,9 +1060,7 @@ def require_command(name: str, topics: Sequence[str] = ()) -> None:
     if name in COMMANDS:
         return
     if name in _SERVICE_COMMANDS:
-        raise UsageError(
-            f'"{name}" is not a command; run: systemctl {name} raftctl'
-        )
+        raise UsageError(f'"{name}" is not a command; run: systemctl {name} raftctl')
     from raftctl.config.spelling import nearest
 
     suggestion = _SYNONYMS.get(name) or nearest(name, [*VISIBLE_COMMANDS, *topics])
@@ -724,18 +1072,26 @@ def build(chosen: str | None) -> tuple[Parser, Parser]:
     """Return the top-level parser and that of the command `chosen`; for None, the top-level parser twice."""
     # Pass a width; otherwise argparse would import shutil to find it.
     formatter = functools.partial(argparse.RawDescriptionHelpFormatter, width=_terminal_width() - 2)
-    parser = Parser(prog="raftctl", usage="raftctl [-c FILE] [--node NODE] COMMAND [ARGS...]",
-                    description=_overview(), epilog=_EPILOG, allow_abbrev=False, formatter_class=formatter)
+    parser = Parser(
+        prog="raftctl",
+        usage="raftctl [-c FILE] [--node NODE] COMMAND [ARGS...]",
+        description=_overview(),
+        epilog=_EPILOG,
+        allow_abbrev=False,
+        formatter_class=formatter,
+    )
     _add(parser, (CONFIG, NODE))
     parser.add_argument("-v", "--version", action="store_true", help="print the version")
     parser.set_defaults(config=None, node=None)
-    subparsers = parser.add_subparsers(prog="raftctl", metavar="COMMAND", dest="command",
-                                       help=argparse.SUPPRESS)
+    subparsers = parser.add_subparsers(
+        prog="raftctl", metavar="COMMAND", dest="command", help=argparse.SUPPRESS
+    )
     if chosen is None:
         return parser, parser
     command = COMMANDS[chosen]
-    subparser = subparsers.add_parser(chosen, description=command.summary, allow_abbrev=False,
-                                      formatter_class=formatter)
+    subparser = subparsers.add_parser(
+        chosen, description=command.summary, allow_abbrev=False, formatter_class=formatter
+    )
     subparser.command = command
     parser.hint = subparser.hint = f"raftctl help {chosen}"
     _add(subparser, (*command.arguments, CONFIG, NODE))
@@ -744,7 +1100,8 @@ def build(chosen: str | None) -> tuple[Parser, Parser]:
 
 def _overview() -> str:
     sections: dict[CommandGroup, str] = {
-        group: f"{group.value}:" for group in CommandGroup if group is not CommandGroup.HIDDEN}
+        group: f"{group.value}:" for group in CommandGroup if group is not CommandGroup.HIDDEN
+    }
     for name, command in VISIBLE_COMMANDS.items():
         sections[command.group] += f"\n  {name:14}{command.summary}"
     return "\n\n".join([_DESCRIPTION, *sections.values()])
@@ -757,7 +1114,7 @@ def _add(parser: Parser, arguments: tuple[Argument, ...]) -> None:
 
 
 def _unescaping(convert: Callable[[str], object]) -> Callable[[str], object]:
-    @functools.wraps(convert, updated=())       # argparse's messages include the name
+    @functools.wraps(convert, updated=())  # argparse's messages include the name
     def unescape_and_convert(text: str) -> object:
         return convert(_unescape(text))
 

@@ -89,8 +89,11 @@ def candidates(before: Sequence[str], prefix: str) -> Iterator[tuple[str, str]]:
         elif len(words) <= len(positionals):
             yield from _values(positionals[len(words) - 1], node, prefix)
         if prefix.startswith("-") or not positionals:
-            yield from ((flags[-1], settings["help"]) for flags, settings in _arguments(words)
-                        if flags[-1].startswith("--") and settings["help"] != argparse.SUPPRESS)
+            yield from (
+                (flags[-1], settings["help"])
+                for flags, settings in _arguments(words)
+                if flags[-1].startswith("--") and settings["help"] != argparse.SUPPRESS
+            )
 
 
 def _split(before: Sequence[str]) -> tuple[list[str], Argument | None, argparse.Namespace]:
@@ -104,8 +107,14 @@ def _split(before: Sequence[str]) -> tuple[list[str], Argument | None, argparse.
                 setattr(node, option[0][-1].lstrip("-"), word)
             option = None
         elif word.startswith("-"):
-            option = next((argument for argument in _arguments(words) if word in argument[0]
-                           and argument[1].get("action", "append") == "append"), None)
+            option = next(
+                (
+                    argument
+                    for argument in _arguments(words)
+                    if word in argument[0] and argument[1].get("action", "append") == "append"
+                ),
+                None,
+            )
         else:
             words.append(word)
     return words, option, node
@@ -125,7 +134,7 @@ def _values(settings: dict[str, Any], node: argparse.Namespace, prefix: str) -> 
     try:
         return find(node, prefix) if find else ()
     except RaftctlError:
-        return ()               # no daemon, or no permission; a message would garble the prompt
+        return ()  # no daemon, or no permission; a message would garble the prompt
 
 
 def _commands(*_: object) -> list[tuple[str, str]]:
@@ -151,8 +160,11 @@ def _members(node: argparse.Namespace, _: str) -> list[tuple[str, str]]:
 
 
 def _conditions(node: argparse.Namespace, prefix: str) -> list[tuple[str, str]]:
-    found = [("leader", "this node knows of a leader"), ("quorum", "this node has quorum"),
-             *((f"state={state}", "this node is in that state") for state, _ in _states())]
+    found = [
+        ("leader", "this node knows of a leader"),
+        ("quorum", "this node has quorum"),
+        *((f"state={state}", "this node is in that state") for state, _ in _states()),
+    ]
     if prefix.startswith("m"):
         found += [(f"member={name}", description) for name, description in _members(node, prefix)]
     return found
@@ -165,6 +177,11 @@ def _keys(node: argparse.Namespace, prefix: str) -> list[tuple[str, str]]:
 
 # The metavar of an argument → the function that returns its candidates.
 _COMPLETERS: dict[str, Callable[[argparse.Namespace, str], list[tuple[str, str]]]] = {
-    "TOPIC": _topics, "EVENT": _events, "S[,S]": _states, "CONDITION": _conditions, "NAME": _members,
-    "KEY": _keys, "PREFIX": _keys,
+    "TOPIC": _topics,
+    "EVENT": _events,
+    "S[,S]": _states,
+    "CONDITION": _conditions,
+    "NAME": _members,
+    "KEY": _keys,
+    "PREFIX": _keys,
 }

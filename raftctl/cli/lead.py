@@ -53,7 +53,7 @@ def run(options: argparse.Namespace) -> int:
     """Run CMD while this node leads; return the exit status. Raises `UsageError`. Single-threaded."""
     if not options.cmd[0]:
         raise UsageError("CMD is empty; check for an unset variable")
-    client.preload()        # a reconnect locates the daemon again
+    client.preload()  # a reconnect locates the daemon again
     found = client.locate_daemon(options)
     delay = found.takeover_delay
     with error_prefix(f'{found.path}: "takeover delay": '):
@@ -86,9 +86,9 @@ class LeadClient:
         self._sock: socket.socket | None = None
         self._reader = ipc.MessageReader(ipc.TO_LEAD)
         self._command: Prefork | None = None
-        self._is_running = False                # CMD was released
-        self._is_kept = False                   # CMD outlives the connection: the cluster is paused
-        self._exit_status = 0                   # 128 plus the number of a received signal, or 0
+        self._is_running = False  # CMD was released
+        self._is_kept = False  # CMD outlives the connection: the cluster is paused
+        self._exit_status = 0  # 128 plus the number of a received signal, or 0
         # Timers that run until CMD starts: one for --timeout, and one for the "waiting" message.
         self._timeout = self._wait_notice = Timer(lambda: None)
 
@@ -97,8 +97,13 @@ class LeadClient:
         self._loop.on_signal = self._receive_signal
         # Leave signals alone that nohup or the like has ignored or blocked.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-        self._loop.catch([number for number in FORWARDED_SIGNALS
-                          if number not in blocked and signal.getsignal(number) != signal.SIG_IGN])
+        self._loop.catch(
+            [
+                number
+                for number in FORWARDED_SIGNALS
+                if number not in blocked and signal.getsignal(number) != signal.SIG_IGN
+            ]
+        )
         if self._options.timeout is not None:
             self._timeout = self._loop.after(int(self._options.timeout * quantities.SECOND), self._time_out)
         try:
@@ -124,8 +129,7 @@ class LeadClient:
         # Reread the file, because a new port means a new socket. If the file is invalid, no daemon can start
         # with it, so keep the old paths.
         with contextlib.suppress(UsageError):
-            self._paths = [locate.lead_socket(path)
-                           for path in client.locate_daemon(self._options).sockets]
+            self._paths = [locate.lead_socket(path) for path in client.locate_daemon(self._options).sockets]
         problems = []
         for path in self._paths:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -188,21 +192,21 @@ class LeadClient:
             data = sock.recv(65536)
             messages = self._reader.receive(data)
         except ConnectionResetError:
-            pass                # treated as EOF
+            pass  # treated as EOF
         except ProtocolError as error:
             output.report(str(error))
             data = b""
         if not data:
             self._lost_daemon()
         for message in messages:
-            if self._sock is sock:       # a handler may have lost the connection
+            if self._sock is sock:  # a handler may have lost the connection
                 self._handle(message)
 
     def _receive_signal(self, number: int) -> None:
         if self._is_running and self._command:
             self._command.forward(number)
             if number == signal.SIGHUP and not _has_terminal():
-                return           # without a terminal, SIGHUP means reload
+                return  # without a terminal, SIGHUP means reload
         if number in EXIT_SIGNALS:
             if not self._is_running:
                 raise _Done(128 + number)
@@ -232,7 +236,8 @@ class LeadClient:
         self._lose_command("the daemon is not tracking CMD")
         self._wait_notice.cancel()
         self._wait_notice = self._loop.after(
-            _WAIT_NOTICE_NS, lambda: output.report("waiting for this node to become the leader"))
+            _WAIT_NOTICE_NS, lambda: output.report("waiting for this node to become the leader")
+        )
 
     def _receive_prepare(self) -> None:
         sock = self._sock
@@ -278,17 +283,21 @@ class LeadClient:
     # --- terminating CMD without the supervisor
 
     def _terminate_command(self) -> int:
-        """Send SIGTERM to the process group, then SIGKILL after the grace period. Return CMD's exit status.
-        """
+        """Send the process group SIGTERM, then SIGKILL after the grace period. Return CMD's exit status."""
         if self._command is None:
             return 0
         command = self._command
         self._command = None
         self._is_running = False
-        results: list[str] = []                # "" on success, or why the group survived
-        with contextlib.closing(Loop()) as loop:        # signals and messages have to wait
-            Termination(loop, process_groups.of(command.pid), self._grace_ns, lambda: results.append(""),
-                        results.append)
+        results: list[str] = []  # "" on success, or why the group survived
+        with contextlib.closing(Loop()) as loop:  # signals and messages have to wait
+            Termination(
+                loop,
+                process_groups.of(command.pid),
+                self._grace_ns,
+                lambda: results.append(""),
+                results.append,
+            )
             loop.run(lambda: bool(results))
         if results[0]:
             output.report(f"process group {command.pid} {results[0]}")

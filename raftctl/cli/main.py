@@ -75,25 +75,32 @@ def _run_and_report(arguments: Sequence[str] | None) -> int:
     except BrokenPipeError:
         output.silence(1)
         return BROKEN_PIPE
-    except Exception as error:      # noqa: BLE001 (a bug is reported in one line, not as a traceback)
+    except Exception as error:  # noqa: BLE001 (a bug is reported in one line, not as a traceback)
         return _fail_unexpected(argv, error)
 
 
 def _fail_unexpected(argv: Sequence[str], error: Exception) -> int:
     if isinstance(error, ZipImportError):
         # `_fail` would import from the unreadable file, so even `status --check` exits with this status.
-        output.report(f"{error}: the program is damaged, or was replaced while this command ran; "
-                      f"{_RETRY_HINT}")
+        output.report(
+            f"{error}: the program is damaged, or was replaced while this command ran; {_RETRY_HINT}"
+        )
         return UNKNOWN
     if isinstance(error, ModuleNotFoundError) and not (error.name or "raftctl").startswith("raftctl"):
         # `_fail` may need the same module.
-        output.report(f"{sys.executable} lacks the standard module {error.name}; install a complete Python "
-                      "(on Debian and Ubuntu, the package python3 rather than python3-minimal)")
+        output.report(
+            f"{sys.executable} lacks the standard module {error.name}; install a complete Python "
+            "(on Debian and Ubuntu, the package python3 rather than python3-minimal)"
+        )
         return USAGE
     if isinstance(error, OSError) and error.errno == errno.ENOSYS:
-        return _fail(argv, f"a required system call is not available ({error.strerror}); use a newer Linux, "
-                           "and the distribution's Python", USAGE)
-    if isinstance(error, FileNotFoundError) and not os.stat(".").st_nlink:     # a relative path failed
+        return _fail(
+            argv,
+            f"a required system call is not available ({error.strerror}); use a newer Linux, "
+            "and the distribution's Python",
+            USAGE,
+        )
+    if isinstance(error, FileNotFoundError) and not os.stat(".").st_nlink:  # a relative path failed
         return _fail(argv, "the current directory was removed; cd to another one", USAGE)
     if describe_limit(error):
         return _fail(argv, f"{describe_limit(error)}; {_RETRY_HINT}", UNKNOWN)
@@ -132,8 +139,10 @@ def run(arguments: list[str]) -> int:
     if name is None:
         raise UsageError("no command; see: raftctl --help")
     if sys.platform != "linux" and name not in _PORTABLE_COMMANDS:
-        raise UsageError(f"{name} requires Linux; on this system ({sys.platform}), only these commands work: "
-                         f"{', '.join(_PORTABLE_COMMANDS)}")
+        raise UsageError(
+            f"{name} requires Linux; on this system ({sys.platform}), only these commands work: "
+            f"{', '.join(_PORTABLE_COMMANDS)}"
+        )
     module, _, function = COMMANDS[name].handler.partition(":")
     status: int = getattr(importlib.import_module(f"raftctl.cli.{module}"), function)(options)
     return status

@@ -33,11 +33,18 @@ GUIDES = {
     "config": Guide("the configuration file and its keys", "raftctl.json.5"),
     "hooks": Guide("scripts, health checks and systemd services", "raftctl-hooks.7"),
     "failover": Guide("when and how resources move to another host", "raftctl-operations.7", ("FAILOVER",)),
-    "maintenance": Guide("rebooting a host, pausing failover, upgrading", "raftctl-operations.7",
-                         ("MAINTENANCE",)),
-    "secret": Guide("creating the secret, fixing a wrong key, turning on TLS", "raftctl-operations.7",
-                    ("Create the secret for TLS encryption", "Fix a wrong or damaged secret",
-                     "Add the first secret to a running cluster")),
+    "maintenance": Guide(
+        "rebooting a host, pausing failover, upgrading", "raftctl-operations.7", ("MAINTENANCE",)
+    ),
+    "secret": Guide(
+        "creating the secret, fixing a wrong key, turning on TLS",
+        "raftctl-operations.7",
+        (
+            "Create the secret for TLS encryption",
+            "Fix a wrong or damaged secret",
+            "Add the first secret to a running cluster",
+        ),
+    ),
     "security": Guide("who can do what, and what is not protected", "raftctl-security.7"),
     "python": Guide("the Python client", "raftctl.3"),
     "faq": Guide("frequently asked questions", "raftctl-faq.7"),
@@ -50,8 +57,10 @@ _MAX_WIDTH = 100
 _INLINE = {
     **dict.fromkeys(("Ar", "Cm", "Dv", "Em", "Ev", "Ic", "Li", "Nm", "No", "Pa", "Sx", "Sy"), ("", "")),
     **dict.fromkeys(("Dq", "Ql", "Qq"), ('"', '"')),
-    "Fl": ("-", ""), "Pq": ("(", ")"), "Op": ("[", "]"),
-    "Ns": ("\b", ""),       # deletes the preceding space
+    "Fl": ("-", ""),
+    "Pq": ("(", ")"),
+    "Op": ("[", "]"),
+    "Ns": ("\b", ""),  # deletes the preceding space
 }
 _ESCAPES = {r"\-": "-", r"\(aq": "'", r"\(dq": '"', r"\e": "\\", r"\&": ""}
 _CLOSING = "[.,;:)?!]"
@@ -70,7 +79,7 @@ def run(options: argparse.Namespace) -> int:
         parts = [build(None)[0].help_text(), _list_topics()]
     elif query in GUIDES:
         parts = [_render(_guide_source(GUIDES[query]))]
-    elif command in COMMANDS and (query == command or not matches):     # "hook", but also "hook rerun"
+    elif command in COMMANDS and (query == command or not matches):  # "hook", but also "hook rerun"
         parts.insert(0, build(command)[1].help_text())
     elif not matches:
         require_command(query, [*GUIDES, *(_split_words(title)[0] for title in topics())])
@@ -87,8 +96,11 @@ def topics() -> dict[str, str]:
 def _find_topics(query: str) -> dict[str, str]:
     """Return the topic whose title is `query`, or else all whose titles contain its words."""
     words = _split_words(query)
-    matches = {title: source for title, source in topics().items()
-               if words and set(words) <= set(_split_words(title))}
+    matches = {
+        title: source
+        for title, source in topics().items()
+        if words and set(words) <= set(_split_words(title))
+    }
     return {title: source for title, source in matches.items() if _split_words(title) == words} or matches
 
 
@@ -97,9 +109,13 @@ def _split_words(text: str) -> list[str]:
 
 
 def _list_topics() -> str:
-    lines = ["guides:", *(f"  {name:14}{guide.summary}" for name, guide in GUIDES.items()), "",
-             "topics (any word of a title will do, as in: raftctl help replace):",
-             *(f"  {title}" for title in topics())]
+    lines = [
+        "guides:",
+        *(f"  {name:14}{guide.summary}" for name, guide in GUIDES.items()),
+        "",
+        "topics (any word of a title will do, as in: raftctl help replace):",
+        *(f"  {title}" for title in topics()),
+    ]
     return "\n".join(lines) + "\n"
 
 
@@ -110,17 +126,19 @@ def _read_page(name: str) -> str:
 def _guide_source(guide: Guide) -> str:
     page = _read_page(guide.page)
     if not guide.sections:
-        return page[page.index(".Sh DESCRIPTION\n"):]
+        return page[page.index(".Sh DESCRIPTION\n") :]
     # A section extends to the next section, and a subsection to the next heading of either kind.
-    patterns = (rf"^\.Sh {title}\n(?:(?!\.Sh ).*\n)*|^\.Ss {title}\n(?:(?!\.S[hs] ).*\n)*"
-                for title in map(re.escape, guide.sections))
+    patterns = (
+        rf"^\.Sh {title}\n(?:(?!\.Sh ).*\n)*|^\.Ss {title}\n(?:(?!\.S[hs] ).*\n)*"
+        for title in map(re.escape, guide.sections)
+    )
     return "".join(re.findall(pattern, page, re.MULTILINE)[0] for pattern in patterns)
 
 
 def _example(matches: dict[str, str]) -> str:
     if len(matches) != 1:
         raise UsageError("--example needs a topic; for a list, run: raftctl help")
-    (title, source), = matches.items()
+    ((title, source),) = matches.items()
     blocks = re.findall(r"^\.Bd .*\n((?:(?!\.Ed).*\n)*)", source, re.MULTILINE)
     if not blocks:
         raise UsageError(f'"{title}" has no example')
@@ -155,16 +173,23 @@ def _paragraphs(source: str, width: int) -> Iterator[str]:
         elif macro in ("It", "El"):
             indent = "  " if macro == "It" else ""
         tag = _join([f".No{argument}"]) if macro == "It" else ""
-        text = textwrap.fill(_join(body.splitlines()), width,
-                             initial_indent="- " if macro == "It" and not tag else indent,
-                             subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+        text = textwrap.fill(
+            _join(body.splitlines()),
+            width,
+            initial_indent="- " if macro == "It" and not tag else indent,
+            subsequent_indent=indent,
+            break_long_words=False,
+            break_on_hyphens=False,
+        )
         if tag or text:
             yield "\n".join(filter(None, (tag, text)))
 
 
 def _table(source: str) -> str:
-    rows = [[_join([f".No {cell}"]) for cell in line.removeprefix(".It ").split(" Ta ")]
-            for line in source.splitlines()]
+    rows = [
+        [_join([f".No {cell}"]) for cell in line.removeprefix(".It ").split(" Ta ")]
+        for line in source.splitlines()
+    ]
     return textwrap.indent("\n".join(output.columns(rows)), "    ")
 
 

@@ -53,7 +53,7 @@ def read_up_to(stream: BinaryIO, limit: int) -> bytes:
     found = b""
     while len(found) < limit:
         part = stream.read(limit - len(found))
-        if part is None:            # nothing there yet
+        if part is None:  # nothing there yet
             select.select([stream], [], [])
         elif part:
             found += part
@@ -147,8 +147,10 @@ def escape(text: str, keep: str = "") -> str:
     A line feed becomes `\\n` and a backslash is doubled, so texts stay distinct, and `printf %b` decodes
     them.
     """
-    return "".join(c if c in keep or (c.isprintable() and c != "\\") else
-                   c.encode("unicode_escape").decode("ascii") for c in text)
+    return "".join(
+        c if c in keep or (c.isprintable() and c != "\\") else c.encode("unicode_escape").decode("ascii")
+        for c in text
+    )
 
 
 def is_terminal() -> bool:
@@ -185,7 +187,7 @@ def redraw(lines: Sequence[str]) -> None:
         line("\n".join([*lines, ""]))
         return
     size = os.get_terminal_size(1)
-    escaped = [escape(text)[:size.columns or 80] for text in lines[:(size.lines or 24) - 1]]
+    escaped = [escape(text)[: size.columns or 80] for text in lines[: (size.lines or 24) - 1]]
     # ECMA-48: move the cursor home, clear the rest of each line, then clear the rest of the screen.
     sys.stdout.write("\x1b[H" + "".join(f"{text}\x1b[K\n" for text in escaped) + "\x1b[J")
     sys.stdout.flush()

@@ -87,7 +87,7 @@ class Prefork:
         if number in _GROUP_SIGNALS:
             process_groups.signal_groups([self.pid], number)
         else:
-            with contextlib.suppress(PermissionError):      # CMD has become another user
+            with contextlib.suppress(PermissionError):  # CMD has become another user
                 os.kill(self.pid, number)
 
     def reap(self) -> int:
@@ -125,8 +125,11 @@ class Waiter:
         undo(self._wake_out.close)
         undo(signal.set_wakeup_fd, signal.set_wakeup_fd(self._wake_out.fileno(), warn_on_full_buffer=False))
         undo(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, lambda number, frame: None))
-        undo(signal.pthread_sigmask, signal.SIG_SETMASK,
-             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD]))
+        undo(
+            signal.pthread_sigmask,
+            signal.SIG_SETMASK,
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD]),
+        )
         for number in self._numbers:
             undo(signal.signal, number, signal.signal(number, self._forward))
         return self

@@ -78,7 +78,8 @@ def run(options: argparse.Namespace) -> int:
         output.report(f"warning: {warning}")
     nodes = loaded.nodes if options.node is None else (pick(loaded, options.node),)
     moved = migrate_data_dir(
-        loaded.path, [(node.name, str(node.address), node.data_dir) for node in loaded.nodes])
+        loaded.path, [(node.name, str(node.address), node.data_dir) for node in loaded.nodes]
+    )
     if moved:
         output.report(moved)
     unit_file.refuse_orphaned_data(loaded)
@@ -88,8 +89,10 @@ def run(options: argparse.Namespace) -> int:
     if options.join is not None:
         address = canonical(complete(options.join))
         if len(nodes) != 1:
-            raise UsageError(f"{loaded.path} defines {len(nodes)} nodes, but --join needs exactly one; "
-                             "select it with --node NODE")
+            raise UsageError(
+                f"{loaded.path} defines {len(nodes)} nodes, but --join needs exactly one; "
+                "select it with --node NODE"
+            )
         with error_prefix(f"{loaded.path}: "):
             validate_join(address, nodes[0].address, has_list=bool(nodes[0].cluster_nodes), name="--join")
         nodes = (nodes[0]._replace(join=address),)
@@ -113,8 +116,9 @@ def _load(options: argparse.Namespace) -> Config:
     a thread: a lookup takes minutes if no name server responds, and systemd must receive READY before that.
     """
     results: queue.SimpleQueue[Config | Exception] = queue.SimpleQueue()
-    thread = threading.Thread(target=_poll_config, args=(options.config, results.put), name="load",
-                              daemon=True)
+    thread = threading.Thread(
+        target=_poll_config, args=(options.config, results.put), name="load", daemon=True
+    )
     thread.start()
     reported = ""
     while True:
@@ -155,8 +159,11 @@ def _load_once(config: str | None) -> Config:
     """
     problems: dict[str, str | None] = {}
     try:
-        return load(config, environ=os.environ,
-                    bind_problem=lambda host: problems.setdefault(host, find_bind_problem(host)))
+        return load(
+            config,
+            environ=os.environ,
+            bind_problem=lambda host: problems.setdefault(host, find_bind_problem(host)),
+        )
     except HostNotListed:
         before = find_as_started(config)
         if before and problems.get(before.nodes[0].address.host) == UNKNOWN_NAME:
@@ -177,6 +184,7 @@ def _point_to_logs(status: int, loaded: Config, nodes: tuple[NodeConfig, ...]) -
 
 
 # --- --local
+
 
 def _reserve_port(held: contextlib.ExitStack) -> int:
     """Reserve a free port of 127.0.0.1 with a socket that never listens, so a node can still bind it."""
@@ -242,8 +250,9 @@ def _serve(directory: str, held: contextlib.ExitStack, count: int, events: dict[
         with open(path, "x", encoding="utf-8") as file:
             json.dump(describe_cluster(directory, pairs, events), file, indent=2)
     except OSError as error:
-        raise UsageError(f"cannot create {directory} ({reason(error)}); set TMPDIR to a writable directory"
-                         ) from None
+        raise UsageError(
+            f"cannot create {directory} ({reason(error)}); set TMPDIR to a writable directory"
+        ) from None
     loaded = load(path, environ={})
     _print_lines(describe(loaded, directory))
     status = main.run(loaded, loaded.nodes, program=child_program(), observer=leader_printer(_print_lines))
@@ -251,20 +260,25 @@ def _serve(directory: str, held: contextlib.ExitStack, count: int, events: dict[
     return status
 
 
-def describe_cluster(directory: str, ports: Sequence[tuple[int, int]], events: dict[str, str]
-                     ) -> dict[str, Any]:
+def describe_cluster(
+    directory: str, ports: Sequence[tuple[int, int]], events: dict[str, str]
+) -> dict[str, Any]:
     """Return the cluster file's contents. `ports` holds a (peer port, command port) pair for each node."""
     nodes = [
-        {"name": f"n{number}", "address": f"tcp://127.0.0.1:{peer}", "command_port": command,
-         "dataDir": os.path.join(directory, f"n{number}"),
-         "logFile": os.path.join(directory, f"n{number}.log")}
+        {
+            "name": f"n{number}",
+            "address": f"tcp://127.0.0.1:{peer}",
+            "command_port": command,
+            "dataDir": os.path.join(directory, f"n{number}"),
+            "logFile": os.path.join(directory, f"n{number}.log"),
+        }
         for number, (peer, command) in enumerate(ports, 1)
-    ]  # fmt: skip
+    ]
     cluster: dict[str, Any] = {
         "description": f"raftctl start --local {len(nodes)}",
         "logFile": os.path.join(directory, "supervisor.log"),
         "clusterNodes": [node["address"] for node in nodes],
-        "election min": "500 ms",       # loopback has no outages to ride out
+        "election min": "500 ms",  # loopback has no outages to ride out
     }
     if events:
         cluster["events"] = events
@@ -289,7 +303,7 @@ def describe(loaded: Config, directory: str) -> list[str]:
         "try in another terminal:",
         *(f"  {prefix} --node {node} {command}" for node, command in examples),
         "",
-    ]  # fmt: skip
+    ]
 
 
 def leader_printer(show: Callable[[list[str]], None]) -> Observer:
@@ -303,8 +317,11 @@ def leader_printer(show: Callable[[list[str]], None]) -> Observer:
         if isinstance(message, ipc.NodeExited) and message.status > 0 and node.name not in failed:
             failed.add(node.name)
             show([f"{node.name} exited with {_describe_exit(message.status)}; see {node.log_file}"])
-        elif (isinstance(message, ipc.StateChanged) and message.state == "LEADER"
-              and printed_terms.get(node.name) != message.term):
+        elif (
+            isinstance(message, ipc.StateChanged)
+            and message.state == "LEADER"
+            and printed_terms.get(node.name) != message.term
+        ):
             printed_terms[node.name] = message.term
             show([f"{node.name} ({node.address}) is LEADER, term {message.term}, process {pid}"])
 
@@ -324,6 +341,6 @@ def _remove(directory: str) -> None:
     try:
         shutil.rmtree(directory)
     except (FileNotFoundError, NotADirectoryError):
-        pass            # it was never created
+        pass  # it was never created
     except OSError as error:
         output.report(f"cannot remove {directory} ({reason(error)}); remove it manually")

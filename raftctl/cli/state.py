@@ -39,8 +39,11 @@ def run(options: argparse.Namespace) -> int:
         raise UsageError("specify both HOST and PORT, or neither; use --node to select a node from the file")
     if options.host is not None:
         reject_options(options, ["node"], "state HOST PORT", "the port already selects the node")
-    daemon = client.find(options) if options.host is None else client.at(
-        options.host, options.port, options.config)
+    daemon = (
+        client.find(options)
+        if options.host is None
+        else client.at(options.host, options.port, options.config)
+    )
     reply = daemon.call(actions.STATE, actions.Empty(), options.timeout)
     if options.json and not options.states:
         output.show_json(codec.encode(reply))

@@ -48,7 +48,7 @@ from raftctl.util.limits import ID_LIMIT
 class PeerRefusalCode(enum.Enum):
     """Why a peer connection is refused. The values are sent in REFUSED frames."""
 
-    SECRET = "secret"                           # decided by TLS, before any hello
+    SECRET = "secret"  # decided by TLS, before any hello
     VERSION = "version"
     LEVEL = "level"
     SELF = "self"
@@ -56,13 +56,13 @@ class PeerRefusalCode(enum.Enum):
     ADDRESS = "address"
     LIST = "list"
     TERM = "term"
-    SAME_INSTANCE = "same_instance"             # both sides run one instance, outside a common cluster
-    COPY = "copy"                               # both sides run one instance in the same cluster
-    OUTDATED = "outdated"                       # a later state of the data directory was seen
+    SAME_INSTANCE = "same_instance"  # both sides run one instance, outside a common cluster
+    COPY = "copy"  # both sides run one instance in the same cluster
+    OUTDATED = "outdated"  # a later state of the data directory was seen
     CONNECTED_ELSEWHERE = "connected_elsewhere"
-    MOVE_UNVERIFIED = "move_unverified"         # the member's recorded address has not been dialed yet
-    CHECKING_MOVE = "checking_move"             # the refusing node is dialing its own former address
-    ORIGINAL_RUNNING = "original_running"       # the refusing node has found that it is a copy
+    MOVE_UNVERIFIED = "move_unverified"  # the member's recorded address has not been dialed yet
+    CHECKING_MOVE = "checking_move"  # the refusing node is dialing its own former address
+    ORIGINAL_RUNNING = "original_running"  # the refusing node has found that it is a copy
 
 
 # The refused data directory is outdated, or a copy of it runs on a third host.
@@ -72,33 +72,34 @@ EXCLUSION_CODES = (*SUPERSEDED, PeerRefusalCode.COPY)
 
 TERM_GAP_TEXT = "the gap between the terms is too large to be caused by elections"
 
-_SAME_INSTANCE = ("{subject} and {other} run the same instance {detail}: one data directory is a copy of the "
-                  "other; stop the copy, move its data aside (raftctl help aside) and start it to rejoin")
+_SAME_INSTANCE = (
+    "{subject} and {other} run the same instance {detail}: one data directory is a copy of the "
+    "other; stop the copy, move its data aside (raftctl help aside) and start it to rejoin"
+)
 _TEXTS = {
     PeerRefusalCode.VERSION: "protocol versions {detail} and {other_detail} are incompatible; install the "
-                             "same release on both hosts",
+    "same release on both hosts",
     PeerRefusalCode.LEVEL: "{subject} is at format level {detail}, which the raftctl on {other} does not "
-                           "support; upgrade it there",
+    "support; upgrade it there",
     PeerRefusalCode.SELF: "{subject} is this node itself; one of the listed addresses resolves to it",
     PeerRefusalCode.CLUSTER: "{subject} belongs to cluster {detail}, {other} to {other_detail}",
     PeerRefusalCode.ADDRESS: "dialed {subject}, but the node there identifies itself as {other}",
     PeerRefusalCode.LIST: "clusterNodes differ: {subject} has {detail}; {other} has {other_detail}; use the "
-                          "same list on both",
+    "same list on both",
     PeerRefusalCode.TERM: "{subject} is in term {detail}, {other} in {other_detail}: "
-                          f"{TERM_GAP_TEXT}; stop the node with the higher term; {REJOIN_HINT}",
+    f"{TERM_GAP_TEXT}; stop the node with the higher term; {REJOIN_HINT}",
     PeerRefusalCode.SAME_INSTANCE: _SAME_INSTANCE,
     PeerRefusalCode.COPY: _SAME_INSTANCE,
     # The next two can be transient: a newer message overtook the hello, or the member has just moved.
     PeerRefusalCode.OUTDATED: "{subject}: data directory was rolled back or copied ({detail}); wait a few "
-                              "seconds; if it persists, stop any running copy, or stop that node if it was "
-                              f"restored; {REJOIN_HINT}",
+    "seconds; if it persists, stop any running copy, or stop that node if it was "
+    f"restored; {REJOIN_HINT}",
     PeerRefusalCode.CONNECTED_ELSEWHERE: "{subject}: its data directory is still connected at {other}; wait "
-                                         "a few seconds; if it persists, one of the two is a copy: stop it; "
-                                         + REJOIN_HINT,
+    "a few seconds; if it persists, one of the two is a copy: stop it; " + REJOIN_HINT,
     PeerRefusalCode.MOVE_UNVERIFIED: "{subject} has the data directory of the member {other}; checking "
-                                     "whether that address still responds",
+    "whether that address still responds",
     PeerRefusalCode.CHECKING_MOVE: "{subject} is checking whether {other} is still using the same data "
-                                   "directory",
+    "directory",
     PeerRefusalCode.ORIGINAL_RUNNING: "the data directory of {subject} is a copy of the one at {other}",
 }
 
@@ -133,7 +134,7 @@ def is_compatible(version: int) -> bool:
 
 def _check_level(own: Hello, theirs: Hello) -> PeerRefusal | None:
     if SUPERVISOR in (own.role, theirs.role):
-        return None     # a supervisor only sends messages that exist at every level, and receives none
+        return None  # a supervisor only sends messages that exist at every level, and receives none
     for older, newer in ((own, theirs), (theirs, own)):
         if older.max_level < newer.level:
             return PeerRefusal(PeerRefusalCode.LEVEL, newer.address, older.address, str(newer.level))
@@ -154,8 +155,9 @@ def _check_self(own: Hello, theirs: Hello) -> PeerRefusal | None:
 def _check_cluster(own: Hello, theirs: Hello) -> PeerRefusal | None:
     if not own.cluster_id or not theirs.cluster_id or own.cluster_id == theirs.cluster_id:
         return None
-    return PeerRefusal(PeerRefusalCode.CLUSTER, theirs.address, own.address, theirs.cluster_id,
-                       own.cluster_id)
+    return PeerRefusal(
+        PeerRefusalCode.CLUSTER, theirs.address, own.address, theirs.cluster_id, own.cluster_id
+    )
 
 
 def _check_address(own: Hello, theirs: Hello) -> PeerRefusal | None:
@@ -172,8 +174,13 @@ def _check_list(own: Hello, theirs: Hello) -> PeerRefusal | None:
     both_bootstrap = own.fresh and theirs.fresh and own.bootstrap_list and theirs.bootstrap_list
     if not both_bootstrap or own.bootstrap_list == theirs.bootstrap_list:
         return None
-    return PeerRefusal(PeerRefusalCode.LIST, own.address, theirs.address, " ".join(own.bootstrap_list),
-                       " ".join(theirs.bootstrap_list))
+    return PeerRefusal(
+        PeerRefusalCode.LIST,
+        own.address,
+        theirs.address,
+        " ".join(own.bootstrap_list),
+        " ".join(theirs.bootstrap_list),
+    )
 
 
 def _check_term(own: Hello, theirs: Hello) -> PeerRefusal | None:
@@ -241,9 +248,12 @@ class Memory:
         """Return the reason to refuse the peer that sent `theirs`, or record its hello and return None."""
         if self.closed and not own.expected_address:
             return self.closed
-        refusal = (check_hello(own, theirs) or check_instance(theirs, self._known(theirs.instance))
-                   or self._check_move(own, theirs))
-        if refusal is None and theirs.start_id:       # a supervisor has no start ID, and is not recorded
+        refusal = (
+            check_hello(own, theirs)
+            or check_instance(theirs, self._known(theirs.instance))
+            or self._check_move(own, theirs)
+        )
+        if refusal is None and theirs.start_id:  # a supervisor has no start ID, and is not recorded
             self._record_hello(theirs)
             if own.expected_address:
                 # Recorded now, not in the node's next tick: a copy may connect at the same moment.
@@ -274,8 +284,11 @@ class Memory:
             return None
         results = dict(self._dial_results)
         # Check every address, not just the configured one: an earlier move may not have been recorded.
-        elsewhere = [address for address, instance in results.items()
-                     if instance == theirs.instance and address != theirs.address]
+        elsewhere = [
+            address
+            for address, instance in results.items()
+            if instance == theirs.instance and address != theirs.address
+        ]
         if elsewhere:
             return PeerRefusal(PeerRefusalCode.CONNECTED_ELSEWHERE, theirs.address, elsewhere[0])
         if configured in (theirs.address, own.address) or configured in results:
@@ -356,7 +369,7 @@ def decode(data: bytes) -> dict[Instance, Seen]:
 def _take_id(data: bytes, offset: int) -> tuple[str, int]:
     size = data[offset] if offset < len(data) else 0
     end = offset + 1 + size
-    text = data[offset + 1:end]
+    text = data[offset + 1 : end]
     if not 0 < size <= ID_LIMIT or end > len(data) or not text.isascii():
         raise Malformed(f"peer table has an invalid ID at byte {offset}")
     return text.decode("ascii"), end
@@ -370,8 +383,8 @@ class PeerClusters:
     """The cluster IDs that peers announced after connecting. Use only in a tick."""
 
     def __init__(self) -> None:
-        self._announced: dict[str, tuple[int, int, str]] = {}    # instance → incarnation, generation, ID
-        self._members: dict[str, None] = {}      # every instance that has been a member since the start
+        self._announced: dict[str, tuple[int, int, str]] = {}  # instance → incarnation, generation, ID
+        self._members: dict[str, None] = {}  # every instance that has been a member since the start
 
     def receive(self, hello: Hello, body: bytes) -> None:
         """Handle a CLUSTER_ID frame. A `ProtocolError` closes the connection, and the peer redials."""
@@ -420,7 +433,7 @@ class OwnRefusals:
     """
 
     def __init__(self) -> None:
-        self._refusals: dict[str, int] = {}      # address → refusals in a row, bounded by the dial targets
+        self._refusals: dict[str, int] = {}  # address → refusals in a row, bounded by the dial targets
         self._members: tuple[str, ...] = ()
         self._removed: tuple[str, ...] = ()
         self.by: tuple[str, ...] = ()
@@ -449,8 +462,11 @@ class OwnRefusals:
         self._update()
 
     def _update(self) -> None:
-        self.by = tuple(address for address, count in self._refusals.items()
-                        if count >= REFUSAL_THRESHOLD and address not in self._removed)
+        self.by = tuple(
+            address
+            for address, count in self._refusals.items()
+            if count >= REFUSAL_THRESHOLD and address not in self._removed
+        )
 
     def refused(self, address: str) -> tuple[Decision, ...]:
         """Record a refusal by the peer at `address`; return the decisions to log."""
@@ -459,5 +475,9 @@ class OwnRefusals:
         self._update()
         if self.by == known:
             return ()
-        return (Decision(f"{address} reports that this data directory was rolled back or copied",
-                         "stops voting, acknowledging and leading until that peer accepts it"),)
+        return (
+            Decision(
+                f"{address} reports that this data directory was rolled back or copied",
+                "stops voting, acknowledging and leading until that peer accepts it",
+            ),
+        )

@@ -26,8 +26,15 @@ FRAME_KINDS = (BOOTSTRAP, BOOTSTRAP_ACK, WELCOME, JOIN_REPLY)
 class Affiliation:
     """Tracks this node's cluster ID and drives the bootstrap or join. Use only in a tick."""
 
-    def __init__(self, identity: Identity, cluster_id: str, bootstrap: Bootstrap | None, core: Core,
-                 peers: Peers, ports: Ports) -> None:
+    def __init__(
+        self,
+        identity: Identity,
+        cluster_id: str,
+        bootstrap: Bootstrap | None,
+        core: Core,
+        peers: Peers,
+        ports: Ports,
+    ) -> None:
         """`bootstrap` is None if the data directory already belongs to a cluster."""
         self._identity = identity
         self._core = core
@@ -38,7 +45,7 @@ class Affiliation:
         self.protocol: Bootstrap | Holder | None = bootstrap
         # While the node is applying to another cluster, this gets all connections and frames.
         self.applicant: Applicant | None = None
-        self.is_adopting = False        # entry 1 is being written
+        self.is_adopting = False  # entry 1 is being written
         self.hold_first_entry()
 
     @property

@@ -34,8 +34,9 @@ class Copy(NamedTuple):
 class Applier:
     """Owns the node's store. `applied` is the index of the last applied entry. Use only in a tick."""
 
-    def __init__(self, core: Core, store: Store, requests: ClientRequests,
-                 log_bytes: int = LOG_BYTES) -> None:
+    def __init__(
+        self, core: Core, store: Store, requests: ClientRequests, log_bytes: int = LOG_BYTES
+    ) -> None:
         """`store` is as of the newest snapshot in `core`.
 
         Later entries that are known to be committed are applied here, before any client gets a response.
@@ -48,7 +49,7 @@ class Applier:
         self.applied = core.view().snapshot_index
         self._loader: Loader | None = None
         self._loading: SnapshotMark | None = None
-        self._loaded: Contents | None = None         # the contents of `_loading`, once complete
+        self._loaded: Contents | None = None  # the contents of `_loading`, once complete
         self._compared: tuple[int, Image] | None = None
         self._apply(core.take_recovered())
 
@@ -118,8 +119,11 @@ class Applier:
         return taken
 
     def _install(self, mark: SnapshotMark) -> None:
-        require(self._loaded is not None and self._loading == mark, "installed snapshot was not loaded",
-                mark.position)
+        require(
+            self._loaded is not None and self._loading == mark,
+            "installed snapshot was not loaded",
+            mark.position,
+        )
         self.store = Store(self._loaded)
         self.applied = mark.position.index
         self._loader = self._loading = self._loaded = None

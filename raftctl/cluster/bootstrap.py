@@ -385,8 +385,9 @@ class Bootstrap:
         missing = tuple(self._missing())
         if not missing:
             return Waiting(WaitingFor.AUTHOR, self._list[:1], listed=len(self._list))
-        return Waiting(WaitingFor.PEERS, missing, missing=tuple(map(self._explain, missing)),
-                       listed=len(self._list))
+        return Waiting(
+            WaitingFor.PEERS, missing, missing=tuple(map(self._explain, missing)), listed=len(self._list)
+        )
 
     # --- decisions
 
@@ -431,8 +432,11 @@ class Bootstrap:
 
     def _create_cluster(self) -> None:
         members = [Member(self._instance, self._address, True)]
-        members += [Member(self._open[address].instance, address, True)
-                    for address in self._others if self._agrees(address)]
+        members += [
+            Member(self._open[address].instance, address, True)
+            for address in self._others
+            if self._agrees(address)
+        ]
         self._author = True
         self._adopt(encode(configuration(self._new_cluster_id(), members)), pending_acks=[])
 
@@ -508,8 +512,9 @@ class Bootstrap:
         self._join_count += 1
         self._join_attempt.sent(now)
         self._join_at = now + JOIN_INTERVAL_NS
-        self._effects.append(Send(address, JOIN, encode_join(
-            JoinRequest(self._address, self._instance, self._is_successor))))
+        self._effects.append(
+            Send(address, JOIN, encode_join(JoinRequest(self._address, self._instance, self._is_successor)))
+        )
 
     # --- status
 
@@ -529,8 +534,11 @@ class Bootstrap:
         if not self._join and len(self._cluster_ids) > 1:
             clusters = " and ".join(f"{address} of {self._clusters[address][0]}" for address in addresses)
             return Waiting(WaitingFor.TWO_CLUSTERS, addresses, clusters)
-        problem = (self._join_attempt.problem() if self._join_candidates()
-                   else self._refused(self._join or "").reason)
+        problem = (
+            self._join_attempt.problem()
+            if self._join_candidates()
+            else self._refused(self._join or "").reason
+        )
         return Waiting(WaitingFor.ADMISSION, addresses, problem)
 
 

@@ -19,7 +19,7 @@ _OBSTACLES = {
     Obstacle.UNREACHABLE: "{detail}",
     Obstacle.BOOTSTRAPPING: "is bootstrapping; wait for it",
     Obstacle.NO_LIST: "has no clusterNodes list, or has seen a cluster; give it the same list, or wait; if "
-                      "that cluster is permanently lost, restart it",
+    "that cluster is permanently lost, restart it",
     Obstacle.OTHER_LIST: "has a different list: {detail}",
 }
 
@@ -41,16 +41,16 @@ class WaitingFor(enum.Enum):
     """What keeps a node from being a member of a cluster."""
 
     PEERS = "peers"
-    AUTHOR = "author"                       # all listed nodes agree, and another one writes entry 1
-    GRACE_PERIOD = "grace_period"           # alone, unless a cluster dials this node soon
+    AUTHOR = "author"  # all listed nodes agree, and another one writes entry 1
+    GRACE_PERIOD = "grace_period"  # alone, unless a cluster dials this node soon
     FIRST_ENTRY = "first_entry"
     DUPLICATE_INSTANCE = "duplicate_instance"
     TWO_CLUSTERS = "two_clusters"
     ADMISSION = "admission"
-    RESTART = "restart"                     # admitted by another cluster, which it joins after a restart
+    RESTART = "restart"  # admitted by another cluster, which it joins after a restart
     LOG = "log"
     REMOVED = "removed"
-    LISTENER = "listener"                   # the peer port cannot be bound yet
+    LISTENER = "listener"  # the peer port cannot be bound yet
 
 
 _DUPLICATE = "{addresses} have the same instance ID as another node: one data directory is a copy"
@@ -58,7 +58,7 @@ _WAITING = {
     WaitingFor.PEERS: "waiting for {missing}, {present} of {listed}",
     WaitingFor.AUTHOR: "waiting for {addresses} to bootstrap the cluster, {listed} of {listed} are up",
     WaitingFor.GRACE_PERIOD: "waiting for an existing cluster to connect before bootstrapping a "
-                             "single-node cluster",
+    "single-node cluster",
     WaitingFor.FIRST_ENTRY: "writing the first configuration",
     WaitingFor.DUPLICATE_INSTANCE: "waiting: " + _DUPLICATE,
     WaitingFor.TWO_CLUSTERS: "waiting: the listed nodes belong to two clusters, {detail}",
@@ -82,11 +82,17 @@ class Waiting(NamedTuple):
     @property
     def message(self) -> str:
         """One line for `status`, the log and systemd."""
-        missing = " and ".join(f"{peer.address} ({peer.message})" if peer.message else peer.address
-                               for peer in self.missing)
+        missing = " and ".join(
+            f"{peer.address} ({peer.message})" if peer.message else peer.address for peer in self.missing
+        )
         return _WAITING[self.code].format(
-            addresses=" and ".join(self.addresses), detail=self.detail, colon=": " if self.detail else "",
-            missing=missing, present=self.listed - len(self.missing), listed=self.listed)
+            addresses=" and ".join(self.addresses),
+            detail=self.detail,
+            colon=": " if self.detail else "",
+            missing=missing,
+            present=self.listed - len(self.missing),
+            listed=self.listed,
+        )
 
 
 class BootstrapCode(enum.Enum):
@@ -99,7 +105,7 @@ class BootstrapCode(enum.Enum):
     PEER_DISAGREES = "peer_disagrees"
     PEER_REFUSES = "peer_refuses"
     DUPLICATE_INSTANCE = "duplicate_instance"
-    NOT_DIALED = "not_dialed"               # temporary: a node that was not dialed yet may have a cluster
+    NOT_DIALED = "not_dialed"  # temporary: a node that was not dialed yet may have a cluster
     UNNECESSARY = "unnecessary"
 
 
@@ -107,13 +113,13 @@ _REFUSALS = {
     BootstrapCode.ALREADY_MEMBER: "this node already belongs to cluster {detail}; see raftctl status",
     BootstrapCode.IN_PROGRESS: "a bootstrap is already in progress; try again",
     BootstrapCode.JOINING: 'this node is set to join {addresses}; remove "join" from its configuration, or, '
-                           'after raftctl join, stop the node and remove the file "join" from its data '
-                           "directory",
+    'after raftctl join, stop the node and remove the file "join" from its data '
+    "directory",
     BootstrapCode.CLUSTER_EXISTS: "{addresses} has data of cluster {detail}, which this node will join; if "
-                                  "that cluster is permanently lost, restart this node and try again",
+    "that cluster is permanently lost, restart this node and try again",
     BootstrapCode.PEER_DISAGREES: "{addresses} {detail}",
     BootstrapCode.PEER_REFUSES: "{addresses} is up, and may have a cluster ({detail}): fix that, or stop "
-                                "raftctl there first",
+    "raftctl there first",
     BootstrapCode.DUPLICATE_INSTANCE: _DUPLICATE,
     BootstrapCode.NOT_DIALED: "this node has not yet tried to reach all other listed nodes",
     BootstrapCode.UNNECESSARY: "all listed nodes are reachable: {addresses} will bootstrap the cluster",

@@ -38,9 +38,14 @@ class Candidacy:
         else:
             eligibility = report.eligibility
             may_lead = eligibility is not Eligibility.INELIGIBLE and (
-                is_incumbent or eligibility is not Eligibility.UNHEALTHY)
-            health = Health(may_lead, describe(report.cause) if report.cause else "eligible to lead",
-                            _PENALTIES[eligibility], outlook=_PENALTIES[report.outlook])
+                is_incumbent or eligibility is not Eligibility.UNHEALTHY
+            )
+            health = Health(
+                may_lead,
+                describe(report.cause) if report.cause else "eligible to lead",
+                _PENALTIES[eligibility],
+                outlook=_PENALTIES[report.outlook],
+            )
         is_stable = health.ok and not health.penalty and has_leader
         return health._replace(preempt=self._may_preempt(now, is_stable))
 

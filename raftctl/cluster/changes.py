@@ -31,7 +31,7 @@ class ChangeTracker:
     """Notifies subscribers of changed keys, and remembers when each of raftctl's own keys last changed."""
 
     def __init__(self) -> None:
-        self.changed: list[bytes] = []      # appended by `Applier`, and consumed by `flush`
+        self.changed: list[bytes] = []  # appended by `Applier`, and consumed by `flush`
         self._loaded_at: Instant | None = None
         self._applied_at: dict[bytes, Instant] = {}
         self._subscribers: dict[KeyRange, list[Callable[[], None]]] = {}
@@ -75,6 +75,7 @@ class ChangeTracker:
         They count from when this node applied the write, started or installed a snapshot, on the slower clock
         (P2.5). Elections do not affect them.
         """
+
         def since_ms(start: Instant) -> int:
             return max(min(now.boot - start.boot, now.raw - start.raw), 0) // MILLISECOND
 

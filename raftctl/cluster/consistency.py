@@ -75,9 +75,9 @@ class StoreComparison:
         self._own = own
         self._send = send
         self._every = every
-        self._since: Instant | None = None               # the last comparison, or the start
+        self._since: Instant | None = None  # the last comparison, or the start
         self._digests: dict[Instance, Digest] = {}
-        self.is_busy = False                             # this node's digest is being computed
+        self.is_busy = False  # this node's digest is being computed
         self.drift: Drift | None = None
 
     def is_due(self, now: Instant, *, leads: bool) -> bool:
@@ -125,16 +125,23 @@ class StoreComparison:
         own = self._digests.get(self._own)
         if own is None:
             return False
-        checksums = {member: digest.checksum for member, digest in self._digests.items()
-                     if digest.index == own.index}
+        checksums = {
+            member: digest.checksum for member, digest in self._digests.items() if digest.index == own.index
+        }
         differing = [member for member, checksum in checksums.items() if checksum != own.checksum]
-        pending = [member for member in (before.others if before else ())
-                   if member in members and member not in checksums]
+        pending = [
+            member
+            for member in (before.others if before else ())
+            if member in members and member not in checksums
+        ]
         if differing:
             # The members that agreed may have moved on to the next entry already.
             seen = before.agreeing if before and before.index == own.index else ()
-            available = {member: checksum for member, checksum in checksums.items()
-                         if member == self._own or member in connected}
+            available = {
+                member: checksum
+                for member, checksum in checksums.items()
+                if member == self._own or member in connected
+            }
             self.drift = Drift(own.index, (*differing, *pending), _agreeing(available, configuration) or seen)
         elif pending and before:
             self.drift = before._replace(others=tuple(pending))
@@ -146,8 +153,10 @@ class StoreComparison:
         """Return why this node must exit, or "" unless a majority of the voters agrees on another store."""
         if self.drift is None or not self.drift.agreeing or self._own in self.drift.agreeing:
             return ""
-        return (f"this node's store differs at entry {self.drift.index} from that of the majority "
-                f"({_names(self.drift.agreeing, configuration)})")
+        return (
+            f"this node's store differs at entry {self.drift.index} from that of the majority "
+            f"({_names(self.drift.agreeing, configuration)})"
+        )
 
     def decisions(self, configuration: Configuration) -> tuple[Decision, ...]:
         """Return the log lines about `drift` for a node that keeps running; () if there is no drift."""

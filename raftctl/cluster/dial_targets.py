@@ -74,8 +74,9 @@ class DialTargets:
         """Record that all connections were closed, so that `changed` returns the targets again."""
         self._targets = ()
 
-    def changed(self, now: Instant, view: View, needed: tuple[str, ...],
-                only: tuple[str, ...] | None = None) -> tuple[str, ...] | None:
+    def changed(
+        self, now: Instant, view: View, needed: tuple[str, ...], only: tuple[str, ...] | None = None
+    ) -> tuple[str, ...] | None:
         """Return the addresses to dial, or None if they are unchanged since the last call.
 
         `needed` are dialed in addition to the members. If `only` is given, it replaces all other addresses. A
@@ -88,8 +89,9 @@ class DialTargets:
                     self.called(now, member.address)
             self._configuration = view.configuration
         if self._callers:
-            self._callers = {address: at for address, at in self._callers.items()
-                             if now.since(at) < CALLER_NS}
+            self._callers = {
+                address: at for address, at in self._callers.items() if now.since(at) < CALLER_NS
+            }
         # Skip this node's previous address. A node there is another instance, or a copy for the peers to
         # refuse.
         others = [member for member in view.configuration.members if member.instance != self._own_instance]

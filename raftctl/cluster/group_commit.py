@@ -31,7 +31,7 @@ class Batch:
     def __init__(self) -> None:
         self.held: dict[int, None] = {}
         self.in_flight: dict[int, None] = {}
-        self.size = 0                         # of the last batch; 0 once it has completed
+        self.size = 0  # of the last batch; 0 once it has completed
         self._started_at = LONG_AGO
         # The next batch starts at `_due`, or once the last has completed and `_expected` requests are held.
         self._due = LONG_AGO

@@ -51,7 +51,7 @@ class ClusterState(enum.Enum):
     """The state of a node's cluster, as reported to other clusters. See `split_brain.py`."""
 
     NO_LEADER = "no_leader"
-    WOULD_LEAD = "would_lead"       # will lead unless another cluster of the listed hosts does
+    WOULD_LEAD = "would_lead"  # will lead unless another cluster of the listed hosts does
     LEADS = "leads"
 
 
@@ -65,26 +65,26 @@ class Hello(NamedTuple):
     """How one side of a connection introduces itself. Every frame is handled with its dialer's hello."""
 
     version: int
-    role: str                       # PEER or SUPERVISOR
+    role: str  # PEER or SUPERVISOR
     cluster_id: str
     address: str
-    expected_address: str           # the dialed address; "" from an acceptor, or from the probe of `recover`
+    expected_address: str  # the dialed address; "" from an acceptor, or from the probe of `recover`
     instance: str
-    incarnation: int                # 0 if the instance has no data directory yet (`merge.py`)
-    start_id: str                   # random for each node process; "" from a supervisor
-    term: int = 0                   # `term` and `last` must be durable, because peers remember them (P7)
+    incarnation: int  # 0 if the instance has no data directory yet (`merge.py`)
+    start_id: str  # random for each node process; "" from a supervisor
+    term: int = 0  # `term` and `last` must be durable, because peers remember them (P7)
     last: Position = ORIGIN
-    fresh: bool = False             # the log is empty
-    bootstrap_list: tuple[str, ...] = ()    # the sorted `clusterNodes`, including the sender
-    generation: int = 0             # numbers the dialer's connections (P2); 0 from an acceptor
+    fresh: bool = False  # the log is empty
+    bootstrap_list: tuple[str, ...] = ()  # the sorted `clusterNodes`, including the sender
+    generation: int = 0  # numbers the dialer's connections (P2); 0 from an acceptor
     election_min_ns: int = 0
     heartbeat_ns: int = 0
-    name: str = ""                  # from the configuration file
-    release: str = ""               # "" from a node that does not serve peer calls
+    name: str = ""  # from the configuration file
+    release: str = ""  # "" from a node that does not serve peer calls
     cluster_state: ClusterState = ClusterState.NO_LEADER
     key_count: int = 0
-    level: int = FIRST_LEVEL        # the format level of the store
-    max_level: int = FORMAT_LEVEL   # the highest format level that the sender's release supports
+    level: int = FIRST_LEVEL  # the format level of the store
+    max_level: int = FORMAT_LEVEL  # the highest format level that the sender's release supports
 
 
 def _check_fields(**is_valid: bool) -> None:
@@ -108,8 +108,9 @@ def encode_hello(hello: Hello) -> bytes:
     """Return the body of a HELLO frame; raise `UsageError` if the list of nodes makes it too large."""
     body = encode_record(hello)
     if len(body) > HELLO_LIMIT:
-        raise UsageError(f"clusterNodes: the list takes {len(body)} bytes, more than {HELLO_LIMIT}; "
-                         "shorten the names")
+        raise UsageError(
+            f"clusterNodes: the list takes {len(body)} bytes, more than {HELLO_LIMIT}; shorten the names"
+        )
     return body
 
 
@@ -134,8 +135,9 @@ def decode_hello(body: bytes) -> Hello:
         startId=is_id(hello.start_id) if hello.start_id else hello.role == SUPERVISOR,
         term=hello.term in GROWING,
         last=all(number in GROWING for number in hello.last),
-        bootstrapList=(len(hello.bootstrap_list) <= _MAX_LIST_LENGTH
-                       and all(map(is_address, hello.bootstrap_list))),
+        bootstrapList=(
+            len(hello.bootstrap_list) <= _MAX_LIST_LENGTH and all(map(is_address, hello.bootstrap_list))
+        ),
         generation=hello.generation in GROWING,
         electionMinNs=hello.election_min_ns in STICKINESS.values,
         heartbeatNs=hello.heartbeat_ns in STICKINESS.values,
@@ -143,5 +145,6 @@ def decode_hello(body: bytes) -> Hello:
         release=_is_name(hello.release),
         keyCount=hello.key_count in GROWING,
         level=hello.level in _LEVELS,
-        maxLevel=hello.max_level in _LEVELS)
+        maxLevel=hello.max_level in _LEVELS,
+    )
     return hello

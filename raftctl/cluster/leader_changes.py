@@ -61,8 +61,13 @@ def decode_change(body: bytes) -> LeaderChange:
 class LeaderChanges:
     """What one node knows about the latest change of leader."""
 
-    def __init__(self, own: Instance, address: str, broadcast: Callable[[int, bytes], None],
-                 step_down_cause: Callable[[], Cause | None]) -> None:
+    def __init__(
+        self,
+        own: Instance,
+        address: str,
+        broadcast: Callable[[int, bytes], None],
+        step_down_cause: Callable[[], Cause | None],
+    ) -> None:
         """`step_down_cause` returns why this node just released its term; None for an interim leader."""
         self._own = own
         self._address = address

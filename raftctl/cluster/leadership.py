@@ -55,10 +55,21 @@ class LeaderRole:
     latest `TakeoverPlan`.
     """
 
-    def __init__(self, own: Instance, core: Core, applier: Applier, requests: ClientRequests,
-                 switchovers: Switchovers, pauses: Pauses, confirmations: FenceConfirmations, delay: int,
-                 report: Callable[[View | None, bytes], None], *, needs_proof: bool = False,
-                 preempt_delay_ns: int | None = None) -> None:
+    def __init__(
+        self,
+        own: Instance,
+        core: Core,
+        applier: Applier,
+        requests: ClientRequests,
+        switchovers: Switchovers,
+        pauses: Pauses,
+        confirmations: FenceConfirmations,
+        delay: int,
+        report: Callable[[View | None, bytes], None],
+        *,
+        needs_proof: bool = False,
+        preempt_delay_ns: int | None = None,
+    ) -> None:
         """`report` sends a stop notice to the leader of a view, or to all peers if the view is None.
 
         See `Takeover` for `delay` and `needs_proof`, and `Candidacy` for `preempt_delay_ns`.
@@ -74,9 +85,9 @@ class LeaderRole:
         self._resign_by: Instant | None = None
         self._confirmations = confirmations
         self._candidacy = Candidacy(eligible=core.is_healthy, preempt_delay_ns=preempt_delay_ns)
-        self._health: Health | None = None      # the last value passed to the core
-        self._led_term = 0                      # the last term in which this process was LEADER
-        self._is_pinned = False                 # a pause keeps the resources here, whatever the health
+        self._health: Health | None = None  # the last value passed to the core
+        self._led_term = 0  # the last term in which this process was LEADER
+        self._is_pinned = False  # a pause keeps the resources here, whatever the health
         self._switchover_at: Instant | None = None
         self._is_orphaned = False
         # Whether this LEADER's resources have started, or it has none.
@@ -130,8 +141,7 @@ class LeaderRole:
         return refuse(Refusal(RefusalReason.FENCE_NOT_NEEDED, name))
 
     def resign(self, now: Instant, election_max: int) -> None:
-        """Release the term once the stop of the resources is committed, or after `RESIGN_NS` at the latest.
-        """
+        """Release the term once the stop of the resources is committed, or at most `RESIGN_NS` from now."""
         self._resign_by = now.plus(min(election_max, RESIGN_NS))
 
     @property
@@ -154,12 +164,15 @@ class LeaderRole:
         core = self._core
         last = self._last
         is_incumbent = self._led_term > 0 and (
-            last.instance == self._own or (core.role == LEADER and core.term == self._led_term))
-        health = self._candidacy.health(now, self._takeover.host, is_incumbent=is_incumbent,
-                                        has_leader=core.view().leader is not None)
+            last.instance == self._own or (core.role == LEADER and core.term == self._led_term)
+        )
+        health = self._candidacy.health(
+            now, self._takeover.host, is_incumbent=is_incumbent, has_leader=core.view().leader is not None
+        )
         # After a resume, delay any switchover until the operator has the response.
         self._is_pinned = self._takeover.is_own(last) and (
-            self._pauses.covers(self._pause) or (self._is_pinned and self._pauses.is_busy))
+            self._pauses.covers(self._pause) or (self._is_pinned and self._pauses.is_busy)
+        )
         if self._is_pinned:
             health = Health(True, "the cluster is paused, so the resources stay here")
         if health != self._health:
@@ -169,8 +182,12 @@ class LeaderRole:
     def _switch_to_healthier_host(self, now: Instant) -> Instant | None:
         """Start a switchover if this leader is unhealthy and a better host exists. Return the next poll."""
         host = self._takeover.host
-        if (self._core.role != LEADER or self._pauses.covers(self._pause) or not (host and host.cause)
-                or host.eligibility not in (Eligibility.DEGRADED, Eligibility.UNHEALTHY)):
+        if (
+            self._core.role != LEADER
+            or self._pauses.covers(self._pause)
+            or not (host and host.cause)
+            or host.eligibility not in (Eligibility.DEGRADED, Eligibility.UNHEALTHY)
+        ):
             return None
         is_due = self._switchover_at is None or now.reached(self._switchover_at)
         successor = self._core.better_successor(now) if is_due and self._is_current else None
@@ -187,18 +204,33 @@ class LeaderRole:
         return describe(cause) if cause else ""
 
     def _advance_pauses(self, now: Instant) -> None:
-        has_settled = (self.wait is None and not self._switchovers.is_busy and self._core.role == LEADER
-                       and (self.has_started or bool(self.failure)))
-        context = PauseContext(self._last, self._pause, self._takeover.host, self.runs_at,
-                               is_current=self._is_authoritative(now), has_settled=has_settled)
+        has_settled = (
+            self.wait is None
+            and not self._switchovers.is_busy
+            and self._core.role == LEADER
+            and (self.has_started or bool(self.failure))
+        )
+        context = PauseContext(
+            self._last,
+            self._pause,
+            self._takeover.host,
+            self.runs_at,
+            is_current=self._is_authoritative(now),
+            has_settled=has_settled,
+        )
         for token, response in self._pauses.advance(now, context):
             self._respond(token, response)
 
     @property
     def is_busy(self) -> bool:
         """Whether a request, switchover or resignation is pending, so that each tick must call `advance`."""
-        return (self._switchovers.is_busy or self._switchovers.awaits_successor or self._pauses.is_busy
-                or bool(self._confirmations.queue) or self._resign_by is not None)
+        return (
+            self._switchovers.is_busy
+            or self._switchovers.awaits_successor
+            or self._pauses.is_busy
+            or bool(self._confirmations.queue)
+            or self._resign_by is not None
+        )
 
     @property
     def _is_current(self) -> bool:
@@ -274,14 +306,21 @@ class LeaderRole:
         if view.role == LEADER:
             is_ready = self._is_current
             is_eligible = not stops and now.within(view.lease_end)
-            leadership = LeaderView(view.term, self._core.led_since, is_ready, is_eligible,
-                                    self._switchovers.reason or yield_reason, self._pause)
+            leadership = LeaderView(
+                view.term,
+                self._core.led_since,
+                is_ready,
+                is_eligible,
+                self._switchovers.reason or yield_reason,
+                self._pause,
+            )
         plan = self._takeover.decide(now, self._last, leadership)
         self.index = plan.record
         self.allows_processes = plan.allows_processes
         silent = self._host_of(self._last) if plan.fence else None
-        self.wait = (Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent)
-                     if plan.blocker else None)
+        self.wait = (
+            Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent) if plan.blocker else None
+        )
         is_leader = leadership is not None and leadership.is_eligible and not plan.blocker
         self._led_term = view.term if is_leader else self._led_term
         # A `lead` command that connects later opens a record, but does not reset the flag.

@@ -97,10 +97,11 @@ class Pauses(NodeRequestHandler):
     def submit(self, request: NodeRequest) -> None:
         """Queue a request built by `encode_pause_request`; raise `ProtocolError` if it is malformed."""
         try:
-            wanted = decode(1, 1, request.body[_TIMEOUT.size:])  # not in the log yet: any index and term work
+            # It is not in the log yet, so any index and term work.
+            wanted = decode(1, 1, request.body[_TIMEOUT.size :])
         except Malformed as error:
             raise ProtocolError(f"malformed pause request: {error}") from error
-        timeout_ms, = _TIMEOUT.unpack_from(request.body)
+        (timeout_ms,) = _TIMEOUT.unpack_from(request.body)
         if not isinstance(wanted, Pause) or timeout_ms > _MAX_TIMEOUT_MS:
             raise ProtocolError("pause request has an invalid entry type or timeout")
         self._queue[request.token] = _Queued(wanted, timeout_ms * MILLISECOND)
@@ -135,17 +136,21 @@ class Pauses(NodeRequestHandler):
             until = queued.until or now.plus(queued.limit)
             self._queue[token] = queued._replace(until=until)
             if now.reached(until):
-                response: NodeResponse | None = NodeResponse(ErrorCode.UNKNOWN_OUTCOME)     # timed out
+                response: NodeResponse | None = NodeResponse(ErrorCode.UNKNOWN_OUTCOME)  # timed out
             else:
-                response = (self._decide(now, token, queued.wanted, context, elsewhere)
-                            if context.is_current else None)
+                response = (
+                    self._decide(now, token, queued.wanted, context, elsewhere)
+                    if context.is_current
+                    else None
+                )
             if response:
                 responses.append((token, response))
                 del self._queue[token]
         return responses
 
-    def _decide(self, now: Instant, token: int, wanted: Pause, context: PauseContext,
-                elsewhere: Instance | None) -> NodeResponse | None:
+    def _decide(
+        self, now: Instant, token: int, wanted: Pause, context: PauseContext, elsewhere: Instance | None
+    ) -> NodeResponse | None:
         """Return the response to a request, or None if it must wait.
 
         `elsewhere` is the active host, unless that is this one.
@@ -165,7 +170,7 @@ class Pauses(NodeRequestHandler):
                 self._propose(now, token, wanted)
             return None
         if self._has_proposed(is_on=not wanted.is_on):
-            return None              # an entry with the opposite effect is not applied yet
+            return None  # an entry with the opposite effect is not applied yet
         if wanted.is_on and elsewhere and self._is_silent(now, elsewhere):
             return refuse(Refusal(RefusalReason.PAUSE_UNCONFIRMED, context.runs_at))
         if not self._has_taken_effect(context):
@@ -181,8 +186,9 @@ class Pauses(NodeRequestHandler):
         unknown = NodeResponse(ErrorCode.UNKNOWN_OUTCOME)
         return [(token, unknown if proposed and proposed.token == token else None) for token in queue]
 
-    def _may_propose(self, now: Instant, wanted: Pause, elsewhere: Instance | None, *, has_settled: bool
-                     ) -> bool:
+    def _may_propose(
+        self, now: Instant, wanted: Pause, elsewhere: Instance | None, *, has_settled: bool
+    ) -> bool:
         if wanted.is_on:
             return has_settled and not elsewhere
         if elsewhere:
@@ -222,7 +228,10 @@ class Pauses(NodeRequestHandler):
         if last.done:
             return True
         if last.instance == self._own:
-            return (host is not None and host.pause_index == context.pause.index
-                    and last.is_managed != context.pause.is_on)
+            return (
+                host is not None
+                and host.pause_index == context.pause.index
+                and last.is_managed != context.pause.is_on
+            )
         # During a pause the active host soon leads again and responds itself, unless it is a witness.
         return not context.pause.is_on or self._core.why_ineligible(last.instance) is Ineligibility.WITNESS

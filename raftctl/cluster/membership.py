@@ -150,10 +150,12 @@ class JoinAttempt:
             return f"{self._leader} {verb}: {self._reply.refusal.describe()}"
         if self._first_at is None or self._now < self._first_at + _REPLY_TIMEOUT_NS:
             return ""
-        if self._was_contacted:         # the node that dialed may itself have been removed
+        if self._was_contacted:  # the node that dialed may itself have been removed
             return "no reply from a leader yet; run raftctl status on a member"
-        return (f"no member has connected to {self._address} yet; check that the cluster has a leader that "
-                "can reach this address")
+        return (
+            f"no member has connected to {self._address} yet; check that the cluster has a leader that "
+            "can reach this address"
+        )
 
 
 # A new instance may replace the member at its address after this many `election max` of silence.
@@ -174,7 +176,7 @@ class Outbound(NamedTuple):
 class _Joiner(NamedTuple):
     instance: str
     at: Instant
-    needs_reply: bool      # its last JOIN has not been answered
+    needs_reply: bool  # its last JOIN has not been answered
     is_successor: bool
 
 
@@ -205,8 +207,9 @@ class Admissions:
         """Return True if a node is waiting to be admitted, or a learner to be promoted."""
         return bool(self._joiners) or any(not member.voter for member in configuration.members)
 
-    def advance(self, now: Instant, core: Core, reached: dict[str, Outbound], places: Mapping[Instance, str]
-                ) -> tuple[Configuration | None, list[tuple[str, JoinReply]]]:
+    def advance(
+        self, now: Instant, core: Core, reached: dict[str, Outbound], places: Mapping[Instance, str]
+    ) -> tuple[Configuration | None, list[tuple[str, JoinReply]]]:
         """Return the configuration to propose now (or None), and (address, reply) for each refused node.
 
         Each JOIN gets at most one reply. `reached` holds the established connections by address. `places`
@@ -226,7 +229,7 @@ class Admissions:
                 self._joiners[address] = joiner._replace(needs_reply=False)
                 if reply is None and wanted is None and core.may_change:
                     wanted = configuration
-                    if former:      # members that have moved may be waiting for its address
+                    if former:  # members that have moved may be waiting for its address
                         wanted = wanted.replaced(without=former.instance)
                         wanted = relocated(wanted, places) or wanted
                     wanted = wanted.replaced(with_member=Member(joiner.instance, address, False))
@@ -242,8 +245,10 @@ class Admissions:
         progress = core.progress.get(member.instance)
         if progress is None or progress.last_ack is None:
             return False
-        return (progress.match_index >= core.caught_up_index
-                and now.since(progress.last_ack) <= 2 * self._heartbeat_ns)
+        return (
+            progress.match_index >= core.caught_up_index
+            and now.since(progress.last_ack) <= 2 * self._heartbeat_ns
+        )
 
     def _refuse(self, now: Instant, core: Core, former: Member | None, joiner: _Joiner) -> JoinReply | None:
         """Return why `joiner` cannot be admitted in place of `former`, or None if it can."""
@@ -303,8 +308,9 @@ class Removal(NamedTuple):
 class Removals(NodeRequestHandler):
     """The removal requests that this leader has not appended yet. Call only within a tick."""
 
-    def __init__(self, own: str, pinned_to: Callable[[], Instance] = str,
-                 awaited: Callable[[], Instance] = str) -> None:
+    def __init__(
+        self, own: str, pinned_to: Callable[[], Instance] = str, awaited: Callable[[], Instance] = str
+    ) -> None:
         """`own` is this node's instance. See `Store.pinned_to` and `LeaderRole.awaited` for the callbacks."""
         self._own = own
         self._pinned_to = pinned_to
@@ -329,8 +335,9 @@ class Removals(NodeRequestHandler):
         self._queue.clear()
         return tokens
 
-    def advance(self, now: Instant, core: Core, reached: dict[str, Outbound]
-                ) -> tuple[list[tuple[int, NodeResponse]], tuple[int, Member] | None]:
+    def advance(
+        self, now: Instant, core: Core, reached: dict[str, Outbound]
+    ) -> tuple[list[tuple[int, NodeResponse]], tuple[int, Member] | None]:
         """Return (token, response) for each refused removal, and (token, member) for the one to start now.
 
         The latter is None if no removal can start. Each request is returned only once.
@@ -351,8 +358,13 @@ class Removals(NodeRequestHandler):
             del self._queue[token]
         return responses, to_remove
 
-    def _check(self, configuration: Configuration, removal: Removal, member: Member | None,
-               reached: dict[str, Outbound]) -> Refusal | None:
+    def _check(
+        self,
+        configuration: Configuration,
+        removal: Removal,
+        member: Member | None,
+        reached: dict[str, Outbound],
+    ) -> Refusal | None:
         if member is None:
             return Refusal(RefusalReason.NOT_MEMBER, removal.address)
         place = reached_at(member.instance, reached) or member.address
@@ -379,8 +391,16 @@ def reached_at(instance: str, reached: dict[str, Outbound]) -> str | None:
 class MemberChanges:
     """Proposes membership changes one at a time and notifies the affected nodes. Call only within a tick."""
 
-    def __init__(self, core: Core, admissions: Admissions, removals: Removals, switchovers: Switchovers,
-                 requests: ClientRequests, reached: dict[str, Outbound], own: Member) -> None:
+    def __init__(
+        self,
+        core: Core,
+        admissions: Admissions,
+        removals: Removals,
+        switchovers: Switchovers,
+        requests: ClientRequests,
+        reached: dict[str, Outbound],
+        own: Member,
+    ) -> None:
         """`reached` holds the established connections by address. `own` has this node's current address."""
         self._own = own
         self._core = core
@@ -389,13 +409,17 @@ class MemberChanges:
         self._switchovers = switchovers
         self._requests = requests
         self._reached = reached
-        self._must_notify = True       # set when the membership changes or a peer connects
+        self._must_notify = True  # set when the membership changes or a peer connects
 
     @property
     def is_busy(self) -> bool:
         """Whether a membership change is waiting to be proposed."""
-        return (self._admissions.is_busy(self._core.configuration) or self._removals.is_busy
-                or self._core.role == LEADER and self._relocated() is not None)
+        return (
+            self._admissions.is_busy(self._core.configuration)
+            or self._removals.is_busy
+            or self._core.role == LEADER
+            and self._relocated() is not None
+        )
 
     def _relocated(self) -> Configuration | None:
         """Return the configuration with the members' current addresses, or None if no member has moved."""
@@ -409,15 +433,16 @@ class MemberChanges:
         """Handle a new connection: the peer may be due a WELCOME or a removal notice."""
         self._must_notify = True
 
-    def advance(self, now: Instant, cluster_id: str,
-                initial: Configuration | None) -> list[tuple[str, int, bytes]]:
+    def advance(
+        self, now: Instant, cluster_id: str, initial: Configuration | None
+    ) -> list[tuple[str, int, bytes]]:
         """Propose the next change, and return the frames to send as (address, kind, body).
 
         `initial` is the bootstrap configuration, or None if this node no longer has entry 1.
         """
         if self._core.role != LEADER:
             self._admissions.forget()
-            self._must_notify = True      # the next leader may admit a node that is already connected here
+            self._must_notify = True  # the next leader may admit a node that is already connected here
             for token in self._removals.forget():
                 self._requests.reject(Rejected(token))
             return []
@@ -437,15 +462,16 @@ class MemberChanges:
         return frames + self._notify(now, cluster_id, initial)
 
     def _remove(self, now: Instant, token: int, member: Member) -> None:
-        if member.instance == self._own.instance:       # its successor removes it
+        if member.instance == self._own.instance:  # its successor removes it
             self._switchovers.request(token, None, cause=Cause(Reason.REMOVED))
             return
         wanted = self._core.configuration.replaced(without=member.instance)
         self._core.step(now, ChangeRequested(token, wanted))
         self._must_notify = True
 
-    def _notify(self, now: Instant, cluster_id: str,
-                initial: Configuration | None) -> list[tuple[str, int, bytes]]:
+    def _notify(
+        self, now: Instant, cluster_id: str, initial: Configuration | None
+    ) -> list[tuple[str, int, bytes]]:
         """Return the pending WELCOME frames for admitted nodes and notices for removed nodes."""
         if not self._must_notify or not self._core.is_settled:
             return []

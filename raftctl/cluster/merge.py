@@ -46,12 +46,20 @@ def advertised(own: Hello, joining: JoinProgress | None) -> Hello:
     """
     if joining is None:
         return own
-    return own._replace(cluster_id="", instance=joining.instance, incarnation=0, term=0, last=ORIGIN,
-                        fresh=True, bootstrap_list=())
+    return own._replace(
+        cluster_id="",
+        instance=joining.instance,
+        incarnation=0,
+        term=0,
+        last=ORIGIN,
+        fresh=True,
+        bootstrap_list=(),
+    )
 
 
-def check_join(view: View, target: str, store: Store, *, is_busy: bool, has_list: bool, discards: bool,
-                 applied: int) -> Refusal | None:
+def check_join(
+    view: View, target: str, store: Store, *, is_busy: bool, has_list: bool, discards: bool, applied: int
+) -> Refusal | None:
     """Return why a node must not leave its cluster for that of `target`, or None if it may.
 
     `is_busy`: the node is bootstrapping, joining or stopping. `has_list`: its configuration has
@@ -64,7 +72,7 @@ def check_join(view: View, target: str, store: Store, *, is_busy: bool, has_list
     has_peers = is_member and len(view.configuration.members) > 1
     if has_peers and view.configuration.at_address(target):
         return Refusal(RefusalReason.ALREADY_MEMBER, target)
-    if store.pause.is_on and is_member:         # a removed node never learns that the pause has ended
+    if store.pause.is_on and is_member:  # a removed node never learns that the pause has ended
         return Refusal(RefusalReason.PAUSED)
     if has_peers:
         return Refusal(RefusalReason.HAS_PEERS, actual=len(view.configuration.members))
@@ -103,8 +111,9 @@ class Applicant:
         waiting = self._bootstrap.waiting()
         if self._is_admitted:
             waiting = Waiting(WaitingFor.RESTART, (self._target,))
-        return JoinProgress(self._instance, self._target, self._is_admitted,
-                            self._refusal or self._bootstrap.refusal, waiting)
+        return JoinProgress(
+            self._instance, self._target, self._is_admitted, self._refusal or self._bootstrap.refusal, waiting
+        )
 
     def connected(self, now: int, address: str, hello: Hello) -> None:
         """Handle a new outgoing connection to `address`."""

@@ -81,8 +81,17 @@ RECONCILE_INTERVAL_NS = 1_000_000_000
 class Node:
     """One thread at a time may call a node, and passes the current time."""
 
-    def __init__(self, identity: Identity, settings: NodeSettings, ports: Ports, core: Core, store: Store,
-                 memory: Memory, cluster_id: str, bootstrap: Bootstrap | None) -> None:
+    def __init__(
+        self,
+        identity: Identity,
+        settings: NodeSettings,
+        ports: Ports,
+        core: Core,
+        store: Store,
+        memory: Memory,
+        cluster_id: str,
+        bootstrap: Bootstrap | None,
+    ) -> None:
         """`store` is as of the newest snapshot in `core`. `memory` is shared with the handshakes.
 
         `bootstrap` is None if the data directory already belongs to a cluster.
@@ -101,32 +110,58 @@ class Node:
         confirmations = FenceConfirmations()
         self._upgrades = Upgrades(own, core, reached)
         pauses = Pauses(own, core, switchovers)
-        self.requests = ClientRequests(store, core.step, transport.forward, {
-            RequestKind.REMOVE: removals,
-            RequestKind.RERUN: switchovers,
-            RequestKind.TRANSFER: switchovers,
-            RequestKind.TAKEN_OVER: switchovers,
-            RequestKind.FENCED: confirmations,
-            RequestKind.REMOTE_ACTION: RemoteActionHandler(ports.run_remote_action),
-            RequestKind.FINISH_UPGRADE: self._upgrades,
-            RequestKind.PAUSE: pauses,
-        }, settings.store_limit)
+        self.requests = ClientRequests(
+            store,
+            core.step,
+            transport.forward,
+            {
+                RequestKind.REMOVE: removals,
+                RequestKind.RERUN: switchovers,
+                RequestKind.TRANSFER: switchovers,
+                RequestKind.TAKEN_OVER: switchovers,
+                RequestKind.FENCED: confirmations,
+                RequestKind.REMOTE_ACTION: RemoteActionHandler(ports.run_remote_action),
+                RequestKind.FINISH_UPGRADE: self._upgrades,
+                RequestKind.PAUSE: pauses,
+            },
+            settings.store_limit,
+        )
         self._admissions = Admissions(timing.heartbeat, timing.election_max)
-        self._member_changes = MemberChanges(core, self._admissions, removals, switchovers, self.requests,
-                                             reached, Member(own, identity.address, True))
+        self._member_changes = MemberChanges(
+            core,
+            self._admissions,
+            removals,
+            switchovers,
+            self.requests,
+            reached,
+            Member(own, identity.address, True),
+        )
         self.applier: Applier = Applier(core, store, self.requests, settings.log_bytes)
         self.leadership: LeaderRole = LeaderRole(
-            own, core, self.applier, self.requests, switchovers, pauses, confirmations,
-            settings.takeover_delay_ns, transport.send_notice, needs_proof=settings.needs_proof,
-            preempt_delay_ns=settings.preempt_delay_ns)
-        self._leader_changes = LeaderChanges(own, identity.address, transport.announce,
-                                             lambda: self.leadership.step_down_cause(stops=self._stopping))
+            own,
+            core,
+            self.applier,
+            self.requests,
+            switchovers,
+            pauses,
+            confirmations,
+            settings.takeover_delay_ns,
+            transport.send_notice,
+            needs_proof=settings.needs_proof,
+            preempt_delay_ns=settings.preempt_delay_ns,
+        )
+        self._leader_changes = LeaderChanges(
+            own,
+            identity.address,
+            transport.announce,
+            lambda: self.leadership.step_down_cause(stops=self._stopping),
+        )
         self.upkeep = Upkeep(own, core, self.applier, self.peers, ports, settings.compare_every_ns)
         self.affiliation = Affiliation(identity, cluster_id, bootstrap, core, self.peers, ports)
 
-        self.durable = core.durable             # what a hello may report (P7); other threads read it
+        self.durable = core.durable  # what a hello may report (P7); other threads read it
         self._stopping = False
-        self._decisions: list[Decision] = []    # not published yet
+        self._decisions: list[Decision] = []  # not published yet
         self._last_decision = STARTING
         self._must_reconcile = self._is_busy = self._memory_is_due = False
         self._due = self._reconcile_due = Instant(0, 0)
@@ -155,8 +190,16 @@ class Node:
         self.core.step(now, inputs.PeerConnected(hello.instance, generation, hello.incarnation))
         self.requests.retry(now)
 
-    def disconnected(self, now: Instant, address: Address, generation: int, reason: str,
-                     exclusion: PeerRefusalCode | None = None, *, is_up: bool = False) -> None:
+    def disconnected(
+        self,
+        now: Instant,
+        address: Address,
+        generation: int,
+        reason: str,
+        exclusion: PeerRefusalCode | None = None,
+        *,
+        is_up: bool = False,
+    ) -> None:
         """Handle a closed connection or a failed dial. The arguments are those of `ConnectionDown`."""
         peer = str(address)
         self._must_reconcile = True
@@ -192,7 +235,7 @@ class Node:
         for address, reached in list(self.peers.reached.items()):
             self.disconnected(now, parse(address), reached.generation, "")
         self.affiliation.applicant = applicant
-        self.ports.publish(self.status(), ())       # hellos are built from the published status
+        self.ports.publish(self.status(), ())  # hellos are built from the published status
         self.peers.disconnect_all()
 
     # --- frames
@@ -266,7 +309,7 @@ class Node:
             self._admissions.submit(now, request)
             return
         leader = self.peers.transport.leader_address(view) if view.leader else None
-        if leader and hello.address == request.address:     # forward at most once
+        if leader and hello.address == request.address:  # forward at most once
             self.peers.transport.to(leader, JOIN, body, urgent=False)
 
     def _is_of_this_cluster(self, hello: Hello) -> bool:
@@ -303,15 +346,23 @@ class Node:
         self._must_reconcile = True
         return self.affiliation.force_bootstrap(now)
 
-    def request_join(self, now: Instant, target: str, instance: Instance, *, discards: bool
-                     ) -> Refusal | None:
+    def request_join(
+        self, now: Instant, target: str, instance: Instance, *, discards: bool
+    ) -> Refusal | None:
         """Ask the cluster of `target` to admit this node as `instance`; return the refusal, if any.
 
         `NodeStatus.joining` reports the progress. `discards` allows the loss of this node's keys.
         """
         is_busy = bool(self.affiliation.is_adopting or self.affiliation.applicant or self._stopping)
-        refusal = check_join(self.core.view(), target, self.applier.store, applied=self.applier.applied,
-                               is_busy=is_busy, has_list=bool(self.identity.listed), discards=discards)
+        refusal = check_join(
+            self.core.view(),
+            target,
+            self.applier.store,
+            applied=self.applier.applied,
+            is_busy=is_busy,
+            has_list=bool(self.identity.listed),
+            discards=discards,
+        )
         if not refusal:
             self._must_reconcile = True
             self._reconnect(now, Applicant(self.identity.address, instance, target))
@@ -364,7 +415,7 @@ class Node:
         if self._must_reconcile or self._is_busy or (self._publish_due and now.reached(self._publish_due)):
             self._reconcile(now)
         if self._must_reconcile:
-            return now          # the core has changed during `_reconcile`
+            return now  # the core has changed during `_reconcile`
         self._due = self._reconcile_due
         if self._core_due and self._core_due < self._due:
             self._due = self._core_due
@@ -379,7 +430,7 @@ class Node:
         self._core_due = ready.deadline
         if ready.view:
             self.ports.publish_lease(ready.view, renews=ready.renews_lease)
-            if not ready.renews_lease:       # every heartbeat renews the lease
+            if not ready.renews_lease:  # every heartbeat renews the lease
                 self._must_reconcile = self._memory_is_due = True
                 self._leader_changes.observe(ready.view)
         if ready.decisions:
@@ -445,9 +496,18 @@ class Node:
             self._decisions = []
             self.ports.publish(self.status(), decisions)
         self._is_busy = self.leadership.is_busy or self._member_changes.is_busy
-        self._reconcile_due = min(filter(None, (
-            leadership_due, self.affiliation.due(now), peers.dial_targets.due, peers.other_clusters.due,
-            now.plus(RECONCILE_INTERVAL_NS))))
+        self._reconcile_due = min(
+            filter(
+                None,
+                (
+                    leadership_due,
+                    self.affiliation.due(now),
+                    peers.dial_targets.due,
+                    peers.other_clusters.due,
+                    now.plus(RECONCILE_INTERVAL_NS),
+                ),
+            )
+        )
 
     def _advance_membership(self, now: Instant) -> None:
         for effect in self.affiliation.poll(now):
@@ -464,8 +524,9 @@ class Node:
         blocker = peers.other_clusters.check(now, self.core.view(), self.applier.store.takeover)
         conflict = peers.other_clusters.conflict
         self.requests.conflict = conflict.summary if conflict else ""
-        due = self.leadership.advance(now, stops=self._stopping,
-                                      yield_reason=peers.own_refusals.reason or blocker)
+        due = self.leadership.advance(
+            now, stops=self._stopping, yield_reason=peers.own_refusals.reason or blocker
+        )
         self._decisions += self.leadership.decisions(previous_wait)
         return due
 
@@ -504,20 +565,34 @@ class Node:
         applicant = self.affiliation.applicant
         refusal = protocol.refusal if protocol else None
         return NodeStatus(
-            view=view, applied=self.applier.applied, stopping=self._stopping,
+            view=view,
+            applied=self.applier.applied,
+            stopping=self._stopping,
             last_decision=self._last_decision,
             leader_address=peers.transport.leader_address(view),
             leader_change=self._leader_changes.current(view),
-            cluster_id=self.cluster_id, waiting=self.affiliation.waiting(view),
-            fresh=self.affiliation.is_fresh, bootstrap_list=self.affiliation.bootstrap_list,
+            cluster_id=self.cluster_id,
+            waiting=self.affiliation.waiting(view),
+            fresh=self.affiliation.is_fresh,
+            bootstrap_list=self.affiliation.bootstrap_list,
             join_refusal=refusal.describe() if refusal else "",
             joining=applicant.progress if applicant else None,
-            wait=leadership.wait, record=leadership.index, has_started=leadership.has_started,
-            allows_processes=leadership.allows_processes, runs_at=leadership.runs_at,
-            last_record=store.takeover, pause=store.pause, key_count=store.count,
+            wait=leadership.wait,
+            record=leadership.index,
+            has_started=leadership.has_started,
+            allows_processes=leadership.allows_processes,
+            runs_at=leadership.runs_at,
+            last_record=store.takeover,
+            pause=store.pause,
+            key_count=store.count,
             restart_lock=store.get(RESTART_LOCK_KEY),
-            level=store.level, next_level=self._upgrades.next_level(store.level),
-            cluster_state=peers.other_clusters.state(view), other_clusters=peers.other_clusters.visible,
+            level=store.level,
+            next_level=self._upgrades.next_level(store.level),
+            cluster_state=peers.other_clusters.state(view),
+            other_clusters=peers.other_clusters.visible,
             conflict=peers.other_clusters.conflict,
-            moving=peers.former_address.refusal, refused_by=peers.own_refusals.by,
-            drift=self.upkeep.comparison.drift, lagging=self.upkeep.lag.lagging)
+            moving=peers.former_address.refusal,
+            refused_by=peers.own_refusals.by,
+            drift=self.upkeep.comparison.drift,
+            lagging=self.upkeep.lag.lagging,
+        )

@@ -21,17 +21,25 @@ from raftctl.util.instants import Instant
 class Peers:
     """Keeps the per-peer state in step with the connections and the configuration. Use only in a tick."""
 
-    def __init__(self, identity: Identity, cluster_id: str, core: Core, ports: Ports, memory: Memory,
-                 election_max_ns: int) -> None:
+    def __init__(
+        self,
+        identity: Identity,
+        cluster_id: str,
+        core: Core,
+        ports: Ports,
+        memory: Memory,
+        election_max_ns: int,
+    ) -> None:
         self._core = core
         self._ports = ports
         self.memory = memory
-        self.reached: dict[str, Outbound] = {}       # the established outgoing connections, by address
+        self.reached: dict[str, Outbound] = {}  # the established outgoing connections, by address
         self.own_refusals = OwnRefusals()
         self.transport = Transport(identity.address, ports, self.reached, self.own_refusals)
         self.clusters = PeerClusters()
-        self.other_clusters = OtherClusters(identity.instance, identity.address, identity.listed,
-                                            self.reached, election_max_ns)
+        self.other_clusters = OtherClusters(
+            identity.instance, identity.address, identity.listed, self.reached, election_max_ns
+        )
         self.former_address = FormerAddress(identity.instance, identity.address, core, memory)
         self.dial_targets = DialTargets(identity.address, identity.listed, identity.instance)
         # A node that started with a cluster ID has sent it in every hello.
@@ -48,8 +56,9 @@ class Peers:
         self.other_clusters.connected(now, address, hello.cluster_state)
         return decisions
 
-    def disconnected(self, now: Instant, address: str, generation: int, exclusion: PeerRefusalCode | None
-                     ) -> tuple[Decision, ...]:
+    def disconnected(
+        self, now: Instant, address: str, generation: int, exclusion: PeerRefusalCode | None
+    ) -> tuple[Decision, ...]:
         """Record a closed connection, or a failed dial if `generation` is 0; return the decisions to log."""
         decisions = self.former_address.disconnected(address, generation, exclusion)
         if exclusion:

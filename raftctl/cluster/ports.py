@@ -28,10 +28,10 @@ class NodeSettings(NamedTuple):
     timing: Timing
     takeover_delay_ns: int
     store_limit: int
-    needs_proof: bool = False               # a takeover requires proof that the old resources have stopped
-    preempt_delay_ns: int | None = None     # None: never preempt
-    log_bytes: int = LOG_BYTES              # log growth between snapshots
-    compare_every_ns: int = EVERY_NS        # time between consistency checks
+    needs_proof: bool = False  # a takeover requires proof that the old resources have stopped
+    preempt_delay_ns: int | None = None  # None: never preempt
+    log_bytes: int = LOG_BYTES  # log growth between snapshots
+    compare_every_ns: int = EVERY_NS  # time between consistency checks
 
 
 class Ports(Protocol):

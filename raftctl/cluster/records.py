@@ -22,8 +22,9 @@ def encode_record(record: object) -> bytes:
     return json.dumps(codec.encode(record), separators=(",", ":")).encode("ascii")
 
 
-def decode_record(record_type: type[T], body: bytes, *, lenient: bool = False,
-                  max_bytes: int = _MAX_RECORD_BYTES) -> T:
+def decode_record(
+    record_type: type[T], body: bytes, *, lenient: bool = False, max_bytes: int = _MAX_RECORD_BYTES
+) -> T:
     """Return the record in `body`; raise `ProtocolError` if it is malformed. `lenient`: as in the codec."""
     if len(body) > max_bytes:
         raise ProtocolError(f"invalid {record_type.__name__} length: {len(body)} bytes")

@@ -42,8 +42,12 @@ class FormerAddress:
         known = core.configuration
         member = known.find(own_instance)
         # In a single-node cluster there is no peer that a copy could mislead.
-        has_moved = (member is not None and member.address != own_address and len(known.members) > 1
-                     and core.view().removed == ORIGIN)
+        has_moved = (
+            member is not None
+            and member.address != own_address
+            and len(known.members) > 1
+            and core.view().removed == ORIGIN
+        )
         self.address = member.address if member and has_moved else ""
         self.is_copy = False
         self._own_address = own_address
@@ -68,8 +72,9 @@ class FormerAddress:
         """Record that a dial of `address` reached `instance`; return the decisions to log."""
         return self._dialed(address, instance, is_copy=False)
 
-    def disconnected(self, address: str, generation: int, exclusion: PeerRefusalCode | None
-                     ) -> tuple[Decision, ...]:
+    def disconnected(
+        self, address: str, generation: int, exclusion: PeerRefusalCode | None
+    ) -> tuple[Decision, ...]:
         """Record a closed connection, or a failed dial if `generation` is 0."""
         if generation:
             self._memory.disconnected(address)
@@ -98,12 +103,16 @@ def relocated(known: Configuration, addresses: Mapping[Instance, str]) -> Config
     wanted = {member.instance: addresses.get(member.instance, member.address) for member in known.members}
     while True:
         taken = list(wanted.values())
-        waiting = [member for member in known.members
-                   if wanted[member.instance] != member.address and taken.count(wanted[member.instance]) > 1]
+        waiting = [
+            member
+            for member in known.members
+            if wanted[member.instance] != member.address and taken.count(wanted[member.instance]) > 1
+        ]
         if not waiting:
             break
         wanted.update((member.instance, member.address) for member in waiting)
     if all(wanted[member.instance] == member.address for member in known.members):
         return None
-    return configuration(known.cluster_id, [member._replace(address=wanted[member.instance])
-                                            for member in known.members])
+    return configuration(
+        known.cluster_id, [member._replace(address=wanted[member.instance]) for member in known.members]
+    )

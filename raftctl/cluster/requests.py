@@ -47,21 +47,21 @@ T = TypeVar("T")
 class RequestKind(enum.IntEnum):
     """The values are sent in FORWARD frames. Each comment gives the body -> the value of the response."""
 
-    PROPOSE = 1         # a store command
-    READ = 2            # a key, or empty to confirm leadership only -> its value
-    TRANSFER = 3        # see `encode_transfer` -> the successor's instance
-    REMOVE = 4          # see `encode_removal` -> the remaining addresses, one per line
-    TAKEN_OVER = 5      # empty -> the leader's instance, once its resources have started
-    REMOTE_ACTION = 6   # see `encode_action` -> the report, or a warning about the drain
+    PROPOSE = 1  # a store command
+    READ = 2  # a key, or empty to confirm leadership only -> its value
+    TRANSFER = 3  # see `encode_transfer` -> the successor's instance
+    REMOVE = 4  # see `encode_removal` -> the remaining addresses, one per line
+    TAKEN_OVER = 5  # empty -> the leader's instance, once its resources have started
+    REMOTE_ACTION = 6  # see `encode_action` -> the report, or a warning about the drain
     FINISH_UPGRADE = 7  # empty -> the format level in decimal
-    RERUN = 8           # like TAKEN_OVER, but restarts the resources first; never forwarded
-    FENCED = 9          # the name of a host that an operator confirms to be off
-    PAUSE = 10          # see `encode_pause_request` -> the host that has the resources
+    RERUN = 8  # like TAKEN_OVER, but restarts the resources first; never forwarded
+    FENCED = 9  # the name of a host that an operator confirms to be off
+    PAUSE = 10  # see `encode_pause_request` -> the host that has the resources
 
 
 READS_AND_WRITES = (RequestKind.PROPOSE, RequestKind.READ)
-_IDEMPOTENT = (RequestKind.READ, RequestKind.TAKEN_OVER)     # these can safely be sent again
-_MAX_OPEN = 4096    # further requests get "busy" before anything is proposed
+_IDEMPOTENT = (RequestKind.READ, RequestKind.TAKEN_OVER)  # these can safely be sent again
+_MAX_OPEN = 4096  # further requests get "busy" before anything is proposed
 
 _FORWARDED_KINDS = {kind.value: kind for kind in RequestKind if kind is not RequestKind.RERUN}
 _FORWARD = struct.Struct("!QB")
@@ -129,9 +129,14 @@ class NodeRequestHandler:
 class ClientRequests:
     """Tracks the open requests of one node. Call only within a tick."""
 
-    def __init__(self, store: Store, step: Callable[[Instant, Input], None],
-                 forward: Callable[[str, bytes], bool], handlers: Mapping[RequestKind, NodeRequestHandler],
-                 store_limit: int) -> None:
+    def __init__(
+        self,
+        store: Store,
+        step: Callable[[Instant, Input], None],
+        forward: Callable[[str, bytes], bool],
+        handlers: Mapping[RequestKind, NodeRequestHandler],
+        store_limit: int,
+    ) -> None:
         """`step` feeds the core. `forward` sends a FORWARD body to an address and returns True on success.
 
         `handlers` process their kinds of request on the leader, and report back through `accepted`, `reject`,
@@ -142,21 +147,21 @@ class ClientRequests:
         self._forward = forward
         self._handlers = handlers
         self._quota = Quota(store_limit)
-        self._callers: dict[int, str] = {}                 # token of a REMOVE → its sender
-        self._switched_over: set[int] = set()              # tokens of removals that caused a switchover
+        self._callers: dict[int, str] = {}  # token of a REMOVE → its sender
+        self._switched_over: set[int] = set()  # tokens of removals that caused a switchover
         self._open: dict[int, NodeRequest] = {}
-        self._waiting: dict[int, NodeRequest] = {}         # the leader is unknown or not connected
+        self._waiting: dict[int, NodeRequest] = {}  # the leader is unknown or not connected
         # (term, index, token) of the entries that this node appended as leader. Terms only increase, so the
         # deque is sorted.
         self._appended: deque[tuple[int, int, int]] = deque()
-        self._forwarded: dict[int, tuple[str, int]] = {}   # token → (recipient's address, term)
+        self._forwarded: dict[int, tuple[str, int]] = {}  # token → (recipient's address, term)
         self.responses: list[tuple[NodeRequest, NodeResponse]] = []
         self._leader_address: str | None = None
         self.leads = False
         self._term = 0
-        self._must_retry = False                           # route `_waiting` again on the next tick
-        self.is_busy = False                               # `submit_batches` and `due` have work to do
-        self.conflict = ""                                 # `OtherClusters.conflict`, set by `Node`
+        self._must_retry = False  # route `_waiting` again on the next tick
+        self.is_busy = False  # `submit_batches` and `due` have work to do
+        self.conflict = ""  # `OtherClusters.conflict`, set by `Node`
         self._next_remote_token = -1
         self._batches = {kind: Batch() for kind in _INPUTS}
 
@@ -176,7 +181,7 @@ class ClientRequests:
         try:
             self._route(now, request)
         except ProtocolError:
-            del self._open[request.token]       # a malformed request leaves no state behind (P8)
+            del self._open[request.token]  # a malformed request leaves no state behind (P8)
             self._callers.pop(request.token, None)
             raise
 
@@ -192,7 +197,7 @@ class ClientRequests:
         kind = _FORWARDED_KINDS.get(number)
         if kind is None:
             raise ProtocolError(f"unknown forwarded request kind {number}")
-        request = NodeRequest(self._next_remote_token, kind, body[_FORWARD.size:], (address, token))
+        request = NodeRequest(self._next_remote_token, kind, body[_FORWARD.size :], (address, token))
         if kind == RequestKind.PROPOSE:
             _check_write(request.body)
         self._next_remote_token -= 1
@@ -212,8 +217,11 @@ class ClientRequests:
             self._route_to_member(request, target)
         elif self.leads:
             self._handle_as_leader(request)
-        elif (request.kind != RequestKind.RERUN and self._leader_address
-              and self._try_forward(request, self._leader_address)):
+        elif (
+            request.kind != RequestKind.RERUN
+            and self._leader_address
+            and self._try_forward(request, self._leader_address)
+        ):
             return
         elif _may_wait(request):
             self._waiting[request.token] = request
@@ -222,7 +230,8 @@ class ClientRequests:
 
     def _try_forward(self, request: NodeRequest, address: str) -> bool:
         is_sent = request.origin is None and self._forward(
-            address, _FORWARD.pack(request.token, request.kind) + request.body)
+            address, _FORWARD.pack(request.token, request.kind) + request.body
+        )
         if is_sent:
             self._forwarded[request.token] = address, self._term
         return is_sent
@@ -287,8 +296,11 @@ class ClientRequests:
             return
         handler = self._handlers.get(request.kind)
         batch = self._batches.get(request.kind)
-        untouched = (token in self._waiting or (handler is not None and handler.withdraw(token))
-                     or (batch is not None and token in batch.held)) and token not in self._switched_over
+        untouched = (
+            token in self._waiting
+            or (handler is not None and handler.withdraw(token))
+            or (batch is not None and token in batch.held)
+        ) and token not in self._switched_over
         unknown = request.kind != RequestKind.READ and not untouched
         self.complete(token, _UNKNOWN if unknown else _NO_LEADER)
 
@@ -407,7 +419,7 @@ class ClientRequests:
         if request.kind != RequestKind.READ and response.value and not response.value.isascii():
             raise ProtocolError("forwarded response is not ASCII")
         if response.code is ErrorCode.NO_LEADER and address != self._forwarded[token][0]:
-            return          # from a previous leader: the request has since gone to another one
+            return  # from a previous leader: the request has since gone to another one
         recipient = self._forwarded.pop(token)
         if response.code is ErrorCode.NO_LEADER and _may_wait(request):
             self._waiting[token] = request
@@ -514,9 +526,19 @@ _INPUTS: dict[RequestKind, Callable[[NodeRequest], Input]] = {
     RequestKind.READ: lambda request: ReadRequested(request.token),
 }
 # A FORWARD_REPLY identifies a code by its position, so new codes go last.
-_CODES = (None, ErrorCode.NO_LEADER, ErrorCode.UNKNOWN_OUTCOME, ErrorCode.BUSY, ErrorCode.STOPPING,
-          ErrorCode.COMPARE_FAILED, ErrorCode.NOT_FOUND, ErrorCode.REFUSED, ErrorCode.TIMEOUT,
-          ErrorCode.STORE_FULL, ErrorCode.CLUSTER_CONFLICT)
+_CODES = (
+    None,
+    ErrorCode.NO_LEADER,
+    ErrorCode.UNKNOWN_OUTCOME,
+    ErrorCode.BUSY,
+    ErrorCode.STOPPING,
+    ErrorCode.COMPARE_FAILED,
+    ErrorCode.NOT_FOUND,
+    ErrorCode.REFUSED,
+    ErrorCode.TIMEOUT,
+    ErrorCode.STORE_FULL,
+    ErrorCode.CLUSTER_CONFLICT,
+)
 
 
 def encode_reply(token: int, response: NodeResponse) -> bytes:
@@ -536,7 +558,7 @@ def decode_reply(body: bytes) -> tuple[int, NodeResponse]:
         raise ProtocolError(f"invalid forward reply length: {len(body)} bytes")
     token, revision, has_payload, number = _REPLY.unpack_from(body)
     code = _CODES[number]
-    payload = body[_REPLY.size:] if has_payload else None
+    payload = body[_REPLY.size :] if has_payload else None
     if code and payload is not None:
         refusal = sanitize(decode_record(Refusal, payload, lenient=True))
         return token, NodeResponse(code, revision, refusal=refusal)

@@ -24,8 +24,8 @@ class SnapshotSchedule:
 
     def __init__(self, log_bytes: int = LOG_BYTES) -> None:
         self._log_bytes = log_bytes
-        self._applied = 0                      # bytes applied since the last snapshot started
-        self._threshold = log_bytes               # bytes that make the next snapshot due
+        self._applied = 0  # bytes applied since the last snapshot started
+        self._threshold = log_bytes  # bytes that make the next snapshot due
         self._last: Instant | None = None
         self._in_progress = False
         self._is_lost = self._replaces_lost = self._last_failed = False

@@ -38,8 +38,11 @@ LEADERLESS_NS = 10 * SECOND
 # A host that responds is dialed once a second.
 SILENT_NS = 5 * SECOND
 
-_VERBS = {ClusterState.NO_LEADER: "has data of", ClusterState.WOULD_LEAD: "would lead",
-          ClusterState.LEADS: "leads"}
+_VERBS = {
+    ClusterState.NO_LEADER: "has data of",
+    ClusterState.WOULD_LEAD: "would lead",
+    ClusterState.LEADS: "leads",
+}
 
 
 class OtherCluster(NamedTuple):
@@ -68,20 +71,26 @@ class OtherCluster(NamedTuple):
 class OtherClusters:
     """Tracks the listed hosts' other clusters, and whether this one may lead. Use only in a tick."""
 
-    def __init__(self, own: Instance, own_address: str, listed: tuple[str, ...],
-                 reached: Container[str], election_max: int) -> None:
+    def __init__(
+        self,
+        own: Instance,
+        own_address: str,
+        listed: tuple[str, ...],
+        reached: Container[str],
+        election_max: int,
+    ) -> None:
         """`reached` holds the addresses of the established connections."""
         self._own = own
         self._reached = reached
         self._leaderless = max(10 * election_max, LEADERLESS_NS)
         self._listed = tuple(address for address in listed if address != own_address)
         self._probed: dict[str, None] = {}
-        self._leads_reported: Instant | None = None     # when a member last reported LEADS
+        self._leads_reported: Instant | None = None  # when a member last reported LEADS
         self._others: dict[str, OtherCluster] = {}
         self._may_lead = False
         # When this cluster was last starting, when it last had a leader, and when `check` last ran.
         self._started = self._led = self._checked = LONG_AGO
-        self.due: Instant | None = None         # when `check` is due, while probes are outstanding
+        self.due: Instant | None = None  # when `check` is due, while probes are outstanding
         # The cluster that blocks this one. None while hosts are being probed or no leader is known.
         self.conflict: OtherCluster | None = None
 
@@ -105,8 +114,11 @@ class OtherClusters:
         former = self._others.get(address)
         state = hello.cluster_state
         since = None
-        if (former and not self._may_lead
-                and (former.cluster_id, former.state) == (hello.cluster_id, ClusterState.LEADS)):
+        if (
+            former
+            and not self._may_lead
+            and (former.cluster_id, former.state) == (hello.cluster_id, ClusterState.LEADS)
+        ):
             since = former.leaderless_since or now if state == ClusterState.NO_LEADER else None
             state = ClusterState.LEADS if since is None or now.since(since) < self._leaderless else state
         self._others[address] = OtherCluster(address, hello.cluster_id, state, hello.key_count, now, since)
@@ -128,8 +140,9 @@ class OtherClusters:
         self._led = now
         # A restarted node learns that its cluster leads from a member, or from a takeover record of this
         # term.
-        already_leads = ((self._leads_reported is not None and now.since(self._leads_reported) < PROBE_NS)
-                         or (view.role != LEADER and last is not None and last.term == view.term))
+        already_leads = (self._leads_reported is not None and now.since(self._leads_reported) < PROBE_NS) or (
+            view.role != LEADER and last is not None and last.term == view.term
+        )
         blocker = "" if self._may_lead or already_leads else self._find_blocker(now)
         self._may_lead = not blocker
         return blocker
@@ -139,8 +152,11 @@ class OtherClusters:
             if other.state != ClusterState.NO_LEADER:
                 self.conflict = other
                 return other.summary
-        unprobed = [address for address in self._listed
-                    if address not in self._probed and address not in self._reached]
+        unprobed = [
+            address
+            for address in self._listed
+            if address not in self._probed and address not in self._reached
+        ]
         if not unprobed or now.since(self._started) >= PROBE_NS:
             return ""
         self.due = self._started.plus(PROBE_NS)
@@ -157,6 +173,10 @@ class OtherClusters:
     @property
     def visible(self) -> tuple[OtherCluster, ...]:
         """The other clusters that still respond, or whose last reported state blocks this one."""
-        return tuple(other for other in self._others.values()
-                     if self._checked.since(other.seen_at) < SILENT_NS
-                     or other.state != ClusterState.NO_LEADER and not self._may_lead)
+        return tuple(
+            other
+            for other in self._others.values()
+            if self._checked.since(other.seen_at) < SILENT_NS
+            or other.state != ClusterState.NO_LEADER
+            and not self._may_lead
+        )

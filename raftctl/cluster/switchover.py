@@ -62,8 +62,8 @@ class _Queued(NamedTuple):
     to: Instance | None
     why: str
     cause: Cause | None
-    may_wait: bool = False             # whether to wait for `to` to become ready
-    until: Instant | None = None       # the deadline of that wait, once it has started
+    may_wait: bool = False  # whether to wait for `to` to become ready
+    until: Instant | None = None  # the deadline of that wait, once it has started
 
 
 class _Current(NamedTuple):
@@ -72,7 +72,7 @@ class _Current(NamedTuple):
     term: int
     deadline: Instant
     why: str
-    is_transferring: bool = False       # the core has taken over and will report the result
+    is_transferring: bool = False  # the core has taken over and will report the result
 
 
 def _check_rerun(core: Core, own: Instance) -> Refusal | None:
@@ -91,7 +91,7 @@ class Switchovers(NodeRequestHandler):
         self._waiting: list[_Queued] = []
         self._watchers: list[int] = []
         self._current: _Current | None = None
-        self.cause: Cause | None = None      # of the latest switchover; see `request`
+        self.cause: Cause | None = None  # of the latest switchover; see `request`
 
     def submit(self, request: NodeRequest) -> None:
         if request.kind == RequestKind.RERUN:
@@ -112,8 +112,9 @@ class Switchovers(NodeRequestHandler):
         self._waiting = [queued for queued in self._waiting if queued.token != token]
         return self._waiting != before
 
-    def request(self, token: int, to: Instance | None, why: str = _BY_OPERATOR,
-                cause: Cause | None = _TRANSFER) -> None:
+    def request(
+        self, token: int, to: Instance | None, why: str = _BY_OPERATOR, cause: Cause | None = _TRANSFER
+    ) -> None:
         """Queue a switchover to `to`, or to the best voter if `to` is None.
 
         `token` is 0 if no client is waiting. `why` goes to the log and the hooks. `cause` is what all hosts
@@ -136,11 +137,12 @@ class Switchovers(NodeRequestHandler):
         """The reason for the switchover in progress, or "" if there is none."""
         return self._current.why if self._current else ""
 
-    def advance(self, now: Instant, core: Core, takeover: Takeover, last: Record, pause: Pause
-                ) -> list[Rejected]:
+    def advance(
+        self, now: Instant, core: Core, takeover: Takeover, last: Record, pause: Pause
+    ) -> list[Rejected]:
         """Continue the current switchover or start the next one, and return the rejected requests."""
         if not (self._current or self._queue or self._waiting or self._watchers):
-            return []           # the common case
+            return []  # the common case
         self._queue = self._waiting + self._queue
         self._waiting = []
         refused = self._reject_if_deposed(core.role == LEADER, core.term)
@@ -149,19 +151,25 @@ class Switchovers(NodeRequestHandler):
             until = queued.until or now.plus(self._wait_ns)
             if refusal is None:
                 limit = takeover.host.stop_limit_ns if takeover.host else 0
-                self._current = _Current(queued.token, queued.to, core.term, now.plus(limit + SLACK_NS),
-                                         queued.why)
+                self._current = _Current(
+                    queued.token, queued.to, core.term, now.plus(limit + SLACK_NS), queued.why
+                )
                 self.cause = queued.cause
-            elif (queued.may_wait and refusal.code is ErrorCode.REFUSED
-                  and refusal.reason is not RefusalReason.PAUSED and not now.reached(until)):
+            elif (
+                queued.may_wait
+                and refusal.code is ErrorCode.REFUSED
+                and refusal.reason is not RefusalReason.PAUSED
+                and not now.reached(until)
+            ):
                 self._waiting.append(queued._replace(until=until))
             else:
                 refused.append(Rejected(queued.token, refusal))
         self._queue.clear()
         return refused + self._continue(now, core, takeover, last)
 
-    def _check(self, now: Instant, core: Core, to: Instance | None, last: Record, pause: Pause
-               ) -> Refusal | None:
+    def _check(
+        self, now: Instant, core: Core, to: Instance | None, last: Record, pause: Pause
+    ) -> Refusal | None:
         """Return why a switchover to `to` cannot start now, or None if it can."""
         # During a pause, leadership may only return to the active host, and a rerun is refused.
         if pause.is_on and (last.done or to != last.instance or to == self._own):
@@ -202,7 +210,7 @@ class Switchovers(NodeRequestHandler):
                 self._current = None
                 return [Rejected(current.token, Refusal(reason))]
         if self._current and self._current.is_transferring and not core.is_transferring:
-            self._current = None              # the core aborted the transfer and has reported that
+            self._current = None  # the core aborted the transfer and has reported that
         return []
 
     def due(self) -> Instant | None:

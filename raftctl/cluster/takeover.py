@@ -90,24 +90,30 @@ class LeaderView(NamedTuple):
 class TakeoverPlan(NamedTuple):
     """The result of `Takeover.decide`. For the record indexes, 0 means none."""
 
-    blocker: str = ""                   # why promotion is blocked
-    until: Instant | None = None        # when that wait ends at the latest, if known
-    record: int = 0                     # the open record under which this host may run resources
-    propose: bytes | None = None        # the body of a TAKEOVER entry to propose
-    report: int = 0                     # this host's record, about which to send `notice` to the leader
-    due: Instant | None = None          # when to call `decide` again
-    allows_processes: bool = False      # whether `record` covers more than VIPs
-    needs_proof: bool = False           # the wait ends only with proof that the resources have stopped
-    fence: int = 0                      # the open record whose host should be fenced
+    blocker: str = ""  # why promotion is blocked
+    until: Instant | None = None  # when that wait ends at the latest, if known
+    record: int = 0  # the open record under which this host may run resources
+    propose: bytes | None = None  # the body of a TAKEOVER entry to propose
+    report: int = 0  # this host's record, about which to send `notice` to the leader
+    due: Instant | None = None  # when to call `decide` again
+    allows_processes: bool = False  # whether `record` covers more than VIPs
+    needs_proof: bool = False  # the wait ends only with proof that the resources have stopped
+    fence: int = 0  # the open record whose host should be fenced
     notice: Notice = Notice.STOPPED
 
 
 class Takeover:
     """Decides when this host may take over the resources from another. Call only within a tick."""
 
-    def __init__(self, own: Instance, delay: int, name: Callable[[Instance], str], *,
-                 needs_proof: bool = False,
-                 last_ack: Callable[[Instance], Instant | None] = lambda instance: None) -> None:
+    def __init__(
+        self,
+        own: Instance,
+        delay: int,
+        name: Callable[[Instance], str],
+        *,
+        needs_proof: bool = False,
+        last_ack: Callable[[Instance], Instant | None] = lambda instance: None,
+    ) -> None:
         """`delay` is this node's `takeover delay` in ns, and `name` returns an instance's display name.
 
         If `needs_proof`, silence never counts as evidence that another host's resources have stopped.
@@ -119,13 +125,13 @@ class Takeover:
         self._needs_proof = needs_proof
         self._last_ack = last_ack
         self.host: Report | None = None
-        self._authorized = 0         # the last record under which the supervisor was told to start
-        self._granted = 0            # the term in which the wait ended
+        self._authorized = 0  # the last record under which the supervisor was told to start
+        self._granted = 0  # the term in which the wait ended
         self._proposed: tuple[int, int, int, bytes | None] = (0, 0, 0, None)
         self._remote: dict[Instance, RemoteResources] = {}
         self._stopped: dict[Instance, int] = {}
-        self._failed: dict[Instance, tuple[int, int]] = {}      # (record, failed stops) as reported
-        self._term = 0               # the term in which this node leads; 0 on a follower
+        self._failed: dict[Instance, tuple[int, int]] = {}  # (record, failed stops) as reported
+        self._term = 0  # the term in which this node leads; 0 on a follower
         # (term, record) of the last successful fence. A later leader needs new proof, because the host may
         # have come back and continued under the same record.
         self._fenced = (0, 0)
@@ -146,11 +152,14 @@ class Takeover:
             return
         before = self._remote.get(instance, RemoteResources(0, LONG_AGO))
         if index < before.record:
-            return           # superseded by notices about a later record
+            return  # superseded by notices about a later record
         if notice is Notice.ORPHANED:
             self._remote[instance] = RemoteResources(index, now.plus(ORPHANED_TTL_NS), orphaned_at=now)
-        elif (index > before.record or before.orphaned_at is None
-              or now.since(before.orphaned_at) >= NEXT_PROCESS_NS):
+        elif (
+            index > before.record
+            or before.orphaned_at is None
+            or now.since(before.orphaned_at) >= NEXT_PROCESS_NS
+        ):
             self._remote[instance] = RemoteResources(index, now.plus(STOPPING_TTL_NS))
 
     def confirm_fenced(self, term: int, index: int) -> None:
@@ -198,26 +207,35 @@ class Takeover:
             self._authorized = max(self._authorized, last.index)
         done = self._stop_entry(last)
         if self._stop_failures(last):
-            self._granted = 0       # the failure may have been reported after the takeover delay had expired
+            self._granted = 0  # the failure may have been reported after the takeover delay had expired
         end = self._wait_deadline(now, last, leadership) if self._granted != leadership.term else None
         lacks_proof = self.awaits(last, leadership.term) and self._lacks_proof(last)
         if end is not None or lacks_proof:
             may_fence = is_active and not leadership.pause.is_on
             fence = self._to_fence(now, last, leadership, is_late=end is None) if may_fence else 0
             poll_at = now.plus(_POLL_INTERVAL_NS)
-            why = self._describe_wait(now, last, is_paused=lacks_proof and leadership.pause.is_on,
-                                      is_silent=fence > 0)
-            return TakeoverPlan(why, None if lacks_proof else end, propose=self._once(leadership, last, done),
-                                due=poll_at if end is None else min(end, poll_at, key=now.until),
-                                needs_proof=lacks_proof, fence=fence)
+            why = self._describe_wait(
+                now, last, is_paused=lacks_proof and leadership.pause.is_on, is_silent=fence > 0
+            )
+            return TakeoverPlan(
+                why,
+                None if lacks_proof else end,
+                propose=self._once(leadership, last, done),
+                due=poll_at if end is None else min(end, poll_at, key=now.until),
+                needs_proof=lacks_proof,
+                fence=fence,
+            )
         self._granted = leadership.term
         if done or not is_active:
             return TakeoverPlan(leadership.yield_reason, propose=self._once(leadership, last, done))
         if self.is_own(last):
             self._authorized = last.index
             change = self._managed_entry(last, leadership.pause) or self._extend_entry(last)
-            return TakeoverPlan(record=self._authorized, propose=self._once(leadership, last, change),
-                                allows_processes=last.allows_processes)
+            return TakeoverPlan(
+                record=self._authorized,
+                propose=self._once(leadership, last, change),
+                allows_processes=last.allows_processes,
+            )
         if leadership.pause.is_on or not self.host:
             return TakeoverPlan()
         if self.host.has_resources:
@@ -301,7 +319,7 @@ class Takeover:
         is_silent = now.reached(self._silence_start(now, leadership, SILENT_NS))
         failures = self._stop_failures(last)
         if failures:
-            is_late = failures >= FENCE_AFTER_FAILURES      # a responsive host gets one retry
+            is_late = failures >= FENCE_AFTER_FAILURES  # a responsive host gets one retry
         return index if is_late or (is_silent and not is_stopping and not is_responsive) else 0
 
     def _has_stopped(self, last: Record) -> bool:
@@ -319,8 +337,11 @@ class Takeover:
         """Return True if this host's open record is in use, other than by a previous run's leftovers."""
         host = self.host
         return self._authorized == last.index or (
-            host is not None and not host.idle and host.record == last.index
-            and host.state not in (State.STOPPING, State.STOP_FAILED))
+            host is not None
+            and not host.idle
+            and host.record == last.index
+            and host.state not in (State.STOPPING, State.STOP_FAILED)
+        )
 
     def _wait_deadline(self, now: Instant, last: Record, leadership: LeaderView) -> Instant | None:
         """Return when the wait for other hosts' resources ends at the latest, or None if there is no wait."""
@@ -337,9 +358,14 @@ class Takeover:
 
         This happens if a leader that had just started missed their notices and opened the next record.
         """
-        return max([(remote.until, instance) for instance, remote in self._remote.items()
-                    if instance != self._own and not now.reached(remote.until)
-                    and instance != last.instance], default=None)
+        return max(
+            [
+                (remote.until, instance)
+                for instance, remote in self._remote.items()
+                if instance != self._own and not now.reached(remote.until) and instance != last.instance
+            ],
+            default=None,
+        )
 
     def _record_deadline(self, now: Instant, last: Record, leadership: LeaderView) -> Instant | None:
         """Return when the wait for the resources under `last` ends at the latest, or None."""
@@ -351,7 +377,7 @@ class Takeover:
         if not now.reached(end):
             return end
         if last.instance == self._own and self.host and not self.host.idle:
-            return None if now.reached(deadline) else deadline       # the supervisor reports them as running
+            return None if now.reached(deadline) else deadline  # the supervisor reports them as running
         index, until, _ = self._remote.get(last.instance, RemoteResources(0, now))
         if index != last.index or now.reached(until) or now.reached(deadline):
             return None

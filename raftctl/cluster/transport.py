@@ -25,13 +25,14 @@ URGENT_BYTES = 512
 class Transport:
     """Sends the frames of one node. Use only in a tick."""
 
-    def __init__(self, own_address: str, ports: Ports, reached: dict[str, Outbound],
-                 own_refusals: OwnRefusals) -> None:
+    def __init__(
+        self, own_address: str, ports: Ports, reached: dict[str, Outbound], own_refusals: OwnRefusals
+    ) -> None:
         self._own = own_address
         self._ports = ports
         self._reached = reached
         self._own_refusals = own_refusals
-        self._members: dict[Instance, Address] = {}      # where each instance was reached
+        self._members: dict[Instance, Address] = {}  # where each instance was reached
         self._last: tuple[Message | None, bytes] = None, b""
 
     def connected(self, address: str, reached: Outbound) -> None:

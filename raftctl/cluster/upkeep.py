@@ -18,8 +18,9 @@ from raftctl.util.instants import Instant
 class Upkeep:
     """Starts background jobs through `Ports`, and handles their results. Use only in a tick."""
 
-    def __init__(self, own: Instance, core: Core, applier: Applier, peers: Peers, ports: Ports,
-                 compare_every_ns: int) -> None:
+    def __init__(
+        self, own: Instance, core: Core, applier: Applier, peers: Peers, ports: Ports, compare_every_ns: int
+    ) -> None:
         self._own = own
         self._core = core
         self._applier = applier
@@ -27,7 +28,7 @@ class Upkeep:
         self._ports = ports
         self.comparison = StoreComparison(own, peers.transport.to_all, compare_every_ns)
         self.lag = ReplicationLag()
-        self._level = FIRST_LEVEL       # the highest level that this process has recorded on disk
+        self._level = FIRST_LEVEL  # the highest level that this process has recorded on disk
 
     def record_level(self, level: int) -> None:
         if level > self._level and self._ports.adopt_level(level):

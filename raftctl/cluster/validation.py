@@ -82,8 +82,10 @@ def _check_entries(entries: tuple[Entry, ...]) -> None:
 def _check_takeover(entry: Entry) -> None:
     record = takeover_record.decode(entry.index, entry.term, entry.body)
     if isinstance(record, Record) and not (
-            messages.is_id(record.instance) and record.delay in messages.TAKEOVER_DELAY.values
-            and record.limit in messages.WORK_LIMIT.values):
+        messages.is_id(record.instance)
+        and record.delay in messages.TAKEOVER_DELAY.values
+        and record.limit in messages.WORK_LIMIT.values
+    ):
         raise Malformed(f"invalid takeover entry: instance {record.instance}, delay {record.delay} ns")
 
 
@@ -101,7 +103,8 @@ def check_against(core: Core, own: Instance, message: Message) -> None:
     own_term = core.term
     if term > own_term and messages.is_term_jump(term, own_term):
         raise ProtocolError(
-            f"{type(message).__name__} in term {term}, but this node is in {own_term}: {TERM_GAP_TEXT}")
+            f"{type(message).__name__} in term {term}, but this node is in {own_term}: {TERM_GAP_TEXT}"
+        )
     if isinstance(message, TimeoutNow) and message.token.successor != own:
         raise ProtocolError("TimeoutNow has a token for another node")
     if isinstance(message, Append) and core.contradicts(message):

@@ -64,32 +64,32 @@ class NodeStatus(NamedTuple):
     applied: int = 0
     cluster_id: str = ""
     leader_address: str | None = None
-    waiting: Waiting | None = None              # why this node is not a member
-    join_refusal: str = ""                      # why it is not admitted, if waiting will not help
+    waiting: Waiting | None = None  # why this node is not a member
+    join_refusal: str = ""  # why it is not admitted, if waiting will not help
     stopping: bool = False
-    fresh: bool = False                         # as in `Hello`
-    last_decision: Decision = STARTING          # of the core; for display only
-    bootstrap_list: tuple[str, ...] = ()        # as in `Hello`
-    wait: Wait | None = None                    # why promotion is blocked (P6)
-    record: int = 0                             # the index of this leader's takeover record
-    joining: JoinProgress | None = None         # the request to leave for another cluster
-    has_started: bool = False                   # this leader's resources have started
-    last_record: Record | None = None           # the latest takeover record, of any host
+    fresh: bool = False  # as in `Hello`
+    last_decision: Decision = STARTING  # of the core; for display only
+    bootstrap_list: tuple[str, ...] = ()  # as in `Hello`
+    wait: Wait | None = None  # why promotion is blocked (P6)
+    record: int = 0  # the index of this leader's takeover record
+    joining: JoinProgress | None = None  # the request to leave for another cluster
+    has_started: bool = False  # this leader's resources have started
+    last_record: Record | None = None  # the latest takeover record, of any host
     cluster_state: ClusterState = ClusterState.NO_LEADER
     key_count: int = 0
     other_clusters: tuple[OtherCluster, ...] = ()
     drift: Drift | None = None
     level: int = FIRST_LEVEL
-    next_level: int = 0                         # the level that `upgrade --finish` would set; 0 for none
-    moving: PeerRefusal | None = None           # why this node refuses connections after an address change
-    refused_by: tuple[str, ...] = ()            # peers that refuse its data as outdated or copied
+    next_level: int = 0  # the level that `upgrade --finish` would set; 0 for none
+    moving: PeerRefusal | None = None  # why this node refuses connections after an address change
+    refused_by: tuple[str, ...] = ()  # peers that refuse its data as outdated or copied
     allows_processes: bool = False
-    pause: Pause = Pause()                      # the last pause or resume that was applied
-    runs_at: str = ""                           # the host of the open takeover record, if any
-    conflict: OtherCluster | None = None        # the cluster that keeps this one from leading
+    pause: Pause = Pause()  # the last pause or resume that was applied
+    runs_at: str = ""  # the host of the open takeover record, if any
+    conflict: OtherCluster | None = None  # the cluster that keeps this one from leading
     lagging: tuple[Instance, ...] = ()
-    restart_lock: tuple[bytes, int] | None = None   # the value and revision of `RESTART_LOCK_KEY`
-    leader_change: LeaderChange | None = None   # why the current leader was elected
+    restart_lock: tuple[bytes, int] | None = None  # the value and revision of `RESTART_LOCK_KEY`
+    leader_change: LeaderChange | None = None  # why the current leader was elected
 
     def renewed(self, view: View) -> NodeStatus:
         """Return a copy with `view` if that renews the current lease; otherwise return `self`."""
@@ -119,13 +119,20 @@ class NodeStatus(NamedTuple):
         """Return what the resource controller needs to know. `state` is the result of `state`."""
         is_standby = state == "FOLLOWER" and self.leader_address is not None
         role = Role.LEADER if state == "LEADER" else Role.STANDBY if is_standby else Role.UNKNOWN
-        view = ClusterView(role, self.view.term, self.record if role is Role.LEADER else 0,
-                           self.allows_processes, self.pause.index, self.pause.is_on)
+        view = ClusterView(
+            role,
+            self.view.term,
+            self.record if role is Role.LEADER else 0,
+            self.allows_processes,
+            self.pause.index,
+            self.pause.is_on,
+        )
         last = self.last_record
         if last is None:
             return view
-        return view._replace(last_record=last.index, last_closed=last.done,
-                             last_stop_failed=last.stop_failures > 0)
+        return view._replace(
+            last_record=last.index, last_closed=last.done, last_stop_failed=last.stop_failures > 0
+        )
 
     def state(self, now: Instant, own: str) -> str:
         """Return the state that users see. LEADER ends when the lease expires, without waiting for a tick."""

@@ -30,8 +30,11 @@ def resolve(argv: tuple[str, ...], directory: str, environ: Mapping[str, str]) -
     if "/" in program or os.path.isfile(local):
         return (local, *arguments)
     # Relative entries are skipped: they would depend on the working directory.
-    candidates = (os.path.join(entry, program) for entry in environ.get("PATH", _DEFAULT_PATH).split(":")
-                  if os.path.isabs(entry))
+    candidates = (
+        os.path.join(entry, program)
+        for entry in environ.get("PATH", _DEFAULT_PATH).split(":")
+        if os.path.isabs(entry)
+    )
     found = (path for path in candidates if os.path.isfile(path) and os.access(path, os.X_OK))
     return (next(found, local), *arguments)
 
@@ -46,8 +49,9 @@ def _split(text: str, directory: str) -> list[str]:
     # Passed on as an argument, "|| exit 1" would silently change what a check tests.
     syntax = re.search(_SHELL_SYNTAX, re.sub(_QUOTED, "", text.strip()))
     if syntax:
-        raise UsageError(f"{excerpt(text)}: {excerpt(syntax.group())} needs a shell; quote it, or use "
-                         "\"sh -c 'COMMAND'\"")
+        raise UsageError(
+            f"{excerpt(text)}: {excerpt(syntax.group())} needs a shell; quote it, or use \"sh -c 'COMMAND'\""
+        )
     if not words[0]:
         raise UsageError(f"{excerpt(text)} does not name a program")
     return words

@@ -24,8 +24,9 @@ def milliseconds(duration_ns: int) -> float:
 
 
 def _vips_as_text(vips: Sequence[VirtualAddress]) -> str:
-    return ", ".join(f"{vip.address}/{vip.prefix}" + (f" on {vip.device}" if vip.device else "")
-                     for vip in vips)
+    return ", ".join(
+        f"{vip.address}/{vip.prefix}" + (f" on {vip.device}" if vip.device else "") for vip in vips
+    )
 
 
 def _vips_as_json(vips: Sequence[VirtualAddress]) -> object:
@@ -38,6 +39,7 @@ FLAG = ValueFormat(lambda flag: "true" if flag else "false", bool)
 DURATION = ValueFormat(quantities.render_duration, milliseconds, "Ms")
 SIZE = ValueFormat(quantities.render_size, int)
 LIST = ValueFormat(lambda items: " ".join(map(str, items)), lambda items: list(map(str, items)))
-ENDPOINT = ValueFormat(lambda address: address.short,
-                       lambda address: {"host": address.host, "port": address.port})
+ENDPOINT = ValueFormat(
+    lambda address: address.short, lambda address: {"host": address.host, "port": address.port}
+)
 VIPS = ValueFormat(_vips_as_text, _vips_as_json)

@@ -26,7 +26,7 @@ _USER = "User="
 def origin_of(text: str) -> str:
     """Return the origin line of the unit `text`, or "" if raftctl did not write it."""
     head = f"{MARKER}\n{ORIGIN}"
-    return text[len(head):].partition("\n")[0] if text.startswith(head) else ""
+    return text[len(head) :].partition("\n")[0] if text.startswith(head) else ""
 
 
 def split_origin(origin: str) -> tuple[str, str | None]:
@@ -52,8 +52,11 @@ def read_units(directory: str, config: str | None = None) -> dict[str, str]:
     """
     names = sorted(os.listdir(directory)) if os.access(directory, os.R_OK) else []
     found = {name: read_unit(os.path.join(directory, name)) for name in names if name.endswith(".service")}
-    return {name: text for name, text in found.items()
-            if text and config in (None, split_origin(origin_of(text))[0])}
+    return {
+        name: text
+        for name, text in found.items()
+        if text and config in (None, split_origin(origin_of(text))[0])
+    }
 
 
 def command_of(text: str, key: str) -> list[str]:
@@ -61,7 +64,7 @@ def command_of(text: str, key: str) -> list[str]:
 
     Returns [] if there is none, or if a manual edit has left a quote or a backslash unmatched.
     """
-    line = next((line[len(key):] for line in text.split("\n") if line.startswith(key)), "")
+    line = next((line[len(key) :] for line in text.split("\n") if line.startswith(key)), "")
     try:
         return shlex.split(line.replace("%%", "%").replace("$$", "$"))
     except ValueError:
@@ -91,8 +94,9 @@ def start_hint(found: Location) -> str:
 def start_command(node: NodeConfig | Location) -> str:
     """Return the command that starts the daemon of `node`: systemctl, if `svcinstall` wrote a unit."""
     is_service = unit_of(node.path, node.service_name)
-    return shlex.join(["systemctl", "start", node.service_name] if is_service
-                      else ["raftctl", "-c", node.path, "start"])
+    return shlex.join(
+        ["systemctl", "start", node.service_name] if is_service else ["raftctl", "-c", node.path, "start"]
+    )
 
 
 def stop_command(node: NodeConfig) -> str:
@@ -104,5 +108,5 @@ def stop_command(node: NodeConfig) -> str:
 def service_user(node: NodeConfig) -> str | None:
     """Return the service's user from the installed unit, or else the configuration. None means root."""
     unit = unit_of(node.path, node.service_name)
-    named = [line[len(_USER):] for line in unit.split("\n") if line.startswith(_USER)]
+    named = [line[len(_USER) :] for line in unit.split("\n") if line.startswith(_USER)]
     return named[0] if named else None if unit else node.user

@@ -15,8 +15,28 @@ from collections.abc import Sequence
 # The kernel reads this many bytes of a file to find its interpreter (execve(2)).
 _HEAD_SIZE = 256
 # Programs that execute a file given as an argument. Version suffixes are ignored.
-_INTERPRETERS = ("ash", "bash", "bun", "busybox", "dash", "deno", "env", "ksh", "lua", "mksh", "node",
-                 "nodejs", "perl", "php", "pypy", "python", "ruby", "sh", "tclsh", "zsh")
+_INTERPRETERS = (
+    "ash",
+    "bash",
+    "bun",
+    "busybox",
+    "dash",
+    "deno",
+    "env",
+    "ksh",
+    "lua",
+    "mksh",
+    "node",
+    "nodejs",
+    "perl",
+    "php",
+    "pypy",
+    "python",
+    "ruby",
+    "sh",
+    "tclsh",
+    "zsh",
+)
 # What separates the words of a shell command, roughly.
 _SEPARATORS = re.compile(r"""[\s;&|()`'"]+""")
 
@@ -45,8 +65,10 @@ def read_interpreter(script: str) -> list[str]:
         raise ValueError("it has no #! line; add one, such as #!/bin/sh")
     first = head.split(b"\n")[0]
     if first[-1:] == b"\r":
-        raise ValueError("it has Windows line endings (CR LF), which break its #! line; convert it with: "
-                         "sed -i 's/\\r$//' FILE")
+        raise ValueError(
+            "it has Windows line endings (CR LF), which break its #! line; convert it with: "
+            "sed -i 's/\\r$//' FILE"
+        )
     argv = os.fsdecode(first[2:].strip()).split(None, 1)
     if not argv:
         raise ValueError("its #! line names no interpreter")
@@ -77,7 +99,7 @@ def executed_files(script: str, arguments: Sequence[str]) -> list[str]:
     try:
         argv = read_interpreter(script)
     except (OSError, ValueError):
-        argv = []                  # `script_argv` reports the problem
+        argv = []  # `script_argv` reports the problem
     if argv:
         found += filter(None, map(shutil.which, [argv[0], _env_program(argv)]))
     if os.path.basename(script).rstrip("0123456789.") in _INTERPRETERS:
@@ -89,13 +111,16 @@ def executed_files(script: str, arguments: Sequence[str]) -> list[str]:
 
 def wrapped_files(arguments: Sequence[str]) -> list[str]:
     """Guess which files a wrapper such as `sh -c`, `timeout` or `env` executes, given its `arguments`."""
-    words = [word for argument in arguments
-             for word in ([argument] if os.path.isfile(argument) else _SEPARATORS.split(argument))]
+    words = [
+        word
+        for argument in arguments
+        for word in ([argument] if os.path.isfile(argument) else _SEPARATORS.split(argument))
+    ]
     found = []
     for index, word in enumerate(words):
         program = shutil.which(os.path.join("/", word) if "/" in word else word)
         if program:
-            found += executed_files(program, words[index + 1:])
+            found += executed_files(program, words[index + 1 :])
     return list(dict.fromkeys(found))
 
 
@@ -112,7 +137,7 @@ def script_argv(script: str, arguments: list[str]) -> list[str]:
     except PermissionError:
         if not is_executable:
             raise
-        argv = []          # an executable program need not be readable
+        argv = []  # an executable program need not be readable
     if is_executable:
         return [script] + arguments
     if not argv:

@@ -60,7 +60,7 @@ def read_object(path: str) -> dict[str, Any]:
     try:
         value = parse_object(data)
     except ValueError as error:
-        position = getattr(error, "pos", None)          # set for a syntax error
+        position = getattr(error, "pos", None)  # set for a syntax error
         why = str(error) if position is None else _describe_syntax_error(text, str(error), position)
         raise UsageError(f"{path}: {why}") from None
     _check_strings(path, value)
@@ -80,7 +80,7 @@ def _decode(path: str, data: bytes) -> str:
 def _check_strings(path: str, value: Any) -> None:
     """Raise `UsageError` for a control character in a string, and for two spellings of a key in an object."""
     pending = [value]
-    for item in pending:        # breadth first: the list grows as we go
+    for item in pending:  # breadth first: the list grows as we go
         if isinstance(item, dict):
             names: dict[str, str] = {}
             for name in item:
@@ -93,8 +93,10 @@ def _check_strings(path: str, value: Any) -> None:
         elif isinstance(item, str):
             found = next(filter(_is_control, item), None)
             if found:
-                raise UsageError(f"{path}: the string {excerpt(item)} contains the control character "
-                                 f"U+{ord(found):04X}; remove it")
+                raise UsageError(
+                    f"{path}: the string {excerpt(item)} contains the control character "
+                    f"U+{ord(found):04X}; remove it"
+                )
 
 
 def _is_control(character: str) -> bool:
@@ -120,7 +122,7 @@ def _describe_syntax_error(text: str, message: str, position: int) -> str:
     """Describe a syntax error at offset `position`, with its 1-based line and column."""
     problem = next((ours for theirs, ours in _SYNTAX if message.startswith(theirs)), "invalid JSON at {c}")
     # Python 3.13 points at a trailing comma; older versions point past it.
-    before = text[:position + text.startswith(",", position)].rstrip()
+    before = text[: position + text.startswith(",", position)].rstrip()
     rest = text[len(before) :].lstrip()
     if before.endswith(",") and rest[:1] in ("}", "]"):
         position = len(before) - 1

@@ -68,14 +68,27 @@ def build(fields: Fields, context: Context) -> NodeConfig:
     log_file = fields.get("logFile")
     secret_file, secret_list = _secrets(fields, context, data_dir)
     # Most values are used as parsed. Those that depend on other keys or on the context replace them.
-    parsed = {key.field: fields[key.name] for key in schema.KEYS
-              if key.name in fields and key.field in NodeConfig._fields}
-    node = NodeConfig(os.path.abspath(context.path), address, address.host)._replace(**parsed)._replace(
-        cluster_nodes=cluster_nodes, priority=priority,
-        heartbeat_ns=heartbeat, election_min_ns=shortest, election_max_ns=longest,
-        data_dir=data_dir, data_dir_is_default=is_default, log_file=log_file and context.resolve(log_file),
-        secret_file=secret_file, secrets=secret_list,
-    )  # fmt: skip
+    parsed = {
+        key.field: fields[key.name]
+        for key in schema.KEYS
+        if key.name in fields and key.field in NodeConfig._fields
+    }
+    node = (
+        NodeConfig(os.path.abspath(context.path), address, address.host)
+        ._replace(**parsed)
+        ._replace(
+            cluster_nodes=cluster_nodes,
+            priority=priority,
+            heartbeat_ns=heartbeat,
+            election_min_ns=shortest,
+            election_max_ns=longest,
+            data_dir=data_dir,
+            data_dir_is_default=is_default,
+            log_file=log_file and context.resolve(log_file),
+            secret_file=secret_file,
+            secrets=secret_list,
+        )
+    )
     node = _resolve_resources(node, fields, context)
     listeners = _listeners(node)
     for position, listener in enumerate(listeners):
@@ -99,14 +112,22 @@ def _resolve_resources(node: NodeConfig, fields: Fields, context: Context) -> No
     events = tuple((event, context.resolve_script(event, hook)) for event, hook in node.events)
     fence, is_required = fields.get("fence", (None, False))
     if not node.priority:
-        return node._replace(events=tuple(pair for pair in events if pair[0] not in ("leader", "follower")),
-                             services=(), virtual_addresses=(), checks=(), monitors=(), fence=None,
-                             fence_is_required=is_required)
-    return node._replace(events=events,
-                         checks=tuple(context.resolve_script("check", check) for check in node.checks),
-                         monitors=tuple(context.resolve_script("monitor", check) for check in node.monitors),
-                         fence=fence and context.resolve_script("fence", fence),
-                         fence_is_required=is_required)
+        return node._replace(
+            events=tuple(pair for pair in events if pair[0] not in ("leader", "follower")),
+            services=(),
+            virtual_addresses=(),
+            checks=(),
+            monitors=(),
+            fence=None,
+            fence_is_required=is_required,
+        )
+    return node._replace(
+        events=events,
+        checks=tuple(context.resolve_script("check", check) for check in node.checks),
+        monitors=tuple(context.resolve_script("monitor", check) for check in node.monitors),
+        fence=fence and context.resolve_script("fence", fence),
+        fence_is_required=is_required,
+    )
 
 
 def _address(fields: Fields, context: Context) -> Address:
@@ -115,8 +136,9 @@ def _address(fields: Fields, context: Context) -> Address:
         return address
     listed = _initial_members(fields)
     if listed is None:
-        raise UsageError('"address" is missing; list all hosts in "clusterNodes", or set '
-                         '"address": "tcp://HOST:8089"')
+        raise UsageError(
+            '"address" is missing; list all hosts in "clusterNodes", or set "address": "tcp://HOST:8089"'
+        )
     reject_mixed_loopback('"clusterNodes"', listed)
     return own_address.own_address(listed, context.bind_problem)
 
@@ -143,8 +165,10 @@ def _priority(fields: Fields, address: Address, members: Sequence[Address]) -> i
         matches = [member for member in remaining if member.has_name(host)]
         if len(matches) != 1:
             choices = ", ".join(member.short for member in remaining) or "none"
-            raise UsageError(f'"priorities": "{host}" must match exactly one host in "clusterNodes"; '
-                             f"hosts without a priority: {choices}")
+            raise UsageError(
+                f'"priorities": "{host}" must match exactly one host in "clusterNodes"; '
+                f"hosts without a priority: {choices}"
+            )
         found[matches[0]] = priority
     default: int = fields.get("priority", schema.PRIORITY)
     return 0 if address == witness else found.get(address, default)
@@ -165,8 +189,10 @@ def reject_mixed_loopback(what: str, listed: Sequence[Address]) -> None:
     local = [address for address in listed if is_loopback(address.host)]
     remote = [address for address in listed if not is_loopback(address.host)]
     if local and remote:
-        raise UsageError(f"{what}: {remote[0]} cannot reach the loopback address {local[0]}; "
-                         f"replace {local[0].host} with this host's name or IP address")
+        raise UsageError(
+            f"{what}: {remote[0]} cannot reach the loopback address {local[0]}; "
+            f"replace {local[0].host} with this host's name or IP address"
+        )
 
 
 def validate_join(join: Address, address: Address, *, has_list: bool, name: str) -> None:
@@ -175,8 +201,10 @@ def validate_join(join: Address, address: Address, *, has_list: bool, name: str)
     `name` is the key or option that set `join`, for messages. `has_list` is True if "clusterNodes" is set.
     """
     if has_list:
-        raise UsageError(f'{name} and "clusterNodes" are mutually exclusive; use {name} to join an existing '
-                         'cluster, or "clusterNodes" to create a new one')
+        raise UsageError(
+            f'{name} and "clusterNodes" are mutually exclusive; use {name} to join an existing '
+            'cluster, or "clusterNodes" to create a new one'
+        )
     if join == address:
         raise UsageError(f"{name}: {join} is this node's own address; use the address of an existing member")
     if is_loopback(address.host) and not is_loopback(join.host):
@@ -233,23 +261,22 @@ def _secrets(fields: Fields, context: Context, data_dir: str) -> tuple[str | Non
 
 def overlap(one: str, other: str) -> bool:
     """Return True if listeners on these two hosts cannot share a port."""
-    return (
-        one == other
-        or is_wildcard(one)
-        or is_wildcard(other)
-        or (is_loopback(one) and is_loopback(other))
-    )
+    return one == other or is_wildcard(one) or is_wildcard(other) or (is_loopback(one) and is_loopback(other))
 
 
 def _listeners(node: NodeConfig) -> list[tuple[str, str, int | None]]:
     """Return (key, host, port) of each listener of a node; the port is None if it is not configured."""
     http_host, http_port = node.http or ("", None)
-    return [("address", node.listen_host, node.address.port),
-            ("command_port", node.command_host, node.command_port), ("http", http_host, http_port)]
+    return [
+        ("address", node.listen_host, node.address.port),
+        ("command_port", node.command_host, node.command_port),
+        ("http", http_host, http_port),
+    ]
 
 
-def _reject_port_conflict(listener: tuple[str, str, int | None],
-                          others: Sequence[tuple[str, str, int | None]], label: str) -> None:
+def _reject_port_conflict(
+    listener: tuple[str, str, int | None], others: Sequence[tuple[str, str, int | None]], label: str
+) -> None:
     """Raise `UsageError` if `listener` conflicts with one of `others`; `label` formats the other key."""
     key, host, port = listener
     for other, other_host, other_port in others:
@@ -270,8 +297,10 @@ def _reject_open_listeners(node: NodeConfig, context: Context) -> None:
     for key, host in listeners:
         if not is_loopback(host):
             hint = secrets.creation_hint(os.path.join(context.directory, "secret"), node.data_dir)
-            raise UsageError(f'"{key}": {host} is reachable from other hosts, so a shared secret is '
-                             f'required; {hint}; or set "insecure": true')
+            raise UsageError(
+                f'"{key}": {host} is reachable from other hosts, so a shared secret is '
+                f'required; {hint}; or set "insecure": true'
+            )
 
 
 def _with_default_names(nodes: Sequence[NodeConfig]) -> tuple[NodeConfig, ...]:
@@ -281,8 +310,12 @@ def _with_default_names(nodes: Sequence[NodeConfig]) -> tuple[NodeConfig, ...]:
 
 def _unique_settings(node: NodeConfig) -> dict[str, object]:
     """Return key → value for the settings that must be unique among a file's nodes; None: not set."""
-    return {"address": node.address, "dataDir": os.path.realpath(node.data_dir),
-            "logFile": node.log_file and os.path.realpath(node.log_file), "name": node.name}
+    return {
+        "address": node.address,
+        "dataDir": os.path.realpath(node.data_dir),
+        "logFile": node.log_file and os.path.realpath(node.log_file),
+        "name": node.name,
+    }
 
 
 def reject_collisions(nodes: Sequence[NodeConfig]) -> None:
@@ -291,22 +324,31 @@ def reject_collisions(nodes: Sequence[NodeConfig]) -> None:
         theirs = _unique_settings(other)
         for key, value in _unique_settings(node).items():
             if value is not None and value == theirs[key]:
-                raise UsageError(f"nodes {position} and {other_position} have the same {key} ({value}); give "
-                                 "each node its own")
+                raise UsageError(
+                    f"nodes {position} and {other_position} have the same {key} ({value}); give "
+                    "each node its own"
+                )
         with error_prefix(f"node {position}: "):
             for unit in node.services:
                 if unit in other.services:
-                    raise UsageError(f'"services": {unit} is also managed by node {other_position}; '
-                                     "list it for one node only")
+                    raise UsageError(
+                        f'"services": {unit} is also managed by node {other_position}; '
+                        "list it for one node only"
+                    )
             # Each pair of nodes comes in both orders, so one direction is enough. "address" against "address"
             # is skipped: those were compared above.
             for number, listener in enumerate(_listeners(node)[1:], 2):
                 _reject_port_conflict(listener, _listeners(other)[:number], f'node {other_position}\'s "%s"')
 
 
-def load(path: str | None, *, environ: Mapping[str, str], for_client: bool = False,
-         as_root: bool | None = None, bind_problem: BindProblem = own_address.find_bind_problem
-         ) -> Config:
+def load(
+    path: str | None,
+    *,
+    environ: Mapping[str, str],
+    for_client: bool = False,
+    as_root: bool | None = None,
+    bind_problem: BindProblem = own_address.find_bind_problem,
+) -> Config:
     """Load the configuration file `path`, which defaults to RAFTCTL_CONFIG, then /etc/raftctl/config.json.
 
     With `for_client`, an unreadable secret file is not an error. `as_root` selects the default data
@@ -314,8 +356,14 @@ def load(path: str | None, *, environ: Mapping[str, str], for_client: bool = Fal
     if the file has no "address"; the default one resolves names. Raises `UsageError` as `PATH: problem; fix`.
     """
     chosen = locate.config_path(path, environ)
-    context = Context(chosen, os.path.dirname(os.path.abspath(chosen)), environ,
-                      os.geteuid() == 0 if as_root is None else as_root, bind_problem, for_client)
+    context = Context(
+        chosen,
+        os.path.dirname(os.path.abspath(chosen)),
+        environ,
+        os.geteuid() == 0 if as_root is None else as_root,
+        bind_problem,
+        for_client,
+    )
     return _load(read_object(chosen), context)
 
 
@@ -324,7 +372,7 @@ def load_for_running(hosts: Sequence[str], path: str | None, **options: Any) -> 
     try:
         return load(path, bind_problem=own_address.assume(*hosts), **options)
     except HostNotListed:
-        return load(path, **options)        # the node's address is changing
+        return load(path, **options)  # the node's address is changing
 
 
 def default_node(path: str, address: str, data_dir: str) -> NodeConfig:
@@ -348,8 +396,11 @@ def _load(written: dict[str, Any], context: Context) -> Config:
         parts = [top]
         if is_cluster:
             # At the top, "dataDir" is the parent of the data directories, and "logFile" the supervisor's log.
-            shared = {"dataParent" if name == "dataDir" else name: value for name, value in top.items()
-                      if name != "logFile"}
+            shared = {
+                "dataParent" if name == "dataDir" else name: value
+                for name, value in top.items()
+                if name != "logFile"
+            }
             parts = [{**shared, **own} for own in _node_fields(top["nodes"])]
         built = []
         for position, fields in enumerate(parts, 1):
@@ -361,14 +412,22 @@ def _load(written: dict[str, Any], context: Context) -> Config:
     description = top.get("description", f"raftctl {what}")
     nodes = tuple(node._replace(description=description) for node in nodes)
     log_file = top.get("logFile")
-    return Config(os.path.abspath(context.path), is_cluster, nodes, log_file and context.resolve(log_file),
-                  top.get("logLevel", schema.LOG_LEVEL), nodes[0].service_name, description, nodes[0].user,
-                  top.get("hardened", False))
+    return Config(
+        os.path.abspath(context.path),
+        is_cluster,
+        nodes,
+        log_file and context.resolve(log_file),
+        top.get("logLevel", schema.LOG_LEVEL),
+        nodes[0].service_name,
+        description,
+        nodes[0].user,
+        top.get("hardened", False),
+    )
 
 
 # Scope → why such a key is not allowed at the top of a cluster file, or in one of its nodes.
 _NOT_AT_TOP = {Scope.NODE: 'is a per-node key; move it into an entry of "nodes"'}
-_NOT_IN_NODE = {Scope.FILE: 'applies to the whole file; move it to the top level'}
+_NOT_IN_NODE = {Scope.FILE: "applies to the whole file; move it to the top level"}
 
 
 def _parse_fields(written: dict[str, Any], misplaced: Mapping[Scope, str]) -> dict[str, Any]:
@@ -407,23 +466,36 @@ def pick(loaded: Config, choice: str | None) -> NodeConfig:
             return loaded.nodes[0]
         raise UsageError(f"{loaded.path} has {len(loaded.nodes)} nodes; choose one with --node: {names}")
     address = choice.lower().rstrip("/")
-    found = [node for node in loaded.nodes if choice in (node.name, str(node.address.port))
-             or address in (str(node.address), node.address.short)]
+    found = [
+        node
+        for node in loaded.nodes
+        if choice in (node.name, str(node.address.port)) or address in (str(node.address), node.address.short)
+    ]
     if len(found) == 1:
         return found[0]
     if found:
         raise UsageError(f'{loaded.path}: --node "{choice}" matches several nodes; choose one of {names}')
-    hint = f"choose one of {names}" if len(loaded.nodes) > 1 else (
-        f"this host runs {names}; to manage another host, use ssh")
+    hint = (
+        f"choose one of {names}"
+        if len(loaded.nodes) > 1
+        else (f"this host runs {names}; to manage another host, use ssh")
+    )
     raise UsageError(f'{loaded.path}: no node matches "{choice}"; {hint}')
 
 
 def locate_node(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> locate.Location:
     """Like `locate.locate`, but loads the whole file, which may resolve host names."""
     node = pick(load(path, environ=environ, for_client=True), choice)
-    keys = {"commandport": node.command_port, "commandhost": node.command_host,
-            "user": node.user, "servicename": node.service_name,
-            "takeoverdelay": node.takeover_delay_ns / 1e6}
-    data_dirs = (locate.default_data_dirs(node.path, node.address.port, environ) if node.data_dir_is_default
-                 else (node.data_dir,))
+    keys = {
+        "commandport": node.command_port,
+        "commandhost": node.command_host,
+        "user": node.user,
+        "servicename": node.service_name,
+        "takeoverdelay": node.takeover_delay_ns / 1e6,
+    }
+    data_dirs = (
+        locate.default_data_dirs(node.path, node.address.port, environ)
+        if node.data_dir_is_default
+        else (node.data_dir,)
+    )
     return locate.Location(node.path, keys, data_dirs)

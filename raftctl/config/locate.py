@@ -38,8 +38,9 @@ def config_path(path: str | None, environ: Mapping[str, str]) -> str:
     if named:
         return _existing(named, "check RAFTCTL_CONFIG, or use --config FILE")
     if _is_missing(DEFAULT_CONFIG):
-        raise NoConfiguration(f"{DEFAULT_CONFIG}: no such file; create it (see: raftctl help config), "
-                              "or use --config FILE")
+        raise NoConfiguration(
+            f"{DEFAULT_CONFIG}: no such file; create it (see: raftctl help config), or use --config FILE"
+        )
     return DEFAULT_CONFIG
 
 
@@ -83,7 +84,7 @@ def user_units(environ: Mapping[str, str]) -> str | None:
 def base_directory(environ: Mapping[str, str], variable: str, default: str) -> str | None:
     """Return the XDG base directory in `variable`, or `default` under the home directory, if there is one."""
     named = environ.get(variable, "")
-    if os.path.isabs(named):            # The XDG specification says to ignore relative paths.
+    if os.path.isabs(named):  # The XDG specification says to ignore relative paths.
         return named
     home = environ.get("HOME") or os.path.expanduser("~")
     return os.path.join(home, default) if os.path.isabs(home) else None
@@ -159,7 +160,7 @@ class Location:
         self.command_host: str = keys.get("commandhost", COMMAND_HOST).strip("[]")
         self.user: str | None = keys.get("user")
         self.service_name: str = keys.get("servicename", SERVICE_NAME)
-        self.takeover_delay: Any = keys.get("takeoverdelay")       # as written
+        self.takeover_delay: Any = keys.get("takeoverdelay")  # as written
 
     @property
     def data_dir(self) -> str:
@@ -184,7 +185,7 @@ def locate(path: str | None, environ: Mapping[str, str], choice: str | None = No
         if len(nodes) == 1:
             return _find_one(os.path.abspath(chosen), nodes[0], environ)
     except (AttributeError, LookupError, TypeError, ValueError):
-        pass                            # an invalid value, which `loader` reports
+        pass  # an invalid value, which `loader` reports
     return None
 
 
@@ -194,7 +195,7 @@ def choices(path: str | None, environ: Mapping[str, str]) -> list[str | None]:
         nodes = _nodes(read_object(config_path(path, environ)))
         return [_complete_address(keys["address"]) for keys in nodes] if len(nodes) > 1 else [None]
     except (AttributeError, KeyError, TypeError, ValueError):
-        return [None]                   # an invalid value, which `locate` reports
+        return [None]  # an invalid value, which `locate` reports
 
 
 def secret_file(path: str) -> str | None:
@@ -203,7 +204,7 @@ def secret_file(path: str) -> str | None:
         named = _nodes(read_object(path))[0].get("secretfile")
         return os.path.join(os.path.dirname(os.path.abspath(path)), named) if named else None
     except (UsageError, AttributeError, IndexError, TypeError, ValueError):
-        return None                     # the file may not have been written yet
+        return None  # the file may not have been written yet
 
 
 def default_secret_file(directory: str) -> str | None:
@@ -225,7 +226,7 @@ def _nodes(written: dict[str, Any]) -> list[dict[str, Any]]:
 def _matches(keys: dict[str, Any], choice: str) -> bool:
     """Return True if `choice` selects this node. A simplified `loader.pick`."""
     address = _complete_address(keys["address"]).lower()
-    host_port = address[len(_SCHEME):]
+    host_port = address[len(_SCHEME) :]
     host, _, port = host_port.rpartition(":")
     return choice in (keys.get("name", host), port) or choice.lower() in (address, host_port)
 
@@ -242,8 +243,10 @@ def _find_one(path: str, keys: dict[str, Any], environ: Mapping[str, str]) -> Lo
         addresses = [keys["address"]]
     else:
         addresses = [*keys["clusternodes"], *([keys["witness"]] if "witness" in keys else [])]
-    found = [Location(path, keys, _data_dirs(path, keys, port, environ))
-             for port in dict.fromkeys(map(_port_of, addresses))]
+    found = [
+        Location(path, keys, _data_dirs(path, keys, port, environ))
+        for port in dict.fromkeys(map(_port_of, addresses))
+    ]
     # If the list has several ports, this host's port is the one whose socket exists.
     live = [location for location in found if any(map(os.path.lexists, location.sockets))]
     if len(found) > 1 and len(live) != 1:

@@ -75,11 +75,15 @@ def own_address(listed: Sequence[Address], bind_problem: BindProblem) -> Address
     if len(here) == 1:
         return here[0]
     if here:
-        raise UsageError(f'{len(here)} entries of "clusterNodes" match this host '
-                         f'({", ".join(map(str, here))}); choose one, for example "address": "{here[0]}"')
+        raise UsageError(
+            f'{len(here)} entries of "clusterNodes" match this host '
+            f'({", ".join(map(str, here))}); choose one, for example "address": "{here[0]}"'
+        )
     reasons = ", ".join(f"{entry}: {problem}" for entry, problem in problems.items())
-    raise HostNotListed(f'no entry of "clusterNodes" matches this host ({reasons}); '
-                     'add this host to the list, or set "address": "tcp://HOST:PORT"')
+    raise HostNotListed(
+        f'no entry of "clusterNodes" matches this host ({reasons}); '
+        'add this host to the list, or set "address": "tcp://HOST:PORT"'
+    )
 
 
 def assume(*hosts: str) -> BindProblem:

@@ -40,7 +40,7 @@ def _has_acl(component: str) -> bool:
     try:
         return _ACL_ATTRIBUTE in os.listxattr(component)
     except OSError:
-        return False                # the file system has no access control lists
+        return False  # the file system has no access control lists
 
 
 def why_untrusted(path: str, user: int) -> str:
@@ -109,7 +109,7 @@ def untrusted_scripts(loaded: Config) -> list[str]:
         try:
             require_trusted_script(argv[0], argv[1:], 0)
         except FileNotFoundError:
-            continue                # `script_check.problems` reports it
+            continue  # `script_check.problems` reports it
         except ValueError as error:
             found.append(f'{loaded.path}: "{event}": {argv[0]}: {error}')
     return found
@@ -165,25 +165,28 @@ def _data_files(directory: str) -> Iterator[str]:
     yield directory
     if os.path.exists(os.path.join(directory, "instance")):
         for parent, directories, names in os.walk(directory):
-            yield from (os.path.join(parent, name) for name in (*directories, *names)
-                        if not name.endswith(".sock"))
+            yield from (
+                os.path.join(parent, name) for name in (*directories, *names) if not name.endswith(".sock")
+            )
 
 
 def _first_problem(paths: Iterable[str], directory: str = "") -> str:
-    """Describe the first untrusted path and its fix, or return "". A data `directory` is fixed recursively.
-    """
+    """Describe the first untrusted path and its fix, or return "". A `directory` is fixed recursively."""
     seen: set[str] = set()
     for path in paths:
         try:
             untrusted = _find_untrusted(path, 0, seen)
         except FileNotFoundError:
-            continue                # a temporary file, while Python writes its bytecode cache
+            continue  # a temporary file, while Python writes its bytecode cache
         except OSError as error:
             raise UsageError(f"{path}: {reason(error)}") from None
         if untrusted:
             component, why = untrusted
             quoted = shlex.quote(directory)
-            hint = (f"stop the service, then run: chown -R root {quoted} && chmod -R go-w {quoted}"
-                    if directory and component.startswith(directory) else _HINT)
+            hint = (
+                f"stop the service, then run: chown -R root {quoted} && chmod -R go-w {quoted}"
+                if directory and component.startswith(directory)
+                else _HINT
+            )
             return f"{path}: unsafe permissions: {component} {why}; {hint}"
     return ""

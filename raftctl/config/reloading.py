@@ -7,8 +7,11 @@ from raftctl.config.schema import KEYS, Applies, NodeConfig, SameOn
 
 def _fields(applies: Applies) -> dict[str, str]:
     # What matters about "secretFile" is its content, not its path.
-    return {"secrets" if key.field == "secret_file" else key.field: key.name
-            for key in KEYS if key.field and key.applies is applies}
+    return {
+        "secrets" if key.field == "secret_file" else key.field: key.name
+        for key in KEYS
+        if key.field and key.applies is applies
+    }
 
 
 # Field of `NodeConfig` → its key. A reload changes the fence script, but not whether it is required.
@@ -20,21 +23,23 @@ def shared_settings(node: NodeConfig) -> dict[str, str]:
     """Return key → value as text, for the keys that should be the same on the other members."""
     scopes = (SameOn.ALL, SameOn.CANDIDATES) if node.priority else (SameOn.ALL,)
     settings = {key.name: key.as_text(node) for key in KEYS if key.same_on in scopes}
-    if node.fence:                      # scripts are compared separately, by digest
+    if node.fence:  # scripts are compared separately, by digest
         settings["fence"] = "required" if node.fence_is_required else "not required"
-    if node.virtual_addresses:          # the interface may differ between hosts
+    if node.virtual_addresses:  # the interface may differ between hosts
         settings["vip"] = " ".join(sorted(vip.address for vip in node.virtual_addresses))
-    if len(node.cluster_nodes) < 2:     # a node that has joined need not list the members
+    if len(node.cluster_nodes) < 2:  # a node that has joined need not list the members
         del settings["clusterNodes"]
     return settings
 
 
 def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]]:
     """Return the changed keys in two lists: those that a reload applies, and those that need a restart."""
-    now, later = ([key for field, key in table.items() if getattr(before, field) != getattr(after, field)]
-                  for table in (AT_RELOAD, AT_NEXT_START))
+    now, later = (
+        [key for field, key in table.items() if getattr(before, field) != getattr(after, field)]
+        for table in (AT_RELOAD, AT_NEXT_START)
+    )
     if before.data_dir_is_default and after.data_dir_is_default and "dataDir" in later:
-        later.remove("dataDir")         # the default depends on the port; a start moves the data
+        later.remove("dataDir")  # the default depends on the port; a start moves the data
     if "secretFile" in now and _toggles_authentication(before, after):
         now.remove("secretFile")
         later.append("secretFile")

@@ -129,9 +129,12 @@ class NodeConfig(NamedTuple):
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
         """All scripts with their names: the events, then each "check" and "monitor", then "fence"."""
-        return (*self.events, *(("check", check) for check in self.checks),
-                *(("monitor", monitor) for monitor in self.monitors),
-                *([("fence", self.fence)] if self.fence else []))
+        return (
+            *self.events,
+            *(("check", check) for check in self.checks),
+            *(("monitor", monitor) for monitor in self.monitors),
+            *([("fence", self.fence)] if self.fence else []),
+        )
 
     @property
     def has_workload(self) -> bool:
@@ -193,6 +196,7 @@ def error_prefix(where: str) -> Iterator[None]:
 
 # --- parsers of single values
 
+
 def _expected(what: str, value: object) -> UsageError:
     return UsageError(f"expected {what}, got {excerpt(value)}")
 
@@ -222,13 +226,15 @@ def _check_host(bare: str, written: str) -> None:
 
 
 def address(value: Any, *, own: bool = False) -> Address:
-    """Parse `[tcp://]host[:port]`, which peers must be able to dial. `own` is True for this node's address.
-    """
+    """Parse `[tcp://]host[:port]`, which peers must be able to dial. `own`: it is this node's address."""
     written = text(value, '"tcp://HOST:8089"')
     parsed = canonical(addresses.complete(written))
     if is_wildcard(parsed.host):
-        hint = (f'use this host\'s name or IP address, and set "listen": "{parsed.host}"' if own
-                else "use the host's name or IP address")
+        hint = (
+            f'use this host\'s name or IP address, and set "listen": "{parsed.host}"'
+            if own
+            else "use the host's name or IP address"
+        )
         raise UsageError(f"peers cannot connect to the wildcard address {written}; {hint}")
     _check_host(parsed.host, written)
     return parsed
@@ -292,8 +298,9 @@ def endpoint(value: Any) -> Address:
     return Address(host(found.group(1)), port(int(found.group(2))))
 
 
-def in_range(parse: Callable[[Any], int], show: Callable[[int], str], least: int, most: int
-             ) -> Callable[[Any], int]:
+def in_range(
+    parse: Callable[[Any], int], show: Callable[[int], str], least: int, most: int
+) -> Callable[[Any], int]:
     """Return `parse` restricted to the range `least` to `most`; `show` formats the limits for messages."""
 
     def parse_in_range(value: Any) -> int:
@@ -373,16 +380,20 @@ def name(value: Any) -> str:
     written = text(value, '"h1"')
     is_word = written.isprintable() and " " not in written
     if len(written) > NAME_LIMIT or not is_word or written.isdigit() or "://" in written:
-        raise UsageError(f"{excerpt(written)} is not a valid name; use at most {NAME_LIMIT} printable "
-                         "characters without spaces, and not just a number or an address")
+        raise UsageError(
+            f"{excerpt(written)} is not a valid name; use at most {NAME_LIMIT} printable "
+            "characters without spaces, and not just a number or an address"
+        )
     return written
 
 
 def service(value: Any) -> str:
     written = text(value, '"raftctl"')
     if not _SERVICE.match(written):
-        raise UsageError(f"{excerpt(written)} is not a valid service name; use only letters, digits and "
-                         '. _ - @ :, and do not end it with "@" or ".service"')
+        raise UsageError(
+            f"{excerpt(written)} is not a valid service name; use only letters, digits and "
+            '. _ - @ :, and do not end it with "@" or ".service"'
+        )
     return written
 
 
@@ -392,7 +403,7 @@ def unit(value: Any) -> str:
         raise _expected('a systemd unit name such as "reports.service"', value)
     named = value if value.rpartition(".")[2] in _UNIT_TYPES else f"{value}.service"
     if "@." in named:
-        raise UsageError(f'{value} is a template; use an instance such as {named.replace("@.", "@NAME.")}')
+        raise UsageError(f"{value} is a template; use an instance such as {named.replace('@.', '@NAME.')}")
     return named
 
 
@@ -408,17 +419,22 @@ def user(value: Any) -> str:
 _NAMES = {fold(name): event for name, event in (*zip(EVENTS, EVENTS), *LEGACY_NAMES.items())}
 
 # The keys of a script's object, other than "run": name → (parser, default).
-_HOOK_KEYS = {"timeout": (duration_between(10 * quantities.MILLISECOND, quantities.DAY), HOOK_TIMEOUT_NS),
-              "retry": (integer(0, 100), 0)}
+_HOOK_KEYS = {
+    "timeout": (duration_between(10 * quantities.MILLISECOND, quantities.DAY), HOOK_TIMEOUT_NS),
+    "retry": (integer(0, 100), 0),
+}
 _CHECK_KEYS = {
     "interval": (duration_between(100 * quantities.MILLISECOND, quantities.DAY), CHECK_INTERVAL_NS),
     "timeout": (duration_between(10 * quantities.MILLISECOND, quantities.HOUR), CHECK_TIMEOUT_NS),
-    "fall": (integer(1, 100), FALL), "rise": (integer(1, 100), RISE), "required": (flag, True),
+    "fall": (integer(1, 100), FALL),
+    "rise": (integer(1, 100), RISE),
+    "required": (flag, True),
 }
 _MONITOR_KEYS = {
     "interval": (_CHECK_KEYS["interval"][0], MONITOR_INTERVAL_NS),
     "timeout": (_CHECK_KEYS["timeout"][0], MONITOR_TIMEOUT_NS),
-    "fall": _CHECK_KEYS["fall"], "startPeriod": (duration_between(0, quantities.DAY), 0),
+    "fall": _CHECK_KEYS["fall"],
+    "startPeriod": (duration_between(0, quantities.DAY), 0),
 }
 _FOLLOWER_KEYS = {**_HOOK_KEYS, "required": (flag, False)}
 _FENCE_KEYS = {"timeout": _HOOK_KEYS["timeout"], "required": (flag, False)}
@@ -447,12 +463,15 @@ def parse_checks(value: Any) -> tuple[Check, ...]:
 def parse_monitors(value: Any) -> tuple[Check, ...]:
     """Return the monitors; the paths of their scripts are still as written."""
     scripts = _read_scripts(value, "/etc/raftctl/monitor.sh", _MONITOR_KEYS)
-    return tuple(Check(argv, interval_ns, timeout_ns, fall, start_period_ns=start_period_ns)
-                 for argv, interval_ns, timeout_ns, fall, start_period_ns in scripts)
+    return tuple(
+        Check(argv, interval_ns, timeout_ns, fall, start_period_ns=start_period_ns)
+        for argv, interval_ns, timeout_ns, fall, start_period_ns in scripts
+    )
 
 
-def _read_scripts(value: Any, example: str, keys: Mapping[str, tuple[Callable[[Any], Any], Any]]
-                  ) -> list[tuple[Any, ...]]:
+def _read_scripts(
+    value: Any, example: str, keys: Mapping[str, tuple[Callable[[Any], Any], Any]]
+) -> list[tuple[Any, ...]]:
     """Apply `_read_script` to each item of a list of objects, or else to `value` itself."""
     if not isinstance(value, list) or not any(isinstance(item, dict) for item in value):
         return [_read_script(value, example, keys)]
@@ -476,15 +495,18 @@ def event_named(name: str, others: Sequence[str] = ()) -> str:
     if fold(name) in others:
         return fold(name)
     if fold(name) in PACKET_EVENTS:
-        raise UsageError(f'"{name}" is not supported, because it would run a script for every packet; '
-                         f"expected one of: {', '.join(EVENTS)}")
+        raise UsageError(
+            f'"{name}" is not supported, because it would run a script for every packet; '
+            f"expected one of: {', '.join(EVENTS)}"
+        )
     if fold(name) not in _NAMES:
         raise UsageError(why_unknown(name, "event", (*EVENTS, *others)))
     return _NAMES[fold(name)]
 
 
-def _read_script(spec: Any, example: str, keys: Mapping[str, tuple[Callable[[Any], Any], Any]]
-                 ) -> tuple[Any, ...]:
+def _read_script(
+    spec: Any, example: str, keys: Mapping[str, tuple[Callable[[Any], Any], Any]]
+) -> tuple[Any, ...]:
     """Parse a script given as a string, list or object. Returns its argv, then the values of `keys`.
 
     `example` is a typical script path, for error messages.
@@ -515,12 +537,13 @@ def _argv(value: Any, example_path: str) -> tuple[str, ...]:
 
 # --- the table
 
+
 class Scope(enum.Enum):
     """Where a key may appear in a cluster file. A single-node file has all its keys at the top level."""
 
     NODE = enum.auto()
-    ANY = enum.auto()       # in a node, or at the top level as the default for all nodes
-    FILE = enum.auto()      # at the top level
+    ANY = enum.auto()  # in a node, or at the top level as the default for all nodes
+    FILE = enum.auto()  # at the top level
 
 
 class Applies(enum.Enum):
@@ -528,7 +551,7 @@ class Applies(enum.Enum):
 
     ON_RELOAD = enum.auto()
     ON_RESTART = enum.auto()
-    ON_INSTALL = enum.auto()        # only `svcinstall` uses it
+    ON_INSTALL = enum.auto()  # only `svcinstall` uses it
 
 
 class SameOn(enum.Enum):
@@ -536,7 +559,7 @@ class SameOn(enum.Enum):
 
     NONE = enum.auto()
     ALL = enum.auto()
-    CANDIDATES = enum.auto()        # those that may lead
+    CANDIDATES = enum.auto()  # those that may lead
 
 
 class Key(NamedTuple):
@@ -572,24 +595,49 @@ KEYS = (
     Key("name", Scope.NODE, name, "name", TEXT),
     Key("clusterNodes", Scope.ANY, address_list, "cluster_nodes", LIST, same_on=SameOn.ALL),
     Key("witness", Scope.ANY, address),
-    Key("heartbeat", Scope.ANY, _raft_duration_between(quantities.MILLISECOND, quantities.HOUR),
-        "heartbeat_ns", DURATION, same_on=SameOn.ALL),
+    Key(
+        "heartbeat",
+        Scope.ANY,
+        _raft_duration_between(quantities.MILLISECOND, quantities.HOUR),
+        "heartbeat_ns",
+        DURATION,
+        same_on=SameOn.ALL,
+    ),
     Key("election min", Scope.ANY, _election, "election_min_ns", DURATION, same_on=SameOn.ALL),
     Key("election max", Scope.ANY, _election, "election_max_ns", DURATION, same_on=SameOn.ALL),
-    Key("takeover delay", Scope.ANY, duration_between(0, LONGEST_TAKEOVER_DELAY), "takeover_delay_ns",
-        DURATION, same_on=SameOn.ALL),
+    Key(
+        "takeover delay",
+        Scope.ANY,
+        duration_between(0, LONGEST_TAKEOVER_DELAY),
+        "takeover_delay_ns",
+        DURATION,
+        same_on=SameOn.ALL,
+    ),
     Key("join", Scope.ANY, address, "join", TEXT),
     Key("dataDir", Scope.ANY, path, "data_dir", TEXT),
     Key("logFile", Scope.ANY, path, "log_file", TEXT, Applies.ON_RELOAD),
     Key("logLevel", Scope.ANY, level, "log_level", TEXT, Applies.ON_RELOAD),
-    Key("services", Scope.NODE, one_or_more(unit, "units"), "services", LIST, Applies.ON_RELOAD,
-        SameOn.CANDIDATES),
+    Key(
+        "services",
+        Scope.NODE,
+        one_or_more(unit, "units"),
+        "services",
+        LIST,
+        Applies.ON_RELOAD,
+        SameOn.CANDIDATES,
+    ),
     Key("events", Scope.ANY, parse_events, "events", applies=Applies.ON_RELOAD),
     Key("check", Scope.ANY, parse_checks, "checks", applies=Applies.ON_RELOAD),
     Key("monitor", Scope.ANY, parse_monitors, "monitors", applies=Applies.ON_RELOAD),
     Key("fence", Scope.ANY, parse_fence, "fence", applies=Applies.ON_RELOAD, same_on=SameOn.CANDIDATES),
-    Key("vip", Scope.ANY, one_or_more(virtual_addresses.parse, "addresses"), "virtual_addresses", VIPS,
-        same_on=SameOn.CANDIDATES),
+    Key(
+        "vip",
+        Scope.ANY,
+        one_or_more(virtual_addresses.parse, "addresses"),
+        "virtual_addresses",
+        VIPS,
+        same_on=SameOn.CANDIDATES,
+    ),
     Key("priority", Scope.ANY, priority, "priority", NUMBER),
     Key("priorities", Scope.ANY, priorities),
     Key("preempt", Scope.ANY, flag, "preempt", FLAG),
@@ -598,12 +646,18 @@ KEYS = (
     Key("secretFile", Scope.ANY, path, "secret_file", TEXT, Applies.ON_RELOAD),
     Key("insecure", Scope.ANY, flag, "insecure", FLAG),
     Key("serviceName", Scope.FILE, service, "service_name", TEXT, Applies.ON_INSTALL),
-    Key("description", Scope.FILE, lambda value: text(value, '"My cluster"'), "description", TEXT,
-        Applies.ON_INSTALL),
+    Key(
+        "description",
+        Scope.FILE,
+        lambda value: text(value, '"My cluster"'),
+        "description",
+        TEXT,
+        Applies.ON_INSTALL,
+    ),
     Key("user", Scope.FILE, user, "user", TEXT),
     Key("hardened", Scope.FILE, flag, "hardened", FLAG, Applies.ON_INSTALL),
     Key("nodes", Scope.FILE, lambda value: value),
-)  # fmt: skip
+)
 
 BY_FOLDED_NAME: dict[str, Key] = {fold(key.name): key for key in KEYS}
 

@@ -20,8 +20,10 @@ def creation_hint(path: str, data_dir: str = "") -> str:
     """
     if data_dir and os.path.lexists(os.path.join(data_dir, "instance")):
         return f"copy the secret from another member, because {data_dir} already belongs to a cluster"
-    return ("copy the secret from a member or, for a new cluster, generate one for all hosts: "
-            f"raftctl keygen {shlex.quote(path)}")
+    return (
+        "copy the secret from a member or, for a new cluster, generate one for all hosts: "
+        f"raftctl keygen {shlex.quote(path)}"
+    )
 
 
 def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[Secret, ...]:
@@ -37,13 +39,15 @@ def read_secrets(path: str, *, for_client: bool, data_dir: str = "") -> tuple[Se
     except (Unreadable, PermissionError) as error:
         if for_client:
             return ()
-        raise UsageError(f"{path}: permission denied; use sudo (only the daemon's user may read the file, "
-                         "and must own it)") from error
+        raise UsageError(
+            f"{path}: permission denied; use sudo (only the daemon's user may read the file, and must own it)"
+        ) from error
     except OSError as error:
         raise UsageError(f"{path}: {reason(error)}") from None
     if mode & 0o077:
-        raise UsageError(f"{path}: accessible by other users (mode {mode & 0o777:04o}); "
-                         f"run: chmod 600 {shlex.quote(path)}")
+        raise UsageError(
+            f"{path}: accessible by other users (mode {mode & 0o777:04o}); run: chmod 600 {shlex.quote(path)}"
+        )
     if not data.strip():
         raise UsageError(f"{path}: file is empty; remove it, then {creation_hint(path, data_dir)}")
     return _parse(path, data)
@@ -53,16 +57,21 @@ def _parse(path: str, data: bytes) -> tuple[Secret, ...]:
     try:
         from raftctl.util import tls
     except ImportError as error:
-        raise UsageError(f"{path}: this Python cannot use TLS ({error}); install one whose ssl module uses "
-                         "OpenSSL 1.1.1 or newer, such as the distribution's python3 package") from None
+        raise UsageError(
+            f"{path}: this Python cannot use TLS ({error}); install one whose ssl module uses "
+            "OpenSSL 1.1.1 or newer, such as the distribution's python3 package"
+        ) from None
     try:
         secrets = parse_secrets(data)
         tls.check_secrets(secrets)
     except ValueError as error:
-        raise UsageError(f"{path}: file is damaged ({error}); copy it again from another host, or see: "
-                         "raftctl help secret") from None
+        raise UsageError(
+            f"{path}: file is damaged ({error}); copy it again from another host, or see: raftctl help secret"
+        ) from None
     if not secrets:
-        raise UsageError(f"{path}: not a PEM key and certificate (passwords are not supported); copy the "
-                         "secret from a host that works; only if none does, remove the file, run raftctl "
-                         f"keygen {shlex.quote(path)} once, and copy the result to every host")
+        raise UsageError(
+            f"{path}: not a PEM key and certificate (passwords are not supported); copy the "
+            "secret from a host that works; only if none does, remove the file, run raftctl "
+            f"keygen {shlex.quote(path)} once, and copy the result to every host"
+        )
     return secrets

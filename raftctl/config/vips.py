@@ -44,8 +44,10 @@ def parse(value: Any) -> VirtualAddress:
     literal = packed(written) if isinstance(written, str) else None
     # Abbreviated IPv4 forms such as "10.1" are refused, as few people know them.
     if literal is None or len(literal) == 4 and socket.inet_ntoa(literal) != written:
-        raise UsageError(f'{excerpt(written)} is not an IP address; use "10.0.0.50", "10.0.0.50/24" or '
-                         '{"address": "10.0.0.50", "dev": "eth0"}')
+        raise UsageError(
+            f'{excerpt(written)} is not an IP address; use "10.0.0.50", "10.0.0.50/24" or '
+            '{"address": "10.0.0.50", "dev": "eth0"}'
+        )
     is_ipv6 = len(literal) == 16
     # Refuse multicast and reserved addresses, and those that are valid only on this host or its link.
     if literal[0] in ((0, 0xFE, 0xFF) if is_ipv6 else (0, 127, *range(224, 256))):

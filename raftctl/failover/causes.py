@@ -103,8 +103,9 @@ _TEXTS = {
 
 def summarize(cause: Cause, host: str = "") -> str:
     """Return a short phrase such as "haproxy.service failed on h1"."""
-    return _TEXTS[cause.reason].format(subject=cause.subject, host=host or "this host",
-                                       on=f" on {host}" if host else "")
+    return _TEXTS[cause.reason].format(
+        subject=cause.subject, host=host or "this host", on=f" on {host}" if host else ""
+    )
 
 
 def describe(cause: Cause, host: str = "", *, with_output: bool = False) -> str:

@@ -15,7 +15,7 @@ from raftctl.failover.causes import Cause, Reason, describe
 class Verdict(enum.Enum):
     """The values appear in JSON output."""
 
-    UNKNOWN = "unknown"       # no run has finished yet
+    UNKNOWN = "unknown"  # no run has finished yet
     PASSING = "passing"
     FAILING = "failing"
 
@@ -84,12 +84,21 @@ class CheckReport(NamedTuple):
     @property
     def worst(self) -> CheckStatus | None:
         """The check that matters most to the host's eligibility; None if there is no check."""
-        return max(self.checks, default=None, key=lambda check: (
-            check.verdict is Verdict.FAILING and check.required, check.verdict is Verdict.UNKNOWN,
-            check.verdict is Verdict.FAILING))
+        return max(
+            self.checks,
+            default=None,
+            key=lambda check: (
+                check.verdict is Verdict.FAILING and check.required,
+                check.verdict is Verdict.UNKNOWN,
+                check.verdict is Verdict.FAILING,
+            ),
+        )
 
     def changes_since(self, before: CheckReport) -> list[CheckStatus]:
         """Return the checks that have reached a new verdict."""
         known = {(check.verdict, check.since) for check in before.checks}
-        return [check for check in self.checks
-                if check.verdict is not Verdict.UNKNOWN and (check.verdict, check.since) not in known]
+        return [
+            check
+            for check in self.checks
+            if check.verdict is not Verdict.UNKNOWN and (check.verdict, check.since) not in known
+        ]

@@ -56,7 +56,7 @@ class Trigger(enum.Enum):
     STOP = "stop"
     SUCCEED = "succeed"
     FAIL = "fail"
-    CONFIRM = "confirm"      # an operator or the fence vouches that the resources have stopped
+    CONFIRM = "confirm"  # an operator or the fence vouches that the resources have stopped
     PAUSE = "pause"
     RESUME = "resume"
     ADOPT = "adopt"
@@ -86,7 +86,7 @@ TRANSITIONS = {
 class Progress(enum.Enum):
     PENDING = "pending"
     KILLED = "killed"
-    BACKOFF = "backoff"      # the script failed and will run again
+    BACKOFF = "backoff"  # the script failed and will run again
     DONE = "done"
 
 
@@ -146,8 +146,9 @@ class _Activation:
     def is_worth_retrying(self) -> bool:
         """False once the only thing left is a stop that no retry can verify, and the fence may run."""
         is_unverifiable = self.stop_error is not None and self.stop_error.reason is Reason.STOP_UNVERIFIABLE
-        return not (is_unverifiable and len(self.resources) <= 1
-                    and self.stop_failures >= model.FENCE_AFTER_FAILURES)
+        return not (
+            is_unverifiable and len(self.resources) <= 1 and self.stop_failures >= model.FENCE_AFTER_FAILURES
+        )
 
     @property
     def is_settled(self) -> bool:
@@ -186,7 +187,7 @@ class Controller:
         # Until the first `NodeReady`.
         self._shutting_down = True
         self._shutdown_pending = False
-        self._is_forced = False         # after a second stop signal, scripts are not retried
+        self._is_forced = False  # after a second stop signal, scripts are not retried
 
     def step(self, now: Now, event: model.Event) -> list[model.Action]:
         """Apply `event` and return the actions, in order. Send `report()` before performing them."""
@@ -222,18 +223,30 @@ class Controller:
             eligibility = Eligibility.INELIGIBLE
             cause = stop_error
         return Report(
-            self.state, self._is_idle, run.record, self._stopped_through, has_resources=bool(resources),
+            self.state,
+            self._is_idle,
+            run.record,
+            self._stopped_through,
+            has_resources=bool(resources),
             stop_limit_ns=sum(self._stop_limit_ns(each) for each in resources if each.kind is not Kind.VIP),
             vip_expiry_ns=TAKEOVER_DELAY_NS if _of_kind(resources, Kind.VIP) else 0,
             pause_index=self._pause_index if self._has_applied_pause() else 0,
             interrupted=self.state is State.UNMANAGED and not self._is_idle and not run.intact,
-            eligibility=eligibility, cause=cause, outlook=self._health.outlook,
-            problems=self._health.problems, failures=self._health.failures,
-            stop_error=stop_error, stop_failures=run.stop_failures,
+            eligibility=eligibility,
+            cause=cause,
+            outlook=self._health.outlook,
+            problems=self._health.problems,
+            failures=self._health.failures,
+            stop_error=stop_error,
+            stop_failures=run.stop_failures,
             units=tuple(each.name for each in _of_kind(resources, Kind.UNIT)),
-            waiting_for=tuple(each.name for each, task in run.tasks.items()
-                              if not task.is_done or (active and run.restarting.get(each.name))),
-            restarts=sum(run.restarts.values()))
+            waiting_for=tuple(
+                each.name
+                for each, task in run.tasks.items()
+                if not task.is_done or (active and run.restarting.get(each.name))
+            ),
+            restarts=sum(run.restarts.values()),
+        )
 
     @property
     def has_outdated_resources(self) -> bool:
@@ -255,10 +268,11 @@ class Controller:
         self._journal = JournalSync(event.journal)
         journal = event.journal or Journal()
         if journal.instance != event.instance:
-            journal = journal._replace(record=0, term=0, pause=0)      # its indexes refer to another log
+            journal = journal._replace(record=0, term=0, pause=0)  # its indexes refer to another log
         if not event.same_boot:
-            journal = journal._replace(groups=(), stop_error=None, stop_failures=0, intact=False,
-                                       started_ns=0, known_stopped=True)
+            journal = journal._replace(
+                groups=(), stop_error=None, stop_failures=0, intact=False, started_ns=0, known_stopped=True
+            )
         run = self._run = _Activation(journal)
         vip = _of_kind(self._settings.resources, Kind.VIP)
         if journal.pause:
@@ -301,8 +315,12 @@ class Controller:
         self._health.clear_failures()
         error = self._run.stop_error
         # The reload acknowledges only a failure that no retry can be relied on to clear.
-        if (self.state is State.STOP_FAILED and self._is_record_closed
-                and error and error.reason is not Reason.STOP_FAILED):
+        if (
+            self.state is State.STOP_FAILED
+            and self._is_record_closed
+            and error
+            and error.reason is not Reason.STOP_FAILED
+        ):
             self._finish(Trigger.CONFIRM)
 
     def _on_shutdown(self, event: model.Shutdown) -> None:
@@ -324,7 +342,7 @@ class Controller:
         error = event.error
         task = self._hook if resource.kind is Kind.HOOK else self._run.tasks.get(resource)
         if task is None or task.call.op is not event.op or task.is_done:
-            return      # superseded by a later operation
+            return  # superseded by a later operation
         if error and not self._is_forced and task.call.attempt <= _retries(resource, event.op):
             task.progress = Progress.BACKOFF
             task.due_ns = self._now.ns + RETRY_DELAY_NS
@@ -343,7 +361,7 @@ class Controller:
             self._run.intact = False
         if self.state not in (State.STARTING, State.RUNNING) or self._stop_if_required():
             return
-        if cause.reason is Reason.LEASE_EXPIRED:      # a driver saw a lapse that is over again
+        if cause.reason is Reason.LEASE_EXPIRED:  # a driver saw a lapse that is over again
             self._stop(cause)
             return
         self._actions.append(model.Alert(cause))
@@ -374,8 +392,9 @@ class Controller:
 
     def _on_journal_written(self, event: model.JournalWritten) -> None:
         self._journal.complete(self._now.ns, event.error)
-        waiting = self._run.gated or (self.state is State.STARTING
-                                      and any(not self._is_journaled(each) for each in self._run.resources))
+        waiting = self._run.gated or (
+            self.state is State.STARTING and any(not self._is_journaled(each) for each in self._run.resources)
+        )
         if event.error and waiting:
             self._on_fault(model.Fault(Cause(Reason.JOURNAL_FAILED, detail=event.error)))
 
@@ -391,9 +410,15 @@ class Controller:
         elif self._shutting_down or self._hook or self._journal.may_be_paused:
             return
         elif self._holds_lease and view.record > self._stopped_through and not self._health.is_backing_off:
-            self._run = _Activation(Journal(record=view.record, term=view.term,
-                                            resources=self._settings.resources,
-                                            started_at=self._now.unix_time, started_ns=self._now.ns))
+            self._run = _Activation(
+                Journal(
+                    record=view.record,
+                    term=view.term,
+                    resources=self._settings.resources,
+                    started_at=self._now.unix_time,
+                    started_ns=self._now.ns,
+                )
+            )
             self._fire(Trigger.START)
         elif view.role is Role.STANDBY and self._needs_initial_stop:
             self._needs_initial_stop = False
@@ -424,8 +449,11 @@ class Controller:
             return
         self._open_gates()
         # A reload may add units or scripts to an activation that has none, because nothing has to restart.
-        added = () if _of_kind(run.resources, Kind.UNIT, Kind.SCRIPT) else _of_kind(
-            self._settings.resources, Kind.UNIT, Kind.SCRIPT)
+        added = (
+            ()
+            if _of_kind(run.resources, Kind.UNIT, Kind.SCRIPT)
+            else _of_kind(self._settings.resources, Kind.UNIT, Kind.SCRIPT)
+        )
         if self._commands and not _of_kind(run.resources, Kind.COMMAND):
             added += (commands,)
         if added:
@@ -513,7 +541,8 @@ class Controller:
         # The kernel expires a VIP by itself, so a VIP can start on a host whose disk is slow or full.
         saved = self._journal.saved
         return resource.kind is Kind.VIP or (
-            saved is not None and saved.record == self._run.record and resource in saved.resources)
+            saved is not None and saved.record == self._run.record and resource in saved.resources
+        )
 
     def _start_if_allowed(self, resource: Resource) -> None:
         is_covered = resource.kind is Kind.VIP or self._view.allows_processes
@@ -537,15 +566,16 @@ class Controller:
         run.failed_to_stop = []
         run.gated.clear()
         if run.stop_error and run.stop_error.reason is not Reason.STOP_UNVERIFIABLE:
-            run.stop_error = None      # this attempt decides again
+            run.stop_error = None  # this attempt decides again
         # Two notices must reach a new leader within its takeover delay.
         self._notify_at_ns = self._now.ns + min(model.NOTICE_INTERVAL_NS, self._settings.kill_after_ns // 3)
         self._fire(Trigger.STOP, cause)
 
     def _stop_all(self, cause: Cause) -> None:
         """Stop every resource of the activation, without knowing which of them are running."""
-        self._run.tasks = {each: _Task(Call(Op.START, each), 0, Progress.DONE)
-                           for each in self._run.resources}
+        self._run.tasks = {
+            each: _Task(Call(Op.START, each), 0, Progress.DONE) for each in self._run.resources
+        }
         self._kill_at_ns = self._now.ns + self._now.lease_ns + self._settings.kill_after_ns
         self._stop(cause)
 
@@ -556,7 +586,7 @@ class Controller:
         goes last so that the service can disconnect its clients, but it cannot outlast the lease.
         """
         resources = self._run.resources
-        later = [each for each in resources[resources.index(resource) + 1:] if each in self._run.tasks]
+        later = [each for each in resources[resources.index(resource) + 1 :] if each in self._run.tasks]
         if resource.kind is Kind.VIP:
             # Recovery may find two sets of addresses, and the driver removes one at a time.
             return not (later if self._now.lease_ns else _of_kind(later, Kind.VIP))
@@ -584,7 +614,8 @@ class Controller:
         is_optional = error.reason is Reason.SCRIPT_FAILED and not (resource.stop and resource.stop.required)
         # Without a record, a failed ExecStop is left over from an activation that has been dealt with.
         is_moot = error.reason is Reason.SCRIPT_FAILED or (
-            error.reason is Reason.STOP_UNVERIFIABLE and not run.record)
+            error.reason is Reason.STOP_UNVERIFIABLE and not run.record
+        )
         if is_optional or (run.known_stopped and is_moot):
             return
         run.failed_to_stop.append(resource)
@@ -691,9 +722,21 @@ class Controller:
         # Cleaning up after a run that left no journal needs none either.
         if not (pause or run.stop_error or (run.resources and (run.record or self._journal.saved))):
             return None
-        return Journal(self._instance, run.record, run.term, run.started_at, run.resources, tuple(run.groups),
-                       run.stop_error, run.stop_failures, pause, bool(pause) and run.intact, run.started_ns,
-                       run.known_stopped, run.blocks_cluster)
+        return Journal(
+            self._instance,
+            run.record,
+            run.term,
+            run.started_at,
+            run.resources,
+            tuple(run.groups),
+            run.stop_error,
+            run.stop_failures,
+            pause,
+            bool(pause) and run.intact,
+            run.started_ns,
+            run.known_stopped,
+            run.blocks_cluster,
+        )
 
     def _fire(self, trigger: Trigger, cause: Cause | None = None) -> None:
         require((self.state, trigger) in TRANSITIONS, "invalid transition", self.state, trigger)
@@ -702,8 +745,16 @@ class Controller:
 
     def _call(self, op: Op, resource: Resource, attempt: int = 1) -> _Task:
         run = self._run
-        call = Call(op, resource, run.term, attempt, tuple(run.groups), run.stop_cause,
-                    run.started_at if run.intact else 0.0, run.started_ns)
+        call = Call(
+            op,
+            resource,
+            run.term,
+            attempt,
+            tuple(run.groups),
+            run.stop_cause,
+            run.started_at if run.intact else 0.0,
+            run.started_ns,
+        )
         task = _Task(call, self._now.ns + self._stop_timeout_ns(resource))
         if resource.kind is Kind.HOOK:
             self._hook = task

@@ -25,8 +25,8 @@ class HostHealth:
 
     def __init__(self) -> None:
         self._problems: dict[str, HealthChanged] = {}
-        self._latest: dict[str, HealthChanged] = {}         # by source, with or without a problem
-        self._failures: list[tuple[int, Failure]] = []      # (expiry, failure), oldest first
+        self._latest: dict[str, HealthChanged] = {}  # by source, with or without a problem
+        self._failures: list[tuple[int, Failure]] = []  # (expiry, failure), oldest first
         self._backoff_cause: Cause | None = None
         self._backoff_until_ns: int | None = None
 

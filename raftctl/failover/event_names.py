@@ -24,11 +24,29 @@ CHECK = "check"
 MONITOR = "monitor"
 
 # In display order.
-EVENTS = (LEADER_HOOK, FOLLOWER_HOOK, CANDIDATE, STATE, LEADER_CHANGE, JOIN, LEAVE, QUORUM_LOST,
-          QUORUM_REGAINED, UNHEALTHY, HEALTHY, START_HOOK, STOP_HOOK)
+EVENTS = (
+    LEADER_HOOK,
+    FOLLOWER_HOOK,
+    CANDIDATE,
+    STATE,
+    LEADER_CHANGE,
+    JOIN,
+    LEAVE,
+    QUORUM_LOST,
+    QUORUM_REGAINED,
+    UNHEALTHY,
+    HEALTHY,
+    START_HOOK,
+    STOP_HOOK,
+)
 
 # Names from liferaft, an older tool, that the configuration also accepts.
-LEGACY_NAMES = {"state change": STATE, "heartbeat timeout": CANDIDATE, "listen": START_HOOK,
-               "initialize": START_HOOK, "end": STOP_HOOK}
+LEGACY_NAMES = {
+    "state change": STATE,
+    "heartbeat timeout": CANDIDATE,
+    "listen": START_HOOK,
+    "initialize": START_HOOK,
+    "end": STOP_HOOK,
+}
 # liferaft also had per-packet events. These names are rejected with an explanation.
 PACKET_EVENTS = ("heartbeat", "data", "vote", "rpc", "append", "commit", "threshold")

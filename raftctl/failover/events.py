@@ -25,15 +25,23 @@ from raftctl.failover.event_names import (
 )
 from raftctl.failover.model import Report
 
-SECOND_QUEUE = (CANDIDATE, STATE, LEADER_CHANGE, JOIN, LEAVE, QUORUM_LOST, QUORUM_REGAINED, UNHEALTHY,
-                HEALTHY)
+SECOND_QUEUE = (
+    CANDIDATE,
+    STATE,
+    LEADER_CHANGE,
+    JOIN,
+    LEAVE,
+    QUORUM_LOST,
+    QUORUM_REGAINED,
+    UNHEALTHY,
+    HEALTHY,
+)
 
 EVENTS_LIMIT = 32
 
 
 class Facts(NamedTuple):
-    """The node's state as passed to a hook (see raftctl-hooks(7)). `state` and `previous` are public states.
-    """
+    """The node's state as passed to a hook (raftctl-hooks(7)). `state` and `previous` are public states."""
 
     state: str = "UNINITIALIZED"
     previous: str = "UNINITIALIZED"
@@ -118,8 +126,9 @@ class Changes:
             came, left = ([self._own] if self._own in found else [] for found in (came, left))
         elif self._own not in members:
             return []
-        return ([self._of_member(LEAVE, member, "is no longer a member") for member in left]
-                + [self._of_member(JOIN, member, "is a member now") for member in came])
+        return [self._of_member(LEAVE, member, "is no longer a member") for member in left] + [
+            self._of_member(JOIN, member, "is a member now") for member in came
+        ]
 
     def _of_member(self, event: str, member: str, what: str) -> HookEvent:
         return HookEvent(event, self._facts._replace(member=member, reason=f"{member} {what}"))
@@ -140,9 +149,15 @@ class Changes:
 
     def observe_health(self, report: Report) -> list[HookEvent]:
         """Compare whether this host has a health problem, a failed stop or an unexpired resource failure."""
-        causes = [cause for cause in (report.stop_error, *report.problems,
-                                      *(failure.cause for failure in reversed(report.failures)))
-                  if cause and cause.reason is not Reason.CHECK_PENDING]
+        causes = [
+            cause
+            for cause in (
+                report.stop_error,
+                *report.problems,
+                *(failure.cause for failure in reversed(report.failures)),
+            )
+            if cause and cause.reason is not Reason.CHECK_PENDING
+        ]
         before = self._is_healthy
         self._is_healthy = not causes
         if self._is_healthy == before:
@@ -152,8 +167,14 @@ class Changes:
 
 
 # Event → its subject, if several events share one; each member is a subject of its own.
-_SUBJECTS = {QUORUM_LOST: "quorum", QUORUM_REGAINED: "quorum", JOIN: "member", LEAVE: "member",
-             UNHEALTHY: "health", HEALTHY: "health"}
+_SUBJECTS = {
+    QUORUM_LOST: "quorum",
+    QUORUM_REGAINED: "quorum",
+    JOIN: "member",
+    LEAVE: "member",
+    UNHEALTHY: "health",
+    HEALTHY: "health",
+}
 
 
 def _subject(happened: HookEvent) -> tuple[str, str | None]:
@@ -174,8 +195,14 @@ class EventQueue:
         self._waiting.append(happened)
         if len(self._waiting) <= EVENTS_LIMIT:
             return None
-        oldest = next((position for position, waiting in enumerate(self._waiting)
-                       if self.is_superseded(waiting, position + 1)), 0)
+        oldest = next(
+            (
+                position
+                for position, waiting in enumerate(self._waiting)
+                if self.is_superseded(waiting, position + 1)
+            ),
+            0,
+        )
         dropped = self._waiting[oldest]
         del self._waiting[oldest]
         return dropped

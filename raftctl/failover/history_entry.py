@@ -12,20 +12,20 @@ class HistoryEvent(enum.Enum):
     """What happened. The values appear in the output of `raftctl history`."""
 
     # Leadership.
-    ELECTED = "elected"             # a new leader or term became known
-    LEADING = "leading"             # this node became LEADER
-    LOST = "lost"                   # this node is no longer LEADER
-    LEADERLESS = "leaderless"       # this node no longer knows of a leader
+    ELECTED = "elected"  # a new leader or term became known
+    LEADING = "leading"  # this node became LEADER
+    LOST = "lost"  # this node is no longer LEADER
+    LEADERLESS = "leaderless"  # this node no longer knows of a leader
     # The cluster.
     MEMBERS = "members"
     REMOVED = "removed"
     PAUSED = "paused"
     RESUMED = "resumed"
-    REQUESTED = "requested"         # an operator's command
+    REQUESTED = "requested"  # an operator's command
     # The node process.
     STARTED = "started"
     STOPPING = "stopping"
-    EXITED = "exited"               # usually written late, by the next process
+    EXITED = "exited"  # usually written late, by the next process
     # Resources and scripts. The text of these entries may contain script output.
     CHECK = "check"
     HOOK_FAILED = "hook-failed"
@@ -60,6 +60,6 @@ class HistoryEntry(NamedTuple):
     leader: Optional[str] = None
     cause: str = ""
     code: Optional[Reason] = None
-    by: Optional[str] = None        # the operator, or `BY_SUPERVISOR`
-    released_term: int = 0            # `View.released_term`; set for ELECTED and LOST
-    dropped: int = 0               # how many entries were dropped just before this one
+    by: Optional[str] = None  # the operator, or `BY_SUPERVISOR`
+    released_term: int = 0  # `View.released_term`; set for ELECTED and LOST
+    dropped: int = 0  # how many entries were dropped just before this one

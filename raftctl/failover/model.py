@@ -17,10 +17,10 @@ class Kind(enum.Enum):
 
     VIP = "vip"
     UNIT = "unit"
-    SCRIPT = "script"        # the `leader` and `follower` hooks
-    COMMAND = "command"      # all `lead` commands together
-    ORPHANS = "orphans"      # process groups left by a previous run; only ever stopped
-    HOOK = "hook"            # `start` or `stop`: not a resource, but run in sequence with the SCRIPT
+    SCRIPT = "script"  # the `leader` and `follower` hooks
+    COMMAND = "command"  # all `lead` commands together
+    ORPHANS = "orphans"  # process groups left by a previous run; only ever stopped
+    HOOK = "hook"  # `start` or `stop`: not a resource, but run in sequence with the SCRIPT
 
 
 # The name of the one resource that stands for all `lead` commands.
@@ -71,22 +71,22 @@ class State(enum.Enum):
     RUNNING = "running"
     STOPPING = "stopping"
     STOP_FAILED = "stop_failed"
-    UNMANAGED = "unmanaged"      # the cluster is paused
+    UNMANAGED = "unmanaged"  # the cluster is paused
 
 
 class Eligibility(enum.Enum):
     """How good a leader this host would be, from best to worst."""
 
     ELIGIBLE = "eligible"
-    DEGRADED = "degraded"            # an optional check fails
-    LAST_RESORT = "last_resort"      # a resource failed here recently
-    UNHEALTHY = "unhealthy"          # never promoted, but keeps its resources until there is a successor
-    INELIGIBLE = "ineligible"        # backing off after a failure, or a stop has failed
+    DEGRADED = "degraded"  # an optional check fails
+    LAST_RESORT = "last_resort"  # a resource failed here recently
+    UNHEALTHY = "unhealthy"  # never promoted, but keeps its resources until there is a successor
+    INELIGIBLE = "ineligible"  # backing off after a failure, or a stop has failed
 
 
 class Role(enum.Enum):
     LEADER = "leader"
-    STANDBY = "standby"      # another node is known to lead
+    STANDBY = "standby"  # another node is known to lead
     UNKNOWN = "unknown"
 
 
@@ -95,7 +95,7 @@ class Notice(enum.IntEnum):
 
     STOPPING = 1
     STOPPED = 2
-    ORPHANED = 3         # sent by a node whose supervisor died: `after-stop` will report next
+    ORPHANED = 3  # sent by a node whose supervisor died: `after-stop` will report next
     STOP_FAILED = 4
     RETRY_FAILED = 5
 
@@ -156,6 +156,7 @@ class Op(enum.Enum):
 
 # --- events
 
+
 class ClusterView(NamedTuple):
     """What the node knows of the cluster.
 
@@ -205,8 +206,8 @@ class Shutdown(NamedTuple):
 class Signal(enum.Enum):
     """Events without data."""
 
-    TICK = "tick"               # a deadline has passed, or the lease may have changed
-    FORCE_STOP = "force_stop"   # a second stop signal: kill whatever is still stopping
+    TICK = "tick"  # a deadline has passed, or the lease may have changed
+    FORCE_STOP = "force_stop"  # a second stop signal: kill whatever is still stopping
 
 
 class Completed(NamedTuple):
@@ -276,11 +277,27 @@ class JournalWritten(NamedTuple):
     error: str = ""
 
 
-Event = Union[ClusterView, Recover, NodeReady, Reload, Shutdown, Signal, Completed, Fault, HealthChanged,
-              Spawned, Exited, CommandsChanged, StopTimeoutChanged, JournalWritten, Restarting]
+Event = Union[
+    ClusterView,
+    Recover,
+    NodeReady,
+    Reload,
+    Shutdown,
+    Signal,
+    Completed,
+    Fault,
+    HealthChanged,
+    Spawned,
+    Exited,
+    CommandsChanged,
+    StopTimeoutChanged,
+    JournalWritten,
+    Restarting,
+]
 
 
 # --- actions
+
 
 class Call(NamedTuple):
     """Have the driver of `resource` perform `op`.
@@ -337,6 +354,7 @@ Action = Union[Call, WriteJournal, Notify, Transition, Alert, ShutdownComplete]
 
 
 # --- the report
+
 
 class Failure(NamedTuple):
     """A resource failure that still counts, and its Unix time."""

@@ -111,8 +111,11 @@ def group_of(unit: str, statuses: Statuses, *, with_triggered: bool = True) -> d
     names = [unit]
     for name in names:
         status = statuses[name]
-        names += [part for part in dict.fromkeys(status.parts if with_triggered else status.members)
-                  if part not in names]
+        names += [
+            part
+            for part in dict.fromkeys(status.parts if with_triggered else status.members)
+            if part not in names
+        ]
     return {name: statuses[name] for name in names}
 
 
@@ -165,8 +168,11 @@ def _failed_while_stopping(status: UnitStatus) -> bool:
 
 def _has_crashed(status: UnitStatus) -> bool:
     # Many daemons exit nonzero on SIGTERM. If the stop began before the exit, the exit was requested.
-    was_stopped = (_failed_while_stopping(status) and status.main_exited_ns > status.stop_began_ns
-                   and status.result in ("exit-code", "signal", "timeout"))
+    was_stopped = (
+        _failed_while_stopping(status)
+        and status.main_exited_ns > status.stop_began_ns
+        and status.result in ("exit-code", "signal", "timeout")
+    )
     return status.active is Activity.FAILED and not was_stopped
 
 
@@ -197,10 +203,15 @@ class UnitWatch:
 
         A restart erases the exit status, so the caller has to find out which of them succeeded.
         """
-        return [last.invocation for name, last in self._last.items()
-                if name in statuses and _automatic_restarts(last, statuses[name])
-                and last.invocation and last.active is not Activity.ACTIVATING
-                and statuses[name].stop_began_ns - last.main_started_ns >= CLEAN_RUN_NS]
+        return [
+            last.invocation
+            for name, last in self._last.items()
+            if name in statuses
+            and _automatic_restarts(last, statuses[name])
+            and last.invocation
+            and last.active is not Activity.ACTIVATING
+            and statuses[name].stop_began_ns - last.main_started_ns >= CLEAN_RUN_NS
+        ]
 
     def observe(self, now_ns: int, statuses: Statuses, clean_runs: Collection[str] = ()) -> list[Cause]:
         """Return the faults that `statuses` reveals. It must include the unit's whole group.
@@ -213,8 +224,10 @@ class UnitWatch:
         self._away_since_ns = {name: ns for name, ns in self._away_since_ns.items() if name in group}
         self._down_since_ns = {name: ns for name, ns in self._down_since_ns.items() if name in group}
         for name, status in group.items():
-            has_failed = (status.active in (Activity.FAILED, Activity.AUTO_RESTART)
-                          and status.start_began_ns >= self._since_ns)
+            has_failed = (
+                status.active in (Activity.FAILED, Activity.AUTO_RESTART)
+                and status.start_began_ns >= self._since_ns
+            )
             if (status.is_active or has_failed) and not status.triggers:
                 self._expected.add(name)
             if name in self._expected:
@@ -258,9 +271,14 @@ def _has_leftovers(status: UnitStatus) -> bool:
 def _stop_command_failed(status: UnitStatus, since_ns: int) -> bool:
     """Return True if ExecStop= was the only way to stop the unit, and has failed after `since_ns`."""
     had_no_main = not status.main_started_ns or (
-        status.remains_after_exit and 0 < status.main_exited_ns <= status.stop_began_ns)
-    return (had_no_main and status.stop_command_incomplete and _failed_while_stopping(status)
-            and status.stop_began_ns >= since_ns)
+        status.remains_after_exit and 0 < status.main_exited_ns <= status.stop_began_ns
+    )
+    return (
+        had_no_main
+        and status.stop_command_incomplete
+        and _failed_while_stopping(status)
+        and status.stop_began_ns >= since_ns
+    )
 
 
 class StopStep(NamedTuple):
@@ -309,8 +327,9 @@ class UnitStop:
         if self._killed_ns is None:
             self._killed_ns = now_ns
 
-    def advance(self, now_ns: int, statuses: Statuses | None, *, has_lease: bool,
-                exiting: Statuses | None = None) -> StopStep:
+    def advance(
+        self, now_ns: int, statuses: Statuses | None, *, has_lease: bool, exiting: Statuses | None = None
+    ) -> StopStep:
         """Decide the next step. `statuses` covers `units` and their parts, or is None if systemd is silent.
 
         `exiting` is given while systemd is stopping raftctl or the host. Managed units are ordered before
@@ -320,7 +339,7 @@ class UnitStop:
         killed_for_ns = 0 if self._killed_ns is None else now_ns - self._killed_ns
         is_overdue = killed_for_ns >= KILLED_WAIT_NS
         if statuses is None:
-            self._requested.clear()      # the request may have been lost too
+            self._requested.clear()  # the request may have been lost too
             return _failed(self._unit, "systemd is not responding") if is_overdue else self.first_step()
         group = {name: status for unit in self.units for name, status in group_of(unit, statuses).items()}
         self._parts = {name: None for name in group if name != self._unit}
@@ -337,14 +356,20 @@ class UnitStop:
         has_waited = has_lease and not self.is_forced and waited_ns >= LEFTOVER_WAIT_NS
         if leftovers and (is_overdue or has_waited):
             return _failed(leftovers[0], "some of its processes are still running")
-        idle = [name for name, status in busy.items()
-                if not status.has_job and status.active is not Activity.DEACTIVATING]
+        idle = [
+            name
+            for name, status in busy.items()
+            if not status.has_job and status.active is not Activity.DEACTIVATING
+        ]
         if busy and all(_is_mount(name) and name in idle and name in self._requested for name in busy):
             busy_for_ns = now_ns - self._mount_busy_since_ns.setdefault(idle[0], now_ns)
             # Its users may be about to exit: the deadline kills all units at once, and a shutdown stops
             # unmanaged ones in no particular order.
-            may_be_freed = (killed_for_ns < LEFTOVER_WAIT_NS if self.is_forced
-                            else exiting is not None and busy_for_ns < UNMOUNT_RETRY_NS)
+            may_be_freed = (
+                killed_for_ns < LEFTOVER_WAIT_NS
+                if self.is_forced
+                else exiting is not None and busy_for_ns < UNMOUNT_RETRY_NS
+            )
             if not may_be_freed:
                 return _failed(idle[0], "it is still mounted")
         if is_overdue:
@@ -358,8 +383,10 @@ class UnitStop:
             return StopStep(stop=waiting)
         # Keep the order where that is safe: a job that is already running does not wait for raftctl.
         ahead = {*busy, *(name for name, status in exiting.items() if status.active is Activity.DEACTIVATING)}
-        return StopStep(stop=tuple(idle),
-                        stop_unordered=tuple(name for name in waiting if ahead.isdisjoint(busy[name].before)))
+        return StopStep(
+            stop=tuple(idle),
+            stop_unordered=tuple(name for name in waiting if ahead.isdisjoint(busy[name].before)),
+        )
 
 
 def _is_mount(unit: str) -> bool:

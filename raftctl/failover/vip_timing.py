@@ -17,7 +17,7 @@ from raftctl.util.instants import Instant
 LIFETIME_S = 1
 # During a pause an address stays without a lease, with a lifetime of 136 years. The maximum, 0xffffffff,
 # means "permanent", and raftctl assumes that a permanent address belongs to another program.
-PAUSED_LIFETIME_S = 0xfffffffe
+PAUSED_LIFETIME_S = 0xFFFFFFFE
 RENEW_INTERVAL_NS = 250_000_000
 # The maximum time from checking the lease until the kernel receives the request.
 SEND_LIMIT_NS = 100_000_000
@@ -41,8 +41,9 @@ _RENEWALS_PER_PROBE = 40
 
 def describe_conflicts(conflicts: Mapping[str, str]) -> list[str]:
     """Return a message for each conflict, given as a VIP and the MAC address of another host that has it."""
-    return [f"{address} is also in use on another host (MAC address {mac})"
-            for address, mac in conflicts.items()]
+    return [
+        f"{address} is also in use on another host (MAC address {mac})" for address, mac in conflicts.items()
+    ]
 
 
 class VipActions(NamedTuple):
@@ -51,8 +52,8 @@ class VipActions(NamedTuple):
     remove: bool = False
     renew: bool = False
     announce: bool = False
-    probe: bool = False         # check whether another host also has the addresses
-    wait_ns: int = 0            # the maximum time until the next `VipSchedule.poll`
+    probe: bool = False  # check whether another host also has the addresses
+    wait_ns: int = 0  # the maximum time until the next `VipSchedule.poll`
 
 
 class VipSchedule:
@@ -61,7 +62,7 @@ class VipSchedule:
     def __init__(self) -> None:
         self._renewed: Instant | None = None
         self._renewals = 0
-        self._announcements: tuple[Instant, ...] = ()       # when the pending announcements are due
+        self._announcements: tuple[Instant, ...] = ()  # when the pending announcements are due
 
     def poll(self, now: Instant, left_ns: int, *, needs_announce: bool = False) -> VipActions:
         """Return the actions that are due. `left_ns` is the time remaining on the lease.
@@ -81,5 +82,9 @@ class VipSchedule:
         waiting = tuple(at for at in self._announcements if not now.reached(at))
         announce = waiting != self._announcements
         self._announcements = waiting
-        return VipActions(renew=True, announce=announce, probe=self._renewals % _RENEWALS_PER_PROBE == 0,
-                          wait_ns=min(left_ns, RENEW_INTERVAL_NS))
+        return VipActions(
+            renew=True,
+            announce=announce,
+            probe=self._renewals % _RENEWALS_PER_PROBE == 0,
+            wait_ns=min(left_ns, RENEW_INTERVAL_NS),
+        )

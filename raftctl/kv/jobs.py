@@ -22,7 +22,7 @@ HEARTBEAT_S = 1.0
 SILENCE_MS = 3000
 
 _PERIODS = {"minute": 60, "hour": 3600, "day": DAY_S, "week": WEEK_S}
-_FIRST_MONDAY_S = 4 * DAY_S         # 1970-01-05
+_FIRST_MONDAY_S = 4 * DAY_S  # 1970-01-05
 _CLAIMS_KEPT = 8
 _CLOCK_SKEW_S = 60
 # When the clocks go forward, cron(8) starts the jobs of the skipped time within this long.
@@ -42,8 +42,10 @@ def parse_period(text: str) -> int:
     except UsageError:
         period_ns = 0
     if not period_ns or period_ns % quantities.SECOND or quantities.DAY % period_ns:
-        raise UsageError(f'invalid period "{text}"; use minute, hour, day, week, or a duration that divides '
-                         "a day, such as 10min")
+        raise UsageError(
+            f'invalid period "{text}"; use minute, hour, day, week, or a duration that divides '
+            "a day, such as 10min"
+        )
     return period_ns // quantities.SECOND
 
 
@@ -92,7 +94,7 @@ class JobRecord(NamedTuple):
     claims: tuple[Claim, ...] = ()
     run: Optional[Run] = None
     last_success: Optional[float] = None
-    skipped: Optional[Claim] = None     # the latest claim that `run` has kept from starting
+    skipped: Optional[Claim] = None  # the latest claim that `run` has kept from starting
 
     def with_claim(self, claim: Claim) -> JobRecord:
         claims = sorted((*self.claims, claim), key=lambda each: each.at)
@@ -111,7 +113,7 @@ class SlotState(enum.Enum):
     FREE = enum.auto()
     OURS = enum.auto()
     TAKEN = enum.auto()
-    FORGOTTEN = enum.auto()         # older than every kept claim, so it may have run
+    FORGOTTEN = enum.auto()  # older than every kept claim, so it may have run
     FUTURE_CLAIM = enum.auto()
     OTHER_ZONE = enum.auto()
 

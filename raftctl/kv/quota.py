@@ -28,12 +28,12 @@ class Quota:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._growth: dict[int, int] = {}  # request token -> bytes that it may add
-        self._reserved = 0                 # their sum
+        self._reserved = 0  # their sum
         self._exempt: dict[int, int] = {}  # request token -> bytes that it may take from `OWN_ALLOWANCE`
 
     def admit(self, store: Store, token: int, body: bytes) -> Refusal | None:
         """Count the command `body` against the limit until `ended`; return why it is refused, or None."""
-        growth = len(body)                     # an upper bound, refined only near the limit
+        growth = len(body)  # an upper bound, refined only near the limit
         if store.bytes + self._reserved + growth > self._limit:
             command = decode(body)
             growth = _growth(store, command)

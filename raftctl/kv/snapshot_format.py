@@ -68,7 +68,7 @@ class Image:
             if held >= SLICE_BYTES:
                 data = b"".join(parts)
                 whole = held - held % SLICE_BYTES
-                yield from (data[start:start + SLICE_BYTES] for start in range(0, whole, SLICE_BYTES))
+                yield from (data[start : start + SLICE_BYTES] for start in range(0, whole, SLICE_BYTES))
                 parts = [data[whole:]]
                 held = held - whole
         if held:
@@ -105,7 +105,7 @@ class Loader:
             start = offset + _LENGTH.size
             if start + length > len(data):
                 break
-            self._take(data[start:start + length])
+            self._take(data[start : start + length])
             offset = start + length
         self._rest = data[offset:]
 
@@ -117,13 +117,15 @@ class Loader:
         if len(record) < _KEY.size:
             raise Malformed(f"invalid store snapshot record length: {len(record)} bytes")
         revision, size = _KEY.unpack_from(record)
-        key = record[_KEY.size:_KEY.size + size]
-        value = record[_KEY.size + size:]
+        key = record[_KEY.size : _KEY.size + size]
+        value = record[_KEY.size + size :]
         if not 0 < size <= KEY_LIMIT or len(key) != size or not is_text(key) or key in found.items:
             raise Malformed(f"store snapshot has an invalid key ({size} bytes)")
         if not self._revision < revision <= found.applied or len(value) > VALUE_LIMIT:
-            raise Malformed(f"store snapshot has revision {revision} after {self._revision}, "
-                            f"a value of {len(value)} bytes")
+            raise Malformed(
+                f"store snapshot has revision {revision} after {self._revision}, "
+                f"a value of {len(value)} bytes"
+            )
         self._revision = revision
         found.items[key] = (value, revision)
         self._bytes += len(key) + len(value)
@@ -133,15 +135,17 @@ class Loader:
         if len(record) < _HEADER.size or not record[0]:
             raise Malformed(f"invalid store snapshot header length: {len(record)} bytes")
         level, applied, self._count = _HEADER.unpack_from(record)
-        takeover, pause = decode_state(record[_HEADER.size:])
+        takeover, pause = decode_state(record[_HEADER.size :])
         self._found = Contents({}, applied, 0, takeover, level, pause)
 
     def finish(self) -> Contents:
         """Return the decoded state. Raise `Malformed` if the snapshot is incomplete."""
         found = self._found or Contents({}, 0, 0)
         if self._rest or self._found is None or self._count != len(found.items):
-            raise Malformed(f"store snapshot ends with {len(found.items)} of {self._count} keys and "
-                            f"{len(self._rest)} bytes")
+            raise Malformed(
+                f"store snapshot ends with {len(found.items)} of {self._count} keys and "
+                f"{len(self._rest)} bytes"
+            )
         return found._replace(bytes=self._bytes)
 
 

@@ -35,8 +35,9 @@ class Store:
     def __init__(self, contents: Contents | None = None) -> None:
         """Start empty, or take ownership of `contents`. Takes 15 ms per 100,000 keys."""
         # `snapshot_format.py` relies on the items being in revision order, so a changed key moves to the end.
-        (self._items, self.applied, self.bytes, self.takeover, self.level,
-         self.pause) = contents or Contents({}, 0, 0)
+        (self._items, self.applied, self.bytes, self.takeover, self.level, self.pause) = contents or Contents(
+            {}, 0, 0
+        )
         # The part of `bytes` that raftctl's own keys and their values take.
         self.own_bytes = sum(len(key) + len(self._items[key][0]) for key in filter(is_own_key, self._items))
 

@@ -129,12 +129,12 @@ def decode(index: int, term: int, body: bytes) -> Content:
     size = len(body)
     if kind == bytes([OPEN]) and size > _OPEN.size:
         _, delay, limit = _OPEN.unpack_from(body)
-        return Record(index, term, _text(body[_OPEN.size:]), delay, limit)
+        return Record(index, term, _text(body[_OPEN.size :]), delay, limit)
     if kind == bytes([DONE]) and size == _DONE.size:
         return Done(_DONE.unpack(body)[1])
     if kind == bytes([PAUSE]) and size >= _PAUSE.size:
         _, is_on, at = _PAUSE.unpack_from(body)
-        return _pause(index, is_on, at, body[_PAUSE.size:])
+        return _pause(index, is_on, at, body[_PAUSE.size :])
     if kind == bytes([MANAGED]) and size == _MANAGED.size:
         return Managed(*_MANAGED.unpack(body)[1:])
     if kind == bytes([STOP_FAILED]) and size == _STOP_FAILED.size:
@@ -146,7 +146,7 @@ def after(last: Record | None, pause: Pause, found: Content) -> tuple[Record | N
     """Return the record and pause that result from applying `found`."""
     if isinstance(found, Pause):
         if found.is_on == pause.is_on:
-            return last, pause           # a repeated pause or resume changes nothing
+            return last, pause  # a repeated pause or resume changes nothing
         return last and last._replace(is_managed=last.is_managed and not found.is_on), found
     if isinstance(found, Record):
         if last and not last.done and last.instance == found.instance:
@@ -171,8 +171,15 @@ def encode_state(record: Record | None, pause: Pause) -> bytes:
         return b""
     data = _PAUSED.pack(pause.index, pause.is_on, pause.at, len(pause.by)) + pause.by.encode("ascii")
     if record:
-        data += _RECORD.pack(record.done, record.is_managed, record.index, record.term, record.delay,
-                             record.limit, record.stop_failures) + record.instance.encode("ascii")
+        data += _RECORD.pack(
+            record.done,
+            record.is_managed,
+            record.index,
+            record.term,
+            record.delay,
+            record.limit,
+            record.stop_failures,
+        ) + record.instance.encode("ascii")
     return data
 
 
@@ -184,15 +191,15 @@ def decode_state(data: bytes) -> tuple[Record | None, Pause]:
     if size < _PAUSED.size:
         raise Malformed(f"invalid takeover record length: {size} bytes")
     index, is_on, at, length = _PAUSED.unpack_from(data)
-    by = data[_PAUSED.size:_PAUSED.size + length]
-    data = data[_PAUSED.size + length:]
+    by = data[_PAUSED.size : _PAUSED.size + length]
+    data = data[_PAUSED.size + length :]
     if len(by) < length or 0 < len(data) <= _RECORD.size:
         raise Malformed(f"invalid takeover record length: {size} bytes")
     pause = _pause(index, is_on, at, by)
     if not data:
         return None, pause
     done, is_managed, index, term, delay, limit, failures = _RECORD.unpack_from(data)
-    return Record(index, term, _text(data[_RECORD.size:]), delay, limit, done, is_managed, failures), pause
+    return Record(index, term, _text(data[_RECORD.size :]), delay, limit, done, is_managed, failures), pause
 
 
 def _pause(index: int, is_on: bool, at: int, by: bytes) -> Pause:

@@ -96,8 +96,9 @@ class OpenConnections:
         is_known = self._is_known(sock)
         source = _source(sock)
         with self._changed:
-            is_full = (len(self._open) >= self._cap
-                          or (len(self._unauthenticated) >= MAX_UNAUTHENTICATED and not is_known))
+            is_full = len(self._open) >= self._cap or (
+                len(self._unauthenticated) >= MAX_UNAUTHENTICATED and not is_known
+            )
             if is_full and not self.evict():
                 return False
             if not self._changed.wait_for(lambda: self._has_capacity(is_known), _EVICTION_WAIT_S):
@@ -111,8 +112,9 @@ class OpenConnections:
 
     def _has_capacity(self, is_known: bool) -> bool:
         untrusted = len(self._open) - len(self._trusted)
-        return (len(self._open) < self._cap + _HEADROOM
-                and (is_known or untrusted < MAX_UNAUTHENTICATED + _HEADROOM))
+        return len(self._open) < self._cap + _HEADROOM and (
+            is_known or untrusted < MAX_UNAUTHENTICATED + _HEADROOM
+        )
 
     def trust(self, sock: socket.socket, *, is_authenticated: bool) -> None:
         """Exempt a connection from eviction. Without a secret, a TCP client is trusted unauthenticated."""
@@ -170,7 +172,7 @@ def _source(sock: socket.socket) -> int | str:
     try:
         return str(sock.getpeername()[0])
     except OSError:
-        return ""                   # already disconnected
+        return ""  # already disconnected
 
 
 def keep_alive(sock: socket.socket) -> None:
@@ -202,7 +204,7 @@ class PartialMessages:
         self._limit = limit
         self._lock = threading.Lock()
         self._size = 0
-        self._sizes: dict[PartialMessage, int] = {}      # sizes, oldest message first
+        self._sizes: dict[PartialMessage, int] = {}  # sizes, oldest message first
 
     def update(self, message: PartialMessage, size: int) -> None:
         """Record that `message` now has `size` bytes; close connections while the total is over the limit."""
@@ -211,7 +213,7 @@ class PartialMessages:
                 return
             before = self._sizes.get(message, 0)
             if size < before:
-                del self._sizes[message]           # a message completed, so move to the back
+                del self._sizes[message]  # a message completed, so move to the back
             if size:
                 self._sizes[message] = size
             self._size += size - before
@@ -227,8 +229,9 @@ class PartialMessages:
 class PartialMessage:
     """Tracks one connection's partial message. Connection thread only."""
 
-    def __init__(self, partial_messages: PartialMessages, sock: socket.socket, *,
-                 is_authenticated: bool) -> None:
+    def __init__(
+        self, partial_messages: PartialMessages, sock: socket.socket, *, is_authenticated: bool
+    ) -> None:
         self.sock = sock
         self.is_authenticated = is_authenticated
         self.is_evicted = False
@@ -276,7 +279,7 @@ def is_readable(sock: socket.socket, until_s: float) -> bool:
 
 def is_closed(sock: socket.socket) -> bool:
     """Return True if the connection was shut down in both directions, locally or by a unix client."""
-    descriptor = sock.fileno()      # read once: another thread may close the socket
+    descriptor = sock.fileno()  # read once: another thread may close the socket
     if descriptor < 0:
         return True
     poller = select.poll()
@@ -298,8 +301,13 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
     daemon_threads = True
     block_on_close = False
 
-    def __init__(self, sock: socket.socket, connections: OpenConnections, serve: Serve,
-                 refuse: Callable[[socket.socket], None]) -> None:
+    def __init__(
+        self,
+        sock: socket.socket,
+        connections: OpenConnections,
+        serve: Serve,
+        refuse: Callable[[socket.socket], None],
+    ) -> None:
         socketserver.BaseServer.__init__(self, sock.getsockname(), socketserver.BaseRequestHandler)
         self.socket = sock
         self._is_inheritable = sock.get_inheritable()
@@ -314,7 +322,7 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         self._thread = threading.Thread(target=self._run, name=f"accept-{self.server_address}", daemon=True)
 
     def start(self) -> None:
-        if self._thread.ident is None:       # `Servers.add` may have started it already
+        if self._thread.ident is None:  # `Servers.add` may have started it already
             self._thread.start()
 
     def _run(self) -> None:
@@ -349,7 +357,7 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         try:
             has_backlog = not self._thread.is_alive() or is_readable(self.socket, 0.0)
         except ValueError:
-            return False            # another thread has just stopped this server and closed its socket
+            return False  # another thread has just stopped this server and closed its socket
         since_s = self._backlog_since_s
         now_s = time.monotonic()
         if not has_backlog or since_s is None:
@@ -364,7 +372,7 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
             accepted = self.socket.accept()
         except OSError as error:
             if error.errno in _EXHAUSTED:
-                self._backlog_since_s = None     # shedding load is progress, too
+                self._backlog_since_s = None  # shedding load is progress, too
                 self._shed()
             raise
         self._backlog_since_s = None
@@ -426,9 +434,12 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         location = f"{type(error).__name__} at {frame.f_code.co_filename}:{line}"
         # Omit the exception's text, which the client may control.
         self._log_limiter.problem(
-            client_address[0] if isinstance(client_address, tuple) else "unix", location,
+            client_address[0] if isinstance(client_address, tuple) else "unix",
+            location,
             f"closed the connection from {format_client(client_address)} after an internal error; "
-            f"please report it: {location}", logging.ERROR)
+            f"please report it: {location}",
+            logging.ERROR,
+        )
 
 
 def _spare_descriptor() -> int | None:
@@ -450,8 +461,9 @@ class Servers:
         is_known: IsKnown = _never_known,
     ) -> None:
         self.connections = OpenConnections(cap, is_known)
-        self._make_server: Callable[[socket.socket], Server] = (
-            lambda sock: Server(sock, self.connections, serve, refuse))
+        self._make_server: Callable[[socket.socket], Server] = lambda sock: Server(
+            sock, self.connections, serve, refuse
+        )
         self._servers: list[Server] = [self._make_server(sock) for sock in sockets]
         self._is_closed = False
 

@@ -73,7 +73,7 @@ class DialFailure(enum.Enum):
     UNKNOWN_NAME = "unknown_name"
     LOOKUP_FAILED = "lookup_failed"
     CLOSED = "closed"
-    REJECTED = "rejected"       # one side refused the other in the handshake
+    REJECTED = "rejected"  # one side refused the other in the handshake
     OTHER = "other"
 
 
@@ -134,8 +134,8 @@ class ConnectionStatus(NamedTuple):
     problem: str | None
     dropped: int
     refused_hello: Hello | None = None
-    failure: DialFailure | None = None      # the kind of `problem`
-    refusal_code: PeerRefusalCode | None = None     # set if `failure` is REJECTED
+    failure: DialFailure | None = None  # the kind of `problem`
+    refusal_code: PeerRefusalCode | None = None  # set if `failure` is REJECTED
 
 
 class Dialer:
@@ -184,7 +184,8 @@ class Dialer:
             # Replace the dictionary, because `send` reads it without the lock.
             self._connections = connections = {
                 address: previous.get(address) or _Connection(self, address)
-                for address in sorted(set(addresses))}
+                for address in sorted(set(addresses))
+            }
         for address, connection in previous.items():
             if address not in connections:
                 connection.stop(0.0)
@@ -239,14 +240,15 @@ class _Connection:
         self._address = address
         self.waker = Waker()
         self.queue = SendQueue(self.waker.wake)
-        self._thread = threading.Thread(target=self._run, name=f"out-{address.host}:{address.port}",
-                                        daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, name=f"out-{address.host}:{address.port}", daemon=True
+        )
         self._flush_until_s = 0.0
         self._redial_requested = threading.Event()
         self._since: Instant | None = None
-        self._error: Exception | None = None         # why the last dial or connection ended
+        self._error: Exception | None = None  # why the last dial or connection ended
         self._refused_hello: Hello | None = None
-        self.sock: socket.socket | None = None       # of the current connection
+        self.sock: socket.socket | None = None  # of the current connection
         # The peer's last known IP addresses, and whether to try them before resolving its name.
         self._cached_addresses = dialer.cached_addresses(address)
         self._prefer_cached = True
@@ -256,8 +258,14 @@ class _Connection:
         error = self._error
         if error is None:
             return ConnectionStatus(self._since, None, self.queue.dropped)
-        return ConnectionStatus(self._since, describe(error), self.queue.dropped, self._refused_hello,
-                                classify(error), error.code if isinstance(error, Refused) else None)
+        return ConnectionStatus(
+            self._since,
+            describe(error),
+            self.queue.dropped,
+            self._refused_hello,
+            classify(error),
+            error.code if isinstance(error, Refused) else None,
+        )
 
     def start(self) -> None:
         if self._thread.ident is None:
@@ -304,7 +312,7 @@ class _Connection:
         sock: socket.socket | None = None
         handshake: Handshake | None = None
         try:
-            self.waker.clear()          # discard a wakeup from the backoff period
+            self.waker.clear()  # discard a wakeup from the backoff period
             if self.waker.is_stopped:
                 raise _Closing
             preferred = self._cached_addresses if self._prefer_cached else ()
@@ -352,8 +360,10 @@ class _Connection:
         self._error = None
         self.sock = sock
         self._dialer.log_limiter.recovered(
-            str(self._address), f"connected to {self._address}, instance {established.theirs.instance}",
-            or_new=True)
+            str(self._address),
+            f"connected to {self._address}, instance {established.theirs.instance}",
+            or_new=True,
+        )
         self._dialer.post(ConnectionUp(self._address, generation, established.theirs))
 
     def _down(self, generation: int, error: Exception, level: int = logging.INFO) -> None:
@@ -406,7 +416,7 @@ def _round_trip_ms(sock: socket.socket | None) -> float | None:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
     except OSError:
-        return None          # just closed
+        return None  # just closed
     rtt_us = _MIN_RTT.unpack(info)[0] if len(info) == _MIN_RTT.size else _NOT_MEASURED
     return None if rtt_us == _NOT_MEASURED else rtt_us / 1000
 
@@ -521,9 +531,13 @@ def _wait(sock: socket.socket, mask: int, deadline_s: float, waker: Waker, *, is
     return False
 
 
-def connect(address: Address, preferred: Sequence[SocketAddress],
-            lookup: Callable[[Address], Sequence[SocketAddress]], silence_ns: int, waker: Waker
-            ) -> socket.socket:
+def connect(
+    address: Address,
+    preferred: Sequence[SocketAddress],
+    lookup: Callable[[Address], Sequence[SocketAddress]],
+    silence_ns: int,
+    waker: Waker,
+) -> socket.socket:
     """Return a connected non-blocking socket. Raises the last attempt's `OSError`, `_Closing` or `_Redial`.
 
     Tries `preferred` first, so that members can connect during a DNS outage, and then `lookup(address)`. If
@@ -533,7 +547,7 @@ def connect(address: Address, preferred: Sequence[SocketAddress],
     for family, sockaddr in _candidates(address, preferred, lookup):
         try:
             sock = socket.socket(family, socket.SOCK_STREAM)
-        except OSError as error:         # the kernel lacks IPv6
+        except OSError as error:  # the kernel lacks IPv6
             last_error = error
             continue
         try:
@@ -549,8 +563,9 @@ def connect(address: Address, preferred: Sequence[SocketAddress],
     raise last_error
 
 
-def _candidates(address: Address, preferred: Sequence[SocketAddress],
-                lookup: Callable[[Address], Sequence[SocketAddress]]) -> Iterator[SocketAddress]:
+def _candidates(
+    address: Address, preferred: Sequence[SocketAddress], lookup: Callable[[Address], Sequence[SocketAddress]]
+) -> Iterator[SocketAddress]:
     yield from preferred
     found = lookup(address) or _resolve(address)
     yield from (sockaddr for sockaddr in found if sockaddr not in preferred)

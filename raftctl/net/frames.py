@@ -71,7 +71,7 @@ class FrameReader:
                 break
             start = kind_offset + length
             kind = data[kind_offset]
-            body = bytes(data[kind_offset + 1:start])
+            body = bytes(data[kind_offset + 1 : start])
             message = Frame(kind, body) if kind <= _KIND else self._join(kind, body)
             if message:
                 yield message

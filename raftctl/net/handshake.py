@@ -135,8 +135,9 @@ class Handshake:
     authenticated hello, or None until it arrives.
     """
 
-    def __init__(self, dialer: bool, own: Hello, secrets: tuple[Secret, ...], check_peer: AdmissionCheck
-                 ) -> None:
+    def __init__(
+        self, dialer: bool, own: Hello, secrets: tuple[Secret, ...], check_peer: AdmissionCheck
+    ) -> None:
         self.own = own
         self.theirs: Hello | None = None
         self.result: Established | None = None
@@ -164,7 +165,7 @@ class Handshake:
             raise ProtocolError("closed during the handshake")
         if not self._has_received:
             self._check_transport(data[:1])
-            self._has_received = True       # only now, so that plaintext stays refused
+            self._has_received = True  # only now, so that plaintext stays refused
         try:
             plaintext = self._session.decrypt(data)
         except KeyMismatch as error:
@@ -210,8 +211,9 @@ class Handshake:
     def _read_hello(self, body: bytes) -> Hello:
         version = hello.decode_greeting(body).version
         if not admission.is_compatible(version):
-            self._refuse(PeerRefusal(PeerRefusalCode.VERSION, detail=str(version),
-                                     other_detail=str(self.own.version)))
+            self._refuse(
+                PeerRefusal(PeerRefusalCode.VERSION, detail=str(version), other_detail=str(self.own.version))
+            )
         return hello.decode_hello(body)
 
     def _admit(self, theirs: Hello) -> None:
@@ -242,14 +244,18 @@ def advance(sock: socket.socket, handshake: Handshake) -> Established | None:
         try:
             send_short(sock, handshake.outgoing())
         except OSError as error:
-            _log.debug("cannot send the refusal: %s", error)      # the original error matters more
+            _log.debug("cannot send the refusal: %s", error)  # the original error matters more
         raise
     send_short(sock, handshake.outgoing())
     return handshake.result
 
 
-def complete(sock: socket.socket, handshake: Handshake, deadline_s: float,
-             wait: Callable[[socket.socket, float], bool] = is_readable) -> Established:
+def complete(
+    sock: socket.socket,
+    handshake: Handshake,
+    deadline_s: float,
+    wait: Callable[[socket.socket, float], bool] = is_readable,
+) -> Established:
     """Run the whole handshake on `sock`, which is left non-blocking. Raises like `advance`.
 
     Raises `socket.timeout` at the monotonic time `deadline_s`. `wait` is a replacement for `is_readable`.

@@ -159,8 +159,9 @@ class PeerServer:
     def close_connection(self, frame: FrameIn, error: ProtocolError) -> None:
         """Close the connection that delivered the invalid `frame`. Thread-safe."""
         peer = frame.hello.address
-        self._log_limiter.problem(peer, str(error),
-                                  f"closed the connection from {peer} at {frame.host}: {error}")
+        self._log_limiter.problem(
+            peer, str(error), f"closed the connection from {peer} at {frame.host}: {error}"
+        )
         sock, _ = self._established.pop(id(frame.hello), (None, None))
         if sock:
             shutdown(sock, socket.SHUT_RDWR)
@@ -186,8 +187,13 @@ class PeerServer:
                     self._accepted(hello)
                 partial = PartialMessage(self._partial_messages, sock, is_authenticated=bool(self._secrets))
                 with contextlib.closing(partial):
-                    self._read(sock, address[0], established, partial,
-                               lambda: self._log_limiter.recovered(address[0], f"accepted {peer} again"))
+                    self._read(
+                        sock,
+                        address[0],
+                        established,
+                        partial,
+                        lambda: self._log_limiter.recovered(address[0], f"accepted {peer} again"),
+                    )
             finally:
                 self._established.pop(id(hello), None)
         except Refused as refusal:
@@ -214,8 +220,14 @@ class PeerServer:
         except socket.timeout:
             raise ProtocolError(f"handshake timed out after {HANDSHAKE_S:.0f} s") from None
 
-    def _read(self, sock: socket.socket, host: str, established: Established, partial: PartialMessage,
-              log_recovery: Callable[[], None]) -> None:
+    def _read(
+        self,
+        sock: socket.socket,
+        host: str,
+        established: Established,
+        partial: PartialMessage,
+        log_recovery: Callable[[], None],
+    ) -> None:
         """Deliver frames until the connection closes.
 
         `log_recovery` waits for the first frame, which may turn out to be the peer's refusal.
@@ -235,10 +247,11 @@ class PeerServer:
                 _log.info("%s timed out; closing its connection", hello.address)
                 return
             if id(hello) not in self._established:
-                return                       # `close_connection` was called, and the kernel still had data
+                return  # `close_connection` was called, and the kernel still had data
             if established.is_revoked(self._secrets):
-                _log.info("closing the connection from %s: its key was removed from the secret file",
-                          hello.address)
+                _log.info(
+                    "closing the connection from %s: its key was removed from the secret file", hello.address
+                )
                 return
             if not count:
                 partial.check()

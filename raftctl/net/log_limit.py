@@ -51,8 +51,8 @@ class _TokenBucket:
 
 
 class _Source(_TokenBucket):
-    reason: str | None = None       # of the last line logged; "" after a recovery
-    repeat_at_s = 0.0                   # when that line may be repeated
+    reason: str | None = None  # of the last line logged; "" after a recovery
+    repeat_at_s = 0.0  # when that line may be repeated
 
 
 class LogLimiter:
@@ -65,7 +65,7 @@ class LogLimiter:
         self._lock = threading.Lock()
         self._sources: collections.OrderedDict[str, _Source] = collections.OrderedDict()
         self._new_sources = _TokenBucket(NEW_SOURCES, NEW_SOURCE_S, now_s())
-        self.suppressed = 0                   # total lines suppressed
+        self.suppressed = 0  # total lines suppressed
 
     def problem(self, source: str, reason: str, line: str, level: int = logging.WARNING) -> None:
         """Log `line` about a problem with `source`. The same `reason` as last time makes it a repeat."""

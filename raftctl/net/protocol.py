@@ -52,8 +52,8 @@ class LineReader:
             raise errors.ProtocolError(f"line exceeds {self._limit} bytes")
         if end < 0 and not (self.at_eof and self._buffer):
             return None
-        line = bytes(memoryview(self._buffer)[:self._scanned])
-        del self._buffer[:self._scanned + 1]
+        line = bytes(memoryview(self._buffer)[: self._scanned])
+        del self._buffer[: self._scanned + 1]
         self._scanned = 0
         return line
 
@@ -89,8 +89,16 @@ class CommandError(errors.RaftctlError):
     - `is_member`: True if `join` was refused because the node is already in that cluster.
     """
 
-    def __init__(self, code: ErrorCode, message: str, hint: str = "", *, reason: str | None = None,
-                 revision: int | None = None, is_member: bool | None = None) -> None:
+    def __init__(
+        self,
+        code: ErrorCode,
+        message: str,
+        hint: str = "",
+        *,
+        reason: str | None = None,
+        revision: int | None = None,
+        is_member: bool | None = None,
+    ) -> None:
         super().__init__(message)
         self.exit_status, default_hint = ERROR_CODES[code]
         self.code = code
@@ -110,8 +118,14 @@ def from_reply(reply: dict[str, object]) -> CommandError:
     """Return the error of a reply whose "ok" is false. An unknown code is treated as `REFUSED`."""
     members = reply.get("error")
     error = codec.decode(_ErrorObject, members if isinstance(members, dict) else {}, lenient=True)
-    return CommandError(error.code, error.message, error.hint, reason=error.reason, revision=error.revision,
-                        is_member=error.is_member)
+    return CommandError(
+        error.code,
+        error.message,
+        error.hint,
+        reason=error.reason,
+        revision=error.revision,
+        is_member=error.is_member,
+    )
 
 
 # For the errors of other layers that a request handler may raise.

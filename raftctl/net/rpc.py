@@ -121,10 +121,18 @@ class CommandServer:
     actions. `partial_messages` is shared by all listeners in the process.
     """
 
-    def __init__(self, tcp: tuple[str, int] | None, unix: str | None, handler: RequestHandler, *,
-                 has_secret: bool = False, insecure: bool = False, cap: int = CAP,
-                 partial_messages: PartialMessages | None = None,
-                 access: sockets.Access = sockets.PRIVATE) -> None:
+    def __init__(
+        self,
+        tcp: tuple[str, int] | None,
+        unix: str | None,
+        handler: RequestHandler,
+        *,
+        has_secret: bool = False,
+        insecure: bool = False,
+        cap: int = CAP,
+        partial_messages: PartialMessages | None = None,
+        access: sockets.Access = sockets.PRIVATE,
+    ) -> None:
         self.handler = handler
         self._unix = unix
         self._log_limiter = LogLimiter(_log)
@@ -140,8 +148,15 @@ class CommandServer:
             self._listeners = [Servers(bound, self._serve_tcp, self._refuse, cap)]
             if unix:
                 # The unix socket has its own connection limit, so TCP clients can't lock root out.
-                self._listeners.append(Servers([sockets.bind_unix(unix, access)], self._serve_unix,
-                                               self._refuse, cap, permissions.is_known))
+                self._listeners.append(
+                    Servers(
+                        [sockets.bind_unix(unix, access)],
+                        self._serve_unix,
+                        self._refuse,
+                        cap,
+                        permissions.is_known,
+                    )
+                )
         except RaftctlError:
             self._listeners[0].close(0.0)
             raise
@@ -150,8 +165,11 @@ class CommandServer:
 
     def start(self) -> None:
         if self.port is not None and self._is_open:
-            _log.warning("any local user can modify the store through port %d because no secret is set; "
-                         "create one with: raftctl keygen", self.port)
+            _log.warning(
+                "any local user can modify the store through port %d because no secret is set; "
+                "create one with: raftctl keygen",
+                self.port,
+            )
         self.dispatcher.start()
         for listener in self._listeners:
             listener.start()
@@ -236,8 +254,14 @@ class Connection:
     the next request accepted.
     """
 
-    def __init__(self, server: CommandServer, sock: socket.socket, caller: Caller,
-                 connections: OpenConnections, partial: PartialMessage) -> None:
+    def __init__(
+        self,
+        server: CommandServer,
+        sock: socket.socket,
+        caller: Caller,
+        connections: OpenConnections,
+        partial: PartialMessage,
+    ) -> None:
         self.sock = sock
         self._handler = server.handler
         self._dispatcher = server.dispatcher
@@ -251,7 +275,7 @@ class Connection:
         self.wakeups: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         # Not an Event, which costs six times as much.
         self._in_flight = threading.Lock()
-        self._id_member = ""                 # the current request's "id" member as JSON, if it has one
+        self._id_member = ""  # the current request's "id" member as JSON, if it has one
         self._members_first = self._is_sending = False
         self._pending: Pending | None = None
         self._deadline_s = 0.0
@@ -296,7 +320,7 @@ class Connection:
         line = self._lines.contents if not self._has_request and buffered <= PUBLIC_LINE_LIMIT else b""
         pause_s = min(deadline_s, time.monotonic() + UNTERMINATED_S)
         if line.rstrip().endswith(b"}") and not is_readable(self.sock, pause_s) and _is_object(line):
-            self._lines.receive(b"")        # treat it as end of stream: no further request is read
+            self._lines.receive(b"")  # treat it as end of stream: no further request is read
             return deadline_s
         if not is_readable(self.sock, deadline_s):
             raise ProtocolError(f"no complete line within {LINE_S:.0f} s")
@@ -379,7 +403,8 @@ class Connection:
     def _try_acquire(self) -> bool:
         """Try to acquire `_in_flight`, waiting briefly if a reply is being sent."""
         return self._in_flight.acquire(blocking=False) or (
-            self._is_sending and self._in_flight.acquire(timeout=_HANDOFF_S))
+            self._is_sending and self._in_flight.acquire(timeout=_HANDOFF_S)
+        )
 
     @property
     def due_s(self) -> float:
@@ -449,7 +474,7 @@ class Dispatcher:
         self._poller.register(self._wake_reader, select.EPOLLIN)
         self._parked: dict[int, Connection] = {}
         self._to_wake: deque[Connection] = deque()
-        self._due_s = math.inf           # the earliest deadline of a request in flight
+        self._due_s = math.inf  # the earliest deadline of a request in flight
         # Held in `park`, and while waking a connection for which the poller has no event.
         self._lock = threading.Lock()
         self._is_closed = False
@@ -498,7 +523,7 @@ class Dispatcher:
         try:
             self._wake_writer.send(b"\0")
         except OSError:
-            return           # the buffer is full of earlier wakeups, or the socket is closed
+            return  # the buffer is full of earlier wakeups, or the socket is closed
 
     def _run(self) -> None:
         while not self._is_closed:
@@ -506,9 +531,11 @@ class Dispatcher:
             ready = self._poller.poll(None if timeout_s == math.inf else max(timeout_s, 0.0))
             # Read all requests before handling any, so that the node loop gets them as one batch. After
             # EPOLLHUP the client cannot receive a reply, so its unread data is ignored.
-            received = [(connection, b"" if events & select.EPOLLHUP else _receive(connection.sock))
-                        for connection, events in [(self._parked.get(fd), events) for fd, events in ready]
-                        if connection]
+            received = [
+                (connection, b"" if events & select.EPOLLHUP else _receive(connection.sock))
+                for connection, events in [(self._parked.get(fd), events) for fd, events in ready]
+                if connection
+            ]
             for connection, data in received:
                 if data and connection.dispatch(data):
                     self._due_s = min(self._due_s, connection.due_s)
@@ -550,7 +577,7 @@ def _receive(sock: socket.socket) -> bytes:
     try:
         return sock.recv(_RECEIVE_SIZE, socket.MSG_DONTWAIT)
     except OSError:
-        return b""                   # treat a reset as end of stream
+        return b""  # treat a reset as end of stream
 
 
 def encode(reply: Reply, id_member: str = "", *, members_first: bool = False) -> bytes:
@@ -563,7 +590,7 @@ def encode(reply: Reply, id_member: str = "", *, members_first: bool = False) ->
     else:
         members = reply if isinstance(reply, str) else to_json(reply)[1:-1]
         parts = (members, id_member, '"ok":true') if members_first else (id_member, '"ok":true', members)
-    return f'{{{",".join(filter(None, parts))}}}\n'.encode("ascii")
+    return f"{{{','.join(filter(None, parts))}}}\n".encode("ascii")
 
 
 def _send_nowait(sock: socket.socket, data: bytes) -> int:
@@ -571,7 +598,7 @@ def _send_nowait(sock: socket.socket, data: bytes) -> int:
     try:
         return sock.send(data, socket.MSG_DONTWAIT)
     except OSError:
-        return 0                     # sending the rest fails with the same error
+        return 0  # sending the rest fails with the same error
 
 
 def _is_object(data: bytes) -> bool:

@@ -39,7 +39,7 @@ class SendQueue:
         self._encrypt: Callable[[bytes], bytes] = bytes
         self.broken: OSError | None = None
         self.dropped = 0
-        self.last_put_s = 0.0        # monotonic time of the last `put` or `attach`
+        self.last_put_s = 0.0  # monotonic time of the last `put` or `attach`
         self._clear()
 
     def _clear(self) -> None:
@@ -127,7 +127,7 @@ class SendQueue:
         if self._write is None:
             return False
         try:
-            self._unsent = data[self._write(data):]
+            self._unsent = data[self._write(data) :]
         except BlockingIOError:
             self._unsent = data
         except OSError as error:

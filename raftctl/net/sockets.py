@@ -33,8 +33,15 @@ _HINTS = {
 # Maps a listener's configuration key to the key that sets its host.
 _HOST_KEYS = {"address": "listen", "command_port": "command_host"}
 # Errors that may clear once the network is up or another process releases a resource.
-_TRANSIENT = (errno.EADDRNOTAVAIL, errno.ENODEV, errno.EADDRINUSE, errno.EMFILE, errno.ENFILE, errno.ENOBUFS,
-              errno.ENOMEM)
+_TRANSIENT = (
+    errno.EADDRNOTAVAIL,
+    errno.ENODEV,
+    errno.EADDRINUSE,
+    errno.EMFILE,
+    errno.ENFILE,
+    errno.ENOBUFS,
+    errno.ENOMEM,
+)
 # Errors that affect only one of a host's addresses.
 _ABSENT = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
@@ -133,8 +140,10 @@ def peer_listen_host(host: str, *, is_member: bool = False) -> tuple[str, str]:
         return "*", f"cannot resolve {host}; listening on all addresses"
     if not all(map(addresses.is_loopback, found)):
         return host, ""
-    return "*", (f"{host} resolves to {' '.join(found)} (see /etc/hosts), which peers cannot reach, so the "
-                 'node listens on all addresses; set "listen" to choose one')
+    return "*", (
+        f"{host} resolves to {' '.join(found)} (see /etc/hosts), which peers cannot reach, so the "
+        'node listens on all addresses; set "listen" to choose one'
+    )
 
 
 def bind_new(host: str, port: int, bound: Sequence[str], *, allow_remote: bool) -> list[socket.socket]:
@@ -162,12 +171,16 @@ def _resolve(host: str, key: str) -> list[_BindAddress]:
     try:
         # None yields the wildcard of both families, matching the default meaning of :: in ipv6(7).
         is_dual_stack = host == "*" or addresses.packed(host) == bytes(16)
-        results = socket.getaddrinfo(None if is_dual_stack else host, 0, type=socket.SOCK_STREAM,
-                                     flags=socket.AI_PASSIVE)
+        results = socket.getaddrinfo(
+            None if is_dual_stack else host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
     except (OSError, UnicodeError):
         raise AddressUnavailable(f'"{key}": cannot resolve {host}; use an address of this host') from None
-    return list(dict.fromkeys(_BindAddress(family, str(address[0]), address[2:])
-                              for family, _, _, _, address in results))
+    return list(
+        dict.fromkeys(
+            _BindAddress(family, str(address[0]), address[2:]) for family, _, _, _, address in results
+        )
+    )
 
 
 def _bind_all(targets: Sequence[_BindAddress], port: int) -> list[socket.socket]:
@@ -272,8 +285,12 @@ def _grant(file: str, access: Access, path: str) -> None:
     try:
         _share_with_group(file, access.group)
     except OSError as error:
-        _log.warning("%s: cannot give group %d access: %s; add the daemon's user to that group", path,
-                     access.group, reason(error))
+        _log.warning(
+            "%s: cannot give group %d access: %s; add the daemon's user to that group",
+            path,
+            access.group,
+            reason(error),
+        )
 
 
 def _share_with_group(path: str, group: int) -> None:
@@ -326,12 +343,12 @@ def listeners(host: str, port: int) -> set[int]:
     wanted = _proc_address(host)
     uids: set[int] = set()
     # The first table with a match wins: an IPv6-only socket may share its port with an IPv4 socket.
-    for table in _TABLES[":" in host:]:
+    for table in _TABLES[":" in host :]:
         try:
             with open(table, encoding="ascii") as file:
                 rows = [line.split() for line in file.readlines()[1:]]
         except OSError:
-            continue                     # the host has no IPv6, or /proc hides the table
+            continue  # the host has no IPv6, or /proc hides the table
         for row in rows:
             address, _, local_port = row[1].partition(":")
             # An IPv4-mapped IPv6 address ends with the IPv4 address.

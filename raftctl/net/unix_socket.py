@@ -17,7 +17,7 @@ else:
     except ImportError:
         import socket
 
-_OTHERS_WRITE = 0o002       # stat.S_IWOTH
+_OTHERS_WRITE = 0o002  # stat.S_IWOTH
 # The delay before another attempt if the daemon's backlog is full.
 _RETRY_S = 0.02
 

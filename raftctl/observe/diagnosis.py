@@ -56,8 +56,13 @@ _CONNECTION_CODES: dict[DialFailure | PeerRefusalCode | None, ProblemCode] = {
     PeerRefusalCode.CONNECTED_ELSEWHERE: ProblemCode.DATA_IN_USE,
 }
 # The errors that a permanently lost host would cause.
-_MAY_BE_LOST = (ProblemCode.PEER_SILENT, ProblemCode.PEER_DOWN, ProblemCode.PEER_TIMEOUT,
-                ProblemCode.NO_ROUTE, ProblemCode.UNKNOWN_HOST)
+_MAY_BE_LOST = (
+    ProblemCode.PEER_SILENT,
+    ProblemCode.PEER_DOWN,
+    ProblemCode.PEER_TIMEOUT,
+    ProblemCode.NO_ROUTE,
+    ProblemCode.UNKNOWN_HOST,
+)
 _WAITING_CODES = {
     WaitingFor.ADMISSION: ProblemCode.JOINING,
     WaitingFor.LOG: ProblemCode.AWAITING_LOG,
@@ -73,24 +78,25 @@ class ClusterFacts(NamedTuple):
     status: NodeStatus
     address: str
     instance: str
-    listed: tuple[str, ...]                 # the addresses in `clusterNodes`
+    listed: tuple[str, ...]  # the addresses in `clusterNodes`
     members: tuple[MemberRow, ...]
     connections: Mapping[Address, ConnectionStatus]
     now: Instant
-    silence_ms: int                         # the longest normal silence of a peer, or of an election
+    silence_ms: int  # the longest normal silence of a peer, or of an election
     leaderless_ms: int = 0
-    lock_held_ns: int = 0                   # how long the restart lock has been unchanged
+    lock_held_ns: int = 0  # how long the restart lock has been unchanged
     store_bytes: int = 0
-    host_problems: Sequence[Problem] = ()   # from `host_diagnosis`
+    host_problems: Sequence[Problem] = ()  # from `host_diagnosis`
     history: Sequence[HistoryEntry] = ()
     unix_time: float = 0.0
-    wrong_keys: Sequence[tuple[str, str]] = ()      # IP address and reason, from `PeerServer.wrong_keys`
+    wrong_keys: Sequence[tuple[str, str]] = ()  # IP address and reason, from `PeerServer.wrong_keys`
 
     @property
     def own_row(self) -> MemberRow | None:
         """This node's row; None if it is not a member, or is inactive because it may be a copy."""
-        return next((row for row in self.members if row.instance == self.instance and not self.status.moving),
-                    None)
+        return next(
+            (row for row in self.members if row.instance == self.instance and not self.status.moving), None
+        )
 
     @property
     def voters(self) -> list[MemberRow]:
@@ -111,8 +117,11 @@ class ClusterFacts(NamedTuple):
     @property
     def candidates(self) -> list[tuple[MemberRow, MemberReport]]:
         """The `reports` of the members that can lead, which excludes witnesses and drained hosts."""
-        return [(row, report) for row, report in self.reports
-                if row.ineligible is not Ineligibility.WITNESS and not report.drained]
+        return [
+            (row, report)
+            for row, report in self.reports
+            if row.ineligible is not Ineligibility.WITNESS and not report.drained
+        ]
 
     @property
     def store_limit(self) -> int:
@@ -127,16 +136,22 @@ class ClusterFacts(NamedTuple):
     @property
     def unreached(self) -> tuple[UnreachedPeer, ...]:
         """The peers whose last dial failed, while this node has no member list."""
-        return tuple(UnreachedPeer(str(address), connection.problem, connection_code(connection))
-                     for address, connection in sorted(self.connections.items())
-                     if connection.problem and connection.connected_since is None and not self.members)
+        return tuple(
+            UnreachedPeer(str(address), connection.problem, connection_code(connection))
+            for address, connection in sorted(self.connections.items())
+            if connection.problem and connection.connected_since is None and not self.members
+        )
 
 
 def diagnose(cluster: ClusterFacts) -> tuple[ProblemReport, ...]:
     """Return the problems that this node finds, followed by those that other members report."""
     found = [problem.render() for rule in _RULES for problem in rule(cluster)]
-    reported = [problem.reported_by(row.name) for row, report in cluster.reports
-                if row.address != cluster.address for problem in report.problems]
+    reported = [
+        problem.reported_by(row.name)
+        for row, report in cluster.reports
+        if row.address != cluster.address
+        for problem in report.problems
+    ]
     return (*found, *reported)
 
 
@@ -176,13 +191,23 @@ def _other_clusters(cluster: ClusterFacts) -> Iterator[Problem]:
             if silent_ns > SILENT_NS:
                 detail += f", as of {silent_ns // SECOND} s ago"
                 if_lost = f"systemctl restart {service}"
-        reset = (f"systemctl stop {service}; {move_aside_command(cluster.config.data_dir)}; "
-                 f"systemctl start {service}")
-        yield Problem(code, detail=detail, peer=parse(other.address), number=other.key_count,
-                      total=status.key_count, command=reset, if_lost=if_lost)
+        reset = (
+            f"systemctl stop {service}; {move_aside_command(cluster.config.data_dir)}; "
+            f"systemctl start {service}"
+        )
+        yield Problem(
+            code,
+            detail=detail,
+            peer=parse(other.address),
+            number=other.key_count,
+            total=status.key_count,
+            command=reset,
+            if_lost=if_lost,
+        )
 
 
 # --- membership and quorum
+
 
 def _participation(cluster: ClusterFacts) -> Iterator[Problem]:
     """Yield why this node is not participating in the cluster, or any problems with the quorum."""
@@ -195,8 +220,9 @@ def _participation(cluster: ClusterFacts) -> Iterator[Problem]:
     elif restored := _restored_from_images(cluster):
         yield restored
     elif status.refused_by:
-        yield Problem(ProblemCode.REFUSED_AS_OUTDATED, names=status.refused_by,
-                      service=cluster.config.service_name)
+        yield Problem(
+            ProblemCode.REFUSED_AS_OUTDATED, names=status.refused_by, service=cluster.config.service_name
+        )
     elif own:
         if own.address != cluster.address:
             yield Problem(ProblemCode.MOVED, subject=own.address, detail=cluster.address)
@@ -220,20 +246,25 @@ def _is_covered(cluster: ClusterFacts, code: ProblemCode) -> bool:
 
 def _waiting(cluster: ClusterFacts) -> Iterator[Problem]:
     waiting = cluster.status.waiting
-    if waiting is None or waiting.code is WaitingFor.LISTENER:      # reported as a host problem
+    if waiting is None or waiting.code is WaitingFor.LISTENER:  # reported as a host problem
         return
     is_blocked = any(peer.code in _MAY_BE_LOST for peer in cluster.unreached)
     default = ProblemCode.BOOTSTRAP_BLOCKED if is_blocked else ProblemCode.BOOTSTRAPPING
-    yield Problem(_WAITING_CODES.get(waiting.code, default), subject=_join_target(cluster),
-                  detail=waiting.message, limit=REPLACED_AFTER_ELECTIONS)
+    yield Problem(
+        _WAITING_CODES.get(waiting.code, default),
+        subject=_join_target(cluster),
+        detail=waiting.message,
+        limit=REPLACED_AFTER_ELECTIONS,
+    )
 
 
 def _join_target(cluster: ClusterFacts) -> str:
     """Return an address to suggest for `raftctl join`, preferably of a connected member."""
     addresses = (*(member.address for member in cluster.status.view.configuration.members), *cluster.listed)
     known = [parse(address) for address in addresses if address != cluster.address]
-    connected = [peer for peer in known
-                 if peer in cluster.connections and cluster.connections[peer].connected_since]
+    connected = [
+        peer for peer in known if peer in cluster.connections and cluster.connections[peer].connected_since
+    ]
     return next((peer.short for peer in (*connected, *known)), "ADDRESS")
 
 
@@ -267,18 +298,25 @@ def _restored_from_images(cluster: ClusterFacts) -> Problem | None:
     # Logs are compared as in an election. The address breaks ties, so that all hosts name the same one.
     newest = max(sorted(last_entries), key=last_entries.__getitem__)
     others = ",".join(parse(row.address).short for row in cluster.members if row.address != newest)
-    return Problem(ProblemCode.RESTORED_FROM_IMAGES, service=cluster.config.service_name,
-                   subject=next(row.name for row in cluster.members if row.address == newest),
-                   detail=others)
+    return Problem(
+        ProblemCode.RESTORED_FROM_IMAGES,
+        service=cluster.config.service_name,
+        subject=next(row.name for row in cluster.members if row.address == newest),
+        detail=others,
+    )
 
 
 def _no_leader(cluster: ClusterFacts) -> Iterator[Problem]:
-    problem = Problem(ProblemCode.ELECTING, number=cluster.voters_reachable, total=len(cluster.voters),
-                      limit=cluster.voters_needed)
+    problem = Problem(
+        ProblemCode.ELECTING,
+        number=cluster.voters_reachable,
+        total=len(cluster.voters),
+        limit=cluster.voters_needed,
+    )
     if sum(not row.is_down for row in cluster.voters) < cluster.voters_needed:
         yield problem._replace(code=ProblemCode.NO_QUORUM)
     elif cluster.voters_reachable < cluster.voters_needed:
-        return          # still connecting
+        return  # still connecting
     elif cluster.leaderless_ms <= cluster.silence_ms:
         yield problem
     else:
@@ -289,8 +327,12 @@ def _unreachable_leader(cluster: ClusterFacts) -> Problem | None:
     for leader in cluster.members:
         followers = tuple(row.name for row, report in cluster.reports if report.leader == leader.address)
         if followers:
-            return Problem(ProblemCode.LEADER_UNREACHABLE, subject=leader.name, names=followers,
-                           peer=parse(leader.address))
+            return Problem(
+                ProblemCode.LEADER_UNREACHABLE,
+                subject=leader.name,
+                names=followers,
+                peer=parse(leader.address),
+            )
     return None
 
 
@@ -300,15 +342,25 @@ def _no_successor(cluster: ClusterFacts) -> Iterator[Problem]:
     blocked = [row for row in cluster.voters if not eligible or row.ineligible is Ineligibility.UNHEALTHY]
     if not blocked or any(not row.is_leader for row in eligible):
         return
-    unhealthy = [row for row in blocked
-                 if row.ineligible is Ineligibility.UNHEALTHY and (row.is_leader or not row.problem)]
-    steps = [*(f"raftctl undrain {row.name}" for row in unhealthy if row.report and row.report.drained),
-             *(f"fix the problem that makes {row.name} unhealthy" for row in unhealthy if row.report),
-             *(f"raftctl undrain {row.name}, if it is drained; otherwise run raftctl status there"
-               for row in unhealthy),
-             'bring a host back, or give one a "priority" above 0']
-    yield Problem(ProblemCode.NO_STANDBY if eligible else ProblemCode.NO_ELIGIBLE_HOST, command=steps[0],
-                  detail=", ".join(f"{row.name} is {_describe_ineligible(row)}" for row in blocked))
+    unhealthy = [
+        row
+        for row in blocked
+        if row.ineligible is Ineligibility.UNHEALTHY and (row.is_leader or not row.problem)
+    ]
+    steps = [
+        *(f"raftctl undrain {row.name}" for row in unhealthy if row.report and row.report.drained),
+        *(f"fix the problem that makes {row.name} unhealthy" for row in unhealthy if row.report),
+        *(
+            f"raftctl undrain {row.name}, if it is drained; otherwise run raftctl status there"
+            for row in unhealthy
+        ),
+        'bring a host back, or give one a "priority" above 0',
+    ]
+    yield Problem(
+        ProblemCode.NO_STANDBY if eligible else ProblemCode.NO_ELIGIBLE_HOST,
+        command=steps[0],
+        detail=", ".join(f"{row.name} is {_describe_ineligible(row)}" for row in blocked),
+    )
 
 
 def _describe_ineligible(row: MemberRow) -> str:
@@ -342,8 +394,12 @@ def _observers(cluster: ClusterFacts, member: MemberRow) -> tuple[str, ...]:
     """Return the names of the nodes that recently heard from a member that this node cannot reach."""
     others = tuple(row.name for row, report in cluster.reports if member.address in report.reaches)
     # A process that has just exited was also heard from recently, but its host refuses connections.
-    had_contact = (not member.connected and member.problem_code is not ProblemCode.PEER_DOWN
-                and member.last_contact_ms is not None and member.last_contact_ms < cluster.silence_ms)
+    had_contact = (
+        not member.connected
+        and member.problem_code is not ProblemCode.PEER_DOWN
+        and member.last_contact_ms is not None
+        and member.last_contact_ms < cluster.silence_ms
+    )
     return others or (("this node",) if had_contact else ())
 
 
@@ -354,8 +410,11 @@ def _broken_links(cluster: ClusterFacts) -> Iterator[Problem]:
     for (first, first_report), (second, second_report) in itertools.combinations(settled, 2):
         first_fails = second.address in first_report.cannot_reach
         if first_fails or first.address in second_report.cannot_reach:
-            yield Problem(ProblemCode.LINK_BROKEN, subject=first.name if first_fails else second.name,
-                          names=(first.name, second.name))
+            yield Problem(
+                ProblemCode.LINK_BROKEN,
+                subject=first.name if first_fails else second.name,
+                names=(first.name, second.name),
+            )
 
 
 def _is_settled(cluster: ClusterFacts, member: MemberRow) -> bool:
@@ -378,7 +437,7 @@ def _not_joined(cluster: ClusterFacts) -> Iterator[Problem]:
 def _wrong_keys(cluster: ClusterFacts) -> Iterator[Problem]:
     """Report hosts that dial this node with a wrong key, such as a new one that is not listed here yet."""
     if any(connection.refusal_code is PeerRefusalCode.SECRET for connection in cluster.connections.values()):
-        return          # probably the same host, which another rule reports by name
+        return  # probably the same host, which another rule reports by name
     for host, reason in cluster.wrong_keys:
         yield Problem(ProblemCode.SECRET_MISMATCH, host, detail=reason)
 
@@ -387,12 +446,19 @@ def _flapping(cluster: ClusterFacts) -> Iterator[Problem]:
     window_s = 60 * FLAP_WINDOW_MIN
     losses = entries_within(_lost_leaders(cluster.history), cluster.unix_time, window_s)
     # A leader may lose its lease and regain it without an election, which stops its resources every time.
-    lapses = [entry for entry in entries_within(cluster.history, cluster.unix_time, window_s)
-              if entry.event is HistoryEvent.LOST and entry.code is Reason.LEASE_EXPIRED]
+    lapses = [
+        entry
+        for entry in entries_within(cluster.history, cluster.unix_time, window_s)
+        if entry.event is HistoryEvent.LOST and entry.code is Reason.LEASE_EXPIRED
+    ]
     entries = max(losses, lapses, key=len)
     if len(entries) >= FLAPS:
-        yield Problem(ProblemCode.LEADER_FLAPPING if entries is losses else ProblemCode.LEASE_FLAPPING,
-                      detail=entries[-1].cause, number=len(entries), limit=FLAP_WINDOW_MIN)
+        yield Problem(
+            ProblemCode.LEADER_FLAPPING if entries is losses else ProblemCode.LEASE_FLAPPING,
+            detail=entries[-1].cause,
+            number=len(entries),
+            limit=FLAP_WINDOW_MIN,
+        )
 
 
 def _lost_leaders(history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
@@ -419,6 +485,7 @@ def _lost_leaders(history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
 
 # --- resources
 
+
 def _this_host(cluster: ClusterFacts) -> Iterator[Problem]:
     return (problem._replace(host=cluster.config.name) for problem in cluster.host_problems)
 
@@ -431,14 +498,20 @@ def _unreported_stop_failure(cluster: ClusterFacts) -> Iterator[Problem]:
     row = next((row for row in cluster.members if row.instance == last.instance), None)
     if row is None or row.resources.stop_error is None:
         name = row.name if row else last.instance[:8]
-        yield Problem(ProblemCode.STOP_FAILED, name, detail="failed to stop its resources",
-                      command=f"raftctl fence confirm {name}", reason=Reason.STOP_FAILED)
+        yield Problem(
+            ProblemCode.STOP_FAILED,
+            name,
+            detail="failed to stop its resources",
+            command=f"raftctl fence confirm {name}",
+            reason=Reason.STOP_FAILED,
+        )
 
 
 def _missing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
     """Yield the hosts that lack resources. A `lead` command may start late, so only a leader needs one."""
-    reports = [(row, report) for row, report in cluster.reports
-               if row.ineligible is not Ineligibility.WITNESS]
+    reports = [
+        (row, report) for row, report in cluster.reports if row.ineligible is not Ineligibility.WITNESS
+    ]
     configured = tuple(row.name for row, report in reports if report.has_leader_hook)
     waiting = tuple(row.name for row, report in reports if report.lead_commands)
     for row, report in cluster.candidates:
@@ -457,9 +530,11 @@ def _differing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
     for row, report in cluster.candidates:
         if report.configured:
             commands = sorted(lead.command for lead in report.lead_commands if lead.restart)
-            for code, items in ((ProblemCode.VIP_DIFFERS, sorted(report.configured.vip)),
-                                (ProblemCode.SERVICES_DIFFER, report.configured.services),
-                                (ProblemCode.COMMANDS_DIFFER, commands)):
+            for code, items in (
+                (ProblemCode.VIP_DIFFERS, sorted(report.configured.vip)),
+                (ProblemCode.SERVICES_DIFFER, report.configured.services),
+                (ProblemCode.COMMANDS_DIFFER, commands),
+            ):
                 values.setdefault(code, {})[row.name] = ", ".join(items) or "none"
     for code, by_host in values.items():
         yield from _if_different(code, by_host)
@@ -475,28 +550,40 @@ def _check_needs_leader(cluster: ClusterFacts) -> Iterator[Problem]:
     reports = [report for _, report in cluster.reports]
     standbys = {report.check_state for report in reports if report.state != "LEADER"} - {None}
     leaders = {report.check_state for report in reports if report.state == "LEADER"}
-    if (len(reports) == len(cluster.members) and standbys == {Verdict.FAILING}
-            and leaders <= {Verdict.PASSING, Verdict.FAILING}
-            and not all(_has_only_vips(report) for _, report in cluster.candidates)):
+    if (
+        len(reports) == len(cluster.members)
+        and standbys == {Verdict.FAILING}
+        and leaders <= {Verdict.PASSING, Verdict.FAILING}
+        and not all(_has_only_vips(report) for _, report in cluster.candidates)
+    ):
         yield Problem(ProblemCode.CHECK_NEEDS_LEADER)
 
 
 def _has_only_vips(report: MemberReport) -> bool:
     """Return True if the host starts no service when it leads, so that its check cannot depend on that."""
-    return (report.configured is not None and bool(report.configured.vip)
-            and not (report.has_leader_hook or report.lead_commands))
+    return (
+        report.configured is not None
+        and bool(report.configured.vip)
+        and not (report.has_leader_hook or report.lead_commands)
+    )
 
 
 # --- data
+
 
 def _divergence(cluster: ClusterFacts) -> Iterator[Problem]:
     drift = cluster.status.drift
     own = cluster.own_row
     if drift and own:
         names = tuple(row.name for row in cluster.members if row.instance in drift.others)
-        yield Problem(ProblemCode.STORE_OUTVOTED if drift.agreeing else ProblemCode.STORE_DIVERGED,
-                      subject=own.name, detail=next(iter(names), "NAME"), names=names,
-                      peer=parse(own.address), number=drift.index)
+        yield Problem(
+            ProblemCode.STORE_OUTVOTED if drift.agreeing else ProblemCode.STORE_DIVERGED,
+            subject=own.name,
+            detail=next(iter(names), "NAME"),
+            names=names,
+            peer=parse(own.address),
+            number=drift.index,
+        )
 
 
 def _replicas(cluster: ClusterFacts) -> Iterator[Problem]:
@@ -510,8 +597,10 @@ def _replicas(cluster: ClusterFacts) -> Iterator[Problem]:
 
 
 def _store(cluster: ClusterFacts) -> Iterator[Problem]:
-    yield from _if_different(ProblemCode.STORE_LIMITS_DIFFER, {
-        row.name: render_size(report.store_limit) for row, report in cluster.reports if report.store_limit})
+    yield from _if_different(
+        ProblemCode.STORE_LIMITS_DIFFER,
+        {row.name: render_size(report.store_limit) for row, report in cluster.reports if report.store_limit},
+    )
     percent = 100 * cluster.store_bytes // cluster.store_limit
     if cluster.members and percent >= STORE_WARNING_PERCENT:
         yield Problem(ProblemCode.STORE_NEARLY_FULL, number=percent, size=cluster.store_limit)
@@ -528,11 +617,26 @@ def _restart_lock(cluster: ClusterFacts) -> Iterator[Problem]:
     if holder is None:
         yield Problem(ProblemCode.RESTART_LOCK_ORPHANED, subject=key)
     elif cluster.lock_held_ns >= STALE_LOCK_NS:
-        yield Problem(ProblemCode.RESTART_LOCK_STALE, holder, key,
-                      number=cluster.lock_held_ns // (60 * SECOND))
+        yield Problem(
+            ProblemCode.RESTART_LOCK_STALE, holder, key, number=cluster.lock_held_ns // (60 * SECOND)
+        )
 
 
 # In display order.
-_RULES = (_pause, _other_clusters, _participation, _unreported_stop_failure, _this_host, _divergence,
-          _flapping, _missing_resources, _differing_resources, _check_needs_leader, _replicas, _not_joined,
-          _wrong_keys, _restart_lock, _store)
+_RULES = (
+    _pause,
+    _other_clusters,
+    _participation,
+    _unreported_stop_failure,
+    _this_host,
+    _divergence,
+    _flapping,
+    _missing_resources,
+    _differing_resources,
+    _check_needs_leader,
+    _replicas,
+    _not_joined,
+    _wrong_keys,
+    _restart_lock,
+    _store,
+)

@@ -30,7 +30,7 @@ TIMEOUTS_PER_DAY = 3
 # Generous, because a report that was started for an earlier request may be several seconds old.
 CLOCK_SKEW_S = 20
 _ROUND_TO_MS = 100
-_EMPTY: dict[str, str] = {}     # never modified
+_EMPTY: dict[str, str] = {}  # never modified
 
 
 class Finding(NamedTuple):
@@ -68,12 +68,12 @@ class DoctorReport(NamedTuple):
     writes: int
     write_mean_ms: float
     write_longest_ms: float
-    peers: dict[str, PeerStats]          # by address
+    peers: dict[str, PeerStats]  # by address
     host: HostReport
     clock_s: Optional[float] = None
-    needs_restart: tuple[str, ...] = ()     # changed configuration keys
+    needs_restart: tuple[str, ...] = ()  # changed configuration keys
     needs_reload: bool = False
-    fingerprints: tuple[str, ...] = ()      # of the keys in use, starting with the one that it presents
+    fingerprints: tuple[str, ...] = ()  # of the keys in use, starting with the one that it presents
 
 
 class Measurements(NamedTuple):
@@ -90,10 +90,10 @@ class DoctorReply(NamedTuple):
 
     status: Optional[StatusReply]
     findings: tuple[Finding, ...]
-    measured: dict[str, Measurements]       # by member name
+    measured: dict[str, Measurements]  # by member name
 
 
-_Reports = Mapping[str, DoctorReport]       # by member name
+_Reports = Mapping[str, DoctorReport]  # by member name
 
 
 def to_finding(problem: Problem) -> Finding:
@@ -121,8 +121,10 @@ def check_host(options: Sequence[str], timeout_s: float) -> HostReport:
 
 def status_findings(status: StatusReply) -> list[Finding]:
     """Return the problems from `status` as findings, or a single finding that summarizes the cluster."""
-    findings = [Finding(Topic.CLUSTER, Severity.PROBLEM, problem.problem, problem.hint, problem.code)
-                for problem in status.problems]
+    findings = [
+        Finding(Topic.CLUSTER, Severity.PROBLEM, problem.problem, problem.hint, problem.code)
+        for problem in status.problems
+    ]
     headline = summary.headline(status)
     blocker = summary.why_not_promoted(status)
     if blocker:
@@ -142,19 +144,35 @@ def examine(status: StatusReply, received: Mapping[str, object], timeouts: Seque
     decoded = {names[address]: read_peer_report(DoctorReport, value) for address, value in received.items()}
     reports = {name: report for name, report in decoded.items() if report}
     problems = [
-        *(Problem(ProblemCode.NO_REPORT, row.name) for row in status.members
-          if row.connected and row.name not in reports),
-        *_connections(status.members, own, reports), *_timing(names, reports, timeouts), *_disks(reports),
-        *_clocks(own, reports), *_versions(reports), *_keys(reports), *_files(status.members, reports)]
-    return DoctorReply(status, (*map(to_finding, problems), *_host_findings(reports)),
-                       {name: _measurements(report) for name, report in reports.items()})
+        *(
+            Problem(ProblemCode.NO_REPORT, row.name)
+            for row in status.members
+            if row.connected and row.name not in reports
+        ),
+        *_connections(status.members, own, reports),
+        *_timing(names, reports, timeouts),
+        *_disks(reports),
+        *_clocks(own, reports),
+        *_versions(reports),
+        *_keys(reports),
+        *_files(status.members, reports),
+    ]
+    return DoctorReply(
+        status,
+        (*map(to_finding, problems), *_host_findings(reports)),
+        {name: _measurements(report) for name, report in reports.items()},
+    )
 
 
 def _measurements(report: DoctorReport) -> Measurements:
-    return Measurements(report.version, report.writes, round(report.write_mean_ms, 3),
-                        round(report.write_longest_ms, 3),
-                        {address: peer.round_trip_ms for address, peer in report.peers.items()},
-                        report.fingerprints)
+    return Measurements(
+        report.version,
+        report.writes,
+        round(report.write_mean_ms, 3),
+        round(report.write_longest_ms, 3),
+        {address: peer.round_trip_ms for address, peer in report.peers.items()},
+        report.fingerprints,
+    )
 
 
 def _connections(members: Sequence[MemberRow], own: str, reports: _Reports) -> list[Problem]:
@@ -167,14 +185,27 @@ def _connections(members: Sequence[MemberRow], own: str, reports: _Reports) -> l
                 failed.setdefault((target, peer.problem), []).append(source)
     if not failed and len(reports) > 1:
         return [Problem(ProblemCode.CONNECTIONS_OK, names=tuple(reports))]
-    return [Problem(ProblemCode.PEERS_DISCONNECTED, reachable[target], sources[0], error, tuple(sources),
-                    parse(target)) for (target, error), sources in failed.items()]
+    return [
+        Problem(
+            ProblemCode.PEERS_DISCONNECTED,
+            reachable[target],
+            sources[0],
+            error,
+            tuple(sources),
+            parse(target),
+        )
+        for (target, error), sources in failed.items()
+    ]
 
 
 def _timing(names: Mapping[str, str], reports: _Reports, timeouts: Sequence[str]) -> Iterator[Problem]:
     """Compare `election min` with the slowest round trip and the slowest disk, and count leader timeouts."""
-    trips = [(peer.round_trip_ms, f"{source} to {names[target]}") for source, report in reports.items()
-             for target, peer in report.peers.items() if peer.round_trip_ms is not None and target in names]
+    trips = [
+        (peer.round_trip_ms, f"{source} to {names[target]}")
+        for source, report in reports.items()
+        for target, peer in report.peers.items()
+        if peer.round_trip_ms is not None and target in names
+    ]
     configured = [report.election_min_ms for report in reports.values()]
     advised_ms = 2 * max(configured, default=0.0)
     if trips:
@@ -185,18 +216,32 @@ def _timing(names: Mapping[str, str], reports: _Reports, timeouts: Sequence[str]
         if min(configured) < needed_ms:
             code = ProblemCode.ELECTION_TOO_SHORT
             advised_ms = needed_ms
-        yield Problem(code, subject=_duration(min(configured)), limit=_round_up(needed_ms), detail=(
-            f"{ELECTION_TO_BROADCAST} x (round trip {_duration(trip_ms)} from {route} + write "
-            f"{_duration(write_ms)} on {disk}) is {_duration(needed_ms)}"))
+        yield Problem(
+            code,
+            subject=_duration(min(configured)),
+            limit=_round_up(needed_ms),
+            detail=(
+                f"{ELECTION_TO_BROADCAST} x (round trip {_duration(trip_ms)} from {route} + write "
+                f"{_duration(write_ms)} on {disk}) is {_duration(needed_ms)}"
+            ),
+        )
     if len(timeouts) >= TIMEOUTS_PER_DAY:
-        yield Problem(ProblemCode.LEADERS_TIMED_OUT, subject=timeouts[-1], number=len(timeouts),
-                      limit=_round_up(advised_ms))
+        yield Problem(
+            ProblemCode.LEADERS_TIMED_OUT,
+            subject=timeouts[-1],
+            number=len(timeouts),
+            limit=_round_up(advised_ms),
+        )
 
 
 def _disks(reports: _Reports) -> list[Problem]:
-    slow = [Problem(ProblemCode.DISK_WAS_SLOW, name, seconds=report.write_longest_ms / 1000,
-                    limit=HANG_NS // SECOND)
-            for name, report in reports.items() if report.write_longest_ms >= SLOW_WRITE_MS]
+    slow = [
+        Problem(
+            ProblemCode.DISK_WAS_SLOW, name, seconds=report.write_longest_ms / 1000, limit=HANG_NS // SECOND
+        )
+        for name, report in reports.items()
+        if report.write_longest_ms >= SLOW_WRITE_MS
+    ]
     if slow or not any(report.writes for report in reports.values()):
         return slow
     longest_ms, name = max((report.write_longest_ms, name) for name, report in reports.items())
@@ -208,16 +253,25 @@ def _clocks(own: str, reports: _Reports) -> list[Problem]:
     if own not in clocks or len(clocks) < 2:
         return []
     skews = {name: clock_s - clocks[own] for name, clock_s in clocks.items()}
-    skewed = [Problem(ProblemCode.CLOCK_SKEW, name, own,
-                      f"{render_age(int(abs(skew_s) * 1000))} {'ahead of' if skew_s > 0 else 'behind'}")
-              for name, skew_s in skews.items() if abs(skew_s) >= CLOCK_SKEW_S]
+    skewed = [
+        Problem(
+            ProblemCode.CLOCK_SKEW,
+            name,
+            own,
+            f"{render_age(int(abs(skew_s) * 1000))} {'ahead of' if skew_s > 0 else 'behind'}",
+        )
+        for name, skew_s in skews.items()
+        if abs(skew_s) >= CLOCK_SKEW_S
+    ]
     return skewed or [Problem(ProblemCode.CLOCKS_OK, names=tuple(clocks))]
 
 
 def _versions(reports: _Reports) -> list[Problem]:
-    problems = [Problem(ProblemCode.UPGRADE_PENDING, name, report.version, report.host.version)
-                for name, report in reports.items()
-                if report.host.version and report.host.version != report.version]
+    problems = [
+        Problem(ProblemCode.UPGRADE_PENDING, name, report.version, report.host.version)
+        for name, report in reports.items()
+        if report.host.version and report.host.version != report.version
+    ]
     running = {name: report.version for name, report in reports.items()}
     if _differ(running):
         problems.append(Problem(ProblemCode.VERSIONS_DIFFER, detail=_list_values(running)))
@@ -227,11 +281,14 @@ def _versions(reports: _Reports) -> list[Problem]:
 
 
 def _keys(reports: _Reports) -> Iterator[Problem]:
-    keys = {name: describe_keys(report.fingerprints)
-            for name, report in reports.items() if report.fingerprints}
+    keys = {
+        name: describe_keys(report.fingerprints) for name, report in reports.items() if report.fingerprints
+    }
     if keys:
-        yield Problem(ProblemCode.KEYS_DIFFER if _differ(keys) else ProblemCode.KEYS_OK,
-                      detail="; ".join(f"{value} on {names}" for value, names in _group(keys).items()))
+        yield Problem(
+            ProblemCode.KEYS_DIFFER if _differ(keys) else ProblemCode.KEYS_OK,
+            detail="; ".join(f"{value} on {names}" for value, names in _group(keys).items()),
+        )
 
 
 def _files(members: Sequence[MemberRow], reports: _Reports) -> list[Problem]:
@@ -245,7 +302,7 @@ def _files(members: Sequence[MemberRow], reports: _Reports) -> list[Problem]:
 def _unapplied_changes(reports: _Reports) -> Iterator[Problem]:
     for name, report in reports.items():
         if any(finding.code is ProblemCode.CONFIG_INVALID for finding in report.host.findings):
-            continue        # the file must be fixed first
+            continue  # the file must be fixed first
         keys = tuple(f'"{key}"' for key in report.needs_restart)
         if SECRET_KEY in report.needs_restart:
             # The first host to restart with a secret would be refused, and block a rolling restart.
@@ -253,8 +310,9 @@ def _unapplied_changes(reports: _Reports) -> Iterator[Problem]:
         elif keys:
             # svcinstall prints the command that moves the data, and writes the user into the unit.
             install = "raftctl svcinstall && " if {"dataDir", "user"} & set(report.needs_restart) else ""
-            yield Problem(ProblemCode.RESTART_PENDING, name, names=keys,
-                          command=f"{install}raftctl svcrestart")
+            yield Problem(
+                ProblemCode.RESTART_PENDING, name, names=keys, command=f"{install}raftctl svcrestart"
+            )
         elif report.needs_reload:
             yield Problem(ProblemCode.RELOAD_PENDING, name)
 
@@ -279,9 +337,13 @@ def _host_findings(reports: _Reports) -> Iterator[Finding]:
         for finding in report.host.findings:
             by_topic.setdefault(finding.check, []).append((name, finding))
     for findings in by_topic.values():
-        failed = [finding._replace(text=f"{name}: {finding.text}",
-                                   hint=finding.hint and f"on {name}: {finding.hint}")
-                  for name, finding in findings if finding.result is not Severity.OK]
+        failed = [
+            finding._replace(
+                text=f"{name}: {finding.text}", hint=finding.hint and f"on {name}: {finding.hint}"
+            )
+            for name, finding in findings
+            if finding.result is not Severity.OK
+        ]
         texts = {name: finding.text for name, finding in findings}
         yield from failed or [findings[0][1]._replace(text=_list_values(texts))]
 

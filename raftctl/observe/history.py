@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 
 class _KnownLeader(NamedTuple):
-    since_s: float      # Unix time
+    since_s: float  # Unix time
     term: int
     address: str | None
     is_self: bool = False
@@ -56,8 +56,14 @@ def _summarize(change: LeaderChange) -> str:
 class History:
     """Call `observe` from the event loop, and `record` from any thread. Neither blocks."""
 
-    def __init__(self, path: str, describe_silent: Callable[[], str], term: int = 0, last_index: int = 0,
-                 explain: Callable[[LeaderChange], str] = _summarize) -> None:
+    def __init__(
+        self,
+        path: str,
+        describe_silent: Callable[[], str],
+        term: int = 0,
+        last_index: int = 0,
+        explain: Callable[[LeaderChange], str] = _summarize,
+    ) -> None:
         """`term` and `last_index` come from the disk; the previous process recorded the events until then.
 
         `describe_silent` lists the unresponsive voters, and `explain` describes a leader change.
@@ -73,7 +79,7 @@ class History:
         self._lock = threading.Lock()
         self._dropped = 0
         self._failed = False
-        self._leaders: tuple[_KnownLeader, ...] = (_KnownLeader(0.0, term, None),)      # replaced atomically
+        self._leaders: tuple[_KnownLeader, ...] = (_KnownLeader(0.0, term, None),)  # replaced atomically
         self._is_leader = self._removed = False
         self._configuration: Configuration | None = None
         self._pause = Pause()
@@ -108,21 +114,27 @@ class History:
         has_changed = (former.term, former.address) != (view.term, leader)
         if has_changed:
             current = _KnownLeader(time.time(), view.term, leader, view.role == LEADER)
-            self._leaders = (*self._leaders[1 - _KNOWN_LEADERS_LIMIT:], current)
+            self._leaders = (*self._leaders[1 - _KNOWN_LEADERS_LIMIT :], current)
         was_leader = self._is_leader
         self._is_leader = is_leader
         if was_leader and not is_leader:
-            self.record(HistoryEvent.LOST, self._why_lost(status, former, detail),
-                        released_term=view.released_term)
+            self.record(
+                HistoryEvent.LOST, self._why_lost(status, former, detail), released_term=view.released_term
+            )
         elif former.address and not leader:
             cause = _why_leaderless(view, former, detail)
             text = self._explain(LeaderChange(former.term, former.address, cause))
-            self.record(HistoryEvent.LEADERLESS, ": ".join(filter(None, (text, cause.detail))),
-                        code=cause.reason)
+            self.record(
+                HistoryEvent.LEADERLESS, ": ".join(filter(None, (text, cause.detail))), code=cause.reason
+            )
         if leader and has_changed:
             change = status.leader_change
-            self.record(HistoryEvent.ELECTED, self._explain(change) if change else "elected by a majority",
-                        code=change.cause.reason if change else None, released_term=view.released_term)
+            self.record(
+                HistoryEvent.ELECTED,
+                self._explain(change) if change else "elected by a majority",
+                code=change.cause.reason if change else None,
+                released_term=view.released_term,
+            )
         if is_leader and not was_leader:
             self.record(HistoryEvent.LEADING, "acknowledged by a majority")
 
@@ -142,11 +154,22 @@ class History:
             text = f"resources stay on {status.runs_at}" if status.runs_at else "no resources are running"
             self.record(HistoryEvent.PAUSED, text, by=status.pause.by)
         elif before.is_on:
-            self.record(HistoryEvent.RESUMED, f"end of the pause that began at {clock.wall_text(before.at)}",
-                        by=status.pause.by)
+            self.record(
+                HistoryEvent.RESUMED,
+                f"end of the pause that began at {clock.wall_text(before.at)}",
+                by=status.pause.by,
+            )
 
-    def record(self, event: HistoryEvent, cause: Cause | str, by: str | None = None,
-               at_s: float | None = None, *, code: Reason | None = None, released_term: int = 0) -> None:
+    def record(
+        self,
+        event: HistoryEvent,
+        cause: Cause | str,
+        by: str | None = None,
+        at_s: float | None = None,
+        *,
+        code: Reason | None = None,
+        released_term: int = 0,
+    ) -> None:
         """Record an event that happened now, or at the Unix time `at_s`.
 
         A `Cause` supplies both the code and the text of the entry.
@@ -157,11 +180,23 @@ class History:
         leaders = self._leaders
         now_s = time.time()
         # A leader with a time in the future was seen before this host's clock was set back.
-        leader = leaders[-1] if at_s is None else next(
-            (known for known in reversed(leaders) if not at_s < known.since_s <= now_s), leaders[0])
-        self._enqueue(HistoryEntry(clock.wall_text(now_s if at_s is None else at_s), event, leader.term,
-                                   leader.address, cause[:CAUSE_LIMIT], code, by and by[:BY_LIMIT],
-                                   released_term))
+        leader = (
+            leaders[-1]
+            if at_s is None
+            else next((known for known in reversed(leaders) if not at_s < known.since_s <= now_s), leaders[0])
+        )
+        self._enqueue(
+            HistoryEntry(
+                clock.wall_text(now_s if at_s is None else at_s),
+                event,
+                leader.term,
+                leader.address,
+                cause[:CAUSE_LIMIT],
+                code,
+                by and by[:BY_LIMIT],
+                released_term,
+            )
+        )
 
     def _enqueue(self, entry: HistoryEntry) -> None:
         with self._lock:
@@ -172,16 +207,17 @@ class History:
         if self._leaderships:
             self._leaderships.add(entry)
         if not self.recent:
-            with contextlib.suppress(OSError):      # the append below fails too, and logs it
+            with contextlib.suppress(OSError):  # the append below fails too, and logs it
                 self.recent = tuple(read(self._path, RECENT_LIMIT, programs=False))
         if entry.event not in PROGRAM_EVENTS:
-            self.recent = (*self.recent[1 - RECENT_LIMIT:], entry)
+            self.recent = (*self.recent[1 - RECENT_LIMIT :], entry)
         try:
             append_entries(self._path, [entry])
         except OSError as error:
             if not self._failed:
-                _log.warning("cannot write %s (%s); history entries are being lost", self._path,
-                             reason(error))
+                _log.warning(
+                    "cannot write %s (%s); history entries are being lost", self._path, reason(error)
+                )
             self._failed = True
         else:
             self._failed = False
@@ -196,8 +232,9 @@ class History:
             for entry in read(self._path, _ALL):
                 leaderships.add(entry)
         except OSError as error:
-            _log.warning("cannot read %s (%s); the overview page omits earlier leaders", self._path,
-                         reason(error))
+            _log.warning(
+                "cannot read %s (%s); the overview page omits earlier leaders", self._path, reason(error)
+            )
         self._leaderships = leaderships
 
     @property
@@ -245,7 +282,11 @@ def _why_leaderless(view: View, former: _KnownLeader, detail: str) -> Cause:
 def _describe_changes(before: Configuration, after: Configuration) -> list[str]:
     was_voter = {member.instance: member.voter for member in before.members}
     # A host with an empty disk is a new member, even at the address of the one that it replaces.
-    removed = [f"{member.address} was removed" for member in before.members
-               if not after.find(member.instance)]
-    return removed + [f"{member.address} is now {'a voter' if member.voter else 'a learner'}"
-                      for member in after.members if was_voter.get(member.instance) != member.voter]
+    removed = [
+        f"{member.address} was removed" for member in before.members if not after.find(member.instance)
+    ]
+    return removed + [
+        f"{member.address} is now {'a voter' if member.voter else 'a learner'}"
+        for member in after.members
+        if was_voter.get(member.instance) != member.voter
+    ]

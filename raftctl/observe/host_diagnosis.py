@@ -44,8 +44,8 @@ class HostFacts(NamedTuple):
     resources: Report
     supervisor: ipc.SupervisorReports
     is_leader: bool = False
-    state_ms: int = 0                       # how long the node has been in its state
-    write_ms: int | None = None             # how long the current disk write has taken
+    state_ms: int = 0  # how long the node has been in its state
+    write_ms: int | None = None  # how long the current disk write has taken
     free_bytes: int | None = None
     listener_errors: tuple[str, ...] = ()
     with_output: bool = False
@@ -85,8 +85,12 @@ def _failed_stop(host: HostFacts) -> Iterator[Problem]:
     error = report.stop_error
     if error is None:
         if hook:
-            yield Problem(ProblemCode.FOLLOWER_HOOK_FAILED, subject=clock.wall_text(hook.at),
-                          detail=host.describe_hook(hook), command=host.reload_command)
+            yield Problem(
+                ProblemCode.FOLLOWER_HOOK_FAILED,
+                subject=clock.wall_text(hook.at),
+                detail=host.describe_hook(hook),
+                command=host.reload_command,
+            )
         return
     # Right after a start, the node may not have applied the takeover record yet.
     if report.record and (last is None or (last.index, last.done) <= (report.record, False)):
@@ -105,8 +109,12 @@ def _health(host: HostFacts) -> Iterator[Problem]:
         is_reported = cause.reason is Reason.DISK_FULL and host.status.view.is_full
         if cause.reason is not Reason.CHECK_PENDING and not is_reported:
             effect = _health_effect(host) if cause == host.resources.cause else ""
-            yield Problem(_HEALTH_CODES.get(cause.reason, ProblemCode.UNHEALTHY), subject=cause.subject,
-                          detail=host.describe(cause) + effect, reason=cause.reason)
+            yield Problem(
+                _HEALTH_CODES.get(cause.reason, ProblemCode.UNHEALTHY),
+                subject=cause.subject,
+                detail=host.describe(cause) + effect,
+                reason=cause.reason,
+            )
 
 
 def _health_effect(host: HostFacts) -> str:
@@ -124,11 +132,19 @@ def _resources(host: HostFacts) -> Iterator[Problem]:
     for last, count in _count_failures(report):
         tally = f"{counted(count, 'failure')}, last at {clock.wall_text(last.at)}"
         detail = f"{host.describe(last.cause)} ({tally})"
-        yield Problem(ProblemCode.RESOURCE_FAILED, detail=detail, limit=FAILURE_WINDOW_NS // (60 * SECOND),
-                      command=host.reload_command, reason=last.cause.reason)
+        yield Problem(
+            ProblemCode.RESOURCE_FAILED,
+            detail=detail,
+            limit=FAILURE_WINDOW_NS // (60 * SECOND),
+            command=host.reload_command,
+            reason=last.cause.reason,
+        )
     if report.state is State.RUNNING:
-        yield from (Problem(ProblemCode.UNIT_INACTIVE, subject=unit, limit=STOPPED_GRACE_NS // SECOND)
-                    for unit in report.waiting_for if unit in report.units)
+        yield from (
+            Problem(ProblemCode.UNIT_INACTIVE, subject=unit, limit=STOPPED_GRACE_NS // SECOND)
+            for unit in report.waiting_for
+            if unit in report.units
+        )
     if report.interrupted:
         yield Problem(ProblemCode.INTERRUPTED)
 
@@ -150,7 +166,7 @@ def _fencing(host: HostFacts) -> Iterator[Problem]:
     failure = ""
     if fence.hook and fence.record == wait.silent.record and not fence.is_off:
         failure = f"; the fence hook failed, {host.describe_hook(fence.hook)}"
-    if failure or last is None or not last.stop_failures:       # a failed stop is a problem of its own
+    if failure or last is None or not last.stop_failures:  # a failed stop is a problem of its own
         target = parse(wait.silent.address).short if wait.silent.address else wait.silent.name
         yield Problem(ProblemCode.AWAITING_FENCE, subject=target, detail=failure)
 
@@ -160,8 +176,9 @@ def _units(host: HostFacts) -> Iterator[Problem]:
     # The supervisor polls only every few seconds; a node that leads by now has started the units itself.
     active = () if host.is_leader else units.active
     yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
-    yield from (Problem(ProblemCode.UNIT_ENABLED, subject=unit)
-                for unit in units.enabled if unit not in active)
+    yield from (
+        Problem(ProblemCode.UNIT_ENABLED, subject=unit) for unit in units.enabled if unit not in active
+    )
     yield from drop_in_problems(host.config.service_name, host.supervisor.guards)
 
 
@@ -175,7 +192,7 @@ def drop_in_problems(service_name: str, guards: ipc.GuardStatus) -> Iterator[Pro
 
 
 def _configuration(host: HostFacts) -> Iterator[Problem]:
-    if host.supervisor.reload.is_refused:       # the error itself may quote a secret
+    if host.supervisor.reload.is_refused:  # the error itself may quote a secret
         yield Problem(ProblemCode.RELOAD_FAILED, subject=host.config.path or "", command=host.reload_command)
     yield from (Problem(ProblemCode.NOT_LISTENING, detail=error) for error in host.listener_errors)
 
@@ -183,8 +200,11 @@ def _configuration(host: HostFacts) -> Iterator[Problem]:
 def _slow_start(host: HostFacts) -> Iterator[Problem]:
     status = host.status
     if host.is_leader and host.config.has_workload and not (status.has_started or status.pause.is_on):
-        yield Problem(ProblemCode.STARTING, detail=", ".join(host.resources.waiting_for) or "its resources",
-                      seconds=host.state_ms / 1000)
+        yield Problem(
+            ProblemCode.STARTING,
+            detail=", ".join(host.resources.waiting_for) or "its resources",
+            seconds=host.state_ms / 1000,
+        )
 
 
 _RULES = (_disk, _failed_stop, _health, _resources, _vips, _fencing, _units, _configuration, _slow_start)
@@ -192,11 +212,21 @@ _RULES = (_disk, _failed_stop, _health, _resources, _vips, _fencing, _units, _co
 
 def summarize_resources(report: Report) -> ResourceSummary:
     """Return the public form of the controller's report."""
-    failures = tuple(FailureSummary(last.cause.reason, last.cause.subject, describe(last.cause), count,
-                                    clock.wall_text(last.at)) for last, count in _count_failures(report))
-    return ResourceSummary(report.state, report.eligibility, _summarize(report.cause),
-                           _summarize(report.stop_error), failures, report.waiting_for,
-                           report.stop_limit_ns // MILLISECOND)
+    failures = tuple(
+        FailureSummary(
+            last.cause.reason, last.cause.subject, describe(last.cause), count, clock.wall_text(last.at)
+        )
+        for last, count in _count_failures(report)
+    )
+    return ResourceSummary(
+        report.state,
+        report.eligibility,
+        _summarize(report.cause),
+        _summarize(report.stop_error),
+        failures,
+        report.waiting_for,
+        report.stop_limit_ns // MILLISECOND,
+    )
 
 
 def _summarize(cause: Cause | None) -> CauseSummary | None:

@@ -39,8 +39,8 @@ class Leaderships:
     """One thread calls `add` with the entries in order. Any thread may read `tenures`."""
 
     def __init__(self) -> None:
-        self.tenures: tuple[Tenure, ...] = ()     # oldest first; replaced atomically
-        self._cause = ""                          # why the last tenure ended
+        self.tenures: tuple[Tenure, ...] = ()  # oldest first; replaced atomically
+        self._cause = ""  # why the last tenure ended
 
     def add(self, entry: HistoryEntry) -> None:
         at_s = read_time(entry.time)
@@ -82,14 +82,14 @@ class Leaderships:
         text may contain script output, which must not reach the public page.
         """
         if last is None or term > last.term:
-            self._start(leader, term, at_s, "")     # the ELECTED entry was dropped or rotated out
+            self._start(leader, term, at_s, "")  # the ELECTED entry was dropped or rotated out
         elif (last.leader, last.term, last.ended_s) == (leader, term, None):
             self._replace_last(last._replace(seen_until_s=max(at_s, last.seen_until_s)))
 
     def _start(self, leader: str, term: int, at_s: float, cause: str) -> None:
         self._end(at_s, is_seen=True)
         started = Tenure(leader, term, at_s, self._cause or cause, at_s)
-        self.tenures = (*self.tenures[1 - LEADERSHIPS_LIMIT:], started)
+        self.tenures = (*self.tenures[1 - LEADERSHIPS_LIMIT :], started)
         self._cause = ""
 
     def _end(self, at_s: float, *, is_seen: bool) -> None:

@@ -72,8 +72,9 @@ class Counters:
     def recent_syncs(self) -> Syncs:
         """The syncs of the last one or two periods (`SYNC_PERIOD_NS`) that had any. Any thread."""
         count, total_ns = self._marks[0]
-        return Syncs(self.syncs - count, self.sync_ns - total_ns,
-                     max(self._longest_current, self._longest_previous))
+        return Syncs(
+            self.syncs - count, self.sync_ns - total_ns, max(self._longest_current, self._longest_previous)
+        )
 
     def record_iteration(self, duration_ns: int) -> None:
         """Record the duration of an event loop iteration. Event loop only."""
@@ -85,10 +86,10 @@ class MetricSources(NamedTuple):
 
     status: StatusReply
     counters: Counters
-    hook_failures: Mapping[str, int]        # by event
+    hook_failures: Mapping[str, int]  # by event
     free_bytes: int | None
     log_lines_dropped: int
-    job_records: Mapping[bytes, tuple[bytes, int]]      # the items under `JOB_PREFIX`
+    job_records: Mapping[bytes, tuple[bytes, int]]  # the items under `JOB_PREFIX`
 
 
 class Sample(NamedTuple):
@@ -110,8 +111,11 @@ class Metric(NamedTuple):
 
 def _by_peer(sources: MetricSources, read: Callable[[MemberRow], int | None], unit: int = 1) -> list[Sample]:
     values = {row.address: read(row) for row in sources.status.members}
-    return [Sample(value / unit, (("peer", address),)) for address, value in values.items()
-            if value is not None and address != sources.status.state.address]
+    return [
+        Sample(value / unit, (("peer", address),))
+        for address, value in values.items()
+        if value is not None and address != sources.status.state.address
+    ]
 
 
 def _job_successes(sources: MetricSources) -> list[Sample]:
@@ -126,73 +130,206 @@ def _job_successes(sources: MetricSources) -> list[Sample]:
 
 METRICS = (
     Metric("up", "gauge", "Always 1 while the node responds.", lambda src: 1),
-    Metric("info", "gauge", "Always 1, labeled with the node's name, address and version.",
-           lambda src: [Sample(1, (("name", src.status.state.name), ("address", src.status.state.address),
-                                   ("version", __version__)))]),
-    Metric("is_leader", "gauge", "Whether this node is the leader and holds the lease.",
-           lambda src: src.status.state.state == "LEADER"),
-    Metric("has_leader", "gauge", "Whether this node knows of a leader.",
-           lambda src: src.status.state.leader is not None),
-    Metric("paused", "gauge", "Whether the cluster is paused (failover is suspended).",
-           lambda src: src.status.pause is not None),
-    Metric("problems", "gauge", "Number of problems detected without querying other members, by severity.",
-           lambda src: [Sample(sum(problem.critical is critical for problem in src.status.problems),
-                               (("severity", label),))
-                        for label, critical in (("critical", True), ("warning", False))]),
+    Metric(
+        "info",
+        "gauge",
+        "Always 1, labeled with the node's name, address and version.",
+        lambda src: [
+            Sample(
+                1,
+                (
+                    ("name", src.status.state.name),
+                    ("address", src.status.state.address),
+                    ("version", __version__),
+                ),
+            )
+        ],
+    ),
+    Metric(
+        "is_leader",
+        "gauge",
+        "Whether this node is the leader and holds the lease.",
+        lambda src: src.status.state.state == "LEADER",
+    ),
+    Metric(
+        "has_leader",
+        "gauge",
+        "Whether this node knows of a leader.",
+        lambda src: src.status.state.leader is not None,
+    ),
+    Metric(
+        "paused",
+        "gauge",
+        "Whether the cluster is paused (failover is suspended).",
+        lambda src: src.status.pause is not None,
+    ),
+    Metric(
+        "problems",
+        "gauge",
+        "Number of problems detected without querying other members, by severity.",
+        lambda src: [
+            Sample(
+                sum(problem.critical is critical for problem in src.status.problems), (("severity", label),)
+            )
+            for label, critical in (("critical", True), ("warning", False))
+        ],
+    ),
     Metric("term", "gauge", "Current Raft term.", lambda src: src.status.state.term),
-    Metric("leader_changes_total", "counter", "Number of leader changes seen, including re-elections.",
-           lambda src: src.counters.leader_changes),
-    Metric("leaders_lost_total", "counter", "Number of leaders replaced without a leadership transfer.",
-           lambda src: src.counters.leaders_lost),
-    Metric("lease_remaining_seconds", "gauge", "Time until the leader lease expires; 0 on followers.",
-           lambda src: src.status.state.lease_ms / 1000),
-    Metric("commit_index", "gauge", "Index of the last log entry known to be committed.",
-           lambda src: src.status.state.commit_index),
-    Metric("applied_index", "gauge", "Index of the last log entry applied to the store.",
-           lambda src: src.status.state.last_applied),
-    Metric("store_bytes", "gauge", "Size of the keys and values that count toward storeLimit.",
-           lambda src: src.status.store_bytes),
-    Metric("store_limit_bytes", "gauge", "Maximum size of the store (storeLimit).",
-           lambda src: src.status.store_limit),
-    Metric("voters_reachable", "gauge", "Number of voters that this node can reach, including itself.",
-           lambda src: src.status.voters_reachable),
-    Metric("voters_needed", "gauge", "Number of voters needed for a quorum.",
-           lambda src: src.status.voters_needed),
-    Metric("peer_connected", "gauge", "Whether the peer is connected.",
-           lambda src: _by_peer(src, lambda row: row.connected)),
-    Metric("peer_last_contact_seconds", "gauge", "Time since the last message from the peer.",
-           lambda src: _by_peer(src, lambda row: row.last_contact_ms, 1000)),
-    Metric("peer_match_index", "gauge", "Index of the last log entry known to be on the peer's disk.",
-           lambda src: _by_peer(src, lambda row: row.match_index)),
-    Metric("frames_dropped_total", "counter", "Number of peer messages dropped because of overload.",
-           lambda src: src.status.frames_dropped),
-    Metric("sync_seconds", "summary", "Latency of durable disk writes.",
-           lambda src: [Sample(src.counters.sync_ns / 1e9, suffix="_sum"),
-                        Sample(src.counters.syncs, suffix="_count")]),
-    Metric("sync_longest_seconds", "gauge", "Duration of the slowest disk write since the node started.",
-           lambda src: src.counters.longest_sync_ns / 1e9),
-    Metric("sync_in_flight_seconds", "gauge", "Age of the disk write in progress; 0 if there is none.",
-           lambda src: (src.status.disk_write_ms or 0) / 1000),
-    Metric("loop_longest_seconds", "gauge", "Duration of the longest event loop iteration.",
-           lambda src: src.counters.longest_iteration_ns / 1e9),
-    Metric("hook_failures_total", "counter", "Number of hook failures since raftctl started, by event.",
-           lambda src: [Sample(count, (("event", hook),))
-                        for hook, count in sorted(src.hook_failures.items())]),
-    Metric("check_ok", "gauge", "Whether all health checks pass. Absent if none are configured.",
-           lambda src: src.status.state.check.state is Verdict.PASSING if src.status.state.check else None),
-    Metric("resources_state", "gauge", "1 for the current state of this host's resources, 0 for the others.",
-           lambda src: [Sample(src.status.resources.state is state, (("state", state.value),))
-                        for state in State]),
-    Metric("resource_failures", "gauge", "Number of resource failures that have not expired or been cleared.",
-           lambda src: sum(failure.count_ for failure in src.status.resources.failures)),
-    Metric("stop_failed", "gauge", "Whether a resource failed to stop on this host and may still be running.",
-           lambda src: src.status.resources.stop_error is not None),
-    Metric("once_last_success_timestamp_seconds", "gauge",
-           "Unix time at which a job of raftctl once last succeeded; 0 if it never has.", _job_successes),
-    Metric("log_lines_dropped_total", "counter", "Number of log lines that could not be written.",
-           lambda src: src.log_lines_dropped),
-    Metric("free_bytes", "gauge", "Free space in the file system that holds the data directory.",
-           lambda src: src.free_bytes),
+    Metric(
+        "leader_changes_total",
+        "counter",
+        "Number of leader changes seen, including re-elections.",
+        lambda src: src.counters.leader_changes,
+    ),
+    Metric(
+        "leaders_lost_total",
+        "counter",
+        "Number of leaders replaced without a leadership transfer.",
+        lambda src: src.counters.leaders_lost,
+    ),
+    Metric(
+        "lease_remaining_seconds",
+        "gauge",
+        "Time until the leader lease expires; 0 on followers.",
+        lambda src: src.status.state.lease_ms / 1000,
+    ),
+    Metric(
+        "commit_index",
+        "gauge",
+        "Index of the last log entry known to be committed.",
+        lambda src: src.status.state.commit_index,
+    ),
+    Metric(
+        "applied_index",
+        "gauge",
+        "Index of the last log entry applied to the store.",
+        lambda src: src.status.state.last_applied,
+    ),
+    Metric(
+        "store_bytes",
+        "gauge",
+        "Size of the keys and values that count toward storeLimit.",
+        lambda src: src.status.store_bytes,
+    ),
+    Metric(
+        "store_limit_bytes",
+        "gauge",
+        "Maximum size of the store (storeLimit).",
+        lambda src: src.status.store_limit,
+    ),
+    Metric(
+        "voters_reachable",
+        "gauge",
+        "Number of voters that this node can reach, including itself.",
+        lambda src: src.status.voters_reachable,
+    ),
+    Metric(
+        "voters_needed",
+        "gauge",
+        "Number of voters needed for a quorum.",
+        lambda src: src.status.voters_needed,
+    ),
+    Metric(
+        "peer_connected",
+        "gauge",
+        "Whether the peer is connected.",
+        lambda src: _by_peer(src, lambda row: row.connected),
+    ),
+    Metric(
+        "peer_last_contact_seconds",
+        "gauge",
+        "Time since the last message from the peer.",
+        lambda src: _by_peer(src, lambda row: row.last_contact_ms, 1000),
+    ),
+    Metric(
+        "peer_match_index",
+        "gauge",
+        "Index of the last log entry known to be on the peer's disk.",
+        lambda src: _by_peer(src, lambda row: row.match_index),
+    ),
+    Metric(
+        "frames_dropped_total",
+        "counter",
+        "Number of peer messages dropped because of overload.",
+        lambda src: src.status.frames_dropped,
+    ),
+    Metric(
+        "sync_seconds",
+        "summary",
+        "Latency of durable disk writes.",
+        lambda src: [
+            Sample(src.counters.sync_ns / 1e9, suffix="_sum"),
+            Sample(src.counters.syncs, suffix="_count"),
+        ],
+    ),
+    Metric(
+        "sync_longest_seconds",
+        "gauge",
+        "Duration of the slowest disk write since the node started.",
+        lambda src: src.counters.longest_sync_ns / 1e9,
+    ),
+    Metric(
+        "sync_in_flight_seconds",
+        "gauge",
+        "Age of the disk write in progress; 0 if there is none.",
+        lambda src: (src.status.disk_write_ms or 0) / 1000,
+    ),
+    Metric(
+        "loop_longest_seconds",
+        "gauge",
+        "Duration of the longest event loop iteration.",
+        lambda src: src.counters.longest_iteration_ns / 1e9,
+    ),
+    Metric(
+        "hook_failures_total",
+        "counter",
+        "Number of hook failures since raftctl started, by event.",
+        lambda src: [Sample(count, (("event", hook),)) for hook, count in sorted(src.hook_failures.items())],
+    ),
+    Metric(
+        "check_ok",
+        "gauge",
+        "Whether all health checks pass. Absent if none are configured.",
+        lambda src: src.status.state.check.state is Verdict.PASSING if src.status.state.check else None,
+    ),
+    Metric(
+        "resources_state",
+        "gauge",
+        "1 for the current state of this host's resources, 0 for the others.",
+        lambda src: [
+            Sample(src.status.resources.state is state, (("state", state.value),)) for state in State
+        ],
+    ),
+    Metric(
+        "resource_failures",
+        "gauge",
+        "Number of resource failures that have not expired or been cleared.",
+        lambda src: sum(failure.count_ for failure in src.status.resources.failures),
+    ),
+    Metric(
+        "stop_failed",
+        "gauge",
+        "Whether a resource failed to stop on this host and may still be running.",
+        lambda src: src.status.resources.stop_error is not None,
+    ),
+    Metric(
+        "once_last_success_timestamp_seconds",
+        "gauge",
+        "Unix time at which a job of raftctl once last succeeded; 0 if it never has.",
+        _job_successes,
+    ),
+    Metric(
+        "log_lines_dropped_total",
+        "counter",
+        "Number of log lines that could not be written.",
+        lambda src: src.log_lines_dropped,
+    ),
+    Metric(
+        "free_bytes",
+        "gauge",
+        "Free space in the file system that holds the data directory.",
+        lambda src: src.free_bytes,
+    ),
 )
 
 
@@ -202,11 +339,17 @@ def render(sources: MetricSources) -> str:
     for metric in METRICS:
         value = metric.read(sources)
         samples = value if isinstance(value, list) else [Sample(value)]
-        rendered = [f"raftctl_{metric.name}{sample.suffix}{_labels(sample)} {_number(sample.value)}"
-                    for sample in samples if sample.value is not None]
+        rendered = [
+            f"raftctl_{metric.name}{sample.suffix}{_labels(sample)} {_number(sample.value)}"
+            for sample in samples
+            if sample.value is not None
+        ]
         if rendered:
-            lines += [f"# HELP raftctl_{metric.name} {metric.help}",
-                      f"# TYPE raftctl_{metric.name} {metric.kind}", *rendered]
+            lines += [
+                f"# HELP raftctl_{metric.name} {metric.help}",
+                f"# TYPE raftctl_{metric.name} {metric.kind}",
+                *rendered,
+            ]
     return "\n".join(lines) + "\n"
 
 

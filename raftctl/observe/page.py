@@ -61,12 +61,16 @@ class Overview(NamedTuple):
         """`status` with the short names."""
         names = self.names
         return self.status._replace(
-            members=tuple(row._replace(name=names[row.address]) for row in self.status.members))
+            members=tuple(row._replace(name=names[row.address]) for row in self.status.members)
+        )
 
     @property
     def last_day(self) -> list[Tenure]:
-        return [tenure for tenure in self.leaderships
-                if tenure.ended_s is None or tenure.ended_s > self.at_s - DAY_S]
+        return [
+            tenure
+            for tenure in self.leaderships
+            if tenure.ended_s is None or tenure.ended_s > self.at_s - DAY_S
+        ]
 
     def position(self, at_s: float) -> float:
         """Return the position of a time on the timeline, in percent from the left."""
@@ -80,9 +84,14 @@ def render(overview: Overview) -> bytes:
     problems = status.problems
     state = status.state
     page, body = _new_page(summary.headline(status))
-    _add_header(body, summary.describe_leader(status), summary.verdict(status),
-                "error" if problems else "ok", _facts(overview),
-                is_error=not summary.has_leader(status))
+    _add_header(
+        body,
+        summary.describe_leader(status),
+        summary.verdict(status),
+        "error" if problems else "ok",
+        _facts(overview),
+        is_error=not summary.has_leader(status),
+    )
     if problems:
         _add_problems(body, problems)
     columns = _add(body, "div", "columns") if members or overview.last_day else body
@@ -90,8 +99,9 @@ def render(overview: Overview) -> bytes:
         _add_members(columns, overview)
     if overview.last_day:
         _add_changes(columns, overview)
-    return _finish(page, body, f"As seen by {state.name} at {_format_time(overview.at_s)} UTC. "
-                               f"raftctl {state.version}")
+    return _finish(
+        page, body, f"As seen by {state.name} at {_format_time(overview.at_s)} UTC. raftctl {state.version}"
+    )
 
 
 def render_failure(name: str, problem: str, at_s: float) -> bytes:
@@ -102,8 +112,9 @@ def render_failure(name: str, problem: str, at_s: float) -> bytes:
     return _finish(page, body, f"{_format_time(at_s)} UTC")
 
 
-def _add_header(body: Element, headline: str, verdict: str, icon: str, facts: list[str], *,
-                is_error: bool) -> None:
+def _add_header(
+    body: Element, headline: str, verdict: str, icon: str, facts: list[str], *, is_error: bool
+) -> None:
     header = _add(body, "header")
     if verdict:
         _add_with_icon(header, "p", f"verdict {icon}", icon, verdict)
@@ -119,18 +130,20 @@ def _facts(overview: Overview) -> list[str]:
     tenure = f"for {render_age(max(int(tenure_s * 1000), 0))}" if tenure_s is not None else ""
     voters = f"{status.voters_reachable} of {status.voters} voters reachable, {status.voters_needed} needed"
     blocker = summary.why_not_promoted(status)
-    return [" · ".join(filter(None, (tenure, voters))) if status.voters else "",
-            summary.paused(status) or "",
-            f"not promoted: {blocker}" if blocker else "",
-            *(f"address: {text}" for text in summary.vips(status.members)),
-            *(f"resources: {text}" for text in summary.running_resources(status))]
+    return [
+        " · ".join(filter(None, (tenure, voters))) if status.voters else "",
+        summary.paused(status) or "",
+        f"not promoted: {blocker}" if blocker else "",
+        *(f"address: {text}" for text in summary.vips(status.members)),
+        *(f"resources: {text}" for text in summary.running_resources(status)),
+    ]
 
 
 def _tenure_s(overview: Overview) -> float | None:
     """Return how long the current leader has led, or how long there has been none; None if unknown."""
     leader = summary.find_leader(overview.status.members)
     if leader and leader.report and leader.report.state == "LEADER" and leader.report.state_ms:
-        return leader.report.state_ms / 1000        # this node may have started later
+        return leader.report.state_ms / 1000  # this node may have started later
     if not overview.leaderships:
         return None
     last = overview.leaderships[-1]
@@ -149,6 +162,7 @@ def _add_problems(body: Element, problems: Sequence[ProblemReport]) -> None:
 
 # --- members and timeline
 
+
 def _add_members(parent: Element, overview: Overview) -> None:
     section = _add(parent, "section", "members")
     rows = overview.status.members
@@ -156,8 +170,7 @@ def _add_members(parent: Element, overview: Overview) -> None:
     _add(section, "h2", "", "Members and leadership timeline")
     items = _add(section, "ul")
     for row in rows:
-        _add_member(items, overview, row.address, row.name,
-                    *_describe_member(row, has_leader=has_leader))
+        _add_member(items, overview, row.address, row.name, *_describe_member(row, has_leader=has_leader))
     members = [row.address for row in rows]
     for address in sorted({tenure.leader for tenure in overview.last_day if tenure.leader not in members}):
         _add_member(items, overview, address, parse(address).short, "idle", "former member")
@@ -173,11 +186,18 @@ def _add_member(items: Element, overview: Overview, address: str, name: str, ico
     short = overview.names.get(address, name)
     title = _add_with_icon(item, "p", "name", icon, short)
     if name != short:
-        _add(title, "small", "domain", name[len(short):])
+        _add(title, "small", "domain", name[len(short) :])
     _add(item, "p", "label", label)
     tenures = [tenure for tenure in overview.last_day if tenure.leader == address]
-    lane = SubElement(item, "svg", {"class": "lane", "role": "img", "aria-label":
-                                    f"leader {summary.counted(len(tenures), 'time')} in the last 24 hours"})
+    lane = SubElement(
+        item,
+        "svg",
+        {
+            "class": "lane",
+            "role": "img",
+            "aria-label": f"leader {summary.counted(len(tenures), 'time')} in the last 24 hours",
+        },
+    )
     if overview.leaderships:
         _add_bar(lane, "known", overview.position(overview.leaderships[0].started_s), 100.0)
     for tenure in tenures:
@@ -191,8 +211,16 @@ def _add_member(items: Element, overview: Overview, address: str, name: str, ico
 
 def _add_bar(lane: Element, css_class: str, start: float, end: float) -> None:
     width = max(end - start, _MIN_BAR_WIDTH)
-    SubElement(lane, "rect", {"class": css_class, "x": f"{min(start, 100 - width):.2f}%",
-                              "width": f"{width:.2f}%", "height": "100%"})
+    SubElement(
+        lane,
+        "rect",
+        {
+            "class": css_class,
+            "x": f"{min(start, 100 - width):.2f}%",
+            "width": f"{width:.2f}%",
+            "height": "100%",
+        },
+    )
 
 
 def _describe_member(row: MemberRow, *, has_leader: bool) -> tuple[str, str]:
@@ -231,6 +259,7 @@ def _add_changes(parent: Element, overview: Overview) -> None:
 
 
 # --- HTML
+
 
 def _new_page(title: str) -> tuple[Element, Element]:
     """Return a new page and its body."""

@@ -24,11 +24,11 @@ WRITES_REFUSED = "disk is full; writes are refused"
 class Severity(enum.Enum):
     """From best to worst. `status` reports only the last two."""
 
-    OK = "ok"                   # a check that passed
-    WARNING = "warning"         # may be intended
-    UNKNOWN = "unknown"         # could not be checked
+    OK = "ok"  # a check that passed
+    WARNING = "warning"  # may be intended
+    UNKNOWN = "unknown"  # could not be checked
     PROBLEM = "problem"
-    CRITICAL = "critical"       # resources run nowhere or may run twice, or the data has diverged
+    CRITICAL = "critical"  # resources run nowhere or may run twice, or the data has diverged
 
 
 class Topic(enum.Enum):
@@ -59,13 +59,17 @@ _RESTART_ALL = "then run on each: raftctl svcrestart"
 _UNLOCK = "run: raftctl del {subject}"
 _CONFIRM_STOP = "make sure that the resources have stopped, then run: {command}"
 _DMESG = "check the kernel log (dmesg)"
-_KEEP_ONE = ("keep one cluster (after recover or restore, the new one). To keep this one, move the data "
-             "aside on every host of the other (raftctl help aside). To keep {peer.host}'s, do that on every "
-             "host of this one; on this host: {command}. If {peer.host} does not belong here, remove it from "
-             '"clusterNodes" and run: raftctl svcrestart')
+_KEEP_ONE = (
+    "keep one cluster (after recover or restore, the new one). To keep this one, move the data "
+    "aside on every host of the other (raftctl help aside). To keep {peer.host}'s, do that on every "
+    "host of this one; on this host: {command}. If {peer.host} does not belong here, remove it from "
+    '"clusterNodes" and run: raftctl svcrestart'
+)
 _KEYS = "; keys there: {number}, here: {total}"
-_RAISE_ELECTION = ('set "election min" to "{limit} ms" on all hosts, and "election max", if set, to 1.2 '
-                   "times that; " + _RESTART_ALL)
+_RAISE_ELECTION = (
+    'set "election min" to "{limit} ms" on all hosts, and "election max", if set, to 1.2 '
+    "times that; " + _RESTART_ALL
+)
 _SAME_RESOURCES = "use the same value on all hosts that may lead, " + _RESTART_ALL
 _NO_LEADER = "no leader: {number} of {total} voters are reachable, {limit} are needed"
 
@@ -81,8 +85,14 @@ class ProblemCode(enum.Enum):
     hint: str
     topic: Topic
 
-    def __new__(cls, value: str, severity: Severity, message: str, hint: str = "",  # noqa: PYI034 (no Self)
-                topic: Topic = Topic.CLUSTER) -> ProblemCode:
+    def __new__(  # noqa: PYI034 (no Self)
+        cls,
+        value: str,
+        severity: Severity,
+        message: str,
+        hint: str = "",
+        topic: Topic = Topic.CLUSTER,
+    ) -> ProblemCode:
         row = object.__new__(cls)
         row._value_ = value
         row.severity = severity
@@ -91,221 +101,492 @@ class ProblemCode(enum.Enum):
         row.topic = topic
         return row
 
-    OTHER = "other", _PROBLEM, "{detail}"       # also stands for a code from a newer release
+    OTHER = "other", _PROBLEM, "{detail}"  # also stands for a code from a newer release
 
     # --- quorum and leadership
-    NO_QUORUM = ("no_quorum", _CRITICAL, _NO_LEADER,
-                 "if the other hosts are permanently lost, see: raftctl help majority")
+    NO_QUORUM = (
+        "no_quorum",
+        _CRITICAL,
+        _NO_LEADER,
+        "if the other hosts are permanently lost, see: raftctl help majority",
+    )
     ELECTING = "electing", _PROBLEM, _NO_LEADER + "; an election is in progress", "wait a moment"
-    NO_VOTES = ("no_votes", _CRITICAL, _NO_LEADER + ", but they do not vote for this node: they follow a "
-                "leader that it cannot reach, or have a newer log", "run raftctl status on one of them")
+    NO_VOTES = (
+        "no_votes",
+        _CRITICAL,
+        _NO_LEADER + ", but they do not vote for this node: they follow a "
+        "leader that it cannot reach, or have a newer log",
+        "run raftctl status on one of them",
+    )
     LEADER_UNREACHABLE = (
-        "leader_unreachable", _PROBLEM, "{subject} is the leader according to {names}, but this node is not "
-        "hearing from it", "check the network between this host and {peer.host}; if the hosts were restored "
-        "from disk images, see: raftctl help images")
-    NO_ELIGIBLE_HOST = ("no_eligible_host", _CRITICAL, "no resources are running because no host is "
-                        "eligible to lead ({detail})", "{command}")
+        "leader_unreachable",
+        _PROBLEM,
+        "{subject} is the leader according to {names}, but this node is not hearing from it",
+        "check the network between this host and {peer.host}; if the hosts were restored "
+        "from disk images, see: raftctl help images",
+    )
+    NO_ELIGIBLE_HOST = (
+        "no_eligible_host",
+        _CRITICAL,
+        "no resources are running because no host is eligible to lead ({detail})",
+        "{command}",
+    )
     NO_STANDBY = "no_standby", _PROBLEM, "no other host could take over ({detail})", "{command}"
     LEADER_FLAPPING = (
-        "leader_flapping", _PROBLEM, "the leader was lost {number} times in the last {limit} minutes, most "
-        "recently: {detail}", "see raftctl history; raftctl doctor checks whether election min is too short")
+        "leader_flapping",
+        _PROBLEM,
+        "the leader was lost {number} times in the last {limit} minutes, most recently: {detail}",
+        "see raftctl history; raftctl doctor checks whether election min is too short",
+    )
     LEASE_FLAPPING = (
-        "lease_flapping", _PROBLEM, "this node lost its lease {number} times in the last {limit} minutes, "
-        "most recently: {detail}",
-        "see raftctl history; raftctl doctor checks whether election min is too short")
+        "lease_flapping",
+        _PROBLEM,
+        "this node lost its lease {number} times in the last {limit} minutes, most recently: {detail}",
+        "see raftctl history; raftctl doctor checks whether election min is too short",
+    )
 
     # --- connections to peers
     CONNECTING = "connecting", _PROBLEM, "still connecting to {names}", "wait a moment"
-    PEER_SILENT = ("peer_silent", _PROBLEM, "{detail}",
-                   "check whether the node at {peer.short} is hung, and whether it can reach this node")
-    PEER_DOWN = ("peer_down", _PROBLEM, "{detail}",
-                 "start raftctl on {peer.host}: nothing is listening on port {peer.port}")
-    PEER_TIMEOUT = ("peer_timeout", _PROBLEM, "unreachable ({detail})",
-                    "check that {peer.host} is up and that port {peer.port} is reachable")
+    PEER_SILENT = (
+        "peer_silent",
+        _PROBLEM,
+        "{detail}",
+        "check whether the node at {peer.short} is hung, and whether it can reach this node",
+    )
+    PEER_DOWN = (
+        "peer_down",
+        _PROBLEM,
+        "{detail}",
+        "start raftctl on {peer.host}: nothing is listening on port {peer.port}",
+    )
+    PEER_TIMEOUT = (
+        "peer_timeout",
+        _PROBLEM,
+        "unreachable ({detail})",
+        "check that {peer.host} is up and that port {peer.port} is reachable",
+    )
     NO_ROUTE = "no_route", _PROBLEM, "{detail}", "check the network between this host and {peer.host}"
     UNKNOWN_HOST = "unknown_host", _PROBLEM, "{detail}", "add {peer.host} to DNS or to /etc/hosts"
     DNS_FAILED = "dns_failed", _PROBLEM, "{detail}", "check DNS, or add {peer.host} to /etc/hosts"
-    PEER_CUT_OFF = ("peer_cut_off", _PROBLEM, "unreachable from {subject} ({detail}), but it is up according "
-                    "to {names}", "do not remove it; allow port {peer.port} through the firewalls between "
-                    "this host and {peer.host}, and check its address: getent hosts {peer.host}")
-    LINK_BROKEN = ("link_broken", _PROBLEM, "the link between {names} is broken, although both are up",
-                   "check the network and the firewalls between them; raftctl status on {subject} shows the "
-                   "error")
+    PEER_CUT_OFF = (
+        "peer_cut_off",
+        _PROBLEM,
+        "unreachable from {subject} ({detail}), but it is up according to {names}",
+        "do not remove it; allow port {peer.port} through the firewalls between "
+        "this host and {peer.host}, and check its address: getent hosts {peer.host}",
+    )
+    LINK_BROKEN = (
+        "link_broken",
+        _PROBLEM,
+        "the link between {names} is broken, although both are up",
+        "check the network and the firewalls between them; raftctl status on {subject} shows the error",
+    )
     PEER_FAILED = "peer_failed", _PROBLEM, "{detail}", "check the logs of {peer.host} and of this node"
     SECRET_MISMATCH = (
-        "secret_mismatch", _PROBLEM, "{detail}", "copy one secret file to all hosts, then run on each: "
-        "systemctl reload raftctl; a host that had no secret needs a restart (raftctl help secret)")
-    RELEASE_MISMATCH = ("release_mismatch", _PROBLEM, "{detail}",
-                        "upgrade the host that runs the older release of raftctl")
-    ADDRESS_MISMATCH = ("address_mismatch", _PROBLEM, "{detail}",
-                        'set "address" on {peer.host} to the address that the other hosts use for it')
+        "secret_mismatch",
+        _PROBLEM,
+        "{detail}",
+        "copy one secret file to all hosts, then run on each: "
+        "systemctl reload raftctl; a host that had no secret needs a restart (raftctl help secret)",
+    )
+    RELEASE_MISMATCH = (
+        "release_mismatch",
+        _PROBLEM,
+        "{detail}",
+        "upgrade the host that runs the older release of raftctl",
+    )
+    ADDRESS_MISMATCH = (
+        "address_mismatch",
+        _PROBLEM,
+        "{detail}",
+        'set "address" on {peer.host} to the address that the other hosts use for it',
+    )
     LIST_MISMATCH = "list_mismatch", _PROBLEM, "{detail}", 'use the same "clusterNodes" on all hosts'
     CLUSTER_MISMATCH = (
-        "cluster_mismatch", _PROBLEM, "{detail}", "if two clusters were bootstrapped, stop the nodes of the "
+        "cluster_mismatch",
+        _PROBLEM,
+        "{detail}",
+        "if two clusters were bootstrapped, stop the nodes of the "
         "one whose data you do not need (raftctl keys --stale), move their data aside (raftctl help aside) "
-        "and start them again")
-    JOIN_ABANDONED = ("join_abandoned", _PROBLEM, "{detail}", "it was admitted but stayed in its own "
-                      "cluster; repeat the join on that host, or run: raftctl remove {host}")
+        "and start them again",
+    )
+    JOIN_ABANDONED = (
+        "join_abandoned",
+        _PROBLEM,
+        "{detail}",
+        "it was admitted but stayed in its own "
+        "cluster; repeat the join on that host, or run: raftctl remove {host}",
+    )
     DATA_OUTDATED = "data_outdated", _PROBLEM, "{detail}", "stop that node; " + REJOIN_HINT
-    DATA_IN_USE = ("data_in_use", _PROBLEM, "{detail}", "wait a few seconds; if this persists, one of the "
-                   "two nodes is a copy: stop it; " + REJOIN_HINT)
-    DATA_COPIED = ("data_copied", _PROBLEM, "{detail}", "move the copied data aside (raftctl help aside) "
-                   "and start that node, which then rejoins empty")
+    DATA_IN_USE = (
+        "data_in_use",
+        _PROBLEM,
+        "{detail}",
+        "wait a few seconds; if this persists, one of the two nodes is a copy: stop it; " + REJOIN_HINT,
+    )
+    DATA_COPIED = (
+        "data_copied",
+        _PROBLEM,
+        "{detail}",
+        "move the copied data aside (raftctl help aside) and start that node, which then rejoins empty",
+    )
     TERM_GAP = "term_gap", _PROBLEM, "{detail}", "stop the node with the higher term; " + REJOIN_HINT
     DATA_REPLACED = (
-        "data_replaced", _PROBLEM, "{detail}", "wait for the leader to admit it as a replacement; if the "
-        "other voters have no quorum, restore its data or see: raftctl help majority")
-    PEER_LAGGING = ("peer_lagging", _PROBLEM, "more than {limit} s behind the leader",
-                    "if it does not catch up, check the disk on {host} and its network link to the leader, "
-                    "including the MTU")
+        "data_replaced",
+        _PROBLEM,
+        "{detail}",
+        "wait for the leader to admit it as a replacement; if the "
+        "other voters have no quorum, restore its data or see: raftctl help majority",
+    )
+    PEER_LAGGING = (
+        "peer_lagging",
+        _PROBLEM,
+        "more than {limit} s behind the leader",
+        "if it does not catch up, check the disk on {host} and its network link to the leader, "
+        "including the MTU",
+    )
     NO_DAEMON = "no_daemon", _PROBLEM, "{detail}", "", Topic.DAEMON
 
     # --- membership
     BOOTSTRAPPING = "bootstrapping", _PROBLEM, "{detail}"
-    BOOTSTRAP_BLOCKED = ("bootstrap_blocked", _PROBLEM, "{detail}",
-                         "if a listed host will never start, run on one of the others: raftctl bootstrap")
-    JOINING = ("joining", _PROBLEM, "{detail}", "wait; replacing a member at the same address takes {limit} "
-               "times election max; if this persists, run raftctl status on a member")
-    AWAITING_LOG = ("awaiting_log", _PROBLEM, "{detail}", "wait if it is joining; if it was removed before "
-                    "it received any data, run: raftctl join {subject}")
+    BOOTSTRAP_BLOCKED = (
+        "bootstrap_blocked",
+        _PROBLEM,
+        "{detail}",
+        "if a listed host will never start, run on one of the others: raftctl bootstrap",
+    )
+    JOINING = (
+        "joining",
+        _PROBLEM,
+        "{detail}",
+        "wait; replacing a member at the same address takes {limit} "
+        "times election max; if this persists, run raftctl status on a member",
+    )
+    AWAITING_LOG = (
+        "awaiting_log",
+        _PROBLEM,
+        "{detail}",
+        "wait if it is joining; if it was removed before it received any data, run: raftctl join {subject}",
+    )
     TWO_CLUSTERS_LISTED = (
-        "two_clusters_listed", _PROBLEM, "{detail}", "if one cluster was split, shut one half down (raftctl "
-        'help two); otherwise remove the hosts of one from "clusterNodes" and restart this node')
-    REMOVED = ("removed", _PROBLEM, "{detail}",
-               "stop this node, or rejoin with: raftctl join {subject} --discard-data")
-    NOT_A_MEMBER = ("not_a_member", _PROBLEM, "this node's data directory is not in the member list",
-                    "wait if it is joining; otherwise it was replaced: stop it; " + REJOIN_HINT)
+        "two_clusters_listed",
+        _PROBLEM,
+        "{detail}",
+        "if one cluster was split, shut one half down (raftctl "
+        'help two); otherwise remove the hosts of one from "clusterNodes" and restart this node',
+    )
+    REMOVED = (
+        "removed",
+        _PROBLEM,
+        "{detail}",
+        "stop this node, or rejoin with: raftctl join {subject} --discard-data",
+    )
+    NOT_A_MEMBER = (
+        "not_a_member",
+        _PROBLEM,
+        "this node's data directory is not in the member list",
+        "wait if it is joining; otherwise it was replaced: stop it; " + REJOIN_HINT,
+    )
     NOT_JOINED = (
-        "not_joined", _PROBLEM, "{peer.short} is listed in clusterNodes but is not a member",
+        "not_joined",
+        _PROBLEM,
+        "{peer.short} is listed in clusterNodes but is not a member",
         "start raftctl on {peer.short}; if it has data from before a recover or restore, move that aside "
         "first (raftctl help aside); if it was removed or has a new address, update clusterNodes on all "
-        "hosts and run: raftctl svcrestart")
-    MOVED = ("moved", _PROBLEM, "the cluster knows this node as {subject}, but it is configured as {detail}",
-             "wait for the leader to record the new address; without a leader, list the current addresses "
-             'in "clusterNodes" on all hosts and restart them')
-    MAY_BE_COPY = ("may_be_copy", _PROBLEM, "this node is not participating: {detail}", "wait a moment; if "
-                   "this persists, stop the node that is a copy, and restart this one if it is the original")
+        "hosts and run: raftctl svcrestart",
+    )
+    MOVED = (
+        "moved",
+        _PROBLEM,
+        "the cluster knows this node as {subject}, but it is configured as {detail}",
+        "wait for the leader to record the new address; without a leader, list the current addresses "
+        'in "clusterNodes" on all hosts and restart them',
+    )
+    MAY_BE_COPY = (
+        "may_be_copy",
+        _PROBLEM,
+        "this node is not participating: {detail}",
+        "wait a moment; if "
+        "this persists, stop the node that is a copy, and restart this one if it is the original",
+    )
     REFUSED_AS_OUTDATED = (
-        "refused_as_outdated", _PROBLEM, "this node neither votes nor leads: its data directory is outdated "
-        "or in use twice, according to {names}", "if all hosts were restored from disk images, see: raftctl "
+        "refused_as_outdated",
+        _PROBLEM,
+        "this node neither votes nor leads: its data directory is outdated "
+        "or in use twice, according to {names}",
+        "if all hosts were restored from disk images, see: raftctl "
         "help images; if a copy of this node is running, stop the copy; otherwise stop this node; "
         + REJOIN_HINT
-        + "; if you have permanently lost {names}, run: systemctl restart {service}")
+        + "; if you have permanently lost {names}, run: systemctl restart {service}",
+    )
     RESTORED_FROM_IMAGES = (
-        "restored_from_images", _CRITICAL, "no leader: members refuse each other's data as outdated or "
+        "restored_from_images",
+        _CRITICAL,
+        "no leader: members refuse each other's data as outdated or "
         "copied, as after a restore from disk images; {subject} has the newest data",
         "if a copy of a node is running, stop the copy; otherwise run on all hosts: systemctl stop "
         "{service}; then on {subject}: raftctl recover --lost {detail} && systemctl start {service}; then on "
-        "the other hosts, move the data aside and start the service; see raftctl help images")
-    SPLIT_BRAIN = ("split_brain", _CRITICAL, "{peer.short} leads another cluster, so resources may be "
-                   "running twice" + _KEYS, _KEEP_ONE)
-    YIELDED_TO_CLUSTER = ("yielded_to_cluster", _CRITICAL, "no resources are running in this cluster because "
-                          "{peer.short} belongs to another one ({detail})" + _KEYS, _KEEP_ONE)
-    OTHER_CLUSTER = ("other_cluster", _PROBLEM, "{peer.short} belongs to another cluster ({detail})" + _KEYS,
-                     _KEEP_ONE)
+        "the other hosts, move the data aside and start the service; see raftctl help images",
+    )
+    SPLIT_BRAIN = (
+        "split_brain",
+        _CRITICAL,
+        "{peer.short} leads another cluster, so resources may be running twice" + _KEYS,
+        _KEEP_ONE,
+    )
+    YIELDED_TO_CLUSTER = (
+        "yielded_to_cluster",
+        _CRITICAL,
+        "no resources are running in this cluster because "
+        "{peer.short} belongs to another one ({detail})" + _KEYS,
+        _KEEP_ONE,
+    )
+    OTHER_CLUSTER = (
+        "other_cluster",
+        _PROBLEM,
+        "{peer.short} belongs to another cluster ({detail})" + _KEYS,
+        _KEEP_ONE,
+    )
 
     # --- data and disks
     STORE_DIVERGED = (
-        "store_diverged", _CRITICAL, "the stores on {names} and {subject} differ at entry {number}, and no "
-        "majority agrees on either", "compare them with raftctl get --stale; if {subject} is right, run: "
+        "store_diverged",
+        _CRITICAL,
+        "the stores on {names} and {subject} differ at entry {number}, and no majority agrees on either",
+        "compare them with raftctl get --stale; if {subject} is right, run: "
         "raftctl remove {detail}, then on {detail}: raftctl join {peer.short} --discard-data; otherwise do "
-        "the reverse")
-    STORE_OUTVOTED = ("store_outvoted", _PROBLEM, "the store on {names} differs from the majority's at entry "
-                      "{number}", "that node has stopped itself; " + REJOIN_HINT)
+        "the reverse",
+    )
+    STORE_OUTVOTED = (
+        "store_outvoted",
+        _PROBLEM,
+        "the store on {names} differs from the majority's at entry {number}",
+        "that node has stopped itself; " + REJOIN_HINT,
+    )
     STORE_NEARLY_FULL = (
-        "store_nearly_full", _PROBLEM, "the store is {number}% full; writes that would exceed {size} fail",
-        'delete keys, or raise "storeLimit" on all hosts and ' + _RESTART_ALL)
-    STORE_LIMITS_DIFFER = ("store_limits_differ", _PROBLEM, '"storeLimit" differs between hosts: {detail}',
-                           "set the same value on all hosts and " + _RESTART_ALL)
+        "store_nearly_full",
+        _PROBLEM,
+        "the store is {number}% full; writes that would exceed {size} fail",
+        'delete keys, or raise "storeLimit" on all hosts and ' + _RESTART_ALL,
+    )
+    STORE_LIMITS_DIFFER = (
+        "store_limits_differ",
+        _PROBLEM,
+        '"storeLimit" differs between hosts: {detail}',
+        "set the same value on all hosts and " + _RESTART_ALL,
+    )
     DISK_FULL = "disk_full", _PROBLEM, "{detail}", "free up space for {subject}"
-    DISK_READ_ONLY = ("disk_read_only", _PROBLEM, "{detail}",
-                      _DMESG + ", then repair the file system of {subject}")
-    DISK_NEARLY_FULL = ("disk_nearly_full", _PROBLEM, "disk has {number} MiB left; writes will fail once the "
-                        "space reserved for the log is used up", "free up space for {subject}")
+    DISK_READ_ONLY = (
+        "disk_read_only",
+        _PROBLEM,
+        "{detail}",
+        _DMESG + ", then repair the file system of {subject}",
+    )
+    DISK_NEARLY_FULL = (
+        "disk_nearly_full",
+        _PROBLEM,
+        "disk has {number} MiB left; writes will fail once the space reserved for the log is used up",
+        "free up space for {subject}",
+    )
     DISK_SLOW = "disk_slow", _PROBLEM, "disk is slow: the current write has taken {seconds:.1f} s", _DMESG
     DISK_HUNG = "disk_hung", _PROBLEM, "{detail}", _DMESG + " on {peer.host}"
 
     # --- resources
-    STARTING = ("starting", _PROBLEM, "has been the leader for {seconds:.0f} s, and is still starting "
-                "{detail}", "wait, or check its log; if the start times out, another host takes over")
-    CHECK_FAILED = ("check_failed", _PROBLEM, "{detail}",
-                    "run the check to see its output: raftctl hook test check")
-    UNIT_UNLOADABLE = ("unit_unloadable", _PROBLEM, "{detail}",
-                       "see systemctl status {subject}, fix it, then run: systemctl daemon-reload")
-    INTERFACE_DOWN = ("interface_down", _PROBLEM, "{detail}", "check the interface: ip address; a VIP that "
-                      'is meant to be outside the local subnets needs "dev" in "vip"')
+    STARTING = (
+        "starting",
+        _PROBLEM,
+        "has been the leader for {seconds:.0f} s, and is still starting {detail}",
+        "wait, or check its log; if the start times out, another host takes over",
+    )
+    CHECK_FAILED = (
+        "check_failed",
+        _PROBLEM,
+        "{detail}",
+        "run the check to see its output: raftctl hook test check",
+    )
+    UNIT_UNLOADABLE = (
+        "unit_unloadable",
+        _PROBLEM,
+        "{detail}",
+        "see systemctl status {subject}, fix it, then run: systemctl daemon-reload",
+    )
+    INTERFACE_DOWN = (
+        "interface_down",
+        _PROBLEM,
+        "{detail}",
+        "check the interface: ip address; a VIP that "
+        'is meant to be outside the local subnets needs "dev" in "vip"',
+    )
     UNHEALTHY = "unhealthy", _PROBLEM, "{detail}", "see the raftctl log"
     CHECK_NEEDS_LEADER = (
-        "check_needs_leader", _PROBLEM, "the check fails on every standby",
-        'if it tests a service that runs only on the leader, use "monitor" instead of "check"')
-    RESOURCE_FAILED = ("resource_failed", _PROBLEM, "{detail}", "fix the cause; failures expire after "
-                       "{limit} minutes, or clear them with: {command}")
-    UNIT_INACTIVE = ("unit_inactive", _PROBLEM, "{subject} or one of its parts is not active",
-                     "wait if it is restarting; otherwise it fails over after {limit} s")
-    STOP_FAILED = ("stop_failed", _CRITICAL, "{detail}; no other host will take over",
-                   "fix the cause (raftctl keeps retrying), or " + _CONFIRM_STOP)
-    STOP_UNVERIFIABLE = ("stop_unverifiable", _CRITICAL, "{detail}; no other host will take over",
-                         _CONFIRM_STOP)
-    STILL_RUNNING = ("still_running", _CRITICAL, "{detail}; it may be running on two hosts",
-                     "fix the cause; raftctl keeps retrying")
-    STOP_UNCONFIRMED = ("stop_unconfirmed", _CRITICAL, "{detail}; it may be running on two hosts",
-                        _CONFIRM_STOP)
+        "check_needs_leader",
+        _PROBLEM,
+        "the check fails on every standby",
+        'if it tests a service that runs only on the leader, use "monitor" instead of "check"',
+    )
+    RESOURCE_FAILED = (
+        "resource_failed",
+        _PROBLEM,
+        "{detail}",
+        "fix the cause; failures expire after {limit} minutes, or clear them with: {command}",
+    )
+    UNIT_INACTIVE = (
+        "unit_inactive",
+        _PROBLEM,
+        "{subject} or one of its parts is not active",
+        "wait if it is restarting; otherwise it fails over after {limit} s",
+    )
+    STOP_FAILED = (
+        "stop_failed",
+        _CRITICAL,
+        "{detail}; no other host will take over",
+        "fix the cause (raftctl keeps retrying), or " + _CONFIRM_STOP,
+    )
+    STOP_UNVERIFIABLE = (
+        "stop_unverifiable",
+        _CRITICAL,
+        "{detail}; no other host will take over",
+        _CONFIRM_STOP,
+    )
+    STILL_RUNNING = (
+        "still_running",
+        _CRITICAL,
+        "{detail}; it may be running on two hosts",
+        "fix the cause; raftctl keeps retrying",
+    )
+    STOP_UNCONFIRMED = (
+        "stop_unconfirmed",
+        _CRITICAL,
+        "{detail}; it may be running on two hosts",
+        _CONFIRM_STOP,
+    )
     FOLLOWER_HOOK_FAILED = (
-        "follower_hook_failed", _PROBLEM, "follower hook failed at {subject}: {detail}; resources may still "
-        "be running", "stop them manually, fix the hook, then clear this problem with: {command}")
+        "follower_hook_failed",
+        _PROBLEM,
+        "follower hook failed at {subject}: {detail}; resources may still be running",
+        "stop them manually, fix the hook, then clear this problem with: {command}",
+    )
     AWAITING_FENCE = (
-        "awaiting_fence", _CRITICAL, "no resources are running: waiting for confirmation that {subject} is "
-        "off{detail}", "power it off, then run: raftctl fence confirm {subject}")
-    UNIT_ACTIVE_ON_STANDBY = ("unit_active_on_standby", _CRITICAL, "{subject} is active on a standby, so it "
-                              "may be running twice", "systemctl disable --now {subject}")
-    UNIT_ENABLED = ("unit_enabled", _PROBLEM, "{subject} is enabled at boot, but only raftctl should "
-                    "start it", "systemctl disable {subject}")
-    DROP_IN_MISSING = ("drop_in_missing", _PROBLEM, "missing or outdated drop-in, so a standby may start: "
-                       "{names}", "raftctl svcinstall")
-    DROP_IN_LEFTOVER = ("drop_in_leftover", _PROBLEM, "leftover drop-in blocks a unit that is not in "
-                        '"services": {names}', "raftctl svcinstall")
-    EMERGENCY_START = ("emergency_start", _PROBLEM, "an emergency start is in effect, so managed units can "
-                       "run on two hosts", "stop the units, then run: {command}")
+        "awaiting_fence",
+        _CRITICAL,
+        "no resources are running: waiting for confirmation that {subject} is off{detail}",
+        "power it off, then run: raftctl fence confirm {subject}",
+    )
+    UNIT_ACTIVE_ON_STANDBY = (
+        "unit_active_on_standby",
+        _CRITICAL,
+        "{subject} is active on a standby, so it may be running twice",
+        "systemctl disable --now {subject}",
+    )
+    UNIT_ENABLED = (
+        "unit_enabled",
+        _PROBLEM,
+        "{subject} is enabled at boot, but only raftctl should start it",
+        "systemctl disable {subject}",
+    )
+    DROP_IN_MISSING = (
+        "drop_in_missing",
+        _PROBLEM,
+        "missing or outdated drop-in, so a standby may start: {names}",
+        "raftctl svcinstall",
+    )
+    DROP_IN_LEFTOVER = (
+        "drop_in_leftover",
+        _PROBLEM,
+        'leftover drop-in blocks a unit that is not in "services": {names}',
+        "raftctl svcinstall",
+    )
+    EMERGENCY_START = (
+        "emergency_start",
+        _PROBLEM,
+        "an emergency start is in effect, so managed units can run on two hosts",
+        "stop the units, then run: {command}",
+    )
     VIP_FAILED = "vip_failed", _PROBLEM, "{detail}"
-    VIP_CONFLICT = ("vip_conflict", _CRITICAL, "{subject} is also on another host, with MAC address {detail}",
-                    "find that host in your switch's MAC table, and remove the address there: ip address del")
+    VIP_CONFLICT = (
+        "vip_conflict",
+        _CRITICAL,
+        "{subject} is also on another host, with MAC address {detail}",
+        "find that host in your switch's MAC table, and remove the address there: ip address del",
+    )
     LEADER_LACKS_RESOURCES = (
-        "leader_lacks_resources", _CRITICAL, "no resources are running: the leader lacks the leader hook or "
-        "services configured on {names}", "configure them on {host}, then run: systemctl reload raftctl")
+        "leader_lacks_resources",
+        _CRITICAL,
+        "no resources are running: the leader lacks the leader hook or services configured on {names}",
+        "configure them on {host}, then run: systemctl reload raftctl",
+    )
     STANDBY_LACKS_RESOURCES = (
-        "standby_lacks_resources", _PROBLEM, "may become the leader, but lacks the leader hook or services "
-        "configured on {names}", "configure them on {host}, then run: systemctl reload raftctl")
+        "standby_lacks_resources",
+        _PROBLEM,
+        "may become the leader, but lacks the leader hook or services configured on {names}",
+        "configure them on {host}, then run: systemctl reload raftctl",
+    )
     LEADER_LACKS_COMMAND = (
-        "leader_lacks_command", _CRITICAL, "no resources are running: the leader lacks the raftctl lead "
-        "command that is waiting on {names}", "start it on {host}, or run: raftctl transfer {subject}")
+        "leader_lacks_command",
+        _CRITICAL,
+        "no resources are running: the leader lacks the raftctl lead command that is waiting on {names}",
+        "start it on {host}, or run: raftctl transfer {subject}",
+    )
     VIP_DIFFERS = "vip_differs", _PROBLEM, '"vip" differs between hosts: {detail}', _SAME_RESOURCES
-    SERVICES_DIFFER = ("services_differ", _PROBLEM, '"services" differs between hosts: {detail}',
-                       _SAME_RESOURCES)
-    COMMANDS_DIFFER = ("commands_differ", _PROBLEM, "lead --restart commands differ between hosts: {detail}",
-                       "run the same commands on all hosts that may lead")
+    SERVICES_DIFFER = (
+        "services_differ",
+        _PROBLEM,
+        '"services" differs between hosts: {detail}',
+        _SAME_RESOURCES,
+    )
+    COMMANDS_DIFFER = (
+        "commands_differ",
+        _PROBLEM,
+        "lead --restart commands differ between hosts: {detail}",
+        "run the same commands on all hosts that may lead",
+    )
 
     # --- maintenance and configuration
-    PAUSED = ("paused", _PROBLEM, "the cluster is paused{detail}, so failover is suspended",
-              "when maintenance is over, run: raftctl resume")
-    PAUSED_STOPPED = ("paused_stopped", _CRITICAL, "the cluster is paused{detail}, and no resources are "
-                      "running", "start them with: raftctl resume")
+    PAUSED = (
+        "paused",
+        _PROBLEM,
+        "the cluster is paused{detail}, so failover is suspended",
+        "when maintenance is over, run: raftctl resume",
+    )
+    PAUSED_STOPPED = (
+        "paused_stopped",
+        _CRITICAL,
+        "the cluster is paused{detail}, and no resources are running",
+        "start them with: raftctl resume",
+    )
     PAUSED_HOST_DOWN = (
-        "paused_host_down", _CRITICAL, "the cluster is paused{detail}, and {subject} is not responding: its "
-        "resources may be down, and no other host will start them", "start raftctl on {subject}; or, if it "
-        "is definitely off, run: raftctl fence confirm {subject}, then raftctl resume")
-    INTERRUPTED = ("interrupted", _CRITICAL, "some resources are not running, and are not restarted while "
-                   "the cluster is paused", "raftctl resume")
+        "paused_host_down",
+        _CRITICAL,
+        "the cluster is paused{detail}, and {subject} is not responding: its "
+        "resources may be down, and no other host will start them",
+        "start raftctl on {subject}; or, if it "
+        "is definitely off, run: raftctl fence confirm {subject}, then raftctl resume",
+    )
+    INTERRUPTED = (
+        "interrupted",
+        _CRITICAL,
+        "some resources are not running, and are not restarted while the cluster is paused",
+        "raftctl resume",
+    )
     RESTART_LOCK_ORPHANED = (
-        "restart_lock_orphaned", _PROBLEM, "the restart lock is held by a host that is not a member, which "
-        "blocks svcrestart", "once it is safe to restart the other hosts, " + _UNLOCK)
+        "restart_lock_orphaned",
+        _PROBLEM,
+        "the restart lock is held by a host that is not a member, which blocks svcrestart",
+        "once it is safe to restart the other hosts, " + _UNLOCK,
+    )
     RESTART_LOCK_STALE = (
-        "restart_lock_stale", _PROBLEM, "has held the restart lock for at least {number} minutes, which "
-        "blocks svcrestart on the other hosts",
-        "once {host} is healthy again, or if it is permanently lost, " + _UNLOCK)
+        "restart_lock_stale",
+        _PROBLEM,
+        "has held the restart lock for at least {number} minutes, which blocks svcrestart on the other hosts",
+        "once {host} is healthy again, or if it is permanently lost, " + _UNLOCK,
+    )
     RELOAD_FAILED = (
-        "reload_failed", _PROBLEM, "{subject} or the secret is invalid and was not reloaded; the old "
+        "reload_failed",
+        _PROBLEM,
+        "{subject} or the secret is invalid and was not reloaded; the old "
         "configuration stays in effect, but this node would fail to restart",
-        "fix the error that raftctl check-config shows, then run: {command}")
+        "fix the error that raftctl check-config shows, then run: {command}",
+    )
     NOT_LISTENING = "not_listening", _PROBLEM, "{detail}"
 
     # --- only in `doctor`: the cluster
@@ -313,81 +594,191 @@ class ProblemCode(enum.Enum):
     NO_ACTIVE_LEADER = "no_active_leader", _WARNING, "{detail}", "raftctl status"
     NO_STATUS = "no_status", _UNKNOWN, "{detail}", "check the log of this node"
     NOT_QUERIED = "not_queried", _UNKNOWN, "could not be queried: {detail}", "{command}", Topic.MEMBERS
-    NO_REPORT = ("no_report", _UNKNOWN, "not checked: it did not report in time, or runs an older release",
-                 "on {host}: raftctl doctor", Topic.REPORTS)
+    NO_REPORT = (
+        "no_report",
+        _UNKNOWN,
+        "not checked: it did not report in time, or runs an older release",
+        "on {host}: raftctl doctor",
+        Topic.REPORTS,
+    )
     LAST_ERROR = "last_error", _WARNING, "{detail}", "", Topic.LOG
     CONNECTIONS_OK = "connections_ok", _OK, "{names} can reach each other", "", Topic.CONNECTIONS
     PEERS_DISCONNECTED = (
-        "peers_disconnected", _PROBLEM, "unreachable from {names}: {detail}", "on {subject}: check the log, "
-        "and that {peer.host} resolves and port {peer.port} is reachable", Topic.CONNECTIONS)
+        "peers_disconnected",
+        _PROBLEM,
+        "unreachable from {names}: {detail}",
+        "on {subject}: check the log, and that {peer.host} resolves and port {peer.port} is reachable",
+        Topic.CONNECTIONS,
+    )
     PORT_OPEN = "port_open", _OK, "{peer.short} is reachable", "", Topic.CONNECTIONS
     PORT_CLOSED = "port_closed", _WARNING, "{peer.short} is unreachable: {detail}", "", Topic.CONNECTIONS
     TIMING_OK = "timing_ok", _OK, "{subject} is long enough: {detail}", "", Topic.TIMING
-    ELECTION_TOO_SHORT = ("election_too_short", _PROBLEM, "{subject} is too short: {detail}", _RAISE_ELECTION,
-                          Topic.TIMING)
+    ELECTION_TOO_SHORT = (
+        "election_too_short",
+        _PROBLEM,
+        "{subject} is too short: {detail}",
+        _RAISE_ELECTION,
+        Topic.TIMING,
+    )
     LEADERS_TIMED_OUT = (
-        "leaders_timed_out", _WARNING, "the leader timed out {number} times in the last day, most recently "
-        "at {subject}", "see raftctl history; if those hosts were up, they were overloaded or suspended: "
-        + _RAISE_ELECTION, Topic.LEADERSHIP)
+        "leaders_timed_out",
+        _WARNING,
+        "the leader timed out {number} times in the last day, most recently at {subject}",
+        "see raftctl history; if those hosts were up, they were overloaded or suspended: " + _RAISE_ELECTION,
+        Topic.LEADERSHIP,
+    )
     HISTORY_UNREADABLE = "history_unreadable", _UNKNOWN, "{detail}", "", Topic.LEADERSHIP
     DISKS_OK = "disks_ok", _OK, "the slowest recent write took {detail}, on {subject}", "", Topic.DISK
     DISK_WAS_SLOW = (
-        "disk_was_slow", _PROBLEM, "a recent write took {seconds:.1f} s; a leader steps down at {limit} s",
-        "on {host}: " + _DMESG + ", and use iotop to see what else writes to that disk", Topic.DISK)
+        "disk_was_slow",
+        _PROBLEM,
+        "a recent write took {seconds:.1f} s; a leader steps down at {limit} s",
+        "on {host}: " + _DMESG + ", and use iotop to see what else writes to that disk",
+        Topic.DISK,
+    )
     CLOCKS_OK = "clocks_ok", _OK, "{names} agree", "", Topic.CLOCKS
-    CLOCK_SKEW = ("clock_skew", _WARNING, "its clock is {detail} {subject}'s, which affects the timestamps "
-                  "in status, history and logs", "on both hosts: timedatectl", Topic.CLOCKS)
+    CLOCK_SKEW = (
+        "clock_skew",
+        _WARNING,
+        "its clock is {detail} {subject}'s, which affects the timestamps in status, history and logs",
+        "on both hosts: timedatectl",
+        Topic.CLOCKS,
+    )
     VERSIONS_OK = "versions_ok", _OK, "{detail}", "", Topic.VERSIONS
-    VERSIONS_DIFFER = ("versions_differ", _WARNING, "{detail}",
-                       "install the same release on all hosts, " + _RESTART_ALL, Topic.VERSIONS)
-    UPGRADE_PENDING = ("upgrade_pending", _WARNING, "is running {subject}, but {detail} is installed",
-                       "on {host}: raftctl svcrestart", Topic.VERSIONS)
+    VERSIONS_DIFFER = (
+        "versions_differ",
+        _WARNING,
+        "{detail}",
+        "install the same release on all hosts, " + _RESTART_ALL,
+        Topic.VERSIONS,
+    )
+    UPGRADE_PENDING = (
+        "upgrade_pending",
+        _WARNING,
+        "is running {subject}, but {detail} is installed",
+        "on {host}: raftctl svcrestart",
+        Topic.VERSIONS,
+    )
     KEYS_OK = "keys_ok", _OK, "TLS with {detail}", "", Topic.SECRET
-    KEYS_DIFFER = ("keys_differ", _PROBLEM, "TLS with {detail}", "give all hosts the same secret file and "
-                   "reload them, before you go on with a rotation (raftctl help rotate)", Topic.SECRET)
+    KEYS_DIFFER = (
+        "keys_differ",
+        _PROBLEM,
+        "TLS with {detail}",
+        "give all hosts the same secret file and "
+        "reload them, before you go on with a rotation (raftctl help rotate)",
+        Topic.SECRET,
+    )
     FILES_OK = "files_ok", _OK, "{names} agree", "", Topic.FILES
-    RESTART_PENDING = ("restart_pending", _WARNING, "changes to {names} have not taken effect",
-                       "on {host}: {command}", Topic.FILES)
-    SECRET_PENDING = ("secret_pending", _WARNING, "changes to {names} have not taken effect",
-                      "restart {host}, or all hosts at once if none uses this secret yet (raftctl help "
-                      "secret)", Topic.FILES)
-    RELOAD_PENDING = ("reload_pending", _WARNING, "its configuration or secret changed after it was loaded",
-                      "on {host}: systemctl reload raftctl", Topic.FILES)
-    SETTING_DIFFERS = ("setting_differs", _WARNING, '"{subject}" differs: {detail}',
-                       "set the same value on all hosts, " + _RESTART_ALL, Topic.FILES)
+    RESTART_PENDING = (
+        "restart_pending",
+        _WARNING,
+        "changes to {names} have not taken effect",
+        "on {host}: {command}",
+        Topic.FILES,
+    )
+    SECRET_PENDING = (
+        "secret_pending",
+        _WARNING,
+        "changes to {names} have not taken effect",
+        "restart {host}, or all hosts at once if none uses this secret yet (raftctl help secret)",
+        Topic.FILES,
+    )
+    RELOAD_PENDING = (
+        "reload_pending",
+        _WARNING,
+        "its configuration or secret changed after it was loaded",
+        "on {host}: systemctl reload raftctl",
+        Topic.FILES,
+    )
+    SETTING_DIFFERS = (
+        "setting_differs",
+        _WARNING,
+        '"{subject}" differs: {detail}',
+        "set the same value on all hosts, " + _RESTART_ALL,
+        Topic.FILES,
+    )
     SCRIPT_DIFFERS = (
-        "script_differs", _WARNING, "the {subject} script or its settings differ: {detail}",
+        "script_differs",
+        _WARNING,
+        "the {subject} script or its settings differ: {detail}",
         "compare raftctl check-config and the sha256sum of the scripts on these hosts, then run: systemctl "
-        "reload raftctl", Topic.FILES)
+        "reload raftctl",
+        Topic.FILES,
+    )
 
     # --- only in `doctor`: one host
-    HOST_NOT_CHECKED = ("host_not_checked", _UNKNOWN, "its files were not checked: {detail}", "run raftctl "
-                        "host-check; if that hangs, use df to find the hung file system", Topic.HOST)
+    HOST_NOT_CHECKED = (
+        "host_not_checked",
+        _UNKNOWN,
+        "its files were not checked: {detail}",
+        "run raftctl host-check; if that hangs, use df to find the hung file system",
+        Topic.HOST,
+    )
     CONFIG_OK = "config_ok", _OK, "valid", "", Topic.CONFIG
-    CONFIG_INVALID = ("config_invalid", _PROBLEM, "{subject} or the secret is invalid, so raftctl would not "
-                      "start", "{command} check-config", Topic.CONFIG)
-    NO_LOCAL_ADDRESS = ("no_local_address", _PROBLEM, "{subject} lists none of this host's current "
-                        "addresses; raftctl waits until one appears", "{command} check-config", Topic.CONFIG)
+    CONFIG_INVALID = (
+        "config_invalid",
+        _PROBLEM,
+        "{subject} or the secret is invalid, so raftctl would not start",
+        "{command} check-config",
+        Topic.CONFIG,
+    )
+    NO_LOCAL_ADDRESS = (
+        "no_local_address",
+        _PROBLEM,
+        "{subject} lists none of this host's current addresses; raftctl waits until one appears",
+        "{command} check-config",
+        Topic.CONFIG,
+    )
     CONFIG_WARNING = "config_warning", _WARNING, "{detail}", "", Topic.CONFIG
-    SECRET_UNREADABLE = ("secret_unreadable", _UNKNOWN, "this user cannot read {subject}",
-                         "sudo {command} doctor", Topic.CONFIG)
+    SECRET_UNREADABLE = (
+        "secret_unreadable",
+        _UNKNOWN,
+        "this user cannot read {subject}",
+        "sudo {command} doctor",
+        Topic.CONFIG,
+    )
     HOOKS_OK = "hooks_ok", _OK, "runnable scripts: {number}", "", Topic.HOOKS
-    SCRIPT_UNUSABLE = ("script_unusable", _PROBLEM, "the {subject} script would not run: {detail}",
-                       "{command} check-config", Topic.HOOKS)
+    SCRIPT_UNUSABLE = (
+        "script_unusable",
+        _PROBLEM,
+        "the {subject} script would not run: {detail}",
+        "{command} check-config",
+        Topic.HOOKS,
+    )
     SERVICES_UNUSABLE = "services_unusable", _PROBLEM, "{detail}", "{command} check-config", Topic.HOOKS
     SPACE_OK = "space_ok", _OK, "at least {size} free", "", Topic.SPACE
-    SPACE_LOW = ("space_low", _PROBLEM, "{subject} has {number} MiB left, and may soon need {size}",
-                 "free up space there: {command}", Topic.SPACE)
+    SPACE_LOW = (
+        "space_low",
+        _PROBLEM,
+        "{subject} has {number} MiB left, and may soon need {size}",
+        "free up space there: {command}",
+        Topic.SPACE,
+    )
     SPACE_UNKNOWN = "space_unknown", _UNKNOWN, "{subject}: {detail}", "{command}", Topic.SPACE
     SERVICE_OK = "service_ok", _OK, "enabled and up to date", "", Topic.SERVICE
     NO_SYSTEMD = "no_systemd", _OK, "this host does not run systemd", "", Topic.SERVICE
     SERVICE_CUSTOM = "service_custom", _OK, "{subject} was not written by raftctl", "", Topic.SERVICE
-    SERVICE_MISSING = ("service_missing", _WARNING, "no service starts this node after a reboot",
-                       "{command} svcinstall", Topic.SERVICE)
-    SERVICE_OUTDATED = ("service_outdated", _WARNING, "{subject} is out of date",
-                        "review the change with {command} --diff, then run: {command}", Topic.SERVICE)
-    SERVICE_DISABLED = ("service_disabled", _WARNING, "{subject} is not enabled, so this node will not start "
-                        "after a reboot", "{command}", Topic.SERVICE)
+    SERVICE_MISSING = (
+        "service_missing",
+        _WARNING,
+        "no service starts this node after a reboot",
+        "{command} svcinstall",
+        Topic.SERVICE,
+    )
+    SERVICE_OUTDATED = (
+        "service_outdated",
+        _WARNING,
+        "{subject} is out of date",
+        "review the change with {command} --diff, then run: {command}",
+        Topic.SERVICE,
+    )
+    SERVICE_DISABLED = (
+        "service_disabled",
+        _WARNING,
+        "{subject} is not enabled, so this node will not start after a reboot",
+        "{command}",
+        Topic.SERVICE,
+    )
     SERVICE_UNTRUSTED = "service_untrusted", _WARNING, "{detail}", "", Topic.SERVICE
     SERVICE_UNKNOWN = "service_unknown", _UNKNOWN, "{subject} was not checked: {detail}", "", Topic.SERVICE
 
@@ -410,8 +801,8 @@ class Problem(NamedTuple):
     """An instance of a row in the table. Each row uses only some of the fields."""
 
     code: ProblemCode
-    host: str = ""                      # the member concerned; it prefixes the message
-    subject: str = ""                   # a unit, file, key or another member
+    host: str = ""  # the member concerned; it prefixes the message
+    subject: str = ""  # a unit, file, key or another member
     detail: str = ""
     names: tuple[str, ...] = ()
     peer: Optional[Address] = None
@@ -419,11 +810,11 @@ class Problem(NamedTuple):
     total: int = 0
     limit: int = 0
     seconds: float = 0.0
-    size: int = 0                       # in bytes
-    command: str = ""                   # the part of the hint that depends on the host or the situation
-    service: str = ""                   # the name of raftctl's systemd service
-    reason: Optional[Reason] = None     # the resource controller's reason code
-    if_lost: str = ""                   # what to run if the host is permanently lost
+    size: int = 0  # in bytes
+    command: str = ""  # the part of the hint that depends on the host or the situation
+    service: str = ""  # the name of raftctl's systemd service
+    reason: Optional[Reason] = None  # the resource controller's reason code
+    if_lost: str = ""  # what to run if the host is permanently lost
 
     def render(self) -> ProblemReport:
         fields = {**self._asdict(), "names": join_names(self.names), "size": render_size(self.size)}
@@ -431,8 +822,13 @@ class Problem(NamedTuple):
         hint = self.code.hint.format_map(fields)
         if self.if_lost:
             hint += f"; if that host is permanently lost, reinstall it or run: {self.if_lost}"
-        return ProblemReport(f"{self.host}: {message}" if self.host else message, hint or None,
-                             self.code.severity is Severity.CRITICAL, self.code, self.reason)
+        return ProblemReport(
+            f"{self.host}: {message}" if self.host else message,
+            hint or None,
+            self.code.severity is Severity.CRITICAL,
+            self.code,
+            self.reason,
+        )
 
 
 def join_names(names: Iterable[str]) -> str:

@@ -78,16 +78,22 @@ def why_not_promoted(status: StatusReply) -> str | None:
 
 def pending_stops(members: Sequence[MemberRow]) -> list[str]:
     """Return a line for each member whose resources are stopping: what it waits for, and for how long."""
-    return [f"{row.name} is waiting for {', '.join(row.resources.waiting_for)} to stop"
-            + (f" (limit: {row.resources.stop_limit_ms // 1000} s)" if row.resources.stop_limit_ms else "")
-            for row in members if row.resources.state is State.STOPPING and row.resources.waiting_for]
+    return [
+        f"{row.name} is waiting for {', '.join(row.resources.waiting_for)} to stop"
+        + (f" (limit: {row.resources.stop_limit_ms // 1000} s)" if row.resources.stop_limit_ms else "")
+        for row in members
+        if row.resources.state is State.STOPPING and row.resources.waiting_for
+    ]
 
 
 def vips(members: Sequence[MemberRow]) -> list[str]:
     """Return a line for each member that holds VIPs. A host adds all of them at the same time."""
     held = {row.name: row.report.virtual_addresses for row in members if row.report}
-    return [f"{', '.join(vip.address for vip in rows)} on {name} since {rows[0].since}"
-            for name, rows in held.items() if rows]
+    return [
+        f"{', '.join(vip.address for vip in rows)} on {name} since {rows[0].since}"
+        for name, rows in held.items()
+        if rows
+    ]
 
 
 def running_resources(status: StatusReply) -> list[str]:
@@ -98,8 +104,11 @@ def running_resources(status: StatusReply) -> list[str]:
         name = row.name
         hook = report.last_hook
         resources = report.resources
-        lines += [f"{command.command} {command.state.value} on {name} since {command.since}"
-                  for command in report.lead_commands if command.state is not LeadState.WAITING]
+        lines += [
+            f"{command.command} {command.state.value} on {name} since {command.since}"
+            for command in report.lead_commands
+            if command.state is not LeadState.WAITING
+        ]
         units = ", ".join(unit for unit in report.services if unit not in resources.waiting_for)
         if units and resources.state is State.RUNNING:
             lines.append(f"{units} running on {name}")

@@ -122,7 +122,7 @@ def decode(body: bytes) -> Configuration:
         if offset + size > len(body):
             raise Malformed(f"configuration is truncated: expected {size} bytes at offset {offset}")
         offset += size
-        return body[offset - size:offset]
+        return body[offset - size : offset]
 
     def text() -> str:
         try:
@@ -171,7 +171,7 @@ def why_no_change(state: RaftState, wanted: Configuration) -> RefusalReason | No
     if state.commit_index < state.term_start or state.configuration_index > state.commit_index:
         return RefusalReason.BUSY
     if state.transfer:
-        return RefusalReason.BUSY             # the successor would never catch up
+        return RefusalReason.BUSY  # the successor would never catch up
     before = dict.fromkeys(state.configuration.voters)
     after = dict.fromkeys(wanted.voters)
     removed = [voter for voter in before if voter not in after]
@@ -179,7 +179,7 @@ def why_no_change(state: RaftState, wanted: Configuration) -> RefusalReason | No
     if len(changed) > 1 or wanted.cluster_id != state.configuration.cluster_id:
         return RefusalReason.INVALID_CHANGE
     if state.own not in after or any(wanted.find(voter) for voter in removed):
-        return RefusalReason.INVALID_CHANGE     # an uncommitted entry must not cost a node its vote
+        return RefusalReason.INVALID_CHANGE  # an uncommitted entry must not cost a node its vote
     return None
 
 
@@ -188,7 +188,7 @@ def removal_notice(state: RaftState, peer: Instance) -> Removed | None:
     if not state.configuration.members or state.configuration.find(peer):
         return None
     if state.configuration_index > state.commit_index or state.is_installing:
-        return None     # the configuration may still be truncated, or is not yet durable
+        return None  # the configuration may still be truncated, or is not yet durable
     return Removed(state.log.position(state.commit_index), encode(state.configuration))
 
 
@@ -204,8 +204,7 @@ def receive_removed(state: RaftState, now: Instant, peer: Instance, message: Rem
     found = decode(message.configuration)
     if state.hard.removed != ORIGIN or not _proves_removal(state, message, found):
         return
-    state.decide(f"{state.name(peer)} reports removal as of {message.position}",
-                 "stops campaigning")
+    state.decide(f"{state.name(peer)} reports removal as of {message.position}", "stops campaigning")
     state.set_hard(removed=message.position)
     state.become_follower(now, state.term, None)
 
@@ -214,6 +213,9 @@ def _proves_removal(state: RaftState, message: Removed, found: Configuration) ->
     own = state.configuration
     # Our configuration is valid at least up to the log's base, so an earlier position proves nothing.
     known = max(state.configuration_index, state.log.base.index)
-    return (own.find(state.own) is not None and own.cluster_id == found.cluster_id
-            and found.find(state.own) is None
-            and message.position > state.log.position(known))
+    return (
+        own.find(state.own) is not None
+        and own.cluster_id == found.cluster_id
+        and found.find(state.own) is None
+        and message.position > state.log.position(known)
+    )

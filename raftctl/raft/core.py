@@ -79,8 +79,16 @@ APPLY_STEP = 4096
 class Core:
     """The Raft state machine of one node. Not thread-safe. `now` must never go backward on either clock."""
 
-    def __init__(self, own: Instance, incarnation: int, timing: Timing, restored: Restored, now: Instant,
-                 random: Callable[[], float], report: EligibilityReport = DEFAULT_REPORT) -> None:
+    def __init__(
+        self,
+        own: Instance,
+        incarnation: int,
+        timing: Timing,
+        restored: Restored,
+        now: Instant,
+        random: Callable[[], float],
+        report: EligibilityReport = DEFAULT_REPORT,
+    ) -> None:
         """Start as a follower, with the startup stickiness that `restored` requires (P2).
 
         `random` must return floats in [0, 1).
@@ -90,7 +98,7 @@ class Core:
         self._published: tuple[object, ...] = ()  # the state at the last `Ready`, to detect changes
         self._published_lease = LONG_AGO
         if self._state.configuration.voters == (own,):
-            self._state.election_deadline = now   # there is no other voter to wait for
+            self._state.election_deadline = now  # there is no other voter to wait for
         else:
             election_timeout.randomize(self._state, now)
 
@@ -110,8 +118,16 @@ class Core:
         write = state.take_write(now)
         committed = _take_committed(state) if state.applied_index < state.commit_index else ()
         reads = _take_reads(state) if state.confirmed_reads else ()
-        summary = (state.role, state.leader, state.hard, state.reports_leader, state.configuration,
-                 state.snapshots, state.room == UNLIMITED, state.hang_watch.is_hung)
+        summary = (
+            state.role,
+            state.leader,
+            state.hard,
+            state.reports_leader,
+            state.configuration,
+            state.snapshots,
+            state.room == UNLIMITED,
+            state.hang_watch.is_hung,
+        )
         changed = summary != self._published or bool(state.decisions)
         view = self.view() if changed or state.lease_end != self._published_lease else None
         renews_lease = view is not None and not changed and now.within(self._published_lease)
@@ -121,12 +137,30 @@ class Core:
         state.installed = None
         move = state.eligibility.pending_move
         state.eligibility.pending_move = None
-        ready = Ready(tuple(state.messages), write, committed, reads,
-                      tuple(state.accepted), tuple(state.refused), tuple(state.transferred),
-                      tuple(state.decisions), self._deadline(now), view, installed,
-                      tuple(state.chunks), move if state.role == LEADER else None, renews_lease)
-        for taken in (state.messages, state.accepted, state.refused, state.transferred, state.decisions,
-                      state.chunks):
+        ready = Ready(
+            tuple(state.messages),
+            write,
+            committed,
+            reads,
+            tuple(state.accepted),
+            tuple(state.refused),
+            tuple(state.transferred),
+            tuple(state.decisions),
+            self._deadline(now),
+            view,
+            installed,
+            tuple(state.chunks),
+            move if state.role == LEADER else None,
+            renews_lease,
+        )
+        for taken in (
+            state.messages,
+            state.accepted,
+            state.refused,
+            state.transferred,
+            state.decisions,
+            state.chunks,
+        ):
             if taken:
                 taken.clear()
         return ready
@@ -147,10 +181,23 @@ class Core:
         state = self._state
         lease_end = state.lease_end if state.reports_leader else LONG_AGO
         log = state.log
-        return View(state.role, state.term, state.leader, lease_end, state.commit_index, log.last_index,
-                    state.configuration, state.hard.removed, state.snapshot_index,
-                    log.last_index - log.base.index, log.size, self.is_full, state.hang_watch.is_hung,
-                    state.released_term, state.lease_end if state.role == LEADER else LONG_AGO)
+        return View(
+            state.role,
+            state.term,
+            state.leader,
+            lease_end,
+            state.commit_index,
+            log.last_index,
+            state.configuration,
+            state.hard.removed,
+            state.snapshot_index,
+            log.last_index - log.base.index,
+            log.size,
+            self.is_full,
+            state.hang_watch.is_hung,
+            state.released_term,
+            state.lease_end if state.role == LEADER else LONG_AGO,
+        )
 
     @property
     def role(self) -> RaftRole:
@@ -218,8 +265,12 @@ class Core:
     def acknowledged(self) -> tuple[tuple[Instance, int], ...]:
         """The highest committed index that each peer has acknowledged to this leader (P7)."""
         state = self._state
-        return tuple([(peer, min(progress.match_index, state.commit_index))
-                      for peer, progress in state.progress.items()])
+        return tuple(
+            [
+                (peer, min(progress.match_index, state.commit_index))
+                for peer, progress in state.progress.items()
+            ]
+        )
 
     @property
     def is_full(self) -> bool:
@@ -295,13 +346,18 @@ class Core:
     def may_change(self) -> bool:
         """True if this node is a leader that can start a membership change now."""
         state = self._state
-        return (state.role == LEADER and not state.stopping and state.commit_index >= state.term_start
-                and self.is_settled and state.transfer is None)
+        return (
+            state.role == LEADER
+            and not state.stopping
+            and state.commit_index >= state.term_start
+            and self.is_settled
+            and state.transfer is None
+        )
 
     def _deadline(self, now: Instant) -> Instant | None:
         state = self._state
         if state.applied_index < min(state.commit_index, state.durable_index) and not state.is_installing:
-            return now           # there is more to apply
+            return now  # there is more to apply
         due: Instant | None
         if state.role == LEADER:
             due = state.heartbeat_due
@@ -429,21 +485,32 @@ def _take_reads(state: RaftState) -> tuple[tuple[int, int], ...]:
 
 
 _STEPS: dict[type, Callable[[RaftState, Instant, Any], object]] = {
-    Received: _received, Proposed: leader.propose, ReadRequested: _read_requested, Persisted: _persisted,
-    TimerFired: _timer_fired, PeerConnected: _peer_connected,
+    Received: _received,
+    Proposed: leader.propose,
+    ReadRequested: _read_requested,
+    Persisted: _persisted,
+    TimerFired: _timer_fired,
+    PeerConnected: _peer_connected,
     PeerDisconnected: lambda state, now, event: state.connections.pop(event.peer, None),
-    ChangeRequested: leader.change_members, Transfer: leadership_transfer.start,
+    ChangeRequested: leader.change_members,
+    Transfer: leadership_transfer.start,
     DiskSpace: _disk_space,
     SnapshotTaken: lambda state, now, event: snapshot_transfer.taken(state, event.mark),
     SnapshotGone: lambda state, now, event: snapshot_transfer.gone(state, *event),
-    Bootstrapped: _bootstrapped, Campaign: _campaign, Health: priority.set_health,
+    Bootstrapped: _bootstrapped,
+    Campaign: _campaign,
+    Health: priority.set_health,
     Stopping: lambda state, now, event: priority.stop(state, now),
     Resigned: lambda state, now, event: leadership_transfer.resign(state, now, event.cause),
 }
 _RECEIVERS: dict[type, Callable[[RaftState, Instant, Instance, Any], None]] = {
-    PreVote: election.receive_pre_vote, PreVoteReply: election.receive_pre_vote_reply,
-    Vote: election.receive_vote, VoteReply: election.receive_vote_reply,
-    AppendReply: leader.receive_append_reply, InstallReply: leader.receive_install_reply,
-    TimeoutNow: leadership_transfer.receive_timeout_now, Removed: configurations.receive_removed,
+    PreVote: election.receive_pre_vote,
+    PreVoteReply: election.receive_pre_vote_reply,
+    Vote: election.receive_vote,
+    VoteReply: election.receive_vote_reply,
+    AppendReply: leader.receive_append_reply,
+    InstallReply: leader.receive_install_reply,
+    TimeoutNow: leadership_transfer.receive_timeout_now,
+    Removed: configurations.receive_removed,
     EligibilityReport: priority.receive_report,
 }

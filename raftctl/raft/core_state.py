@@ -115,17 +115,25 @@ class _PendingWrite(NamedTuple):
     term: int
     since: Instant
     hangs_at: Instant
-    was_late: bool = False       # the timer for `hangs_at` fired late; see `disk_health.check`
-    replaceable_since: Instant | None = None        # see `leadership_transfer.release_if_replaceable`
+    was_late: bool = False  # the timer for `hangs_at` fired late; see `disk_health.check`
+    replaceable_since: Instant | None = None  # see `leadership_transfer.release_if_replaceable`
 
 
 class RaftState:
     """All mutable state of one core. Only the thread that steps the core may access it."""
 
-    leader_commit = 0       # the commit index in the last append from a leader
+    leader_commit = 0  # the commit index in the last append from a leader
 
-    def __init__(self, own: Instance, incarnation: int, timing: Timing, restored: Restored, now: Instant,
-                 random: Callable[[], float], eligibility: EligibilityTable) -> None:
+    def __init__(
+        self,
+        own: Instance,
+        incarnation: int,
+        timing: Timing,
+        restored: Restored,
+        now: Instant,
+        random: Callable[[], float],
+        eligibility: EligibilityTable,
+    ) -> None:
         self.own = own
         self.incarnation = incarnation
         self.timing = timing
@@ -137,50 +145,50 @@ class RaftState:
         self.released_term = 0
         self.leader: Instance | None = None
         self.eligibility = eligibility
-        self.connections: dict[Instance, int] = {}        # peer -> generation of our outgoing connection
-        self.incarnations: dict[Instance, int] = {}       # peer -> latest incarnation seen in a handshake
+        self.connections: dict[Instance, int] = {}  # peer -> generation of our outgoing connection
+        self.incarnations: dict[Instance, int] = {}  # peer -> latest incarnation seen in a handshake
         self.released: dict[tuple[Instance, int], int] = {}  # (peer, incarnation) -> released term (P4)
 
-        self.persisted_commit = restored.committed        # the last commit index written to disk
+        self.persisted_commit = restored.committed  # the last commit index written to disk
         self.commit_index = max(self.snapshot_index, min(restored.committed, self.log.last_index))
-        self.applied_index = self.snapshot_index          # the last entry returned in `Ready.committed`
+        self.applied_index = self.snapshot_index  # the last entry returned in `Ready.committed`
         self.durable_index = self.log.last_index
-        self.submitted_index = self.log.last_index        # the last entry returned in `Ready.write`
+        self.submitted_index = self.log.last_index  # the last entry returned in `Ready.write`
         self.durable_term = self.hard.term
-        self.hard_number = 0                              # the write that contains the current hard state
+        self.hard_number = 0  # the write that contains the current hard state
         self.write_number = self.persisted_number = 0
         self.pending_write: _PendingWrite | None = None
-        self.written_at = now                             # when the last write started
+        self.written_at = now  # when the last write started
         self.hang_watch = NO_HANG
-        self.room = self.disk_left = UNLIMITED            # see `disk_health.update_disk_space`
+        self.room = self.disk_left = UNLIMITED  # see `disk_health.update_disk_space`
         self._held: dict[tuple[Instance, type], tuple[int, Message]] = {}  # messages waiting for a write
 
         self.sticky = Stickiness(None, 0, 0, now.plus(self.hard.sticky_ns))
         self.last_contact = now
         self.election_deadline = self.election_drawn_at = now
-        self.election_wait = 0                            # the current election timeout, in ns
+        self.election_wait = 0  # the current election timeout, in ns
         self.timer_was_late = False
-        self.fast_retry_end = LONG_AGO                    # see `election_timeout.enable_fast_retries`
-        self.votes: dict[Instance, bool] = {}             # replies in the current pre-vote or election
-        self.awaited: dict[Instance, bool] = {}           # voters expected to reply in this election
-        self.requested_at = now                           # when the first vote request was sent
-        self.latency_ns = 0                               # time from then until the first rejection
-        self.grace_end = now                              # our candidate may still win until then
-        self.token: Release | None = None                 # the RELEASE that named this node as successor
+        self.fast_retry_end = LONG_AGO  # see `election_timeout.enable_fast_retries`
+        self.votes: dict[Instance, bool] = {}  # replies in the current pre-vote or election
+        self.awaited: dict[Instance, bool] = {}  # voters expected to reply in this election
+        self.requested_at = now  # when the first vote request was sent
+        self.latency_ns = 0  # time from then until the first rejection
+        self.grace_end = now  # our candidate may still win until then
+        self.token: Release | None = None  # the RELEASE that named this node as successor
         self.pending_ack: Acknowledgment | None = None
 
         self.progress: dict[Instance, PeerProgress] = {}  # this block is valid only on the leader
         self.rounds = Rounds()
         self.reads = Reads()
-        self.heartbeat_due = LONG_AGO                     # read rounds do not postpone it
+        self.heartbeat_due = LONG_AGO  # read rounds do not postpone it
         # `caught_up_index` trails the commit index by one or two heartbeats. Under constant writes, a peer
         # with a slow disk would never reach the commit index itself (dissertation §4.2.1).
         self.caught_up_index = self.committed_at_heartbeat = 0
-        self.uncommitted_bytes = 0                        # unapplied entries and held proposals
+        self.uncommitted_bytes = 0  # unapplied entries and held proposals
         self.transfer: PendingTransfer | None = None
-        self.term_start = 0                               # the index of this term's no-op
+        self.term_start = 0  # the index of this term's no-op
         self.lease_end = now
-        self.reports_leader = self.is_any_full = False    # `is_any_full`: some peer has a full disk
+        self.reports_leader = self.is_any_full = False  # `is_any_full`: some peer has a full disk
 
         self.messages: list[tuple[Instance, Message]] = []
         self.decisions: list[Decision] = []
@@ -195,17 +203,21 @@ class RaftState:
         self.log = Log(restored.entries, restored.base)
         self.hard = restored.hard_state
         self.hard_dirty = False
-        self.term = self.hard.term                  # shorthand for `hard.term`
-        self.snapshots = restored.snapshots         # the latest two, oldest first
-        self.partial: Partial | None = None         # the snapshot being received
+        self.term = self.hard.term  # shorthand for `hard.term`
+        self.snapshots = restored.snapshots  # the latest two, oldest first
+        self.partial: Partial | None = None  # the snapshot being received
         self.installed: SnapshotMark | None = None  # the snapshot for the next `Ready.installed`
-        self.new_base: Position | None = None       # the `base` of the next write
-        self.durable_before = restored.base         # see `replace_log`
-        self.drop_upto = self.dropped_upto = 0      # compaction index: wanted, and sent to disk
+        self.new_base: Position | None = None  # the `base` of the next write
+        self.durable_before = restored.base  # see `replace_log`
+        self.drop_upto = self.dropped_upto = 0  # compaction index: wanted, and sent to disk
         if len(self.snapshots) == SNAPSHOTS_KEPT:
             self.drop_upto = self.snapshots[0].position.index
-        require(self.snapshot_index >= self.log.base.index, "log starts after the latest snapshot",
-                self.snapshot_index, self.log.base)
+        require(
+            self.snapshot_index >= self.log.base.index,
+            "log starts after the latest snapshot",
+            self.snapshot_index,
+            self.log.base,
+        )
         if self.snapshots and not self.log.holds(self.snapshots[-1].position):
             # A crash interrupted an installation. The snapshot is committed, so it overrides a log that is
             # shorter or conflicts with it.
@@ -229,8 +241,13 @@ class RaftState:
     @property
     def can_campaign(self) -> bool:
         """True if this node may campaign once its leader stickiness has expired."""
-        return (self.is_voter and not self.stopping and not self.is_removed and not self.is_installing
-                and not self.hang_watch.is_hung)
+        return (
+            self.is_voter
+            and not self.stopping
+            and not self.is_removed
+            and not self.is_installing
+            and not self.hang_watch.is_hung
+        )
 
     @property
     def is_hung_standby(self) -> bool:
@@ -375,9 +392,17 @@ class RaftState:
         entries = disk_health.next_batch(self) if self.submitted_index < self.log.last_index else ()
         # Persist the commit index so that a restarted node can rebuild its store without a quorum.
         commit_dirty = min(self.commit_index, self.durable_index) > self.persisted_commit
-        if not (entries or self.hard_dirty or commit_dirty and self._is_idle(now)
-                or self.partial and self.partial.has_chunk or self.new_base
-                or self.room != UNLIMITED and self.drop_upto > self.dropped_upto):
+        if not (
+            entries
+            or self.hard_dirty
+            or commit_dirty
+            and self._is_idle(now)
+            or self.partial
+            and self.partial.has_chunk
+            or self.new_base
+            or self.room != UNLIMITED
+            and self.drop_upto > self.dropped_upto
+        ):
             return None
         self.write_number += 1
         chunk = self.partial.take_chunk(self.write_number) if self.partial else None
@@ -394,8 +419,9 @@ class RaftState:
         self.written_at = now
         if self.hang_watch is not NO_HANG:
             self.hang_watch = self.hang_watch.begin(now)
-        self.pending_write = _PendingWrite(self.write_number, self.submitted_index, self.hard.term, now,
-                               now.plus(self.hang_watch.span))
+        self.pending_write = _PendingWrite(
+            self.write_number, self.submitted_index, self.hard.term, now, now.plus(self.hang_watch.span)
+        )
         return Write(self.write_number, hard, entries, None, chunk, base, drop_upto, committed)
 
     def persisted(self, number: int) -> None:
@@ -442,7 +468,7 @@ class RaftState:
 
     def _leave_role(self, now: Instant) -> None:
         if self.role == LEADER:
-            self.last_contact = now      # this node was the leader until now
+            self.last_contact = now  # this node was the leader until now
         self.role = FOLLOWER
         self.votes = {}
         self.lease_end = LONG_AGO

@@ -55,7 +55,7 @@ class HangWatch(NamedTuple):
         return HangWatch(False, min(2 * self.span, MAX_HANG_NS), now.plus(RESET_NS))
 
 
-NO_HANG = HangWatch()       # no hang in the last `RESET_NS`
+NO_HANG = HangWatch()  # no hang in the last `RESET_NS`
 
 
 # Maximum size of a write. If the disk turns out to be full, this write and the next one must still fit.
@@ -161,8 +161,10 @@ def check(state: RaftState, now: Instant) -> str:
 def hang_ended(state: RaftState, now: Instant, since: Instant) -> None:
     """Allow campaigning again, now that the write started at `since` has completed."""
     state.hang_watch = state.hang_watch.end(now)
-    state.decide(f"disk recovered after {now.since(since) // MS} ms",
-                 "keeps leading" if state.role == LEADER else "may campaign")
+    state.decide(
+        f"disk recovered after {now.since(since) // MS} ms",
+        "keeps leading" if state.role == LEADER else "may campaign",
+    )
     election_timeout.randomize(state, now)
     if state.voters == (state.own,):
-        state.election_deadline = now        # there is no other voter to wait for
+        state.election_deadline = now  # there is no other voter to wait for

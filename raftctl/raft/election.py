@@ -40,12 +40,12 @@ def on_timer(state: RaftState, now: Instant) -> None:
     """Start a pre-vote if the election timeout has expired and this node may campaign."""
     due = election_timeout.campaign_due(state)
     if state.role == LEADER or not now.reached(due) or not state.can_campaign:
-        return          # a leader gets here through `Campaign`
+        return  # a leader gets here through `Campaign`
     if state.role == CANDIDATE and not state.hard_is_durable:
         # The vote requests are still waiting for the disk, and those of a new term would wait too.
         election_timeout.randomize(state, now)
         return
-    late_ns = due.left_within(now)     # by the slower clock, as the timer waits for both
+    late_ns = due.left_within(now)  # by the slower clock, as the timer waits for both
     if late_ns > state.timing.heartbeat and not state.timer_was_late:
         # The process was suspended, so a heartbeat may already be in the inbox. Wait for it once.
         state.decide(f"election timer {late_ns // MS} ms late", "waits one more heartbeat")
@@ -59,8 +59,11 @@ def start_pre_vote(state: RaftState, now: Instant) -> None:
     """Become a pre-candidate and request pre-votes from all voters (dissertation §9.6)."""
     others = [peer for peer in state.configuration.voters if peer != state.own]
     silent_ms = now.since(state.last_contact) // MS
-    cause = (f"{state.name(state.leader)} silent for {silent_ms} ms" if state.leader
-             else f"no leader for {silent_ms} ms")
+    cause = (
+        f"{state.name(state.leader)} silent for {silent_ms} ms"
+        if state.leader
+        else f"no leader for {silent_ms} ms"
+    )
     denied_by = " ".join(state.name(peer) for peer in others if state.votes.get(peer) is False)
     if denied_by:
         cause += f", denied by {denied_by}"
@@ -120,7 +123,7 @@ def _check_pre_vote(state: RaftState, now: Instant, peer: Instance, message: Pre
     if message.last < state.log.last:
         return _Verdict.STALE_LOG, f"candidate log {message.last} is behind {state.log.last}"
     if state.hang_watch.is_hung:
-        return _Verdict.DISK_HUNG, "disk is hung"    # the real vote could not be written
+        return _Verdict.DISK_HUNG, "disk is hung"  # the real vote could not be written
     if state.hard.vote not in (None, peer) and not now.reached(state.grace_end):
         return _Verdict.ALREADY_VOTED, f"{state.name(state.hard.vote)} may still win term {state.term}"
     return _Verdict.GRANTED, f"candidate log {message.last} is up to date"
@@ -132,7 +135,7 @@ def receive_pre_vote_reply(state: RaftState, now: Instant, peer: Instance, messa
         state.become_follower(now, message.term, None)
         return
     if state.role == CANDIDATE:
-        state.awaited[peer] = True       # too late, but the peer is alive
+        state.awaited[peer] = True  # too late, but the peer is alive
         return
     if state.role != PRE_CANDIDATE or (message.granted and message.term != state.term + 1):
         return
@@ -177,8 +180,10 @@ def receive_vote(state: RaftState, now: Instant, peer: Instance, message: Vote) 
         # this node campaigns by rank.
         lease.receive_release(state, now, message.token, by=peer)
     if lease.is_sticky(state, now):
-        state.decide("holds the lease" if state.role == LEADER else lease.describe_stickiness(state, now),
-                     f"denies vote to {state.name(peer)}")
+        state.decide(
+            "holds the lease" if state.role == LEADER else lease.describe_stickiness(state, now),
+            f"denies vote to {state.name(peer)}",
+        )
         state.send(peer, VoteReply(state.term, False))
         return
     if message.term > state.term:
@@ -196,7 +201,7 @@ def receive_vote(state: RaftState, now: Instant, peer: Instance, message: Vote) 
 
 
 def _may_vote(state: RaftState, peer: Instance, message: Vote) -> tuple[str, bool]:
-    if state.hard.vote not in (None, peer):       # candidates and leaders have voted for themselves
+    if state.hard.vote not in (None, peer):  # candidates and leaders have voted for themselves
         return f"already voted for {state.name(state.hard.vote)} in term {state.term}", False
     if message.last < state.log.last:
         return f"candidate log {message.last} is behind {state.log.last}", False
@@ -226,8 +231,11 @@ def _start_grace_period(state: RaftState, now: Instant) -> None:
 
 def _can_win(state: RaftState) -> bool:
     """Return True if the votes granted so far, plus those still expected, would form a quorum."""
-    possible = {peer: True for peer in state.voters
-                  if state.votes.get(peer, peer in state.awaited and peer in state.connections)}
+    possible = {
+        peer: True
+        for peer in state.voters
+        if state.votes.get(peer, peer in state.awaited and peer in state.connections)
+    }
     return is_quorum({**possible, state.own: True}, state.voters)
 
 

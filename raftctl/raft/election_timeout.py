@@ -89,8 +89,11 @@ def _shorten(state: RaftState, now: Instant, min_ms: int, max_ms: int) -> None:
 
 def campaign_by_rank(state: RaftState, now: Instant, release: Release) -> str:
     """Schedule a campaign after the remaining voters that rank higher. Return a description for the log."""
-    survivors = [member for member in state.configuration.members
-                 if member.voter and member.instance not in (release.instance, release.successor)]
+    survivors = [
+        member
+        for member in state.configuration.members
+        if member.voter and member.instance not in (release.instance, release.successor)
+    ]
     rank = state.eligibility.rank(survivors)
     wait = rank * RANK_MS * MS + int(state.random() * 2 * MS)
     after = ""
@@ -120,8 +123,7 @@ def campaign_due(state: RaftState) -> Instant:
     A node that would be an interim leader waits an extra election max, unless it is the only voter.
     """
     due = state.election_deadline
-    if (state.role == FOLLOWER and state.voters != (state.own,)
-            and state.eligibility.why_interim(state.own)):
+    if state.role == FOLLOWER and state.voters != (state.own,) and state.eligibility.why_interim(state.own):
         due = due.plus(state.timing.election_max)
     return later(due, state.sticky.until)
 

@@ -10,8 +10,9 @@ from raftctl.util.errors import require
 from raftctl.util.instants import Instant
 
 
-def accept_leader(state: RaftState, now: Instant, peer: Instance, generation: int,
-                  message: Append | Install) -> bool:
+def accept_leader(
+    state: RaftState, now: Instant, peer: Instance, generation: int, message: Append | Install
+) -> bool:
     """Follow the sender and return True, unless its term is stale or its leadership has ended."""
     if message.term < state.term:
         # Reply with our term so that a stale leader steps down. Round 0 acknowledges nothing: the sender may
@@ -57,8 +58,10 @@ def receive_append(state: RaftState, now: Instant, peer: Instance, generation: i
         hint = _hint(state, message.previous)
         # A leader that does not receive our replies repeats the same probe with each heartbeat.
         if state.throttle.is_due(now, ("append", peer), (state.log.last, message.previous, hint)):
-            state.decide(f"log {state.log.last} lacks {message.previous} from {state.name(peer)}",
-                         f"rejects append, hint {hint}")
+            state.decide(
+                f"log {state.log.last} lacks {message.previous} from {state.name(peer)}",
+                f"rejects append, hint {hint}",
+            )
         state.send(peer, AppendReply(state.term, generation, message.round, False, 0, hint))
         return
     # Not min(commit, last index): entries beyond this message may come from a deposed leader.
@@ -94,8 +97,10 @@ def _take_entries(state: RaftState, message: Append) -> int | None:
     if state.room != UNLIMITED:
         new = disk_health.trim_to_fit(new, state.room)
     if new and new[0].index <= state.log.last_index:
-        state.decide(f"{state.log.position(new[0].index)} conflicts with {new[0].position}",
-                     f"truncates from {new[0].index}")
+        state.decide(
+            f"{state.log.position(new[0].index)} conflicts with {new[0].position}",
+            f"truncates from {new[0].index}",
+        )
         state.truncate_from(new[0].index)
     for entry in new:
         state.append(entry)
@@ -116,7 +121,9 @@ def acknowledge(state: RaftState) -> None:
     if pending is None:
         return
     match = min(pending.matched, state.durable_index)
-    state.send(pending.leader, AppendReply(state.term, pending.generation, pending.round, True, match, ORIGIN,
-                                        state.room))
+    state.send(
+        pending.leader,
+        AppendReply(state.term, pending.generation, pending.round, True, match, ORIGIN, state.room),
+    )
     if match >= pending.matched:
         state.pending_ack = None

@@ -23,6 +23,8 @@ class Ineligibility(str, enum.Enum):
 
     def refusal_reason(self) -> RefusalReason:
         """Return the reason for refusing a leadership transfer to the member."""
-        return {Ineligibility.UNHEALTHY: RefusalReason.SUCCESSOR_INELIGIBLE,
-                Ineligibility.WITNESS: RefusalReason.SUCCESSOR_IS_WITNESS,
-                Ineligibility.STOPPING: RefusalReason.SUCCESSOR_STOPPING}[self]
+        return {
+            Ineligibility.UNHEALTHY: RefusalReason.SUCCESSOR_INELIGIBLE,
+            Ineligibility.WITNESS: RefusalReason.SUCCESSOR_IS_WITNESS,
+            Ineligibility.STOPPING: RefusalReason.SUCCESSOR_STOPPING,
+        }[self]

@@ -187,9 +187,25 @@ class Resigned(NamedTuple):
     cause: str = "resources stopped"
 
 
-Input = Union[Received, Proposed, ChangeRequested, ReadRequested, Transfer, TimerFired, Persisted, DiskSpace,
-              SnapshotTaken, SnapshotGone, PeerConnected, PeerDisconnected, Bootstrapped, Campaign,
-              Stopping, Health, Resigned]
+Input = Union[
+    Received,
+    Proposed,
+    ChangeRequested,
+    ReadRequested,
+    Transfer,
+    TimerFired,
+    Persisted,
+    DiskSpace,
+    SnapshotTaken,
+    SnapshotGone,
+    PeerConnected,
+    PeerDisconnected,
+    Bootstrapped,
+    Campaign,
+    Stopping,
+    Health,
+    Resigned,
+]
 
 
 class Decision(NamedTuple):

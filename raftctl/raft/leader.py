@@ -82,7 +82,7 @@ class PeerProgress:
         self.requested_at = self.progressed_at = LONG_AGO
         self.last_ack: Instant | None = None
         self.has_replied = False  # since the peer last started; `last_ack` may be older
-        self.room = UNLIMITED     # from its last `AppendReply`
+        self.room = UNLIMITED  # from its last `AppendReply`
         self.sending: Sending | None = None
         self.restart()
 
@@ -90,7 +90,7 @@ class PeerProgress:
         """Return to probing, and treat all appends in flight as lost."""
         self.probing = True
         self.probe_sent = False
-        self._in_flight: list[tuple[int, int]] = []    # (last index of the append, its bytes), oldest first
+        self._in_flight: list[tuple[int, int]] = []  # (last index of the append, its bytes), oldest first
         self.in_flight_bytes = 0
         if self.sending:
             self.sending.requested_at = None
@@ -149,8 +149,9 @@ def become_leader(state: RaftState, now: Instant, votes: int) -> None:
     # Winning proves that the previous leader's lease has expired, so a restart needs no stickiness (P2).
     state.set_hard(sticky_ns=0)
     role = "interim leader" if state.eligibility.why_interim(state.own) else "leader"
-    state.decide(f"votes {votes}/{total}",
-                 f"becomes {role} in term {state.term}, appends no-op {state.log.last}")
+    state.decide(
+        f"votes {votes}/{total}", f"becomes {role} in term {state.term}, appends no-op {state.log.last}"
+    )
     add_progress(state)
     state.is_any_full = False
     start_round(state, now, state.progress)
@@ -162,8 +163,10 @@ def on_timer(state: RaftState, now: Instant) -> None:
     if now.reached(state.lease_end.plus(state.timing.election_max)):
         # A leader that can send but not receive would otherwise keep its followers sticky forever.
         silence = ", ".join(_describe_last_ack(state, now, peer) for peer in state.progress)
-        state.decide(f"no quorum for {state.timing.election_max // MS} ms" + (silence and f" ({silence})"),
-                     "steps down")
+        state.decide(
+            f"no quorum for {state.timing.election_max // MS} ms" + (silence and f" ({silence})"),
+            "steps down",
+        )
         state.become_follower(now, state.term, None)
         return
     if now.reached(state.heartbeat_due):
@@ -173,7 +176,7 @@ def on_timer(state: RaftState, now: Instant) -> None:
         snapshot_transfer.abandon_slow(state, now)
         start_round(state, now, state.progress)
         is_writing = state.durable_index < state.term_start
-        if is_writing or len(state.voters) == 1:       # otherwise only a reply can extend the lease
+        if is_writing or len(state.voters) == 1:  # otherwise only a reply can extend the lease
             lease.renew(state, now, before_commit=is_writing)
 
 
@@ -198,7 +201,7 @@ def propose(state: RaftState, now: Instant, event: Proposed) -> None:
             return
     state.uncommitted_bytes += ENTRY_OVERHEAD + len(event.body)
     if state.transfer:
-        state.transfer.held.append(event)     # refused if the transfer succeeds
+        state.transfer.held.append(event)  # refused if the transfer succeeds
     else:
         append_proposal(state, event)
 
@@ -235,9 +238,11 @@ def add_progress(state: RaftState) -> None:
 
 def _fastest_quorum(state: RaftState) -> Iterable[Instance]:
     """Return the fastest voters that form a quorum with this node, or all peers if too few respond."""
-    found = [(progress.latency_ns, peer) for peer, progress in state.progress.items()
-             if progress.acked_round >= progress.sent_round
-             and peer in state.connections and peer in state.voters]
+    found = [
+        (progress.latency_ns, peer)
+        for peer, progress in state.progress.items()
+        if progress.acked_round >= progress.sent_round and peer in state.connections and peer in state.voters
+    ]
     needed = quorum_size(state.voters) - (state.own in state.voters)
     return [peer for _, peer in sorted(found)[:needed]] if len(found) >= needed else state.progress
 
@@ -247,7 +252,7 @@ def start_round(state: RaftState, now: Instant, peers: Iterable[Instance]) -> No
     number = state.rounds.begin(now)
     if state.commit_index >= state.term_start:
         state.reads.join_round(number, state.commit_index)
-    heartbeat: Append | None = None       # shared between peers, so that it is encoded only once
+    heartbeat: Append | None = None  # shared between peers, so that it is encoded only once
     for peer in peers:
         if peer not in state.connections:
             continue
@@ -268,7 +273,7 @@ def replicate(state: RaftState, now: Instant) -> None:
     if state.reads.waiting and state.commit_index >= state.term_start:
         # If one of these voters has just failed, the reads wait for the next heartbeat, which goes to all.
         start_round(state, now, _fastest_quorum(state))
-        lease.renew(state, now)       # a single voter is its own quorum
+        lease.renew(state, now)  # a single voter is its own quorum
     last = state.log.last_index
     append = None
     length = 0
@@ -324,8 +329,15 @@ def size_on_wire(entries: tuple[Entry, ...]) -> int:
 
 
 def _make_append(state: RaftState, previous: Position, entries: tuple[Entry, ...]) -> Append:
-    return Append(state.term, state.incarnation, state.timing.election_min, state.rounds.current, previous,
-                  state.commit_index, entries)
+    return Append(
+        state.term,
+        state.incarnation,
+        state.timing.election_min,
+        state.rounds.current,
+        previous,
+        state.commit_index,
+        entries,
+    )
 
 
 def peer_connected(state: RaftState, peer: Instance, generation: int, *, has_restarted: bool) -> None:
@@ -362,7 +374,7 @@ def receive_append_reply(state: RaftState, now: Instant, peer: Instance, message
     if progress.acked_round > round_before or not state.reports_leader:
         lease.renew(state, now, before_commit=progressed)
     elif not now.within(state.lease_end):
-        lease.update_status(state, now)       # an old round neither extends the lease nor confirms reads
+        lease.update_status(state, now)  # an old round neither extends the lease nor confirms reads
 
 
 def receive_install_reply(state: RaftState, now: Instant, peer: Instance, message: InstallReply) -> None:
@@ -377,8 +389,9 @@ def receive_install_reply(state: RaftState, now: Instant, peer: Instance, messag
     lease.renew(state, now, before_commit=progressed)
 
 
-def _record_reply(state: RaftState, now: Instant, peer: Instance,
-           message: AppendReply | InstallReply) -> PeerProgress | None:
+def _record_reply(
+    state: RaftState, now: Instant, peer: Instance, message: AppendReply | InstallReply
+) -> PeerProgress | None:
     """Record a reply and return the peer's progress, or None for another term or connection (P2.3)."""
     if message.term > state.term:
         state.decide(f"{state.name(peer)} is in term {message.term}", "steps down")
@@ -398,24 +411,26 @@ def _record_reply(state: RaftState, now: Instant, peer: Instance,
     return progress
 
 
-def _back_up(state: RaftState, now: Instant, peer: Instance, progress: PeerProgress,
-             message: AppendReply) -> None:
+def _back_up(
+    state: RaftState, now: Instant, peer: Instance, progress: PeerProgress, message: AppendReply
+) -> None:
     """Handle a rejected append by probing further back, a whole term at a time (Raft §5.3)."""
     common = state.log.last_not_newer(message.hint.index, message.hint.term)
     if common < progress.match_index:
         # The peer has lost entries that it acknowledged in this term, so its disk was rolled back (P7).
         # Probes never go below `match_index`, and an immediate retry would loop forever.
         if state.throttle.is_due(now, ("rolled back", peer), progress.match_index):
-            state.decide(f"{state.name(peer)} acknowledged {progress.match_index}, but its log differs after "
-                         f"{common}", "assumes its disk was rolled back, sends only heartbeats")
+            state.decide(
+                f"{state.name(peer)} acknowledged {progress.match_index}, but its log differs after {common}",
+                "assumes its disk was rolled back, sends only heartbeats",
+            )
         return
     if common + 1 >= progress.next_index:
-        return      # a stale rejection: rejecting the current probe would move further back
+        return  # a stale rejection: rejecting the current probe would move further back
     lost_ns = LOST_ELECTIONS * state.timing.election_max
     if progress.in_flight_bytes >= CHUNK_BYTES and now.since(progress.progressed_at) < lost_ns:
-        return      # a heartbeat overtook large entries; resending them every time would never finish
-    state.decide(f"{state.name(peer)} rejected append, hint {message.hint}",
-                 f"probes at {common}")
+        return  # a heartbeat overtook large entries; resending them every time would never finish
+    state.decide(f"{state.name(peer)} rejected append, hint {message.hint}", f"probes at {common}")
     progress.rejected(common + 1)
     _send_append(state, peer, progress)
 

@@ -54,8 +54,15 @@ def why_not(state: RaftState, now: Instant, to: Instance | None) -> Refusal | No
     return why_no_successor(state, now, successor)
 
 
-def best_successor(state: RaftState, now: Instant, *, waits: bool = True, with_room: bool = False,
-                   above: int | None = None, below: int | None = None) -> Instance | None:
+def best_successor(
+    state: RaftState,
+    now: Instant,
+    *,
+    waits: bool = True,
+    with_room: bool = False,
+    above: int | None = None,
+    below: int | None = None,
+) -> Instance | None:
     """Return the best eligible voter that has caught up, by penalty, priority, log length and address.
 
     If `waits` is False, the leader will not wait for the successor. It must then have all committed entries,
@@ -68,8 +75,9 @@ def best_successor(state: RaftState, now: Instant, *, waits: bool = True, with_r
     for peer, progress in state.progress.items():
         report = state.eligibility.of(peer)
         is_full = progress.room != UNLIMITED
-        if (with_room and is_full) or (above is not None
-                                       and not (report.preempt and report.priority > above)):
+        if (with_room and is_full) or (
+            above is not None and not (report.preempt and report.priority > above)
+        ):
             continue
         if below is not None and max(report.penalty, report.outlook) >= below:
             continue
@@ -110,7 +118,7 @@ def proceed(state: RaftState, now: Instant) -> None:
     elif state.progress[transfer.successor].match_index == state.log.last_index:
         if transfer.request is not None:
             state.transferred.append(Transferred(transfer.request, transfer.successor))
-        state.transfer = transfer._replace(request=None)     # stepping down must not refuse it as well
+        state.transfer = transfer._replace(request=None)  # stepping down must not refuse it as well
         _release(state, now, f"{name} caught up at {state.log.last}", transfer.successor)
     elif now.reached(transfer.deadline):
         _abort(state, transfer, Refusal(RefusalReason.SUCCESSOR_BEHIND, name))
@@ -159,16 +167,24 @@ def release_if_replaceable(state: RaftState, now: Instant) -> bool:
     write = state.pending_write
     if write is None:
         return False
-    ahead = [peer for peer, progress in state.progress.items()
-             if peer in state.voters and progress.match_index > state.durable_index
-             and now.since(not_none(progress.last_ack)) < state.timing.election_min]
+    ahead = [
+        peer
+        for peer, progress in state.progress.items()
+        if peer in state.voters
+        and progress.match_index > state.durable_index
+        and now.since(not_none(progress.last_ack)) < state.timing.election_min
+    ]
     since = (write.replaceable_since or now) if _can_take_over(state, now, ahead) else None
     state.pending_write = write._replace(replaceable_since=since)
     if since is None or now.since(since) < HANG_NS or not state.hang_watch.is_hung:
         return False
     # A shared stall may have begun just after a peer wrote that entry. It then sits on the next ones.
-    writing = [peer for peer in ahead if not state.progress[peer].in_flight_bytes
-               or now.since(state.progress[peer].progressed_at) < HANG_NS // 2]
+    writing = [
+        peer
+        for peer in ahead
+        if not state.progress[peer].in_flight_bytes
+        or now.since(state.progress[peer].progressed_at) < HANG_NS // 2
+    ]
     if not _can_take_over(state, now, writing):
         return False
     release_now(state, now, f"disk is hung, and a quorum has been ahead for {now.since(since) // MS} ms")
@@ -177,8 +193,9 @@ def release_if_replaceable(state: RaftState, now: Instant) -> bool:
 
 def _can_take_over(state: RaftState, now: Instant, voters: list[Instance]) -> bool:
     """Return True if `voters` can elect one of themselves without this leader's vote."""
-    return (len(voters) >= quorum_size(state.voters)
-            and any(why_no_successor(state, now, voter) is None for voter in voters))
+    return len(voters) >= quorum_size(state.voters) and any(
+        why_no_successor(state, now, voter) is None for voter in voters
+    )
 
 
 def abort_for_stop(state: RaftState) -> None:

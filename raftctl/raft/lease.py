@@ -38,7 +38,7 @@ def renew(state: RaftState, now: Instant, *, before_commit: bool = False) -> Non
     It does not report LEADER until the commit.
     """
     acked = {peer: progress.acked_round for peer, progress in state.progress.items()}
-    acked[state.own] = state.rounds.current      # the leader acknowledges its own rounds immediately (P2)
+    acked[state.own] = state.rounds.current  # the leader acknowledges its own rounds immediately (P2)
     number = quorum_index(acked, state.voters)
     state.confirmed_reads += state.reads.take_confirmed(number)
     sent = state.rounds.sent_at(number)
@@ -50,7 +50,7 @@ def renew(state: RaftState, now: Instant, *, before_commit: bool = False) -> Non
     end = sent.plus(state.timing.election_min * 9 // 10)
     is_worthwhile = state.lease_end.until(end) >= state.timing.heartbeat // 2
     if state.reports_leader and not is_worthwhile and now.within(state.lease_end):
-        return           # reads start many rounds, so skip extensions under half a heartbeat
+        return  # reads start many rounds, so skip extensions under half a heartbeat
     if state.commit_index >= state.term_start or before_commit:
         state.lease_end = max(state.lease_end, end)
     update_status(state, now)
@@ -99,7 +99,7 @@ def stick_to(state: RaftState, now: Instant, leader: Instance, message: Append |
     """Stick to `leader` for the election min given in its message."""
     state.sticky = Stickiness(leader, message.incarnation, message.term, now.plus(message.election_min))
     # Persist the duration before the first acknowledgment, so that a restart can honor it.
-    if state.hard.sticky_ns != message.election_min:        # fast path: this runs at each heartbeat
+    if state.hard.sticky_ns != message.election_min:  # fast path: this runs at each heartbeat
         state.set_hard(sticky_ns=message.election_min)
 
 
@@ -147,8 +147,10 @@ def receive_release(state: RaftState, now: Instant, message: Release, by: Instan
 
 def ends(sticky: Stickiness, release: Release) -> bool:
     """Return True if `release` covers the leadership that `sticky` refers to."""
-    return ((sticky.to, sticky.incarnation) == (release.instance, release.incarnation)
-            and sticky.term <= release.term)
+    return (sticky.to, sticky.incarnation) == (
+        release.instance,
+        release.incarnation,
+    ) and sticky.term <= release.term
 
 
 def take_release(state: RaftState, now: Instant, release: Release, by: Instance) -> None:
@@ -175,6 +177,6 @@ def why_ended(state: RaftState, peer: Instance, incarnation: int, term: int) -> 
 def _remember(state: RaftState, release: Release) -> None:
     for known in list(state.released):
         if known[0] == release.instance and known[1] < state.incarnations.get(release.instance, 0):
-            del state.released[known]          # `why_ended` rejects older incarnations anyway
+            del state.released[known]  # `why_ended` rejects older incarnations anyway
     key = (release.instance, release.incarnation)
     state.released[key] = max(release.term, state.released.get(key, 0))

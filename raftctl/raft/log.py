@@ -24,10 +24,10 @@ class Log:
         self.base = base
         self.last_index = base.index
         self._entries: list[Entry] = []
-        self._run_terms: list[int] = [base.term]    # the term of each run of entries
+        self._run_terms: list[int] = [base.term]  # the term of each run of entries
         self._run_starts: list[int] = [base.index]  # the first index of each run
-        self._configurations: list[int] = []        # indexes of the CONFIGURATION entries
-        self.size = 0                               # approximate bytes in memory
+        self._configurations: list[int] = []  # indexes of the CONFIGURATION entries
+        self.size = 0  # approximate bytes in memory
         for entry in entries:
             self.append(entry)
 
@@ -59,7 +59,7 @@ class Log:
         always match.
         """
         term, index = position
-        if index == self.last_index:                  # fast path: the append follows the last entry
+        if index == self.last_index:  # fast path: the append follows the last entry
             return term == self._run_terms[-1]
         return index < self.base.index or index < self.last_index and self.term_at(index) == term
 
@@ -99,7 +99,7 @@ class Log:
         runs = bisect_right(self._run_starts, upto)
         self._run_terms = [self.base.term] + self._run_terms[runs:]
         self._run_starts = [upto] + self._run_starts[runs:]
-        self._configurations = self._configurations[bisect_right(self._configurations, upto):]
+        self._configurations = self._configurations[bisect_right(self._configurations, upto) :]
 
     def configuration_index(self, index: int) -> int:
         """Return the index of the last CONFIGURATION entry up to `index`, or 0 if the log has none."""
@@ -111,7 +111,7 @@ class Log:
         base = self.base.index
         if after < base:
             require(False, "entries have been compacted", after, self.base)
-        return tuple(self._entries[after - base:upto - base]) if upto > after else ()
+        return tuple(self._entries[after - base : upto - base]) if upto > after else ()
 
     def chunk(self, after: int, byte_limit: int) -> tuple[Entry, ...]:
         """Return as many entries following `after` as fit in `byte_limit`, but at least one if any exist."""

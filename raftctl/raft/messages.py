@@ -301,8 +301,20 @@ class EligibilityReport(NamedTuple):
 
 DEFAULT_REPORT = EligibilityReport()
 
-Message = Union[PreVote, PreVoteReply, Vote, VoteReply, Append, AppendReply, Install, InstallReply, Release,
-                TimeoutNow, EligibilityReport, Removed]
+Message = Union[
+    PreVote,
+    PreVoteReply,
+    Vote,
+    VoteReply,
+    Append,
+    AppendReply,
+    Install,
+    InstallReply,
+    Release,
+    TimeoutNow,
+    EligibilityReport,
+    Removed,
+]
 
 
 class Bound(NamedTuple):

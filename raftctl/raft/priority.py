@@ -40,7 +40,7 @@ class EligibilityTable:
     def __init__(self, own_instance: Instance, own: EligibilityReport) -> None:
         self.own_instance = own_instance
         self.own = own
-        self.must_report = own != DEFAULT_REPORT         # never cleared, as peers remember the last report
+        self.must_report = own != DEFAULT_REPORT  # never cleared, as peers remember the last report
         self.sent_at: Instant | None = None
         self.next_move: Instant | None = None
         self.pending_move: Move | None = None
@@ -74,7 +74,7 @@ class EligibilityTable:
         campaigns.
         """
         if self.has_no_reports and self.own == DEFAULT_REPORT:
-            return fraction              # fast path: this runs at each heartbeat
+            return fraction  # fast path: this runs at each heartbeat
         own = self.precedence(self.own_instance)
         eligible = [self.precedence(peer) for peer in rivals if not self.why_ineligible(peer)]
         slots = sorted(dict.fromkeys([*eligible, own]))
@@ -87,6 +87,7 @@ class EligibilityTable:
 
         This node ranks last if it is not in `voters`.
         """
+
         def order(member: Member) -> tuple[bool, tuple[bool, int, int], str]:
             instance = member.instance
             return bool(self.why_ineligible(instance)), self.precedence(instance), member.address
@@ -112,8 +113,7 @@ class EligibilityTable:
         return changed
 
     def forget_older(self, peer: Instance, incarnation: int) -> None:
-        """Drop the report of an earlier incarnation of `peer`. The new one sends none if it is the default.
-        """
+        """Drop the report of `peer`'s earlier incarnation. The new one sends none if it is the default."""
         if self.of(peer).incarnation < incarnation:
             self._peers.pop(peer, None)
 
@@ -122,14 +122,16 @@ def set_health(state: RaftState, now: Instant, event: Health) -> None:
     """Record this host's health, as reported by its check or an operator."""
     ok, cause, penalty, preempt, outlook = event
     before = state.eligibility.own
-    if not state.eligibility.change(healthy=ok, penalty=penalty, outlook=outlook,
-                                    preempt=before.preempt if preempt is None else preempt):
+    if not state.eligibility.change(
+        healthy=ok, penalty=penalty, outlook=outlook, preempt=before.preempt if preempt is None else preempt
+    ):
         return
     if ok != before.healthy:
         state.eligibility.next_move = None
         effect = "may lead, but other hosts are preferred" if penalty else "becomes eligible"
-        state.decide(cause or ("check passed" if ok else "check failed"),
-                     effect if ok else "becomes ineligible")
+        state.decide(
+            cause or ("check passed" if ok else "check failed"), effect if ok else "becomes ineligible"
+        )
     broadcast_report(state, now)
     if state.role == LEADER:
         lease.update_status(state, now)
@@ -181,8 +183,14 @@ def peer_connected(state: RaftState, now: Instant, peer: Instance) -> None:
 def _send_report(state: RaftState, now: Instant, peer: Instance) -> None:
     own = state.eligibility.own
     may_preempt = now.reached(state.hang_watch.reset_at)
-    state.send_now(peer, own._replace(healthy=own.healthy and not state.is_hung_standby,
-                                      preempt=own.preempt and may_preempt, incarnation=state.incarnation))
+    state.send_now(
+        peer,
+        own._replace(
+            healthy=own.healthy and not state.is_hung_standby,
+            preempt=own.preempt and may_preempt,
+            incarnation=state.incarnation,
+        ),
+    )
 
 
 def broadcast_report(state: RaftState, now: Instant) -> None:
@@ -216,7 +224,7 @@ def recommend_transfer(state: RaftState, now: Instant) -> None:
     if move is None:
         return
     backoff = 1 if reason else MIN_TENURE
-    eligibility.next_move = now.plus(backoff * state.timing.election_max)      # in case this transfer fails
+    eligibility.next_move = now.plus(backoff * state.timing.election_max)  # in case this transfer fails
     eligibility.pending_move = move
 
 

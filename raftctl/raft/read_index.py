@@ -13,7 +13,7 @@ class Reads:
     """The pending reads of one leadership."""
 
     def __init__(self) -> None:
-        self.waiting: list[int] = []                     # waiting for the next round
+        self.waiting: list[int] = []  # waiting for the next round
         self._in_round: list[tuple[int, int, int]] = []  # (request, round, index), in order of rounds
 
     def add(self, request: int) -> None:
@@ -30,7 +30,7 @@ class Reads:
         if not self._in_round:
             return []
         confirmed = [(request, index) for request, number, index in self._in_round if number <= quorum_round]
-        self._in_round = self._in_round[len(confirmed):]
+        self._in_round = self._in_round[len(confirmed) :]
         return confirmed
 
     def drop(self) -> list[int]:

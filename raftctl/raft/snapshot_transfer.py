@@ -128,8 +128,13 @@ class Sending:
 
 def taken(state: RaftState, mark: SnapshotMark) -> None:
     """Record that a snapshot of the local store is durable."""
-    require(mark.position.index <= min(state.durable_index, state.applied_index),
-            "snapshot is ahead of the log", mark.position, state.durable_index, state.applied_index)
+    require(
+        mark.position.index <= min(state.durable_index, state.applied_index),
+        "snapshot is ahead of the log",
+        mark.position,
+        state.durable_index,
+        state.applied_index,
+    )
     remember(state, mark)
     kept = f"compacts log up to {state.drop_upto}" if state.drop_upto else "keeps the whole log"
     state.decide(f"snapshot {mark.position} of {mark.size} bytes", kept)
@@ -159,8 +164,9 @@ def may_take(state: RaftState) -> bool:
     """Return False while a snapshot is being installed, or a new one would displace one being sent."""
     if state.is_installing:
         return False
-    return (len(state.snapshots) < SNAPSHOTS_KEPT
-            or not any(transfer.mark == state.snapshots[0] for transfer in _transfers(state)))
+    return len(state.snapshots) < SNAPSHOTS_KEPT or not any(
+        transfer.mark == state.snapshots[0] for transfer in _transfers(state)
+    )
 
 
 def _transfers(state: RaftState) -> list[Sending]:
@@ -178,13 +184,27 @@ def send(state: RaftState, now: Instant, peer: Instance, progress: PeerProgress)
     if transfer is None:
         mark = state.snapshots[-1]
         progress.sending = transfer = Sending(mark)
-        state.decide(f"{state.name(peer)} needs {progress.next_index}, log starts after {state.log.base}",
-                     f"sends snapshot {mark.position} of {mark.size} bytes")
+        state.decide(
+            f"{state.name(peer)} needs {progress.next_index}, log starts after {state.log.base}",
+            f"sends snapshot {mark.position} of {mark.size} bytes",
+        )
     if transfer.requested_at and now.since(transfer.requested_at) < state.timing.election_max:
         return
     transfer.requested_at = now
-    state.chunks.append((peer, Install(state.term, state.incarnation, state.timing.election_min,
-                                       state.rounds.current, transfer.mark, transfer.offset, b"")))
+    state.chunks.append(
+        (
+            peer,
+            Install(
+                state.term,
+                state.incarnation,
+                state.timing.election_min,
+                state.rounds.current,
+                transfer.mark,
+                transfer.offset,
+                b"",
+            ),
+        )
+    )
 
 
 def abandon_slow(state: RaftState, now: Instant) -> None:
@@ -197,10 +217,11 @@ def abandon_slow(state: RaftState, now: Instant) -> None:
         silent_since = progress.last_ack or state.last_contact
         if peer not in state.connections and now.since(silent_since) > silence_ns:
             progress.sending = None
-        elif (transfer.mark != state.snapshots[-1]
-              and state.log.size > 2 * (HELD_BYTES + transfer.mark.size)):
-            state.decide(f"{state.name(peer)} is too slow receiving snapshot {transfer.mark.position}",
-                         "switches to the latest snapshot")
+        elif transfer.mark != state.snapshots[-1] and state.log.size > 2 * (HELD_BYTES + transfer.mark.size):
+            state.decide(
+                f"{state.name(peer)} is too slow receiving snapshot {transfer.mark.position}",
+                "switches to the latest snapshot",
+            )
             progress.sending = None
 
 
@@ -208,8 +229,7 @@ def gone(state: RaftState, peer: Instance, mark: SnapshotMark) -> None:
     """Restart the transfer to `peer` with a newer snapshot, if any, because `mark` has been deleted."""
     progress = state.progress.get(peer)
     if progress and progress.sending and progress.sending.mark == mark != state.snapshots[-1]:
-        state.decide(f"snapshot {mark.position} was deleted",
-                     f"sends {state.name(peer)} the latest snapshot")
+        state.decide(f"snapshot {mark.position} was deleted", f"sends {state.name(peer)} the latest snapshot")
         progress.sending = None
 
 
@@ -222,13 +242,14 @@ def received(transfer: Sending, position: Position, offset: int) -> bool:
     return True
 
 
-def receive_install(state: RaftState, now: Instant, peer: Instance, generation: int,
-                    message: Install) -> None:
+def receive_install(
+    state: RaftState, now: Instant, peer: Instance, generation: int, message: Install
+) -> None:
     """Handle InstallSnapshot: follow the sender and accept the next chunk."""
     if not follower.accept_leader(state, now, peer, generation, message):
         return
     partial = state.partial
-    if partial and partial.is_complete:            # already installing
+    if partial and partial.is_complete:  # already installing
         partial.generation = generation
         partial.round = message.round
         return
@@ -245,7 +266,7 @@ def receive_install(state: RaftState, now: Instant, peer: Instance, generation: 
     if not partial.has_room and message.offset == 0:
         partial.early = message.data
     if not partial.is_settled:
-        return                                  # reply once the previous chunk is durable
+        return  # reply once the previous chunk is durable
     if message.offset != partial.received:
         _acknowledge(state, partial)
     else:
@@ -255,8 +276,9 @@ def receive_install(state: RaftState, now: Instant, peer: Instance, generation: 
 def _take(state: RaftState, partial: Partial, data: bytes) -> None:
     mark = partial.mark
     if not partial.received:
-        state.decide(f"{state.name(partial.leader)} sends snapshot {mark.position}",
-                     f"receives {mark.size} bytes")
+        state.decide(
+            f"{state.name(partial.leader)} sends snapshot {mark.position}", f"receives {mark.size} bytes"
+        )
     partial.receive(data)
     if partial.is_complete:
         _reconcile_log(state, mark)
@@ -315,8 +337,12 @@ def _complete(state: RaftState, partial: Partial) -> None:
 
 def _acknowledge(state: RaftState, partial: Partial) -> None:
     if _still_follows(state, partial):
-        state.send(partial.leader, InstallReply(state.term, partial.generation, partial.round,
-                                                partial.mark.position, partial.durable))
+        state.send(
+            partial.leader,
+            InstallReply(
+                state.term, partial.generation, partial.round, partial.mark.position, partial.durable
+            ),
+        )
 
 
 def _still_follows(state: RaftState, partial: Partial) -> bool:

@@ -76,8 +76,11 @@ class _Layout:
             raise Malformed(f"invalid {what} length: {len(data)} bytes")
         numbers = self._struct.unpack_from(data, offset)
         if not all(map(operator.contains, self._values, numbers)):
-            wrong = [f"{name} {number}, expected {values[0]} to {values[-1]}"
-                     for number, (name, values) in zip(numbers, self._bounds) if number not in values]
+            wrong = [
+                f"{name} {number}, expected {values[0]} to {values[-1]}"
+                for number, (name, values) in zip(numbers, self._bounds)
+                if number not in values
+            ]
             raise Malformed(f"{what} has {wrong[0]}")
         return numbers
 
@@ -126,8 +129,9 @@ def decode_entries(data: bytes, offset: int = 0) -> tuple[Entry, ...]:
         size, kind, term, index = _ENTRY.unpack_from(data, offset)
         offset = start + size
         if offset > end or kind not in _ENTRY_KINDS or not term or not index:
-            raise Malformed(f"invalid entry: kind {kind}, term {term}, index {index}, {size} bytes of "
-                            f"{end - start}")
+            raise Malformed(
+                f"invalid entry: kind {kind}, term {term}, index {index}, {size} bytes of {end - start}"
+            )
         entries.append(Entry(term, index, kind, data[start:offset]))
     return tuple(entries)
 
@@ -159,7 +163,7 @@ def _decode_instance(data: bytes, offset: int) -> tuple[Instance, int]:
     end = offset + 1 + size
     if size > ID_LIMIT or end > len(data):
         raise Malformed(f"truncated instance ID at byte {offset}")
-    instance = data[offset + 1:end].decode("ascii", "replace")
+    instance = data[offset + 1 : end].decode("ascii", "replace")
     if instance and not is_id(instance):
         raise Malformed(f"instance ID at byte {offset} is invalid")
     return instance, end
@@ -170,12 +174,17 @@ _FIXED: dict[int, tuple[Callable[..., Message], _Layout, int | None]] = {
     PRE_VOTE: (PreVote, _Layout("!QQQ", TERM, *_TERM_INDEX), 1),
     PRE_VOTE_REPLY: (PreVoteReply, _Layout("!Q?Q", TERM, FLAG, STICKINESS), None),
     VOTE_REPLY: (VoteReply, _Layout("!Q?", TERM, FLAG), None),
-    APPEND_REPLY: (AppendReply,
-                   _Layout("!QQQ?QQQQ", TERM, CONNECTION, ROUND, FLAG, INDEX, *_TERM_INDEX, ROOM), 5),
+    APPEND_REPLY: (
+        AppendReply,
+        _Layout("!QQQ?QQQQ", TERM, CONNECTION, ROUND, FLAG, INDEX, *_TERM_INDEX, ROOM),
+        5,
+    ),
     INSTALL_REPLY: (InstallReply, _Layout("!QQQQQQ", TERM, CONNECTION, ROUND, *_TERM_INDEX, OFFSET), 3),
-    ELIGIBILITY: (EligibilityReport,
-                  _Layout("!B???Q?BB", PRIORITY, FLAG, FLAG, FLAG, INCARNATION, FLAG, PENALTY, PENALTY),
-                  None),
+    ELIGIBILITY: (
+        EligibilityReport,
+        _Layout("!B???Q?BB", PRIORITY, FLAG, FLAG, FLAG, INCARNATION, FLAG, PENALTY, PENALTY),
+        None,
+    ),
 }
 _KIND: dict[object, int] = {message: kind for kind, (message, _, _) in _FIXED.items()}
 
@@ -188,7 +197,7 @@ def encode_message(message: Message) -> bytes:
 def _encode_fixed(message: Any) -> bytes:
     kind = _KIND[type(message)]
     _, layout, at = _FIXED[kind]
-    fields = message if at is None else (*message[:at], *message[at], *message[at + 1:])
+    fields = message if at is None else (*message[:at], *message[at], *message[at + 1 :])
     return bytes([kind]) + layout.pack(*fields)
 
 
@@ -206,15 +215,23 @@ def _encode_removed(message: Removed) -> bytes:
 
 
 def _encode_append(message: Append) -> bytes:
-    head = _APPEND.pack(message.term, message.incarnation, message.election_min, message.round,
-                        *message.previous, message.commit, len(message.entries))
+    head = _APPEND.pack(
+        message.term,
+        message.incarnation,
+        message.election_min,
+        message.round,
+        *message.previous,
+        message.commit,
+        len(message.entries),
+    )
     return b"".join((bytes([APPEND]), head, *encode_entries(message.entries)))
 
 
 def _encode_install(message: Install) -> bytes:
     require(message.data, "empty chunk", message.mark.position, message.offset)
-    head = _INSTALL.pack(message.term, message.incarnation, message.election_min, message.round,
-                         message.offset)
+    head = _INSTALL.pack(
+        message.term, message.incarnation, message.election_min, message.round, message.offset
+    )
     return bytes([INSTALL]) + head + encode_mark(message.mark) + message.data
 
 
@@ -230,10 +247,12 @@ def decode_mark(data: bytes, offset: int = 0) -> tuple[SnapshotMark, int]:
     term, index, configuration_index, size, length = _MARK.read("snapshot mark", data, offset)
     start = offset + _MARK.size
     if not term or not 0 < configuration_index <= index or start + length > len(data):
-        raise Malformed(f"snapshot mark {term}:{index} of {size} bytes with configuration "
-                        f"{configuration_index} of {length} bytes")
-    configurations.check(data[start:start + length])
-    mark = SnapshotMark(Position(term, index), configuration_index, data[start:start + length], size)
+        raise Malformed(
+            f"snapshot mark {term}:{index} of {size} bytes with configuration "
+            f"{configuration_index} of {length} bytes"
+        )
+    configurations.check(data[start : start + length])
+    mark = SnapshotMark(Position(term, index), configuration_index, data[start : start + length], size)
     return mark, start + length
 
 
@@ -250,7 +269,7 @@ def decode_message(data: bytes) -> Message:
     fields = layout.read(message.__name__, data)
     if at is None:
         return message(*fields)
-    return message(*fields[:at], Position(*fields[at:at + 2]), *fields[at + 2:])
+    return message(*fields[:at], Position(*fields[at : at + 2]), *fields[at + 2 :])
 
 
 def _decode_append(data: bytes) -> Append:
@@ -266,8 +285,10 @@ def _decode_append(data: bytes) -> Append:
     for entry in entries:
         expected += 1
         if entry.index != expected or not newest <= entry.term <= term:
-            raise Malformed(f"Append in term {term} has entry {entry.position} instead of index "
-                            f"{expected} in term {newest} or later")
+            raise Malformed(
+                f"Append in term {term} has entry {entry.position} instead of index "
+                f"{expected} in term {newest} or later"
+            )
         newest = entry.term
         if entry.kind == CONFIGURATION:
             configurations.check(entry.body)
@@ -313,16 +334,24 @@ def _decode_timeout_now(data: bytes) -> TimeoutNow:
 
 def _decode_removed(data: bytes) -> Removed:
     position = Position(*_POSITION.read("Removed", data))
-    body = data[1 + _POSITION.size:]
+    body = data[1 + _POSITION.size :]
     configurations.check(body)
     return Removed(position, body)
 
 
 _ENCODERS: dict[type, Callable[[Any], bytes]] = {
-    Append: _encode_append, Install: _encode_install, Vote: _encode_vote, TimeoutNow: _encode_timeout_now,
-    Release: lambda message: bytes([RELEASE]) + _encode_release(message), Removed: _encode_removed,
+    Append: _encode_append,
+    Install: _encode_install,
+    Vote: _encode_vote,
+    TimeoutNow: _encode_timeout_now,
+    Release: lambda message: bytes([RELEASE]) + _encode_release(message),
+    Removed: _encode_removed,
 }
 _VARIABLE: dict[int, Callable[[bytes], Message]] = {
-    VOTE: _decode_vote, APPEND: _decode_append, RELEASE: lambda data: _decode_release(data, 1),
-    TIMEOUT_NOW: _decode_timeout_now, REMOVED: _decode_removed, INSTALL: _decode_install,
+    VOTE: _decode_vote,
+    APPEND: _decode_append,
+    RELEASE: lambda data: _decode_release(data, 1),
+    TIMEOUT_NOW: _decode_timeout_now,
+    REMOVED: _decode_removed,
+    INSTALL: _decode_install,
 }

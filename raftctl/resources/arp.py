@@ -17,25 +17,25 @@ import struct
 import time
 from collections.abc import Mapping, Sequence
 
-_ETHERNET = 1               # linux/if_arp.h
+_ETHERNET = 1  # linux/if_arp.h
 _ARP = 0x0806
 _IPV6 = 0x86DD
 _REQUEST = 1
 _REPLY = 2
 _FOR_IPV4 = struct.pack("!HHBB", _ETHERNET, 0x0800, 6, 4)
-_ARP_PACKET = struct.Struct("!6sH6s4s6s4s")    # _FOR_IPV4, operation, sender MAC and IP, target MAC and IP
+_ARP_PACKET = struct.Struct("!6sH6s4s6s4s")  # _FOR_IPV4, operation, sender MAC and IP, target MAC and IP
 _BROADCAST_MAC = b"\xff" * 6
 _ZERO_MAC = bytes(6)
 _NO_ADDRESS = bytes(4)
 
 _IPV6_HEADER = struct.Struct("!IHBB16s16s")
 _PSEUDO_HEADER = struct.Struct("!16s16sII")
-_MESSAGE = struct.Struct("!BBHI16s")          # type, code, checksum, flags, target
+_MESSAGE = struct.Struct("!BBHI16s")  # type, code, checksum, flags, target
 _SOLICITATION = 135
 _ADVERTISEMENT = 136
 _IS_ROUTER = 0x80000000
 _OVERRIDE = 0x20000000
-_HARDWARE_OPTION = b"\x02\x01"                # option header: target link-layer address, 8 bytes in total
+_HARDWARE_OPTION = b"\x02\x01"  # option header: target link-layer address, 8 bytes in total
 _ALL_NODES = socket.inet_pton(socket.AF_INET6, "ff02::1")
 _SOLICITED_NODE = socket.inet_pton(socket.AF_INET6, "ff02::1:ff00:0")
 # Receivers drop packets with a lower hop limit, because a router must have forwarded them (RFC 4861 §7.1).
@@ -79,8 +79,7 @@ class _PacketSocket:
         self.socket.sendto(packet, (self.interface, protocol, 0, 0, receiver))
 
     def send_arp(self, operation: int, sender: bytes, receiver: bytes, target: bytes) -> None:
-        """Broadcast an ARP packet. `sender` and `target` are IPv4 addresses; `receiver` is the target's MAC.
-        """
+        """Broadcast an ARP packet. `sender` and `target` are IPv4 addresses, `receiver` the target's MAC."""
         packet = _ARP_PACKET.pack(_FOR_IPV4, operation, self.own, sender, receiver, target)
         self.send(_ARP, _BROADCAST_MAC, packet)
 
@@ -173,7 +172,7 @@ def _own_hardware_addresses() -> list[bytes]:
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):          # the interface has just disappeared
+            with contextlib.suppress(OSError):  # the interface has just disappeared
                 reply = fcntl.ioctl(any_socket, _SIOCGIFHWADDR, _IFREQ.pack(name.encode(), b""))
                 found.append(_IFREQ.unpack(reply)[1])
     return found
@@ -194,8 +193,13 @@ def _send_probe(sock: _PacketSocket, address: str) -> None:
     sock.send_icmpv6(bytes(16), _SOLICITED_NODE[:13] + packed[13:], message)
 
 
-def _collect_replies(listeners: Sequence[socket.socket], wanted: Mapping[str, str], own: Sequence[bytes],
-                     found: dict[str, str], deadline_s: float) -> None:
+def _collect_replies(
+    listeners: Sequence[socket.socket],
+    wanted: Mapping[str, str],
+    own: Sequence[bytes],
+    found: dict[str, str],
+    deadline_s: float,
+) -> None:
     """Collect replies for `wanted` in `found` until all are in or the deadline passes.
 
     Replies from the MAC addresses in `own` are ignored.
@@ -225,5 +229,5 @@ def _read_advertised(data: bytes) -> tuple[str, bytes]:
     if len(data) < _MESSAGE.size:
         return "", b""
     _, _, _, _, target = _MESSAGE.unpack_from(data)
-    option = data[_MESSAGE.size:_MESSAGE.size + 8]
+    option = data[_MESSAGE.size : _MESSAGE.size + 8]
     return socket.inet_ntop(socket.AF_INET6, target), option[2:] if option[:2] == _HARDWARE_OPTION else b""

@@ -40,8 +40,15 @@ class Probe:
 
     process_type = HookProcess
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, event: str, number: int,
-                 on_result: Callable[[Probe], None]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        node: NodeConfig,
+        lease: LeaseWatch,
+        event: str,
+        number: int,
+        on_result: Callable[[Probe], None],
+    ) -> None:
         self._context = context
         self._loop = context.loop
         self._node = node
@@ -51,11 +58,11 @@ class Probe:
         self.label = f"{event} {number}"
         self.check: Check | None = None
         self.status = CheckStatus("")
-        self.has_passed = False             # since the last `configure`
+        self.has_passed = False  # since the last `configure`
         self._process: HookProcess | None = None
         self._is_started = False
-        self._awaits_result = False         # False once the process has been killed
-        self._next_ns = 0                   # 0 until the start period begins
+        self._awaits_result = False  # False once the process has been killed
+        self._next_ns = 0  # 0 until the start period begins
         # During a run its timeout; after SIGKILL the next failure; otherwise the next run.
         self._timer = Timer()
 
@@ -66,8 +73,9 @@ class Probe:
         self.has_passed = False
         self._next_ns = 0
         if check:
-            self.status = status._replace(name=os.path.basename(check.argv[0]), required=check.required,
-                                          last=None, streak=0)
+            self.status = status._replace(
+                name=os.path.basename(check.argv[0]), required=check.required, last=None, streak=0
+            )
 
     def start(self) -> None:
         """Run the script at every interval, after one start period per `configure`. Idempotent."""
@@ -100,8 +108,12 @@ class Probe:
             return
         if self._process:
             due_ns = max(self._next_ns, now_ns + max(check.interval_ns, _KILL_WAIT_NS))
-            self._timer = self._loop.at(due_ns, lambda: self._fail(
-                check, "survived SIGKILL (is it waiting for a disk or a network file system?)"))
+            self._timer = self._loop.at(
+                due_ns,
+                lambda: self._fail(
+                    check, "survived SIGKILL (is it waiting for a disk or a network file system?)"
+                ),
+            )
         else:
             self._timer = self._loop.at(max(self._next_ns, now_ns), lambda: self._run(check))
 
@@ -116,13 +128,14 @@ class Probe:
         self._next_ns = self._loop.now() + check.interval_ns
         self._awaits_result = True
         self._timer = self._loop.after(check.timeout_ns, lambda: self._time_out(check, process))
-        process = self._process = self.process_type(self._loop, log_output,
-                                                    lambda outcome: self._exited(check, process, outcome))
+        process = self._process = self.process_type(
+            self._loop, log_output, lambda outcome: self._exited(check, process, outcome)
+        )
         facts = hook_input(self._event, str(self._node.address), self._node.path, self._lease.facts)
         process.start(check.argv, hook_environment(os.environ, facts), facts, None, spawned)
 
     def _time_out(self, check: Check, process: HookProcess) -> None:
-        process.reap()      # it may have exited, with SIGCHLD still pending
+        process.reap()  # it may have exited, with SIGCHLD still pending
         if process is not self._process:
             return
         if process.output:
@@ -141,7 +154,7 @@ class Probe:
         self._process = None
         self._context.groups.register(self.label, None)
         if process.output:
-            process.output.close()      # a background process may still hold the pipe
+            process.output.close()  # a background process may still hold the pipe
         if self._awaits_result:
             self._record(check, Result(outcome.succeeded, outcome.text, outcome.line, outcome.was_spawned))
         self._schedule()
@@ -154,8 +167,14 @@ class Probe:
         tag = self._event.title()
         text = ": ".join(filter(None, (result.status, "" if result.passed else result.output)))
         if status.verdict is not before.verdict:
-            log.log(logging.INFO if result.passed else logging.ERROR, "[%s] %s is %s, %s", tag, status.name,
-                    status.verdict.value, text)
+            log.log(
+                logging.INFO if result.passed else logging.ERROR,
+                "[%s] %s is %s, %s",
+                tag,
+                status.name,
+                status.verdict.value,
+                text,
+            )
         elif status.verdict is Verdict.PASSING and not result.passed:
             log.warning("[%s] %s failed (%d of %d), %s", tag, status.name, status.streak, check.fall, text)
         self._on_result(self)
@@ -204,8 +223,9 @@ class _ProbeSet:
             self._probes.append(self._make_probe(len(self._probes) + 1))
             free.append(self._probes[-1])
         for check in changed:
-            probe = max(free, key=lambda each: (bool(each.check and each.check.argv == check.argv),
-                                                bool(each.check)))
+            probe = max(
+                free, key=lambda each: (bool(each.check and each.check.argv == check.argv), bool(each.check))
+            )
             free.remove(probe)
             probe.configure(check, probe.status if probe.check else CheckStatus("", initial, time.time()))
         for probe in free:

@@ -47,8 +47,8 @@ class CommandDriver(Driver):
         self._allowed = permissions.group_id(permissions.GROUP)
         self._listener: socket.socket | None = None
         self._clients: list[LeadProcess] = []
-        self._groups: list[Group] = []       # those that the controller knows of
-        self._call: Call | None = None       # the latest START, STOP, DETACH or ADOPT
+        self._groups: list[Group] = []  # those that the controller knows of
+        self._call: Call | None = None  # the latest START, STOP, DETACH or ADOPT
         self._is_pending = False
         self._sync_timer = Timer()
         context.reports.add(ipc.LeadCommandReport, self._report)
@@ -100,11 +100,11 @@ class CommandDriver(Driver):
 
     def _take_over(self, group: Group, term: int) -> None:
         """Watch a group that a previous run left running during a pause."""
-        self._groups.append(group)       # if it is gone, the next `_sync` reports that
+        self._groups.append(group)  # if it is gone, the next `_sync` reports that
         try:
             pidfd = linux.pidfd_open(group.number)
         except OSError:
-            return          # it has exited, or this host is too old for `lead` commands
+            return  # it has exited, or this host is too old for `lead` commands
         if process_groups.has_leader(group):
             self._clients.append(self._new_client())
             self._clients[-1].take_over(group, pidfd, term)
@@ -179,7 +179,7 @@ class CommandDriver(Driver):
         if listener is None:
             return
         if self._listener:
-            self._accept(self._listener)       # also takes the connections that wait at the old socket
+            self._accept(self._listener)  # also takes the connections that wait at the old socket
         self._stop_listening()
         listener.setblocking(False)
         self._listener = listener

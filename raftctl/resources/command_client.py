@@ -29,20 +29,25 @@ from raftctl.util.process_id import Group
 
 
 class Phase(enum.Enum):
-    NEW = "new"                  # before HELLO
-    WAITING = "waiting"          # until commands may start
-    PREPARING = "preparing"      # after PREPARE
-    OFFERED = "offered"          # there is a process, which waits for GO
+    NEW = "new"  # before HELLO
+    WAITING = "waiting"  # until commands may start
+    PREPARING = "preparing"  # after PREPARE
+    OFFERED = "offered"  # there is a process, which waits for GO
     RUNNING = "running"
-    KEPT = "kept"                # running during a pause, so it outlives supervisor, node and lease
-    STOPPING = "stopping"        # the group has received SIGTERM or SIGKILL
+    KEPT = "kept"  # running during a pause, so it outlives supervisor, node and lease
+    STOPPING = "stopping"  # the group has received SIGTERM or SIGKILL
     GONE = "gone"
 
 
 # How `status` shows each phase; the others are not escaped.
-_STATES = {Phase.WAITING: LeadState.WAITING, Phase.PREPARING: LeadState.WAITING,
-           Phase.OFFERED: LeadState.WAITING, Phase.RUNNING: LeadState.RUNNING, Phase.KEPT: LeadState.RUNNING,
-           Phase.STOPPING: LeadState.STOPPING}
+_STATES = {
+    Phase.WAITING: LeadState.WAITING,
+    Phase.PREPARING: LeadState.WAITING,
+    Phase.OFFERED: LeadState.WAITING,
+    Phase.RUNNING: LeadState.RUNNING,
+    Phase.KEPT: LeadState.RUNNING,
+    Phase.STOPPING: LeadState.STOPPING,
+}
 # Maximum lengths in characters: of `command`, of its program, and of a reason in the history.
 COMMAND_LIMIT = 80
 _PROGRAM_LIMIT = 50
@@ -53,8 +58,10 @@ _UNKNOWN_COMMAND = "from a previous run"
 _HELLO_TIMEOUT_NS = 5_000_000_000
 # A `raftctl lead` that takes longer to offer a process is considered hung; a pause does not wait for it.
 _OFFER_TIMEOUT_NS = 2_000_000_000
-WHO_MAY_LEAD = ("only root, the daemon's user and the raftctl group may run lead commands; if the group is "
-                "new, restart the daemon")
+WHO_MAY_LEAD = (
+    "only root, the daemon's user and the raftctl group may run lead commands; if the group is "
+    "new, restart the daemon"
+)
 _NOT_ALLOWED = "the daemon has no permission to signal the command: run both as the same user"
 
 
@@ -70,8 +77,9 @@ def brief(argv: Sequence[str]) -> str:
 
 def sanitize(text: str) -> str:
     """Truncate untrusted `text` and escape its control characters."""
-    escaped = "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii")
-                    for c in text[:COMMAND_LIMIT])
+    escaped = "".join(
+        c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text[:COMMAND_LIMIT]
+    )
     return escaped[:COMMAND_LIMIT]
 
 
@@ -101,13 +109,15 @@ def read_offer(descriptor: int, peer: Peer) -> Group:
     except PermissionError:
         raise ProtocolError(_NOT_ALLOWED) from None
     except FileNotFoundError:
-        raise ProtocolError("the daemon cannot see the command's process: it has exited, or the service "
-                            "is hardened") from None
+        raise ProtocolError(
+            "the daemon cannot see the command's process: it has exited, or the service is hardened"
+        ) from None
     except (OSError, KeyError, ValueError) as error:
         raise ProtocolError(f"cannot inspect the offered process: {error}") from None
     if (found.parent, found.group, found.session, user) != (peer.pid, pid, pid, peer.user):
-        raise ProtocolError("the offered process must be a child of raftctl lead, of the same user, and a "
-                            "session leader")
+        raise ProtocolError(
+            "the offered process must be a child of raftctl lead, of the same user, and a session leader"
+        )
     return Group(pid, found.start_ticks)
 
 
@@ -127,8 +137,9 @@ class LeadProcess:
     change.
     """
 
-    def __init__(self, context: NodeContext, on_offer: Callable[[LeadProcess], None],
-                 on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, context: NodeContext, on_offer: Callable[[LeadProcess], None], on_change: Callable[[], None]
+    ) -> None:
         self._loop = context.loop
         self._log = context.log
         self._reports = context.reports
@@ -137,23 +148,23 @@ class LeadProcess:
         self._sock: socket.socket | None = None
         self.peer = Peer(0, 0, 0)
         self.phase = Phase.NEW
-        self._state: LeadState | None = None       # as `status` shows it
-        self.since = 0.0                           # the Unix time at which it entered that state
-        self.term = 0                              # the term in which CMD is running, or 0
+        self._state: LeadState | None = None  # as `status` shows it
+        self.since = 0.0  # the Unix time at which it entered that state
+        self.term = 0  # the term in which CMD is running, or 0
         self.group: Group | None = None
         self._reader = ipc.MessageReader(ipc.FROM_LEAD)
         self._descriptors: list[int] = []
         self._pidfd = -1
         self._has_exited = False
-        self.stuck = False                         # the group has survived SIGKILL
+        self.stuck = False  # the group has survived SIGKILL
         self.command = ""
         self._why = ""
         self._lost = False
         self._restarts = False
         self._termination: Termination | None = None
-        self._hello = Timer()                      # set while waiting for HELLO
-        self._offer_deadline_ns = 0                # when it counts as hung, if it is still PREPARING
-        self._reconnect_deadline_ns = 0            # when a previous run's `raftctl lead` counts as gone
+        self._hello = Timer()  # set while waiting for HELLO
+        self._offer_deadline_ns = 0  # when it counts as hung, if it is still PREPARING
+        self._reconnect_deadline_ns = 0  # when a previous run's `raftctl lead` counts as gone
 
     def __str__(self) -> str:
         return f"lead command, process {self.peer.pid} ({self.command})"
@@ -163,8 +174,9 @@ class LeadProcess:
         if self._state is None:
             return None
         pid = self.group.number if self.group and self.term else None
-        return ipc.LeadCommandInfo(self.command, self._state, self.since, self.peer.pid, pid,
-                                   self.term or None, self._restarts)
+        return ipc.LeadCommandInfo(
+            self.command, self._state, self.since, self.peer.pid, pid, self.term or None, self._restarts
+        )
 
     @property
     def is_abandoned(self) -> bool:
@@ -220,8 +232,9 @@ class LeadProcess:
         if self.is_abandoned:
             self._hello.cancel()
             if not paused:
-                self._hello = self._loop.at(self._reconnect_deadline_ns,
-                                            lambda: self.hang_up("raftctl lead did not reconnect"))
+                self._hello = self._loop.at(
+                    self._reconnect_deadline_ns, lambda: self.hang_up("raftctl lead did not reconnect")
+                )
 
     def _send_pause(self) -> None:
         self._send(ipc.LeadPause(self.phase is Phase.KEPT))
@@ -272,7 +285,7 @@ class LeadProcess:
         except PermissionError:
             raise ProtocolError(_NOT_ALLOWED) from None
         except ProcessLookupError:
-            pass                       # it has exited, and EOF will follow
+            pass  # it has exited, and EOF will follow
         self._enter(Phase.WAITING)
         self._send(ipc.LeadWait())
         self._log.info("%s: waiting for leadership", self)
@@ -303,8 +316,9 @@ class LeadProcess:
         self.term = document.term
         self._enter(Phase.RUNNING)
         self._log.info("%s: starting, term %d", self, self.term)
-        self._reports.add_to_history(HistoryEvent.LEAD_STARTED,
-                                     f"{self.command}, process {self._own_group.number}")
+        self._reports.add_to_history(
+            HistoryEvent.LEAD_STARTED, f"{self.command}, process {self._own_group.number}"
+        )
         self._send(ipc.LeadGo(document))
 
     def refuse(self, reason: str) -> None:
@@ -342,8 +356,9 @@ class LeadProcess:
         self._enter(Phase.STOPPING)
         self._log.info("%s: stopping: %s", self, reason)
         self._send(ipc.LeadTerminating(reason))
-        self._termination = Termination(self._loop, self.group, kill_after_ns, self._finish,
-                                        self._report_stuck, user=self.peer.user)
+        self._termination = Termination(
+            self._loop, self.group, kill_after_ns, self._finish, self._report_stuck, user=self.peer.user
+        )
 
     def _exited(self) -> None:
         """Handle the exit of the group's leader, and terminate the rest of the group."""

@@ -32,7 +32,7 @@ class NodeContext:
         self.log = log
         self.groups = RunningGroups()
         self.reports = NodeReports(loop)
-        self.hook_failures: dict[str, int] = {}        # event → how often its hook has failed
+        self.hook_failures: dict[str, int] = {}  # event → how often its hook has failed
 
 
 class RunningGroups:
@@ -65,7 +65,7 @@ class RunningGroups:
         if self._lease_state:
             resources = tuple(self._resources.values())
             # There may be one slot too few if the fence hook is still exiting while everything else starts.
-            others = tuple(self._others.values())[:GROUPS_LIMIT - 1 - len(resources)]
+            others = tuple(self._others.values())[: GROUPS_LIMIT - 1 - len(resources)]
             self._lease_state.publish_groups(resources, others)
 
 
@@ -77,7 +77,7 @@ class NodeReports:
         self._sources: dict[type[ipc.ToNode], Callable[[], ipc.ToNode | None]] = {}
         self._send: Callable[[ipc.ToNode], bool] | None = None
         self._queue: collections.deque[ipc.ToNode] = collections.deque(maxlen=QUEUE_LIMIT)
-        self._soon: dict[type[ipc.ToNode], None] = {}        # an ordered set
+        self._soon: dict[type[ipc.ToNode], None] = {}  # an ordered set
         self._timer = Timer()
 
     def add(self, kind: type[ipc.ToNode], source: Callable[[], ipc.ToNode | None]) -> None:

@@ -49,9 +49,11 @@ def render(service_name: str, unit: str, after: Sequence[str] = ()) -> str:
     flag = guards.flag_path(service_name)
     own_unit = f"{service_name}.service"
     would_cycle = any(other in after for other in (own_unit, *_LATE_TARGETS))
-    return (_HEADER.format(service=service_name)
-            + _BODY.format(flag=flag, quoted_flag=shlex.quote(flag), quoted_unit=shlex.quote(unit))
-            + ("" if would_cycle else f"Before={own_unit}\n"))
+    return (
+        _HEADER.format(service=service_name)
+        + _BODY.format(flag=flag, quoted_flag=shlex.quote(flag), quoted_unit=shlex.quote(unit))
+        + ("" if would_cycle else f"Before={own_unit}\n")
+    )
 
 
 def read_installed(directory: str, service_name: str) -> dict[str, str]:
@@ -62,7 +64,7 @@ def read_installed(directory: str, service_name: str) -> dict[str, str]:
             with open(path, encoding="utf-8", errors="replace") as file:
                 text = file.read()
         except OSError:
-            continue        # reported as missing, if it is needed
+            continue  # reported as missing, if it is needed
         if text.startswith(_HEADER.format(service=service_name)):
             found[os.path.basename(os.path.dirname(path)).removesuffix(".d")] = text
     return found
@@ -77,10 +79,12 @@ def find_wanted(service_name: str, services: Sequence[str], installed: Sequence[
         return {}
     statuses = query(list(dict.fromkeys((*services, *installed))))
     managed = list(services)
-    for unit in managed:        # grows as parts are found
+    for unit in managed:  # grows as parts are found
         status = statuses[unit]
-        parts = (*(status.members if status.accepts else status.parts),
-                 *(other for other in installed if unit in statuses[other].part_of))
+        parts = (
+            *(status.members if status.accepts else status.parts),
+            *(other for other in installed if unit in statuses[other].part_of),
+        )
         new = [part for part in dict.fromkeys(parts) if part not in (*managed, f"{service_name}.service")]
         statuses.update(query([part for part in new if part not in statuses]))
         managed += new
@@ -88,9 +92,11 @@ def find_wanted(service_name: str, services: Sequence[str], installed: Sequence[
 
 
 def compare(service_name: str, wanted: Mapping[str, str], installed: Mapping[str, str]) -> GuardStatus:
-    return GuardStatus(tuple(unit for unit, text in wanted.items() if installed.get(unit) != text),
-                       tuple(unit for unit in installed if unit not in wanted),
-                       guards.is_forced(service_name))
+    return GuardStatus(
+        tuple(unit for unit, text in wanted.items() if installed.get(unit) != text),
+        tuple(unit for unit in installed if unit not in wanted),
+        guards.is_forced(service_name),
+    )
 
 
 class DropInWatch:

@@ -8,8 +8,14 @@ from collections.abc import Mapping
 from raftctl.failover.events import Facts, HookInput
 
 # systemd sets these for the supervisor; its children must not notify systemd in its place.
-_NOT_INHERITED = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID",
-                  "LISTEN_FDNAMES")
+_NOT_INHERITED = (
+    "NOTIFY_SOCKET",
+    "WATCHDOG_USEC",
+    "WATCHDOG_PID",
+    "LISTEN_FDS",
+    "LISTEN_PID",
+    "LISTEN_FDNAMES",
+)
 
 
 def inherited_environment(environ: Mapping[str, str]) -> dict[str, str]:
@@ -19,8 +25,18 @@ def inherited_environment(environ: Mapping[str, str]) -> dict[str, str]:
 
 def hook_input(event: str, address: str, config: str | None, facts: Facts) -> HookInput:
     """Return the input of the hook for `event`, on the node with this `address` and `config` file."""
-    return HookInput(event, facts.state, facts.previous, facts.term, facts.leader, address, config,
-                     facts.members, facts.member, facts.reason)
+    return HookInput(
+        event,
+        facts.state,
+        facts.previous,
+        facts.term,
+        facts.leader,
+        address,
+        config,
+        facts.members,
+        facts.member,
+        facts.reason,
+    )
 
 
 def hook_environment(environ: Mapping[str, str], document: HookInput) -> dict[str, str]:
@@ -36,6 +52,6 @@ def _in_locale(text: str) -> str:
     """Return `text` in a form that the locale can encode. It may contain arbitrary output from a check."""
     try:
         os.fsencode(text)
-    except UnicodeEncodeError:          # pass UTF-8 bytes instead
+    except UnicodeEncodeError:  # pass UTF-8 bytes instead
         return os.fsdecode(text.encode("utf-8", "backslashreplace"))
     return text

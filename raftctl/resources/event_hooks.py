@@ -28,7 +28,7 @@ class EventHooks:
         self._changes = Changes(str(node.address))
         self._queue = EventQueue()
         self._hooks: dict[str, Script] = {}
-        self._current: HookEvent | None = None     # the event whose hook is running or will be retried
+        self._current: HookEvent | None = None  # the event whose hook is running or will be retried
         self._attempt = 1
         self._retry = Timer()
         # Whether `drain` has been called, and whether the last hook has finished since.
@@ -64,8 +64,11 @@ class EventHooks:
         for each in events:
             dropped = self._queue.put(each) if each.event in self._hooks and not self.is_finished else None
             if dropped:
-                self._log.warning("[Event: %s] dropped: the queue is full, %d events are waiting",
-                                  dropped.event, len(self._queue))
+                self._log.warning(
+                    "[Event: %s] dropped: the queue is full, %d events are waiting",
+                    dropped.event,
+                    len(self._queue),
+                )
         if self._current and self._retry.is_set and self._queue.is_superseded(self._current):
             self._log.info("[Event: %s] not retrying: a newer event is queued", self._current.event)
             self._cancel_retry()

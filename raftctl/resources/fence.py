@@ -37,7 +37,7 @@ class Fence:
         self._hook = node.fence
         self.runner = HookRunner(context, node, EVENT, self._finished)
         self._target = FenceTarget()
-        self._running: FenceTarget | None = None         # the target of the running script
+        self._running: FenceTarget | None = None  # the target of the running script
         self._attempts = self._not_before_ns = 0
         self._timer = Timer()
         self._last = ipc.FenceResult()
@@ -73,8 +73,11 @@ class Fence:
             if left_ns and self._running == self._target:
                 self._timer = self._loop.after(left_ns, self._reconcile)
             else:
-                self.runner.kill(LEASE_EXPIRED_TEXT if self._running == self._target
-                                 else "this fence attempt is no longer needed")
+                self.runner.kill(
+                    LEASE_EXPIRED_TEXT
+                    if self._running == self._target
+                    else "this fence attempt is no longer needed"
+                )
         elif self._hook and self._target.record and not self._is_off:
             wait_ns = max(self._not_before_ns - self._loop.now(), 0 if left_ns else _POLL_NS)
             if wait_ns:
@@ -90,8 +93,9 @@ class Fence:
 
     def _run(self, hook: Script) -> None:
         target = self._running = self._target
-        facts = self._lease.reported._replace(member=target.member,
-                                              reason=f"resources may still be running on {target.member}")
+        facts = self._lease.reported._replace(
+            member=target.member, reason=f"resources may still be running on {target.member}"
+        )
         self.runner.run(EVENT, facts, hook, 1, lambda group: self._proceed())
         self._timer = self._loop.after(self._left_ns(), self._reconcile)
 
@@ -105,11 +109,14 @@ class Fence:
     def _finished(self, outcome: Outcome) -> None:
         target = not_none(self._running)
         self._running = None
-        self._reports.add_to_history(HistoryEvent.FENCED if outcome.succeeded else HistoryEvent.FENCE_FAILED,
-                                     f"{target.member}: {outcome.full_text}")
+        self._reports.add_to_history(
+            HistoryEvent.FENCED if outcome.succeeded else HistoryEvent.FENCE_FAILED,
+            f"{target.member}: {outcome.full_text}",
+        )
         if target == self._target:
-            self._last = ipc.FenceResult(target.term, target.record, outcome.succeeded,
-                                         outcome.as_result(EVENT))
+            self._last = ipc.FenceResult(
+                target.term, target.record, outcome.succeeded, outcome.as_result(EVENT)
+            )
             self._reports.send(ipc.FenceResult)
         self._attempts += 1
         self._not_before_ns = self._loop.now() + backoff_ns(self._attempts)

@@ -24,8 +24,9 @@ def runtime_directory(service_name: str) -> str:
 
 
 def flag_path(service_name: str) -> str:
-    return os.path.join(locate.SYSTEM_RUNTIME, os.path.basename(runtime_directory(service_name)),
-                        "allow-start")
+    return os.path.join(
+        locate.SYSTEM_RUNTIME, os.path.basename(runtime_directory(service_name)), "allow-start"
+    )
 
 
 def is_in_use(service_name: str) -> bool:
@@ -55,7 +56,7 @@ def forbid(service_name: str, unit: str) -> str:
     try:
         os.unlink(path)
     except FileNotFoundError:
-        pass        # the stop of a later unit has removed it
+        pass  # the stop of a later unit has removed it
     except OSError as error:
         return f"cannot remove {path}, so {unit} can still be started: {reason(error)}"
     return ""

@@ -50,15 +50,20 @@ def find_interface(kernel: RouteSocket, wanted: VirtualAddress) -> int:
 class InterfaceWatch:
     """Watches the interfaces of one node's VIPs. Runs on the event loop."""
 
-    def __init__(self, context: NodeContext, wanted: Sequence[VirtualAddress],
-                 is_leader: Callable[[], bool], post: Post) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        wanted: Sequence[VirtualAddress],
+        is_leader: Callable[[], bool],
+        post: Post,
+    ) -> None:
         """`is_leader` returns True while this host holds the lease, and therefore the VIPs."""
         self._loop = context.loop
         self._log = context.log
         self._post = post
         self._wanted = wanted
         self._is_leader = is_leader
-        self._problem: str | None = None        # why this host cannot hold the VIPs
+        self._problem: str | None = None  # why this host cannot hold the VIPs
         self._was_usable = True
         self._since_ns = self._loop.now()
         # The timer for the next check or, during a check, for its timeout.
@@ -136,9 +141,12 @@ class InterfaceWatch:
         `find_interface` cannot detect this: while a VIP is assigned, its interface always has a route.
         """
         virtual = [each.address for each in self._wanted]
-        return any(placed.interface == index and family(placed.address) == address_family
-                   and placed.address not in virtual
-                   for placed, _ in self._kernel.addresses())
+        return any(
+            placed.interface == index
+            and family(placed.address) == address_family
+            and placed.address not in virtual
+            for placed, _ in self._kernel.addresses()
+        )
 
     def close(self) -> None:
         """Stop watching, because the supervisor is exiting."""

@@ -31,8 +31,9 @@ class LeaseWatch:
     `on_change` is called whenever `facts` may have changed.
     """
 
-    def __init__(self, loop: Loop, on_change: Callable[[], None], now: Callable[[], Instant] = clock.now
-                 ) -> None:
+    def __init__(
+        self, loop: Loop, on_change: Callable[[], None], now: Callable[[], Instant] = clock.now
+    ) -> None:
         self._loop = loop
         self._on_change = on_change
         self._now = now
@@ -49,8 +50,9 @@ class LeaseWatch:
 
     def set_state(self, message: StateChanged) -> None:
         """Store the state that the node reports."""
-        self.reported = Facts(message.state, message.previous, message.term, message.leader, message.reason,
-                              message.members)
+        self.reported = Facts(
+            message.state, message.previous, message.term, message.leader, message.reason, message.members
+        )
         self.is_known = True
         self.refresh()
 

@@ -97,10 +97,16 @@ class ResourceManager:
     `Shutdown` event. `on_report` is called with each new report, before the actions that go with it.
     """
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch,
-                 notify: Callable[[bytes], None], on_shutdown: Callable[[], None],
-                 on_report: Callable[[Report], None] = lambda report: None, platform: Platform = LINUX
-                 ) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        node: NodeConfig,
+        lease: LeaseWatch,
+        notify: Callable[[bytes], None],
+        on_shutdown: Callable[[], None],
+        on_report: Callable[[Report], None] = lambda report: None,
+        platform: Platform = LINUX,
+    ) -> None:
         self._context = context
         self._lease = lease
         self._data_dir = node.data_dir

@@ -34,7 +34,7 @@ _TRIES = 20
 # linux/netlink.h: types and flags of messages.
 _ERROR = 2
 _DONE = 3
-_DUMP_INTERRUPTED = 0x10                                # the dump changed while it was being read
+_DUMP_INTERRUPTED = 0x10  # the dump changed while it was being read
 _REQUEST = 0x1
 _ACK = 0x4
 _REPLACE = 0x100
@@ -75,14 +75,14 @@ _PROMOTE_SECONDARIES = 20
 _GET_FLAGS = 0x8913
 _UP_AND_RUNNING = 0x41
 
-_HEADER = struct.Struct("=IHHII")           # nlmsghdr: size, type, flags, number, port
-_ATTRIBUTE = struct.Struct("=HH")           # rtattr: size, type
-_ADDRESS = struct.Struct("=BBBBI")          # ifaddrmsg: family, prefix, flags, scope, interface
-_LINK = struct.Struct("=BxHiII")            # ifinfomsg: family, type, interface, flags, changed flags
-_ROUTE = struct.Struct("=8BI")              # rtmsg: family, prefixes, …, type, flags
-_LIFE = struct.Struct("=4I")                # ifa_cacheinfo: preferred and valid lifetime in s, timestamps
+_HEADER = struct.Struct("=IHHII")  # nlmsghdr: size, type, flags, number, port
+_ATTRIBUTE = struct.Struct("=HH")  # rtattr: size, type
+_ADDRESS = struct.Struct("=BBBBI")  # ifaddrmsg: family, prefix, flags, scope, interface
+_LINK = struct.Struct("=BxHiII")  # ifinfomsg: family, type, interface, flags, changed flags
+_ROUTE = struct.Struct("=8BI")  # rtmsg: family, prefixes, …, type, flags
+_LIFE = struct.Struct("=4I")  # ifa_cacheinfo: preferred and valid lifetime in s, timestamps
 _NUMBER = struct.Struct("=i")
-_FLAGS = struct.Struct("=16sH22x")          # ifreq: name, flags
+_FLAGS = struct.Struct("=16sH22x")  # ifreq: name, flags
 _IP = (socket.AF_INET, socket.AF_INET6)
 
 
@@ -163,8 +163,9 @@ class RouteSocket:
         self._socket.settimeout(_TIMEOUT_S)
         self._number = itertools.count(1)
 
-    def set(self, addresses: Sequence[InterfaceAddress], lifetime_s: int,
-            numbered: Container[int] = ()) -> list[int]:
+    def set(
+        self, addresses: Sequence[InterfaceAddress], lifetime_s: int, numbered: Container[int] = ()
+    ) -> list[int]:
         """Add or renew addresses for `lifetime_s` in one system call. Return an errno or 0 for each.
 
         IPv6 addresses skip duplicate address detection, so they are usable at once.
@@ -190,7 +191,7 @@ class RouteSocket:
         """
         setting = _attribute(_PROMOTE_SECONDARIES, _NUMBER.pack(1))
         body = _attribute(_PROTOCOLS, _attribute(socket.AF_INET, _attribute(_SETTINGS, setting)))
-        error, = self._change(_SET_LINK, 0, [_LINK.pack(0, 0, interface, 0, 0) + body])
+        (error,) = self._change(_SET_LINK, 0, [_LINK.pack(0, 0, interface, 0, 0) + body])
         if error:
             raise OSError(error, os.strerror(error))
 
@@ -200,7 +201,7 @@ class RouteSocket:
     def _query(self, kind: int, flags: int, body: bytes) -> list[bytes]:
         """Return the reply bodies for one request. Raises `OSError`, also if a dump never stabilizes."""
         for _ in range(_TRIES):
-            (error, replies), = self._exchange(kind, flags, [body])
+            ((error, replies),) = self._exchange(kind, flags, [body])
             if error != errno.EAGAIN:
                 break
         if error:
@@ -215,8 +216,11 @@ class RouteSocket:
         errors: dict[int, int] = {}
         replies: dict[int, list[bytes]] = {next(self._number): [] for _ in bodies}
         if bodies:
-            self._socket.send(b"".join(_message(kind, _REQUEST | flags, number, body)
-                                       for number, body in zip(replies, bodies)))
+            self._socket.send(
+                b"".join(
+                    _message(kind, _REQUEST | flags, number, body) for number, body in zip(replies, bodies)
+                )
+            )
         all_flags = 0
         while len(errors) < len(replies):
             for found, reply_flags, number, body in _messages(self._socket.recv(_BUFFER)):
@@ -258,14 +262,17 @@ class RouteSocket:
         packed = socket.inet_pton(family(address), address)
         body = _ROUTE.pack(family(address), 8 * len(packed), 0, 0, 0, 0, 0, 0, _FIB_MATCH)
         try:
-            reply, = self._query(_GET_ROUTE, _ACK, body + _attribute(_ROUTE_TO, packed))
+            (reply,) = self._query(_GET_ROUTE, _ACK, body + _attribute(_ROUTE_TO, packed))
         except OSError as error:
             if error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL):
                 return None
             raise
-        attributes = _attributes(reply[_ROUTE.size:])
-        if (_ROUTE.unpack_from(reply)[7] not in (_UNICAST, _LOCAL) or _ROUTE_GATEWAY in attributes
-                or _ROUTE_INTERFACE not in attributes):
+        attributes = _attributes(reply[_ROUTE.size :])
+        if (
+            _ROUTE.unpack_from(reply)[7] not in (_UNICAST, _LOCAL)
+            or _ROUTE_GATEWAY in attributes
+            or _ROUTE_INTERFACE not in attributes
+        ):
             return None
         return int(_NUMBER.unpack(attributes[_ROUTE_INTERFACE])[0])
 
@@ -315,8 +322,10 @@ class RouteEvents:
 
 # --- messages
 
-def _encode_address(placed: InterfaceAddress, lifetime_s: int | None = None,
-                    is_numbered: bool = False) -> bytes:
+
+def _encode_address(
+    placed: InterfaceAddress, lifetime_s: int | None = None, is_numbered: bool = False
+) -> bytes:
     """Encode the body of an address request, with lifetimes unless `lifetime_s` is None."""
     is_ipv6 = family(placed.address) == socket.AF_INET6
     packed = socket.inet_pton(family(placed.address), placed.address)
@@ -333,7 +342,7 @@ def _encode_address(placed: InterfaceAddress, lifetime_s: int | None = None,
 
 def _decode_address(body: bytes) -> AssignedAddress:
     address_family, prefix, flags, _, interface = _ADDRESS.unpack_from(body)
-    attributes = _attributes(body[_ADDRESS.size:])
+    attributes = _attributes(body[_ADDRESS.size :])
     # On a point-to-point link (PPP), `_PREFIX_ADDRESS` is the address of the remote end.
     packed = attributes.get(_OWN_ADDRESS) or attributes[_PREFIX_ADDRESS]
     placed = InterfaceAddress(interface, socket.inet_ntop(address_family, packed), prefix)
@@ -365,5 +374,5 @@ def _parts(data: bytes, head: struct.Struct) -> Iterator[tuple[tuple[int, ...], 
         header = head.unpack_from(data, at)
         if not head.size <= header[0] <= len(data) - at:
             raise InvariantError(f"netlink message of {len(data)} bytes has a part of {header[0]} at {at}")
-        yield header, data[at + head.size:at + header[0]]
+        yield header, data[at + head.size : at + header[0]]
         at += (header[0] + 3) & ~3

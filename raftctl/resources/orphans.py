@@ -32,9 +32,12 @@ class OrphanDriver(Driver):
             if group not in self._terminations and process_groups.has_leader(group):
                 self._context.log.warning("terminating leftover process group %d", group.number)
                 self._terminations[group] = Termination(
-                    self._context.loop, group, call.resource.stop_timeout_ns,
+                    self._context.loop,
+                    group,
+                    call.resource.stop_timeout_ns,
                     on_end=functools.partial(self._exited, group),
-                    on_stuck=functools.partial(self._context.log.error, "process group %d %s", group.number))
+                    on_stuck=functools.partial(self._context.log.error, "process group %d %s", group.number),
+                )
         self._complete_if_done()
 
     def kill(self, call: Call) -> None:

@@ -129,8 +129,13 @@ class HookProcess:
     the process survives SIGKILL; `on_end` may then never follow. `line` is the last line of output so far.
     """
 
-    def __init__(self, loop: Loop, on_line: Callable[[str], None], on_end: Callable[[Outcome], None],
-                 on_stuck: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        on_line: Callable[[str], None],
+        on_end: Callable[[Outcome], None],
+        on_stuck: Callable[[], None] = lambda: None,
+    ) -> None:
         self._loop = loop
         self._on_line = on_line
         self._on_end = on_end
@@ -144,13 +149,20 @@ class HookProcess:
         self.output: Output | None = None
         self.line = ""
 
-    def start(self, script: Sequence[str], environment: Mapping[str, str], document: HookInput,
-              timeout_ns: int | None, on_spawn: Callable[[Group], None] | None = None) -> None:
+    def start(
+        self,
+        script: Sequence[str],
+        environment: Mapping[str, str],
+        document: HookInput,
+        timeout_ns: int | None,
+        on_spawn: Callable[[Group], None] | None = None,
+    ) -> None:
         """Start `script` in its own session, with `document` as JSON on standard input.
 
         If `on_spawn` is given, it receives the new process group, and the script runs only after `proceed`.
         If `timeout_ns` is None, the caller enforces the timeout.
         """
+
         def spawn(resolved: Resolved) -> None:
             if self._is_finished:
                 return
@@ -168,8 +180,9 @@ class HookProcess:
             return
         self._loop.in_thread("script", lambda: _resolve_and_release(script, slots), spawn)
 
-    def start_program(self, argv: Sequence[str], environment: Mapping[str, str], timeout_ns: int | None
-                      ) -> None:
+    def start_program(
+        self, argv: Sequence[str], environment: Mapping[str, str], timeout_ns: int | None
+    ) -> None:
         """Run a system program from the PATH at once, without the checks that a user's script needs."""
         self._set_timeout(timeout_ns)
         if self._spawn(argv, environment):
@@ -194,14 +207,20 @@ class HookProcess:
             reader, writer = os.pipe()
             self.output = Output(self._loop, reader, self._add_line)
             try:
-                self._process = subprocess.Popen([*_GATE, *argv], stdin=subprocess.PIPE, stdout=writer,
-                                                 stderr=writer, env=environment, bufsize=0,
-                                                 start_new_session=True)
+                self._process = subprocess.Popen(
+                    [*_GATE, *argv],
+                    stdin=subprocess.PIPE,
+                    stdout=writer,
+                    stderr=writer,
+                    env=environment,
+                    bufsize=0,
+                    start_new_session=True,
+                )
             finally:
                 os.close(writer)
         except OSError as error:
             self._fail(Outcome(False, f"cannot start: {reason(error)}", was_spawned=False))
-        except ValueError as error:         # an argument contains NUL, or the locale cannot encode it
+        except ValueError as error:  # an argument contains NUL, or the locale cannot encode it
             self._add_line(f"{argv[0]}: {error}")
             self._fail(Outcome(False, exit_text(NOT_EXECUTABLE), self.line))
         return self._process is not None
@@ -239,8 +258,9 @@ class HookProcess:
             self._termination.kill_within(grace_ns)
             return
         self._why = why
-        self._termination = Termination(self._loop, Group(self._process.pid, 0), grace_ns,
-                                        self._finish_if_exited, self._report_stuck)
+        self._termination = Termination(
+            self._loop, Group(self._process.pid, 0), grace_ns, self._finish_if_exited, self._report_stuck
+        )
 
     def reap(self) -> None:
         """Collect the process after SIGCHLD, if it has exited. Reaps no other process."""
@@ -256,8 +276,10 @@ class HookProcess:
 
     def _abandon_rest(self) -> None:
         if not self._is_finished:
-            self._add_line(f"process group {self.pid} still has members after SIGKILL "
-                           "(are they waiting for a disk or a network file system?)")
+            self._add_line(
+                f"process group {self.pid} still has members after SIGKILL "
+                "(are they waiting for a disk or a network file system?)"
+            )
             self._finish_if_exited()
 
     def _report_stuck(self, why: str) -> None:
@@ -295,8 +317,16 @@ class HookRunner:
 
     process_type = HookProcess
 
-    def __init__(self, context: NodeContext, node: NodeConfig, queue: str, on_end: Callable[[Outcome], None],
-                 on_stuck: Callable[[], None] = lambda: None, *, is_resource: bool = False) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        node: NodeConfig,
+        queue: str,
+        on_end: Callable[[Outcome], None],
+        on_stuck: Callable[[], None] = lambda: None,
+        *,
+        is_resource: bool = False,
+    ) -> None:
         """`queue` is its name in `RunningGroups`. With `is_resource`, the next leader waits for it (P6)."""
         self._context = context
         self._queue = queue
@@ -310,9 +340,16 @@ class HookRunner:
         # Pipes of finished hooks, to which background processes may still write.
         self._open_outputs: collections.deque[Output] = collections.deque()
 
-    def run(self, event: str, facts: Facts, script: Script, attempt: int,
-            on_spawn: Callable[[Group], None] | None = None) -> None:
+    def run(
+        self,
+        event: str,
+        facts: Facts,
+        script: Script,
+        attempt: int,
+        on_spawn: Callable[[Group], None] | None = None,
+    ) -> None:
         """Run `script` for `event`. With `on_spawn`, it waits at its gate until `proceed` is called."""
+
         def spawned(group: Group) -> None:
             self._context.groups.register(self._queue, group.number, is_resource=self._is_resource)
             if on_spawn:
@@ -326,8 +363,11 @@ class HookRunner:
         document = hook_input(event, self._address, self._config, facts)
         # A background process of this hook may print a line while the next hook runs.
         self._process = self.process_type(
-            self._context.loop, lambda line: self._context.log.info("[Event: %s] %s", event, line),
-            self._finished, self._on_stuck)
+            self._context.loop,
+            lambda line: self._context.log.info("[Event: %s] %s", event, line),
+            self._finished,
+            self._on_stuck,
+        )
         environment = hook_environment(os.environ, document)
         self._process.start(script.argv, environment, document, script.timeout_ns, spawned)
 
@@ -357,8 +397,7 @@ class HookRunner:
             self._open_outputs.popleft().close()
 
     def count_failure(self) -> None:
-        """Count a failure of the last hook. Do not call this for a hook that raftctl terminated on purpose.
-        """
+        """Count a failure of the last hook. Not for a hook that raftctl terminated on purpose."""
         failures = self._context.hook_failures
         failures[self._event] = failures.get(self._event, 0) + 1
         self._context.reports.send_soon(ipc.HookReport)

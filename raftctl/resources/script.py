@@ -34,8 +34,10 @@ class ScriptDriver(Driver):
         self._group: Group | None = None
         self._last: ipc.HookResult | None = None
         self._failed_follower: ipc.HookResult | None = None
-        context.reports.add(ipc.HookReport, lambda: ipc.HookReport(dict(context.hook_failures), self._last,
-                                                                   self._failed_follower))
+        context.reports.add(
+            ipc.HookReport,
+            lambda: ipc.HookReport(dict(context.hook_failures), self._last, self._failed_follower),
+        )
 
     def start(self, call: Call) -> None:
         self._next = call

@@ -30,10 +30,13 @@ def controller_settings(node: NodeConfig) -> Settings:
         resources.append(Resource(Kind.SCRIPT, "hooks", timeout_ns, leader, follower))
     kill_ns = kill_after_ns(node.takeover_delay_ns)
     # Under the lease, a command gets as long to stop as the `follower` hook.
-    commands = Resource(Kind.COMMAND, COMMANDS,
-                        max(follower.timeout_ns if follower else HOOK_TIMEOUT_NS, kill_ns))
-    start, stop = (Resource(Kind.HOOK, name, _run_limit_ns(hooks[name]), hooks[name])
-                   if name in hooks else None for name in (START_HOOK, STOP_HOOK))
+    commands = Resource(
+        Kind.COMMAND, COMMANDS, max(follower.timeout_ns if follower else HOOK_TIMEOUT_NS, kill_ns)
+    )
+    start, stop = (
+        Resource(Kind.HOOK, name, _run_limit_ns(hooks[name]), hooks[name]) if name in hooks else None
+        for name in (START_HOOK, STOP_HOOK)
+    )
     return Settings(tuple(resources), commands, kill_ns, start, stop)
 
 

@@ -17,16 +17,29 @@ _PROPERTIES = (
     "KillMode,RemainAfterExit,ConditionResult,TimeoutStopUSec,TimeoutUSec,ExecStop,ConsistsOf,Triggers,"
     "TriggeredBy,Before,InactiveExitTimestampMonotonic,ActiveExitTimestampMonotonic,"
     "ExecMainStartTimestampMonotonic,ExecMainExitTimestampMonotonic,After,PartOf,Accept,Wants,Requires,"
-    "BindsTo,Upholds,InvocationID")
+    "BindsTo,Upholds,InvocationID"
+)
 SHOW = ("systemctl", "show", f"--property={_PROPERTIES}", "--")
 # SD_MESSAGE_UNIT_SUCCESS in sd-messages.h: a unit has become inactive without a failure.
 _UNIT_SUCCESS = "7ad2d189f7e94e70a38c781354912448"
 
-_ACTIVITIES = {"reloading": Activity.ACTIVE, "refreshing": Activity.ACTIVE,
-               **{each.value: each for each in Activity}}
+_ACTIVITIES = {
+    "reloading": Activity.ACTIVE,
+    "refreshing": Activity.ACTIVE,
+    **{each.value: each for each in Activity},
+}
 # The units of systemd.time(7), in seconds.
-_TIME_UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1, "min": 60, "h": 3600, "d": 86400, "w": 604800,
-               "month": 2629800, "y": 31557600}
+_TIME_UNITS = {
+    "us": 1e-6,
+    "ms": 1e-3,
+    "s": 1,
+    "min": 60,
+    "h": 3600,
+    "d": 86400,
+    "w": 604800,
+    "month": 2629800,
+    "y": 31557600,
+}
 _COMMAND_SUCCEEDED = re.compile(r"; code=exited ; status=0\S* }$|; ignore_errors=yes ;")
 
 
@@ -36,8 +49,16 @@ def find_success(invocation: str) -> tuple[str, ...]:
     No property keeps the result of a run once the next has begun. Only journald can set _PID, so a service
     cannot forge the entry; see systemd.journal-fields(7).
     """
-    return ("journalctl", "--quiet", "--lines=1", "--output=cat", "--output-fields=INVOCATION_ID", "_PID=1",
-            f"MESSAGE_ID={_UNIT_SUCCESS}", f"INVOCATION_ID={invocation}")
+    return (
+        "journalctl",
+        "--quiet",
+        "--lines=1",
+        "--output=cat",
+        "--output-fields=INVOCATION_ID",
+        "_PID=1",
+        f"MESSAGE_ID={_UNIT_SUCCESS}",
+        f"INVOCATION_ID={invocation}",
+    )
 
 
 def parse_statuses(units: Sequence[str], lines: Iterable[str]) -> dict[str, UnitStatus]:
@@ -73,18 +94,32 @@ def _status(block: dict[str, str]) -> UnitStatus:
     has_processes = int(tasks) > 0 if tasks.isdigit() and int(tasks) < 2**63 else bool(text("ControlGroup"))
     return UnitStatus(
         Activity.AUTO_RESTART if text("SubState").startswith("auto-restart") else active,
-        text("LoadState"), text("UnitFileState"), text("Type"), text("Result"),
-        has_job=text("Job") not in ("", "0"), restarts=int(text("NRestarts") or 0),
-        invocation=text("InvocationID"), has_processes=has_processes, kill_mode=text("KillMode"),
-        remains_after_exit=text("RemainAfterExit") == "yes", conditions_met=text("ConditionResult") != "no",
+        text("LoadState"),
+        text("UnitFileState"),
+        text("Type"),
+        text("Result"),
+        has_job=text("Job") not in ("", "0"),
+        restarts=int(text("NRestarts") or 0),
+        invocation=text("InvocationID"),
+        has_processes=has_processes,
+        kill_mode=text("KillMode"),
+        remains_after_exit=text("RemainAfterExit") == "yes",
+        conditions_met=text("ConditionResult") != "no",
         stop_timeout_ns=_timeout_ns(text("TimeoutStopUSec") or text("TimeoutUSec")),
         stop_command_incomplete=bool(text("ExecStop")),
-        start_began_ns=time_ns("InactiveExit"), stop_began_ns=time_ns("ActiveExit"),
-        main_started_ns=time_ns("ExecMainStart"), main_exited_ns=time_ns("ExecMainExit"),
-        members=names("ConsistsOf"), triggered=names("Triggers"), triggers=names("TriggeredBy"),
-        before=names("Before"), after=names("After"), part_of=names("PartOf"),
+        start_began_ns=time_ns("InactiveExit"),
+        stop_began_ns=time_ns("ActiveExit"),
+        main_started_ns=time_ns("ExecMainStart"),
+        main_exited_ns=time_ns("ExecMainExit"),
+        members=names("ConsistsOf"),
+        triggered=names("Triggers"),
+        triggers=names("TriggeredBy"),
+        before=names("Before"),
+        after=names("After"),
+        part_of=names("PartOf"),
         accepts=text("Accept") == "yes",
-        pulls_in=(*names("Wants"), *names("Requires"), *names("BindsTo"), *names("Upholds")))
+        pulls_in=(*names("Wants"), *names("Requires"), *names("BindsTo"), *names("Upholds")),
+    )
 
 
 def _timeout_ns(text: str) -> int:
@@ -100,8 +135,15 @@ def query(units: Sequence[str]) -> dict[str, UnitStatus]:
     if not units:
         return {}
     try:
-        done = subprocess.run([*SHOW, *units], stdin=subprocess.DEVNULL, capture_output=True, check=False,
-                              encoding="utf-8", errors="replace", timeout=RESPONSE_TIMEOUT_NS / SECOND)
+        done = subprocess.run(
+            [*SHOW, *units],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+            encoding="utf-8",
+            errors="replace",
+            timeout=RESPONSE_TIMEOUT_NS / SECOND,
+        )
     except OSError as error:
         raise RaftctlError(f"cannot run systemctl: {error.strerror}") from None
     except subprocess.TimeoutExpired:

@@ -55,8 +55,9 @@ _T = TypeVar("_T")
 _Steps = Generator[Union[_Command, int], _Reply, _T]
 
 
-def _systemctl(verb: str, names: Iterable[str], *options: str, timeout_ns: int = RESPONSE_TIMEOUT_NS
-               ) -> _Command:
+def _systemctl(
+    verb: str, names: Iterable[str], *options: str, timeout_ns: int = RESPONSE_TIMEOUT_NS
+) -> _Command:
     return _Command(("systemctl", "--no-ask-password", verb, *options, "--", *names), timeout_ns)
 
 
@@ -85,7 +86,7 @@ class _Routine:
             step = next(self._steps) if reply is None else self._steps.send(reply)
         except StopIteration:
             return
-        if self._is_canceled:      # by an event that the step has posted
+        if self._is_canceled:  # by an event that the step has posted
             return
         if isinstance(step, _Command):
             self._run(step)
@@ -303,8 +304,10 @@ class UnitDriver(Driver):
         own_unit = f"{self._service}.service"
         exiting = None
         found = yield from self._query((*stop.units, own_unit, _SHUTDOWN))
-        if found and (found[_SHUTDOWN].has_job
-                      or (found[own_unit].has_job and found[own_unit].active is Activity.DEACTIVATING)):
+        if found and (
+            found[_SHUTDOWN].has_job
+            or (found[own_unit].has_job and found[own_unit].active is Activity.DEACTIVATING)
+        ):
             later = yield from self._query(name for unit in stop.units for name in found[unit].before)
             exiting = {name: status for name, status in (later or {}).items() if name != own_unit}
         return stop.advance(self._loop.now(), found, has_lease=self._lease.left_ns > 0, exiting=exiting)
@@ -329,8 +332,10 @@ class UnitDriver(Driver):
 
     def _survey(self, found: Statuses, owned: set[str]) -> None:
         configured = self._node.services
-        self._report([unit for unit in configured if found[unit].is_active and unit not in owned],
-                     [unit for unit in configured if found[unit].starts_at_boot])
+        self._report(
+            [unit for unit in configured if found[unit].is_active and unit not in owned],
+            [unit for unit in configured if found[unit].starts_at_boot],
+        )
         for unit in configured:
             problem = units.load_problem(unit, found[unit])
             self._post(HealthChanged(f"unit {unit}", problem))

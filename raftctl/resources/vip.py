@@ -43,7 +43,7 @@ class VipDriver(Driver):
         self._lease = lease
         self._post = post
         self._configured = node.virtual_addresses
-        self._call: Call | None = None       # the latest one, until no process is needed for it any more
+        self._call: Call | None = None  # the latest one, until no process is needed for it any more
         self._is_pending = False
         self._process: VipProcess | None = None
         self._respawn = Timer()
@@ -84,7 +84,7 @@ class VipDriver(Driver):
             self._forget()
             self._complete(call)
         elif status == vip_process.KEPT:
-            self._spawn()       # the pause is already over
+            self._spawn()  # the pause is already over
         else:
             self._context.log.warning("the VIP process exited with %s; restarting it", exit_text(status))
             if call.op in _HOLDING:
@@ -176,7 +176,7 @@ class VipDriver(Driver):
         self._since = 0.0
         self._forget()
         if call.op is not Op.STOP:
-            self._post(Fault(Cause(Reason.LEASE_EXPIRED)))       # the process noticed before the controller
+            self._post(Fault(Cause(Reason.LEASE_EXPIRED)))  # the process noticed before the controller
         if call.op in (Op.STOP, Op.DETACH):
             self._post(Completed(call.resource, call.op))
 

@@ -72,6 +72,7 @@ def start(wanted: Sequence[VirtualAddress], left_ns: Callable[[], int]) -> tuple
 
     `left_ns` is called in the child, and returns the nanoseconds remaining on the lease.
     """
+
     def child_main(sock: socket.socket) -> int:
         # Otherwise the garbage collector could close an inherited file after its descriptor was reused.
         gc.freeze()
@@ -89,8 +90,13 @@ class VipProcess:
 
     start = staticmethod(start)
 
-    def __init__(self, loop: Loop, wanted: Sequence[VirtualAddress], left_ns: Callable[[], int],
-                 on_message: Callable[[ipc.VipState], None]) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        wanted: Sequence[VirtualAddress],
+        left_ns: Callable[[], int],
+        on_message: Callable[[ipc.VipState], None],
+    ) -> None:
         """Start the process. Raises `OSError`."""
         self._loop = loop
         self._on_message = on_message
@@ -104,7 +110,7 @@ class VipProcess:
     def _read(self) -> None:
         messages = ipc.receive_messages(self._socket, self._reader, [])
         if messages is None:
-            self._loop.forget(self._socket)       # the process has exited; `reap` follows
+            self._loop.forget(self._socket)  # the process has exited; `reap` follows
         for message in messages or ():
             self._on_message(message)
 
@@ -170,19 +176,20 @@ def _interface_names(placed: Sequence[InterfaceAddress]) -> dict[str, str]:
 class _Renewal:
     """Adds the addresses, renews them while the lease is held, and removes them."""
 
-    def __init__(self, sock: socket.socket, wanted: Sequence[VirtualAddress],
-                 left_ns: Callable[[], int]) -> None:
+    def __init__(
+        self, sock: socket.socket, wanted: Sequence[VirtualAddress], left_ns: Callable[[], int]
+    ) -> None:
         self._socket = sock
         self._wanted = wanted
         self._left_ns = left_ns
         self._kernel = RouteSocket()
         self._neighbors = Neighbors()
         self._events = RouteEvents(additions=True)
-        self._placed: tuple[InterfaceAddress, ...] = ()          # empty until the interfaces are found
-        self._order: AddressOrder | None = None               # None if it must be reread
-        self._without_carrier: dict[int, None] = {}                # an ordered set of interface indexes
+        self._placed: tuple[InterfaceAddress, ...] = ()  # empty until the interfaces are found
+        self._order: AddressOrder | None = None  # None if it must be reread
+        self._without_carrier: dict[int, None] = {}  # an ordered set of interface indexes
         self._conflicts: dict[str, str] = {}
-        self._announce_error = ""                      # why announcing or probing failed
+        self._announce_error = ""  # why announcing or probing failed
         self._last_report: ipc.VipState | None = None
         self._is_keeping = False
 
@@ -224,14 +231,13 @@ class _Renewal:
         return self._kernel.set(self._placed, LIFETIME_S, numbered)
 
     def _wait(self, timeout_s: float) -> None:
-        """Sleep for `timeout_s`. If the supervisor writes, closes the socket or dies, stop using the lease.
-        """
+        """Sleep for `timeout_s`. Stop using the lease if the supervisor writes, closes its end or dies."""
         poller = select.poll()
         poller.register(self._socket, select.POLLIN)
         for _, event in poller.poll(1000 * timeout_s):
             with contextlib.suppress(ConnectionResetError):
                 self._is_keeping = self._socket.recv(1) == _KEEP
-            if event & select.POLLHUP:          # closed in both directions: the supervisor is gone
+            if event & select.POLLHUP:  # closed in both directions: the supervisor is gone
                 time.sleep(KILLED_WITHIN_S)
             self._left_ns = lambda: 0
 
@@ -240,7 +246,7 @@ class _Renewal:
         needs_announce = self._needs_announce()
         if self._placed or not self._left_ns():
             return needs_announce, ""
-        self._neighbors.close()          # an interface may have been replaced under the same name
+        self._neighbors.close()  # an interface may have been replaced under the same name
         try:
             placed = self._resolve_interfaces()
             for interface in {each.interface: None for each in placed if each.is_in_network}:
@@ -257,19 +263,22 @@ class _Renewal:
         self._placed = placed
         self._order = None
         # Record the interfaces that already lack a carrier, because no event will report that.
-        self._without_carrier.update((each.interface, None) for each in placed
-                         if not is_running(socket.if_indextoname(each.interface)))
+        self._without_carrier.update(
+            (each.interface, None) for each in placed if not is_running(socket.if_indextoname(each.interface))
+        )
         return True, ""
 
     def _needs_announce(self) -> bool:
         """Read netlink events. Return True if a VIP has disappeared or a carrier has come back."""
         needs_announce = False
         for event in self._events.read():
-            if isinstance(event, EventsLost) or (not isinstance(event, CarrierChanged)
-                                                 and event.placed not in self._placed):
+            if isinstance(event, EventsLost) or (
+                not isinstance(event, CarrierChanged) and event.placed not in self._placed
+            ):
                 self._order = None
-            if isinstance(event, EventsLost) or (isinstance(event, AddressRemoved)
-                                                 and event.placed in self._placed):
+            if isinstance(event, EventsLost) or (
+                isinstance(event, AddressRemoved) and event.placed in self._placed
+            ):
                 needs_announce = True
             elif isinstance(event, CarrierChanged) and not event.has_carrier:
                 self._without_carrier[event.interface] = None
@@ -282,10 +291,14 @@ class _Renewal:
         for found in self._kernel.addresses():
             if found.is_permanent and found.placed.address in self._names:
                 interface = socket.if_indextoname(found.placed.interface)
-                raise NoInterfaceError(f"{found.placed.address} was added to {interface} by another program; "
-                                       "remove it from that program's configuration")
-        return tuple(InterfaceAddress(find_interface(self._kernel, each), each.address, each.prefix)
-                     for each in self._wanted)
+                raise NoInterfaceError(
+                    f"{found.placed.address} was added to {interface} by another program; "
+                    "remove it from that program's configuration"
+                )
+        return tuple(
+            InterfaceAddress(find_interface(self._kernel, each), each.address, each.prefix)
+            for each in self._wanted
+        )
 
     @property
     def _names(self) -> list[str]:
@@ -339,5 +352,8 @@ class _Renewal:
 
     def _find_ours(self) -> list[InterfaceAddress]:
         """Return the VIPs that are on this host, whether added by this process or a previous one."""
-        return [found.placed for found in self._kernel.addresses()
-                if found.placed.address in self._names and not found.is_permanent]
+        return [
+            found.placed
+            for found in self._kernel.addresses()
+            if found.placed.address in self._names and not found.is_permanent
+        ]

@@ -91,16 +91,24 @@ class AdminHandlers:
             raise CommandError(ErrorCode.UNKNOWN_OUTCOME, str(error), hint) from error
         if refusal:
             is_temporary = refusal.code is BootstrapCode.NOT_DIALED
-            raise CommandError(ErrorCode.TIMEOUT if is_temporary else ErrorCode.REFUSED, refusal.message,
-                               reason=refusal.code.value)
-        configuration = _wait(self._status, lambda node: node.view.configuration.members, deadline_s
-                              ).view.configuration
+            raise CommandError(
+                ErrorCode.TIMEOUT if is_temporary else ErrorCode.REFUSED,
+                refusal.message,
+                reason=refusal.code.value,
+            )
+        configuration = _wait(
+            self._status, lambda node: node.view.configuration.members, deadline_s
+        ).view.configuration
         if not configuration.members:
             # Not TIMEOUT, which would imply that nothing was changed.
-            raise CommandError(ErrorCode.UNKNOWN_OUTCOME,
-                               f"bootstrap started but was not saved to disk within {timeout_s:g} s", hint)
-        return BootstrapReply(configuration.cluster_id,
-                              tuple(member.address for member in configuration.members))
+            raise CommandError(
+                ErrorCode.UNKNOWN_OUTCOME,
+                f"bootstrap started but was not saved to disk within {timeout_s:g} s",
+                hint,
+            )
+        return BootstrapReply(
+            configuration.cluster_id, tuple(member.address for member in configuration.members)
+        )
 
     def join(self, request: JoinClusterRequest, timeout_s: float, caller: Caller) -> JoinClusterReply:
         self._joining.join(request.address, timeout_s, caller.is_disconnected, discards=request.discard_data)
@@ -122,8 +130,10 @@ class AdminHandlers:
             if error.refusal.reason is RefusalReason.NOT_MEMBER:
                 raise RequestRefused(Refusal(RefusalReason.NOT_MEMBER, address)) from error
             if error.refusal.reason is RefusalReason.NO_SUCCESSOR:
-                error.hint = (f"raftctl status shows why no other host can lead; or stop {address} and "
-                              "remove it from another node")
+                error.hint = (
+                    f"raftctl status shows why no other host can lead; or stop {address} and "
+                    "remove it from another node"
+                )
             raise
         if address == self._status.address:
             # A `join` may follow, which this node refuses until it has learned of its removal.
@@ -152,10 +162,12 @@ class AdminHandlers:
             if isinstance(error, RequestRefused) and error.code is ErrorCode.REFUSED:
                 context = f"leadership was transferred to {address}"
                 raise RequestRefused(error.refusal, context=context) from error
-            raise CommandError(ErrorCode.UNKNOWN_OUTCOME,
-                               f"leadership was transferred to {address}, which did not confirm within "
-                               f"{timeout_s:g} s that its resources have started",
-                               hint="raftctl status shows the current leader") from error
+            raise CommandError(
+                ErrorCode.UNKNOWN_OUTCOME,
+                f"leadership was transferred to {address}, which did not confirm within "
+                f"{timeout_s:g} s that its resources have started",
+                hint="raftctl status shows the current leader",
+            ) from error
         leader = self._address_of((response.value or b"").decode("ascii"))
         if leader != address and (wanted or leader == former):
             raise RequestRefused(Refusal(RefusalReason.SUCCESSOR_NOT_ELECTED, address, leader))
@@ -168,10 +180,12 @@ class AdminHandlers:
             self._pending.request(RequestKind.RERUN, b"", timeout_s)
         except CommandError as error:
             if error.code is ErrorCode.UNKNOWN_OUTCOME:
-                raise CommandError(ErrorCode.UNKNOWN_OUTCOME,
-                                   "the resources are being restarted; their start was not confirmed "
-                                   f"within {timeout_s:g} s",
-                                   hint="raftctl status shows whether they are running") from error
+                raise CommandError(
+                    ErrorCode.UNKNOWN_OUTCOME,
+                    "the resources are being restarted; their start was not confirmed "
+                    f"within {timeout_s:g} s",
+                    hint="raftctl status shows whether they are running",
+                ) from error
             if error.code is not ErrorCode.NO_LEADER:
                 raise
             raise _leadership_lost(error) or RequestRefused(Refusal(RefusalReason.NOT_LEADER)) from error
@@ -186,9 +200,10 @@ class AdminHandlers:
         except CommandError as error:
             if error.code is not ErrorCode.NOT_FOUND:
                 raise
-            host = name             # a former member, identified by a prefix of its instance ID
-        self._pending.request(RequestKind.FENCED, host.encode("utf-8", "replace"),
-                              min(timeout_s, FENCE_CONFIRM_S))
+            host = name  # a former member, identified by a prefix of its instance ID
+        self._pending.request(
+            RequestKind.FENCED, host.encode("utf-8", "replace"), min(timeout_s, FENCE_CONFIRM_S)
+        )
         return FencedReply(host)
 
     def switch_over(self, instance: str, timeout_s: float, by: str, *, drains: bool = False) -> str:
@@ -261,8 +276,13 @@ class ClusterJoiner:
     `cluster/merge.py` decides whether that is allowed.
     """
 
-    def __init__(self, status: Status, call: Callable[[Callable[[Node, Instant], Any]], Any],
-                 leave: Callable[[Admission], None], pending_target: str | None) -> None:
+    def __init__(
+        self,
+        status: Status,
+        call: Callable[[Callable[[Node, Instant], Any]], Any],
+        leave: Callable[[Admission], None],
+        pending_target: str | None,
+    ) -> None:
         """`call` runs a function of `(node, now)` on the node thread and returns its result.
 
         `leave` is called after admission. It stops this process, and the next one starts as a member of the
@@ -274,8 +294,9 @@ class ClusterJoiner:
         self._leave = leave
         self._pending_target = pending_target
 
-    def join(self, address: str, timeout_s: float, is_disconnected: Callable[[], bool], *,
-             discards: bool) -> None:
+    def join(
+        self, address: str, timeout_s: float, is_disconnected: Callable[[], bool], *, discards: bool
+    ) -> None:
         """Return once the cluster of the member `address` has admitted this node.
 
         Raises `CommandError`, with nothing changed, if this node is refused or not admitted within
@@ -283,20 +304,27 @@ class ClusterJoiner:
         """
         target = JoinTarget(_parse_target(address, self._status.address), random_id())
         if target.address == self._pending_target and not self._status.latest.view.configuration.members:
-            return      # a retry; a new instance would have to wait for this one to time out
+            return  # a retry; a new instance would have to wait for this one to time out
         refusal = self._call(
-            lambda node, now: node.request_join(now, target.address, target.instance, discards=discards))
+            lambda node, now: node.request_join(now, target.address, target.instance, discards=discards)
+        )
         if refusal:
             raise RequestRefused(refusal)
-        found = _wait(self._status, lambda node: is_disconnected() or _is_decided(node.joining),
-                      time.monotonic() + timeout_s).joining
+        found = _wait(
+            self._status,
+            lambda node: is_disconnected() or _is_decided(node.joining),
+            time.monotonic() + timeout_s,
+        ).joining
         if not self._call(lambda node, now: node.withdraw(now)):
             if found and found.refusal:
                 raise RequestRefused(found.refusal, context=f"not admitted by {target.address}")
             problem = found.waiting.message if found and found.waiting else "this node is stopping"
-            raise CommandError(ErrorCode.TIMEOUT, f"not admitted within {timeout_s:g} s: {problem}",
-                               hint="nothing was changed on this node; if the other cluster lists it in "
-                                    "raftctl status, remove it there")
+            raise CommandError(
+                ErrorCode.TIMEOUT,
+                f"not admitted within {timeout_s:g} s: {problem}",
+                hint="nothing was changed on this node; if the other cluster lists it in "
+                "raftctl status, remove it there",
+            )
         self._leave(Admission(target, discards))
 
 
@@ -307,8 +335,13 @@ def _is_decided(found: JoinProgress | None) -> bool:
 class DrainHandlers:
     """Handles `drain` and `undrain` for this node or another member."""
 
-    def __init__(self, status: Status, pending: PendingRequests, eligibility: EligibilityState,
-                 switch_over: Callable[..., str]) -> None:
+    def __init__(
+        self,
+        status: Status,
+        pending: PendingRequests,
+        eligibility: EligibilityState,
+        switch_over: Callable[..., str],
+    ) -> None:
         """`switch_over` is `AdminHandlers.switch_over`."""
         self._status = status
         self._pending = pending
@@ -342,9 +375,11 @@ class DrainHandlers:
                 if has_successor and error.code is ErrorCode.REFUSED:
                     self._save(is_on=False)
                     raise RequestRefused(Refusal(RefusalReason.DRAIN_FAILED, detail=why)) from error
-                problem = (f"it remains the interim leader and runs no resources: {why}"
-                           if error.code is ErrorCode.REFUSED else
-                           f"it is not yet known whether leadership was transferred: {why}")
+                problem = (
+                    f"it remains the interim leader and runs no resources: {why}"
+                    if error.code is ErrorCode.REFUSED
+                    else f"it is not yet known whether leadership was transferred: {why}"
+                )
         self._eligibility.apply_drain()
         if not self._eligibility.drain.is_on:
             raise RequestRefused(Refusal(RefusalReason.DRAIN_CANCELED))
@@ -377,7 +412,8 @@ class DrainHandlers:
     def _is_responsive(self, row: MemberRow) -> bool:
         """Probe the member. It replies over its own connection, which may be established after ours."""
         return row.address == self._status.address or bool(
-            row.version and fetch_reports(self._pending, STATUS, [row.address], _PROBE_S))
+            row.version and fetch_reports(self._pending, STATUS, [row.address], _PROBE_S)
+        )
 
     def _run_remotely(self, action: RemoteActionKind, address: str, timeout_s: float) -> str:
         """Run `action` on the node at `address`; return its warning, or "" if there is none."""
@@ -407,24 +443,37 @@ class PauseHandlers:
         try:
             response = self._pending.request(RequestKind.PAUSE, body, timeout_s)
         except CommandError as error:
-            if (error.code not in (ErrorCode.NO_LEADER, ErrorCode.UNKNOWN_OUTCOME)
-                    or error.reason == RefusalReason.SUPERSEDED.value):
+            if (
+                error.code not in (ErrorCode.NO_LEADER, ErrorCode.UNKNOWN_OUTCOME)
+                or error.reason == RefusalReason.SUPERSEDED.value
+            ):
                 raise
             done = "paused" if is_on else "resumed"
             node = self._status.latest
-            is_committed = node.pause.is_on == is_on            # committed, but not yet in effect
+            is_committed = node.pause.is_on == is_on  # committed, but not yet in effect
             leader = node.leader_address
-            why = ("there is no leader" if leader is None else
-                   f"{node.runs_at or leader} has yet to confirm it" if is_committed else
-                   f"{node.runs_at}, which runs the resources, must become the leader again first"
-                   if not is_on and node.runs_at not in ("", leader) else
-                   f"the leader {leader} will handle the request once its resources have started")
+            why = (
+                "there is no leader"
+                if leader is None
+                else f"{node.runs_at or leader} has yet to confirm it"
+                if is_committed
+                else f"{node.runs_at}, which runs the resources, must become the leader again first"
+                if not is_on and node.runs_at not in ("", leader)
+                else f"the leader {leader} will handle the request once its resources have started"
+            )
             if error.code is ErrorCode.UNKNOWN_OUTCOME or is_committed:
-                raise CommandError(ErrorCode.UNKNOWN_OUTCOME, f"not {done} yet: {why}",
-                                   hint="it may still take effect; raftctl status shows whether the cluster "
-                                        "is paused") from error
-            raise CommandError(ErrorCode.TIMEOUT,
-                               f"not {done} within {timeout_s:g} s: {why}; nothing was changed",
-                               hint="check raftctl status, then try again") from error
-        return PauseReply(paused=is_on, changed=response.revision > 0,
-                          runs_at=(response.value or b"").decode("ascii") or None)
+                raise CommandError(
+                    ErrorCode.UNKNOWN_OUTCOME,
+                    f"not {done} yet: {why}",
+                    hint="it may still take effect; raftctl status shows whether the cluster is paused",
+                ) from error
+            raise CommandError(
+                ErrorCode.TIMEOUT,
+                f"not {done} within {timeout_s:g} s: {why}; nothing was changed",
+                hint="check raftctl status, then try again",
+            ) from error
+        return PauseReply(
+            paused=is_on,
+            changed=response.revision > 0,
+            runs_at=(response.value or b"").decode("ascii") or None,
+        )

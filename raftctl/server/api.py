@@ -96,8 +96,11 @@ class _Route(NamedTuple):
     run_nonblocking: Optional[_Handler[Any, Any]]
 
 
-def _route(action: ApiAction[RequestT, ReplyT], run: _Handler[RequestT, ReplyT],
-           run_nonblocking: _Handler[RequestT, ReplyT] | None = None) -> _Route:
+def _route(
+    action: ApiAction[RequestT, ReplyT],
+    run: _Handler[RequestT, ReplyT],
+    run_nonblocking: _Handler[RequestT, ReplyT] | None = None,
+) -> _Route:
     """Bind an action to its handlers, so that mypy checks their types.
 
     `run` may block for minutes. A thread that must not block calls `run_nonblocking`, if there is one; it
@@ -120,9 +123,16 @@ class CommandHandlers:
     another tick may be replacing it, and because uncommitted entries can be read only within a tick.
     """
 
-    def __init__(self, inbox: Inbox, status: Status, joining: ClusterJoiner, history: History,
-                 eligibility: EligibilityState, find: Callable[[bytes], tuple[bytes, int] | None],
-                 report: Callable[[], DoctorReport]) -> None:
+    def __init__(
+        self,
+        inbox: Inbox,
+        status: Status,
+        joining: ClusterJoiner,
+        history: History,
+        eligibility: EligibilityState,
+        find: Callable[[bytes], tuple[bytes, int] | None],
+        report: Callable[[], DoctorReport],
+    ) -> None:
         """`report()` builds this node's report for `doctor`."""
         self._status = status
         self._history = history
@@ -137,31 +147,34 @@ class CommandHandlers:
         admin = AdminHandlers(status, self._pending, joining)
         pausing = PauseHandlers(status, self._pending)
         draining = DrainHandlers(status, self._pending, eligibility, admin.switch_over)
-        self._routes = {route.action.name: route for route in (
-            _route(actions.STATE, self._state, self._state_nonblocking),
-            _route(actions.STATUS, self._cluster_status),
-            _route(actions.DOCTOR, self._doctor),
-            _route(actions.WAIT, self._wait),
-            _route(actions.HISTORY, self._read_history),
-            _route(actions.GET, self._get, self._get),
-            _route(actions.PUT, self._put, self._put),
-            _route(actions.DELETE, self._delete, self._delete),
-            _route(actions.KEYS, self._keys),
-            _route(actions.READ, self._read),
-            _route(actions.WATCH, self._watch),
-            _route(actions.BACKUP, self._backup),
-            _route(actions.BOOTSTRAP, admin.bootstrap),
-            _route(actions.JOIN, admin.join),
-            _route(actions.REMOVE, admin.remove),
-            _route(actions.UPGRADE, admin.upgrade),
-            _route(actions.TRANSFER, admin.transfer),
-            _route(actions.RERUN, admin.rerun),
-            _route(actions.FENCED, admin.fenced),
-            _route(actions.DRAIN, draining.drain),
-            _route(actions.UNDRAIN, draining.undrain),
-            _route(actions.PAUSE, pausing.pause),
-            _route(actions.RESUME, pausing.resume),
-        )}
+        self._routes = {
+            route.action.name: route
+            for route in (
+                _route(actions.STATE, self._state, self._state_nonblocking),
+                _route(actions.STATUS, self._cluster_status),
+                _route(actions.DOCTOR, self._doctor),
+                _route(actions.WAIT, self._wait),
+                _route(actions.HISTORY, self._read_history),
+                _route(actions.GET, self._get, self._get),
+                _route(actions.PUT, self._put, self._put),
+                _route(actions.DELETE, self._delete, self._delete),
+                _route(actions.KEYS, self._keys),
+                _route(actions.READ, self._read),
+                _route(actions.WATCH, self._watch),
+                _route(actions.BACKUP, self._backup),
+                _route(actions.BOOTSTRAP, admin.bootstrap),
+                _route(actions.JOIN, admin.join),
+                _route(actions.REMOVE, admin.remove),
+                _route(actions.UPGRADE, admin.upgrade),
+                _route(actions.TRANSFER, admin.transfer),
+                _route(actions.RERUN, admin.rerun),
+                _route(actions.FENCED, admin.fenced),
+                _route(actions.DRAIN, draining.drain),
+                _route(actions.UNDRAIN, draining.undrain),
+                _route(actions.PAUSE, pausing.pause),
+                _route(actions.RESUME, pausing.resume),
+            )
+        }
 
     def handle(self, message: _Object, caller: Caller, may_wait: bool = True) -> _Reply:
         """Decode the request in `message`, run its handler and encode the reply; raise `RaftctlError`.
@@ -173,8 +186,9 @@ class CommandHandlers:
             authorize(name, caller)
         route = self._routes.get(name)
         if route is None:
-            raise CommandError(ErrorCode.UNKNOWN_ACTION,
-                               f"unknown action {name!r}; known: {', '.join(sorted(self._routes))}")
+            raise CommandError(
+                ErrorCode.UNKNOWN_ACTION, f"unknown action {name!r}; known: {', '.join(sorted(self._routes))}"
+            )
         action = route.action
         run = route.run if may_wait else route.run_nonblocking
         if run is None:
@@ -183,8 +197,9 @@ class CommandHandlers:
             self._check_served(caller, is_store=Trait.STORE in action.traits)
         timeout_ms = message.get("timeoutMs", DEFAULT_TIMEOUT_MS)
         if type(timeout_ms) is not int or not 0 < timeout_ms <= action.max_timeout_ms:
-            raise CommandError(ErrorCode.BAD_REQUEST,
-                               f'"timeoutMs" must be an integer from 1 to {action.max_timeout_ms}')
+            raise CommandError(
+                ErrorCode.BAD_REQUEST, f'"timeoutMs" must be an integer from 1 to {action.max_timeout_ms}'
+            )
         try:
             request = codec.decode(action.request_type, message)
         except codec.DecodeError as error:
@@ -204,8 +219,10 @@ class CommandHandlers:
         if self.stopping and not (caller.is_local and is_store):
             raise CommandError(ErrorCode.STOPPING, "this node is stopping; nothing was changed")
         if self.cannot_listen:
-            raise CommandError(ErrorCode.NO_LEADER,
-                               f"this node is not listening yet: {self.cannot_listen}; nothing was changed")
+            raise CommandError(
+                ErrorCode.NO_LEADER,
+                f"this node is not listening yet: {self.cannot_listen}; nothing was changed",
+            )
 
     # --- the node
 
@@ -241,15 +258,20 @@ class CommandHandlers:
             return max(end_s - time.monotonic(), 0.001)
 
         return self._status.cluster(
-            state, left_s(), with_output=with_output,
-            fetch=lambda addresses: fetch_reports(self._pending, STATUS, addresses,
-                                                  min(left_s(), REPORT_TIMEOUT_S)))
+            state,
+            left_s(),
+            with_output=with_output,
+            fetch=lambda addresses: fetch_reports(
+                self._pending, STATUS, addresses, min(left_s(), REPORT_TIMEOUT_S)
+            ),
+        )
 
     def _doctor(self, request: Empty, timeout_s: float, caller: Caller) -> DoctorReply:
         end_s = time.monotonic() + timeout_s
         status = self.cluster_status(timeout_s / 2)
-        return examine_cluster(status, self._report, self._pending, self._history,
-                               max(end_s - time.monotonic(), 0.001))
+        return examine_cluster(
+            status, self._report, self._pending, self._history, max(end_s - time.monotonic(), 0.001)
+        )
 
     def _read_history(self, request: HistoryRequest, timeout_s: float, caller: Caller) -> HistoryReply:
         if request.limit < 1:
@@ -258,8 +280,9 @@ class CommandHandlers:
         return HistoryReply(tuple(self._history.read(min(request.limit, MAX_HISTORY_ENTRIES))))
 
     def _wait(self, request: WaitRequest, timeout_s: float, caller: Caller) -> WaitReply:
-        waiter = ConditionWaiter(self._status, self._confirmed_state, lambda: self.stopping,
-                                 caller.is_disconnected)
+        waiter = ConditionWaiter(
+            self._status, self._confirmed_state, lambda: self.stopping, caller.is_disconnected
+        )
         return waiter.wait(request, timeout_s)
 
     # --- the store
@@ -324,20 +347,27 @@ class CommandHandlers:
         is_stale = request.stale
         self._status.check_initialized(allow_removed=is_stale)
         mark, image, undecided = self._read_copy(self._status.copy_store, timeout_s, is_stale=is_stale)
-        head = BackupReply(file_size(mark), mark.position.index, mark.position.term, image.count,
-                           undecided if is_stale else 0)
+        head = BackupReply(
+            file_size(mark),
+            mark.position.index,
+            mark.position.term,
+            image.count,
+            undecided if is_stale else 0,
+        )
         return Stream(codec.encode(head), encode(mark, image.slices()))
 
     def _look_up(self, pick: Callable[[Store], _Found], timeout_s: float, *, is_stale: bool) -> _Found:
         """Return `pick(store)`, with the guarantee of `_read_copy`."""
+
         def read(min_index: int) -> _Found | None:
             found: _Found | None = self._status.read(min_index, pick)
             return found
 
         return self._read_copy(read, timeout_s, is_stale=is_stale)
 
-    def _read_copy(self, read: Callable[[int], Optional[_Found]], timeout_s: float, *, is_stale: bool
-                   ) -> _Found:
+    def _read_copy(
+        self, read: Callable[[int], Optional[_Found]], timeout_s: float, *, is_stale: bool
+    ) -> _Found:
         """Return the result of `read` once the local store has all writes that preceded this request.
 
         This is ReadIndex (dissertation §6.4): get an index from the leader and wait until it is applied.
@@ -349,8 +379,9 @@ class CommandHandlers:
         copy = read(min_index)
         while copy is None:
             if time.monotonic() >= end_s:
-                raise CommandError(ErrorCode.TIMEOUT,
-                                   f"this node did not catch up with the leader within {timeout_s:g} s")
+                raise CommandError(
+                    ErrorCode.TIMEOUT, f"this node did not catch up with the leader within {timeout_s:g} s"
+                )
             time.sleep(_CATCH_UP_POLL_S)
             copy = read(min_index)
         return copy
@@ -400,8 +431,9 @@ def _pages(name: str, items: Iterable[tuple[str, int]]) -> Iterator[str]:
     yield f'"{name}":[{",".join(page)}],"more":false'
 
 
-def _paged_reply(name: str, items: Iterable[tuple[str, int]], fields: _Object, is_streamed: bool
-                 ) -> str | Stream:
+def _paged_reply(
+    name: str, items: Iterable[tuple[str, int]], fields: _Object, is_streamed: bool
+) -> str | Stream:
     """Return a reply with `fields` and the first page, or if `is_streamed`, a stream of all pages."""
     pages = _pages(name, items)
     if is_streamed:
@@ -418,7 +450,7 @@ def _key_set(keys: Iterable[str]) -> set[bytes]:
 
 def _copy_keys(wanted: set[bytes] | None) -> Callable[[Store], dict[bytes, tuple[bytes, int]]]:
     """Return a function, to be run in a tick, that copies at least the `wanted` keys (None: all keys)."""
-    if wanted is None or len(wanted) > MAX_PAGE_KEYS:       # a whole copy is faster than many lookups
+    if wanted is None or len(wanted) > MAX_PAGE_KEYS:  # a whole copy is faster than many lookups
         return Store.items
     return lambda store: {key: found for key, found in zip(wanted, map(store.get, wanted)) if found}
 
@@ -432,13 +464,15 @@ def _utf8(text: str, field: str) -> bytes:
 
 def _checked_revision(revision: int | None) -> int | None:
     if revision is not None and not 0 <= revision < 1 << 63:
-        raise CommandError(ErrorCode.BAD_REQUEST,
-                           '"ifRev" must be the revision from an earlier reply, or 0 for an absent key')
+        raise CommandError(
+            ErrorCode.BAD_REQUEST,
+            '"ifRev" must be the revision from an earlier reply, or 0 for an absent key',
+        )
     return revision
 
 
 def _key(text: str) -> bytes:
-    return text.encode("utf-8", "surrogatepass")        # `rules.check_key` rejects surrogates
+    return text.encode("utf-8", "surrogatepass")  # `rules.check_key` rejects surrogates
 
 
 def _format_revision(key: str, value: bytes, revision: int) -> str:

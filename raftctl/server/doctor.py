@@ -54,22 +54,27 @@ class DoctorReporter:
         round_trips = self._dialer.round_trips()
         reloadable, needs_restart = self._changed_keys()
         return DoctorReport(
-            version=__version__, clock_s=time.time(), election_min_ms=config.election_min_ns / MILLISECOND,
-            writes=syncs.writes, write_mean_ms=syncs.total_ns / max(syncs.writes, 1) / MILLISECOND,
+            version=__version__,
+            clock_s=time.time(),
+            election_min_ms=config.election_min_ns / MILLISECOND,
+            writes=syncs.writes,
+            write_mean_ms=syncs.total_ns / max(syncs.writes, 1) / MILLISECOND,
             write_longest_ms=syncs.longest_ns / MILLISECOND,
-            peers={str(peer): PeerStats(None if state.connected_since else state.problem,
-                                        round_trips.get(peer))
-                   for peer, state in self._dialer.status().items()},
+            peers={
+                str(peer): PeerStats(None if state.connected_since else state.problem, round_trips.get(peer))
+                for peer, state in self._dialer.status().items()
+            },
             needs_restart=tuple(needs_restart),
             fingerprints=tuple(secret.fingerprint for secret in config.secrets),
             needs_reload=SECRET_KEY in reloadable or self._stat_file() not in (None, self._file_id),
-            host=check_host(["-c", config.path or "", "--node", str(config.address)], HOST_CHECK_S))
+            host=check_host(["-c", config.path or "", "--node", str(config.address)], HOST_CHECK_S),
+        )
 
     def _stat_file(self) -> tuple[int, int] | None:
         try:
             stat = os.stat(self._config.path or "")
         except OSError:
-            return None          # `host-check` reports the error
+            return None  # `host-check` reports the error
         return stat.st_mtime_ns, stat.st_ino
 
     def _changed_keys(self) -> tuple[list[str], list[str]]:
@@ -82,13 +87,18 @@ class DoctorReporter:
             (after,) = load_for_running([config.address.host], config.path, environ=os.environ).find([config])
             reloadable, needs_restart = compare(config, after)
         except UsageError:
-            return [], []        # `host-check` reports the error
+            return [], []  # `host-check` reports the error
         # `start --join` sets a key that the file does not have.
         return reloadable, [key for key in needs_restart if key != "join"]
 
 
-def examine_cluster(status: StatusReply, own_report: Callable[[], DoctorReport], pending: PendingRequests,
-                    history: History, timeout_s: float) -> DoctorReply:
+def examine_cluster(
+    status: StatusReply,
+    own_report: Callable[[], DoctorReport],
+    pending: PendingRequests,
+    history: History,
+    timeout_s: float,
+) -> DoctorReply:
     """Collect the reports of all members within `timeout_s`, and apply the rules to them."""
     deadline_s = time.monotonic() + timeout_s
     own = status.state.address
@@ -104,8 +114,11 @@ def examine_cluster(status: StatusReply, own_report: Callable[[], DoctorReport],
     except RaftctlError as error:
         entries = []
         problems = [Problem(ProblemCode.HISTORY_UNREADABLE, detail=str(error))]
-    timeouts = [entry.time for entry in entries_within(entries, time.time(), _DAY_S)
-                if entry.event is not HistoryEvent.ELECTED
-                and entry.code in (Reason.UNREACHABLE, Reason.LEASE_EXPIRED)]
+    timeouts = [
+        entry.time
+        for entry in entries_within(entries, time.time(), _DAY_S)
+        if entry.event is not HistoryEvent.ELECTED
+        and entry.code in (Reason.UNREACHABLE, Reason.LEASE_EXPIRED)
+    ]
     reply = doctor.examine(status, {**local, **remote}, timeouts)
     return reply._replace(findings=(*reply.findings, *map(doctor.to_finding, problems)))

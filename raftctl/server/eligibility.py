@@ -52,8 +52,7 @@ def _may_exist(path: str) -> bool:
 
 
 class EligibilityState:
-    """The drain state and the latest health check report. Thread-safe, but only the main thread calls `take`.
-    """
+    """The drain state and the latest check report. Thread-safe, but only the main thread calls `take`."""
 
     def __init__(self, drain: Drain, inbox: Inbox, *, has_check: bool) -> None:
         """With `has_check`, the verdict is unknown until the supervisor's first report."""

@@ -82,12 +82,13 @@ class HttpServer(Servers):
         try:
             head = read_head(sock, time.monotonic() + IO_TIMEOUT_S)
             if head:
-                sock.settimeout(IO_TIMEOUT_S)       # for the whole reply
+                sock.settimeout(IO_TIMEOUT_S)  # for the whole reply
                 sock.sendall(reply_to(head, self._route))
                 lingering_close(sock)
         except ProtocolError as error:
-            self._log_limiter.problem(address[0], str(error),
-                                      f"closed the HTTP connection from {format_client(address)}: {error}")
+            self._log_limiter.problem(
+                address[0], str(error), f"closed the HTTP connection from {format_client(address)}: {error}"
+            )
         except OSError as error:
             _log.debug("HTTP connection from %s failed: %s", format_client(address), error)
 
@@ -136,7 +137,7 @@ def reply_to(head: bytes, route: Router) -> bytes:
     elif method not in _METHODS:
         page = _error_page(HTTPStatus.METHOD_NOT_ALLOWED)
     else:
-        host = next((line[len("host:"):].strip() for line in lines if line.lower().startswith("host:")), "")
+        host = next((line[len("host:") :].strip() for line in lines if line.lower().startswith("host:")), "")
         page = route(target.partition("?")[0], parse_host(host)) or _error_page(HTTPStatus.NOT_FOUND)
     return _encode_reply(method, page)
 
@@ -149,12 +150,21 @@ def _encode_reply(method: str, page: Page) -> bytes:
     # HEAD reports the length that GET would send, OPTIONS that of its own, empty body.
     body = b"" if method == "OPTIONS" else page.body
     headers = (
-        ("Server", "raftctl"), ("Date", time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime())),
-        ("Content-Type", page.content_type), ("Content-Length", len(body)), ("Cache-Control", "no-store"),
-        ("X-Content-Type-Options", "nosniff"), *page.headers, ("Connection", "close"),
+        ("Server", "raftctl"),
+        ("Date", time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime())),
+        ("Content-Type", page.content_type),
+        ("Content-Length", len(body)),
+        ("Cache-Control", "no-store"),
+        ("X-Content-Type-Options", "nosniff"),
+        *page.headers,
+        ("Connection", "close"),
     )
-    lines = [f"HTTP/1.1 {page.status} {HTTPStatus(page.status).phrase}",
-             *(f"{name}: {value}" for name, value in headers), "", ""]
+    lines = [
+        f"HTTP/1.1 {page.status} {HTTPStatus(page.status).phrase}",
+        *(f"{name}: {value}" for name, value in headers),
+        "",
+        "",
+    ]
     return "\r\n".join(lines).encode("ascii") + (b"" if method == "HEAD" else body)
 
 
@@ -167,8 +177,11 @@ UNAVAILABLE = 503
 _HOST_CHECKED_PATHS = ("/", "/status")
 _UNKNOWN_HOST = 'unknown host name: use an IP address, or add the name to "httpHosts" and restart this node'
 _HTML_HEADERS = (
-    ("Content-Security-Policy", f"default-src 'none'; style-src '{STYLE_HASH}'; base-uri 'none'; "
-                                "form-action 'none'; frame-ancestors 'none'"),
+    (
+        "Content-Security-Policy",
+        f"default-src 'none'; style-src '{STYLE_HASH}'; base-uri 'none'; "
+        "form-action 'none'; frame-ancestors 'none'",
+    ),
     ("Referrer-Policy", "no-referrer"),
 )
 
@@ -176,8 +189,14 @@ _HTML_HEADERS = (
 class Pages:
     """Renders the pages. The HTTP server calls `route` from many threads at once."""
 
-    def __init__(self, node: NodeConfig, status: Status, handlers: CommandHandlers, history: History,
-                 log_lines_dropped: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        node: NodeConfig,
+        status: Status,
+        handlers: CommandHandlers,
+        history: History,
+        log_lines_dropped: Callable[[], int],
+    ) -> None:
         self._node = node
         self._status = status
         self._handlers = handlers
@@ -199,8 +218,11 @@ class Pages:
 
     def _is_known(self, host: str) -> bool:
         """Return True for an IP address, a name of this cluster, or "", which no browser sends."""
-        return (host in ("", "localhost", *self._node.http_hosts) or packed(host) is not None
-                or host in self._status.member_names())
+        return (
+            host in ("", "localhost", *self._node.http_hosts)
+            or packed(host) is not None
+            or host in self._status.member_names()
+        )
 
     def _overview(self) -> Page:
         """Return the overview page. It is HTML even if the node is hung, so the browser keeps refreshing."""
@@ -250,9 +272,14 @@ class Pages:
     def _metrics(self) -> Page:
         status = self._status
         jobs = self._handlers.watches.observe(KeyRange(JOB_PREFIX.encode(), is_prefix=True), TIMEOUT_S)
-        sources = metrics.MetricSources(status.cluster(status.state(), TIMEOUT_S), status.counters,
-                                        status.supervisor.hooks.failures, status.free_bytes(),
-                                        self._log_lines_dropped(), jobs.items)
+        sources = metrics.MetricSources(
+            status.cluster(status.state(), TIMEOUT_S),
+            status.counters,
+            status.supervisor.hooks.failures,
+            status.free_bytes(),
+            self._log_lines_dropped(),
+            jobs.items,
+        )
         return Page(OK, "text/plain; version=0.0.4; charset=utf-8", metrics.render(sources).encode("utf-8"))
 
 

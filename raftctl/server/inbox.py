@@ -76,7 +76,7 @@ class Inbox:
         # the same at several times the cost.
         self._wakeup = threading.Lock()
         self._wakeup.acquire()
-        self.is_awaited = False                # the inbox is empty and the node thread is waiting
+        self.is_awaited = False  # the inbox is empty and the node thread is waiting
         self._items: deque[object] = deque()
         self._frames: dict[str, deque[tuple[int, object]]] = {}
         self._bytes: dict[str, int] = {}
@@ -113,7 +113,7 @@ class Inbox:
         notified = self._wakeup.acquire(timeout=timeout_s)
         with self._lock:
             if not notified and not self.is_awaited:
-                self._wakeup.acquire()       # it was released between the timeout and taking the lock
+                self._wakeup.acquire()  # it was released between the timeout and taking the lock
             self.is_awaited = False
             return self._pop_batch()
 
@@ -187,8 +187,15 @@ class KeyRequest(Pending):
 
     __slots__ = ("_format_reply", "_item", "_key", "_pending", "_send", "_token", "timeout_s")
 
-    def __init__(self, pending: PendingRequests, token: int, item: NodeRequest | NodeCall[None], key: str,
-                 format_reply: FormatReply, timeout_s: float) -> None:
+    def __init__(
+        self,
+        pending: PendingRequests,
+        token: int,
+        item: NodeRequest | NodeCall[None],
+        key: str,
+        format_reply: FormatReply,
+        timeout_s: float,
+    ) -> None:
         self._pending = pending
         self._token = token
         self._item = item
@@ -229,8 +236,13 @@ class RequestRefused(CommandError):
         message = f"{context}: {refusal.describe()}" if context else refusal.describe()
         if refusal.changed_nothing and code is not ErrorCode.UNKNOWN_OUTCOME:
             message += "; nothing was changed"
-        super().__init__(code, message, refusal.hint, reason=refusal.reason.value,
-                         is_member=refusal.reason is RefusalReason.ALREADY_MEMBER or None)
+        super().__init__(
+            code,
+            message,
+            refusal.hint,
+            reason=refusal.reason.value,
+            is_member=refusal.reason is RefusalReason.ALREADY_MEMBER or None,
+        )
         self.refusal = refusal
 
 
@@ -250,8 +262,11 @@ def to_command_error(response: NodeResponse, timeout_s: float) -> CommandError:
         return RequestRefused(response.refusal, code)
     if code is ErrorCode.COMPARE_FAILED:
         absent = "" if response.revision else " (it is absent)"
-        return CommandError(code, f"the key has revision {response.revision}{absent}, not the expected one; "
-                                  "nothing was changed", revision=response.revision)
+        return CommandError(
+            code,
+            f"the key has revision {response.revision}{absent}, not the expected one; nothing was changed",
+            revision=response.revision,
+        )
     return CommandError(code, _MESSAGES.get(code, "refused by the leader").format(seconds=timeout_s))
 
 
@@ -267,8 +282,9 @@ class PendingRequests:
         # Only the thread that removes a waiter from this table may respond to it, so none gets two responses.
         self._waiters: dict[int, Union[_Waiter, KeyRequest]] = {}
 
-    def key_request(self, kind: RequestKind, body: bytes, key: str, format_reply: FormatReply,
-                    timeout_s: float) -> KeyRequest:
+    def key_request(
+        self, kind: RequestKind, body: bytes, key: str, format_reply: FormatReply, timeout_s: float
+    ) -> KeyRequest:
         """Return an unstarted request for `key`. See `NodeRequest` for `kind` and `body`."""
         token = next(self._tokens)
         return KeyRequest(self, token, NodeRequest(token, kind, body), key, format_reply, timeout_s)
@@ -310,8 +326,9 @@ class PendingRequests:
             raise to_command_error(response or NodeResponse(ErrorCode.UNKNOWN_OUTCOME), timeout_s)
         return response
 
-    def request_all(self, kind: RequestKind, bodies: Sequence[bytes], timeout_s: float
-                    ) -> list[NodeResponse | None]:
+    def request_all(
+        self, kind: RequestKind, bodies: Sequence[bytes], timeout_s: float
+    ) -> list[NodeResponse | None]:
         """Submit several requests at once; return their responses, with None for each that timed out."""
         deadline_s = time.monotonic() + timeout_s
         found: list[NodeResponse | None] = []

@@ -39,8 +39,15 @@ _log = logging.getLogger(__name__)
 class ClientListeners:
     """Binds, serves and closes the client sockets. Main thread, unless noted."""
 
-    def __init__(self, node: NodeConfig, handlers: CommandHandlers, status: Status, history: History,
-                 log_lines_dropped: Callable[[], int], partial_messages: PartialMessages) -> None:
+    def __init__(
+        self,
+        node: NodeConfig,
+        handlers: CommandHandlers,
+        status: Status,
+        history: History,
+        log_lines_dropped: Callable[[], int],
+        partial_messages: PartialMessages,
+    ) -> None:
         """Bind the Unix sockets; raise `UsageError` on failure."""
         self._node = node
         self._handlers = handlers
@@ -54,9 +61,11 @@ class ClientListeners:
         # Bound first, because a client that is denied the command socket expects to find it.
         self._public = PublicServer(public_path, handlers.handle, partial_messages)
         self._open: list[CommandServer | HttpServer] = [
-            CommandServer(None, path, handlers.handle, partial_messages=partial_messages,
-                          access=self._access),
-            self._public]
+            CommandServer(
+                None, path, handlers.handle, partial_messages=partial_messages, access=self._access
+            ),
+            self._public,
+        ]
         # Configuration key → the function that binds its port, for each port that is not bound yet.
         self._unbound: dict[str, Callable[[], CommandServer | HttpServer]] = {}
         if node.command_port:
@@ -131,9 +140,14 @@ class ClientListeners:
 
     def _command_listener(self, port: int) -> CommandServer:
         node = self._node
-        return CommandServer((node.command_host, port), None, self._handlers.handle,
-                             has_secret=bool(node.secrets), insecure=node.insecure,
-                             partial_messages=self._partial_messages)
+        return CommandServer(
+            (node.command_host, port),
+            None,
+            self._handlers.handle,
+            has_secret=bool(node.secrets),
+            insecure=node.insecure,
+            partial_messages=self._partial_messages,
+        )
 
     def _http_listener(self, host: str, port: int) -> HttpServer:
         # Imported late, because these modules cost memory and most nodes do not serve HTTP.

@@ -67,7 +67,7 @@ class Alarm:
     def set(self, deadline: Instant | None) -> None:
         """Replace the deadline; None cancels it."""
         if deadline is None is self._deadline:
-            return               # the usual case on a leader, at every heartbeat
+            return  # the usual case on a leader, at every heartbeat
         with self._lock:
             self._deadline = deadline
             if deadline is not None and (self._fires is None or deadline < self._fires):
@@ -91,7 +91,7 @@ class Alarm:
             with self._lock:
                 timer = self._timer
                 if timer is not threading.current_thread():
-                    return                       # replaced while it fired
+                    return  # replaced while it fired
                 due = self._deadline
                 left_ns = clock.now().until(due) if due else 0
                 if not left_ns:
@@ -99,7 +99,7 @@ class Alarm:
                     break
                 self._fires = due
             if timer.finished.wait(left_ns / 1e9):
-                return                           # canceled
+                return  # canceled
         if due:
             self._on_wake()
 
@@ -117,8 +117,13 @@ class TickLoop:
     `stop`.
     """
 
-    def __init__(self, node: Node, inbox: Inbox, counters: Counters,
-                 close_connection: Callable[[FrameIn, ProtocolError], None]) -> None:
+    def __init__(
+        self,
+        node: Node,
+        inbox: Inbox,
+        counters: Counters,
+        close_connection: Callable[[FrameIn, ProtocolError], None],
+    ) -> None:
         """`close_connection` closes the connection of a peer that violated the protocol (`PeerServer`)."""
         self.node = node
         self._inbox = inbox
@@ -129,7 +134,7 @@ class TickLoop:
         self.is_running = False
         self._stopped = False
         self._tick_lock = threading.Lock()
-        self._next_tick: Instant | None = None     # the node thread's deadline; None before its first tick
+        self._next_tick: Instant | None = None  # the node thread's deadline; None before its first tick
 
     def first_tick(self) -> None:
         """Run the first tick, from a `NodeCall`: the node publishes its state and dials its peers."""
@@ -168,8 +173,11 @@ class TickLoop:
             is_early = self._tick([item]) < self._next_tick
         except Exception as error:
             # End the process, as in any tick: the caller might mistake this for a lost connection.
-            threading.excepthook(threading.ExceptHookArgs(
-                (type(error), error, error.__traceback__, threading.current_thread())))
+            threading.excepthook(
+                threading.ExceptHookArgs(
+                    (type(error), error, error.__traceback__, threading.current_thread())
+                )
+            )
             raise
         finally:
             self._tick_lock.release()
@@ -178,7 +186,7 @@ class TickLoop:
 
     def _tick(self, items: list[object]) -> Instant:
         """Deliver `items` and tick the node; return when the node thread must run next."""
-        started = clock.now()          # after all `items` arrived, because leader stickiness starts here
+        started = clock.now()  # after all `items` arrived, because leader stickiness starts here
         for item in items:
             try:
                 _HANDLERS[type(item)](self.node, started, item)
@@ -232,7 +240,8 @@ def _on_disk_space_changed(node: Node, now: Instant, item: DiskSpaceChanged) -> 
 _HANDLERS: dict[type, Callable[[Node, Instant, Any], object]] = {
     ConnectionUp: lambda node, now, item: node.connected(now, item.address, item.generation, item.hello),
     ConnectionDown: lambda node, now, item: node.disconnected(
-        now, item.address, item.generation, item.reason, item.exclusion, is_up=item.is_up),
+        now, item.address, item.generation, item.reason, item.exclusion, is_up=item.is_up
+    ),
     ForeignClusterSeen: lambda node, now, item: node.found_other_cluster(now, item.address, item.hello),
     FrameIn: lambda node, now, item: node.receive(now, item.hello, item.kind, item.body),
     Persisted: lambda node, now, item: node.persisted(now, *item),
@@ -253,7 +262,7 @@ class HangLog:
 
     def __init__(self, writer: WalWriter) -> None:
         self._writer = writer
-        self._since: Instant | None = None      # when the hung write started
+        self._since: Instant | None = None  # when the hung write started
 
     def update(self, now: Instant, *, is_hung: bool) -> None:
         """Log any change of `View.is_hung`."""
@@ -261,12 +270,16 @@ class HangLog:
         path = self._writer.active_path
         if is_hung and self._since is None and since is not None:
             self._since = since
-            _log.error("%s: the disk is not responding: a write has been blocked for %.1f s; this node will "
-                       "not store data or campaign until it completes; check the kernel log (dmesg)", path,
-                       now.since(since) / 1e9)
+            _log.error(
+                "%s: the disk is not responding: a write has been blocked for %.1f s; this node will "
+                "not store data or campaign until it completes; check the kernel log (dmesg)",
+                path,
+                now.since(since) / 1e9,
+            )
         elif not is_hung and self._since is not None:
-            _log.warning("%s: the disk is responding again; a write took %.1f s", path,
-                         now.since(self._since) / 1e9)
+            _log.warning(
+                "%s: the disk is responding again; a write took %.1f s", path, now.since(self._since) / 1e9
+            )
             self._since = None
 
 
@@ -276,12 +289,23 @@ class NodePorts:
     `notify` sends a message to the supervisor and must not block.
     """
 
-    def __init__(self, identity: Identity, directory: Directory, writer: WalWriter, snapshotter: Snapshotter,
-                 dialer: Dialer, handlers: CommandHandlers, status: Status, lease_state: LeaseState,
-                 notify: Callable[[ipc.FromNode], None],
-                 members_changed: Callable[[tuple[str, ...]], None], history: History,
-                 quorum: Quorum, run_remote_action: Callable[[NodeRequest, RemoteAction], None],
-                 disconnect: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        identity: Identity,
+        directory: Directory,
+        writer: WalWriter,
+        snapshotter: Snapshotter,
+        dialer: Dialer,
+        handlers: CommandHandlers,
+        status: Status,
+        lease_state: LeaseState,
+        notify: Callable[[ipc.FromNode], None],
+        members_changed: Callable[[tuple[str, ...]], None],
+        history: History,
+        quorum: Quorum,
+        run_remote_action: Callable[[NodeRequest, RemoteAction], None],
+        disconnect: Callable[[], None],
+    ) -> None:
         self.submit = writer.submit
         self.respond = handlers.deliver
         self.take_snapshot = snapshotter.take
@@ -315,8 +339,11 @@ class NodePorts:
         self._fence = FenceTarget()
 
     def abort(self, problem: str) -> None:
-        raise DataFileError(self._data_dir, f"{problem}; this host's memory or disk has corrupted it",
-                            f"check both; {REJOIN_HINT}")
+        raise DataFileError(
+            self._data_dir,
+            f"{problem}; this host's memory or disk has corrupted it",
+            f"check both; {REJOIN_HINT}",
+        )
 
     def publish_lease(self, view: View, *, renews: bool) -> None:
         if renews:
@@ -371,13 +398,28 @@ class NodePorts:
         view = status.view
         if state != self._state:
             self._previous = self._state or self._previous
-            _log.info("%s -> %s in term %d, leader %s", self._state or "start", state, view.term,
-                      status.leader_address or "unknown")
+            _log.info(
+                "%s -> %s in term %d, leader %s",
+                self._state or "start",
+                state,
+                view.term,
+                status.leader_address or "unknown",
+            )
             self._watches.wake_all()
         change = status.leader_change if state in ("LEADER", "FOLLOWER") and not status.stopping else None
         reason = self._status.explain(change) if change else status.cause
-        self._notify(ipc.StateChanged(state, self._previous, view.term, status.leader_address, reason,
-                                      members, status.cluster_id, status.cluster_view(state)))
+        self._notify(
+            ipc.StateChanged(
+                state,
+                self._previous,
+                view.term,
+                status.leader_address,
+                reason,
+                members,
+                status.cluster_id,
+                status.cluster_view(state),
+            )
+        )
         self._report_status_line(status, state)
         self._state = state
 

@@ -161,9 +161,11 @@ def _dump_threads(number: int, frame: object) -> None:
     lines = []
     for thread, top in sys._current_frames().items():
         lines.append(f"thread {thread:#x} (most recent call first):")
-        lines += [f"  {each.f_code.co_filename}:{line} in {each.f_code.co_name}"
-                  for each, line in traceback.walk_stack(top)]
-    with contextlib.suppress(OSError):           # standard error has no reader
+        lines += [
+            f"  {each.f_code.co_filename}:{line} in {each.f_code.co_name}"
+            for each, line in traceback.walk_stack(top)
+        ]
+    with contextlib.suppress(OSError):  # standard error has no reader
         os.write(2, "\n".join([*lines, ""]).encode(errors="replace"))
 
 
@@ -187,32 +189,41 @@ def _tune_gc() -> None:
 
 
 def _node_settings(config: NodeConfig) -> NodeSettings:
-    return NodeSettings(Timing(config.heartbeat_ns, config.election_min_ns, config.election_max_ns),
-                        config.takeover_delay_ns, config.store_limit, config.fence_is_required,
-                        config.preempt_delay_ns if config.preempt else None)
+    return NodeSettings(
+        Timing(config.heartbeat_ns, config.election_min_ns, config.election_max_ns),
+        config.takeover_delay_ns,
+        config.store_limit,
+        config.fence_is_required,
+        config.preempt_delay_ns if config.preempt else None,
+    )
 
 
 class RunningNode:
     """The node process, which is a child of the supervisor. Built and run by the main thread."""
 
-    def __init__(self, config: NodeConfig, supervisor_fd: int, lease_fd: int, logs: Logs,
-                 after_stop: Sequence[str]) -> None:
+    def __init__(
+        self, config: NodeConfig, supervisor_fd: int, lease_fd: int, logs: Logs, after_stop: Sequence[str]
+    ) -> None:
         self._config = config
         self._logs = logs
         self._after_stop = after_stop
         self._lease_state = LeaseState.attach(lease_fd)
-        self._supervisor = SupervisorChannel(supervisor_fd, self._on_message, lambda: _die(
-            logs, errors.RaftctlError("the supervisor has stopped reading messages; exiting")))
+        self._supervisor = SupervisorChannel(
+            supervisor_fd,
+            self._on_message,
+            lambda: _die(logs, errors.RaftctlError("the supervisor has stopped reading messages; exiting")),
+        )
         self._notify = self._supervisor.send
         self._inbox = Inbox()
         self._contacts = Contacts()
         self._log_limiter = LogLimiter(_log)
         self._admission: Admission | None = None
         opened = self._directory = open_directory(config.data_dir, new_instance=random_id)
-        self._notify(ipc.DirectoryOpened(opened.identity.instance, opened.journal, opened.same_lock,
-                                       opened.same_boot))
+        self._notify(
+            ipc.DirectoryOpened(opened.identity.instance, opened.journal, opened.same_lock, opened.same_boot)
+        )
         self._directory = switch_instance(self._directory, random_id)
-        self._peers: PeerServer | None = None       # None until the peer port is bound
+        self._peers: PeerServer | None = None  # None until the peer port is bound
         self._build(open_data(self._directory))
 
     def _join_address(self) -> str | None:
@@ -226,15 +237,23 @@ class RunningNode:
         config = self._config
         own = self._directory.identity
         listed = tuple(str(address) for address in config.cluster_nodes)
-        identity = self._identity = Identity(str(config.address), own.instance, own.incarnation,
-                                             random_id(8), listed)
-        self._eligibility = EligibilityState(Drain(config.data_dir), self._inbox,
-                                             has_check=bool(config.checks))
+        identity = self._identity = Identity(
+            str(config.address), own.instance, own.incarnation, random_id(8), listed
+        )
+        self._eligibility = EligibilityState(
+            Drain(config.data_dir), self._inbox, has_check=bool(config.checks)
+        )
         settings = _node_settings(config)
         drained = self._eligibility.drain.is_on
-        core = Core(own.instance, own.incarnation, settings.timing, data.restored, clock.now(),
-                    random_fraction, EligibilityReport(config.priority,
-                                                       healthy=not (drained or config.checks)))
+        core = Core(
+            own.instance,
+            own.incarnation,
+            settings.timing,
+            data.restored,
+            clock.now(),
+            random_fraction,
+            EligibilityReport(config.priority, healthy=not (drained or config.checks)),
+        )
         self._write_origin()
         # The parts call back into this object, but only from threads that `run` starts.
         self._build_network(data)
@@ -243,14 +262,23 @@ class RunningNode:
         bootstrap = None
         if not data.restored.entries and not own.cluster_id:
             bootstrap = Bootstrap(identity.address, own.instance, listed, self._join_address(), random_id)
-        self._node: Node = Node(identity, settings, self._make_ports(), core, data.store, data.peer_memory,
-                                own.cluster_id, bootstrap)
+        self._node: Node = Node(
+            identity,
+            settings,
+            self._make_ports(),
+            core,
+            data.store,
+            data.peer_memory,
+            own.cluster_id,
+            bootstrap,
+        )
         self._node.set_drained(drained)
         self._status.update(self._node.status(), "UNINITIALIZED")
         self._loop = TickLoop(self._node, self._inbox, self._status.counters, self._close_connection)
         self._node_thread = threading.Thread(target=self._loop.run, name="node", daemon=True)
-        self._loaded = ipc.NodeLoaded(own.instance, own.incarnation, data.restored.hard_state.term,
-                                      own.cluster_id)
+        self._loaded = ipc.NodeLoaded(
+            own.instance, own.incarnation, data.restored.hard_state.term, own.cluster_id
+        )
 
     def _build_network(self, data: Data) -> None:
         config = self._config
@@ -258,58 +286,127 @@ class RunningNode:
         self._partial_messages = PartialMessages()
         self._silence_ns = SILENT_ELECTIONS * config.election_max_ns
         self._peer_addresses = PeerAddresses(
-            self._notify, self._identity.address, config.data_dir,
-            lambda: self._peers.listen_at_new_addresses() if self._peers else None)
+            self._notify,
+            self._identity.address,
+            config.data_dir,
+            lambda: self._peers.listen_at_new_addresses() if self._peers else None,
+        )
         self._dialer = Dialer(
-            self._hello, config.secrets, data.peer_memory, self._inbox.post, silence_ns=self._silence_ns,
+            self._hello,
+            config.secrets,
+            data.peer_memory,
+            self._inbox.post,
+            silence_ns=self._silence_ns,
             cached_addresses=self._peer_addresses.cached_addresses,
-            max_backoff_s=lambda: JOINING_BACKOFF_S if self._status.latest.fresh else MAX_BACKOFF_S)
+            max_backoff_s=lambda: JOINING_BACKOFF_S if self._status.latest.fresh else MAX_BACKOFF_S,
+        )
 
     def _build_storage(self, data: Data) -> None:
         self._disk_watch = DiskWatch(
-            self._directory, data.wal, data.snapshots,
-            lambda: self._inbox.post(NodeCall(lambda node, now: node.applier.snapshots.lost())))
-        self._writer = WalWriter(data.wal, self._synced, lambda error: _die(self._logs, error),
-                                 lambda room, why: self._inbox.post(DiskSpaceChanged(room, why)),
-                                 self._check_files, period_s=PERIOD_S)
-        self._snapshotter = Snapshotter(data.snapshots, self._inbox.post,
-                                        lambda error: _die(self._logs, error))
+            self._directory,
+            data.wal,
+            data.snapshots,
+            lambda: self._inbox.post(NodeCall(lambda node, now: node.applier.snapshots.lost())),
+        )
+        self._writer = WalWriter(
+            data.wal,
+            self._synced,
+            lambda error: _die(self._logs, error),
+            lambda room, why: self._inbox.post(DiskSpaceChanged(room, why)),
+            self._check_files,
+            period_s=PERIOD_S,
+        )
+        self._snapshotter = Snapshotter(
+            data.snapshots, self._inbox.post, lambda error: _die(self._logs, error)
+        )
 
     def _build_api(self, core: Core) -> None:
         config = self._config
-        self._status = Status(config, self._identity, self._inbox, NodeStatus(core.view()),
-                              self._dialer.status, self._contacts, lambda: self._writer.in_flight_since,
-                              self._eligibility, indexes=lambda: self._node.indexes(),
-                              last_entry=lambda: self._node.durable[1],
-                              free_bytes=lambda: self._disk_watch.free_bytes,
-                              recent_history=lambda: self._history.recent,
-                              wrong_keys=lambda: self._peers.wrong_keys() if self._peers else {})
-        self._history: History = History(os.path.join(config.data_dir, "history"), self._status.silent_voters,
-                                         core.term, core.durable[1].index, self._status.explain)
-        joining = ClusterJoiner(self._status, self._on_node_thread, self._leave_for,
-                                self._join_address() if core.is_empty else None)
+        self._status = Status(
+            config,
+            self._identity,
+            self._inbox,
+            NodeStatus(core.view()),
+            self._dialer.status,
+            self._contacts,
+            lambda: self._writer.in_flight_since,
+            self._eligibility,
+            indexes=lambda: self._node.indexes(),
+            last_entry=lambda: self._node.durable[1],
+            free_bytes=lambda: self._disk_watch.free_bytes,
+            recent_history=lambda: self._history.recent,
+            wrong_keys=lambda: self._peers.wrong_keys() if self._peers else {},
+        )
+        self._history: History = History(
+            os.path.join(config.data_dir, "history"),
+            self._status.silent_voters,
+            core.term,
+            core.durable[1].index,
+            self._status.explain,
+        )
+        joining = ClusterJoiner(
+            self._status,
+            self._on_node_thread,
+            self._leave_for,
+            self._join_address() if core.is_empty else None,
+        )
         self._report = DoctorReporter(config, self._status.counters, self._dialer)
-        self._handlers = CommandHandlers(self._inbox, self._status, joining, self._history, self._eligibility,
-                                         lambda key: self._node.requests.find(key), self._report.make)
-        self._listeners = ClientListeners(config, self._handlers, self._status, self._history,
-                                          lambda: self._logs.dropped, self._partial_messages)
+        self._handlers = CommandHandlers(
+            self._inbox,
+            self._status,
+            joining,
+            self._history,
+            self._eligibility,
+            lambda key: self._node.requests.find(key),
+            self._report.make,
+        )
+        self._listeners = ClientListeners(
+            config,
+            self._handlers,
+            self._status,
+            self._history,
+            lambda: self._logs.dropped,
+            self._partial_messages,
+        )
 
     def _make_ports(self) -> Ports:
-        remote = RemoteActions(self._inbox, self._handlers.handle,
-                               {STATUS: self._status.report, DOCTOR: self._report.make})
+        remote = RemoteActions(
+            self._inbox, self._handlers.handle, {STATUS: self._status.report, DOCTOR: self._report.make}
+        )
         quorum = Quorum(self._identity.instance, self._contacts, self._config.election_max_ns)
-        return NodePorts(self._identity, self._directory, self._writer, self._snapshotter, self._dialer,
-                         self._handlers, self._status, self._lease_state, self._notify, self._members_changed,
-                         self._history, quorum, remote.execute, self._disconnect)
+        return NodePorts(
+            self._identity,
+            self._directory,
+            self._writer,
+            self._snapshotter,
+            self._dialer,
+            self._handlers,
+            self._status,
+            self._lease_state,
+            self._notify,
+            self._members_changed,
+            self._history,
+            quorum,
+            remote.execute,
+            self._disconnect,
+        )
 
     def _bind_peers(self) -> PeerServer:
         config = self._config
         return PeerServer(
-            config.listen_host, config.address.port, self._hello, config.secrets, self._peer_memory,
-            self._on_frame, silence_ns=self._silence_ns, insecure=config.insecure, accepted=self._accepted,
+            config.listen_host,
+            config.address.port,
+            self._hello,
+            config.secrets,
+            self._peer_memory,
+            self._on_frame,
+            silence_ns=self._silence_ns,
+            insecure=config.insecure,
+            accepted=self._accepted,
             pinged=lambda hello: self._contacts.record(hello, clock.now()),
             partial_messages=self._partial_messages,
-            is_member=bool(self._loaded.cluster_id))
+            is_member=bool(self._loaded.cluster_id),
+        )
 
     def _close_connection(self, frame: FrameIn, error: errors.ProtocolError) -> None:
         if self._peers:
@@ -320,8 +417,12 @@ class RunningNode:
         try:
             write_origin(config.data_dir, Origin(config.path, str(config.address)))
         except (OSError, errors.DiskError) as error:
-            _log.warning("cannot record the node's address in %s, so this data directory will not be found "
-                         "if the port changes: %s", config.data_dir, error)
+            _log.warning(
+                "cannot record the node's address in %s, so this data directory will not be found "
+                "if the port changes: %s",
+                config.data_dir,
+                error,
+            )
 
     def _check_files(self) -> None:
         self._disk_watch.check()
@@ -336,12 +437,28 @@ class RunningNode:
         config = self._config
         identity = self._identity
         term, last = self._node.durable
-        own = Hello(VERSION, PEER, status.cluster_id, identity.address, expected,
-                    identity.instance, identity.incarnation, identity.start_id, term, last, status.fresh,
-                    status.bootstrap_list, generation, election_min_ns=config.election_min_ns,
-                    heartbeat_ns=config.heartbeat_ns, release=__version__,
-                    cluster_state=status.cluster_state, key_count=status.key_count, level=status.level,
-                    name=given_name(config.name, config.address))
+        own = Hello(
+            VERSION,
+            PEER,
+            status.cluster_id,
+            identity.address,
+            expected,
+            identity.instance,
+            identity.incarnation,
+            identity.start_id,
+            term,
+            last,
+            status.fresh,
+            status.bootstrap_list,
+            generation,
+            election_min_ns=config.election_min_ns,
+            heartbeat_ns=config.heartbeat_ns,
+            release=__version__,
+            cluster_state=status.cluster_state,
+            key_count=status.key_count,
+            level=status.level,
+            name=given_name(config.name, config.address),
+        )
         return advertised(own, status.joining)
 
     def _disconnect(self) -> None:
@@ -368,8 +485,9 @@ class RunningNode:
         self._writer.start()
         self._snapshotter.start()
         self._history.start()
-        self._history.record(HistoryEvent.STARTED,
-                             f"start {self._identity.incarnation} of this data directory")
+        self._history.record(
+            HistoryEvent.STARTED, f"start {self._identity.incarnation} of this data directory"
+        )
         self._node_thread.start()
         self._listeners.start(lambda descriptor: self._notify(ipc.LeadSocket(), descriptor))
         directive = self._listen()
@@ -409,11 +527,12 @@ class RunningNode:
 
     def _resign_now(self) -> None:
         self._on_node_thread(lambda node, now: node.stop(now), ORPHAN_S)
-        has_stopped = (self._on_node_thread(lambda node, now: node.leadership.has_only_vips, ORPHAN_S)
-                       and supervisor_channel.wait_for_vip_removal(self._config.virtual_addresses,
-                                                                   self._lease_state))
-        self._on_node_thread(lambda node, now: node.leadership.orphaned(now, has_stopped=has_stopped),
-                             ORPHAN_S)
+        has_stopped = self._on_node_thread(
+            lambda node, now: node.leadership.has_only_vips, ORPHAN_S
+        ) and supervisor_channel.wait_for_vip_removal(self._config.virtual_addresses, self._lease_state)
+        self._on_node_thread(
+            lambda node, now: node.leadership.orphaned(now, has_stopped=has_stopped), ORPHAN_S
+        )
         self._wait_for_release(ORPHAN_S, tick_s=ORPHAN_S)
 
     def _listen(self) -> Directive | None:
@@ -434,8 +553,9 @@ class RunningNode:
     def _try_bind_peer_port(self) -> bool:
         """Bind the peer port; report the reason and return False if it is not available yet."""
         # A resolver may take minutes to time out.
-        slow = threading.Timer(SLOW_LOOKUP_S, lambda: self._report_waiting(
-            f"still resolving {self._config.listen_host}"))
+        slow = threading.Timer(
+            SLOW_LOOKUP_S, lambda: self._report_waiting(f"still resolving {self._config.listen_host}")
+        )
         slow.start()
         problem = ""
         try:
@@ -459,8 +579,11 @@ class RunningNode:
         if problem == self._handlers.cannot_listen:
             return
         self._handlers.cannot_listen = self._status.not_listening["address"] = problem
-        self._on_node_thread(lambda node, now: self._status.update(
-            node.status()._replace(waiting=Waiting(WaitingFor.LISTENER, detail=problem)), "UNINITIALIZED"))
+        self._on_node_thread(
+            lambda node, now: self._status.update(
+                node.status()._replace(waiting=Waiting(WaitingFor.LISTENER, detail=problem)), "UNINITIALIZED"
+            )
+        )
         # All problems share one rate limit, because their text may differ on every attempt.
         self._log_limiter.problem("", problem, f"waiting to listen: {problem}")
         self._notify(ipc.WaitingToListen(f"waiting to listen: {problem}"))
@@ -469,8 +592,12 @@ class RunningNode:
         """Start a graceful shutdown: demote this node, and have the supervisor stop the resources."""
         self._handlers.stopping = True
         self._handlers.watches.close()
-        self._history.record(HistoryEvent.STOPPING, "shutdown requested" if self._admission is None
-                             else f"leaving for the cluster of {self._admission.target.address}")
+        self._history.record(
+            HistoryEvent.STOPPING,
+            "shutdown requested"
+            if self._admission is None
+            else f"leaving for the cluster of {self._admission.target.address}",
+        )
         self._on_node_thread(lambda node, now: node.stop(now))
         self._notify(ipc.NodeStopping())
 
@@ -478,8 +605,11 @@ class RunningNode:
         """Wait up to `timeout_s` for the RELEASE to be sent. `tick_s` is the timeout for each tick."""
         deadline_s = time.monotonic() + timeout_s
         # `has_resigned` becomes True only in a tick after the resignation, when the RELEASE has been sent.
-        while (self._loop.is_running and time.monotonic() < deadline_s
-               and not self._on_node_thread(lambda node, now: node.has_resigned, tick_s)):
+        while (
+            self._loop.is_running
+            and time.monotonic() < deadline_s
+            and not self._on_node_thread(lambda node, now: node.has_resigned, tick_s)
+        ):
             time.sleep(RESIGN_POLL_S)
 
     def _close(self) -> None:
@@ -506,14 +636,20 @@ class RunningNode:
         count = self._node.applier.store.count
         if count and not admission.discards:
             # Hooks can write keys until they exit.
-            _log.error("not joining %s: the store now holds %d key(s); repeat join with --discard-data",
-                       admission.target.address, count)
+            _log.error(
+                "not joining %s: the store now holds %d key(s); repeat join with --discard-data",
+                admission.target.address,
+                count,
+            )
             return
         try:
             write_join_target(self._directory.path, admission.target)
         except OSError as error:
-            _log.error("not joining %s: cannot record the join in the data directory: %s",
-                       admission.target.address, error)
+            _log.error(
+                "not joining %s: cannot record the join in the data directory: %s",
+                admission.target.address,
+                error,
+            )
 
     def _on_node_thread(self, function: Callable[[Node, Instant], T], timeout_s: float = CALL_TIMEOUT_S) -> T:
         call = NodeCall(function)
@@ -532,8 +668,12 @@ class RunningNode:
         elif isinstance(message, ipc.FenceResult):
             self._on_fence_result(message)
         elif isinstance(message, ipc.NodeExited):
-            self._history.record(HistoryEvent.EXITED, f"node exited, {exit_text(message.status)}",
-                                 by=BY_SUPERVISOR, at_s=message.at)
+            self._history.record(
+                HistoryEvent.EXITED,
+                f"node exited, {exit_text(message.status)}",
+                by=BY_SUPERVISOR,
+                at_s=message.at,
+            )
         elif isinstance(message, ipc.SupervisorEvent):
             self._history.record(message.event, message.text, by=BY_SUPERVISOR, at_s=message.at)
         elif isinstance(message, ipc.ReloadNode):
@@ -543,8 +683,13 @@ class RunningNode:
         """Send PONG from a tick, unless a listener is stalled: the supervisor then restarts this node."""
         stalled = ", ".join(self._listeners.stalled() + (self._peers.stalled() if self._peers else []))
         if stalled:
-            self._log_limiter.problem("stalled", stalled, f"connections to {stalled} are not being accepted; "
-                                      "this node will be restarted unless that recovers", logging.ERROR)
+            self._log_limiter.problem(
+                "stalled",
+                stalled,
+                f"connections to {stalled} are not being accepted; "
+                "this node will be restarted unless that recovers",
+                logging.ERROR,
+            )
         else:
             self._inbox.post(Wake(lambda: self._notify(ipc.Pong())))
 
@@ -558,8 +703,9 @@ class RunningNode:
 
     def _on_fence_result(self, result: ipc.FenceResult) -> None:
         if result.is_off:
-            self._inbox.post(NodeCall(
-                lambda node, now: node.leadership.confirm_fenced(result.term, result.record)))
+            self._inbox.post(
+                NodeCall(lambda node, now: node.leadership.confirm_fenced(result.term, result.record))
+            )
 
     def _reload(self, message: ipc.ReloadNode) -> None:
         """Apply the settings that the supervisor has read from the configuration and checked."""
@@ -575,8 +721,12 @@ class RunningNode:
         self._logs.switch(log_file, descriptor, log_level)
         # A node runs no hooks; it keeps their events only to report them.
         self._config = self._config._replace(
-            log_file=log_file, log_level=log_level, secrets=secrets, services=message.services,
-            events=tuple((event, Script((), 0, 0)) for event in message.events))
+            log_file=log_file,
+            log_level=log_level,
+            secrets=secrets,
+            services=message.services,
+            events=tuple((event, Script((), 0, 0)) for event in message.events),
+        )
         self._report.reloaded(self._config)
         self._status.config = self._config
         self._dialer.set_secrets(secrets)

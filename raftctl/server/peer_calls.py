@@ -54,8 +54,12 @@ class RemoteActions:
     the topic "": while one is running, further requests get BUSY.
     """
 
-    def __init__(self, inbox: Inbox, handle: Callable[[dict[str, Any], Caller], Any],
-                 topics: Mapping[str, Callable[[], object]]) -> None:
+    def __init__(
+        self,
+        inbox: Inbox,
+        handle: Callable[[dict[str, Any], Caller], Any],
+        topics: Mapping[str, Callable[[], object]],
+    ) -> None:
         """`handle` is `CommandHandlers.handle`. `topics` maps each topic to the function that builds its
         report.
 
@@ -64,7 +68,7 @@ class RemoteActions:
         self._inbox = inbox
         self._handle = handle
         self._topics = topics
-        self._waiting: dict[str, list[int]] = {}       # topic in progress → tokens of the waiting requests
+        self._waiting: dict[str, list[int]] = {}  # topic in progress → tokens of the waiting requests
 
     def execute(self, request: NodeRequest, action: RemoteAction) -> None:
         """Start `action`, and respond to `request` when it is done. Node thread only."""
@@ -73,8 +77,9 @@ class RemoteActions:
             refusal = Refusal(RefusalReason.UNKNOWN_TOPIC, detail=action.topic)
             self._respond(lambda: [request.token], refuse(refusal))
         elif waiting is None:
-            threading.Thread(target=self._run, args=(request, action), name=f"remote-{action.action.value}",
-                             daemon=True).start()
+            threading.Thread(
+                target=self._run, args=(request, action), name=f"remote-{action.action.value}", daemon=True
+            ).start()
             self._waiting[action.topic] = [request.token]
         elif waiting and action.topic and len(waiting) < _WAITING_LIMIT:
             waiting.append(request.token)
@@ -103,11 +108,13 @@ class RemoteActions:
         report = json.dumps(codec.encode(self._topics[action.topic]()), separators=(",", ":")).encode("ascii")
         if len(report) > REPORT_LIMIT:
             raise RequestRefused(
-                Refusal(RefusalReason.REPORT_TOO_LARGE, actual=len(report), limit=REPORT_LIMIT))
+                Refusal(RefusalReason.REPORT_TOO_LARGE, actual=len(report), limit=REPORT_LIMIT)
+            )
         return report
 
     def _respond(self, tokens: Callable[[], list[int]], response: NodeResponse) -> None:
         """Send `response` to the requests with `tokens()`, which is called on the node thread."""
+
         def respond(node: Node, now: Instant) -> None:
             for token in tokens():
                 node.requests.complete(token, response)
@@ -115,15 +122,18 @@ class RemoteActions:
         self._inbox.post(NodeCall(respond))
 
 
-def fetch_reports(pending: PendingRequests, topic: str, addresses: Sequence[str], timeout_s: float
-                  ) -> dict[str, Report]:
+def fetch_reports(
+    pending: PendingRequests, topic: str, addresses: Sequence[str], timeout_s: float
+) -> dict[str, Report]:
     """Query members in parallel; return the reports on `topic` that arrive within `timeout_s`, by address.
 
     `addresses` must belong to connected members whose `Hello` included a `release`. Thread-safe.
     """
     timeout_ms = max(int(timeout_s * 1000), 1)
-    bodies = [encode_action(RemoteAction(RemoteActionKind.REPORT, timeout_ms, address, topic))
-              for address in addresses]
+    bodies = [
+        encode_action(RemoteAction(RemoteActionKind.REPORT, timeout_ms, address, topic))
+        for address in addresses
+    ]
     responses = pending.request_all(RequestKind.REMOTE_ACTION, bodies, timeout_s)
     found = {address: _parse_report(response) for address, response in zip(addresses, responses)}
     return {address: report for address, report in found.items() if report is not None}
@@ -135,4 +145,4 @@ def _parse_report(response: NodeResponse | None) -> Report | None:
     try:
         return parse_object(response.value or b"")
     except ValueError:
-        return None          # a faulty member; its row is shown without a report
+        return None  # a faulty member; its row is shown without a report

@@ -34,7 +34,7 @@ class Contacts:
     def record(self, hello: Hello, now: Instant) -> None:
         """Record a message or handshake. If the table is full, evict the least recent contact."""
         if hello.role != PEER:
-            return       # a supervisor, whose node has exited
+            return  # a supervisor, whose node has exited
         with self._lock:
             if len(self._latest) >= _LIMIT and hello.instance not in self._latest:
                 del self._latest[min(self._latest, key=lambda instance: self._latest[instance][0])]
@@ -48,8 +48,11 @@ class Contacts:
     def silent(self, members: Sequence[Member], now: Instant, limit_ns: int) -> dict[str, str]:
         """Return address → description for the `members` that have been silent for `limit_ns`."""
         ages = {member.address: self.age_ms(member.instance, now) for member in members}
-        return {address: f"{address} never seen" if age_ms is None else f"{address} silent for {age_ms} ms"
-                for address, age_ms in ages.items() if age_ms is None or age_ms * MILLISECOND >= limit_ns}
+        return {
+            address: f"{address} never seen" if age_ms is None else f"{address} silent for {age_ms} ms"
+            for address, age_ms in ages.items()
+            if age_ms is None or age_ms * MILLISECOND >= limit_ns
+        }
 
     def name(self, instance: str) -> str:
         """Return the name that `instance` reported, or ""."""
@@ -114,6 +117,10 @@ class Quorum:
         if reachable >= needed or status.leader_address not in (None, own.address, *silent):
             return True
         # New voters that have not had time to connect do not count against the quorum.
-        new = sum(1 for voter in others if now.since(self._voter_since[voter.instance]) < self._silence_ns
-                  and self._contacts.age_ms(voter.instance, now) is None)
+        new = sum(
+            1
+            for voter in others
+            if now.since(self._voter_since[voter.instance]) < self._silence_ns
+            and self._contacts.age_ms(voter.instance, now) is None
+        )
         return self.has_quorum if reachable + new >= needed else False

@@ -33,8 +33,13 @@ _NAMES_LIMIT = 64
 class PeerAddresses:
     """Resolves and caches the peers' addresses. `notify` sends a message to the supervisor."""
 
-    def __init__(self, notify: Callable[[ipc.PeersResolved], None], own: str, data_dir: str,
-                 resolve_own: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        notify: Callable[[ipc.PeersResolved], None],
+        own: str,
+        data_dir: str,
+        resolve_own: Callable[[], None] = lambda: None,
+    ) -> None:
         """`resolve_own` is called after each pass; it is `PeerServer.listen_at_new_addresses`."""
         self._notify = notify
         self._own = own
@@ -42,8 +47,10 @@ class PeerAddresses:
         self._resolve_own = resolve_own
         self._known = _read_known(data_dir)
         # Address → the peer's socket addresses from the last lookup, which may predate this process.
-        self._cache = {address: _socket_addresses(parse(address), endpoint["ip"])
-                        for address, endpoint in self._known.items()}
+        self._cache = {
+            address: _socket_addresses(parse(address), endpoint["ip"])
+            for address, endpoint in self._known.items()
+        }
         self._names = {address: endpoint.get("name", "") for address, endpoint in self._known.items()}
         self._names_lock = threading.Lock()
         self._log_limiter = LogLimiter(_log)
@@ -98,9 +105,14 @@ class PeerAddresses:
             # A slow lookup must not bring back former members.
             if endpoints != reported and others is self._others and not self._closed:
                 reported = endpoints
-                self._notify(ipc.PeersResolved(tuple(
-                    ipc.PeerEndpoint(peer["address"], tuple(peer["ip"]), peer["port"])
-                    for peer in endpoints)))
+                self._notify(
+                    ipc.PeersResolved(
+                        tuple(
+                            ipc.PeerEndpoint(peer["address"], tuple(peer["ip"]), peer["port"])
+                            for peer in endpoints
+                        )
+                    )
+                )
             if endpoints == reported:
                 self._save([{**peer, "name": self._names.get(peer["address"], "")} for peer in endpoints])
             if not self._closed:
@@ -114,10 +126,14 @@ class PeerAddresses:
             infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except (OSError, ValueError) as error:
             if getattr(error, "errno", None) != socket.EAI_AGAIN:
-                self._cache.pop(address, None)         # the name is unknown, and the dial must report that
+                self._cache.pop(address, None)  # the name is unknown, and the dial must report that
             if known is None:
-                self._log_limiter.problem(address, str(error), f"cannot resolve {address} ({error}); the "
-                                          "supervisor cannot notify that peer if this node crashes")
+                self._log_limiter.problem(
+                    address,
+                    str(error),
+                    f"cannot resolve {address} ({error}); the "
+                    "supervisor cannot notify that peer if this node crashes",
+                )
             return known
         self._cache[address] = [(item[0], item[4]) for item in infos]
         self._log_limiter.recovered(address, f"{address} resolves again")
@@ -129,19 +145,25 @@ class PeerAddresses:
                 write_peers(self._data_dir, endpoints)
         except (OSError, RaftctlError) as error:
             self._log_limiter.problem(
-                "", str(error), f"cannot write {self._data_dir}/peers ({error}); peers may not be notified "
-                "if the supervisor crashes")
+                "",
+                str(error),
+                f"cannot write {self._data_dir}/peers ({error}); peers may not be notified "
+                "if the supervisor crashes",
+            )
 
 
 def _read_known(data_dir: str) -> dict[str, PeerRecord]:
     """Return the endpoints that the previous run saved, by address, without malformed IP addresses."""
     try:
-        return {str(parse(peer["address"])): {**peer, "ip": [ip for ip in peer["ip"] if packed(ip)]}
-                for peer in read_peers(data_dir)}
+        return {
+            str(parse(peer["address"])): {**peer, "ip": [ip for ip in peer["ip"] if packed(ip)]}
+            for peer in read_peers(data_dir)
+        }
     except RaftctlError:
         return {}
 
 
 def _socket_addresses(address: Address, ips: Sequence[str]) -> list[SocketAddress]:
-    return ([(socket.AF_INET, (ip, address.port)) for ip in ips if ":" not in ip]
-            + [(socket.AF_INET6, (ip, address.port, 0, 0)) for ip in ips if ":" in ip])
+    return [(socket.AF_INET, (ip, address.port)) for ip in ips if ":" not in ip] + [
+        (socket.AF_INET6, (ip, address.port, 0, 0)) for ip in ips if ":" in ip
+    ]

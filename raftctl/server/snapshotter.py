@@ -42,8 +42,12 @@ class Snapshotter:
     Call `take`, `digest` and `read` only in a tick. They never block.
     """
 
-    def __init__(self, snapshots: Snapshots, post: Callable[[SnapshotSaved | Digest | ChunkRead], None],
-                 failed: Callable[[BaseException], None]) -> None:
+    def __init__(
+        self,
+        snapshots: Snapshots,
+        post: Callable[[SnapshotSaved | Digest | ChunkRead], None],
+        failed: Callable[[BaseException], None],
+    ) -> None:
         self._snapshots = snapshots
         self._post = post
         self._failed = failed
@@ -74,7 +78,7 @@ class Snapshotter:
                 try:
                     job = self._jobs.get(block=not self._in_progress)
                 except queue.Empty:
-                    if next(self._in_progress[0], True):      # None: there are more slices
+                    if next(self._in_progress[0], True):  # None: there are more slices
                         del self._in_progress[0]
                     continue
                 if job is None:
@@ -101,7 +105,7 @@ class Snapshotter:
             raise
         try:
             draft.finish()
-        except DraftDeleted as error:          # the in-memory store is intact, and may be the only copy
+        except DraftDeleted as error:  # the in-memory store is intact, and may be the only copy
             self._give_up(error)
             return
         self._post(SnapshotSaved(mark))

@@ -36,11 +36,20 @@ def open_data(directory: Directory, files: Files = SYSTEM) -> Data:
     snapshots = Snapshots.open(directory.snapshots_path, files)
     for warning in snapshots.warnings:
         _log.warning("%s", warning)
-    wal, log = Wal.open(directory.log_path, identity.instance, files,
-                          must_exist=bool(identity.cluster_id), snapshots=snapshots)
+    wal, log = Wal.open(
+        directory.log_path,
+        identity.instance,
+        files,
+        must_exist=bool(identity.cluster_id),
+        snapshots=snapshots,
+    )
     if log.cut_bytes:
-        _log.warning("%s: truncated a torn tail of %d bytes; a crash interrupted this write, and it was "
-                     "never acknowledged", wal.path, log.cut_bytes)
+        _log.warning(
+            "%s: truncated a torn tail of %d bytes; a crash interrupted this write, and it was "
+            "never acknowledged",
+            wal.path,
+            log.cut_bytes,
+        )
     if log.entries and not identity.cluster_id:
         # The previous process crashed between writing entry 1 and the cluster ID. No snapshot is taken before
         # the ID is written, so the log still starts with entry 1.

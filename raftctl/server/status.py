@@ -73,13 +73,23 @@ _DISK_HUNG = "its disk is not responding"
 class Status:
     """Builds the replies. Call `update` from the event loop, and everything else from any thread."""
 
-    def __init__(self, node: NodeConfig, identity: Identity, inbox: Inbox, status: NodeStatus,
-                 connections: Callable[[], dict[Address, ConnectionStatus]], contacts: Contacts,
-                 write_since: Callable[[], Instant | None], eligibility: EligibilityState, *,
-                 indexes: Callable[[], tuple[int, int]], last_entry: Callable[[], Position],
-                 free_bytes: Callable[[], int | None],
-                 recent_history: Callable[[], Sequence[HistoryEntry]],
-                 wrong_keys: Callable[[], Mapping[str, str]]) -> None:
+    def __init__(
+        self,
+        node: NodeConfig,
+        identity: Identity,
+        inbox: Inbox,
+        status: NodeStatus,
+        connections: Callable[[], dict[Address, ConnectionStatus]],
+        contacts: Contacts,
+        write_since: Callable[[], Instant | None],
+        eligibility: EligibilityState,
+        *,
+        indexes: Callable[[], tuple[int, int]],
+        last_entry: Callable[[], Position],
+        free_bytes: Callable[[], int | None],
+        recent_history: Callable[[], Sequence[HistoryEntry]],
+        wrong_keys: Callable[[], Mapping[str, str]],
+    ) -> None:
         """`write_since()` returns the start time of the current disk write, or None if there is none.
 
         `indexes()` returns the current commit and applied indexes; those in `NodeStatus` may be a heartbeat
@@ -96,7 +106,7 @@ class Status:
         self._wrong_keys = wrong_keys
         self._indexes = indexes
         self._last_entry = last_entry
-        self.resources = Report()       # the controller's last report; the main thread replaces it
+        self.resources = Report()  # the controller's last report; the main thread replaces it
         self._contacts = contacts
         self._write_since = write_since
         self._identity = identity
@@ -104,7 +114,7 @@ class Status:
         self._connections = connections
         self.address = identity.address
         self.instance = identity.instance
-        self.config = node          # the configuration that replies describe; a reload replaces it
+        self.config = node  # the configuration that replies describe; a reload replaces it
         self.latest = status
         self._state = "UNINITIALIZED"
         self._since = time.time()
@@ -119,15 +129,21 @@ class Status:
             self._leaderless_since = clock.now()
         if status.restart_lock != before.restart_lock:
             self._lock_since = clock.now()
-        changed = ((state, status.view.term, status.leader_address)
-                   != (self._state, before.view.term, before.leader_address))
+        changed = (state, status.view.term, status.leader_address) != (
+            self._state,
+            before.view.term,
+            before.leader_address,
+        )
         self.counters.record_leader(status.view.term, status.leader_address, status.view.released_term)
         if state != self._state:
             self._state = state
             self._since = time.time()
             self._state_since = clock.now()
-        if (changed or status.view.configuration is not before.view.configuration
-                or status.joining != before.joining):
+        if (
+            changed
+            or status.view.configuration is not before.view.configuration
+            or status.joining != before.joining
+        ):
             with self._changed:
                 self._changed.notify_all()
         return changed
@@ -154,8 +170,11 @@ class Status:
 
         Healthy voters acknowledge heartbeats more often than that.
         """
-        others = [member for member in self.latest.view.configuration.members
-                  if member.voter and member.instance != self.instance]
+        others = [
+            member
+            for member in self.latest.view.configuration.members
+            if member.voter and member.instance != self.instance
+        ]
         silent = self._contacts.silent(others, clock.now(), self.config.election_min_ns // 2)
         return ", ".join(silent.values())
 
@@ -168,9 +187,12 @@ class Status:
 
     def explain(self, change: LeaderChange) -> str:
         """Return the cause of a change of leader, with the host's name as in `status`. Any thread."""
-        names = {member.address: self.config.name if member.instance == self.instance
-                 else self._contacts.name(member.instance)
-                 for member in self.latest.view.configuration.members}
+        names = {
+            member.address: self.config.name
+            if member.instance == self.instance
+            else self._contacts.name(member.instance)
+            for member in self.latest.view.configuration.members
+        }
         if not change.former:
             return summarize(change.cause)
         names.setdefault(change.former, "")
@@ -185,9 +207,11 @@ class Status:
         """Raise `CommandError` unless this node is a member or, with `allow_removed`, a former member."""
         view = self.latest.view
         if not view.configuration.members or (view.removed != ORIGIN and not allow_removed):
-            raise CommandError(ErrorCode.NOT_INITIALIZED,
-                               f"this node is not in a cluster: {self.latest.waiting_for}",
-                               hint="run raftctl status for the next step")
+            raise CommandError(
+                ErrorCode.NOT_INITIALIZED,
+                f"this node is not in a cluster: {self.latest.waiting_for}",
+                hint="run raftctl status for the next step",
+            )
 
     def state(self, *, unconfirmed: bool = False, with_output: bool = False) -> StateReply:
         """Return the reply to `state`. With `unconfirmed`, LEADER is reported as CANDIDATE.
@@ -204,15 +228,29 @@ class Status:
         reason, takeover_ms = self._reason(status, now, state)
         commit_index, last_applied = self._indexes()
         return StateReply(
-            state=state, reason=reason, takeover_ms=takeover_ms, drained=self._eligibility.drain.is_on,
-            check=self._check(with_output=with_output), join_problem=status.join_refusal or None,
+            state=state,
+            reason=reason,
+            takeover_ms=takeover_ms,
+            drained=self._eligibility.drain.is_on,
+            check=self._check(with_output=with_output),
+            join_problem=status.join_refusal or None,
             joining=status.joining.target if status.joining else None,
-            address=self.address, name=self.config.name, leader=status.leader_address, term=view.term,
+            address=self.address,
+            name=self.config.name,
+            leader=status.leader_address,
+            term=view.term,
             role=_role(member) if member and view.removed == ORIGIN else MemberRole.NONE,
-            removed=view.removed != ORIGIN, commit_index=commit_index, last_applied=last_applied,
+            removed=view.removed != ORIGIN,
+            commit_index=commit_index,
+            last_applied=last_applied,
             lease_ms=now.left_within(view.lease_end) // MILLISECOND if state == "LEADER" else 0,
-            since=clock.wall_text(self._since), cluster_id=status.cluster_id, instance=self.instance,
-            incarnation=self._identity.incarnation, version=__version__, pid=os.getpid())
+            since=clock.wall_text(self._since),
+            cluster_id=status.cluster_id,
+            instance=self.instance,
+            incarnation=self._identity.incarnation,
+            version=__version__,
+            pid=os.getpid(),
+        )
 
     def _reason(self, status: NodeStatus, now: Instant, state: str) -> tuple[str, int | None]:
         """Return the reason for the state, and the maximum time until promotion in ms (P6)."""
@@ -221,11 +259,18 @@ class Status:
             return f"{status.wait.reason} (at most {left_ms / 1000:.1f} s left)", left_ms
         report = self.resources
         is_ineligible = report.eligibility is HostEligibility.INELIGIBLE or (
-            report.eligibility is HostEligibility.UNHEALTHY and not status.has_started)
-        obstacles = ", and ".join(filter(None, (
-            "drained by an operator" if self._eligibility.drain.is_on else "",
-            describe(report.cause) if report.cause and is_ineligible else "",
-            _DISK_HUNG if status.view.is_hung and status.view.leader != self.instance else "")))
+            report.eligibility is HostEligibility.UNHEALTHY and not status.has_started
+        )
+        obstacles = ", and ".join(
+            filter(
+                None,
+                (
+                    "drained by an operator" if self._eligibility.drain.is_on else "",
+                    describe(report.cause) if report.cause and is_ineligible else "",
+                    _DISK_HUNG if status.view.is_hung and status.view.leader != self.instance else "",
+                ),
+            )
+        )
         if obstacles and not (status.stopping or status.waiting):
             # Leave out `cause`, which usually describes the same obstacle.
             return f"not eligible to lead: {obstacles}", None
@@ -235,15 +280,24 @@ class Status:
         check = self._eligibility.checks.worst
         if check is None:
             return None
-        summary = CheckSummary(check.verdict, clock.wall_text(check.since), check.required,
-                               check.explain(with_output=with_output), in_a_row=check.streak)
+        summary = CheckSummary(
+            check.verdict,
+            clock.wall_text(check.since),
+            check.required,
+            check.explain(with_output=with_output),
+            in_a_row=check.streak,
+        )
         if check.last is None:
             return summary
-        return summary._replace(last_passed=check.last.passed, last_status=check.last.status,
-                                last_line=(check.last.output or None) if with_output else None)
+        return summary._replace(
+            last_passed=check.last.passed,
+            last_status=check.last.status,
+            last_line=(check.last.output or None) if with_output else None,
+        )
 
-    def member(self, name: str, timeout_s: float,
-               is_ready: Callable[[MemberRow], bool] = lambda row: True) -> MemberRow:
+    def member(
+        self, name: str, timeout_s: float, is_ready: Callable[[MemberRow], bool] = lambda row: True
+    ) -> MemberRow:
         """Return the member with this name or address; raise `CommandError` if there is none.
 
         Names and connections take a moment to appear after startup, so this waits until the row `is_ready` or
@@ -252,16 +306,19 @@ class Status:
         end_s = time.monotonic() + min(self.config.election_max_ns / 1e9, timeout_s / 2)
         while True:
             # Read this before the rows, so that they include the name of every member that has responded.
-            knows_all = all(self._contacts.age_ms(member.instance, clock.now()) is not None
-                            for member in self.latest.view.configuration.members
-                            if member.instance != self.instance)
+            knows_all = all(
+                self._contacts.age_ms(member.instance, clock.now()) is not None
+                for member in self.latest.view.configuration.members
+                if member.instance != self.instance
+            )
             row = find_member(self.call(self._members, timeout_s), name)
             if (is_ready(row) if row else knows_all) or time.monotonic() >= end_s:
                 break
             self.wait_for_change(_CONNECT_POLL_S)
         if row is None:
-            raise CommandError(ErrorCode.NOT_FOUND, f"unknown member: {name}",
-                               hint="run raftctl status to list the members")
+            raise CommandError(
+                ErrorCode.NOT_FOUND, f"unknown member: {name}", hint="run raftctl status to list the members"
+            )
         return row
 
     def has_successor(self, timeout_s: float) -> bool | None:
@@ -269,6 +326,7 @@ class Status:
 
         Like `member`, this waits for a host that has only just been started or undrained.
         """
+
         def check(node: Node, now: Instant) -> bool | None:
             if node.core.role != LEADER or node.core.why_ineligible(self.instance):
                 return None
@@ -310,7 +368,7 @@ class Status:
         try:
             result: T = call.wait(timeout_s)
         except NoLeader:
-            call.drop()     # otherwise clients could queue more calls than they have connections (P8.4)
+            call.drop()  # otherwise clients could queue more calls than they have connections (P8.4)
             raise
         return result
 
@@ -318,29 +376,52 @@ class Status:
         """Return once the event loop has run; raise `NoLeader` after `timeout_s`."""
         self.call(lambda node, now: None, timeout_s)
 
-    def cluster(self, state: StateReply, timeout_s: float, *, with_output: bool = False,
-                fetch: Callable[[list[str]], Mapping[str, object]] = lambda addresses: {}) -> StatusReply:
+    def cluster(
+        self,
+        state: StateReply,
+        timeout_s: float,
+        *,
+        with_output: bool = False,
+        fetch: Callable[[list[str]], Mapping[str, object]] = lambda addresses: {},
+    ) -> StatusReply:
         """Return the reply to `status`.
 
         `fetch(addresses)` returns the undecoded reports of the members that reply. By default, no other
         member is queried.
         """
         rows, store_bytes = self.call(
-            lambda node, now: (self._members(node, now), node.requests.read(0, counted_bytes)), timeout_s)
-        peers = [row.address for row in rows
-                 if row.version and not row.problem and row.address != self.address]
+            lambda node, now: (self._members(node, now), node.requests.read(0, counted_bytes)), timeout_s
+        )
+        peers = [
+            row.address for row in rows if row.version and not row.problem and row.address != self.address
+        ]
         reports = {address: read_peer_report(MemberReport, value) for address, value in fetch(peers).items()}
         members = _add_reports(rows, {**reports, self.address: self.report(state)})
         # Read once: the event loop may replace it at any time.
         now = clock.now()
         status = self.latest
-        return self._reply(state, with_output=with_output, facts=ClusterFacts(
-            self.config, status, self.address, self.instance, self._identity.listed, members,
-            self._connections(), now, silence_ms=self._silence_ms,
-            leaderless_ms=now.since(self._leaderless_since) // MILLISECOND,
-            lock_held_ns=now.since(self._lock_since), store_bytes=store_bytes or 0,
-            host_problems=self._own_problems(with_output=with_output), history=self._recent_history(),
-            unix_time=time.time(), wrong_keys=tuple(self._wrong_keys().items())))
+        return self._reply(
+            state,
+            with_output=with_output,
+            facts=ClusterFacts(
+                self.config,
+                status,
+                self.address,
+                self.instance,
+                self._identity.listed,
+                members,
+                self._connections(),
+                now,
+                silence_ms=self._silence_ms,
+                leaderless_ms=now.since(self._leaderless_since) // MILLISECOND,
+                lock_held_ns=now.since(self._lock_since),
+                store_bytes=store_bytes or 0,
+                host_problems=self._own_problems(with_output=with_output),
+                history=self._recent_history(),
+                unix_time=time.time(),
+                wrong_keys=tuple(self._wrong_keys().items()),
+            ),
+        )
 
     def _reply(self, state: StateReply, facts: ClusterFacts, *, with_output: bool) -> StatusReply:
         status = facts.status
@@ -350,24 +431,40 @@ class Status:
         change = status.leader_change
         failed_hook = _hook_row(hooks.failed_follower, with_output=with_output)
         return StatusReply(
-            state=state, members=facts.members, problems=diagnose(facts),
+            state=state,
+            members=facts.members,
+            problems=diagnose(facts),
             pause=PauseSummary(clock.wall_text(pause.at), pause.by or None, status.runs_at or None)
-            if pause.is_on and facts.members else None,
-            unreached=facts.unreached, listed_only=facts.listed_only,
+            if pause.is_on and facts.members
+            else None,
+            unreached=facts.unreached,
+            listed_only=facts.listed_only,
             tolerates=max(facts.voters_reachable - facts.voters_needed, 0),
-            voters_reachable=facts.voters_reachable, voters_needed=facts.voters_needed,
+            voters_reachable=facts.voters_reachable,
+            voters_needed=facts.voters_needed,
             last_decision=f"{status.last_decision.cause} -> {status.last_decision.effect}",
-            leader_change=LeaderChangeSummary(change.former or None, change.cause.reason,
-                                              change.cause.subject, self.explain(change)) if change else None,
-            format_level=status.level, next_format_level=status.next_level or None,
-            frames_dropped=self._inbox.dropped, disk_write_ms=self._disk_write_ms(),
+            leader_change=LeaderChangeSummary(
+                change.former or None, change.cause.reason, change.cause.subject, self.explain(change)
+            )
+            if change
+            else None,
+            format_level=status.level,
+            next_format_level=status.next_level or None,
+            frames_dropped=self._inbox.dropped,
+            disk_write_ms=self._disk_write_ms(),
             longest_iteration_ms=round(self.counters.longest_iteration_ns / MILLISECOND, 1),
-            disk_full=view.is_full, disk_hangs=view.is_hung,
-            snapshot_index=view.snapshot_index, log_entries=view.log_count, log_bytes=view.log_bytes,
-            store_bytes=facts.store_bytes, store_limit=facts.store_limit,
-            lead_commands=lead_rows(self.supervisor.lead), failed_hooks=(failed_hook,) if failed_hook else (),
+            disk_full=view.is_full,
+            disk_hangs=view.is_hung,
+            snapshot_index=view.snapshot_index,
+            log_entries=view.log_count,
+            log_bytes=view.log_bytes,
+            store_bytes=facts.store_bytes,
+            store_limit=facts.store_limit,
+            lead_commands=lead_rows(self.supervisor.lead),
+            failed_hooks=(failed_hook,) if failed_hook else (),
             last_hook=_hook_row(hooks.last, with_output=with_output),
-            resources=summarize_resources(self.resources))
+            resources=summarize_resources(self.resources),
+        )
 
     def report(self, state: StateReply | None = None) -> MemberReport:
         """Return this member's report without calling into the event loop. Pass `state` to reuse it."""
@@ -378,32 +475,61 @@ class Status:
         vip = self.supervisor.vip
         vips = tuple(each.address for each in config.virtual_addresses)
         return MemberReport(
-            state=state.state, term=state.term, commit_index=state.commit_index,
-            last_applied=state.last_applied, version=state.version, since=state.since,
-            state_ms=self._state_ms(), reason=state.reason, takeover_ms=state.takeover_ms,
-            leader=state.leader, reaches=self._recent_contacts(), drained=state.drained,
-            cannot_reach=tuple(str(address) for address, connection in self._connections().items()
-                               if connection.problem and not connection.connected_since),
-            disk_full=status.view.is_full, disk_hangs=status.view.is_hung,
+            state=state.state,
+            term=state.term,
+            commit_index=state.commit_index,
+            last_applied=state.last_applied,
+            version=state.version,
+            since=state.since,
+            state_ms=self._state_ms(),
+            reason=state.reason,
+            takeover_ms=state.takeover_ms,
+            leader=state.leader,
+            reaches=self._recent_contacts(),
+            drained=state.drained,
+            cannot_reach=tuple(
+                str(address)
+                for address, connection in self._connections().items()
+                if connection.problem and not connection.connected_since
+            ),
+            disk_full=status.view.is_full,
+            disk_hangs=status.view.is_hung,
             disk_write_ms=self._disk_write_ms(),
             failed_hooks=(hooks.failed_follower.hook,) if hooks.failed_follower else (),
-            has_leader_hook=config.has_workload, services=self.resources.units,
-            store_limit=config.store_limit, lagging=status.lagging,
-            check_state=state.check.state if state.check else None, last_entry=self._last_entry(),
-            last_hook=_hook_row(hooks.last, with_output=False), lead_commands=lead_rows(self.supervisor.lead),
-            virtual_addresses=tuple(VipRow(address, clock.wall_text(vip.since), vip.conflicts.get(address))
-                                    for address in vips if vip.since),
+            has_leader_hook=config.has_workload,
+            services=self.resources.units,
+            store_limit=config.store_limit,
+            lagging=status.lagging,
+            check_state=state.check.state if state.check else None,
+            last_entry=self._last_entry(),
+            last_hook=_hook_row(hooks.last, with_output=False),
+            lead_commands=lead_rows(self.supervisor.lead),
+            virtual_addresses=tuple(
+                VipRow(address, clock.wall_text(vip.since), vip.conflicts.get(address))
+                for address in vips
+                if vip.since
+            ),
             configured=ConfiguredResources(vips, config.services),
             resources=summarize_resources(self.resources),
-            problems=tuple(problem.render() for problem in self._own_problems()))
+            problems=tuple(problem.render() for problem in self._own_problems()),
+        )
 
     def _own_problems(self, *, with_output: bool = False) -> list[Problem]:
         status = self.latest
-        return diagnose_host(HostFacts(
-            self.config, status, self.resources, self.supervisor,
-            is_leader=status.state(clock.now(), self.instance) == "LEADER", state_ms=self._state_ms(),
-            write_ms=self._disk_write_ms(), free_bytes=self.free_bytes(),
-            listener_errors=tuple(self.not_listening.values()), with_output=with_output))
+        return diagnose_host(
+            HostFacts(
+                self.config,
+                status,
+                self.resources,
+                self.supervisor,
+                is_leader=status.state(clock.now(), self.instance) == "LEADER",
+                state_ms=self._state_ms(),
+                write_ms=self._disk_write_ms(),
+                free_bytes=self.free_bytes(),
+                listener_errors=tuple(self.not_listening.values()),
+                with_output=with_output,
+            )
+        )
 
     def _recent_contacts(self) -> tuple[str, ...]:
         """Return the addresses of the connected members that sent a message within `election max`.
@@ -438,38 +564,62 @@ class Status:
         view = node.core.view()
         connections = self._connections()
         if view.removed != ORIGIN:
-            return []       # the configuration predates this node's removal
+            return []  # the configuration predates this node's removal
         members = sorted(view.configuration.members, key=lambda member: parse(member.address))
-        names = member_names([
-            (parse(member.address),
-             self.config.name if member.instance == self.instance else self._contacts.name(member.instance))
-            for member in members])
-        rows = [MemberRow(member.address, name, member.instance, _role(member),
-                          ineligible=node.core.why_ineligible(member.instance),
-                          is_leader=member.instance == view.leader,
-                          disk_full=node.core.is_full_at(member.instance))
-                for member, name in zip(members, names)]
-        return [row._replace(connected=True, version=__version__, match_index=node.core.durable[1].index)
-                if row.instance == self.instance else self._peer_row(row, node, connections, now)
-                for row in rows]
+        names = member_names(
+            [
+                (
+                    parse(member.address),
+                    self.config.name
+                    if member.instance == self.instance
+                    else self._contacts.name(member.instance),
+                )
+                for member in members
+            ]
+        )
+        rows = [
+            MemberRow(
+                member.address,
+                name,
+                member.instance,
+                _role(member),
+                ineligible=node.core.why_ineligible(member.instance),
+                is_leader=member.instance == view.leader,
+                disk_full=node.core.is_full_at(member.instance),
+            )
+            for member, name in zip(members, names)
+        ]
+        return [
+            row._replace(connected=True, version=__version__, match_index=node.core.durable[1].index)
+            if row.instance == self.instance
+            else self._peer_row(row, node, connections, now)
+            for row in rows
+        ]
 
-    def _peer_row(self, row: MemberRow, node: Node, connections: Mapping[Address, ConnectionStatus],
-                  now: Instant) -> MemberRow:
+    def _peer_row(
+        self, row: MemberRow, node: Node, connections: Mapping[Address, ConnectionStatus], now: Instant
+    ) -> MemberRow:
         """Add what this node knows about the connection to a peer."""
         # The member may be connected at an address other than the configured one.
         address = reached_at(row.instance, node.peers.reached)
         connection = connections.get(parse(address or row.address))
         progress = node.core.progress.get(row.instance)
-        contacts = (progress.last_ack if progress else None,
-                    connection.connected_since if connection and address else None)
-        ages = [self._contacts.age_ms(row.instance, now),
-                *(max(now.since(contact), 0) // MILLISECOND for contact in contacts if contact)]
+        contacts = (
+            progress.last_ack if progress else None,
+            connection.connected_since if connection and address else None,
+        )
+        ages = [
+            self._contacts.age_ms(row.instance, now),
+            *(max(now.since(contact), 0) // MILLISECOND for contact in contacts if contact),
+        ]
         row = row._replace(
-            connected=address is not None, frames_dropped=connection.dropped if connection else 0,
+            connected=address is not None,
+            frames_dropped=connection.dropped if connection else 0,
             version=(node.peers.reached[address].hello.release or None) if address else None,
             last_contact_ms=min((age for age in ages if age is not None), default=None),
             # A new leader starts with match index 0 for every member, so 0 means "unknown".
-            match_index=(progress.match_index or None) if progress else None)
+            match_index=(progress.match_index or None) if progress else None,
+        )
         if row.connected:
             silent_ms = min(row.last_contact_ms or 0, now.since(self._started) // MILLISECOND)
             if connection is None or silent_ms <= self._silence_ms:
@@ -488,8 +638,9 @@ class Status:
         return row._replace(problem=problem, problem_code=code)
 
 
-def _add_reports(rows: Sequence[MemberRow], reports: Mapping[str, MemberReport | None]
-                 ) -> tuple[MemberRow, ...]:
+def _add_reports(
+    rows: Sequence[MemberRow], reports: Mapping[str, MemberReport | None]
+) -> tuple[MemberRow, ...]:
     """Add the reports, by address, and how many committed entries each member has yet to apply."""
     committed = max((report.commit_index for report in reports.values() if report), default=0)
 
@@ -498,8 +649,9 @@ def _add_reports(rows: Sequence[MemberRow], reports: Mapping[str, MemberReport |
         if report and report.disk_hangs:
             duration = f" for {report.disk_write_ms / 1000:.1f} s" if report.disk_write_ms else ""
             effect = "writes wait" if row.is_leader else "it cannot lead"
-            row = row._replace(problem=f"disk not responding{duration}, so {effect}",
-                               problem_code=ProblemCode.DISK_HUNG)
+            row = row._replace(
+                problem=f"disk not responding{duration}, so {effect}", problem_code=ProblemCode.DISK_HUNG
+            )
         applied = report.last_applied if report else row.match_index
         return row._replace(report=report, behind=None if applied is None else max(committed - applied, 0))
 
@@ -511,12 +663,26 @@ def _role(member: Member) -> MemberRole:
 
 
 def lead_rows(report: ipc.LeadCommandReport) -> tuple[LeadRow, ...]:
-    return tuple(LeadRow(each.command, each.state, clock.wall_text(each.since), each.pid, each.term,
-                         each.waiter_pid, each.restart) for each in report.commands)
+    return tuple(
+        LeadRow(
+            each.command,
+            each.state,
+            clock.wall_text(each.since),
+            each.pid,
+            each.term,
+            each.waiter_pid,
+            each.restart,
+        )
+        for each in report.commands
+    )
 
 
 def _hook_row(result: ipc.HookResult | None, *, with_output: bool) -> HookRow | None:
     if result is None:
         return None
-    return HookRow(result.hook, clock.wall_text(result.at), result.status,
-                   (result.output or None) if with_output else None)
+    return HookRow(
+        result.hook,
+        clock.wall_text(result.at),
+        result.status,
+        (result.output or None) if with_output else None,
+    )

@@ -53,9 +53,9 @@ _POLL_S = 0.005
 class Directive(enum.Enum):
     """What the supervisor, or its death, requires of the node."""
 
-    STOP = "stop"              # step down, then send `NodeStopping`
-    EXIT = "exit"              # the resources have stopped
-    ORPHANED = "orphaned"      # the supervisor has died, or hung and was killed
+    STOP = "stop"  # step down, then send `NodeStopping`
+    EXIT = "exit"  # the resources have stopped
+    ORPHANED = "orphaned"  # the supervisor has died, or hung and was killed
 
 
 _DIRECTIVES: dict[type, Directive] = {ipc.StopNode: Directive.STOP, ipc.ResourcesStopped: Directive.EXIT}
@@ -64,8 +64,9 @@ _DIRECTIVES: dict[type, Directive] = {ipc.StopNode: Directive.STOP, ipc.Resource
 class SupervisorChannel:
     """Any thread may call `send`; everything else is for the main thread."""
 
-    def __init__(self, fd: int, on_message: Callable[[ipc.ToNode], None], on_full: Callable[[], None]
-                 ) -> None:
+    def __init__(
+        self, fd: int, on_message: Callable[[ipc.ToNode], None], on_full: Callable[[], None]
+    ) -> None:
         """Take ownership of `fd`. `on_message` receives each message that is not a `Directive`.
 
         `on_full` is called when the socket buffer is full, which means that the supervisor has stopped
@@ -78,10 +79,10 @@ class SupervisorChannel:
         self._lock = threading.Lock()
         self._reader = ipc.MessageReader(ipc.TO_NODE)
         self._pending: collections.deque[ipc.ToNode] = collections.deque()
-        self._supervisor = peer_credentials(self._socket)[0]       # its pid
+        self._supervisor = peer_credentials(self._socket)[0]  # its pid
         self._expects_pings = False
         self._missed_pings = 0
-        self._wall_ahead_s = -math.inf                  # wall minus monotonic clock, at the last check
+        self._wall_ahead_s = -math.inf  # wall minus monotonic clock, at the last check
 
     def send(self, message: ipc.FromNode, *descriptors: int) -> None:
         """Send a message and `descriptors` to the supervisor without blocking.
@@ -94,7 +95,7 @@ class SupervisorChannel:
             try:
                 sent = send_nowait(self._socket, data, descriptors)
             except (BrokenPipeError, ConnectionResetError):
-                _log.debug("the supervisor is gone")       # the main thread will see EOF
+                _log.debug("the supervisor is gone")  # the main thread will see EOF
                 return
             except BlockingIOError:
                 sent = 0
@@ -129,7 +130,7 @@ class SupervisorChannel:
             try:
                 data = self._socket.recv(65536)
             except ConnectionResetError:
-                data = b""          # it died before it had read all messages
+                data = b""  # it died before it had read all messages
             if not data:
                 return Directive.ORPHANED
             self._pending.extend(self._reader.receive(data))
@@ -144,13 +145,13 @@ class SupervisorChannel:
         before_s = self._wall_ahead_s
         self._wall_ahead_s = time.time() - time.monotonic()
         if self._wall_ahead_s < before_s - _SET_BACK_S:
-            signal.signal(signal.SIGURG, lambda number, frame: None)        # SIG_IGN would not interrupt
+            signal.signal(signal.SIGURG, lambda number, frame: None)  # SIG_IGN would not interrupt
             for thread in threading.enumerate():
                 try:
-                    if thread.native_id is not None:        # None until the thread runs
+                    if thread.native_id is not None:  # None until the thread runs
                         linux.signal_thread(thread.native_id, signal.SIGURG)
                 except ProcessLookupError:
-                    continue        # it has just exited
+                    continue  # it has just exited
                 except OSError as error:
                     _log.warning("the clock was set back, which may delay elections: %s", reason(error))
                     return
@@ -179,7 +180,7 @@ def terminate_groups(lease_state: LeaseState, spared: Sequence[Group] = ()) -> N
     # First publish the groups that the resources have started. Once the signal has killed a shell, its
     # children cannot be found, and the next leader would start while they are running.
     descendants = [each for group in resources for each in process_groups.descendant_groups(group)]
-    lease_state.publish_groups([*resources, *descendants][:lease_state.limit - len(others) - 1], others)
+    lease_state.publish_groups([*resources, *descendants][: lease_state.limit - len(others) - 1], others)
     for group in (*resources, *others):
         if group not in spared and process_groups.has_leader(group) and process_groups.send_signal(group):
             _log.warning("terminating leftover process group %d", group.number)

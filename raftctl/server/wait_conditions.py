@@ -24,8 +24,13 @@ WAIT_POLL_S = 0.25
 class ConditionWaiter:
     """Serves one `wait` request, in the thread of the client's connection."""
 
-    def __init__(self, status: Status, confirmed_state: Callable[[float], StateReply],
-                 is_stopping: Callable[[], bool], is_disconnected: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        status: Status,
+        confirmed_state: Callable[[float], StateReply],
+        is_stopping: Callable[[], bool],
+        is_disconnected: Callable[[], bool],
+    ) -> None:
         """`confirmed_state(timeout_s)` returns the reply of the action `state`, with LEADER confirmed (P2).
 
         `is_disconnected()` returns whether the client has closed its connection.

@@ -74,8 +74,11 @@ class Watches:
             while True:
                 wakeup.clear()
                 found = self.observe(keys, timeout_s, wakeup.set)
-                if (found.version != request.version or time.monotonic() >= end_s
-                        or (request.until_leader and self._status.state().state == "LEADER")):
+                if (
+                    found.version != request.version
+                    or time.monotonic() >= end_s
+                    or (request.until_leader and self._status.state().state == "LEADER")
+                ):
                     return found
                 self._sleep(wakeup, end_s, caller)
         finally:
@@ -89,9 +92,12 @@ class Watches:
                 if len(self._watchers) >= MAX_WATCHERS:
                     self._watchers = [other for other in self._watchers if not other.is_disconnected()]
                 if len(self._watchers) >= MAX_WATCHERS:
-                    raise CommandError(ErrorCode.BUSY, f"this node already serves {MAX_WATCHERS} watchers",
-                                       "watch a prefix instead of many keys, or use another node",
-                                       reason=TOO_MANY_WATCHERS)
+                    raise CommandError(
+                        ErrorCode.BUSY,
+                        f"this node already serves {MAX_WATCHERS} watchers",
+                        "watch a prefix instead of many keys, or use another node",
+                        reason=TOO_MANY_WATCHERS,
+                    )
                 self._watchers.append(caller)
             self._waiting.add(wakeup)
 
@@ -102,8 +108,9 @@ class Watches:
                 return
         raise CommandError(ErrorCode.STOPPING, "this node is stopping")
 
-    def observe(self, keys: KeyRange, timeout_s: float, notify: Callable[[], None] | None = None
-                ) -> Observation:
+    def observe(
+        self, keys: KeyRange, timeout_s: float, notify: Callable[[], None] | None = None
+    ) -> Observation:
         """Return the local state of `keys`, and atomically subscribe `notify` to their next change."""
         if not keys.is_prefix:
             return self._read(keys, timeout_s, notify)

@@ -85,8 +85,15 @@ class DirectoryHasCluster(UsageError):
 class Directory:
     """An open data directory, locked until `close` or process exit."""
 
-    def __init__(self, path: str, lock: int, identity: DirectoryIdentity, files: Files,
-                 before: DirectoryIdentity, journal: str | None) -> None:
+    def __init__(
+        self,
+        path: str,
+        lock: int,
+        identity: DirectoryIdentity,
+        files: Files,
+        before: DirectoryIdentity,
+        journal: str | None,
+    ) -> None:
         """`before` is the identity at the previous start; on a first start only its instance is set.
 
         `journal` is what `read_journal` returned at this start.
@@ -146,7 +153,7 @@ class Directory:
                 try:
                     _write_identity(self._files, self.path, identity)
                 except DiskFull:
-                    return False        # a full disk must not stop a running node
+                    return False  # a full disk must not stop a running node
                 self.identity = identity
             return True
 
@@ -184,8 +191,9 @@ class Directory:
         self._files.close(self._lock)
 
 
-def open_directory(path: str, *, deadline_s: float = 2.0, new_instance: Callable[[], str],
-                   files: Files = SYSTEM) -> Directory:
+def open_directory(
+    path: str, *, deadline_s: float = 2.0, new_instance: Callable[[], str], files: Files = SYSTEM
+) -> Directory:
     """Create the directory if needed, lock it within `deadline_s` seconds, and start a new incarnation.
 
     An empty directory gets the instance ID from its `join` file, or else `new_instance()`. Raises
@@ -204,8 +212,9 @@ def open_directory(path: str, *, deadline_s: float = 2.0, new_instance: Callable
     return Directory(path, lock, identity, files, before, journal)
 
 
-def switch_instance(directory: Directory, new_instance: Callable[[], str],
-                    files: Files = SYSTEM) -> Directory:
+def switch_instance(
+    directory: Directory, new_instance: Callable[[], str], files: Files = SYSTEM
+) -> Directory:
     """Return `directory`, wiped and reopened if its `join` file names a different instance."""
     target = read_join_target(directory.path, files, in_cluster=bool(directory.identity.cluster_id))
     if target is None or target.instance == directory.identity.instance:
@@ -274,7 +283,8 @@ def locked_new_directory(path: str, *, deadline_s: float, files: Files = SYSTEM)
             _prepare_empty(files, path)
         elif found.cluster_id:
             raise DirectoryHasCluster(
-                f"{path} already belongs to cluster {found.cluster_id}; nothing was changed")
+                f"{path} already belongs to cluster {found.cluster_id}; nothing was changed"
+            )
         yield
     finally:
         files.close(lock)
@@ -309,8 +319,12 @@ def _open_trusted(path: str, flags: int) -> int:
     file = os.fstat(descriptor)
     directory = os.stat(os.path.dirname(path))
     trusted = (0, os.geteuid())
-    if (not stat.S_ISREG(file.st_mode) or file.st_uid not in trusted or directory.st_uid not in trusted
-            or (file.st_mode | directory.st_mode) & _WRITABLE_BY_OTHERS):
+    if (
+        not stat.S_ISREG(file.st_mode)
+        or file.st_uid not in trusted
+        or directory.st_uid not in trusted
+        or (file.st_mode | directory.st_mode) & _WRITABLE_BY_OTHERS
+    ):
         os.close(descriptor)
         raise PermissionError(errno.EPERM, "writable by other users", path)
     return descriptor
@@ -358,8 +372,10 @@ def _take_lock(files: Files, path: str, lock: int, deadline_s: float) -> None:
         while not files.try_lock(lock):
             if time.monotonic() >= end:
                 holder = files.read(lock, 32, 0).decode("ascii", "replace").strip() or "unknown"
-                raise DirectoryInUse(f"{path} is in use by another raftctl (pid {holder})",
-                                     'stop that process, or give this node its own "dataDir"')
+                raise DirectoryInUse(
+                    f"{path} is in use by another raftctl (pid {holder})",
+                    'stop that process, or give this node its own "dataDir"',
+                )
             time.sleep(_LOCK_RETRY_S)
         pid_line = f"{os.getpid()}\n".encode()
         # Write before truncating: on a full disk another process may take the freed block, and `after-stop`
@@ -368,12 +384,13 @@ def _take_lock(files: Files, path: str, lock: int, deadline_s: float) -> None:
             files.write(lock, pid_line, 0)
             files.truncate(lock, len(pid_line))
         except OSError as error:
-            if error.errno != errno.EBADF:       # opened read-only
+            if error.errno != errno.EBADF:  # opened read-only
                 raise
 
 
-def _start_incarnation(files: Files, path: str, lock: int, new_instance: Callable[[], str]
-                       ) -> tuple[DirectoryIdentity, DirectoryIdentity]:
+def _start_incarnation(
+    files: Files, path: str, lock: int, new_instance: Callable[[], str]
+) -> tuple[DirectoryIdentity, DirectoryIdentity]:
     before = _read_identity(files, path)
     if before is None:
         _prepare_empty(files, path)
@@ -410,8 +427,10 @@ def _with_current_boot(identity: DirectoryIdentity, files: Files, path: str, loc
         with open(_BOOT_ID, encoding="ascii") as file:
             return identity._replace(boot_id=file.read().strip(), lock_device=device, lock_inode=inode)
     except OSError as error:
-        raise UsageError(f"{_BOOT_ID}: {(error.strerror or str(error)).lower()}, so reboots cannot be "
-                         "detected; mount /proc, even in a container or chroot") from error
+        raise UsageError(
+            f"{_BOOT_ID}: {(error.strerror or str(error)).lower()}, so reboots cannot be "
+            "detected; mount /proc, even in a container or chroot"
+        ) from error
 
 
 def _prepare_empty(files: Files, path: str) -> None:
@@ -435,16 +454,22 @@ def require_no_data(files: Files, path: str) -> None:
     to move it.
     """
     with guarded(path, "checking for a log"):
-        found = {name: files.names(os.path.join(path, name)) for name in _DATA
-                 if files.is_directory(os.path.join(path, name))}
+        found = {
+            name: files.names(os.path.join(path, name))
+            for name in _DATA
+            if files.is_directory(os.path.join(path, name))
+        }
     # Segment names are numeric.
     foreign = next((name for name in found.get("log", ()) if not name[:1].isdigit()), None)
     if foreign:
         raise UsageError(f'{path}: log/{foreign} belongs to another program; use a dedicated "dataDir"')
     data = [name for name in _DATA if found.get(name)]
     if data:
-        raise DataFileError(os.path.join(path, "instance"), f'is missing, but "{data[0]}" is not empty',
-                            f"restore it; or {REJOIN_HINT}")
+        raise DataFileError(
+            os.path.join(path, "instance"),
+            f'is missing, but "{data[0]}" is not empty',
+            f"restore it; or {REJOIN_HINT}",
+        )
 
 
 def _read_identity(files: Files, path: str) -> DirectoryIdentity | None:
@@ -480,8 +505,10 @@ def format_level_problem(subject: str, level: int) -> str:
     """
     if level <= FORMAT_LEVEL:
         return ""
-    return (f"{subject}: the cluster was upgraded to format level {level}, but this release supports only "
-            f"{FORMAT_LEVEL}; install the release that the other members run")
+    return (
+        f"{subject}: the cluster was upgraded to format level {level}, but this release supports only "
+        f"{FORMAT_LEVEL}; install the release that the other members run"
+    )
 
 
 def _write_identity(files: Files, path: str, identity: DirectoryIdentity, *, removed: bool = False) -> None:

@@ -69,7 +69,8 @@ def migrate_data_dir(config: str, nodes: Sequence[tuple[str, str, str]]) -> str:
     raise UsageError(
         f'{config}: "address": {address} has no data; the data of the previous address, {former}, is in '
         f"{path} and could not be moved ({why}); stop the node and run: "
-        f"{move_command(path, data_dir)}; or, to start empty, move it elsewhere")
+        f"{move_command(path, data_dir)}; or, to start empty, move it elsewhere"
+    )
 
 
 def find_orphaned(data_dir: str, config: str, addresses: Collection[str]) -> list[tuple[str, str]]:
@@ -84,7 +85,7 @@ def find_orphaned(data_dir: str, config: str, addresses: Collection[str]) -> lis
     try:
         others = sorted(os.listdir(parent))
     except PermissionError:
-        return []               # it belongs to another user
+        return []  # it belongs to another user
     found = []
     for other in others:
         path = os.path.join(parent, other)
@@ -102,7 +103,7 @@ def find_service_orphan(former: Sequence[str], wanted: Sequence[str], config: st
     """
     orphans = [path for path in former if has_data(path) and path not in wanted]
     for path in former:
-        if not has_data(path):          # the node may have renamed the directory since
+        if not has_data(path):  # the node may have renamed the directory since
             orphans += [other for other, _ in find_orphaned(path, config, ()) if other not in wanted]
     empty = [directory for directory in wanted if not has_data(directory)]
     pairs = [(old, new) for old in orphans for new in empty if not _differ_by_port(old, new)]
@@ -126,8 +127,10 @@ def move_aside_command(path: str) -> str:
     host, so it must not depend on the local file system.
     """
     quoted = shlex.quote(path)
-    return (f"find {quoted}/ -mindepth 1 -maxdepth 1 ! -name 'old.*' ! -name lost+found "
-            f'-exec mv -t "$(mktemp -d {quoted}/old.XXXXXX)" {{}} +')
+    return (
+        f"find {quoted}/ -mindepth 1 -maxdepth 1 ! -name 'old.*' ! -name lost+found "
+        f'-exec mv -t "$(mktemp -d {quoted}/old.XXXXXX)" {{}} +'
+    )
 
 
 def _differ_by_port(path: str, other: str) -> bool:

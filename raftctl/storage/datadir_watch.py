@@ -25,8 +25,9 @@ PERIOD_S = 1.0
 class DiskWatch:
     """The periodic check. The disk thread calls `check`; any thread may read `free_bytes`."""
 
-    def __init__(self, directory: Directory, wal: Wal, snapshots: Snapshots,
-                 take_snapshot: Callable[[], None]) -> None:
+    def __init__(
+        self, directory: Directory, wal: Wal, snapshots: Snapshots, take_snapshot: Callable[[], None]
+    ) -> None:
         """`take_snapshot` requests a snapshot of the in-memory store and must not block."""
         self._directory = directory
         self._wal = wal
@@ -42,7 +43,7 @@ class DiskWatch:
         Raises `DataFileError` if the log or the lock is gone, and `DiskError` if the disk fails.
         """
         directory = self._directory
-        self._wal.maintain()           # preallocates the next segment once a full disk has space again
+        self._wal.maintain()  # preallocates the next segment once a full disk has space again
         self.free_bytes = free_bytes(directory.path)
         try:
             # Compare inodes only for open segments: some file systems renumber closed files.
@@ -52,8 +53,11 @@ class DiskWatch:
                 raise removed_error(lost[0])
             self._restore_identity()
             if not is_locked:
-                raise DataFileError(directory.lock_path, "was removed or replaced; exiting because a second "
-                                    "raftctl could now open the directory", "restart the node")
+                raise DataFileError(
+                    directory.lock_path,
+                    "was removed or replaced; exiting because a second raftctl could now open the directory",
+                    "restart the node",
+                )
             snapshot = self._snapshots.drop_missing()
         except OSError as error:
             # The files may be intact. If the disk is broken, the next write stops the node.

@@ -59,8 +59,9 @@ class UnusablePath(UsageError):
 
 def removed_error(path: str) -> DataFileError:
     """Return the error for a log file that was removed or replaced under a running node."""
-    return DataFileError(path, "was removed or replaced while the node was running",
-                         f"restore it; or {REJOIN_HINT}")
+    return DataFileError(
+        path, "was removed or replaced while the node was running", f"restore it; or {REJOIN_HINT}"
+    )
 
 
 def disk_fault(path: str, doing: str, error: OSError) -> DataFileError:
@@ -93,8 +94,9 @@ def guarded_path(path: str, doing: str, *, retry_if_full: bool = False) -> Itera
             raise
         number = cause.errno or errno.EIO
         if retry_if_full and number in NO_SPACE:
-            raise DiskFull(f"{path}: {fs.reason(cause)} while {doing}; free some disk space, the node will "
-                           "keep retrying") from fault
+            raise DiskFull(
+                f"{path}: {fs.reason(cause)} while {doing}; free some disk space, the node will keep retrying"
+            ) from fault
         hint = _PATH_HINTS.get(number)
         if number in _NO_PERMISSION and os.geteuid() != 0:
             hint = 'make the daemon\'s user its owner, or choose another "dataDir"'
@@ -111,10 +113,10 @@ class Files:
 
     open = staticmethod(fs.open_regular)
     close = staticmethod(os.close)
-    read = staticmethod(os.pread)               # may read fewer bytes than requested
-    write = staticmethod(os.pwrite)             # may write fewer bytes than given
+    read = staticmethod(os.pread)  # may read fewer bytes than requested
+    write = staticmethod(os.pwrite)  # may write fewer bytes than given
     truncate = staticmethod(os.ftruncate)
-    size = staticmethod(os.path.getsize)        # takes a descriptor
+    size = staticmethod(os.path.getsize)  # takes a descriptor
     make_directory = staticmethod(fs.make_directory)
     is_directory = staticmethod(os.path.isdir)
     sync_directory = staticmethod(fs.sync_directory)
@@ -162,8 +164,10 @@ class Files:
 
     def rename(self, path: str, target: str) -> None:
         """Rename `path` to `target`, replacing any existing file."""
-        with SafePath(path, follow_last=False) as (old, src), \
-                SafePath(target, follow_last=False) as (new, dst):
+        with (
+            SafePath(path, follow_last=False) as (old, src),
+            SafePath(target, follow_last=False) as (new, dst),
+        ):
             os.rename(old, new, src_dir_fd=src, dst_dir_fd=dst)
 
     def unlink(self, path: str) -> None:
@@ -203,8 +207,10 @@ def make_file(files: Files, path: str, flags: int, size: int) -> int:
             raise disk_fault(path, doing, error) from error
         with guarded(path, "removing"), contextlib.suppress(FileNotFoundError):
             files.unlink(path)
-        raise DiskFull(f"{path}: {fs.reason(error)} while {doing}; free space in "
-                       f"{os.path.dirname(path)}, or raise its quota") from error
+        raise DiskFull(
+            f"{path}: {fs.reason(error)} while {doing}; free space in "
+            f"{os.path.dirname(path)}, or raise its quota"
+        ) from error
 
 
 def _reserve(files: Files, path: str, descriptor: int, size: int) -> None:

@@ -28,7 +28,7 @@ def append_entries(path: str, entries: Sequence[HistoryEntry]) -> None:
         torn = size > 0 and os.pread(descriptor, 1, size - 1) != b"\n"
         data = (b"\n" if torn else b"") + b"".join(map(_line, entries))
         while data:
-            data = data[os.write(descriptor, data):]
+            data = data[os.write(descriptor, data) :]
         size = os.fstat(descriptor).st_size
         if size > LIMIT_BYTES:
             write_atomic(path, _shorten(os.pread(descriptor, size, 0)))
@@ -37,16 +37,15 @@ def append_entries(path: str, entries: Sequence[HistoryEntry]) -> None:
 
 
 def _shorten(data: bytes) -> bytes:
-    """Keep the newest quarter of a full file, plus at most a quarter of older lines, without program events.
-    """
+    """Keep the newest quarter of a full file, and up to a quarter of older lines, without program events."""
     newest = _newest_lines(data, LIMIT_BYTES // 4)
-    older = data[:len(data) - len(newest)].splitlines(keepends=True)
+    older = data[: len(data) - len(newest)].splitlines(keepends=True)
     kept = b"".join(line for line in older if (entry := _parse(line)) and entry.event not in PROGRAM_EVENTS)
     return _newest_lines(kept, LIMIT_BYTES // 4) + newest
 
 
 def _newest_lines(data: bytes, limit: int) -> bytes:
-    return data if len(data) <= limit else data[data.find(b"\n", len(data) - limit) + 1:]
+    return data if len(data) <= limit else data[data.find(b"\n", len(data) - limit) + 1 :]
 
 
 def _line(entry: HistoryEntry) -> bytes:

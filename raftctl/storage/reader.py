@@ -46,8 +46,8 @@ class FileState(enum.Enum):
     TORN = "torn"
     DAMAGED = "damaged"
     PREALLOCATED = "preallocated"
-    UNREAD = "unread"             # follows a damaged or missing segment
-    QUARANTINED = "quarantined"         # found damaged by an earlier start
+    UNREAD = "unread"  # follows a damaged or missing segment
+    QUARANTINED = "quarantined"  # found damaged by an earlier start
     UNFINISHED = "unfinished"
 
 
@@ -152,8 +152,9 @@ def _survey_once(path: str, files: Files) -> Survey:
     # Data that is being removed may be incomplete, so it is not read.
     if not is_being_removed:
         kept = _read_snapshots(os.path.join(path, "snapshots"), files, faults)
-        segments = _read_log(log, os.path.join(path, "log"), bool(identity and identity.cluster_id), files,
-                             faults)
+        segments = _read_log(
+            log, os.path.join(path, "log"), bool(identity and identity.cluster_id), files, faults
+        )
     marks = [snapshot.mark for snapshot in reversed(kept) if snapshot.mark]
     committed = max([log.committed, *(mark.position.index for mark in marks)])
     members = None
@@ -199,8 +200,9 @@ def _require_data_dir(path: str, files: Files) -> None:
             if directory in names and files.is_directory(inner) and any(map(is_ours, files.names(inner))):
                 return
     except FileNotFoundError:
-        raise UsageError(f"{path}: no such directory; specify a data directory, or a configuration file "
-                         "with -c") from None
+        raise UsageError(
+            f"{path}: no such directory; specify a data directory, or a configuration file with -c"
+        ) from None
     except NotADirectoryError:
         raise UsageError(f"{path}: not a directory; specify a data directory") from None
     except PermissionError as error:
@@ -253,8 +255,11 @@ def _examine_snapshot(directory: str, name: str, files: Files) -> tuple[FileStat
     try:
         mark, descriptor = snapshots.open_verified(files, directory, name)
     except Malformed as error:
-        raise DataFileError(os.path.join(directory, name), f"is damaged ({error})",
-                            "the next start falls back to the previous snapshot; check the disk") from error
+        raise DataFileError(
+            os.path.join(directory, name),
+            f"is damaged ({error})",
+            "the next start falls back to the previous snapshot; check the disk",
+        ) from error
     files.close(descriptor)
     return FileState.VALID, mark
 
@@ -280,8 +285,9 @@ class _SpanReplay(Replay):
         super()._apply_entry(path, offset, entry)
 
 
-def _read_log(log: _SpanReplay, directory: str, must_exist: bool, files: Files,
-              faults: list[DataFileError]) -> list[SegmentInfo]:
+def _read_log(
+    log: _SpanReplay, directory: str, must_exist: bool, files: Files, faults: list[DataFileError]
+) -> list[SegmentInfo]:
     """Replay the segments in `directory` into `log`, up to the first gap or damage; describe all segments."""
     names: list[str] = []
     with _collecting(directory, faults), contextlib.suppress(FileNotFoundError):
@@ -292,9 +298,13 @@ def _read_log(log: _SpanReplay, directory: str, must_exist: bool, files: Files,
         segment_numbers(directory, names)
     with _collecting(directory, faults):
         contiguous = [number for offset, number in enumerate(numbers) if number == numbers[0] + offset]
-        replay_segments(log, directory, contiguous,
-                        lambda number: read_segment(files, segment_path(directory, number)),
-                        must_exist=must_exist)
+        replay_segments(
+            log,
+            directory,
+            contiguous,
+            lambda number: read_segment(files, segment_path(directory, number)),
+            must_exist=must_exist,
+        )
     broken = [fault.path for fault in faults[before:]]
     found = []
     for number in numbers:

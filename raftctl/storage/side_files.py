@@ -21,8 +21,9 @@ Value = TypeVar("Value")
 LIMIT = 64 << 10
 
 
-def read(data_dir: str, name: str, decode: Callable[[bytes], Value], files: Files = SYSTEM, *,
-         hint: str = "") -> Value | None:
+def read(
+    data_dir: str, name: str, decode: Callable[[bytes], Value], files: Files = SYSTEM, *, hint: str = ""
+) -> Value | None:
     """Read and decode the file `name`. Return None if it is missing.
 
     `decode` raises `ValueError` or `RaftctlError` for corrupt content. Given a `hint`, corruption raises
@@ -39,7 +40,7 @@ def read(data_dir: str, name: str, decode: Callable[[bytes], Value], files: File
         return None
     except (OSError, ValueError, RaftctlError, RecursionError) as error:
         if isinstance(error, OSError) and error.errno != errno.ENXIO:
-            raise disk_fault(path, "reading", error) from error       # the content may be intact
+            raise disk_fault(path, "reading", error) from error  # the content may be intact
         why = reason(error) if isinstance(error, OSError) else error
         if hint:
             raise DataFileError(path, f"is damaged ({why})", hint) from error
@@ -64,7 +65,7 @@ def write_join_target(data_dir: str, target: JoinTarget, files: Files = SYSTEM) 
         data = f"{target.address}\n{target.instance}\n".encode("ascii")
         files.write_atomic(os.path.join(data_dir, "join"), data)
     except OSError:
-        remove_join_target(data_dir, files)         # only the last sync may have failed
+        remove_join_target(data_dir, files)  # only the last sync may have failed
         raise
 
 
@@ -133,6 +134,11 @@ def _decode_peers(raw: bytes) -> list[PeerRecord]:
 
 
 def _is_endpoint(item: object) -> bool:
-    return (isinstance(item, dict) and type(item.get("address")) is str and type(item.get("port")) is int
-            and type(item.get("name", "")) is str
-            and isinstance(item.get("ip"), list) and all(type(ip) is str for ip in item["ip"]))
+    return (
+        isinstance(item, dict)
+        and type(item.get("address")) is str
+        and type(item.get("port")) is int
+        and type(item.get("name", "")) is str
+        and isinstance(item.get("ip"), list)
+        and all(type(ip) is str for ip in item["ip"])
+    )

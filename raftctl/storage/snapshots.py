@@ -115,8 +115,10 @@ class Snapshots:
             with guarded(path, "renaming"):
                 files.rename(path, path + DAMAGED)
                 files.sync_directory(self.path)
-            self.warnings.append(f"{path} is damaged ({error}); renamed it to {name}{DAMAGED} and fell back "
-                                 "to the previous snapshot; check the disk")
+            self.warnings.append(
+                f"{path} is damaged ({error}); renamed it to {name}{DAMAGED} and fell back "
+                "to the previous snapshot; check the disk"
+            )
         else:
             self._add(mark, descriptor)
 
@@ -162,8 +164,12 @@ class Snapshots:
                     raise
                 return False
         part = not_none(part)
-        require((part.mark, part.length) == (chunk.mark, chunk.offset),
-                "chunk out of order", chunk.mark.position, chunk.offset)
+        require(
+            (part.mark, part.length) == (chunk.mark, chunk.offset),
+            "chunk out of order",
+            chunk.mark.position,
+            chunk.offset,
+        )
         part.write(chunk.data)
         if chunk.is_last:
             self._part = None
@@ -179,13 +185,14 @@ class Snapshots:
         path = self._path_of(draft.mark)
         with self._publishing:
             if any(mark.position == draft.mark.position for mark in self.marks):
-                draft.abandon()      # a snapshot of the same entry has the same contents
+                draft.abandon()  # a snapshot of the same entry has the same contents
                 return
             with guarded(path, "renaming the snapshot"):
                 if not file_exists(files, draft.path, draft.descriptor):
                     files.close(draft.descriptor)
-                    raise DraftDeleted(draft.path, "was deleted while being written",
-                                       "restart the node if it has exited")
+                    raise DraftDeleted(
+                        draft.path, "was deleted while being written", "restart the node if it has exited"
+                    )
                 files.rename(draft.path, path)
                 files.sync_directory(self.path)
             self._add(draft.mark, draft.descriptor)
@@ -214,7 +221,7 @@ class Snapshots:
             # Ignore snapshots that `_publish` has pruned in the meantime.
             gone = [mark for mark in gone if mark in self.marks]
             self.marks = tuple(mark for mark in self.marks if mark not in gone)
-            for mark in gone:           # release the disk space for the next snapshot
+            for mark in gone:  # release the disk space for the next snapshot
                 if mark in self._open_files:
                     self._files.close(self._open_files.pop(mark))
         return self._path_of(gone[0]) if gone else ""
@@ -226,8 +233,11 @@ class Snapshots:
         """Remove every snapshot that is not in `marks`."""
         kept = [name_of(mark) for mark in self.marks]
         with guarded(self.path, "removing older snapshots"):
-            gone = [name for name in self._files.names(self.path) if name not in kept
-                    and (is_snapshot_name(name) or include_damaged and name.endswith(DAMAGED))]
+            gone = [
+                name
+                for name in self._files.names(self.path)
+                if name not in kept and (is_snapshot_name(name) or include_damaged and name.endswith(DAMAGED))
+            ]
             for name in gone:
                 self._files.unlink(os.path.join(self.path, name))
             if gone:
@@ -398,8 +408,10 @@ class UnknownFormat(Malformed):
 def _encode_head(mark: SnapshotMark) -> bytes:
     length = len(mark.configuration)
     require(length <= _CONFIGURATION_LIMIT, "configuration too large", length)
-    fields = _HEAD.pack(MAGIC, FORMAT_VERSION, *mark.position, mark.configuration_index, mark.size,
-                        length) + mark.configuration
+    fields = (
+        _HEAD.pack(MAGIC, FORMAT_VERSION, *mark.position, mark.configuration_index, mark.size, length)
+        + mark.configuration
+    )
     return fields + _U32.pack(zlib.crc32(fields))
 
 
@@ -415,7 +427,7 @@ def encode(mark: SnapshotMark, body: Iterable[bytes]) -> Iterator[bytes]:
 def has_valid_checksum(data: bytes | bytearray) -> bool:
     """Return True if `data` ends with a valid checksum of the rest, as the output of `encode` does."""
     view = memoryview(data)
-    return len(data) > _HEAD.size and view[-_U32.size:] == _U32.pack(zlib.crc32(view[:-_U32.size]))
+    return len(data) > _HEAD.size and view[-_U32.size :] == _U32.pack(zlib.crc32(view[: -_U32.size]))
 
 
 def file_size(mark: SnapshotMark) -> int:

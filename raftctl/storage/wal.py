@@ -88,14 +88,21 @@ class Wal:
         self._memory = b""
         self._committed = 0
         self._last = ORIGIN
-        self._max_indexes: list[int] = []      # the highest needed index of each segment; see `Replay`
+        self._max_indexes: list[int] = []  # the highest needed index of each segment; see `Replay`
         self._drop_upto = 0
         self._failed = False
         self.full = ""
 
     @classmethod
-    def open(cls, log_path: str, instance: str, files: Files = SYSTEM, *, must_exist: bool = False,
-             snapshots: Snapshots | None = None) -> tuple[Wal, Recovered]:
+    def open(
+        cls,
+        log_path: str,
+        instance: str,
+        files: Files = SYSTEM,
+        *,
+        must_exist: bool = False,
+        snapshots: Snapshots | None = None,
+    ) -> tuple[Wal, Recovered]:
         """Open or create the log in the directory `log_path`. Raises `DiskError` if it cannot be trusted.
 
         Set `must_exist` if the data directory belongs to a cluster. `snapshots` must cover any compacted
@@ -140,8 +147,14 @@ class Wal:
         else:
             self._preallocate_next()
             self._rotate()
-        return Recovered(replay.hard_state, tuple(replay.entries), replay.cut_bytes, replay.memory,
-                         replay.base, replay.committed)
+        return Recovered(
+            replay.hard_state,
+            tuple(replay.entries),
+            replay.cut_bytes,
+            replay.memory,
+            replay.base,
+            replay.committed,
+        )
 
     def _read(self, number: int) -> bytes:
         path = segment_path(self._log_path, number)
@@ -192,10 +205,11 @@ class Wal:
         self._committed = write.committed or self._committed
         while True:
             if self._end == SECTOR:
-                write = write._replace(hard_state=write.hard_state or self._hard_state,
-                                       memory=self._memory if write.memory is None else write.memory)
-            record, checksum = encode_record(write, self._end, self._previous, self._committed,
-                                             self._seed)
+                write = write._replace(
+                    hard_state=write.hard_state or self._hard_state,
+                    memory=self._memory if write.memory is None else write.memory,
+                )
+            record, checksum = encode_record(write, self._end, self._previous, self._committed, self._seed)
             if self._end + len(record) <= self._size:
                 break
             if self._end == SECTOR:
@@ -229,7 +243,7 @@ class Wal:
         except OSError as error:
             raise disk_fault(path, f"{doing} {len(data)} bytes", error) from error
         if not is_linked:
-            raise removed_error(path)        # the write went to an unlinked file
+            raise removed_error(path)  # the write went to an unlinked file
 
     def _rotate(self) -> None:
         """Switch to the next segment and make its header durable."""
@@ -237,7 +251,8 @@ class Wal:
             self._preallocate_next()
         self._seed = int.from_bytes(os.urandom(4), "big")
         header = encode_segment(
-            Segment(self._instance, self._number + 1, self._last, self._previous, self._seed))
+            Segment(self._instance, self._number + 1, self._last, self._previous, self._seed)
+        )
         if self._descriptor is not None:
             self._files.close(self._descriptor)
         self._descriptor = self._next
@@ -331,9 +346,16 @@ class WalWriter:
     the time at which the current write was submitted, or None. It stays set after a failure.
     """
 
-    def __init__(self, wal: Wal, persisted: Callable[[int, bool, Instant], None],
-                 failed: Callable[[BaseException], None], on_space: Callable[[int | None, str], None],
-                 check: Callable[[], None] = lambda: None, *, period_s: float) -> None:
+    def __init__(
+        self,
+        wal: Wal,
+        persisted: Callable[[int, bool, Instant], None],
+        failed: Callable[[BaseException], None],
+        on_space: Callable[[int | None, str], None],
+        check: Callable[[], None] = lambda: None,
+        *,
+        period_s: float,
+    ) -> None:
         """`persisted(number, result of Wal.append, submit time)` is called right after each write and may
         submit the next one.
 

@@ -89,8 +89,12 @@ def encode_segment(segment: Segment) -> bytes:
     """Encode the header sector. The segment's first record repeats its checksum."""
     raw = segment.instance.encode("ascii")
     require(0 < len(raw) <= ID_LIMIT, "invalid instance ID", segment.instance)
-    fields = _SEGMENT.pack(MAGIC, FORMAT_VERSION, segment.number, *segment.before, segment.previous,
-                           segment.seed, len(raw)) + raw
+    fields = (
+        _SEGMENT.pack(
+            MAGIC, FORMAT_VERSION, segment.number, *segment.before, segment.previous, segment.seed, len(raw)
+        )
+        + raw
+    )
     content = fields.ljust(SECTOR - _CRC.size, b"\x00")
     return content + _CRC.pack(zlib.crc32(content))
 
@@ -106,11 +110,13 @@ def decode_segment(sector: bytes) -> tuple[Segment, int]:
     if magic != MAGIC:
         raise Malformed("the file is not a raftctl log, or its header is damaged")
     if version != FORMAT_VERSION:
-        raise Malformed(f"unsupported format {version} (expected {FORMAT_VERSION}), or a damaged header; "
-                        "use the raftctl release that wrote it")
+        raise Malformed(
+            f"unsupported format {version} (expected {FORMAT_VERSION}), or a damaged header; "
+            "use the raftctl release that wrote it"
+        )
     (crc,) = _CRC.unpack_from(sector, SECTOR - _CRC.size)
-    instance = sector[_SEGMENT.size:_SEGMENT.size + length].decode("ascii", "replace")
-    if crc != zlib.crc32(sector[:SECTOR - _CRC.size]) or length > ID_LIMIT or not instance.isascii():
+    instance = sector[_SEGMENT.size : _SEGMENT.size + length].decode("ascii", "replace")
+    if crc != zlib.crc32(sector[: SECTOR - _CRC.size]) or length > ID_LIMIT or not instance.isascii():
         raise Malformed("the header is damaged")
     return Segment(instance, number, Position(term, index), previous, seed), crc
 
@@ -125,8 +131,9 @@ def encode_record(
     """
     items = encode_items(write)
     length = sum(map(len, items))
-    require(offset % HEAD_SIZE == 0 and length <= BATCH_LIMIT, "misaligned or oversized record", offset,
-            length)
+    require(
+        offset % HEAD_SIZE == 0 and length <= BATCH_LIMIT, "misaligned or oversized record", offset, length
+    )
     body = b"".join((*items, bytes(-length % HEAD_SIZE)))
     head = _HEAD.pack(BATCH, length, zero_sectors(body, offset), previous, committed, zlib.crc32(body))
     crc = zlib.crc32(head, seed)
@@ -135,13 +142,13 @@ def encode_record(
 
 def decode_head(data: bytes, offset: int, seed: int = 0) -> Head | None:
     """Return the head at `offset`, or None if there is no valid one."""
-    raw = data[offset:offset + HEAD_SIZE]
+    raw = data[offset : offset + HEAD_SIZE]
     if len(raw) < HEAD_SIZE or not raw.startswith(BATCH):
         return None
-    crc = zlib.crc32(raw[:_HEAD.size], seed)
+    crc = zlib.crc32(raw[: _HEAD.size], seed)
     _, length, zeros, previous, committed, body_crc = _HEAD.unpack_from(raw)
     head = Head(length, zeros, previous, committed, body_crc, crc)
-    return head if _CRC.pack(crc) == raw[_HEAD.size:] and head.length <= BATCH_LIMIT else None
+    return head if _CRC.pack(crc) == raw[_HEAD.size :] and head.length <= BATCH_LIMIT else None
 
 
 def encode_items(write: Write) -> list[bytes]:
@@ -176,9 +183,14 @@ def decode_items(data: bytes, committed: int = 0) -> Write:
     base = found.get(_BASE)
     if base is not None and len(base) != _POSITION.size:
         raise Malformed(f"invalid base length: {len(base)} bytes")
-    return Write(0, decode_hard_state(hard_state) if hard_state is not None else None,
-                 decode_entries(found.get(_ENTRIES, b"")), found.get(_MEMORY),
-                 base=Position(*_POSITION.unpack(base)) if base else None, committed=committed)
+    return Write(
+        0,
+        decode_hard_state(hard_state) if hard_state is not None else None,
+        decode_entries(found.get(_ENTRIES, b"")),
+        found.get(_MEMORY),
+        base=Position(*_POSITION.unpack(base)) if base else None,
+        committed=committed,
+    )
 
 
 def zero_sectors(body: bytes, offset: int) -> int:
@@ -186,7 +198,7 @@ def zero_sectors(body: bytes, offset: int) -> int:
     first = SECTOR - offset % SECTOR - HEAD_SIZE
     if 0 not in body[first::SECTOR]:
         return 0
-    return sum(is_zeros(body[at:at + SECTOR]) for at in range(first, len(body), SECTOR))
+    return sum(is_zeros(body[at : at + SECTOR]) for at in range(first, len(body), SECTOR))
 
 
 def is_zeros(data: bytes) -> bool:

@@ -61,11 +61,19 @@ class Replay:
             raise DataFileError(path, str(error), REJOIN_HINT, 0) from error
         self._instance = self._instance or segment.instance
         if segment.instance != self._instance:
-            raise DataFileError(path, f"belongs to instance {segment.instance}, but the directory belongs to "
-                                f"{self._instance}", REJOIN_HINT, 0)
+            raise DataFileError(
+                path,
+                f"belongs to instance {segment.instance}, but the directory belongs to {self._instance}",
+                REJOIN_HINT,
+                0,
+            )
         if segment.number != number:
-            raise DataFileError(path, f"has the header of segment {segment.number}",
-                                f"rename it accordingly; or {REJOIN_HINT}", 0)
+            raise DataFileError(
+                path,
+                f"has the header of segment {segment.number}",
+                f"rename it accordingly; or {REJOIN_HINT}",
+                0,
+            )
         self._check_continuity(path, segment)
         self.number = number
         self.previous = previous
@@ -80,8 +88,12 @@ class Replay:
             self.base = self.last = segment.before
             self._is_compacted = segment.number > 1
         elif (segment.before, segment.previous) != (self.last, self.previous):
-            raise DataFileError(path, "does not continue the previous segment, which is damaged or from a "
-                                "different point in time", REJOIN_HINT, 0)
+            raise DataFileError(
+                path,
+                "does not continue the previous segment, which is damaged or from a different point in time",
+                REJOIN_HINT,
+                0,
+            )
 
     def _replay(self, path: str, data: bytes, is_last: bool) -> None:
         while True:
@@ -92,14 +104,14 @@ class Replay:
                 return
             if offset + head.size > len(data):
                 raise _damaged(path, offset, "the file ends inside it, perhaps after an incomplete copy")
-            body = data[offset + HEAD_SIZE:offset + head.size]
+            body = data[offset + HEAD_SIZE : offset + head.size]
             if zlib.crc32(body) != head.body_crc:
                 if not head.is_torn(body, offset):
                     raise _damaged(path, offset, "checksum mismatch with no missing sector")
                 self._discard_tail(path, data, offset + head.size, is_last)
                 return
             try:
-                write = decode_items(body[:head.length], head.committed)
+                write = decode_items(body[: head.length], head.committed)
             except Malformed as error:
                 raise _damaged(path, offset, str(error)) from error
             self.previous = head.crc
@@ -111,8 +123,13 @@ class Replay:
         if offset == SECTOR and (write.hard_state is None or write.memory is None):
             raise _damaged(path, offset, "the segment's first record lacks the hard state")
         if write.hard_state and is_term_exhausted(write.hard_state.term):
-            raise DataFileError(path, f"holds the implausibly high term {write.hard_state.term}; resetting "
-                                "it could let this node vote twice in a term", REJOIN_HINT, offset)
+            raise DataFileError(
+                path,
+                f"holds the implausibly high term {write.hard_state.term}; resetting "
+                "it could let this node vote twice in a term",
+                REJOIN_HINT,
+                offset,
+            )
         if write.base is not None:
             self._is_compacted = False
             self._reset(write.base)
@@ -132,7 +149,7 @@ class Replay:
         if not self.base.index < entry.index <= self.last.index + 1:
             raise _damaged(path, offset, f"entry {entry.index} follows {self.last.index}")
         # An entry overwrites any earlier one at its index, and everything after that.
-        del self.entries[entry.index - self.base.index - 1:]
+        del self.entries[entry.index - self.base.index - 1 :]
         self.entries.append(entry)
         self.last = entry.position
 
@@ -146,13 +163,16 @@ class Replay:
         offset = self.end
         if is_zeros(data[offset:]):
             return
-        if any(data[offset:offset - offset % SECTOR + SECTOR]):
+        if any(data[offset : offset - offset % SECTOR + SECTOR]):
             raise _damaged(path, offset, "its header is damaged")
         # Without a head the record's size is unknown. Any later valid head proves that this sector was once
         # synced.
         if _has_head(data, offset + HEAD_SIZE, self.seed):
-            raise _damaged(path, offset,
-                           "its first sector is zeros, but more records follow it, so it is not a torn tail")
+            raise _damaged(
+                path,
+                offset,
+                "its first sector is zeros, but more records follow it, so it is not a torn tail",
+            )
         self._discard_tail(path, data, len(data), is_last)
 
     def _discard_tail(self, path: str, data: bytes, record_end: int, is_last: bool) -> None:
@@ -199,11 +219,17 @@ def segment_numbers(log_path: str, names: Sequence[str]) -> list[int]:
     for name in names:
         number = segment_number(name)
         if not number:
-            raise DataFileError(os.path.join(log_path, name), "unexpected file in the log directory",
-                                "use the raftctl release that wrote it, or move it out of the directory")
+            raise DataFileError(
+                os.path.join(log_path, name),
+                "unexpected file in the log directory",
+                "use the raftctl release that wrote it, or move it out of the directory",
+            )
         if numbers and number != numbers[-1] + 1:
-            raise DataFileError(segment_path(log_path, numbers[-1] + 1),
-                                "is missing from the middle of the log", f"restore it; or {REJOIN_HINT}")
+            raise DataFileError(
+                segment_path(log_path, numbers[-1] + 1),
+                "is missing from the middle of the log",
+                f"restore it; or {REJOIN_HINT}",
+            )
         numbers.append(number)
     return numbers
 
@@ -212,8 +238,9 @@ def segment_path(log_path: str, number: int) -> str:
     return os.path.join(log_path, segment_name(number))
 
 
-def replay_segments(replay: Replay, log_path: str, numbers: list[int], read: Callable[[int], bytes], *,
-                    must_exist: bool) -> None:
+def replay_segments(
+    replay: Replay, log_path: str, numbers: list[int], read: Callable[[int], bytes], *, must_exist: bool
+) -> None:
     """Feed the segments `numbers` to `replay`, holding at most two in memory. `read` returns their bytes.
 
     Raises `DataFileError` for corruption and, with `must_exist`, for an empty log.
@@ -232,21 +259,31 @@ def replay_segments(replay: Replay, log_path: str, numbers: list[int], read: Cal
         # Only the last segment may be empty, as the process may have died just after starting it. Even that
         # is corruption if all earlier segments were removed.
         if replay.end == SECTOR and not (is_last and (len(numbers) > 1 or number == 1)):
-            raise DataFileError(path, "holds no complete record, and the term and vote can't be recovered "
-                                "from another segment", REJOIN_HINT, SECTOR)
+            raise DataFileError(
+                path,
+                "holds no complete record, and the term and vote can't be recovered from another segment",
+                REJOIN_HINT,
+                SECTOR,
+            )
 
 
 def missing_log_error(log_path: str) -> DataFileError:
     """Return the error for a cluster member's directory that has no log."""
-    return DataFileError(segment_path(log_path, 1), "the log is missing, but the directory belongs to a "
-                         "cluster", f"restore it; or {REJOIN_HINT}")
+    return DataFileError(
+        segment_path(log_path, 1),
+        "the log is missing, but the directory belongs to a cluster",
+        f"restore it; or {REJOIN_HINT}",
+    )
 
 
 def check_base(log_path: str, base: Position, marks: Sequence[SnapshotMark]) -> None:
     """Raise `DataFileError` if there is a gap between the newest snapshot (`marks[0]`) and the log."""
     if base.index > (marks[0].position.index if marks else 0):
-        raise DataFileError(log_path, f"the log starts after entry {base.index}, but no valid snapshot "
-                            "covers that entry", f"restore the snapshots; or {REJOIN_HINT}")
+        raise DataFileError(
+            log_path,
+            f"the log starts after entry {base.index}, but no valid snapshot covers that entry",
+            f"restore the snapshots; or {REJOIN_HINT}",
+        )
 
 
 def read_segment(files: Files, path: str) -> bytes:
@@ -273,9 +310,9 @@ def read_term(log_path: str, instance: str, files: Files = SYSTEM) -> int:
         with guarded(path, "reading"):
             # Not `read_segment`: RELEASE needs the highest term, even one that only the cache has.
             data = read_file(files, path)
-        if not is_zeros(data):              # skip a preallocated segment
+        if not is_zeros(data):  # skip a preallocated segment
             replay = Replay(instance)
             replay.feed(path, number, data, is_last=True)
-            if replay.tail:                 # 0 if the node was killed before the segment's first record
+            if replay.tail:  # 0 if the node was killed before the segment's first record
                 return replay.hard_state.term
     return 0

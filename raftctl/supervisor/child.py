@@ -67,7 +67,7 @@ class Pinger:
         self._loop = loop
         self._on_hung = on_hung
         self._timer = Timer()
-        self.missed_pings = 0           # consecutive pings without a reply
+        self.missed_pings = 0  # consecutive pings without a reply
 
     def start(self, send: Callable[[ipc.Ping], bool]) -> None:
         """Start sending pings through `send`."""
@@ -95,8 +95,18 @@ def node_argv(
 ) -> list[str]:
     """Return the argv of a node process, which runs the hidden command `node`."""
     config_option = ["-c", config] if config else []
-    return [*_SHELL_WRAPPER, *program, *config_option, "node", "--node", address,
-            "--supervisor-fd", str(supervisor_fd), "--lease-fd", str(lease_fd)]
+    return [
+        *_SHELL_WRAPPER,
+        *program,
+        *config_option,
+        "node",
+        "--node",
+        address,
+        "--supervisor-fd",
+        str(supervisor_fd),
+        "--lease-fd",
+        str(lease_fd),
+    ]
 
 
 class NodeProcess:
@@ -109,21 +119,27 @@ class NodeProcess:
         invalid, or specify a different data directory or port.
         """
         self.socket, child_end = socket.socketpair()
-        self.lease_state = LeaseState.create()     # created last, so it cannot leak if socketpair fails
+        self.lease_state = LeaseState.create()  # created last, so it cannot leak if socketpair fails
         self._reader = MessageReader(ipc.FROM_NODE)
-        self._received_fds: list[int] = []         # descriptors received with messages
+        self._received_fds: list[int] = []  # descriptors received with messages
         self.started_ns = time.monotonic_ns()
         # Whether it has locked the data directory, has become ready, and was started before the last reload.
         self.has_lock = self.was_ready = self.has_outdated_settings = False
         try:
-            argv = node_argv(program, config.path, str(config.address), child_end.fileno(),
-                             self.lease_state.fd)
+            argv = node_argv(
+                program, config.path, str(config.address), child_end.fileno(), self.lease_state.fd
+            )
             with open(linux.memfd_create("raftctl-config"), "wb", buffering=0) as stdin:
                 stdin.write(NODE_CONFIG_FORM + b"\n" + dumps(config))
                 stdin.seek(0)
                 self._process = subprocess.Popen(
-                    argv, stdin=stdin, stdout=_STANDARD_ERROR, env={**_MALLOC_TUNING, **environ},
-                    start_new_session=True, pass_fds=(child_end.fileno(), self.lease_state.fd))
+                    argv,
+                    stdin=stdin,
+                    stdout=_STANDARD_ERROR,
+                    env={**_MALLOC_TUNING, **environ},
+                    start_new_session=True,
+                    pass_fds=(child_end.fileno(), self.lease_state.fd),
+                )
         except BaseException:
             self.close()
             raise
@@ -176,8 +192,7 @@ Observer = Callable[[NodeConfig, int, Union[ipc.FromNode, ipc.NodeExited]], None
 
 
 class SupervisorContext(NamedTuple):
-    """State shared by all nodes of a supervisor. `changed` is called when readiness, status or phase changes.
-    """
+    """State shared by all nodes of a supervisor. `changed` signals a new readiness, status or phase."""
 
     loop: Loop
     program: Sequence[str]
@@ -227,8 +242,12 @@ class NodeSupervisor:
         """True if the node has stopped permanently and its cleanup is complete."""
         # If the journal remained, `after-stop` or the next start would run the `follower` hook again.
         awaits_removal = self._host.resources.is_saving and self._timer.is_set
-        return (self.phase is NodePhase.FINISHED and self._host.event_hooks.is_finished
-                and not self._peers.in_flight and not awaits_removal)
+        return (
+            self.phase is NodePhase.FINISHED
+            and self._host.event_hooks.is_finished
+            and not self._peers.in_flight
+            and not awaits_removal
+        )
 
     @property
     def _child(self) -> NodeProcess:
@@ -245,8 +264,9 @@ class NodeSupervisor:
         if self.phase is not NodePhase.DOWN:
             return
         try:
-            self._process = NodeProcess(self._supervisor.program, self.config,
-                                        inherited_environment(os.environ))
+            self._process = NodeProcess(
+                self._supervisor.program, self.config, inherited_environment(os.environ)
+            )
         except OSError as error:
             self.log.error("cannot start the node process: %s", reason(error))
             self._start_later(self._backoff.next_ns(0))
@@ -361,8 +381,9 @@ class NodeSupervisor:
             self._host.receive_cluster(message)
         elif isinstance(message, ipc.PeersResolved):
             own = str(self.config.address)
-            self._endpoints = tuple(peer for peer in usable_endpoints(message.endpoints)
-                                    if peer.address != own)
+            self._endpoints = tuple(
+                peer for peer in usable_endpoints(message.endpoints) if peer.address != own
+            )
         elif isinstance(message, ipc.NodeStopping):
             self._on_stopping()
         elif isinstance(message, ipc.LeadSocket):
@@ -393,7 +414,7 @@ class NodeSupervisor:
             self._host.event_hooks.drain()
         if self.phase is NodePhase.EXITING:
             self._pinger.stop()
-            self._reports.flush()        # so that the history records the resources that have just stopped
+            self._reports.flush()  # so that the history records the resources that have just stopped
             self._send(ipc.ResourcesStopped())
             self._kill_after(_EXIT_TIMEOUT_NS, "it did not exit in time")
         self._supervisor.changed()
@@ -485,8 +506,13 @@ class NodeSupervisor:
         if not self._child.has_outdated_settings:
             return None
         config = self.config
-        return ipc.ReloadNode(config.log_file, config.log_level, config.secrets,
-                              tuple(event for event, _ in config.events), config.services)
+        return ipc.ReloadNode(
+            config.log_file,
+            config.log_level,
+            config.secrets,
+            tuple(event for event, _ in config.events),
+            config.services,
+        )
 
     def _transition(self, trigger: NodeTrigger) -> bool:
         """Enter the next phase; return False if `trigger` does not apply in the current one."""

@@ -40,8 +40,13 @@ class ConfigReload:
     also called immediately for a request that arrives while an earlier read is hung past its deadline.
     """
 
-    def __init__(self, loop: Loop, loaded: Config, nodes: Sequence[NodeConfig],
-                 done: Callable[[ReloadedConfig | None, str], None]) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        loaded: Config,
+        nodes: Sequence[NodeConfig],
+        done: Callable[[ReloadedConfig | None, str], None],
+    ) -> None:
         self._loop = loop
         self._path = loaded.path
         self._done = done
@@ -84,8 +89,11 @@ class ConfigReload:
             self.start()
 
     def _time_out(self) -> None:
-        self._done(None, f"{self._path}: read timed out after {DEADLINE_NS // 1_000_000_000} s; "
-                         "check for a hung file system")
+        self._done(
+            None,
+            f"{self._path}: read timed out after {DEADLINE_NS // 1_000_000_000} s; "
+            "check for a hung file system",
+        )
 
 
 def read(path: str, nodes: Sequence[NodeConfig], log_files: Sequence[str | None]) -> ReloadedConfig:

@@ -32,9 +32,15 @@ class Host:
 
     interfaces_type = InterfaceWatch
 
-    def __init__(self, context: NodeContext, node: NodeConfig, notify: Callable[[bytes], None],
-                 on_shutdown: Callable[[], None], now: Callable[[], Instant] = clock.now,
-                 platform: Platform = LINUX) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        node: NodeConfig,
+        notify: Callable[[bytes], None],
+        on_shutdown: Callable[[], None],
+        now: Callable[[], Instant] = clock.now,
+        platform: Platform = LINUX,
+    ) -> None:
         self._context = context
         self._node = node
         self._view = ClusterView()
@@ -42,14 +48,16 @@ class Host:
         self.event_hooks = EventHooks(context, node)
         self.fence = Fence(context, node, self.lease)
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
-        self.resources: ResourceManager = ResourceManager(context, node, self.lease, notify, on_shutdown,
-                                                          self._report_changed, platform)
+        self.resources: ResourceManager = ResourceManager(
+            context, node, self.lease, notify, on_shutdown, self._report_changed, platform
+        )
         post = self.resources.post
         self.check = HealthChecks(context, node, self.lease, post)
         self._disk = DiskCheck(context, node.data_dir, platform.probe_disk, post)
         self._dropins = DropInWatch(context, node)
-        self._interfaces = self.interfaces_type(context, node.virtual_addresses, lambda: self.lease.is_leader,
-                                                post)
+        self._interfaces = self.interfaces_type(
+            context, node.virtual_addresses, lambda: self.lease.is_leader, post
+        )
 
     @property
     def shutdown_limit_ns(self) -> int:
@@ -100,15 +108,16 @@ class Host:
         self.lease.detach(reason)
 
     def reload(self, node: NodeConfig) -> str:
-        """Apply a new configuration. Return a message if part of it is deferred, otherwise "" (no message).
-        """
+        """Apply a new configuration. Return a message if part of it is deferred, otherwise ""."""
         self._node = node
         for part in (self.event_hooks, self.fence, self.resources, self.check, self._monitors, self._dropins):
             part.reload(node)
         if not self.resources.controller.has_outdated_resources:
             return ""
-        return ("changes to services and to the leader and follower hooks apply at the next promotion; "
-                "to apply them now, run: raftctl hook rerun")
+        return (
+            "changes to services and to the leader and follower hooks apply at the next promotion; "
+            "to apply them now, run: raftctl hook rerun"
+        )
 
     def shut_down(self, *, orderly: bool) -> None:
         """Stop the resources, and run the `stop` hook if the shutdown is `orderly`."""
@@ -126,8 +135,16 @@ class Host:
 
     def close(self) -> None:
         """Kill all child processes, because the supervisor is exiting."""
-        for part in (self.fence, self.resources, self.event_hooks, self.check, self._monitors,
-                     self._disk, self._interfaces, self._dropins):
+        for part in (
+            self.fence,
+            self.resources,
+            self.event_hooks,
+            self.check,
+            self._monitors,
+            self._disk,
+            self._interfaces,
+            self._dropins,
+        ):
             part.close()
 
     def _report_changed(self, report: Report) -> None:

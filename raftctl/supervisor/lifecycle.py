@@ -14,24 +14,24 @@ _RESET_AFTER_NS = 10_000_000_000
 
 
 class NodePhase(enum.Enum):
-    DOWN = "down"                          # there is no process, but one will be started
-    STARTING = "starting"                  # the process is not ready yet
+    DOWN = "down"  # there is no process, but one will be started
+    STARTING = "starting"  # the process is not ready yet
     UP = "up"
-    STOP_REQUESTED = "stop requested"      # the process has not replied to `StopNode` yet
-    DEMOTING = "demoting"                  # the process waits for the resources to stop
-    EXITING = "exiting"                    # the process has been sent `ResourcesStopped`
-    CLEANING_UP = "cleaning up"            # the last process has exited; resources may still be running
+    STOP_REQUESTED = "stop requested"  # the process has not replied to `StopNode` yet
+    DEMOTING = "demoting"  # the process waits for the resources to stop
+    EXITING = "exiting"  # the process has been sent `ResourcesStopped`
+    CLEANING_UP = "cleaning up"  # the last process has exited; resources may still be running
     FINISHED = "finished"
 
 
 class NodeTrigger(enum.Enum):
     SPAWN = "spawn"
     READY = "ready"
-    STOP = "stop"                          # requested by the operator
-    STEP_DOWN = "step down"                # the node has sent `NodeStopping`
+    STOP = "stop"  # requested by the operator
+    STEP_DOWN = "step down"  # the node has sent `NodeStopping`
     RESOURCES_STOPPED = "resources stopped"
-    RESTART = "restart"                    # the process has exited, and will be restarted
-    FINAL_EXIT = "final exit"              # the process has exited, and will not be restarted
+    RESTART = "restart"  # the process has exited, and will be restarted
+    FINAL_EXIT = "final exit"  # the process has exited, and will not be restarted
 
 
 # A trigger without a row for the current phase is ignored.

@@ -33,8 +33,7 @@ _LOGGER = "supervisor {}"
 
 
 def run(
-    loaded: Config, nodes: Sequence[NodeConfig], *, observer: Observer | None = None,
-    program: Sequence[str]
+    loaded: Config, nodes: Sequence[NodeConfig], *, observer: Observer | None = None, program: Sequence[str]
 ) -> int:
     """Supervise `nodes` until all have stopped or failed permanently; return the exit status. Main thread.
 
@@ -50,8 +49,9 @@ def run(
     threading.excepthook = lambda args: _die(logs, args.exc_value)
     try:
         logs.append(setup(_LABEL, loaded.log_file, loaded.log_level))
-        logs += [setup(str(node.address), node.log_file, node.log_level, _logger_name(node))
-                 for node in nodes]
+        logs += [
+            setup(str(node.address), node.log_file, node.log_level, _logger_name(node)) for node in nodes
+        ]
         return Supervisor(loaded, nodes, observer or (lambda node, pid, message: None), program, logs).run()
     finally:
         close_all(logs)
@@ -60,8 +60,9 @@ def run(
 
 def _log_crash(error: BaseException | None) -> None:
     """Log a fatal error. Running out of threads, memory or descriptors needs no traceback."""
-    logging.getLogger().critical("%s", describe_crash(error),
-                                 exc_info=None if describe_limit(error) else error)
+    logging.getLogger().critical(
+        "%s", describe_crash(error), exc_info=None if describe_limit(error) else error
+    )
 
 
 def _die(logs: Sequence[Logs], error: BaseException | None) -> None:
@@ -88,8 +89,12 @@ class Supervisor:
     """One run of the foreground process."""
 
     def __init__(
-        self, loaded: Config, nodes: Sequence[NodeConfig], observer: Observer, program: Sequence[str],
-        logs: list[Logs]
+        self,
+        loaded: Config,
+        nodes: Sequence[NodeConfig],
+        observer: Observer,
+        program: Sequence[str],
+        logs: list[Logs],
     ) -> None:
         self._loop = Loop()
         self._logs = logs
@@ -171,8 +176,9 @@ class Supervisor:
         for position, (node, after) in enumerate(zip(self._nodes, reloaded.nodes)):
             changed, needs_restart = compare(self._in_file[position], after)
             if needs_restart:
-                self._log.warning("%s: restart required to change %s", node.config.name,
-                                  ", ".join(needs_restart))
+                self._log.warning(
+                    "%s: restart required to change %s", node.config.name, ", ".join(needs_restart)
+                )
             deferred = node.reload(update(node.config, after))
             summary = f"changed: {', '.join(changed)}" if changed else "no change applied"
             self._log.info("%s: reloaded, %s", node.config.name, "; ".join(filter(None, (summary, deferred))))

@@ -72,9 +72,19 @@ class Sender(NamedTuple):
     def hello(self, term: int) -> Hello:
         """Return the hello for a connection, without the address of the expected peer."""
         node = self.node
-        return Hello(VERSION, SUPERVISOR, self.cluster_id, str(node.address), "",
-                     self.instance, self.incarnation, "", term, election_min_ns=node.election_min_ns,
-                     heartbeat_ns=node.heartbeat_ns)
+        return Hello(
+            VERSION,
+            SUPERVISOR,
+            self.cluster_id,
+            str(node.address),
+            "",
+            self.instance,
+            self.incarnation,
+            "",
+            term,
+            election_min_ns=node.election_min_ns,
+            heartbeat_ns=node.heartbeat_ns,
+        )
 
 
 class Delivery:
@@ -84,14 +94,20 @@ class Delivery:
     """
 
     def __init__(
-        self, loop: Loop, own: Hello, secrets: tuple[Secret, ...], kind: int, body: bytes,
-        endpoints: tuple[PeerEndpoint, ...], on_done: Callable[[dict[str, str]], None],
+        self,
+        loop: Loop,
+        own: Hello,
+        secrets: tuple[Secret, ...],
+        kind: int,
+        body: bytes,
+        endpoints: tuple[PeerEndpoint, ...],
+        on_done: Callable[[dict[str, str]], None],
     ) -> None:
         """`own` is the node's hello, with the supervisor role and no expected address."""
         self._loop = loop
         self._on_done = on_done
         self._results = {endpoint.address: "has no known IP address" for endpoint in endpoints}
-        self._open: dict[socket.socket, str] = {}          # connection → address of its peer
+        self._open: dict[socket.socket, str] = {}  # connection → address of its peer
         for endpoint in endpoints:
             hello = own._replace(expected_address=endpoint.address)
             for ip in endpoint.ips:
@@ -132,8 +148,9 @@ class Delivery:
         self._on_done(self._results)
 
 
-def _exchange(sock: socket.socket, peer: tuple[str, int], handshake: Handshake, frame: tuple[int, bytes]
-              ) -> Iterator[int]:
+def _exchange(
+    sock: socket.socket, peer: tuple[str, int], handshake: Handshake, frame: tuple[int, bytes]
+) -> Iterator[int]:
     """Connect `sock`, perform the handshake, send `frame`, and wait for the peer to close the connection.
 
     Yields the events to wait for. Raises `OSError` and `ProtocolError`, but not before the first yield.
@@ -169,13 +186,21 @@ class PeerNotifier:
         body = encode_message(Release(sender.instance, sender.incarnation, term))
         self._send(sender, term, (RAFT, body), endpoints, logging.INFO, f"released term {term}")
 
-    def send_notice(self, sender: Sender, term: int, body: bytes, endpoints: tuple[PeerEndpoint, ...]
-                    ) -> None:
+    def send_notice(
+        self, sender: Sender, term: int, body: bytes, endpoints: tuple[PeerEndpoint, ...]
+    ) -> None:
         """Send an encoded `Notice` about the resources. `term` is the last known one."""
         self._send(sender, term, (NOTICE, body), endpoints, logging.DEBUG, "resource notice")
 
-    def _send(self, sender: Sender, term: int, frame: tuple[int, bytes], endpoints: tuple[PeerEndpoint, ...],
-              level: int, what: str) -> None:
+    def _send(
+        self,
+        sender: Sender,
+        term: int,
+        frame: tuple[int, bytes],
+        endpoints: tuple[PeerEndpoint, ...],
+        level: int,
+        what: str,
+    ) -> None:
         def on_done(results: dict[str, str]) -> None:
             self.in_flight.remove(delivery)
             lines = (f"{address} {problem or 'was notified'}" for address, problem in sorted(results.items()))

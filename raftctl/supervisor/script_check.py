@@ -62,18 +62,31 @@ def examine(event: str, hook: Script, *, as_root: bool) -> CheckedScript:
         problem = reason(error)
     except ValueError as error:
         problem = str(error)
-    return CheckedScript(event, hook.argv, hook.timeout_ns, hook.retry, mode, owner, interpreter,
-                         problem and f"{path}: {problem}")
+    return CheckedScript(
+        event,
+        hook.argv,
+        hook.timeout_ns,
+        hook.retry,
+        mode,
+        owner,
+        interpreter,
+        problem and f"{path}: {problem}",
+    )
 
 
 def problems(node: NodeConfig, *, as_root: bool) -> list[str]:
-    """Return a message for each hook of `node` that cannot run. Broken checks report themselves soon enough.
-    """
-    hooks = (*node.events, *(("monitor", Script(each.argv, each.timeout_ns)) for each in node.monitors),
-             *([("fence", node.fence)] if node.fence else []))
+    """Return a message for each hook of `node` that cannot run. Broken checks report themselves."""
+    hooks = (
+        *node.events,
+        *(("monitor", Script(each.argv, each.timeout_ns)) for each in node.monitors),
+        *([("fence", node.fence)] if node.fence else []),
+    )
     found = [examine(event, hook, as_root=as_root) for event, hook in hooks]
-    return [f"the {script.event} script cannot run: {script.problem}" for script in found
-            if script.problem is not None]
+    return [
+        f"the {script.event} script cannot run: {script.problem}"
+        for script in found
+        if script.problem is not None
+    ]
 
 
 class ScriptCheck:

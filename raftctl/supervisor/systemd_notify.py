@@ -81,8 +81,9 @@ class ServiceStatus:
 
         `systemctl start` and the boot wait for READY=1, and an address may not appear for an hour.
         """
-        remaining = [node for node in self._nodes if node.fatal_status is None
-                and node.phase is not NodePhase.FINISHED]
+        remaining = [
+            node for node in self._nodes if node.fatal_status is None and node.phase is not NodePhase.FINISHED
+        ]
         return bool(remaining) and not self._is_stopping and all(node.has_started for node in remaining)
 
     def _notify_ready(self) -> None:

@@ -13,8 +13,9 @@ from raftctl.util.instants import Instant
 
 def now() -> Instant:
     """Return the current CLOCK_BOOTTIME and CLOCK_MONOTONIC_RAW readings. Thread-safe."""
-    return Instant(time.clock_gettime_ns(time.CLOCK_BOOTTIME),
-                   time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW))
+    return Instant(
+        time.clock_gettime_ns(time.CLOCK_BOOTTIME), time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
+    )
 
 
 def wall_text(seconds: float) -> str:

@@ -72,17 +72,23 @@ def kind_of(record_type: type) -> str:
 
 
 class _Field(NamedTuple):
-    member: str         # its name in JSON
+    member: str  # its name in JSON
     annotation: Any
-    default: object     # or `_REQUIRED`
-    is_tagged: bool     # it holds members of a union of records
+    default: object  # or `_REQUIRED`
+    is_tagged: bool  # it holds members of a union of records
 
 
 @functools.cache
 def _fields(record_type: Any) -> tuple[_Field, ...]:
-    return tuple(_Field(re.sub("_(.?)", lambda match: match[1].upper(), name), annotation,
-                        record_type._field_defaults.get(name, _REQUIRED), _is_tagged(annotation))
-                 for name, annotation in typing.get_type_hints(record_type).items())
+    return tuple(
+        _Field(
+            re.sub("_(.?)", lambda match: match[1].upper(), name),
+            annotation,
+            record_type._field_defaults.get(name, _REQUIRED),
+            _is_tagged(annotation),
+        )
+        for name, annotation in typing.get_type_hints(record_type).items()
+    )
 
 
 @functools.cache
@@ -107,8 +113,9 @@ def _encode(value: Any, tagged: bool) -> Any:
         return value.value
     if hasattr(value, "_fields"):
         record_type: type = type(value)
-        members = {field.member: _encode(item, field.is_tagged)
-                   for field, item in zip(_fields(record_type), value)}
+        members = {
+            field.member: _encode(item, field.is_tagged) for field, item in zip(_fields(record_type), value)
+        }
         return {"kind": kind_of(record_type), **members} if tagged else members
     if isinstance(value, bytes):
         return base64.b64encode(value).decode("ascii")
@@ -131,7 +138,7 @@ def _decode(expected: Any, value: Any, lenient: bool) -> Any:
         return _decode_items(arguments[0], value, lenient)
     if origin is dict and isinstance(value, dict):
         return {key: _decode(arguments[1], item, lenient) for key, item in value.items()}
-    with contextlib.suppress(ValueError):       # replaced by the error below
+    with contextlib.suppress(ValueError):  # replaced by the error below
         if expected is bytes and isinstance(value, str):
             return base64.b64decode(value, validate=True)
         if isinstance(expected, enum.EnumMeta) and type(value) in (str, int):

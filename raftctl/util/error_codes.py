@@ -42,22 +42,29 @@ ERROR_CODES = {
     ErrorCode.REFUSED: ErrorDefaults(NO),
     ErrorCode.BAD_REQUEST: ErrorDefaults(USAGE, "see raftctl-protocol(7)"),
     ErrorCode.UNKNOWN_ACTION: ErrorDefaults(
-        USAGE, "see raftctl-protocol(7); the daemon may be older than this command"),
+        USAGE, "see raftctl-protocol(7); the daemon may be older than this command"
+    ),
     ErrorCode.TOO_LARGE: ErrorDefaults(
-        USAGE, "the limits are 1 KiB per key, 256 KiB per value, 1 MiB per line"),
+        USAGE, "the limits are 1 KiB per key, 256 KiB per value, 1 MiB per line"
+    ),
     ErrorCode.NO_LEADER: ErrorDefaults(NO_LEADER, "raftctl status shows which members are missing"),
     ErrorCode.NOT_INITIALIZED: ErrorDefaults(NO_LEADER, "raftctl status shows what the node is waiting for"),
     ErrorCode.CLUSTER_CONFLICT: ErrorDefaults(
-        NO_LEADER, "raftctl status shows how to resolve the conflict; to read the local copy, use --stale"),
+        NO_LEADER, "raftctl status shows how to resolve the conflict; to read the local copy, use --stale"
+    ),
     ErrorCode.TIMEOUT: ErrorDefaults(
-        NO_LEADER, "nothing was changed; raftctl status shows which member is missing or slow"),
+        NO_LEADER, "nothing was changed; raftctl status shows which member is missing or slow"
+    ),
     ErrorCode.BUSY: ErrorDefaults(NO_LEADER, "nothing was changed; try again"),
     ErrorCode.STORE_FULL: ErrorDefaults(NO_LEADER),
     ErrorCode.STOPPING: ErrorDefaults(NO_LEADER, "use another node"),
     ErrorCode.UNKNOWN_OUTCOME: ErrorDefaults(
-        UNKNOWN, "it may or may not have taken effect; check before you retry"),
+        UNKNOWN, "it may or may not have taken effect; check before you retry"
+    ),
     ErrorCode.NOT_ALLOWED: ErrorDefaults(
-        NOT_ALLOWED, "use sudo, or join the group and log in again: sudo groupadd -f --system raftctl && "
-                     "sudo usermod -aG raftctl $USER"),
+        NOT_ALLOWED,
+        "use sudo, or join the group and log in again: sudo groupadd -f --system raftctl && "
+        "sudo usermod -aG raftctl $USER",
+    ),
     ErrorCode.INTERNAL: ErrorDefaults(FAULT, "this is a bug in raftctl; see the node's log"),
 }

@@ -20,8 +20,10 @@ if TYPE_CHECKING:
 
 # The hint for an unusable data directory. Discarding it is safe only if the other members have a leader,
 # which proves that they hold every acknowledged write.
-REJOIN_HINT = ("if the other members have a leader (check with raftctl status), move the data aside (raftctl "
-               "help aside) and restart to rejoin empty; otherwise keep it, as it may be the last copy")
+REJOIN_HINT = (
+    "if the other members have a leader (check with raftctl status), move the data aside (raftctl "
+    "help aside) and restart to rejoin empty; otherwise keep it, as it may be the last copy"
+)
 
 
 class InvariantError(Exception):
@@ -64,7 +66,7 @@ def excerpt(value: object, limit: int = 60) -> str:
     import json
 
     text = json.dumps(value)
-    return text if len(text) <= limit else text[:limit - 3] + "..."
+    return text if len(text) <= limit else text[: limit - 3] + "..."
 
 
 class Malformed(ValueError):

@@ -101,13 +101,14 @@ class Loop:
 
         An exception from `call` is re-raised on the loop.
         """
+
         def work() -> None:
             try:
                 result = call()
                 self._results.append(lambda: on_done(result))
             except Exception as error:  # noqa: BLE001 (raised again on the loop)
                 self._results.append(functools.partial(_reraise, error))
-            with contextlib.suppress(OSError):       # a full buffer wakes the loop as well
+            with contextlib.suppress(OSError):  # a full buffer wakes the loop as well
                 self._wake_out.send(b"\0")
 
         threading.Thread(target=work, name=name, daemon=True).start()

@@ -17,7 +17,7 @@ AGAIN = 75
 FULL = 76
 
 # For commands that pass on the exit status of CMD, after timeout(1) and the shell.
-INTERRUPTED_BY_CLUSTER = 123    # CMD lost its leadership or lock, or its slot was skipped
+INTERRUPTED_BY_CLUSTER = 123  # CMD lost its leadership or lock, or its slot was skipped
 TIMED_OUT = 124
 OWN_FAILURE = 125
 CANNOT_EXECUTE = 126

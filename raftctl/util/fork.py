@@ -16,8 +16,9 @@ _SIGNALS = signal.valid_signals()
 _IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 
 
-def fork(child_main: Callable[[socket.socket], int], *,
-         keep_ignored: bool = False) -> tuple[int, socket.socket]:
+def fork(
+    child_main: Callable[[socket.socket], int], *, keep_ignored: bool = False
+) -> tuple[int, socket.socket]:
     """Fork a child in a new session. Return its pid and the parent's end of a socket pair.
 
     The child calls `child_main` with the other end and exits with the returned status. Signals are reset to
@@ -26,8 +27,11 @@ def fork(child_main: Callable[[socket.socket], int], *,
 
     Raises `OSError`. Main thread only.
     """
-    ignored = [number for number in _SIGNALS if signal.getsignal(number) == signal.SIG_IGN
-               and number not in _IGNORED_BY_PYTHON]
+    ignored = [
+        number
+        for number in _SIGNALS
+        if signal.getsignal(number) == signal.SIG_IGN and number not in _IGNORED_BY_PYTHON
+    ]
     ours, theirs = socket.socketpair()
     # Block signals until the child has removed the parent's handlers, so that none is lost.
     saved_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
@@ -45,8 +49,12 @@ def fork(child_main: Callable[[socket.socket], int], *,
     return pid, ours
 
 
-def _run(child_main: Callable[[socket.socket], int], sock: socket.socket, mask: Iterable[int],
-         ignored: Iterable[int]) -> NoReturn:
+def _run(
+    child_main: Callable[[socket.socket], int],
+    sock: socket.socket,
+    mask: Iterable[int],
+    ignored: Iterable[int],
+) -> NoReturn:
     """Run `child_main` in the child with the signals in `mask` blocked and those in `ignored` left alone."""
     status = _CRASHED
     try:

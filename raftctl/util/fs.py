@@ -36,7 +36,7 @@ class SafePath:
         self._directory: int | None = None
 
     def __enter__(self) -> tuple[str, int | None]:
-        if os.geteuid() != 0 or not hasattr(os, "O_PATH"):      # `pack` and `keygen` also run on macOS
+        if os.geteuid() != 0 or not hasattr(os, "O_PATH"):  # `pack` and `keygen` also run on macOS
             return self._path, None
         self._directory = _open_entry("/")
         try:
@@ -49,7 +49,7 @@ class SafePath:
         if self._directory is not None:
             os.close(self._directory)
             if isinstance(error, OSError):
-                error.filename = self._path      # the failed call saw only the last component
+                error.filename = self._path  # the failed call saw only the last component
 
     def _walk(self) -> str:
         """Open each directory in turn and return the last component, or "." if there is none."""
@@ -64,7 +64,7 @@ class SafePath:
             except FileNotFoundError:
                 if remaining:
                     raise
-                return name          # the caller may be about to create it
+                return name  # the caller may be about to create it
             try:
                 entry = os.fstat(found)
                 if stat.S_ISLNK(entry.st_mode):
@@ -112,7 +112,7 @@ _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 def reason(error: OSError) -> str:
     """Describe a failed file operation as a lowercase phrase."""
     if error.errno == errno.ENXIO:
-        return "not a regular file"     # from open(2) on a FIFO or socket, or from `open_regular`
+        return "not a regular file"  # from open(2) on a FIFO or socket, or from `open_regular`
     text = error.strerror or os.strerror(error.errno or errno.EIO)
     return text[:1].lower() + text[1:]
 
@@ -145,8 +145,9 @@ def unique_suffix() -> str:
     return f".{os.urandom(8).hex()}.new"
 
 
-def write_atomic(path: str, data: bytes, mode: int = 0o600, *, suffix: str = ".new",
-                 needs_directory_sync: bool = True) -> None:
+def write_atomic(
+    path: str, data: bytes, mode: int = 0o600, *, suffix: str = ".new", needs_directory_sync: bool = True
+) -> None:
     """Atomically and durably replace `path` with `data`. `mode` is applied regardless of the umask.
 
     Blocks for two fsyncs. On error `path` is unchanged, unless only the final directory sync failed.
@@ -162,8 +163,9 @@ def write_atomic(path: str, data: bytes, mode: int = 0o600, *, suffix: str = ".n
         except FileNotFoundError:
             pass
         # O_EXCL ensures that a link planted after the unlink is not followed.
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600,
-                             dir_fd=directory)
+        descriptor = os.open(
+            temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory
+        )
         try:
             try:
                 os.fchmod(descriptor, mode)
@@ -178,7 +180,7 @@ def write_atomic(path: str, data: bytes, mode: int = 0o600, *, suffix: str = ".n
             try:
                 os.unlink(temporary, dir_fd=directory)
             except OSError:
-                pass        # the next attempt removes it
+                pass  # the next attempt removes it
             raise
     try:
         sync_directory(os.path.dirname(path) or ".")

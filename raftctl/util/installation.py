@@ -94,8 +94,9 @@ def run_child(args: Sequence[str], limit_s: float) -> dict[str, Any]:
 
     from raftctl.util.strict_json import parse_object
 
-    process = subprocess.Popen([*child_program(), *args], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                               stderr=subprocess.PIPE)
+    process = subprocess.Popen(
+        [*child_program(), *args], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    )
     stderr = b""
     try:
         stdout, stderr = process.communicate(timeout=limit_s)

@@ -60,10 +60,10 @@ class Logs:
         self._logger = logger
         self._worker = Worker("log", QUEUE_LIMIT)
         self._handler = _Handler(self._worker, self._write)
-        self._failed = 0           # lines that the sink failed to write
-        self._reported = 0          # dropped lines already reported in the log
+        self._failed = 0  # lines that the sink failed to write
+        self._reported = 0  # dropped lines already reported in the log
         self._saved = logger.level, logger.propagate
-        self._worker.start()        # first, so that a failure leaves the logger unchanged
+        self._worker.start()  # first, so that a failure leaves the logger unchanged
         logger.setLevel(level.upper())
         logger.propagate = False
         logger.addHandler(self._handler)
@@ -96,7 +96,7 @@ class Logs:
         lost = self.dropped - self._reported
         if lost:
             if not self._sink.write(_Line(time.time(), "WARNING", f"log lines dropped: {lost}")):
-                self._failed += 1          # drop this line too: the gap must be reported first
+                self._failed += 1  # drop this line too: the gap must be reported first
                 return
             self._reported += lost
         self._failed += not self._sink.write(line)
@@ -189,15 +189,20 @@ class _Sink:
         self._path = path
         self._descriptor = open_target(path)
         self._is_journal = _is_journal()
-        self._is_torn = False       # the last line was only partly written (full disk)
+        self._is_torn = False  # the last line was only partly written (full disk)
 
     def write(self, line: _Line) -> bool:
         """Write `line` and return True if it was written completely."""
         self._follow_rotation()
         priority = f"<{_PRIORITIES.get(line.level, 6)}>" if self._path is None and self._is_journal else ""
         # Indent continuation lines so that logged text cannot forge a log entry.
-        escaped = "".join(c if c == "\n" or c.isprintable() else c.encode("unicode_escape").decode()
-                        for c in line.text).rstrip("\n").replace("\n", f"\n{priority}    ")
+        escaped = (
+            "".join(
+                c if c == "\n" or c.isprintable() else c.encode("unicode_escape").decode() for c in line.text
+            )
+            .rstrip("\n")
+            .replace("\n", f"\n{priority}    ")
+        )
         newline = "\n" if self._is_torn else ""
         timestamp = clock.wall_text(line.created)
         whole = f"{newline}{priority}[{timestamp}] [{self._label}] {line.level} {escaped}\n"
@@ -205,7 +210,7 @@ class _Sink:
         try:
             while left:
                 try:
-                    left = left[os.write(self._descriptor, left):]
+                    left = left[os.write(self._descriptor, left) :]
                     self._is_torn = bool(left)
                 except BlockingIOError:
                     # Another process made the shared standard error non-blocking; give its reader a second.

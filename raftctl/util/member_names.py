@@ -22,8 +22,12 @@ def member_names(members: Sequence[tuple[Address, str]]) -> list[str]:
     known = [address for address, _ in members]
     found = []
     for position, (address, given) in enumerate(members):
-        others = [alias for other, (other_address, name) in enumerate(members) if other != position
-                  for alias in (name, other_address.host, other_address.short)]
+        others = [
+            alias
+            for other, (other_address, name) in enumerate(members)
+            if other != position
+            for alias in (name, other_address.host, other_address.short)
+        ]
         found.append(given if given and given not in others else default_name(address, known))
     return found
 

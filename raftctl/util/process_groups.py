@@ -136,7 +136,7 @@ def _with_descendants(group: int) -> list[int]:
     parents = [group]
     while parents:
         for child in _children(parents.pop()):
-            with contextlib.suppress(OSError):          # the child has exited
+            with contextlib.suppress(OSError):  # the child has exited
                 groups[describe(child).group] = None
                 parents.append(child)
     return list(groups)
@@ -167,7 +167,7 @@ def exit_status(group: Group) -> int | None:
     try:
         os.readlink(f"/proc/{group.number}/exe")
     except FileNotFoundError:
-        return os.waitstatus_to_exitcode(int(fields[_STATUS]))       # a zombie has no executable
+        return os.waitstatus_to_exitcode(int(fields[_STATUS]))  # a zombie has no executable
     except OSError:
         return None
     return None
@@ -194,7 +194,7 @@ def members(group: int) -> dict[int, str]:
     found = {}
     for pid, fields in _processes():
         if int(fields[_GROUP]) == group and not _is_zombie(fields):
-            with contextlib.suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:     # it may exit
+            with contextlib.suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:  # it may exit
                 found[pid] = os.fsdecode(file.read().rstrip(b"\n"))
     return found
 
@@ -229,7 +229,7 @@ def _processes() -> Iterator[tuple[int, list[bytes]]]:
     try:
         names = os.listdir("/proc")
     except OSError:
-        return          # out of file descriptors
+        return  # out of file descriptors
     for name in names:
         if not name.isdigit():
             continue
@@ -242,7 +242,6 @@ def _processes() -> Iterator[tuple[int, list[bytes]]]:
 def _fields(name: str) -> list[bytes]:
     with open(f"/proc/{name}/stat", "rb", buffering=0) as file:
         return file.read(4096).rpartition(b")")[2].split()
-
 
 
 # A process that survives SIGKILL this long is stuck in disk or network file system I/O.
@@ -267,8 +266,16 @@ class Termination:
     still follow. Each is called at most once.
     """
 
-    def __init__(self, loop: Scheduler, group: Group, grace_ns: int, on_end: Callable[[], None],
-                 on_stuck: Callable[[str], None], *, user: int = 0) -> None:
+    def __init__(
+        self,
+        loop: Scheduler,
+        group: Group,
+        grace_ns: int,
+        on_end: Callable[[], None],
+        on_stuck: Callable[[str], None],
+        *,
+        user: int = 0,
+    ) -> None:
         """A `grace_ns` of 0 skips SIGTERM. For `user`, see `send_signal`."""
         self._user = user
         self._loop = loop

@@ -19,12 +19,25 @@ LONGEST = 1000 * DAY
 
 _TIME_UNITS = {
     "": MILLISECOND,
-    "ms": MILLISECOND, "msec": MILLISECOND, "millisecond": MILLISECOND, "milliseconds": MILLISECOND,
-    "s": SECOND, "sec": SECOND, "second": SECOND, "seconds": SECOND,
-    "m": MINUTE, "min": MINUTE, "minute": MINUTE, "minutes": MINUTE,
-    "h": HOUR, "hour": HOUR, "hours": HOUR,
-    "d": DAY, "day": DAY, "days": DAY,
-}  # fmt: skip
+    "ms": MILLISECOND,
+    "msec": MILLISECOND,
+    "millisecond": MILLISECOND,
+    "milliseconds": MILLISECOND,
+    "s": SECOND,
+    "sec": SECOND,
+    "second": SECOND,
+    "seconds": SECOND,
+    "m": MINUTE,
+    "min": MINUTE,
+    "minute": MINUTE,
+    "minutes": MINUTE,
+    "h": HOUR,
+    "hour": HOUR,
+    "hours": HOUR,
+    "d": DAY,
+    "day": DAY,
+    "days": DAY,
+}
 # The largest float has 309 digits.
 _TIME_FORM = re.compile(r" *(-?)([0-9]{1,309})(?:\.([0-9]{1,18}))? *([A-Za-z]*) *")
 
@@ -86,7 +99,7 @@ def parse_size(value: str | int) -> int:
     found = _SIZE_FORM.fullmatch(value) if isinstance(value, str) else None
     unit = _FOLDED.get(found.group(2).lower()) if found else None
     if not found or unit is None:
-        raise UsageError(f'{excerpt(value)} is not a size; use a number of bytes, KiB, MiB or GiB')
+        raise UsageError(f"{excerpt(value)} is not a size; use a number of bytes, KiB, MiB or GiB")
     return int(found.group(1)) * unit
 
 

@@ -15,7 +15,7 @@ from raftctl.util.quantities import render_duration, render_size
 class RefusalReason(enum.Enum):
     """The values appear as "reason" in error replies."""
 
-    UNKNOWN = "unknown"                 # sent by a newer release
+    UNKNOWN = "unknown"  # sent by a newer release
     NO_LEADER = "no_leader"
     BUSY = "busy"
     # Reads and writes.
@@ -114,8 +114,9 @@ class Refusal(NamedTuple):
 
     def describe(self) -> str:
         """Return a phrase such as "h2 is not connected"."""
-        return _ROWS[self.reason].text.format(size=render_size(self.limit), **self._asdict(),
-                                              duration=render_duration(self.limit))
+        return _ROWS[self.reason].text.format(
+            size=render_size(self.limit), **self._asdict(), duration=render_duration(self.limit)
+        )
 
 
 class _Row(NamedTuple):
@@ -137,118 +138,150 @@ _ROWS = {
     RefusalReason.UNKNOWN: _Row("refused by a node that runs a newer release", may_have_effect=True),
     RefusalReason.NO_LEADER: _Row("there is no leader", code=ErrorCode.NO_LEADER),
     RefusalReason.BUSY: _Row("too many requests are in progress", "try again", ErrorCode.BUSY),
-
     RefusalReason.LEADER_TIMEOUT: _Row(
         "the leader, {subject}, did not reply in time",
-        "this node may be far behind the leader, or the connection may be slow", ErrorCode.TIMEOUT),
+        "this node may be far behind the leader, or the connection may be slow",
+        ErrorCode.TIMEOUT,
+    ),
     RefusalReason.WRITE_UNDECIDED: _Row(
         "without a leader, it is unknown whether the last write to this key was committed",
-        code=ErrorCode.NO_LEADER),
+        code=ErrorCode.NO_LEADER,
+    ),
     RefusalReason.CLUSTER_CONFLICT: _Row(
-        "this cluster's data may be outdated: {detail}", code=ErrorCode.CLUSTER_CONFLICT),
+        "this cluster's data may be outdated: {detail}", code=ErrorCode.CLUSTER_CONFLICT
+    ),
     RefusalReason.STORE_FULL: _Row(
         "the store is full: it holds {actual} bytes, and the limit is {size}",
-        "delete keys, or raise storeLimit on all nodes", ErrorCode.STORE_FULL),
+        "delete keys, or raise storeLimit on all nodes",
+        ErrorCode.STORE_FULL,
+    ),
     RefusalReason.LEADER_DISK_FULL: _Row("the leader's disk is full", _FREE_SPACE, ErrorCode.STORE_FULL),
     RefusalReason.QUORUM_DISKS_FULL: _Row(
-        "the disks of {actual} of {limit} voters are full", _FREE_SPACE, ErrorCode.STORE_FULL),
-
+        "the disks of {actual} of {limit} voters are full", _FREE_SPACE, ErrorCode.STORE_FULL
+    ),
     RefusalReason.LEADER_STOPPING: _Row(
-        "the leader is shutting down", code=ErrorCode.STOPPING, may_have_effect=True),
+        "the leader is shutting down", code=ErrorCode.STOPPING, may_have_effect=True
+    ),
     RefusalReason.LEADER_INELIGIBLE: _Row("this node {detail}, so it runs no resources", _SEE_STATUS),
     RefusalReason.LEADERSHIP_LOST: _Row(
-        "the leader lost its leadership after it began to stop its resources", _SEE_STATUS,
-        ErrorCode.NO_LEADER, may_have_effect=True),
+        "the leader lost its leadership after it began to stop its resources",
+        _SEE_STATUS,
+        ErrorCode.NO_LEADER,
+        may_have_effect=True,
+    ),
     RefusalReason.TRANSFER_IN_PROGRESS: _Row(
-        "a leadership transfer is already in progress", "try again", ErrorCode.BUSY),
+        "a leadership transfer is already in progress", "try again", ErrorCode.BUSY
+    ),
     RefusalReason.SUCCESSOR_IS_LEADER: _Row("{subject} is already the leader"),
     # These also abort a transfer after the resources were stopped, which restarts them.
     RefusalReason.NO_SUCCESSOR: _Row(
-        "no other voter is eligible to lead", _FIND_SUCCESSOR, may_have_effect=True),
+        "no other voter is eligible to lead", _FIND_SUCCESSOR, may_have_effect=True
+    ),
     RefusalReason.SUCCESSOR_NOT_VOTER: _Row(
-        "{subject} is not a voter", _FIND_SUCCESSOR, may_have_effect=True),
+        "{subject} is not a voter", _FIND_SUCCESSOR, may_have_effect=True
+    ),
     RefusalReason.SUCCESSOR_DISCONNECTED: _Row(
-        "{subject} is not connected", _FIND_SUCCESSOR, may_have_effect=True),
+        "{subject} is not connected", _FIND_SUCCESSOR, may_have_effect=True
+    ),
     RefusalReason.SUCCESSOR_UNRESPONSIVE: _Row(
-        "{subject} is not responding", _FIND_SUCCESSOR, may_have_effect=True),
+        "{subject} is not responding", _FIND_SUCCESSOR, may_have_effect=True
+    ),
     RefusalReason.SUCCESSOR_INELIGIBLE: _Row(
         "{subject} is not eligible to lead (drained or unhealthy)",
-        "raftctl status shows why; if it is drained, run: raftctl undrain {subject}", may_have_effect=True),
+        "raftctl status shows why; if it is drained, run: raftctl undrain {subject}",
+        may_have_effect=True,
+    ),
     RefusalReason.SUCCESSOR_IS_WITNESS: _Row("{subject} is a witness", _FIND_SUCCESSOR, may_have_effect=True),
     RefusalReason.SUCCESSOR_STOPPING: _Row("{subject} is stopping", _FIND_SUCCESSOR, may_have_effect=True),
     RefusalReason.SUCCESSOR_BEHIND: _Row(
-        "{subject} did not catch up in time", _FIND_SUCCESSOR, ErrorCode.TIMEOUT, may_have_effect=True),
-
+        "{subject} did not catch up in time", _FIND_SUCCESSOR, ErrorCode.TIMEOUT, may_have_effect=True
+    ),
     RefusalReason.SUCCESSOR_NOT_READY: _Row("the successor was not ready within {duration}", _FIND_SUCCESSOR),
     RefusalReason.SUCCESSOR_NOT_ELECTED: _Row(
-        "leadership was transferred to {subject}, but {detail} is the leader now", may_have_effect=True),
+        "leadership was transferred to {subject}, but {detail} is the leader now", may_have_effect=True
+    ),
     RefusalReason.STOP_FAILED: _Row(
-        "the leader failed to stop its resources, which blocks failover", _SEE_STATUS, may_have_effect=True),
+        "the leader failed to stop its resources, which blocks failover", _SEE_STATUS, may_have_effect=True
+    ),
     RefusalReason.STOP_TIMEOUT: _Row(
-        "the leader's resources did not stop in time, so it remains the leader", _SEE_STATUS,
-        may_have_effect=True),
+        "the leader's resources did not stop in time, so it remains the leader",
+        _SEE_STATUS,
+        may_have_effect=True,
+    ),
     RefusalReason.START_FAILED: _Row("{detail}", _SEE_STATUS, may_have_effect=True),
     RefusalReason.NOT_LEADER: _Row(
         "this node is not the leader, so it has no resources to restart",
-        "its current hooks will run when it becomes the leader; raftctl status shows the leader"),
-
+        "its current hooks will run when it becomes the leader; raftctl status shows the leader",
+    ),
     RefusalReason.INVALID_CHANGE: _Row("this membership change is not safe"),
     RefusalReason.NOT_MEMBER: _Row(
-        "no member has the address {subject}", "raftctl status lists the members", ErrorCode.NOT_FOUND),
+        "no member has the address {subject}", "raftctl status lists the members", ErrorCode.NOT_FOUND
+    ),
     RefusalReason.MEMBER_MOVED: _Row("the member at {subject} has moved to {detail}"),
     RefusalReason.MEMBER_PAUSED: _Row("the cluster is paused, and its resources are on {subject}", _RESUME),
     RefusalReason.MEMBER_MAY_BE_ACTIVE: _Row(
         "resources may still be running on {subject}",
         "wait until another host has taken over; if {subject} is definitely off, run: raftctl fence confirm "
-        "{subject}"),
+        "{subject}",
+    ),
     RefusalReason.LAST_VOTER: _Row("{subject} is the last voter and cannot be removed", "stop it instead"),
     RefusalReason.QUORUM_AT_RISK: _Row(
         "only {actual} of the remaining voters would be connected, and the change needs {limit}",
-        "start the other voters first, or use --force"),
-
+        "start the other voters first, or use --force",
+    ),
     RefusalReason.NODE_BUSY: _Row("this node is bootstrapping, joining a cluster or stopping", "try again"),
     RefusalReason.ALREADY_MEMBER: _Row("{subject} is already in this node's cluster"),
     RefusalReason.HAS_PEERS: _Row(
-        "this node is in a cluster of {actual} members", "to leave that cluster first, run: raftctl leave"),
+        "this node is in a cluster of {actual} members", "to leave that cluster first, run: raftctl leave"
+    ),
     RefusalReason.HAS_NODE_LIST: _Row(
         'this node has a "clusterNodes" list and joins those nodes automatically',
-        "remove the list from its configuration first"),
+        "remove the list from its configuration first",
+    ),
     RefusalReason.HAS_DATA: _Row(
-        "joining would discard the data in this node's store", "to accept that, use --discard-data"),
+        "joining would discard the data in this node's store", "to accept that, use --discard-data"
+    ),
     RefusalReason.MAY_HAVE_DATA: _Row(
         "this node's store may hold data: log entries from {actual} on may have been committed",
-        "to discard them, use --discard-data"),
+        "to discard them, use --discard-data",
+    ),
     RefusalReason.MUTUAL_JOIN: _Row("{subject} is joining this node at the same time, and takes precedence"),
-
     RefusalReason.UNINVITED: _Row("no member has its address, and it was not told to join"),
     RefusalReason.CLUSTER_FULL: _Row("the cluster already has the maximum of {limit} members"),
     RefusalReason.PREDECESSOR_ALIVE: _Row(
-        "the member that it would replace responded less than {duration} ago"),
-
+        "the member that it would replace responded less than {duration} ago"
+    ),
     RefusalReason.DRAIN_NO_SUCCESSOR: _Row("cannot drain: no other host can take over", _FORCE_DRAIN),
     RefusalReason.DRAIN_FAILED: _Row("cannot drain: {detail}", _FORCE_DRAIN, may_have_effect=True),
     RefusalReason.DRAIN_NOT_SAVED: _Row(
-        "cannot save the drain state in the data directory: {detail}", may_have_effect=True),
+        "cannot save the drain state in the data directory: {detail}", may_have_effect=True
+    ),
     RefusalReason.DRAIN_CANCELED: _Row("the node was undrained in the meantime", may_have_effect=True),
     RefusalReason.PAUSED: _Row("the cluster is paused", _RESUME),
     RefusalReason.SUPERSEDED: _Row("superseded by a later {detail}", _SEE_STATUS, may_have_effect=True),
     RefusalReason.PAUSE_UNCONFIRMED: _Row(
         "the cluster is paused, but {subject}, which last ran the resources, is unreachable and has not "
-        "confirmed the pause", may_have_effect=True),
+        "confirmed the pause",
+        may_have_effect=True,
+    ),
     RefusalReason.ACTIVE_HOST_UNREACHABLE: _Row(
         "{subject} runs the resources and is unreachable",
-        "start it; if it is definitely off, run: raftctl fence confirm {subject}"),
+        "start it; if it is definitely off, run: raftctl fence confirm {subject}",
+    ),
     RefusalReason.FENCE_NOT_NEEDED: _Row(
-        "the leader is not waiting for {subject}", "raftctl status shows which host it is waiting for"),
-
+        "the leader is not waiting for {subject}", "raftctl status shows which host it is waiting for"
+    ),
     # An earlier attempt of the same request may have appended the new level.
     RefusalReason.RELEASE_UNKNOWN: _Row(
         "cannot reach {subject} to check which release is installed",
-        "start raftctl there, or remove the member from the cluster", may_have_effect=True),
+        "start raftctl there, or remove the member from the cluster",
+        may_have_effect=True,
+    ),
     RefusalReason.RELEASE_TOO_OLD: _Row(
         "the release on {subject} does not support format level {limit}",
-        "install the new release there first", may_have_effect=True),
-
+        "install the new release there first",
+        may_have_effect=True,
+    ),
     RefusalReason.NOT_CONNECTED: _Row("no connection to {subject}", "that host must be up and run raftctl"),
     RefusalReason.UNKNOWN_TOPIC: _Row("unknown report topic: {detail}"),
     RefusalReason.REPORT_TOO_LARGE: _Row("the report has {actual} bytes, and the limit is {size}"),

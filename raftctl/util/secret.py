@@ -37,8 +37,10 @@ class Secret(NamedTuple):
 
 
 def _encode_block(label: bytes, der: bytes) -> bytes:
-    lines = (binascii.b2a_base64(der[start:start + _BYTES_PER_LINE])
-             for start in range(0, len(der), _BYTES_PER_LINE))
+    lines = (
+        binascii.b2a_base64(der[start : start + _BYTES_PER_LINE])
+        for start in range(0, len(der), _BYTES_PER_LINE)
+    )
     return b"-----BEGIN %s-----\n%s-----END %s-----\n" % (label, b"".join(lines), label)
 
 

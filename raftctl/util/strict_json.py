@@ -79,8 +79,9 @@ def _decode(text: str) -> Any:
         return found
     import json
 
-    return json.JSONDecoder(object_pairs_hook=_unique, parse_float=_float, parse_int=_integer,
-                            parse_constant=_constant).decode(text)
+    return json.JSONDecoder(
+        object_pairs_hook=_unique, parse_float=_float, parse_int=_integer, parse_constant=_constant
+    ).decode(text)
 
 
 def parse_object(data: bytes) -> dict[str, Any]:

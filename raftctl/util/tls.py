@@ -74,7 +74,7 @@ class TlsSession:
         `data` must be empty unless the session `is_open`.
         """
         while data:
-            data = data[self._ssl.write(data):]
+            data = data[self._ssl.write(data) :]
         return self._outgoing.read()
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
@@ -94,7 +94,7 @@ class TlsSession:
                     self.is_open = False
                     raise ProtocolError("the peer ended the TLS session")
         except ssl.SSLWantReadError:
-            pass        # the rest of the record has not arrived yet
+            pass  # the rest of the record has not arrived yet
         except ssl.SSLError as error:
             self.is_open = False
             raise _translate(error) from None

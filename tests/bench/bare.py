@@ -42,6 +42,7 @@ def sync_rate(directory: str, seconds: float) -> float:
 
 # --- a minimal server
 
+
 @contextlib.contextmanager
 def server(respond: Callable[[bytes], bytes]) -> Iterator[int]:
     """Run a server that replies with `respond(data)`, and yield its port. It shows the clients' own limit."""
@@ -72,7 +73,7 @@ def _serve(listener: socket.socket, respond: Callable[[bytes], bytes]) -> None:
                     if data:
                         clients[descriptor].sendall(respond(data))
                         continue
-                except ConnectionError:      # clients disconnect with replies unread
+                except ConnectionError:  # clients disconnect with replies unread
                     data = b""
                 poller.unregister(descriptor)
                 clients.pop(descriptor).close()
@@ -89,17 +90,20 @@ def reply_to_call(data: bytes) -> bytes:
     replies = []
     while at < len(data):
         if data[at + 3] == grpc_client.DATA:
-            stream = int.from_bytes(data[at + 5:at + 9], "big")
+            stream = int.from_bytes(data[at + 5 : at + 9], "big")
             frame = grpc_client.frame
             end = grpc_client.END_HEADERS | grpc_client.END_STREAM
-            replies.append(frame(grpc_client.HEADERS, grpc_client.END_HEADERS, stream, b"\x88")
-                           + frame(grpc_client.DATA, 0, stream, bytes(35))
-                           + frame(grpc_client.HEADERS, end, stream, b"\x00\x0bgrpc-status\x010"))
-        at += grpc_client.HEAD + int.from_bytes(data[at:at + 3], "big")
+            replies.append(
+                frame(grpc_client.HEADERS, grpc_client.END_HEADERS, stream, b"\x88")
+                + frame(grpc_client.DATA, 0, stream, bytes(35))
+                + frame(grpc_client.HEADERS, end, stream, b"\x00\x0bgrpc-status\x010")
+            )
+        at += grpc_client.HEAD + int.from_bytes(data[at : at + 3], "big")
     return b"".join(replies)
 
 
 # --- the bare echo
+
 
 @contextlib.contextmanager
 def echo_servers() -> Iterator[int]:
@@ -129,7 +133,7 @@ def _listener() -> socket.socket:
 
 def _follow(listener: socket.socket, ports: list[int]) -> None:
     sock = _accept(listener)
-    with contextlib.suppress(ConnectionError):      # the leader was killed
+    with contextlib.suppress(ConnectionError):  # the leader was killed
         while True:
             data = sock.recv(1 << 20)
             if not data:
@@ -184,7 +188,7 @@ class _Echo:
     def _take(self, descriptor: int) -> bytes:
         try:
             data = self._clients[descriptor].recv(65536)
-        except ConnectionError:      # clients disconnect with replies unread
+        except ConnectionError:  # clients disconnect with replies unread
             data = b""
         if not data:
             self._poller.unregister(descriptor)
@@ -199,7 +203,7 @@ class _Echo:
         while self._open and self._open[0][0] <= back:
             client = self._clients.get(self._open.pop(0)[1])
             if client is not None:
-                with contextlib.suppress(ConnectionError):     # the client has finished
+                with contextlib.suppress(ConnectionError):  # the client has finished
                     client.sendall(b'{"ok": true}\n')
 
 

@@ -40,6 +40,7 @@ Report = dict[str, Any]
 
 # --- statistics
 
+
 def percentile(values: Sequence[float], percent: float) -> float:
     """Return the nearest-rank percentile of `values`. `percent` is between 0 and 100."""
     if not values:
@@ -60,8 +61,13 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
     """Format a table with the first column aligned left and the others right. None is shown as a dash."""
     cells = [list(heads)] + [[cell(value) for value in row] for row in rows]
     widths = [max(len(row[column]) for row in cells) for column in range(len(heads))]
-    lines = ["  ".join(cell.rjust(width) if column else cell.ljust(width)
-                       for column, (cell, width) in enumerate(zip(row, widths))).rstrip() for row in cells]
+    lines = [
+        "  ".join(
+            cell.rjust(width) if column else cell.ljust(width)
+            for column, (cell, width) in enumerate(zip(row, widths))
+        ).rstrip()
+        for row in cells
+    ]
     return "\n".join([lines[0], "-" * len(lines[0]), *lines[1:]])
 
 
@@ -77,51 +83,80 @@ def cell(value: Any) -> str:
 
 # --- command line
 
-def main(name: str, description: str, measure: Callable[[argparse.Namespace, str], Report],
-         show: Callable[[Report], str], arguments: list[str] | None = None,
-         more: Callable[[argparse.ArgumentParser], None] = lambda parser: None) -> int:
+
+def main(
+    name: str,
+    description: str,
+    measure: Callable[[argparse.Namespace, str], Report],
+    show: Callable[[Report], str],
+    arguments: list[str] | None = None,
+    more: Callable[[argparse.ArgumentParser], None] = lambda parser: None,
+) -> int:
     """Run `measure(options, directory)`, print its report as JSON or with `show`, and return the exit status.
 
     `more(parser)` adds the benchmark's own options.
     """
     parser = argparse.ArgumentParser(prog=f"tests/bench/{name}", description=description, allow_abbrev=False)
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
-    parser.add_argument("--short", action="store_true",
-                        help="smoke test of a few seconds; the numbers are not meaningful")
-    parser.add_argument("--dir", metavar="DIR",
-                        help="parent of the temporary directory (default: $TMPDIR or /tmp)")
+    parser.add_argument(
+        "--short", action="store_true", help="smoke test of a few seconds; the numbers are not meaningful"
+    )
+    parser.add_argument(
+        "--dir", metavar="DIR", help="parent of the temporary directory (default: $TMPDIR or /tmp)"
+    )
     more(parser)
     options = parser.parse_args(arguments)
 
     def job(directory: str) -> None:
         started = time.monotonic()
-        report = {"benchmark": name, "short": options.short, **machine(directory),
-                  **measure(options, directory)}
+        report = {
+            "benchmark": name,
+            "short": options.short,
+            **machine(directory),
+            **measure(options, directory),
+        }
         report["took_s"] = round(time.monotonic() - started, 1)
-        print(json.dumps(report, indent=1) if options.json else f"{heading(report)}\n\n{show(report)}",
-              flush=True)
+        print(
+            json.dumps(report, indent=1) if options.json else f"{heading(report)}\n\n{show(report)}",
+            flush=True,
+        )
 
     return supervised(job, options.dir)
 
 
 def against(parser: argparse.ArgumentParser) -> None:
     """Add the --against option. Its values are absolute paths or Git revisions, for `DefaultCluster`."""
+
     def version(name: str) -> str:
         if os.path.exists(os.path.join(name, "raftctl.py")):
             return os.path.abspath(name)
-        if os.path.isabs(name) or subprocess.run(["git", "-C", TOP, "cat-file", "-e", f"{name}:raftctl.py"],
-                                                 capture_output=True, check=False).returncode:
+        if (
+            os.path.isabs(name)
+            or subprocess.run(
+                ["git", "-C", TOP, "cat-file", "-e", f"{name}:raftctl.py"], capture_output=True, check=False
+            ).returncode
+        ):
             raise argparse.ArgumentTypeError(f"there is no raftctl.py in {name}")
         return name
-    parser.add_argument("--against", type=version, action="append", default=[], metavar="DIR|COMMIT",
-                        help="another version of raftctl to run side by side; may be repeated")
+
+    parser.add_argument(
+        "--against",
+        type=version,
+        action="append",
+        default=[],
+        metavar="DIR|COMMIT",
+        help="another version of raftctl to run side by side; may be repeated",
+    )
 
 
 def secret(parser: argparse.ArgumentParser) -> None:
     """Add the --secret option, for `DefaultCluster`."""
-    parser.add_argument("--secret", action="store_true",
-                        help="give raftctl a secret, as in production: its peers use TLS, and its clients "
-                             "use the unix socket")
+    parser.add_argument(
+        "--secret",
+        action="store_true",
+        help="give raftctl a secret, as in production: its peers use TLS, and its clients "
+        "use the unix socket",
+    )
 
 
 def export(commit: str, parent: str) -> str:
@@ -134,16 +169,22 @@ def export(commit: str, parent: str) -> str:
 
 def heading(report: Report) -> str:
     short = "  SHORT RUN: the numbers are not meaningful" if report["short"] else ""
-    return (f"{report['benchmark']}: Python {report['python']}, {report['cpus']} CPUs, "
-            f"load {report['load']}, "
-            f"{report['filesystem']}, {report['took_s']} s{short}")
+    return (
+        f"{report['benchmark']}: Python {report['python']}, {report['cpus']} CPUs, "
+        f"load {report['load']}, "
+        f"{report['filesystem']}, {report['took_s']} s{short}"
+    )
 
 
 def machine(directory: str) -> Report:
     """Describe the environment that the results depend on."""
-    return {"python": sys.version.split()[0], "kernel": os.uname().release,
-            "cpus": len(os.sched_getaffinity(0)),
-            "load": round(os.getloadavg()[0], 2), "filesystem": filesystem(directory)}
+    return {
+        "python": sys.version.split()[0],
+        "kernel": os.uname().release,
+        "cpus": len(os.sched_getaffinity(0)),
+        "load": round(os.getloadavg()[0], 2),
+        "filesystem": filesystem(directory),
+    }
 
 
 def filesystem(directory: str) -> str:
@@ -165,6 +206,7 @@ def progress(text: str) -> None:
 
 
 # --- cleanup
+
 
 def supervised(job: Callable[[str], None], place: str | None = None) -> int:
     """Run `job(directory)` in a child, remove all its processes and files, and return the exit status."""
@@ -188,7 +230,7 @@ def supervised(job: Callable[[str], None], place: str | None = None) -> int:
         if not child:
             _work(job, directory, own)
         if stopped_by:
-            send(child, signal.SIGTERM)      # the signal arrived before the fork
+            send(child, signal.SIGTERM)  # the signal arrived before the fork
         status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     finally:
         kill_children()
@@ -204,7 +246,7 @@ def _work(job: Callable[[str], None], directory: str, parent: int) -> None:
     try:
         prctl(PR_SET_CHILD_SUBREAPER, 1)
         for number in (signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, signal.SIG_IGN)     # the parent forwards these as SIGTERM
+            signal.signal(number, signal.SIG_IGN)  # the parent forwards these as SIGTERM
         signal.signal(signal.SIGTERM, _leave)
         prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
         if os.getppid() != parent:
@@ -231,7 +273,7 @@ def _work(job: Callable[[str], None], directory: str, parent: int) -> None:
 
 
 def _leave(number: int, frame: Any) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)     # a second signal must not interrupt the cleanup
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a second signal must not interrupt the cleanup
     raise SystemExit(128 + number)
 
 
@@ -268,6 +310,7 @@ def children(parent: int) -> list[int]:
 
 # --- the cluster
 
+
 class DefaultCluster(Cluster):
     """Nodes on loopback with command ports and otherwise default settings.
 
@@ -278,8 +321,9 @@ class DefaultCluster(Cluster):
 
     SETTINGS: ClassVar[dict[str, Any]] = {}
 
-    def __init__(self, directory: str, count: int = 3, checkout: str = "", *, secret: bool = False,
-                 **settings: Any) -> None:
+    def __init__(
+        self, directory: str, count: int = 3, checkout: str = "", *, secret: bool = False, **settings: Any
+    ) -> None:
         super().__init__(directory, count, **settings)
         if checkout and not os.path.isabs(checkout):
             checkout = export(checkout, directory)
@@ -300,18 +344,22 @@ class DefaultCluster(Cluster):
 
     def settle(self) -> Host:
         """Wait until all hosts agree on one leader, and return it."""
+
         def agreed() -> Host | None:
             states = {host: host.request("state") for host in self.hosts}
             leaders = [host for host, state in states.items() if state.get("state") == "LEADER"]
-            same = len(leaders) == 1 and all(state.get("leader") == leaders[0].address
-                                             for state in states.values())
+            same = len(leaders) == 1 and all(
+                state.get("leader") == leaders[0].address for state in states.values()
+            )
             return leaders[0] if same else None
+
         return wait_for(agreed, lambda: "all nodes agree on a leader\n" + self.log_tails())
 
     def log_tails(self) -> str:
         """Return the end of each log, for failure messages."""
-        return "\n".join("\n".join(host.log_text().splitlines()[-8:]) for host in self.hosts
-                         if os.path.exists(host.log))
+        return "\n".join(
+            "\n".join(host.log_text().splitlines()[-8:]) for host in self.hosts if os.path.exists(host.log)
+        )
 
     def terms(self) -> list[int]:
         return [host.request("state").get("term", 0) for host in self.hosts]

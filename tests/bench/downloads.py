@@ -46,11 +46,11 @@ def etcd(version: str, program: str = "etcd", *, fetch: bool) -> str:
             file.write(SOURCE.format(mirror=_debian_mirror(directory), release=release))
         # Use private package lists, to leave the host's untouched.
         apt = ["apt-get", *(f"-oDir::{place}={directory}" for place in ("Etc", "State", "Cache"))]
-        if os.geteuid() == 0:       # apt's sandbox user cannot write here
+        if os.geteuid() == 0:  # apt's sandbox user cannot write here
             apt.append("-oAPT::Sandbox::User=root")
         _run([*apt, "update"], directory)
         _run([*apt, "download", PACKAGES[program]], directory)
-        package, = (name for name in os.listdir(directory) if name.endswith(".deb"))
+        (package,) = (name for name in os.listdir(directory) if name.endswith(".deb"))
         os.makedirs(cache(), exist_ok=True)
         _run(["dpkg-deb", "-x", package, os.path.join(cache(), release)], directory)
     return kept
@@ -60,7 +60,8 @@ def _debian_mirror(directory: str) -> str:
     """Return the URL of the Debian mirror that this host uses."""
     known = _run(["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages"], directory)
     return next((line for line in known.splitlines() if line.endswith("/debian/")), None) or _missing(
-        "apt-get has no Debian mirror configured")
+        "apt-get has no Debian mirror configured"
+    )
 
 
 def pysyncobj(*, fetch: bool) -> str:
@@ -87,8 +88,15 @@ def pysyncobj(*, fetch: bool) -> str:
 def _run(command: list[str], directory: str) -> str:
     """Return the command's output. Raises Missing with its last error line if it fails."""
     try:
-        return subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True,
-                              text=True, timeout=FETCH_LIMIT_S, check=True).stdout
+        return subprocess.run(
+            command,
+            cwd=directory,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=FETCH_LIMIT_S,
+            check=True,
+        ).stdout
     except subprocess.CalledProcessError as error:
         last = (error.stderr.strip().splitlines() or ["no output"])[-1]
         return _missing(f"{' '.join(command)}: {last}")

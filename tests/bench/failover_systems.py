@@ -32,7 +32,10 @@ PARTITION = "partition"
 OUT = "one-way cut, leader cannot send"
 IN = "one-way cut, leader cannot receive"
 CUTS: dict[str, Callable[[Network, int], None]] = {
-    PARTITION: Network.isolate, OUT: Network.cut_outgoing, IN: Network.cut_incoming}
+    PARTITION: Network.isolate,
+    OUT: Network.cut_outgoing,
+    IN: Network.cut_incoming,
+}
 KINDS = (NODE, SUPERVISOR, CGROUP, PAUSE, STOP, TRANSFER, POWER, *CUTS)
 # keepalived is restarted if it has not settled on one master after this long.
 RESTART_AFTER_S = 20.0
@@ -96,7 +99,7 @@ class System:
         if kind in CUTS:
             self.network.heal()
         elif kind == PAUSE:
-            for pid in self._victims:       # its supervisor may have killed one meanwhile
+            for pid in self._victims:  # its supervisor may have killed one meanwhile
                 send(pid, signal.SIGCONT)
         else:
             self.restart(leader)
@@ -111,8 +114,15 @@ class Raftctl(System):
 
     kinds = (NODE, SUPERVISOR, CGROUP, PAUSE, STOP, TRANSFER, POWER)
 
-    def __init__(self, stack: contextlib.ExitStack, directory: str, network: Network | None,
-                 fifo: Fifo | None, *, secret: bool) -> None:
+    def __init__(
+        self,
+        stack: contextlib.ExitStack,
+        directory: str,
+        network: Network | None,
+        fifo: Fifo | None,
+        *,
+        secret: bool,
+    ) -> None:
         super().__init__(network)
         self.name = "raftctl with hooks" if fifo else "raftctl"
         place = os.path.join(directory, self.name.replace(" ", "-"))
@@ -155,13 +165,17 @@ class Raftctl(System):
             for number in (signal.SIGSTOP, signal.SIGKILL):  # stop all first, so that none sees another die
                 for pid in pids:
                     send(pid, number)
-            if kind == CGROUP:      # systemd would run ExecStopPost
+            if kind == CGROUP:  # systemd would run ExecStopPost
                 self._ended.append(host.spawn("after-stop"))
+
         return kill
 
     def watch(self, leader: int, stack: contextlib.ExitStack) -> Callable[[], bool]:
-        waits = [stack.enter_context(contextlib.closing(Wait(host)))
-                 for number, host in enumerate(self.cluster.hosts) if number != leader]
+        waits = [
+            stack.enter_context(contextlib.closing(Wait(host)))
+            for number, host in enumerate(self.cluster.hosts)
+            if number != leader
+        ]
         return lambda: any(wait.is_over() for wait in select.select(waits, [], [], 0.05)[0])
 
     def restart(self, number: int) -> None:
@@ -206,8 +220,9 @@ class Etcd(System):
     name = "etcd 50 / 500"
     kinds = (NODE, PAUSE, STOP, POWER)
 
-    def __init__(self, stack: contextlib.ExitStack, directory: str, network: Network | None,
-                 program: str) -> None:
+    def __init__(
+        self, stack: contextlib.ExitStack, directory: str, network: Network | None, program: str
+    ) -> None:
         super().__init__(network)
         self._stack = stack
         ports = free_ports(6)
@@ -219,13 +234,35 @@ class Etcd(System):
         self._members = []
         for number, peer in enumerate(peers):
             client = "http://{}:{}".format(*self._clients[number])
-            self._commands.append([
-                *(network.inside(number) if network else []), program, "--name", f"node{number}",
-                "--data-dir", os.path.join(directory, f"etcd{number}"), "--listen-peer-urls", peer,
-                "--initial-advertise-peer-urls", peer, "--listen-client-urls", client,
-                "--advertise-client-urls", client, "--initial-cluster", listed, "--logger", "zap",
-                "--log-level", "error", "--heartbeat-interval", "50", "--election-timeout", "500",
-                "--pre-vote"])
+            self._commands.append(
+                [
+                    *(network.inside(number) if network else []),
+                    program,
+                    "--name",
+                    f"node{number}",
+                    "--data-dir",
+                    os.path.join(directory, f"etcd{number}"),
+                    "--listen-peer-urls",
+                    peer,
+                    "--initial-advertise-peer-urls",
+                    peer,
+                    "--listen-client-urls",
+                    client,
+                    "--advertise-client-urls",
+                    client,
+                    "--initial-cluster",
+                    listed,
+                    "--logger",
+                    "zap",
+                    "--log-level",
+                    "error",
+                    "--heartbeat-interval",
+                    "50",
+                    "--election-timeout",
+                    "500",
+                    "--pre-vote",
+                ]
+            )
             self._members.append(spawn(stack, self._commands[number]))
 
     def _status(self, number: int, timeout_s: float = 1.0) -> dict[str, Any]:
@@ -246,6 +283,7 @@ class Etcd(System):
             known = [self._status(number).get("leader", "0") for number in range(3)]
             same = len(set(known)) == 1 and known[0] != "0"
             return [number for number in range(3) if self._leads(number)] if same else None
+
         return wait_for(agreed, "all etcd nodes agree on a leader")[0]
 
     def pids(self, kind: str, leader: int) -> list[int]:
@@ -291,8 +329,15 @@ class Keepalived(System):
 
     kinds = (NODE, PAUSE, STOP, POWER)
 
-    def __init__(self, stack: contextlib.ExitStack, directory: str, network: Network, program: str,
-                 advert_s: float, address: int) -> None:
+    def __init__(
+        self,
+        stack: contextlib.ExitStack,
+        directory: str,
+        network: Network,
+        program: str,
+        advert_s: float,
+        address: int,
+    ) -> None:
         """`address` is the last octet of the VIP, and also the virtual router ID."""
         super().__init__(network)
         self.name = f"keepalived, advert {advert_s:g} s"
@@ -308,12 +353,33 @@ class Keepalived(System):
             self._peer_addresses.append(place)
             peers = "\n".join(f"        {network.ip(other)}" for other in range(3) if other != number)
             with open(os.path.join(place, "conf"), "w", encoding="utf-8") as file:
-                file.write(KEEPALIVED.format(
-                    priority=100 + number, advert=advert_s, ip=network.ip(number), peers=peers,
-                    address=self._address, router=address, number=number, fifo=self._fifo.path))
-            self._commands.append([
-                *network.inside(number), program, "--dont-fork", "--vrrp", "--use-file", f"{place}/conf",
-                "--pid", f"{place}/pid", "--vrrp_pid", f"{place}/vrrp", "--no-syslog"])
+                file.write(
+                    KEEPALIVED.format(
+                        priority=100 + number,
+                        advert=advert_s,
+                        ip=network.ip(number),
+                        peers=peers,
+                        address=self._address,
+                        router=address,
+                        number=number,
+                        fifo=self._fifo.path,
+                    )
+                )
+            self._commands.append(
+                [
+                    *network.inside(number),
+                    program,
+                    "--dont-fork",
+                    "--vrrp",
+                    "--use-file",
+                    f"{place}/conf",
+                    "--pid",
+                    f"{place}/pid",
+                    "--vrrp_pid",
+                    f"{place}/vrrp",
+                    "--no-syslog",
+                ]
+            )
             self._daemons.append(spawn(stack, self._commands[number]))
 
     def can(self, kind: str) -> bool:
@@ -323,10 +389,11 @@ class Keepalived(System):
         def led() -> list[int] | None:
             found = [number for number in range(3) if self._has_address(number)]
             return found if len(found) == 1 else None
+
         deadline = time.monotonic() + RESTART_AFTER_S
         while not led() and time.monotonic() < deadline:
             time.sleep(0.1)
-        if not led():       # stuck with two masters or none
+        if not led():  # stuck with two masters or none
             for number, daemon in enumerate(self._daemons):
                 daemon.terminate()
                 self.restart(number)
@@ -334,8 +401,9 @@ class Keepalived(System):
 
     def _has_address(self, number: int) -> bool:
         show = ["ip", "-o", "-4", "address", "show", "dev", "eth0"]
-        output = subprocess.run([*self.network.inside(number), *show], capture_output=True, text=True,
-                              check=True)
+        output = subprocess.run(
+            [*self.network.inside(number), *show], capture_output=True, text=True, check=True
+        )
         return f" {self._address}/32 " in output.stdout
 
     def pids(self, kind: str, leader: int) -> list[int]:
@@ -352,14 +420,15 @@ class Keepalived(System):
         def heard() -> bool:
             self._fifo.read(0.05)
             return any(words != ["MASTER", str(leader)] for _, words in self._fifo.lines)
+
         return heard
 
     def restart(self, number: int) -> None:
         self._daemons[number].wait(WAIT_TIMEOUT_S)
-        if self._has_address(number):        # a killed keepalived leaves its address behind
+        if self._has_address(number):  # a killed keepalived leaves its address behind
             take = ["ip", "address", "del", f"{self._address}/32", "dev", "eth0"]
             subprocess.run([*self.network.inside(number), *take], check=True)
-        for name in ("pid", "vrrp"):       # a PID file that names a zombie blocks the next start
+        for name in ("pid", "vrrp"):  # a PID file that names a zombie blocks the next start
             with contextlib.suppress(FileNotFoundError):
                 os.remove(os.path.join(self._peer_addresses[number], name))
         self._daemons[number] = spawn(self._stack, self._commands[number])

@@ -33,8 +33,11 @@ def frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
 
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-GREETING = (PREFACE + frame(SETTINGS, 0, 0, struct.pack("!HI", _INITIAL_WINDOW_SIZE, _WINDOW))
-            + frame(WINDOW_UPDATE, 0, 0, struct.pack("!I", _WINDOW - 65535)))
+GREETING = (
+    PREFACE
+    + frame(SETTINGS, 0, 0, struct.pack("!HI", _INITIAL_WINDOW_SIZE, _WINDOW))
+    + frame(WINDOW_UPDATE, 0, 0, struct.pack("!I", _WINDOW - 65535))
+)
 
 
 def field(number: int, value: bytes) -> bytes:
@@ -45,10 +48,21 @@ def field(number: int, value: bytes) -> bytes:
 
 def first_headers(path: str) -> bytes:
     """Return the header block of the first request: POST, http, and four entries for the dynamic table."""
+
     def text(value: str) -> bytes:
         return bytes((len(value),)) + value.encode("ascii")
-    return (b"\x83\x86\x44" + text(path) + b"\x41" + text("localhost") + b"\x5f" + text("application/grpc")
-            + b"\x40" + text("te") + text("trailers"))
+
+    return (
+        b"\x83\x86\x44"
+        + text(path)
+        + b"\x41"
+        + text("localhost")
+        + b"\x5f"
+        + text("application/grpc")
+        + b"\x40"
+        + text("te")
+        + text("trailers")
+    )
 
 
 # POST, http, and the four table entries. The oldest (:path) has the highest index.
@@ -75,8 +89,9 @@ class Call(Session):
         self._got = 0
         headers = self._headers
         self._headers = LATER_HEADERS
-        return (frame(HEADERS, END_HEADERS, self._stream, headers)
-                + frame(DATA, END_STREAM, self._stream, self._message))
+        return frame(HEADERS, END_HEADERS, self._stream, headers) + frame(
+            DATA, END_STREAM, self._stream, self._message
+        )
 
     def receive(self, data: bytes) -> bool | None:
         if self._rest:
@@ -85,19 +100,19 @@ class Call(Session):
         size = len(data)
         done = None
         while size - at >= HEAD:
-            length = int.from_bytes(data[at:at + 3], "big")
+            length = int.from_bytes(data[at : at + 3], "big")
             kind = data[at + 3]
             flags = data[at + 4]
             if size - at < HEAD + length:
                 break
-            is_present = int.from_bytes(data[at + 5:at + 9], "big") == self._stream
+            is_present = int.from_bytes(data[at + 5 : at + 9], "big") == self._stream
             if kind == DATA:
                 self._got += length
             elif kind == HEADERS:
                 if flags & END_STREAM and is_present:
                     done = self._got >= self._min_size
             elif not flags & ACK and kind in (PING, SETTINGS):
-                payload = data[at + HEAD:at + HEAD + length] if kind == PING else b""
+                payload = data[at + HEAD : at + HEAD + length] if kind == PING else b""
                 self.pending += frame(kind, ACK, 0, payload)
             elif kind == GOAWAY or kind == RST_STREAM and is_present and done is None:
                 # A server may reset a stream after a complete response (RFC 9113 §8.1).

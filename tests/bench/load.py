@@ -54,8 +54,7 @@ class Session:
         raise NotImplementedError
 
     def receive(self, data: bytes) -> bool | None:
-        """Consume bytes from the server. Return None until the reply is complete, then whether it succeeded.
-        """
+        """Consume the server's bytes. Return None until the reply is complete, then whether it succeeded."""
         raise NotImplementedError
 
 
@@ -99,8 +98,13 @@ def puts(number: int, client: int) -> Session:
     return Lines(lambda: line)
 
 
-def drive(endpoint: int | str, clients: int, warm_s: float, seconds: float,
-          session: Callable[[int, int], Session] = puts) -> Load:
+def drive(
+    endpoint: int | str,
+    clients: int,
+    warm_s: float,
+    seconds: float,
+    session: Callable[[int, int], Session] = puts,
+) -> Load:
     """Run `clients` clients against `endpoint`, a loopback port or the path of a unix socket.
 
     They warm up for `warm_s`, and are then measured for `seconds`. The run ends early if all clients finish,
@@ -150,8 +154,9 @@ def _connect(endpoint: int | str) -> socket.socket:
     return sock
 
 
-def _connected(stack: contextlib.ExitStack, poller: select.epoll, endpoint: int | str,
-               count: int) -> dict[int, socket.socket]:
+def _connected(
+    stack: contextlib.ExitStack, poller: select.epoll, endpoint: int | str, count: int
+) -> dict[int, socket.socket]:
     """Open `count` connections, register them with `poller`, and return them by descriptor."""
     sockets = [stack.enter_context(_connect(endpoint)) for _ in range(count)]
     for sock in sockets:

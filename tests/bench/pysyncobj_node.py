@@ -24,10 +24,17 @@ VALUE = "v" * 100
 
 class Store(SyncObj):
     def __init__(self, directory, own, others):
-        super().__init__(own, others, conf=SyncObjConf(
-            journalFile=os.path.join(directory, "journal"), fullDumpFile=os.path.join(directory, "dump"),
-            # Send immediately rather than every 100 ms. The tick period is the only other tunable.
-            appendEntriesUseBatch=False, autoTickPeriod=0.01))
+        super().__init__(
+            own,
+            others,
+            conf=SyncObjConf(
+                journalFile=os.path.join(directory, "journal"),
+                fullDumpFile=os.path.join(directory, "dump"),
+                # Send immediately rather than every 100 ms. The tick period is the only other tunable.
+                appendEntriesUseBatch=False,
+                autoTickPeriod=0.01,
+            ),
+        )
         self._data = {}
 
     @replicated

@@ -62,15 +62,33 @@ class Etcd(System):
         ports = free_ports(6)
         peers = [f"http://127.0.0.1:{port}" for port in ports[:3]]
         listed = ",".join(f"node{number}={peer}" for number, peer in enumerate(peers))
-        self.pids: dict[int, int] = {}            # client port → process
+        self.pids: dict[int, int] = {}  # client port → process
         for number, peer in enumerate(peers):
             client = f"http://127.0.0.1:{ports[3 + number]}"
-            self.pids[ports[3 + number]] = spawn(stack, [
-                program, "--name", f"node{number}",
-                "--data-dir", os.path.join(directory, f"{version}-{number}"),
-                "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-                "--listen-client-urls", client, "--advertise-client-urls", client,
-                "--initial-cluster", listed, "--logger", "zap", "--log-level", "error"]).pid
+            self.pids[ports[3 + number]] = spawn(
+                stack,
+                [
+                    program,
+                    "--name",
+                    f"node{number}",
+                    "--data-dir",
+                    os.path.join(directory, f"{version}-{number}"),
+                    "--listen-peer-urls",
+                    peer,
+                    "--initial-advertise-peer-urls",
+                    peer,
+                    "--listen-client-urls",
+                    client,
+                    "--advertise-client-urls",
+                    client,
+                    "--initial-cluster",
+                    listed,
+                    "--logger",
+                    "zap",
+                    "--log-level",
+                    "error",
+                ],
+            ).pid
         self.ports = ports[3:]
         self.leading_port = wait_for(self._leader, "all etcd nodes agree on a leader")
 
@@ -80,12 +98,21 @@ class Etcd(System):
         leaders = {status.get("leader") for status in known}
         if len(leaders) != 1 or leaders & {None, "0"}:
             return None
-        return next((port for port, status in zip(self.ports, known)
-                     if status["header"]["member_id"] == status["leader"]), None)
+        return next(
+            (
+                port
+                for port, status in zip(self.ports, known)
+                if status["header"]["member_id"] == status["leader"]
+            ),
+            None,
+        )
 
     def run(self, kind: str, clients: int, warm_s: float, seconds: float) -> Load:
-        session = {WRITE: grpc_client.puts, READ: grpc_client.gets,
-                STALE: lambda *who: grpc_client.gets(*who, stale=True)}[kind]
+        session = {
+            WRITE: grpc_client.puts,
+            READ: grpc_client.gets,
+            STALE: lambda *who: grpc_client.gets(*who, stale=True),
+        }[kind]
         return load.drive(self.leading_port, clients, warm_s, seconds, session)
 
 
@@ -112,8 +139,13 @@ class PySyncObj(System):
             own = os.path.join(directory, f"pysyncobj{number}")
             os.makedirs(own)
             others = [other for other in addresses if other != address]
-            nodes[address] = spawn(stack, [python, script, own, address, *others],
-                                   stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            nodes[address] = spawn(
+                stack,
+                [python, script, own, address, *others],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+            )
 
         def leader() -> subprocess.Popen[str] | None:
             known = {submit(node, action="leader") for node in nodes.values()}
@@ -123,8 +155,12 @@ class PySyncObj(System):
 
     def run(self, kind: str, clients: int, warm_s: float, seconds: float) -> Load:
         found = submit(self._node, action="load", kind=kind, clients=clients, warm_s=warm_s, seconds=seconds)
-        return Load(len(found["latencies"]) / seconds, found["latencies"], found["refused"],
-                    len(found["latencies"]) + found["refused"])
+        return Load(
+            len(found["latencies"]) / seconds,
+            found["latencies"],
+            found["refused"],
+            len(found["latencies"]) + found["refused"],
+        )
 
 
 def submit(node: subprocess.Popen[str], **request: Any) -> Any:

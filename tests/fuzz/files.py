@@ -60,19 +60,56 @@ def _write(path: Path, data: bytes) -> str:
 
 _HOOK = {"run": "/bin/true 'an argument'", "timeout": "5 seconds"}
 _NODE = {
-    "address": "tcp://127.0.0.1:8089", "listen": "127.0.0.1", "command_port": 8090, "command_host": "[::1]",
-    "http": "127.0.0.1:8091", "httpHosts": ["db.example.org"], "name": "h1", "heartbeat": "50 ms",
-    "election min": 500, "election max": "1.5 seconds", "takeover delay": "1 minute", "dataDir": "data",
-    "logFile": "log", "logLevel": "debug", "services": ["app.service"], "priority": 5, "preempt": True,
-    "preempt delay": "10 s", "storeLimit": "16 MiB", "serviceName": "raftctl", "description": "A cluster",
-    "user": "root", "hardened": True, "events": {"leader": _HOOK, "follower": "/bin/true"},
-    "check": [_HOOK], "monitor": _HOOK, "fence": _HOOK}
-CONFIGURATIONS = tuple(map(as_json, (
-    _NODE,
-    {"clusterNodes": ["10.0.0.1", "10.0.0.2:8089"], "witness": "tcp://[fd00::3]:8089", "insecure": True,
-     "priorities": {"10.0.0.1": 2}, "vip": ["10.0.0.9/24", {"address": "fd00::9/64", "dev": "eth0"}]},
-    {"dataDir": "data", "nodes": [{"address": "127.0.0.1:8089"},
-                                  {"address": "127.0.0.1:8090", "join": "127.0.0.1:8089"}]})))
+    "address": "tcp://127.0.0.1:8089",
+    "listen": "127.0.0.1",
+    "command_port": 8090,
+    "command_host": "[::1]",
+    "http": "127.0.0.1:8091",
+    "httpHosts": ["db.example.org"],
+    "name": "h1",
+    "heartbeat": "50 ms",
+    "election min": 500,
+    "election max": "1.5 seconds",
+    "takeover delay": "1 minute",
+    "dataDir": "data",
+    "logFile": "log",
+    "logLevel": "debug",
+    "services": ["app.service"],
+    "priority": 5,
+    "preempt": True,
+    "preempt delay": "10 s",
+    "storeLimit": "16 MiB",
+    "serviceName": "raftctl",
+    "description": "A cluster",
+    "user": "root",
+    "hardened": True,
+    "events": {"leader": _HOOK, "follower": "/bin/true"},
+    "check": [_HOOK],
+    "monitor": _HOOK,
+    "fence": _HOOK,
+}
+CONFIGURATIONS = tuple(
+    map(
+        as_json,
+        (
+            _NODE,
+            {
+                "clusterNodes": ["10.0.0.1", "10.0.0.2:8089"],
+                "witness": "tcp://[fd00::3]:8089",
+                "insecure": True,
+                "priorities": {"10.0.0.1": 2},
+                "vip": ["10.0.0.9/24", {"address": "fd00::9/64", "dev": "eth0"}],
+            },
+            {
+                "dataDir": "data",
+                "nodes": [
+                    {"address": "127.0.0.1:8089"},
+                    {"address": "127.0.0.1:8090", "join": "127.0.0.1:8089"},
+                ],
+            },
+        ),
+    )
+)
 
 
 def load_configuration(path: str):
@@ -108,8 +145,12 @@ def read_secret(directory: Path, data: bytes) -> None:
 
 def unit(rng: Random) -> bytes:
     command = '/usr/bin/python3 /usr/bin/raftctl -c "/etc/a b/config.json"'
-    lines = (f"# for /etc/a b/config.json --node {ADDRESS}", "User=raftctl", f"ExecStart={command} start",
-             f"ExecStopPost={command} after-stop --data-dir /var/lib/100%%")
+    lines = (
+        f"# for /etc/a b/config.json --node {ADDRESS}",
+        "User=raftctl",
+        f"ExecStart={command} start",
+        f"ExecStopPost={command} after-stop --data-dir /var/lib/100%%",
+    )
     return b"\n".join([installed_unit.MARKER.encode(), *mutate_one(rng, [line.encode() for line in lines])])
 
 
@@ -132,9 +173,12 @@ def read_script(directory: Path, data: bytes) -> None:
 
 _IDENTITY = datadir.DirectoryIdentity(CLUSTER_ID, INSTANCE, 1, "boot", 1, 2)
 _SEGMENT_HEADER = wal_records.encode_segment(wal_records.Segment(INSTANCE, 1, ORIGIN, 0)).rstrip(b"\0")
-_WRITES = (Write(1, HardState(1, INSTANCE), ENTRIES[:2],
-                 admission.encode({INSTANCE: admission.Seen(1, "start", 1, 1)})),
-           Write(2, None, ENTRIES[2:]))
+_WRITES = (
+    Write(
+        1, HardState(1, INSTANCE), ENTRIES[:2], admission.encode({INSTANCE: admission.Seen(1, "start", 1, 1)})
+    ),
+    Write(2, None, ENTRIES[2:]),
+)
 _RECORDS = [b"".join(wal_records.encode_items(write)) for write in _WRITES]
 
 
@@ -143,13 +187,21 @@ def _with_crc(data: bytes) -> bytes:
 
 
 def _seal_segment(header: bytes, committed: bytes, *records: bytes) -> bytes:
-    data = _with_crc(header.ljust(wal_records.SECTOR, b"\0")[:wal_records.SECTOR - 4])
+    data = _with_crc(header.ljust(wal_records.SECTOR, b"\0")[: wal_records.SECTOR - 4])
     previous = data[-4:]
     for items in records:
         body = items + bytes(-len(items) % wal_records.HEAD_SIZE)
-        head = _with_crc(struct.pack("!4sII4s8sI", wal_records.BATCH, len(items),
-                                     wal_records.zero_sectors(body, len(data)), previous, committed,
-                                     zlib.crc32(body)))
+        head = _with_crc(
+            struct.pack(
+                "!4sII4s8sI",
+                wal_records.BATCH,
+                len(items),
+                wal_records.zero_sectors(body, len(data)),
+                previous,
+                committed,
+                zlib.crc32(body),
+            )
+        )
         data = data + head + body
         previous = head[-4:]
     return data + bytes(2 * wal_records.SECTOR)
@@ -164,8 +216,9 @@ def segment(rng: Random) -> bytes:
 
 
 def _seal_snapshot(numbers: bytes, members: bytes, store: bytes) -> bytes:
-    head = struct.pack("!16sI24sQI", snapshots.MAGIC, snapshots.FORMAT_VERSION, numbers, len(store),
-                       len(members))
+    head = struct.pack(
+        "!16sI24sQI", snapshots.MAGIC, snapshots.FORMAT_VERSION, numbers, len(store), len(members)
+    )
     return _with_crc(_with_crc(head + members) + store)
 
 
@@ -182,7 +235,7 @@ INSTANCE_FILE = datadir.encode_identity(_IDENTITY)
 
 def instance(rng: Random) -> bytes:
     data = mutate(rng, INSTANCE_FILE)
-    with contextlib.suppress(ValueError, RecursionError, AttributeError):     # there is no object to sign
+    with contextlib.suppress(ValueError, RecursionError, AttributeError):  # there is no object to sign
         fields = {name: value for name, value in json.loads(data).items() if name != "crc"}
         return datadir._as_json(fields) if rng.random() < 0.9 else data
     return data
@@ -220,7 +273,7 @@ def start_from(path: str) -> None:
         finally:
             # A node exits if it cannot open its data, so `open_data` does not close its files.
             for name in set(os.listdir("/proc/self/fd")) - before:
-                with contextlib.suppress(OSError):      # the descriptor of the listing itself
+                with contextlib.suppress(OSError):  # the descriptor of the listing itself
                     os.close(int(name))
 
 
@@ -232,6 +285,7 @@ def read_data_file(name: str):
             wal_recovery.read_term(os.path.join(path, "log"), INSTANCE)
         with contextlib.suppress(DiskError):
             start_from(path)
+
     return read
 
 
@@ -253,8 +307,13 @@ def _inspect(path: str) -> None:
 
 _SCRIPT = model.Script(("/bin/true", "argument"), 10**9)
 _RESOURCE = model.Resource(model.Kind.SCRIPT, "hooks", 10**9, _SCRIPT, _SCRIPT, ("10.0.0.9",))
-resource_journal = mutations_of(journal.encode_journal(model.Journal(
-    INSTANCE, 5, 1, 1.5, (_RESOURCE,), (Group(100, 200),), Cause(Reason.STOP_FAILED, "hooks", "text"))))
+resource_journal = mutations_of(
+    journal.encode_journal(
+        model.Journal(
+            INSTANCE, 5, 1, 1.5, (_RESOURCE,), (Group(100, 200),), Cause(Reason.STOP_FAILED, "hooks", "text")
+        )
+    )
+)
 
 
 def read_journal(directory: Path, data: bytes) -> None:
@@ -289,8 +348,10 @@ def read_peers_file(directory: Path, data: bytes) -> None:
         usable_endpoints([PeerEndpoint(peer["address"], tuple(peer["ip"]), peer["port"]) for peer in peers])
 
 
-_EVENTS = [HistoryEntry("2026-01-02 03:04:05.678", event, 2, ADDRESS, "text", Reason.CRASHED, "root", 1, 1)
-           for event in (HistoryEvent.ELECTED, HistoryEvent.EXITED, HistoryEvent.LEAD_STARTED)]
+_EVENTS = [
+    HistoryEntry("2026-01-02 03:04:05.678", event, 2, ADDRESS, "text", Reason.CRASHED, "root", 1, 1)
+    for event in (HistoryEvent.ELECTED, HistoryEvent.EXITED, HistoryEvent.LEAD_STARTED)
+]
 
 
 def history_lines(rng: Random) -> bytes:

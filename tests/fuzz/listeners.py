@@ -62,19 +62,25 @@ class Daemon:
         self._cluster = Cluster(directory, 1, **SLOW_ELECTIONS, **settings)
         (self._host,) = self._cluster.hosts
         unix = os.path.join(self._host.directory, "data", "command.sock")
-        self._addresses = {"peer": self._host.port, "command": command_port, "http": http_port, "unix": unix,
-                           "public": public_socket(unix), "lead": lead_socket(unix)}
+        self._addresses = {
+            "peer": self._host.port,
+            "command": command_port,
+            "http": http_port,
+            "unix": unix,
+            "public": public_socket(unix),
+            "lead": lead_socket(unix),
+        }
         self._pid = self._checked_bytes = 0
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Daemon]:
         try:
             self._host.start()
-            wait_for(lambda: self._host.request("bootstrap"), "the daemon responds")    # skips a delay of 2 s
+            wait_for(lambda: self._host.request("bootstrap"), "the daemon responds")  # skips a delay of 2 s
             self._pid = self._cluster.leader().node_pid
             yield self
             status = self._host.stop()
-            self._check_log()       # it is written in the background, and complete only now
+            self._check_log()  # it is written in the background, and complete only now
             assert status == 0, f"the daemon exited with status {status}"
         except BaseException:
             if os.path.exists(self._host.log):
@@ -92,7 +98,7 @@ class Daemon:
         # The node loop has to confirm this state, so it also proves that the loop is running.
         state = self._host.request("state")
         assert state.get("pid") == self._pid, "the node has exited or does not respond"
-        if state["drained"]:        # by a valid request
+        if state["drained"]:  # by a valid request
             self._host.request("undrain")
         return state["state"] == "LEADER"
 
@@ -109,7 +115,7 @@ class Daemon:
         address = self._addresses[listener]
         with socket.socket(socket.AF_UNIX if isinstance(address, str) else socket.AF_INET) as sock:
             sock.connect(address if isinstance(address, str) else ("127.0.0.1", address))
-            with contextlib.suppress(OSError):      # the daemon may close the connection at any point
+            with contextlib.suppress(OSError):  # the daemon may close the connection at any point
                 yield sock
                 sock.shutdown(socket.SHUT_WR)
                 while sock.recv(65536):
@@ -120,47 +126,85 @@ def send_to(listener: str):
     def send(daemon: Daemon, data: bytes) -> None:
         with daemon.connection(listener) as sock:
             sock.sendall(data)
+
     return send
 
 
 # --- the peer port
 
-_HELLO = hello.Hello(hello.VERSION, hello.PEER, "", ADDRESS, "", INSTANCE, 1, "start", 1, MARK.position,
-                     False, (ADDRESS,), 1, 10**9, 10**8, "fuzzer", "1.0")
+_HELLO = hello.Hello(
+    hello.VERSION,
+    hello.PEER,
+    "",
+    ADDRESS,
+    "",
+    INSTANCE,
+    1,
+    "start",
+    1,
+    MARK.position,
+    False,
+    (ADDRESS,),
+    1,
+    10**9,
+    10**8,
+    "fuzzer",
+    "1.0",
+)
 _REFUSAL = Refusal(RefusalReason.NOT_MEMBER, ADDRESS, "detail", 1, 2)
 _RELEASE = messages.Release(INSTANCE, 1, 1, "b" * 32)
 _CHANGE = encode_record(LeaderChange(9, ADDRESS, Cause(Reason.TRANSFER, "root")))
 JOIN_REPLY = membership.encode_join_reply(membership.JoinReply(INSTANCE, _REFUSAL, True))
 DIGEST = consistency.encode_digest(consistency.Digest(1, 2))
 _RAFT = (
-    messages.PreVote(2, MARK.position), messages.PreVoteReply(2, True, 0), messages.VoteReply(2, True),
-    messages.Vote(2, MARK.position, _RELEASE._replace(successor=INSTANCE)), _RELEASE,
+    messages.PreVote(2, MARK.position),
+    messages.PreVoteReply(2, True, 0),
+    messages.VoteReply(2, True),
+    messages.Vote(2, MARK.position, _RELEASE._replace(successor=INSTANCE)),
+    _RELEASE,
     messages.Append(2, 1, 10**9, 1, messages.ORIGIN, 0, ENTRIES),
-    messages.AppendReply(2, 1, 1, True, 1, MARK.position), messages.Install(2, 1, 10**9, 1, MARK, 0, STORE),
-    messages.InstallReply(2, 1, 1, MARK.position, 0), messages.TimeoutNow(_RELEASE, MARK.position),
-    messages.Removed(MARK.position, MEMBERS), messages.EligibilityReport(1, True, False, False))
+    messages.AppendReply(2, 1, 1, True, 1, MARK.position),
+    messages.Install(2, 1, 10**9, 1, MARK, 0, STORE),
+    messages.InstallReply(2, 1, 1, MARK.position, 0),
+    messages.TimeoutNow(_RELEASE, MARK.position),
+    messages.Removed(MARK.position, MEMBERS),
+    messages.EligibilityReport(1, True, False, False),
+)
 _FORWARDED = (
-    (RequestKind.PROPOSE, PUT), (RequestKind.READ, b"key"), (RequestKind.TAKEN_OVER, b""),
-    (RequestKind.TRANSFER, encode_transfer(INSTANCE, "root")), (RequestKind.FINISH_UPGRADE, b""),
-    (RequestKind.REMOVE, membership.encode_removal(ADDRESS, forced=True)), (RequestKind.FENCED, b"fuzzed"),
+    (RequestKind.PROPOSE, PUT),
+    (RequestKind.READ, b"key"),
+    (RequestKind.TAKEN_OVER, b""),
+    (RequestKind.TRANSFER, encode_transfer(INSTANCE, "root")),
+    (RequestKind.FINISH_UPGRADE, b""),
+    (RequestKind.REMOVE, membership.encode_removal(ADDRESS, forced=True)),
+    (RequestKind.FENCED, b"fuzzed"),
     (RequestKind.PAUSE, encode_pause_request(PAUSE, 20)),
     (RequestKind.PAUSE, encode_pause_request(encode_pause(1, is_on=False), 20)),
     (RequestKind.REMOTE_ACTION, encode_record(RemoteAction(RemoteActionKind.REPORT, 20, ADDRESS, "status"))),
-    (RequestKind.REMOTE_ACTION, encode_record(RemoteAction(RemoteActionKind.UNDRAIN, 20, ADDRESS))))
+    (RequestKind.REMOTE_ACTION, encode_record(RemoteAction(RemoteActionKind.UNDRAIN, 20, ADDRESS))),
+)
 _REFUSED_REPLY = requests.encode_reply(1, requests.refuse(_REFUSAL))
 # A frame's kind, and the parts of its body. JSON is a separate part, so that its structure is mutated.
 _FRAMES = (
-    (hello.HELLO, encode_record(_HELLO)), (hello.ACCEPTED, b""), (hello.PING, b""),
+    (hello.HELLO, encode_record(_HELLO)),
+    (hello.ACCEPTED, b""),
+    (hello.PING, b""),
     (hello.REFUSED, encode_record(RefusalFrame(PeerRefusalCode.OUTDATED, "text"))),
     *((hello.RAFT, encode_message(message)) for message in _RAFT),
     *((hello.FORWARD, struct.pack("!QB", 1, kind), body) for kind, body in _FORWARDED),
     (hello.FORWARD_REPLY, requests.encode_reply(1, NodeResponse(None, 1, b"value"))),
     (hello.FORWARD_REPLY, _REFUSED_REPLY.removesuffix(encode_record(_REFUSAL)), encode_record(_REFUSAL)),
-    (hello.BOOTSTRAP, MEMBERS), (hello.BOOTSTRAP_ACK, b""), (hello.WELCOME, CLUSTER_ID.encode()),
+    (hello.BOOTSTRAP, MEMBERS),
+    (hello.BOOTSTRAP_ACK, b""),
+    (hello.WELCOME, CLUSTER_ID.encode()),
     (hello.JOIN, membership.encode_join(membership.JoinRequest(ADDRESS, INSTANCE))),
-    (hello.JOIN_REPLY, JOIN_REPLY), (hello.NOTICE, encode_notice(Notice.STOPPED, 1)),
-    (hello.CLUSTER_ID, CLUSTER_ID.encode()), (hello.STORE_DIGEST, DIGEST), (hello.STEP_DOWN, _CHANGE),
-    (hello.LEADER_CHANGE, _CHANGE))
+    (hello.JOIN_REPLY, JOIN_REPLY),
+    (hello.NOTICE, encode_notice(Notice.STOPPED, 1)),
+    (hello.CLUSTER_ID, CLUSTER_ID.encode()),
+    (hello.STORE_DIGEST, DIGEST),
+    (hello.STEP_DOWN, _CHANGE),
+    (hello.LEADER_CHANGE, _CHANGE),
+)
 
 
 def peer_stream(rng: Random) -> bytes:
@@ -175,9 +219,12 @@ def peer_stream(rng: Random) -> bytes:
     elif choice < 0.9:
         parts = mutate_one(rng, parts)
     body = b"".join(parts)
-    message = (frames.encode(kind, body) if rng.random() < 0.8 else
-               frames.encode(kind | frames.PART | frames.MORE, body[:9])
-               + frames.encode(kind | frames.PART, body[9:]))
+    message = (
+        frames.encode(kind, body)
+        if rng.random() < 0.8
+        else frames.encode(kind | frames.PART | frames.MORE, body[:9])
+        + frames.encode(kind | frames.PART, body[9:])
+    )
     stream = frames.encode(hello.HELLO, greeting) + message
     return stream if choice < 0.9 else mutate_bytes(rng, stream)
 
@@ -216,7 +263,7 @@ def present_certificate(daemon: Daemon, certificate: bytes) -> None:
     try:
         session = new_session((Secret(KEY_B.private_key, certificate), KEY_A), is_server=False)
     except (ssl.SSLError, ValueError):
-        return      # this side's OpenSSL cannot load it
+        return  # this side's OpenSSL cannot load it
     with daemon.connection("peer") as sock, contextlib.suppress(ProtocolError):
         _authenticate(sock, session)
         sock.sendall(session.encrypt(frames.encode(hello.HELLO, encode_record(_HELLO))))
@@ -229,14 +276,23 @@ _MAX_WAIT_MS = 20
 _COMMON = {"id": 1, "timeoutMs": _MAX_WAIT_MS}
 _RANGE = {"prefix": "k", "after": "a", "stale": False, "stream": True}
 _FIELDS = {
-    "status": {"noOutput": True}, "history": {"limit": 5}, "get": {"key": "key", "stale": True},
-    "wait": {"for": "state", "member": "fuzzed", "states": ["LEADER"]}, "del": {"key": "key", "ifRev": 1},
+    "status": {"noOutput": True},
+    "history": {"limit": 5},
+    "get": {"key": "key", "stale": True},
+    "wait": {"for": "state", "member": "fuzzed", "states": ["LEADER"]},
+    "del": {"key": "key", "ifRev": 1},
     "put": {"key": "key", "value": "dmFsdWU=", "encoding": "base64", "ifRev": None, "ifAbsent": False},
-    "keys": _RANGE, "read": {"keys": ["key"], **_RANGE}, "backup": {"stale": True},
+    "keys": _RANGE,
+    "read": {"keys": ["key"], **_RANGE},
+    "backup": {"stale": True},
     "watch": {"key": "k", "prefix": True, "version": "1", "waitMs": 1, "untilLeader": False},
-    "join": {"address": ADDRESS, "discardData": False}, "remove": {"address": ADDRESS, "force": False},
-    "transfer": {"to": "fuzzed"}, "fenced": {"member": "fuzzed"}, "undrain": {"member": "fuzzed"},
-    "drain": {"member": "fuzzed", "force": False}}
+    "join": {"address": ADDRESS, "discardData": False},
+    "remove": {"address": ADDRESS, "force": False},
+    "transfer": {"to": "fuzzed"},
+    "fenced": {"member": "fuzzed"},
+    "undrain": {"member": "fuzzed"},
+    "drain": {"member": "fuzzed", "force": False},
+}
 
 
 def request_lines(rng: Random) -> bytes:
@@ -253,21 +309,27 @@ def _without_long_wait(line: bytes) -> bytes:
     except ValueError:
         return line
     waits = {"timeoutMs": request.get("timeoutMs", DEFAULT_TIMEOUT_MS), "waitMs": request.get("waitMs")}
-    shorter = {name: _MAX_WAIT_MS for name, value in waits.items()
-               if type(value) is int and _MAX_WAIT_MS < value <= MAX_SWITCHOVER_MS}
+    shorter = {
+        name: _MAX_WAIT_MS
+        for name, value in waits.items()
+        if type(value) is int and _MAX_WAIT_MS < value <= MAX_SWITCHOVER_MS
+    }
     return as_json({**request, **shorter}) if shorter else line
 
 
 def lead_lines(rng: Random) -> bytes:
     valid = [ipc.encode(ipc.LeadHello("sleep, 1 argument", True)), ipc.encode(ipc.LeadOffer())]
-    return b"".join(line.rstrip(b"\n") + b"\n" for line in mutate_one(rng, valid[:rng.randint(1, 2)]))
+    return b"".join(line.rstrip(b"\n") + b"\n" for line in mutate_one(rng, valid[: rng.randint(1, 2)]))
 
 
 def http_request(rng: Random) -> bytes:
-    parts = (rng.choice((b"GET ", b"HEAD ", b"OPTIONS ")),
-             rng.choice((b"/", b"/leader", b"/live", b"/ready", b"/status?a=b", b"/metrics")),
-             b" HTTP/1.1\r\nHost: ", rng.choice((b"localhost", b"127.0.0.1:80", b"[::1]:80", b"fuzzed.")),
-             b"\r\nAccept: */*\r\n")
+    parts = (
+        rng.choice((b"GET ", b"HEAD ", b"OPTIONS ")),
+        rng.choice((b"/", b"/leader", b"/live", b"/ready", b"/status?a=b", b"/metrics")),
+        b" HTTP/1.1\r\nHost: ",
+        rng.choice((b"localhost", b"127.0.0.1:80", b"[::1]:80", b"fuzzed.")),
+        b"\r\nAccept: */*\r\n",
+    )
     return b"".join(mutate_one(rng, parts)) + b"\r\n\r\n"
 
 

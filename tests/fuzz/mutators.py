@@ -9,16 +9,71 @@ from typing import Any, Callable
 
 Generator = Callable[[Random], bytes]
 
-_TOKENS = (b"\0", b"\n", b"\r\n", b" ", b'"', b"'", b"\\", b"%", b"$", b"{", b"[", b":", b"/", b"-", b"\xff",
-           b"\xed\xa0\x80", "\u2028".encode(), "\u00b2".encode(), b"9" * 5000, b"A" * 70_000)
+_TOKENS = (
+    b"\0",
+    b"\n",
+    b"\r\n",
+    b" ",
+    b'"',
+    b"'",
+    b"\\",
+    b"%",
+    b"$",
+    b"{",
+    b"[",
+    b":",
+    b"/",
+    b"-",
+    b"\xff",
+    b"\xed\xa0\x80",
+    "\u2028".encode(),
+    "\u00b2".encode(),
+    b"9" * 5000,
+    b"A" * 70_000,
+)
 # JSON text, because `json.dumps` cannot produce all of these. Some depths parse but overflow a later step.
 _VALUES = (
-    "null", "true", "false", "0", "-1", "1", "0.5", "-0.0", "1e308", "1e999", "1e-999", "NaN", "-Infinity",
-    *(str(2**bits - less) for bits in (16, 31, 32, 63, 64) for less in (0, 1)), "9" * 400, "9" * 5000,
-    '""', '" "', '"\\u0000"', '"\\ud800"', '"a\\udc80"', '"\\n\\u001b[2J"', '"\\u00b2"', '"\\ud83d\\ude00"',
-    '"{0}%s"', '"../.."', '"tcp://[::1"', '"tcp://a..b:1"', '"nan s"', f'"{"9" * 400} s"',
-    f'"{"a" * 70_000}"', "[]", "{}", "[null]", "[[]]", '[""]', '{"":{}}', '{"a":1,"a":2}',
-    *("[" * depth + "]" * depth for depth in (30, 400, 970, 20_000)), '{"a":' * 5000 + "1" + "}" * 5000)
+    "null",
+    "true",
+    "false",
+    "0",
+    "-1",
+    "1",
+    "0.5",
+    "-0.0",
+    "1e308",
+    "1e999",
+    "1e-999",
+    "NaN",
+    "-Infinity",
+    *(str(2**bits - less) for bits in (16, 31, 32, 63, 64) for less in (0, 1)),
+    "9" * 400,
+    "9" * 5000,
+    '""',
+    '" "',
+    '"\\u0000"',
+    '"\\ud800"',
+    '"a\\udc80"',
+    '"\\n\\u001b[2J"',
+    '"\\u00b2"',
+    '"\\ud83d\\ude00"',
+    '"{0}%s"',
+    '"../.."',
+    '"tcp://[::1"',
+    '"tcp://a..b:1"',
+    '"nan s"',
+    f'"{"9" * 400} s"',
+    f'"{"a" * 70_000}"',
+    "[]",
+    "{}",
+    "[null]",
+    "[[]]",
+    '[""]',
+    '{"":{}}',
+    '{"a":1,"a":2}',
+    *("[" * depth + "]" * depth for depth in (30, 400, 970, 20_000)),
+    '{"a":' * 5000 + "1" + "}" * 5000,
+)
 _HOLE = "a hole for JSON text"
 
 
@@ -48,18 +103,21 @@ def mutate_bytes(rng: Random, valid: bytes) -> bytes:
     for _ in range(rng.choice((1, 1, 1, 2, 4))):
         start = rng.randrange(len(data) + 1)
         size = rng.choice((1, 1, 2, 4, 8))
-        old = data[start:start + size]
+        old = data[start : start + size]
         # Most replacements keep the length, or a binary format would reject nearly every case at once.
-        end, new = rng.choice((
-            (start + size, bytes(byte ^ 1 << rng.randrange(8) for byte in old)),
-            (start + size, rng.randbytes(size)),
-            (start + size, bytes(size)),
-            (start + size, b"\xff" * size),
-            (start + size, b"\x7f".ljust(size, b"\xff")),
-            (start + size, b""),
-            (start, rng.choice(_TOKENS)),
-            (start, data[start:start + 64] * rng.choice((1, 100))),
-            (len(data), b"")))
+        end, new = rng.choice(
+            (
+                (start + size, bytes(byte ^ 1 << rng.randrange(8) for byte in old)),
+                (start + size, rng.randbytes(size)),
+                (start + size, bytes(size)),
+                (start + size, b"\xff" * size),
+                (start + size, b"\x7f".ljust(size, b"\xff")),
+                (start + size, b""),
+                (start, rng.choice(_TOKENS)),
+                (start, data[start : start + 64] * rng.choice((1, 100))),
+                (len(data), b""),
+            )
+        )
         data[start:end] = new
     return bytes(data)
 

@@ -54,7 +54,7 @@ def run(target: Target, cases: Iterable[bytes], deadline_s: float = WAIT_TIMEOUT
                         target.feed(subject, data)
                         if isinstance(subject, Daemon):
                             subject.check()
-        except (Exception, Hang) as fault:      # noqa: BLE001 (any exception is a finding)
+        except (Exception, Hang) as fault:  # noqa: BLE001 (any exception is a finding)
             return Result(count, data, fault)
     return Result(count, data, None)
 
@@ -69,7 +69,7 @@ def _deadline(seconds: float) -> Iterator[None]:
     try:
         yield
     finally:
-        signal.setitimer(signal.ITIMER_REAL, *timer)        # the time limit of a test
+        signal.setitimer(signal.ITIMER_REAL, *timer)  # the time limit of a test
         signal.signal(signal.SIGALRM, handler)
 
 
@@ -81,18 +81,34 @@ def _for_seconds(cases: Iterator[bytes], seconds: float) -> Iterator[bytes]:
 
 def _parse(arguments: list[str]) -> argparse.Namespace:
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    parser = argparse.ArgumentParser(prog="tests/run fuzz", description=__doc__,
-                                     epilog=f"targets: {', '.join(TARGETS)}")
+    parser = argparse.ArgumentParser(
+        prog="tests/run fuzz", description=__doc__, epilog=f"targets: {', '.join(TARGETS)}"
+    )
     amount = parser.add_mutually_exclusive_group()
-    amount.add_argument("--minutes", type=float, default=1, metavar="N",
-                        help="the total time, which the targets share equally (default: 1)")
+    amount.add_argument(
+        "--minutes",
+        type=float,
+        default=1,
+        metavar="N",
+        help="the total time, which the targets share equally (default: 1)",
+    )
     amount.add_argument("--cases", type=int, metavar="N", help="run N cases of each target instead")
     amount.add_argument("--replay", type=Path, metavar="FILE", help="run one saved input; use with --only")
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="default: random")
-    parser.add_argument("--only", action="append", choices=TARGETS, metavar="TARGET",
-                        help="run only this target; may be repeated")
-    parser.add_argument("--save", type=Path, default=cache / "raftctl-tests" / "fuzz", metavar="DIR",
-                        help="where to save failing inputs (default: %(default)s)")
+    parser.add_argument(
+        "--only",
+        action="append",
+        choices=TARGETS,
+        metavar="TARGET",
+        help="run only this target; may be repeated",
+    )
+    parser.add_argument(
+        "--save",
+        type=Path,
+        default=cache / "raftctl-tests" / "fuzz",
+        metavar="DIR",
+        help="where to save failing inputs (default: %(default)s)",
+    )
     return parser.parse_args(arguments)
 
 
@@ -100,16 +116,24 @@ def main(arguments: list[str]) -> int:
     options = _parse(arguments)
     status = 0
     names = options.only or list(TARGETS)
-    logging.getLogger("raftctl").addHandler(logging.NullHandler())      # warnings about damaged files
+    logging.getLogger("raftctl").addHandler(logging.NullHandler())  # warnings about damaged files
     print(f"seed {options.seed}", flush=True)
     for name in names:
         cases = inputs(name, options.seed)
         start_s = time.monotonic()
-        result = run(TARGETS[name], [options.replay.read_bytes()] if options.replay
-                     else itertools.islice(cases, options.cases) if options.cases
-                     else _for_seconds(cases, options.minutes * 60 / len(names)))
-        print(f"{name:<20} {result.cases:>7} cases {time.monotonic() - start_s:6.1f} s  "
-              f"{'FAILED' if result.fault else 'ok'}", flush=True)
+        result = run(
+            TARGETS[name],
+            [options.replay.read_bytes()]
+            if options.replay
+            else itertools.islice(cases, options.cases)
+            if options.cases
+            else _for_seconds(cases, options.minutes * 60 / len(names)),
+        )
+        print(
+            f"{name:<20} {result.cases:>7} cases {time.monotonic() - start_s:6.1f} s  "
+            f"{'FAILED' if result.fault else 'ok'}",
+            flush=True,
+        )
         if result.fault:
             status = 1
             _report(name, result, options)
@@ -123,6 +147,9 @@ def _report(name: str, result: Result, options: argparse.Namespace) -> None:
         path = options.save / f"{name}-{options.seed}-{result.cases}"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(result.data)
-        print(f"Replay the last input: tests/run fuzz --only {name} --replay {path}\n"
-              f"Or all of them:        tests/run fuzz --only {name} --seed {options.seed} "
-              f"--cases {result.cases}\n", flush=True)
+        print(
+            f"Replay the last input: tests/run fuzz --only {name} --replay {path}\n"
+            f"Or all of them:        tests/run fuzz --only {name} --seed {options.seed} "
+            f"--cases {result.cases}\n",
+            flush=True,
+        )

@@ -49,8 +49,9 @@ TARGETS = {
     "tls-certificate": Target(_tls_daemon, mutations_of(KEY_B.certificate), listeners.present_certificate),
     "peer-tls": Target(_tls_daemon, listeners.peer_stream, listeners.send_as_peer),
     "peer-plain": Target(_plain_daemon, listeners.peer_stream, listeners.send_as_peer),
-    "member-frames": Target(_directory, mutations_of(listeners.JOIN_REPLY, listeners.DIGEST),
-                            _decode_member_frame),
+    "member-frames": Target(
+        _directory, mutations_of(listeners.JOIN_REPLY, listeners.DIGEST), _decode_member_frame
+    ),
     "command-port": Target(_plain_daemon, listeners.request_lines, send_to("command")),
     "command-port-public": Target(_tls_daemon, listeners.request_lines, send_to("command")),
     "command-socket": Target(_tls_daemon, listeners.request_lines, send_to("unix")),

@@ -45,17 +45,24 @@ Restart=always
 RestartSec=500ms
 [Install]
 WantedBy=multi-user.target
-"""}
+""",
+}
 UNITS["services"] = UNITS["hooks"]
 # The configuration for each way of managing the application.
-EVENTS = {"hooks": {"leader": "role.sh", "follower": {"run": "role.sh", "timeout": "2.5 s"}},
-          "lead": {}, "services": {}}
+EVENTS = {
+    "hooks": {"leader": "role.sh", "follower": {"run": "role.sh", "timeout": "2.5 s"}},
+    "lead": {},
+    "services": {},
+}
 SETTINGS = {"hooks": {}, "lead": {}, "services": {"services": "reports"}}
 
 
 def arguments(parser):
-    parser.add_argument("--by", choices=sorted(EVENTS),
-                        help="what starts and stops the application (default: chosen by the seed)")
+    parser.add_argument(
+        "--by",
+        choices=sorted(EVENTS),
+        help="what starts and stops the application (default: chosen by the seed)",
+    )
 
 
 def choose_manager(options):
@@ -66,7 +73,15 @@ def choose_manager(options):
 
 def install_with(lab, host, by, files):
     """Install raftctl and the application. `files` maps names in /etc/raftctl to (text, mode)."""
-    install(lab, host, {"role.sh": (HOOK, 0o755), "application.py": (PROGRAM, 0o644),
-                        "reports.service": (UNITS[by], 0o644), **files},
-            before=f"ln -sf {ETC}reports.service /etc/systemd/system/",
-            after="systemctl enable --now reports; sync" if by == "lead" else "sync")
+    install(
+        lab,
+        host,
+        {
+            "role.sh": (HOOK, 0o755),
+            "application.py": (PROGRAM, 0o644),
+            "reports.service": (UNITS[by], 0o644),
+            **files,
+        },
+        before=f"ln -sf {ETC}reports.service /etc/systemd/system/",
+        after="systemctl enable --now reports; sync" if by == "lead" else "sync",
+    )

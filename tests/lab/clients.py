@@ -54,7 +54,11 @@ class Client:
         python = "python3" if prefix else sys.executable
         self._process = subprocess.Popen(
             [*prefix, python, "-I", "-S", "-c", PROGRAM, socket, name, ",".join(keys)],
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
+        )
         self._lines = []
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
@@ -106,8 +110,15 @@ def operation(request, reply, end):
     if kind != "get" and (reply is None or code == "unknown_outcome"):
         outcome = UNKNOWN
     value = (reply or {}).get("value")
-    return Operation(kind, request["key"].encode(), request["at"], end, outcome,
-                     (reply or {}).get("revision", error.get("revision", 0)),
-                     request["value"].encode() if request.get("value") is not None else None,
-                     value.encode() if value is not None else None,
-                     request["expected"] if kind == "cas" else None, code if outcome == DONE else None)
+    return Operation(
+        kind,
+        request["key"].encode(),
+        request["at"],
+        end,
+        outcome,
+        (reply or {}).get("revision", error.get("revision", 0)),
+        request["value"].encode() if request.get("value") is not None else None,
+        value.encode() if value is not None else None,
+        request["expected"] if kind == "cas" else None,
+        code if outcome == DONE else None,
+    )

@@ -68,9 +68,9 @@ class Counter:
         self._lab = lab
         self._host = host
         self._pause_s = pause_s
-        self.violation = None      # a description, once one is detected
-        self.failures = []         # the error code or exception of each failed request
-        self.longest_stall_s = 0.0      # between two acknowledged writes
+        self.violation = None  # a description, once one is detected
+        self.failures = []  # the error code or exception of each failed request
+        self.longest_stall_s = 0.0  # between two acknowledged writes
         self._process = self._thread = None
         self._initial = 0
 
@@ -85,9 +85,23 @@ class Counter:
         self._initial = self.low
         numbers = (self.low, self.high, max(self.newest, newest), self._pause_s)
         self._process = subprocess.Popen(
-            [*self._lab.command, "run", self._host, "--", "python3", "-c", PROGRAM,
-             path, self.key, *map(str, numbers)],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+            [
+                *self._lab.command,
+                "run",
+                self._host,
+                "--",
+                "python3",
+                "-c",
+                PROGRAM,
+                path,
+                self.key,
+                *map(str, numbers),
+            ],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
+        )
         self._thread = threading.Thread(target=self._read, args=(self._process.stdout,), daemon=True)
         self._thread.start()
 
@@ -96,7 +110,7 @@ class Counter:
         for line in lines:
             fields = line.split()
             if not line.endswith("\n"):
-                return      # its host lost power
+                return  # its host lost power
             if fields[0] == "failed":
                 self.failures.append(" ".join(fields[1:]))
                 continue

@@ -43,9 +43,13 @@ class HeartbeatListener:
     """Collects the heartbeats of all hosts. Use as a context manager."""
 
     def __init__(self, lab):
-        self._process = subprocess.Popen([*lab.command, "run", "op", "--", "python3", "-c", LISTENER],
-                                         text=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
-        self._runs = {}          # (host, run) → [first, last, ended]
+        self._process = subprocess.Popen(
+            [*lab.command, "run", "op", "--", "python3", "-c", LISTENER],
+            text=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+        )
+        self._runs = {}  # (host, run) → [first, last, ended]
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._read, daemon=True)
         expect(self._process.stdout.readline() == "ready\n", "the heartbeat listener did not start")
@@ -70,15 +74,23 @@ class HeartbeatListener:
     def lines(self):
         """Return the start and end of every run so far, as `timeline.Line` tuples."""
         with self._lock:
-            return [line for (host, _), (first, last, _) in sorted(self._runs.items())
-                    for line in ((first, host, "begin"), (last, host, "end"))]
+            return [
+                line
+                for (host, _), (first, last, _) in sorted(self._runs.items())
+                for line in ((first, host, "begin"), (last, host, "end"))
+            ]
 
     def running(self):
         """Return the hosts with a recent heartbeat."""
         now = time.time_ns()
         with self._lock:
-            return sorted({host for (host, _), (_, last, ended) in self._runs.items()
-                           if not ended and now - last < SILENT_S * 1e9})
+            return sorted(
+                {
+                    host
+                    for (host, _), (_, last, ended) in self._runs.items()
+                    if not ended and now - last < SILENT_S * 1e9
+                }
+            )
 
 
 class Round:
@@ -111,16 +123,19 @@ def shell_fault(line):
     def act(ctx):
         ctx.on_leader(line)
         ctx.hold()
+
     return act
 
 
 def suspend(which, low, high):
     """Return a fault that suspends a process for a while. raftctl may kill the process in the meantime."""
+
     def act(ctx):
         pid = ctx.on_leader(which).strip()
         ctx.on_leader(f"kill -STOP {pid}")
         time.sleep(ctx.draw(low, high))
         ctx.on_leader(f"kill -CONT {pid}", status=None)
+
     return act
 
 
@@ -135,6 +150,7 @@ def operator_command(event):
         # Status 1 or 4: the node was no longer the leader.
         ctx.on_leader(f"{RAFTCTL} {event} --timeout 40", status=(0, 1, 4))
         ctx.hold()
+
     return act
 
 
@@ -154,13 +170,18 @@ def lose_power(ctx):
 
 def cut(*ways):
     """Return a fault that cuts the leader off from its peers. Its heartbeats still reach the operator."""
+
     def act(ctx):
         for other in ctx.others:
             for way in ways or ("both",):
-                pair = {"both": (ctx.leader, other), "out": (ctx.leader, other, "--oneway"),
-                        "in": (other, ctx.leader, "--oneway")}[way]
+                pair = {
+                    "both": (ctx.leader, other),
+                    "out": (ctx.leader, other, "--oneway"),
+                    "in": (other, ctx.leader, "--oneway"),
+                }[way]
                 ctx.lab("cut", *pair)
         ctx.hold()
+
     return act
 
 
@@ -202,8 +223,7 @@ def repair(lab):
     lab("heal")
     for host in HOSTS:
         lab.run(host, "rm -f /run/sick; systemctl is-active raftctl || systemctl start raftctl", quiet=True)
-    wait_for("no host is drained", lambda: all(
-        undrained(lab, host) for host in HOSTS), SETTLE_S)
+    wait_for("no host is drained", lambda: all(undrained(lab, host) for host in HOSTS), SETTLE_S)
 
 
 def undrained(lab, host):
@@ -314,5 +334,12 @@ def arguments(parser, rounds):
 
 def config(members, events, **more):
     """Return a config.json with the timing that the rounds assume."""
-    return json.dumps({"clusterNodes": members, "takeover delay": f"{DELAY_S} s", "events": events,
-                       **FAST_ELECTIONS, **more})
+    return json.dumps(
+        {
+            "clusterNodes": members,
+            "takeover delay": f"{DELAY_S} s",
+            "events": events,
+            **FAST_ELECTIONS,
+            **more,
+        }
+    )

@@ -57,8 +57,14 @@ class Lab:
     def __call__(self, *argv, limit_s=COMMAND_LIMIT_S, check=True):
         """Run a `lab` subcommand and return the CompletedProcess."""
         try:
-            done = subprocess.run([*self.command, *argv], stdin=subprocess.DEVNULL, capture_output=True,
-                                  text=True, timeout=limit_s, check=False)
+            done = subprocess.run(
+                [*self.command, *argv],
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                timeout=limit_s,
+                check=False,
+            )
         except subprocess.TimeoutExpired:
             raise Failed(f"lab {' '.join(argv)}: timed out after {limit_s} s") from None
         if check and done.returncode:
@@ -75,8 +81,9 @@ class Lab:
             output = (done.stdout + done.stderr).strip().replace("\n", "\n        ")
             self.log(f"    {host}# {line}" + (f"\n        {output}" if output else ""))
         if status is not None and done.returncode not in (status if isinstance(status, tuple) else (status,)):
-            raise Failed(f"{host}: {line}: status {done.returncode}, expected {status}: "
-                         f"{done.stdout}{done.stderr}")
+            raise Failed(
+                f"{host}: {line}: status {done.returncode}, expected {status}: {done.stdout}{done.stderr}"
+            )
         return done.stdout
 
     def switch(self, *argv):
@@ -120,8 +127,10 @@ class Lab:
             state = json.loads(output)["state"]
         except (ValueError, KeyError, TypeError):
             raise Failed(f"{host}: state prints {output!r}") from None
-        expect(output == f'{{ "state": "{state}" }}',
-               f"{host}: state prints {output!r}, not in the documented form")
+        expect(
+            output == f'{{ "state": "{state}" }}',
+            f"{host}: state prints {output!r}, not in the documented form",
+        )
         return state
 
 
@@ -203,20 +212,31 @@ def on_hosts(lab, releases, act):
     deps = lab("deps", check=False, limit_s=BOOT_LIMIT_S)
     if deps.returncode:
         raise CannotRun(f"the lab is unavailable: {(deps.stderr or deps.stdout).strip()}")
-    pack = [sys.executable, os.path.join(TOP, "raftctl.py"), "pack",
-            "-o", os.path.join(lab.directory, "raftctl.pyz")]
-    subprocess.run(pack, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=lab.directory,
-                   env=dict(os.environ, PYTHONDONTWRITEBYTECODE="1"))
+    pack = [
+        sys.executable,
+        os.path.join(TOP, "raftctl.py"),
+        "pack",
+        "-o",
+        os.path.join(lab.directory, "raftctl.pyz"),
+    ]
+    subprocess.run(
+        pack,
+        check=True,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        cwd=lab.directory,
+        env=dict(os.environ, PYTHONDONTWRITEBYTECODE="1"),
+    )
     with lock_lab():
-        present = [line.split()[0] for line in lab("status", check=False).stdout.splitlines()
-                   if line.startswith("h")]
+        present = [
+            line.split()[0] for line in lab("status", check=False).stdout.splitlines() if line.startswith("h")
+        ]
         if present:
             raise CannotRun(f"a lab is already up ({' '.join(present)}); run: lab down")
         try:
             for count, release in enumerate(releases, 1):
-                if releases[count:count + 1] != (release,):
-                    lab("up", str(count), *(["--release", release] if release else []),
-                        limit_s=BOOT_LIMIT_S)
+                if releases[count : count + 1] != (release,):
+                    lab("up", str(count), *(["--release", release] if release else []), limit_s=BOOT_LIMIT_S)
             act(lab)
         finally:
             lab("down", check=False)

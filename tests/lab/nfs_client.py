@@ -10,8 +10,10 @@ from hosts import expect
 
 PACKAGES = ("qemu-system-x86", "busybox-static", "linux-image-cloud-amd64")
 LOG = "/root/client.log"
-MODULES = ("drivers/virtio drivers/net/virtio_net.ko drivers/net/net_failover.ko net/core/failover.ko "
-           "net/sunrpc net/dns_resolver fs/nfs fs/nfs_common fs/lockd fs/netfs fs/fscache")
+MODULES = (
+    "drivers/virtio drivers/net/virtio_net.ko drivers/net/net_failover.ko net/core/failover.ko "
+    "net/sunrpc net/dns_resolver fs/nfs fs/nfs_common fs/lockd fs/netfs fs/fscache"
+)
 
 # Prints each acknowledged number and its latency in seconds.
 WRITER = """\

@@ -37,8 +37,12 @@ class PowerSwitch:
         self._thread = threading.Thread(target=self._serve, daemon=True)
 
     def __enter__(self):
-        self._process = subprocess.Popen([*self._lab.command, "run", "op", "--", "python3", "-c", SERVER],
-                                         text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self._process = subprocess.Popen(
+            [*self._lab.command, "run", "op", "--", "python3", "-c", SERVER],
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
         expect(self._process.stdout.readline() == "ready\n", "the power switch did not start")
         self._thread.start()
         return self

@@ -15,7 +15,7 @@ from hosts import expect
 from power_switch import FENCE, PowerSwitch, find
 
 SIZE_BYTES = 256 << 20
-NOBODY = (1 << 32) - 2          # the user to which NFS maps root (root squash)
+NOBODY = (1 << 32) - 2  # the user to which NFS maps root (root squash)
 EXT4_IOC_SHUTDOWN = 0x8004587D
 WITHOUT_FLUSH = 2
 
@@ -42,8 +42,9 @@ class SharedDisk:
             disk.truncate(SIZE_BYTES)
         subprocess.run(["mkfs.ext4", "-q", "-E", f"root_owner={NOBODY}:{NOBODY}", self._path], check=True)
         for host in self._devices:
-            self._devices[host] = subprocess.run(["losetup", "--find", "--show", self._path], check=True,
-                                                 capture_output=True, text=True).stdout.strip()
+            self._devices[host] = subprocess.run(
+                ["losetup", "--find", "--show", self._path], check=True, capture_output=True, text=True
+            ).stdout.strip()
             self.plug(host)
             self._lab.write(host, {"off.sh": (FENCE, 0o755)})
         self._switch.__enter__()
@@ -62,8 +63,12 @@ class SharedDisk:
     def plug(self, host):
         """Create the host's device node. Required after each boot."""
         number = os.stat(self._devices[host]).st_rdev
-        self._lab.run(host, f"mkdir -p {os.path.dirname(self._name)} && "
-                            f"mknod {self._name} b {os.major(number)} {os.minor(number)}", quiet=True)
+        self._lab.run(
+            host,
+            f"mkdir -p {os.path.dirname(self._name)} && "
+            f"mknod {self._name} b {os.major(number)} {os.minor(number)}",
+            quiet=True,
+        )
 
     def switch_off(self, host):
         """Cut the power of a host, if it is on, and discard its unsynced writes.

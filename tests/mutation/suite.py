@@ -60,17 +60,32 @@ class Workspace:
         os.utime(path, (0, 1_000_000_000 + self._writes))
 
     def _fails(self, killer: str) -> bool:
-        environment = dict(os.environ, PYTHONPYCACHEPREFIX=str(self._bytecode), PYTHONPATH=str(self._top),
-                           PYTHONDONTWRITEBYTECODE="", PYTEST_ADDOPTS="")
+        environment = dict(
+            os.environ,
+            PYTHONPYCACHEPREFIX=str(self._bytecode),
+            PYTHONPATH=str(self._top),
+            PYTHONDONTWRITEBYTECODE="",
+            PYTEST_ADDOPTS="",
+        )
         try:
-            result = subprocess.run([sys.executable, *_arguments(killer)], cwd=self._top, env=environment,
-                                    stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, check=False,
-                                    stderr=subprocess.STDOUT, text=True, errors="replace", timeout=TIMEOUT_S)
+            result = subprocess.run(
+                [sys.executable, *_arguments(killer)],
+                cwd=self._top,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                check=False,
+                stderr=subprocess.STDOUT,
+                text=True,
+                errors="replace",
+                timeout=TIMEOUT_S,
+            )
         except subprocess.TimeoutExpired:
             return True
         # A daemon that runs inside the test process exits with its own status if an invariant breaks.
-        if (result.returncode not in (0, 1, EXIT_INTERNAL_ERROR, EXIT_DISK_ERROR)
-                or any(error in result.stdout for error in _BROKEN_CODE)):
+        if result.returncode not in (0, 1, EXIT_INTERNAL_ERROR, EXIT_DISK_ERROR) or any(
+            error in result.stdout for error in _BROKEN_CODE
+        ):
             raise NoVerdict(f"{killer} exited with status {result.returncode}: {result.stdout[-600:]}")
         return result.returncode != 0
 
@@ -83,10 +98,26 @@ def _arguments(killer: str) -> list[str]:
         return [*_arguments("unit failover/stories"), "-k", name]
     if kind in ("unit", "system"):
         package, _, module = name.rpartition("/")
-        return ["-m", "pytest", "-q", "-x", "--tb=line", "--time-limit", "60",
-                os.path.join("tests", kind, package, f"test_{module}.py")]
-    return ["tests/simulation", "--profile", name + SHORT, "--runs", str(SEEDS), "--jobs", "1",
-            "--first-broken"]
+        return [
+            "-m",
+            "pytest",
+            "-q",
+            "-x",
+            "--tb=line",
+            "--time-limit",
+            "60",
+            os.path.join("tests", kind, package, f"test_{module}.py"),
+        ]
+    return [
+        "tests/simulation",
+        "--profile",
+        name + SHORT,
+        "--runs",
+        str(SEEDS),
+        "--jobs",
+        "1",
+        "--first-broken",
+    ]
 
 
 def anchor_count(mutant: Mutant) -> int:
@@ -110,8 +141,11 @@ def run_mutants(mutants: Sequence[Mutant], jobs: int) -> int:
             return False
         finally:
             idle.put(workspace)
-        print(f"{'killed  ' if killer else 'SURVIVED'} {mutant.name}  {killer or ''}  "
-              f"{time.monotonic() - started:.1f} s", flush=True)
+        print(
+            f"{'killed  ' if killer else 'SURVIVED'} {mutant.name}  {killer or ''}  "
+            f"{time.monotonic() - started:.1f} s",
+            flush=True,
+        )
         return killer is not None
 
     with tempfile.TemporaryDirectory(prefix="raftctl-mutants-") as directory:

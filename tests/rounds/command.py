@@ -23,8 +23,8 @@ from rounds import timeline
 from rounds.faults import FAULTS, HOOKS, LEAD, SECOND, Fault
 from rounds.world import World
 
-CHAINED = 0.25               # fraction of rounds with a second fault
-UNGUARANTEED_PERIOD = 20         # one round in this many has a fault that P6 does not cover
+CHAINED = 0.25  # fraction of rounds with a second fault
+UNGUARANTEED_PERIOD = 20  # one round in this many has a fault that P6 does not cover
 
 
 class Row:
@@ -41,10 +41,15 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="tests/run rounds", description=__doc__, allow_abbrev=False)
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--seed", type=int, default=1, help="seed of the fault sequence (default: 1)")
-    parser.add_argument("--only", metavar="PATTERN", default="",
-                        help="run only the matching faults, without second faults")
-    parser.add_argument("--by", choices=(HOOKS, LEAD), default="",
-                        help="what starts and stops the application (default: each for half of the rounds)")
+    parser.add_argument(
+        "--only", metavar="PATTERN", default="", help="run only the matching faults, without second faults"
+    )
+    parser.add_argument(
+        "--by",
+        choices=(HOOKS, LEAD),
+        default="",
+        help="what starts and stops the application (default: each for half of the rounds)",
+    )
     parser.add_argument("--delay", type=float, default=3.0, metavar="S", help="takeover delay (default: 3)")
     options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="raftctl-rounds-") as directory, contextlib.ExitStack() as stack:
@@ -61,8 +66,13 @@ def main(arguments: Sequence[str]) -> int:
         for manager, numbers in halves(rng, options.rounds, options.by):
             os.mkdir(os.path.join(directory, manager))
             has_check = any(fault.needs_check and re.search(options.only, fault.name) for fault in FAULTS)
-            with World(os.path.join(directory, manager), network, options.delay, by_lead=manager == LEAD,
-                       has_check=has_check) as world:
+            with World(
+                os.path.join(directory, manager),
+                network,
+                options.delay,
+                by_lead=manager == LEAD,
+                has_check=has_check,
+            ) as world:
                 try:
                     rows = run(world, manager, numbers, rng, options.only)
                 except AssertionError as error:
@@ -83,8 +93,13 @@ def halves(rng: Random, rounds: int, by: str) -> list[tuple[str, range]]:
 
 
 def run(world: World, manager: str, numbers: range, rng: Random, only: str) -> dict[str, Row]:
-    faults = [fault for fault in FAULTS if (world.network or not fault.needs_network)
-              and fault.only_by in ("", manager) and re.search(only, fault.name)]
+    faults = [
+        fault
+        for fault in FAULTS
+        if (world.network or not fault.needs_network)
+        and fault.only_by in ("", manager)
+        and re.search(only, fault.name)
+    ]
     rows: dict[str, Row] = {}
     if not faults:
         return rows
@@ -117,8 +132,9 @@ def pick(rng: Random, among: Sequence[Fault]) -> Fault:
     return among[int(rng.random() * len(among))]
 
 
-def one_round(world: World, leader: Host, faults: tuple[Fault, Fault | None], rng: Random,
-              label: tuple[int, str, Row]) -> Host:
+def one_round(
+    world: World, leader: Host, faults: tuple[Fault, Fault | None], rng: Random, label: tuple[int, str, Row]
+) -> Host:
     """Run one round and return the new leader."""
     (fault, second) = faults
     (number, name, row) = label
@@ -137,8 +153,11 @@ def one_round(world: World, leader: Host, faults: tuple[Fault, Fault | None], rn
     row.rounds += 1
     row.overlaps += len(overlaps) > 0
     row.gaps += gaps
-    print(f"{number:4}  {name}: {leader.port} -> {found.port}, gaps ms {[round(gap) for gap in gaps]}"
-          + (", OVERLAP" + ("" if fault.guaranteed else " (not guaranteed)") if overlaps else ""), flush=True)
+    print(
+        f"{number:4}  {name}: {leader.port} -> {found.port}, gaps ms {[round(gap) for gap in gaps]}"
+        + (", OVERLAP" + ("" if fault.guaranteed else " (not guaranteed)") if overlaps else ""),
+        flush=True,
+    )
     if overlaps and fault.guaranteed:
         row.is_broken = True
         print(f"round {number}: two applications at once: {overlaps}\n{diagnostics(world)}", flush=True)
@@ -161,5 +180,8 @@ def diagnostics(world: World) -> str:
     """Print the end of the application's log, and return each node's status and recent log lines."""
     with contextlib.suppress(OSError), open(f"{world.directory}/{application.LOG}", encoding="ascii") as file:
         sys.stdout.writelines(file.readlines()[-12:])
-    return "\n".join(f"--- {host.address}: {host.request('state')} {host.request('status')}\n"
-                     + "\n".join(host.log_text().splitlines()[-60:]) for host in world.hosts)
+    return "\n".join(
+        f"--- {host.address}: {host.request('state')} {host.request('status')}\n"
+        + "\n".join(host.log_text().splitlines()[-60:])
+        for host in world.hosts
+    )

@@ -28,7 +28,7 @@ class Fault(NamedTuple):
     guaranteed: bool = True
     needs_network: bool = False
     needs_check: bool = False
-    only_by: str = ""            # HOOKS or LEAD; "" for both
+    only_by: str = ""  # HOOKS or LEAD; "" for both
 
 
 def draw(rng: Random, low: float, high: float) -> float:
@@ -44,6 +44,7 @@ def hold(world: World, host: Host, rng: Random) -> None:
 
 
 # --- processes
+
 
 def kill_node(world: World, host: Host, rng: Random) -> None:
     host.kill_node()
@@ -98,6 +99,7 @@ def stop_gracefully(world: World, host: Host, rng: Random) -> None:
 
 # --- `lead`
 
+
 def kill_lead(world: World, host: Host, rng: Random) -> None:
     send(world.lead_pids(host), signal.SIGKILL)
     time.sleep(draw(rng, 0.0, 2.0))
@@ -135,6 +137,7 @@ def kill_application(world: World, host: Host, rng: Random) -> None:
 
 # --- operator commands and the health check
 
+
 def transfer(world: World, host: Host, rng: Random) -> None:
     done = host.raftctl("transfer", "--timeout", "40")
     assert done.returncode in (0, 1, 4), done.stderr
@@ -156,6 +159,7 @@ def flap(world: World, host: Host, rng: Random) -> None:
 
 
 # --- partitions
+
 
 def isolate(world: World, host: Host, rng: Random) -> None:
     world.network.isolate(world.number(host))
@@ -183,11 +187,14 @@ def cut_one(world: World, host: Host, rng: Random) -> None:
 
 # --- faults that P6 does not cover
 
+
 def wait_for_takeover(world: World, host: Host) -> None:
     """Wait until the application starts on another host, which P6 allows after the takeover delay."""
     before = len(world.events())
-    wait_for(lambda: any(event in ("begin", "clash") for _, _, event in world.events()[before:]),
-             "the application starts elsewhere after the takeover delay")
+    wait_for(
+        lambda: any(event in ("begin", "clash") for _, _, event in world.events()[before:]),
+        "the application starts elsewhere after the takeover delay",
+    )
 
 
 def freeze_host(world: World, host: Host, rng: Random) -> None:

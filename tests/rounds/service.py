@@ -42,7 +42,7 @@ class Service:
 
     def pids(self) -> list[int]:
         """Return all processes of this service: `raftctl lead` and its command."""
-        return [process.pid for process in processes() if process.argv[-len(self._argv):] == self._argv]
+        return [process.pid for process in processes() if process.argv[-len(self._argv) :] == self._argv]
 
     def hold(self) -> None:
         """Suspend restarts until release() is called."""
@@ -71,6 +71,6 @@ class Service:
                 with contextlib.suppress(ProcessLookupError):
                     self._process.send_signal(number)
             self._process.wait(20)
-        for pid in self.pids():          # orphans of a killed `lead`
+        for pid in self.pids():  # orphans of a killed `lead`
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

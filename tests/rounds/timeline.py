@@ -20,8 +20,9 @@ class Run(NamedTuple):
     end: int | None
 
     def overlaps(self, other: Run) -> bool:
-        return ((other.end is None or self.begin <= other.end)
-                and (self.end is None or other.begin <= self.end))
+        return (other.end is None or self.begin <= other.end) and (
+            self.end is None or other.begin <= self.end
+        )
 
 
 def runs(lines: Iterable[Line]) -> list[Run]:
@@ -30,7 +31,7 @@ def runs(lines: Iterable[Line]) -> list[Run]:
     A run with heartbeats but no end is taken to have stopped at its last heartbeat.
     """
     found: list[Run] = []
-    last: dict[str, int] = {}        # host -> index of its latest run
+    last: dict[str, int] = {}  # host -> index of its latest run
     for time, host, event in sorted(lines):
         if event in ("begin", "clash"):
             last[host] = len(found)
@@ -50,8 +51,12 @@ def runs(lines: Iterable[Line]) -> list[Run]:
 def overlaps(lines: Iterable[Line]) -> list[tuple[Run, Run]]:
     """Return the pairs of runs that overlap."""
     found = runs(lines)
-    return [(one, other) for number, one in enumerate(found) for other in found[number + 1:]
-            if one.overlaps(other)]
+    return [
+        (one, other)
+        for number, one in enumerate(found)
+        for other in found[number + 1 :]
+        if one.overlaps(other)
+    ]
 
 
 def running(lines: Iterable[Line]) -> list[str]:
@@ -62,5 +67,6 @@ def running(lines: Iterable[Line]) -> list[str]:
 def gaps_ms(lines: Iterable[Line]) -> list[float]:
     """Return the time from each end to the next start. Overlaps give negative values."""
     found = runs(lines)
-    return [(after.begin - before.end) / 1e6 for before, after in zip(found, found[1:])
-            if before.end is not None]
+    return [
+        (after.begin - before.end) / 1e6 for before, after in zip(found, found[1:]) if before.end is not None
+    ]

@@ -27,8 +27,9 @@ RESTART_S = 1.0
 class World(HookCluster):
     """The cluster, its network (None for loopback, without partitions) and the application's log."""
 
-    def __init__(self, directory: str, network: Network | None, delay_s: float, *, by_lead: bool,
-                 has_check: bool) -> None:
+    def __init__(
+        self, directory: str, network: Network | None, delay_s: float, *, by_lead: bool, has_check: bool
+    ) -> None:
         """With `by_lead`, `raftctl lead` runs the application instead of hooks.
 
         `has_check` adds a health check. It is optional because it doubles the CPU cost of a quiet round.
@@ -38,13 +39,24 @@ class World(HookCluster):
         self.delay_s = delay_s
         for host in self.hosts:
             if has_check:
-                host.settings["check"] = {"run": self._check(host), "interval": "300 ms", "timeout": "5 s",
-                                          "fall": 2, "rise": 2}
+                host.settings["check"] = {
+                    "run": self._check(host),
+                    "interval": "300 ms",
+                    "timeout": "5 s",
+                    "fall": 2,
+                    "rise": 2,
+                }
             if by_lead:
                 del host.settings["events"]
             host.write_config()
-        self.services = {host: Service(host, (self.directory, str(host.port), str(slow)))
-                         for host, slow in zip(self.hosts, SLOW_S)} if by_lead else {}
+        self.services = (
+            {
+                host: Service(host, (self.directory, str(host.port), str(slow)))
+                for host, slow in zip(self.hosts, SLOW_S)
+            }
+            if by_lead
+            else {}
+        )
 
     def _check(self, host: Host) -> str:
         """Write the check of `host`; return its path."""
@@ -84,8 +96,10 @@ class World(HookCluster):
         if host in self.services:
             service = self.services[host]
             return [pid for pid in service.pids() if pid != service.pid]
-        with contextlib.suppress(FileNotFoundError, ValueError), open(
-                application.pid_file(self.directory, str(host.port)), encoding="ascii") as file:
+        with (
+            contextlib.suppress(FileNotFoundError, ValueError),
+            open(application.pid_file(self.directory, str(host.port)), encoding="ascii") as file,
+        ):
             return [int(file.read())]
         return []
 
@@ -98,7 +112,7 @@ class World(HookCluster):
             spared = self.application_pids(host)
             victims = [pid for pid in victims if pid not in spared]
         had = str(host.port) in self.running_on()
-        send(victims, signal.SIGSTOP)        # stop all first, so that none sees another die
+        send(victims, signal.SIGSTOP)  # stop all first, so that none sees another die
         send(victims, signal.SIGKILL)
         assert host.supervisor is not None
         host.supervisor.wait(20)
@@ -169,7 +183,7 @@ class World(HookCluster):
 
     def settled(self) -> Host | None:
         """Return the host that is LEADER and runs the application, if all others follow it."""
-        if len(self.running_on()) != 1:      # cheaper than querying every host
+        if len(self.running_on()) != 1:  # cheaper than querying every host
             return None
         states = {host: host.request("state") for host in self.hosts}
         leaders = [host for host, state in states.items() if state.get("state") == "LEADER"]

@@ -17,8 +17,9 @@ class Clock:
 
     def read(self, true_ns: int) -> Instant:
         passed = true_ns - self._since
-        return Instant(self._start.boot + passed * self.boot_ppm // PPM,
-                       self._start.raw + passed * self.raw_ppm // PPM)
+        return Instant(
+            self._start.boot + passed * self.boot_ppm // PPM, self._start.raw + passed * self.raw_ppm // PPM
+        )
 
     def set_rates(self, true_ns: int, boot_ppm: int, raw_ppm: int) -> None:
         self._start = self.read(true_ns)

@@ -28,15 +28,30 @@ from scenarios.parse import BadScript
 from scenarios.trace import MS
 from scenarios.world import Setup, World
 
-MESSAGES = {name: getattr(messages, name) for name in
-            ("PreVote", "PreVoteReply", "Vote", "VoteReply", "Append", "AppendReply", "Install",
-             "InstallReply", "Release", "TimeoutNow", "EligibilityReport", "Removed")}
+MESSAGES = {
+    name: getattr(messages, name)
+    for name in (
+        "PreVote",
+        "PreVoteReply",
+        "Vote",
+        "VoteReply",
+        "Append",
+        "AppendReply",
+        "Install",
+        "InstallReply",
+        "Release",
+        "TimeoutNow",
+        "EligibilityReport",
+        "Removed",
+    )
+}
 # Message fields that are durations. Scripts give them in ms.
 DURATIONS = ("sticky_left", "election_min")
 Args = Sequence[str]
 
 
 # --- arguments
+
 
 def ns(arg: str) -> int:
     """Convert a possibly fractional number of ms to ns."""
@@ -81,10 +96,21 @@ def down(world: World, name: str) -> Node:
 
 # --- setup
 
+
 def cluster(args: Args) -> World:
     """Build the world for a `cluster` line. The voters are the arguments before the first option."""
-    options = ("learners", "election", "heartbeat", "latency", "disk", "leader", "term", "log", "priority",
-               "preempt")
+    options = (
+        "learners",
+        "election",
+        "heartbeat",
+        "latency",
+        "disk",
+        "leader",
+        "term",
+        "log",
+        "priority",
+        "preempt",
+    )
     first = next((place for place, arg in enumerate(args) if arg in options), len(args))
     setup = Setup()
     given = pairs(args[first:], options)
@@ -112,9 +138,11 @@ def put_on_disk(world: World, args: Args) -> None:
     if "log" in given:
         world.put_log(node, [int(term) for term in given["log"]])
     old = node.disk.hard_state
-    node.disk.hard_state = HardState(int(given.get("term", [str(old.term)])[0]),
-                                     given["vote"][0] if "vote" in given else old.vote,
-                                     ns(given["sticky"][0]) if "sticky" in given else old.sticky_ns)
+    node.disk.hard_state = HardState(
+        int(given.get("term", [str(old.term)])[0]),
+        given["vote"][0] if "vote" in given else old.vote,
+        ns(given["sticky"][0]) if "sticky" in given else old.sticky_ns,
+    )
 
 
 def set_timeout(world: World, args: Args) -> None:
@@ -155,6 +183,7 @@ def set_room(world: World, args: Args) -> None:
 
 # --- time
 
+
 def run(world: World, args: Args) -> int:
     target = {"to": world.trace.origin_ns, "for": world.now_ns}[args[0]] + ns(args[1])
     if target < world.now_ns:
@@ -163,6 +192,7 @@ def run(world: World, args: Args) -> int:
 
 
 # --- requests
+
 
 def propose(world: World, args: Args) -> None:
     node = running(world, args[0])
@@ -228,6 +258,7 @@ def snapshot(world: World, args: Args) -> None:
 
 # --- processes
 
+
 def start(world: World, args: Args) -> None:
     for name in args:
         down(world, name).start()
@@ -277,8 +308,11 @@ def release(world: World, args: Args) -> None:
     dead = down(world, args[0])
     given = pairs(args[1:], ("term", "incarnation"))
     message = dead.release_message()
-    message = Release(dead.name, int(given.get("incarnation", [str(message.incarnation)])[0]),
-                    int(given.get("term", [str(message.term)])[0]))
+    message = Release(
+        dead.name,
+        int(given.get("incarnation", [str(message.incarnation)])[0]),
+        int(given.get("term", [str(message.term)])[0]),
+    )
 
     def arrive(node: Node) -> None:
         if node.core is not None:
@@ -292,6 +326,7 @@ def release(world: World, args: Args) -> None:
 
 
 # --- the network
+
 
 def cut(world: World, args: Args) -> None:
     for route in routes(args):
@@ -318,6 +353,7 @@ def _rule(copies: int) -> Callable[[World, Args], None]:
             rest.remove("times")
         for route in routes(rest):
             world.network.rules.append(Rule(route, kind, times, copies))
+
     return rule
 
 
@@ -341,7 +377,7 @@ def _token(arg: str) -> Release:
 
 def inject(world: World, args: Args) -> None:
     """Deliver a forged message immediately: `inject n2 to n1 VoteReply term=5 granted=yes`."""
-    (source, target), = routes(args[:3])
+    ((source, target),) = routes(args[:3])
     fields = dict(arg.split("=", 1) for arg in args[4:])
     generation = int(fields.pop("connection", "1"))
     values = {key: _field(key, arg) for key, arg in fields.items() if key != "without"}
@@ -354,6 +390,7 @@ def inject(world: World, args: Args) -> None:
 
 
 # --- inspection
+
 
 def show(world: World, args: Args) -> None:
     what = args[0] if args and args[0] in SHOWS else "state"
@@ -384,8 +421,10 @@ def _disk(node: Node) -> str:
     hard = node.disk.hard_state
     last = node.disk.entries[-1].position if node.disk.entries else Position(0, 0)
     removed = f", removed at {hard.removed}" if hard.removed != Position(0, 0) else ""
-    return (f"disk term {hard.term}, vote {hard.vote or 'none'}, sticky {hard.sticky_ns // MS} ms, log {last}"
-            + removed)
+    return (
+        f"disk term {hard.term}, vote {hard.vote or 'none'}, sticky {hard.sticky_ns // MS} ms, log {last}"
+        + removed
+    )
 
 
 def _members(node: Node) -> str:
@@ -394,8 +433,7 @@ def _members(node: Node) -> str:
 
 def _peers(node: Node) -> str:
     progress = node.core.progress if node.core is not None else {}
-    return "match " + (", ".join(f"{peer} {found.match_index}" for peer, found in progress.items())
-                       or "none")
+    return "match " + (", ".join(f"{peer} {found.match_index}" for peer, found in progress.items()) or "none")
 
 
 def _snapshots(node: Node) -> str:
@@ -404,8 +442,14 @@ def _snapshots(node: Node) -> str:
     return text + (f", in memory after {node.core._state.log.base}" if node.core is not None else "")
 
 
-SHOWS = {"state": _state, "log": _log, "disk": _disk, "members": _members, "peers": _peers,
-         "snapshots": _snapshots}
+SHOWS = {
+    "state": _state,
+    "log": _log,
+    "disk": _disk,
+    "members": _members,
+    "peers": _peers,
+    "snapshots": _snapshots,
+}
 
 
 class Spec(NamedTuple):
@@ -426,46 +470,83 @@ CLUSTER = """\
       must come first; lists the voters and their common settings; with `leader`, that node
       already leads term T and all logs end at index N"""
 COMMANDS: dict[str, Spec] = {
-    "given": Spec(put_on_disk, True, "given NODE [term T] [vote NODE] [sticky MS] [log TERM…]",
-                  "set the disk contents of a stopped node; the log is a list of terms from index 1"),
+    "given": Spec(
+        put_on_disk,
+        True,
+        "given NODE [term T] [vote NODE] [sticky MS] [log TERM…]",
+        "set the disk contents of a stopped node; the log is a list of terms from index 1",
+    ),
     "timeout": Spec(set_timeout, True, "timeout NODE MS", "fix the node's random election timeout"),
     "timing": Spec(set_timing, True, "timing NODE MIN-MAX", "set election min and max of a stopped node"),
     "clock": Spec(set_clock, True, "clock NODE [boot RATE] [raw RATE]", "set clock rates (1 is accurate)"),
-    "disk": Spec(set_disk, True, "disk NODE MS|stuck",
-                 "set the sync latency; a stuck disk waits for the next disk command"),
+    "disk": Spec(
+        set_disk,
+        True,
+        "disk NODE MS|stuck",
+        "set the sync latency; a stuck disk waits for the next disk command",
+    ),
     "space": Spec(set_room, True, "space NODE yes|no", "set whether a received snapshot fits on the disk"),
     "latency": Spec(set_latency, True, "latency NODE from|to NODE… MS", "set the network latency"),
     "run": Spec(run, False, "run to MS | run for MS", "advance time, up to and including that moment"),
     "propose": Spec(propose, False, "propose NODE TEXT", "propose a command"),
     "read": Spec(read, False, "read NODE", "request a linearizable read"),
-    "transfer": Spec(transfer, False, "transfer [to NODE] [at NODE]",
-                     "transfer leadership (default: to the best voter, requested at the leader)"),
+    "transfer": Spec(
+        transfer,
+        False,
+        "transfer [to NODE] [at NODE]",
+        "transfer leadership (default: to the best voter, requested at the leader)",
+    ),
     "add": Spec(add, False, "add NODE [at NODE]", "add a learner, starting it first if it is new"),
     "promote": Spec(promote, False, "promote NODE… [at NODE]", "promote learners, in a single change"),
     "remove": Spec(remove, False, "remove NODE… [at NODE]", "remove members, in a single change"),
     "snapshot": Spec(snapshot, False, "snapshot NODE [size BYTES]", "snapshot all applied entries"),
     "start": Spec(start, False, "start NODE…", "restart nodes from their disks, as new incarnations"),
     "kill": Spec(kill, False, "kill NODE…", "crash nodes, losing unsynced writes"),
-    "stop": Spec(stop, False, "stop NODE [after MS]",
-                 "shut down gracefully: stop resources for MS, send RELEASE and exit"),
+    "stop": Spec(
+        stop,
+        False,
+        "stop NODE [after MS]",
+        "shut down gracefully: stop resources for MS, send RELEASE and exit",
+    ),
     "resign": Spec(resign, False, "resign NODE", "like stop, but the process keeps running"),
     "health": Spec(health, False, "health ok|bad NODE…", "set the result of the health check"),
     "pause": Spec(pause, False, "pause NODE…", "suspend nodes; their inputs are queued"),
     "resume": Spec(resume, False, "resume NODE…", "resume nodes: an overdue timer first, then queued inputs"),
-    "release": Spec(release, False, "release NODE [term T] [incarnation N]",
-                    "have the supervisor of a dead node send RELEASE to all peers (P4)"),
+    "release": Spec(
+        release,
+        False,
+        "release NODE [term T] [incarnation N]",
+        "have the supervisor of a dead node send RELEASE to all peers (P4)",
+    ),
     "cut": Spec(cut, False, "cut NODE from|to NODE…", "partition nodes, in both directions or one"),
     "heal": Spec(heal, False, "heal [NODE from|to NODE…]", "heal partitions (default: all) and reconnect"),
-    "redial": Spec(redial, False, "redial NODE to NODE…",
-                   "reconnect; messages in flight on the old connection still arrive"),
-    "drop": Spec(_rule(0), False, "drop KIND|any NODE from|to NODE… [times N]",
-                 "drop the next matching messages"),
-    "duplicate": Spec(_rule(2), False, "duplicate KIND|any NODE from|to NODE… [times N]",
-                      "deliver the next matching messages twice"),
-    "inject": Spec(inject, False, "inject NODE to NODE KIND FIELD=VALUE…",
-                   "deliver a forged or delayed message immediately"),
-    "show": Spec(show, False, "show [log|disk|members|peers|snapshots] [NODE…]",
-                 "print the state of nodes (default: all)"),
+    "redial": Spec(
+        redial,
+        False,
+        "redial NODE to NODE…",
+        "reconnect; messages in flight on the old connection still arrive",
+    ),
+    "drop": Spec(
+        _rule(0), False, "drop KIND|any NODE from|to NODE… [times N]", "drop the next matching messages"
+    ),
+    "duplicate": Spec(
+        _rule(2),
+        False,
+        "duplicate KIND|any NODE from|to NODE… [times N]",
+        "deliver the next matching messages twice",
+    ),
+    "inject": Spec(
+        inject,
+        False,
+        "inject NODE to NODE KIND FIELD=VALUE…",
+        "deliver a forged or delayed message immediately",
+    ),
+    "show": Spec(
+        show,
+        False,
+        "show [log|disk|members|peers|snapshots] [NODE…]",
+        "print the state of nodes (default: all)",
+    ),
 }
 
 

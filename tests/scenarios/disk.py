@@ -28,7 +28,7 @@ class Disk:
         self.base = ORIGIN
         self.snapshots: dict[SnapshotMark, bytes] = {}
         self.in_flight: Write | None = None
-        self.has_room = True                  # for received snapshots
+        self.has_room = True  # for received snapshots
         self._committed = committed
         self._partial: tuple[SnapshotMark | None, bytes] = (None, b"")
 
@@ -60,10 +60,13 @@ class Disk:
             self.entries = self._committed(write.base.index)
             self.base = write.base
         for entry in write.entries:
-            require(self.base.index < entry.index <= len(self.entries) + 1, "gap in the log on disk",
-                    entry.position)
+            require(
+                self.base.index < entry.index <= len(self.entries) + 1,
+                "gap in the log on disk",
+                entry.position,
+            )
             # Overwriting an entry discards all later ones (see `Write`).
-            del self.entries[entry.index - 1:]
+            del self.entries[entry.index - 1 :]
             self.entries.append(entry)
         if write.drop_upto > self.base.index:
             require(write.drop_upto <= len(self.entries), "compacted past the log", write.drop_upto)

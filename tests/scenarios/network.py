@@ -67,8 +67,9 @@ class Network:
 
     def dial_all(self, name: str, after_ns: int = 0) -> None:
         """Connect `name` to all other nodes in both directions, after `after_ns`."""
-        routes = [route for other in self.world.nodes if other != name
-                  for route in ((name, other), (other, name))]
+        routes = [
+            route for other in self.world.nodes if other != name for route in ((name, other), (other, name))
+        ]
         for route in routes:
             self.world.at(self.world.now_ns + after_ns, lambda route=route: self.dial(route))
 

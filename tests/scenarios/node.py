@@ -32,17 +32,17 @@ class Node:
         self.view: View | None = None
         self.incarnation = 0
         self.timing = world.timing
-        self.draw = 0.5                    # the value of every random number
+        self.draw = 0.5  # the value of every random number
         self.paused = False
         self.healthy = True
         priority = world.setup.priorities.get(name, 100)
         self.report = EligibilityReport(priority, preempt=name in world.setup.preempting)
         self.applied = 0
-        self.store = b""                   # the applied commands, concatenated
+        self.store = b""  # the applied commands, concatenated
         self._inbox: list[Input] = []
         self._deadline: Instant | None = None
-        self._timer = 0                    # identifies the current timer
-        self._traced = 0                    # the last applied index traced, across restarts
+        self._timer = 0  # identifies the current timer
+        self._traced = 0  # the last applied index traced, across restarts
         self.requests: dict[int, str] = {}
 
     @property
@@ -64,11 +64,13 @@ class Node:
         self.incarnation += 1
         self.healthy = True
         disk = self.disk
-        restored = Restored(disk.hard_state, tuple(disk.entries[disk.base.index:]), disk.base, disk.marks,
-                            disk.commit_index)
+        restored = Restored(
+            disk.hard_state, tuple(disk.entries[disk.base.index :]), disk.base, disk.marks, disk.commit_index
+        )
         self._restore(disk.marks[-1] if disk.marks else None)
-        self.core = Core(self.name, self.incarnation, self.timing, restored, self.now,
-                         lambda: self.draw, self.report)
+        self.core = Core(
+            self.name, self.incarnation, self.timing, restored, self.now, lambda: self.draw, self.report
+        )
         self._carry_out(self.core.ready(self.now))
 
     def crash(self) -> None:
@@ -186,8 +188,12 @@ class Node:
                 shown.append(entry.body.decode() if entry.kind == COMMAND else describe(decode(entry.body)))
             self._traced = max(self._traced, entry.index)
         if shown:
-            self.world.trace.note(self.world.now_ns, self.name, f"{entries[-1].position} committed",
-                                  f"applies {', '.join(shown)}")
+            self.world.trace.note(
+                self.world.now_ns,
+                self.name,
+                f"{entries[-1].position} committed",
+                f"applies {', '.join(shown)}",
+            )
 
     # --- disk and timer
 

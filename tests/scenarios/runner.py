@@ -40,8 +40,14 @@ def difference(path: Path) -> str:
     """Return a unified diff from the expected to the actual traces, or "" if they match."""
     text = path.read_text(encoding="utf-8")
     actual = run_text(text, path.name)
-    lines = difflib.unified_diff(text.splitlines(), actual.splitlines(), f"{path.name} (expected)",
-                                 f"{path.name} (actual)", lineterm="", n=6)
+    lines = difflib.unified_diff(
+        text.splitlines(),
+        actual.splitlines(),
+        f"{path.name} (expected)",
+        f"{path.name} (actual)",
+        lineterm="",
+        n=6,
+    )
     return "\n".join(lines)
 
 
@@ -63,12 +69,16 @@ def scenario_files(names: Sequence[str] = ()) -> list[Path]:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run or rewrite the named scenarios, and return the exit status."""
     commands = "\n".join(f"  {entry.usage}\n      {entry.meaning}" for entry in COMMANDS.values())
-    parser = argparse.ArgumentParser(prog="tests/scenarios", description=__doc__,
-                                     epilog=f"commands:\n{CLUSTER}\n{commands}",
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        prog="tests/scenarios",
+        description=__doc__,
+        epilog=f"commands:\n{CLUSTER}\n{commands}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("names", nargs="*", help="substrings of scenario names (default: all)")
-    parser.add_argument("--rewrite", action="store_true",
-                        help="regenerate the traces; review the diff like code")
+    parser.add_argument(
+        "--rewrite", action="store_true", help="regenerate the traces; review the diff like code"
+    )
     options = parser.parse_args(arguments)
     failures = 0
     for path in scenario_files(options.names):

@@ -71,15 +71,15 @@ class World:
         """Create a node with an empty disk and its own clock offsets."""
         host = len(self.nodes) + 1
         clock = Clock(self.now_ns, Instant(host * 1_000_000 * MS, host * 300_000 * MS))
-        self.nodes[name] = node = Node(
-            self, name, clock, Disk(self.setup.disk_ns, self.invariants.committed))
+        self.nodes[name] = node = Node(self, name, clock, Disk(self.setup.disk_ns, self.invariants.committed))
         return node
 
     def put_log(self, node: Node, terms: Sequence[int]) -> None:
         """Write a log with these terms to the node's disk. Entry 1 is the bootstrap configuration."""
         entries = [Entry(terms[0], 1, CONFIGURATION, encode(self.initial))] if terms else []
-        entries += [Entry(term, index, COMMAND, f"{term}:{index}".encode())
-                    for index, term in enumerate(terms[1:], 2)]
+        entries += [
+            Entry(term, index, COMMAND, f"{term}:{index}".encode()) for index, term in enumerate(terms[1:], 2)
+        ]
         node.disk.entries = entries
 
     # --- time
@@ -141,8 +141,9 @@ class World:
     @property
     def leader(self) -> Node | None:
         """The running leader with the highest term."""
-        leading = [node for node in self.nodes.values() if node.view is not None
-                   and node.view.role == "leader"]
+        leading = [
+            node for node in self.nodes.values() if node.view is not None and node.view.role == "leader"
+        ]
         return max(leading, key=lambda node: node.view.term if node.view else 0, default=None)
 
     def next_request(self, node: Node, what: str) -> int:

@@ -36,8 +36,11 @@ class Applications:
         host.orphan = None
         host.was_halted = False
         self.check_failed_stops(host)
-        others = [other for other, part in self._running
-                  if other is not host and self._must_stop_first(other, part, host)]
+        others = [
+            other
+            for other, part in self._running
+            if other is not host and self._must_stop_first(other, part, host)
+        ]
         if others:
             self._world.fail("P6: two applications at once", f"{host.name} and {others[0].name}")
         if (host, kind) not in self._running:
@@ -79,7 +82,7 @@ class Applications:
         if journal.record != record or not journal.resources:
             world.fail("P6: start not journaled", f"{host.name}: {record}, {journal}")
         if host.process is None:
-            return          # just killed; the supervisor has not noticed yet
+            return  # just killed; the supervisor has not noticed yet
         last = host.process.store.takeover
         if last is None or (last.index, last.instance, last.done) != (record, host.process.instance, False):
             world.fail("P6: start without an open record", f"{host.name}: {record}, {last}")
@@ -101,4 +104,5 @@ class Applications:
     def at_leader(self) -> bool:
         """True if the whole application runs on the leader and nothing runs elsewhere."""
         return len(self._running) == len(self.kinds) and all(
-            host.process and host.process.reports_leader for host, _ in self._running)
+            host.process and host.process.reports_leader for host, _ in self._running
+        )

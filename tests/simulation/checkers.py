@@ -43,8 +43,8 @@ class _OnDisk:
 
     def __init__(self) -> None:
         self.hard = HardState()
-        self.first = 0                       # the cluster's log starts after this index
-        self.entries: list[Entry] = []       # all entries after `first`, including compacted ones
+        self.first = 0  # the cluster's log starts after this index
+        self.entries: list[Entry] = []  # all entries after `first`, including compacted ones
         self.chunks: tuple[Position | None, int] = (None, 0)
 
     @property
@@ -63,15 +63,15 @@ class Checkers:
         self._leaders: dict[int, str] = {}
         self._entries: dict[Position, tuple[Entry, int]] = {}
         self.clusters = Clusters(world)
-        self._checked: dict[str, tuple[int, Entry | None]] = {}   # how far each log has been checked
-        self._commits: dict[str, int] = {}                           # last checked commit index
+        self._checked: dict[str, tuple[int, Entry | None]] = {}  # how far each log has been checked
+        self._commits: dict[str, int] = {}  # last checked commit index
         self._roles: dict[str, tuple[str, int]] = {}
-        self._voters: dict[str, tuple[str, ...]] = {}   # process → voters after its last tick
-        self._bases: dict[str, Position] = {}                        # process → log base
+        self._voters: dict[str, tuple[str, ...]] = {}  # process → voters after its last tick
+        self._bases: dict[str, Position] = {}  # process → log base
         self._bootstrap_entry: Entry | None = None
-        self._is_established = False                # the bootstrapped cluster has committed a second entry
-        self._first_entries: dict[str, Entry] = {}      # process → its entry 1, until it commits more
-        self._digests: dict[int, str] = {}                           # applied index → digest of the store
+        self._is_established = False  # the bootstrapped cluster has committed a second entry
+        self._first_entries: dict[str, Entry] = {}  # process → its entry 1, until it commits more
+        self._digests: dict[int, str] = {}  # applied index → digest of the store
         self._applied: dict[str, int] = {}
         self._changed = False
         self.leases = Leases(world)
@@ -100,7 +100,7 @@ class Checkers:
         if write.base:
             disk.first, disk.entries = self._covered_by(process.host, write.base)
         for entry in write.entries:
-            del disk.entries[entry.index - disk.first - 1:]
+            del disk.entries[entry.index - disk.first - 1 :]
             disk.entries.append(entry)
         if write.memory is not None:
             self.memory.durable(process)
@@ -128,18 +128,21 @@ class Checkers:
         entries = covered + list(restored.entries)
         for mark in restored.snapshots[-1:]:
             first, covered = self._covered_by(host, mark.position)
-            entries = entries if entries[:len(covered)] == covered else covered
+            entries = entries if entries[: len(covered)] == covered else covered
         disk = self._disks[key]
         known = self.clusters.at(first).last_index
         if restored.committed > min(first + len(entries), max(known, 1)):
-            self._fail("P1: recovered commit index too high", f"{host.name}: "
-                       f"{restored.committed} of {first + len(entries)}, {known} are committed")
+            self._fail(
+                "P1: recovered commit index too high",
+                f"{host.name}: {restored.committed} of {first + len(entries)}, {known} are committed",
+            )
         if host.is_rolled_back:
             # A rollback legitimately loses state (P7).
             disk.hard = HardState()
             disk.entries = []
-        if hard.term < disk.hard.term or (hard.term == disk.hard.term and disk.hard.vote
-                                          and hard.vote != disk.hard.vote):
+        if hard.term < disk.hard.term or (
+            hard.term == disk.hard.term and disk.hard.vote and hard.vote != disk.hard.vote
+        ):
             self._fail("P3: durable vote lost", f"{host.name}: {disk.hard}, found {hard}")
         common = 0
         for mine, found in zip(disk.entries, entries):
@@ -148,8 +151,9 @@ class Checkers:
             common += 1
         replaced = len(entries) > common
         if common < len(disk.entries) and not replaced:
-            self._fail("P3: durable entries lost",
-                       f"{host.name}: {len(disk.entries)} were durable, {common} found")
+            self._fail(
+                "P3: durable entries lost", f"{host.name}: {len(disk.entries)} were durable, {common} found"
+            )
         disk.hard = hard
         disk.first = first
         disk.entries = entries
@@ -174,15 +178,19 @@ class Checkers:
         kind = type(message)
         is_vote_or_ack = kind is Vote or (kind is VoteReply and message.granted) or kind is AppendReply
         if is_vote_or_ack and process.host.is_rolled_back and self.memory.is_old_copy(process):
-            self._fail("P7: vote or ack after a detected rollback",
-                       f"{process.host.name} to {target.host.name}: {message}")
-        if is_vote_or_ack and self.clusters.are_distinct(process.machine.cluster_id,
-                                                         target.machine.cluster_id):
-            self._fail("P7: vote or ack in another cluster",
-                       f"{process.host.name} to {target.host.name}: {message}")
+            self._fail(
+                "P7: vote or ack after a detected rollback",
+                f"{process.host.name} to {target.host.name}: {message}",
+            )
+        if is_vote_or_ack and self.clusters.are_distinct(
+            process.machine.cluster_id, target.machine.cluster_id
+        ):
+            self._fail(
+                "P7: vote or ack in another cluster", f"{process.host.name} to {target.host.name}: {message}"
+            )
         if kind is VoteReply and message.granted:
             self._vote(process, message.term, target.instance)
-        elif kind is Vote and not process.host.is_copy:     # votes for a copy reach the original
+        elif kind is Vote and not process.host.is_copy:  # votes for a copy reach the original
             self._vote(process, message.term, process.instance)
             token = message.token
             if token and (token.term + 1, token.successor) != (message.term, process.instance):
@@ -208,14 +216,21 @@ class Checkers:
     def _acknowledged(self, process: Process, target: Process, message: AppendReply) -> None:
         disk = self._disk(process)
         theirs = target.machine.core._state
-        if (theirs.role == LEADER and theirs.term == message.term
-                and theirs.log.base.index < message.match <= disk.last_index
-                and disk.find(message.match) != theirs.log.entry(message.match)):
-            self._fail("P1: acknowledged an entry that the leader lacks",
-                       f"{process.host.name} to {target.host.name}: {message}")
+        if (
+            theirs.role == LEADER
+            and theirs.term == message.term
+            and theirs.log.base.index < message.match <= disk.last_index
+            and disk.find(message.match) != theirs.log.entry(message.match)
+        ):
+            self._fail(
+                "P1: acknowledged an entry that the leader lacks",
+                f"{process.host.name} to {target.host.name}: {message}",
+            )
         if message.match > disk.last_index or disk.hard.term < message.term:
-            self._fail("P3: acknowledged entries that are not durable",
-                       f"{process.host.name} {message}, {disk.last_index} entries, {disk.hard}")
+            self._fail(
+                "P3: acknowledged entries that are not durable",
+                f"{process.host.name} {message}, {disk.last_index} entries, {disk.hard}",
+            )
         if not disk.hard.sticky_ns:
             self._fail("P2: stickiness not durable", f"{process.host.name} {message}")
 
@@ -226,7 +241,7 @@ class Checkers:
     # --- after a tick (P1)
 
     def after_tick(self, process: Process) -> None:
-        state = process.machine.core._state        # the core has no public view of its log
+        state = process.machine.core._state  # the core has no public view of its log
         self._changed = self.leases.needs_check(process) or self._changed
         if state.log.base.index and self._bases.get(process.key) is not state.log.base:
             self._covered_by(process.host, state.log.base)
@@ -269,7 +284,7 @@ class Checkers:
         # After a truncation, check the whole log again.
         length = max(length if is_same else 0, log.base.index)
         if not length and log.last_index:
-            length = 1                          # `_check_bootstrap_entry` covers entry 1
+            length = 1  # `_check_bootstrap_entry` covers entry 1
         before = log.term_at(length)
         for index in range(length + 1, log.last_index + 1):
             entry = log.entry(index)
@@ -301,8 +316,10 @@ class Checkers:
         cluster = self.clusters.at(state.log.last_index)
         count = bisect_left(cluster.committed_in, state.term)
         if count and not state.log.holds(cluster.committed[count - 1].position):
-            self._fail("P1: Leader Completeness",
-                       f"{process.host.name} in term {state.term} lacks {cluster.committed[count - 1]}")
+            self._fail(
+                "P1: Leader Completeness",
+                f"{process.host.name} in term {state.term} lacks {cluster.committed[count - 1]}",
+            )
 
     def _commit(self, process: Process, state: Any) -> None:
         seen = self._commits.get(process.key, 0)
@@ -324,8 +341,10 @@ class Checkers:
             known = cluster.find(index)
             if known:
                 if known != entry:
-                    self._fail("P1: State Machine Safety",
-                               f"{process.host.name} commits {entry.position}, {known.position} was")
+                    self._fail(
+                        "P1: State Machine Safety",
+                        f"{process.host.name} commits {entry.position}, {known.position} was",
+                    )
                 continue
             self._held_by_quorum(process, state, entry)
             cluster.committed.append(entry)
@@ -343,16 +362,17 @@ class Checkers:
         before = self._voters.get(process.key, voters)
         held = {voter: True for voter in (*voters, *before) if self._has(voter, entry)}
         if not is_quorum(held, voters) and not is_quorum(held, before):
-            self._fail("P3: committed without a quorum of disks",
-                       f"{process.host.name}: {entry.position} held by {' '.join(held)} of "
-                       f"{' '.join(voters)}")
+            self._fail(
+                "P3: committed without a quorum of disks",
+                f"{process.host.name}: {entry.position} held by {' '.join(held)} of {' '.join(voters)}",
+            )
 
     def _check_bootstrap_members(self, process: Process, entry: Entry) -> None:
         """Check that entry 1 names every listed node, since bootstrap is unanimous (P7.5)."""
         named = tuple(sorted(member.address for member in decode(entry.body).members))
         listed = process.host.listed or named
         if self._world.moves or self._world.bootstrapped and set(named) <= set(listed):
-            return              # addresses have changed since, or the operator left hosts out
+            return  # addresses have changed since, or the operator left hosts out
         if named != listed or len(named) != len(process.host.listed or named[:1]):
             self._fail("P7: bootstrapped without all listed nodes", f"{process.host.name}: {' '.join(named)}")
 
@@ -371,22 +391,29 @@ class Checkers:
         up = [host.process.instance for host in self._world.hosts if host.process]
         for body, found in holders.items():
             voters = decode(body).voters
-            empty = [voter for voter in voters if voter != instance
-                     and not (voter in self._disks and self._disks[voter].entries)]
+            empty = [
+                voter
+                for voter in voters
+                if voter != instance and not (voter in self._disks and self._disks[voter].entries)
+            ]
             if is_quorum(found if set(found) <= set(up) else [*found, *empty], voters):
                 return True
         return False
 
     # --- a new cluster with old data (P7.6)
 
-    def recovered_from(self, survivor: Instance, others: Iterable[Instance], cluster_id: str, last: Position,
-                       store: Store) -> None:
+    def recovered_from(
+        self, survivor: Instance, others: Iterable[Instance], cluster_id: str, last: Position, store: Store
+    ) -> None:
         """Register a cluster that starts after `last` with the log of `survivor`. `others` also survived."""
         disk = self._disks[survivor]
         cluster = self.clusters.at(disk.first)
         for other in others:
-            lost = [entry for entry in cluster.committed
-                    if self._has(other, entry) and not self._has(survivor, entry)]
+            lost = [
+                entry
+                for entry in cluster.committed
+                if self._has(other, entry) and not self._has(survivor, entry)
+            ]
             if lost:
                 self._fail("P3: recovery lost entries of another survivor", f"{other}: {lost[0].position}")
         self._begin(cluster, disk.entries, cluster_id, last, store)
@@ -396,13 +423,15 @@ class Checkers:
         cluster = self.clusters.at(backup.index)
         self._begin(cluster, cluster.upto(backup.index), cluster_id, last, store)
 
-    def _begin(self, former: Cluster, entries: Sequence[Entry], cluster_id: str, last: Position, store: Store
-               ) -> None:
+    def _begin(
+        self, former: Cluster, entries: Sequence[Entry], cluster_id: str, last: Position, store: Store
+    ) -> None:
         expected = former.items_after(entries)
         if store.items() != expected:
             self._fail("P3: recovered or restored data differs", f"{store.items()}, {expected}")
-        highest = Position(max(self._leaders, default=0),
-                           max((disk.last_index for disk in self._disks.values()), default=0))
+        highest = Position(
+            max(self._leaders, default=0), max((disk.last_index for disk in self._disks.values()), default=0)
+        )
         self.clusters.begin(Cluster(cluster_id, last, expected, self._world.now), highest)
 
     def is_leftover(self, process: Process) -> bool:

@@ -17,21 +17,30 @@ SHORT_RUNS = 150
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
-        prog="tests/simulation", description="Simulate whole clusters. Each run is determined by its seed.",
-        epilog="Long series run twice as fast on PyPy: tests/run --python pypy3 simulation ...")
-    parser.add_argument("--profile", action="append", choices=[*PROFILES, *SHORT_PROFILES], metavar="NAME",
-                        help=f"default: all of {', '.join(PROFILES)}; NAME{SHORT} is the short form")
+        prog="tests/simulation",
+        description="Simulate whole clusters. Each run is determined by its seed.",
+        epilog="Long series run twice as fast on PyPy: tests/run --python pypy3 simulation ...",
+    )
+    parser.add_argument(
+        "--profile",
+        action="append",
+        choices=[*PROFILES, *SHORT_PROFILES],
+        metavar="NAME",
+        help=f"default: all of {', '.join(PROFILES)}; NAME{SHORT} is the short form",
+    )
     parser.add_argument("--seed", type=int, help="run only this seed (default: seeds 1 to --runs)")
     parser.add_argument("--first", type=int, default=1, help="first seed of the series (default 1)")
-    parser.add_argument("--runs", type=int, default=SHORT_RUNS,
-                        help=f"seeds per profile (default {SHORT_RUNS})")
+    parser.add_argument(
+        "--runs", type=int, default=SHORT_RUNS, help=f"seeds per profile (default {SHORT_RUNS})"
+    )
     parser.add_argument("--trace", action="store_true", help="print the event trace")
-    parser.add_argument("--shrink", action="store_true",
-                        help="find a minimal set of faults that violates the same rule")
+    parser.add_argument(
+        "--shrink", action="store_true", help="find a minimal set of faults that violates the same rule"
+    )
     parser.add_argument("--first-broken", action="store_true", help="stop at the first failed run")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     options = parser.parse_args(arguments)
-    logging.disable(logging.CRITICAL)      # injected faults would flood the log with warnings
+    logging.disable(logging.CRITICAL)  # injected faults would flood the log with warnings
     names = options.profile or list(PROFILES)
     if options.seed is not None:
         return max(_one(name, options) for name in names)
@@ -54,8 +63,10 @@ def _one(name: str, options: argparse.Namespace) -> int:
 def _report(result: Result, *, with_trace: bool) -> None:
     if result.violation and with_trace:
         print("\n".join(result.lines))
-    print(f"{result.profile} seed {result.seed}  faults {len(result.plan)}  {result.events} events  "
-          f"{result.committed} entries  {result.operations} responses  digest {result.digest}  "
-          f"{result.violation or (result.excuse and 'excused: ' + result.excuse) or 'ok'}")
+    print(
+        f"{result.profile} seed {result.seed}  faults {len(result.plan)}  {result.events} events  "
+        f"{result.committed} entries  {result.operations} responses  digest {result.digest}  "
+        f"{result.violation or (result.excuse and 'excused: ' + result.excuse) or 'ok'}"
+    )
     if result.violation:
         print(f"rerun: python3 tests/run simulation --profile {result.profile} --seed {result.seed} --trace")

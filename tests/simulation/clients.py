@@ -51,7 +51,7 @@ class _Pending(NamedTuple):
     key: bytes
     begin: int
     written: bytes | None
-    expected: int | None     # the revision for "cas", the term for "state"
+    expected: int | None  # the revision for "cas", the term for "state"
     process: Process
 
 
@@ -85,10 +85,13 @@ class Clients:
     def _send_request(self, client: int) -> None:
         rng = self._rng
         kind = rng.choice(("put", "put", "cas", "delete", "get", "get", "state"))
-        processes = [host.process for host in self._world.hosts
-                     if host.process and (kind != "state" or host.process.reports_leader)
-                     and not (self._members_only and host.process.published
-                              and host.process.published.waiting_for)]
+        processes = [
+            host.process
+            for host in self._world.hosts
+            if host.process
+            and (kind != "state" or host.process.reports_leader)
+            and not (self._members_only and host.process.published and host.process.published.waiting_for)
+        ]
         if self._stopped:
             return
         if not processes:
@@ -140,19 +143,36 @@ class Clients:
         if outcome == DONE:
             self.done += 1
             self._revisions[pending.key] = response.revision
-        self.history.append(Operation(pending.kind, pending.key, pending.begin, self._world.now, outcome,
-                                      response.revision, pending.written, response.value, pending.expected,
-                                      response.code, pending.process.machine.cluster_id))
+        self.history.append(
+            Operation(
+                pending.kind,
+                pending.key,
+                pending.begin,
+                self._world.now,
+                outcome,
+                response.revision,
+                pending.written,
+                response.value,
+                pending.expected,
+                response.code,
+                pending.process.machine.cluster_id,
+            )
+        )
         self._think(pending.client)
 
     def _record_state_reply(self, pending: _Pending, response: NodeResponse) -> None:
         """Record a LEADER reply to `state` if a later quorum round confirmed it and it still holds (P2)."""
         process = pending.process
         is_leftover = self._world.checkers.is_leftover(process)
-        if (response.code is None and process.reports_leader
-                and process.published.view.term == pending.expected and not is_leftover):
+        if (
+            response.code is None
+            and process.reports_leader
+            and process.published.view.term == pending.expected
+            and not is_leftover
+        ):
             self._world.checkers.leases.confirmed(
-                Confirmed(pending.begin, self._world.now, process.host.name, pending.expected or 0))
+                Confirmed(pending.begin, self._world.now, process.host.name, pending.expected or 0)
+            )
         self._think(pending.client)
 
     def _think(self, client: int) -> None:

@@ -21,7 +21,7 @@ class HostClock:
         self._runs_boot = self._runs_raw = True
         self._cached_at = -1
         self._cached = Instant(0, 0)
-        self.changes = 0               # number of stops and restarts
+        self.changes = 0  # number of stops and restarts
 
     def at(self, now: int) -> Instant:
         if now != self._cached_at:
@@ -53,5 +53,10 @@ class HostClock:
     def first_reaches(self, now: int, deadline: Instant) -> int:
         """Return the simulated time at which the first of the two clocks reaches `deadline`."""
         here = self.at(now)
-        return now + max(min(int((deadline.boot - here.boot) / self.boot_rate),
-                             int((deadline.raw - here.raw) / self.raw_rate)), 0)
+        return now + max(
+            min(
+                int((deadline.boot - here.boot) / self.boot_rate),
+                int((deadline.raw - here.raw) / self.raw_rate),
+            ),
+            0,
+        )

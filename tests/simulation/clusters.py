@@ -23,14 +23,19 @@ if TYPE_CHECKING:
 class Cluster:
     """One cluster. Its log starts after position `first`, where its store contained `items`."""
 
-    def __init__(self, cluster_id: str, first: Position = ORIGIN,
-                 items: dict[bytes, tuple[bytes, int]] | None = None, began: int = 0) -> None:
+    def __init__(
+        self,
+        cluster_id: str,
+        first: Position = ORIGIN,
+        items: dict[bytes, tuple[bytes, int]] | None = None,
+        began: int = 0,
+    ) -> None:
         self.cluster_id = cluster_id
         self.first = first
         self.items = items or {}
         self.began = began
         self.committed: list[Entry] = []
-        self.committed_in: list[int] = []    # term in which each entry was seen committed; nondecreasing
+        self.committed_in: list[int] = []  # term in which each entry was seen committed; nondecreasing
 
     @property
     def last_index(self) -> int:
@@ -38,7 +43,7 @@ class Cluster:
 
     def upto(self, index: int) -> list[Entry]:
         """Return the committed entries through `index`."""
-        return self.committed[:index - self.first.index]
+        return self.committed[: index - self.first.index]
 
     def find(self, index: int) -> Entry | None:
         return self.committed[index - self.first.index - 1] if index <= self.last_index else None
@@ -54,8 +59,10 @@ class Cluster:
     @property
     def inherited(self) -> list[Operation]:
         """The initial contents of the store, expressed as completed writes."""
-        return [Operation("put", key, self.began, self.began, DONE, revision, value, None, None, None)
-                for key, (value, revision) in self.items.items()]
+        return [
+            Operation("put", key, self.began, self.began, DONE, revision, value, None, None, None)
+            for key, (value, revision) in self.items.items()
+        ]
 
 
 class Clusters:
@@ -65,7 +72,7 @@ class Clusters:
         self._world = world
         self._all = [Cluster("")]
         self._homes: dict[Instance, Cluster] = {}
-        self.is_leftover = False       # hosts were restarted with old data, against the manual's advice
+        self.is_leftover = False  # hosts were restarted with old data, against the manual's advice
 
     @property
     def newest(self) -> Cluster:
@@ -90,8 +97,10 @@ class Clusters:
     def begin(self, new: Cluster, highest: Position) -> None:
         """Add a cluster. `highest` holds the highest term of any leader and the highest index on any disk."""
         if new.first.term <= highest.term or new.first.index <= highest.index:
-            self._world.fail("P7: new cluster reuses terms or revisions",
-                             f"{new.cluster_id} starts at {new.first}, not above {highest}")
+            self._world.fail(
+                "P7: new cluster reuses terms or revisions",
+                f"{new.cluster_id} starts at {new.first}, not above {highest}",
+            )
         self._all.append(new)
         self.is_leftover = False
 
@@ -105,6 +114,7 @@ class Clusters:
         """Return one client history per cluster, each starting with the data that the cluster inherited."""
         later = {cluster.cluster_id for cluster in self._all[1:]}
         first = [one for one in operations if one.cluster_id not in later]
-        return [first] + [cluster.inherited + [one for one in operations
-                                               if one.cluster_id == cluster.cluster_id]
-                          for cluster in self._all[1:]]
+        return [first] + [
+            cluster.inherited + [one for one in operations if one.cluster_id == cluster.cluster_id]
+            for cluster in self._all[1:]
+        ]

@@ -15,8 +15,15 @@ if TYPE_CHECKING:
 MS = 1_000_000
 POLL_MS = 2
 # Faults that depose a leader. The last two do so only if the partition lasts long enough.
-DEPOSING_FAULTS = ("kill_leader", "stop_leader", "transfer", "kill_all", "power_all", "isolate_leader",
-                   "partition")
+DEPOSING_FAULTS = (
+    "kill_leader",
+    "stop_leader",
+    "transfer",
+    "kill_all",
+    "power_all",
+    "isolate_leader",
+    "partition",
+)
 # In units of election max: USUAL_PERCENT of all runs must elect within USUAL, and every run within LONGEST.
 USUAL = 3
 USUAL_PERCENT = 99

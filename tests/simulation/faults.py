@@ -56,8 +56,9 @@ def inject(world: World, fault: Fault) -> None:
 def heal(world: World) -> None:
     """Heal the network and restart every host whose disk allows it. Some health checks may keep failing."""
     rng = world.rng.child("checks at the end")
-    routes = [(one.address, other.address)
-              for one in world.hosts for other in world.hosts if one is not other]
+    routes = [
+        (one.address, other.address) for one in world.hosts for other in world.hosts if one is not other
+    ]
     while any(world.network.is_cut(*route) for route in routes):
         world.network.heal([route for route in routes if world.network.is_cut(*route)])
     world.network.delays.clear()
@@ -145,6 +146,7 @@ def _on(choose: Callable, action: Callable) -> Callable:
         host = choose(world, rng)
         if host is not None:
             action(world, rng, host)
+
     return inject_on
 
 
@@ -200,8 +202,11 @@ def _bootstrap(world: World, rng: Rng) -> None:
     As the manual requires, the operator first rules out a cluster that is only partitioned away or down.
     """
     host = world.bootstrapped or rng.choice(world.hosts)
-    if (host.process and not world.network.has_cuts
-            and not world.checkers.can_commit_without(host.process.instance)):
+    if (
+        host.process
+        and not world.network.has_cuts
+        and not world.checkers.can_commit_without(host.process.instance)
+    ):
         world.bootstrapped = host
         host.process.post(("bootstrap",))
 
@@ -350,8 +355,9 @@ def _send_forgery(world: World, rng: Rng, host: Host) -> None:
         intruders.send_forgery(world, rng, host.process)
 
 
-def _cut(world: World, rng: Rng, routes: list[tuple[str, str]], *, min_ms: int = 20,
-         max_ms: int = 1500) -> None:
+def _cut(
+    world: World, rng: Rng, routes: list[tuple[str, str]], *, min_ms: int = 20, max_ms: int = 1500
+) -> None:
     world.trace("network", "cut " + " ".join(f"{one[6:8]}>{other[6:8]}" for one, other in routes))
     world.network.cut(routes)
     world.after(rng.between(min_ms, max_ms) * MS, _heal, world, routes)
@@ -396,8 +402,13 @@ def _one_way(world: World, rng: Rng, host: Host) -> None:
 
 def _mute(world: World, rng: Rng, host: Host) -> None:
     """Let a leader append forwarded requests that it cannot replicate, lose leadership, then regain it."""
-    _cut(world, rng, [(host.address, other.address) for other in world.hosts if other is not host],
-         min_ms=500, max_ms=900)
+    _cut(
+        world,
+        rng,
+        [(host.address, other.address) for other in world.hosts if other is not host],
+        min_ms=500,
+        max_ms=900,
+    )
     world.after(rng.between(900, 1300) * MS, _lead_again, world, rng, host)
 
 
@@ -412,7 +423,7 @@ def _bridge(world: World, rng: Rng) -> None:
     mixed = rng.shuffled([host.address for host in world.hosts])
     if len(mixed) > 2:
         at = rng.between(1, len(mixed) - 1)
-        _cut(world, rng, _both(mixed[:at], mixed[at + 1:]))
+        _cut(world, rng, _both(mixed[:at], mixed[at + 1 :]))
 
 
 def _reset(world: World, rng: Rng, host: Host) -> None:
@@ -475,11 +486,10 @@ def _at_chunk(world: World, rng: Rng) -> None:
 
 
 def _corrupt_snapshot(world: World, rng: Rng, host: Host) -> None:
-    """Corrupt the newest snapshot during a power loss. The older one and the log must suffice (pitfall 4.1).
-    """
+    """Corrupt the newest snapshot in a power loss. The older one and the log must suffice (pitfall 4.1)."""
     state = host.process.machine.core._state
     if len(state.snapshots) < 2 or state.log.base.index > state.snapshots[0].position.index:
-        return       # the newest snapshot replaced the log, so it is the only copy
+        return  # the newest snapshot replaced the log, so it is the only copy
     mark = state.snapshots[-1]
     snapshots = host.process.snapshots
     host.lose_power()
@@ -534,8 +544,7 @@ def _full_disks(world: World, rng: Rng) -> None:
 
 
 def _failed_disk(world: World, rng: Rng, host: Host) -> None:
-    """Fail an upcoming operation with EIO, if the host can be spared. The node must exit and stay down (P3).
-    """
+    """Fail a later operation with EIO, if the host can be spared. The node must exit and stay down (P3)."""
     if _can_spare_host(world):
         host.disk.fail_at = host.disk.count + rng.between(1, 4)
 
@@ -560,15 +569,23 @@ def _can_spare_host(world: World) -> bool:
 
     All hosts' configurations count, because one that only an isolated leader has appended may be rolled back.
     """
-    lost = {copy.number for copy in world.copies}       # peers may prefer the copy to the original
-    healthy = [host for host in world.hosts if host.process and not host.is_frozen
-             and not host.is_rolled_back and host.number not in lost and host.disk.fail_at <= host.disk.count
-             and host.process.machine.cluster_id
-             and host.process.machine.core.configuration.is_voter(host.process.instance)]
+    lost = {copy.number for copy in world.copies}  # peers may prefer the copy to the original
+    healthy = [
+        host
+        for host in world.hosts
+        if host.process
+        and not host.is_frozen
+        and not host.is_rolled_back
+        and host.number not in lost
+        and host.disk.fail_at <= host.disk.count
+        and host.process.machine.cluster_id
+        and host.process.machine.core.configuration.is_voter(host.process.instance)
+    ]
     instances = {host.process.instance for host in healthy}
     electorates = [host.process.machine.core.configuration.voters for host in healthy]
-    return bool(healthy) and all(len(instances & set(voters)) - 1 > len(voters) // 2
-                                 for voters in electorates)
+    return bool(healthy) and all(
+        len(instances & set(voters)) - 1 > len(voters) // 2 for voters in electorates
+    )
 
 
 def _back_up(world: World, rng: Rng) -> None:
@@ -625,8 +642,12 @@ def _rejoin(world: World, host: Host, instance: str) -> None:
 
 def _is_removed(world: World, instance: str) -> bool:
     """Return True if the removal of `instance` is committed."""
-    return any(host.process.machine.core.is_settled and host.process.has_lease
-               and not host.process.machine.core.configuration.find(instance) for host in _up(world))
+    return any(
+        host.process.machine.core.is_settled
+        and host.process.has_lease
+        and not host.process.machine.core.configuration.find(instance)
+        for host in _up(world)
+    )
 
 
 def _pause_cluster(world: World, rng: Rng, host: Host) -> None:
@@ -639,7 +660,7 @@ def _resume_cluster(world: World, rng: Rng) -> None:
     host = _any(world, rng)
     if host:
         world.pauses.request(host.process, is_on=False)
-        if rng.chance(0.3):       # pause again immediately
+        if rng.chance(0.3):  # pause again immediately
             world.after(rng.between(0, 60) * MS, _on(_any, _pause_cluster), world, rng)
 
 
@@ -675,37 +696,73 @@ def _lose_majority(world: World, rng: Rng) -> None:
 
 
 _INJECTORS: dict[str, Callable[[World, Rng], None]] = {
-    "kill": _on(_any, _kill), "kill_leader": _on(_leader, _kill), "kill_all": _kill_all,
-    "crash": _on(_any, _crash), "power": _on(_any, _power), "power_all": _all_lose_power,
-    "kill_supervisor": _on(_leader, _kill_supervisor), "restart": _on(_any, _stop),
-    "stop_leader": _on(_leader, _stop), "halt_leader": _on(_leader, _halt),
-    "retime": _on(_any, _retime), "transfer": _on(_leader, _transfer),
+    "kill": _on(_any, _kill),
+    "kill_leader": _on(_leader, _kill),
+    "kill_all": _kill_all,
+    "crash": _on(_any, _crash),
+    "power": _on(_any, _power),
+    "power_all": _all_lose_power,
+    "kill_supervisor": _on(_leader, _kill_supervisor),
+    "restart": _on(_any, _stop),
+    "stop_leader": _on(_leader, _stop),
+    "halt_leader": _on(_leader, _halt),
+    "retime": _on(_any, _retime),
+    "transfer": _on(_leader, _transfer),
     "transfer_anywhere": _on(_any, _transfer),
-    "health_flap": _on(_leader_or_any, _flap), "all_unhealthy": _all_unhealthy,
-    "break_hook": _on(_any, _break_hook), "break_journal": _on(_leader_or_any, _break_journal),
-    "crash_unit": _on(_leader, _crash_unit), "break_unit": _on(_any, _break_unit),
-    "jam_unit": _on(_leader, _jam_unit), "fail_monitor": _on(_leader, _fail_monitor),
+    "health_flap": _on(_leader_or_any, _flap),
+    "all_unhealthy": _all_unhealthy,
+    "break_hook": _on(_any, _break_hook),
+    "break_journal": _on(_leader_or_any, _break_journal),
+    "crash_unit": _on(_leader, _crash_unit),
+    "break_unit": _on(_any, _break_unit),
+    "jam_unit": _on(_leader, _jam_unit),
+    "fail_monitor": _on(_leader, _fail_monitor),
     "start_unit_by_hand": _on(_any, _start_unit_by_hand),
-    "pause": _on(_any, _pause), "pause_leader": _on(_leader, _pause), "suspend": _on(_any, _suspend),
+    "pause": _on(_any, _pause),
+    "pause_leader": _on(_leader, _pause),
+    "suspend": _on(_any, _suspend),
     "intruder": _on(_any, _intrude),
-    "partition": _partition, "isolate_leader": _on(_leader, _isolate), "one_way": _on(_leader, _one_way),
-    "cut_off_leader": _on(_leader, _cut_off), "mute_leader": _on(_leader, _mute),
-    "bridge": _bridge, "reset": _on(_any, _reset), "slow_route": _on(_any, _slow_route),
-    "full_disk": _on(_any, _full_disk), "full_disks": _full_disks,
-    "full_permanently": _on(_leader, _fill_permanently), "slow_disk": _on(_any, _slow_disk),
-    "hung_disk": _on(_any, _hung_disk), "hung_leader": _on(_leader, _hung_disk), "hung_disks": _hung_disks,
+    "partition": _partition,
+    "isolate_leader": _on(_leader, _isolate),
+    "one_way": _on(_leader, _one_way),
+    "cut_off_leader": _on(_leader, _cut_off),
+    "mute_leader": _on(_leader, _mute),
+    "bridge": _bridge,
+    "reset": _on(_any, _reset),
+    "slow_route": _on(_any, _slow_route),
+    "full_disk": _on(_any, _full_disk),
+    "full_disks": _full_disks,
+    "full_permanently": _on(_leader, _fill_permanently),
+    "slow_disk": _on(_any, _slow_disk),
+    "hung_disk": _on(_any, _hung_disk),
+    "hung_leader": _on(_leader, _hung_disk),
+    "hung_disks": _hung_disks,
     "failed_disk": _on(_any, _failed_disk),
     "corrupt_memory": _on(_any, _corrupt_memory),
-    "wipe": _on(_any, _wipe), "add": _add, "lag": _lag, "at_chunk": _at_chunk,
+    "wipe": _on(_any, _wipe),
+    "add": _add,
+    "lag": _lag,
+    "at_chunk": _at_chunk,
     "corrupt_snapshot": _on(_any, _corrupt_snapshot),
-    "remove": _on(_leader, _remove), "stop_all": _stop_all, "freeze": _on(_any, _freeze),
-    "freeze_leader": _on(_leader, _freeze), "back_up": _back_up, "roll_back": _on(_any, _roll_back),
-    "copy": _on(_any, _copy), "crash_author": _crash_author, "bootstrap": _bootstrap,
+    "remove": _on(_leader, _remove),
+    "stop_all": _stop_all,
+    "freeze": _on(_any, _freeze),
+    "freeze_leader": _on(_leader, _freeze),
+    "back_up": _back_up,
+    "roll_back": _on(_any, _roll_back),
+    "copy": _on(_any, _copy),
+    "crash_author": _crash_author,
+    "bootstrap": _bootstrap,
     "pause_cluster": _on(_any, _pause_cluster),
-    "join": _on(_any, _join), "join_all": _join_each_other,
-    "move": _on(_any, moves.move), "move_leader": _on(_leader, moves.move), "move_all": moves.move_all,
-    "swap": moves.swap, "clone": _on(_any, _clone),
-    "resize": lambda world, rng: world.operator.resize(rng), "replace": _replace,
+    "join": _on(_any, _join),
+    "join_all": _join_each_other,
+    "move": _on(_any, moves.move),
+    "move_leader": _on(_leader, moves.move),
+    "move_all": moves.move_all,
+    "swap": moves.swap,
+    "clone": _on(_any, _clone),
+    "resize": lambda world, rng: world.operator.resize(rng),
+    "replace": _replace,
     "lose_majority": _lose_majority,
     "save": lambda world, rng: world.operator.back_up(rng),
     "restore": lambda world, rng: world.operator.restore(rng),

@@ -33,12 +33,17 @@ def _check_key(history: list[Operation]) -> str | None:
         found = _wrong_value(operation, changes, unknown)
         if found:
             return found
-    return (_applied_twice(known) or _real_time_violation(known, changes) or _lost_updates(known, changes)
-            or unexplained(history))
+    return (
+        _applied_twice(known)
+        or _real_time_violation(known, changes)
+        or _lost_updates(known, changes)
+        or unexplained(history)
+    )
 
 
-def _wrong_value(operation: Operation, changes: dict[int, Operation],
-                 unknown: dict[bytes | None, Operation]) -> str | None:
+def _wrong_value(
+    operation: Operation, changes: dict[int, Operation], unknown: dict[bytes | None, Operation]
+) -> str | None:
     if operation.kind != "get" or not operation.revision:
         return None
     writer = changes.get(operation.revision)
@@ -50,8 +55,7 @@ def _wrong_value(operation: Operation, changes: dict[int, Operation],
 
 
 def _applied_twice(known: list[Operation]) -> str | None:
-    """Values are unique, so each must have only one revision, even if its outcome was unknown (pitfall 8.2).
-    """
+    """Values are unique, so each must have one revision, even if its outcome was unknown (pitfall 8.2)."""
     places: dict[bytes | None, int] = {}
     for operation in known:
         is_read = operation.kind == "get" and operation.revision

@@ -33,8 +33,16 @@ STOP_RESOURCES_MS = (1, 60)
 class Host:
     """`listed` is the configured `clusterNodes`. `join` is the address to join, or None to use the list."""
 
-    def __init__(self, world: World, number: int, listed: tuple[str, ...], join: str | None,
-                 clock: HostClock, *, is_copy: bool = False) -> None:
+    def __init__(
+        self,
+        world: World,
+        number: int,
+        listed: tuple[str, ...],
+        join: str | None,
+        clock: HostClock,
+        *,
+        is_copy: bool = False,
+    ) -> None:
         self.world = world
         self.number = number
         self.listed = listed
@@ -48,38 +56,40 @@ class Host:
         profile = world.profile
         # The first host is never a witness, so that every run must end with a leader.
         priorities = profile.priorities if number > 1 else tuple(filter(None, profile.priorities))
-        self.eligibility = EligibilityReport(self.rng.child("priority").choice(priorities),
-                                 preempt=self.rng.child("preempt").chance(profile.preempting))
+        self.eligibility = EligibilityReport(
+            self.rng.child("priority").choice(priorities),
+            preempt=self.rng.child("preempt").chance(profile.preempting),
+        )
         self.disk = FakeDisk()
         self.disk_ms: tuple[float, float] = world.profile.disk_ms
         self.disk_hangs = False
         self.process: Process | None = None
         self.starts = self.instances = 0
         self.is_paused = self.is_suspended = self.is_stopped = self.is_stopping = self.is_halted = False
-        self.clocks_resumed: Instant | None = None      # after a hypervisor pause
-        self.resumed_at: Instant | None = None                # after any kind of freeze
+        self.clocks_resumed: Instant | None = None  # after a hypervisor pause
+        self.resumed_at: Instant | None = None  # after any kind of freeze
         self.backup: FakeDisk | None = None
-        self.is_rolled_back = False                         # its data directory was replaced with an old copy
-        self.supervisor: Supervisor | None = None           # only in profiles with hooks
+        self.is_rolled_back = False  # its data directory was replaced with an old copy
+        self.supervisor: Supervisor | None = None  # only in profiles with hooks
         # The resource journal as currently visible, and as it would be after a power loss.
         self.journal: str | None = None
         self.durable_journal: str | None = None
         self.journal_fails = False
-        self.disk_problem: Cause | None = None      # what the supervisor's probe finds
+        self.disk_problem: Cause | None = None  # what the supervisor's probe finds
         self.check_passes = self.monitor_passes = True
         self.unit = Unit(self)
-        self.lead_group: Group | None = None     # process group of the latest `lead` command
+        self.lead_group: Group | None = None  # process group of the latest `lead` command
         self._groups = 0
-        self.has_rebooted = False        # since its last process ran
-        self.has_broken_hook = False   # its `leader` hook fails, before or after starting the application
+        self.has_rebooted = False  # since its last process ran
+        self.has_broken_hook = False  # its `leader` hook fails, before or after starting the application
         self.takeover_delay = self.rng.child("delay").choice(profile.delays_ms) * MS
-        self.is_down = False           # not restarted automatically
+        self.is_down = False  # not restarted automatically
         self.supervisor_alive = True
-        self.was_halted = False        # since its application started, which may therefore stop late
-        self.orphan: Orphan | None = None        # set when its supervisor is killed
-        self.lacked_space = False      # it is down because the disk was full
-        self.stays_full = False        # the disk is permanently full
-        self.has_wrong_list = False    # `listed` is wrong until the faults are healed
+        self.was_halted = False  # since its application started, which may therefore stop late
+        self.orphan: Orphan | None = None  # set when its supervisor is killed
+        self.lacked_space = False  # it is down because the disk was full
+        self.stays_full = False  # the disk is permanently full
+        self.has_wrong_list = False  # `listed` is wrong until the faults are healed
 
     @property
     def is_frozen(self) -> bool:
@@ -107,8 +117,7 @@ class Host:
     # --- life cycle
 
     def start(self) -> None:
-        """Start the node process as systemd and the supervisor would, unless it is running or must stay down.
-        """
+        """Start the node as systemd and the supervisor would, unless it is running or must stay down."""
         if self.process or self.is_down or self.is_stopping or (self.orphan and self.orphan.is_awaited):
             return
         if self.is_frozen or self.disk_hangs:
@@ -163,7 +172,7 @@ class Host:
         if releases and self.supervisor_alive:
             self.world.after(self.rng.between(REAP_MS[0] * MS, REAP_MS[1] * MS), self._reap, process)
         if self.is_stopping and (self.supervisor is None or self.supervisor.has_shut_down):
-            self.end_supervisor()            # the service has stopped; the next start gets a new one
+            self.end_supervisor()  # the service has stopped; the next start gets a new one
         process.on_exit(process)
         self.start_later()
 
@@ -203,8 +212,11 @@ class Host:
         self.world.trace(self.name, f"supervisor releases term {lease_state.term}")
         self.world.checkers.released(process, lease_state.term)
         self.world.network.notify(
-            self.address, hello, RAFT,
-            {member.address: body for member in members if member.address != self.address})
+            self.address,
+            hello,
+            RAFT,
+            {member.address: body for member in members if member.address != self.address},
+        )
 
     def kill_supervisor(self) -> None:
         """SIGKILL the supervisor. The node either sees EOF and exits as an orphan, or dies too without a
@@ -275,13 +287,16 @@ class Host:
                 process = self.process
                 self.supervisor.stop(lambda: self._resources_stopped(process))
                 return
-            self.world.after(self.rng.between(STOP_RESOURCES_MS[0] * MS, STOP_RESOURCES_MS[1] * MS),
-                             self._resources_stopped, self.process)
+            self.world.after(
+                self.rng.between(STOP_RESOURCES_MS[0] * MS, STOP_RESOURCES_MS[1] * MS),
+                self._resources_stopped,
+                self.process,
+            )
 
     def _resources_stopped(self, process: Process) -> None:
         if process is self.process:
             process.post(("resign",))
-        elif self.is_stopping and self.process is None:      # the node died while the resources were stopping
+        elif self.is_stopping and self.process is None:  # the node died while the resources were stopping
             self.end_supervisor()
             self.start_later()
 

@@ -36,18 +36,22 @@ def _is_replaceable(process: Process) -> bool:
     core = process.machine.core
     now = process.now
     voters = core.configuration.voters
-    ahead = [peer for peer, progress in core.progress.items()
-             if peer in voters and progress.match_index > core.durable[1].index
-             and now.since(progress.last_ack) < process.timing.election_min
-             and not (progress.in_flight_bytes and now.since(progress.progressed_at) >= FIRST_NS // 2)]
+    ahead = [
+        peer
+        for peer, progress in core.progress.items()
+        if peer in voters
+        and progress.match_index > core.durable[1].index
+        and now.since(progress.last_ack) < process.timing.election_min
+        and not (progress.in_flight_bytes and now.since(progress.progressed_at) >= FIRST_NS // 2)
+    ]
     return 2 * len(ahead) > len(voters) and any(not core.why_no_transfer(now, peer) for peer in ahead)
 
 
 class HungDisks:
     def __init__(self, world: World) -> None:
         self._world = world
-        self._writing: dict[str, _Disk] = {}       # process → its write in flight
-        self._before: dict[str, int] = {}          # process → hang threshold for its next write
+        self._writing: dict[str, _Disk] = {}  # process → its write in flight
+        self._before: dict[str, int] = {}  # process → hang threshold for its next write
 
     def writing(self, process: Process) -> None:
         """Record that a write was submitted."""
@@ -86,7 +90,9 @@ class HungDisks:
             return
         end = disk.since.plus(disk.timeout)
         if process.host.resumed_at and not process.host.resumed_at.within(end):
-            end = later(end, process.host.resumed_at)       # a frozen node could not see the completion
+            end = later(end, process.host.resumed_at)  # a frozen node could not see the completion
         if process.now.reached(end.plus(process.timing.heartbeat + TICK_NS)):
-            self._world.fail("P3: node with a hung disk " + what,
-                             f"{process.host.name}, blocked for {process.now.since(disk.since) // MS} ms")
+            self._world.fail(
+                "P3: node with a hung disk " + what,
+                f"{process.host.name}, blocked for {process.now.since(disk.since) // MS} ms",
+            )

@@ -36,16 +36,16 @@ if TYPE_CHECKING:
 MS = 1_000_000
 INTRUDER = "intruder"
 ADDRESS = "tcp://intruder:1"
-YEARS = 2**62                  # 146 years in ns
+YEARS = 2**62  # 146 years in ns
 HIGH = 2**64 - 1
-LEAP = 2**33                   # fits every field, but is unreachable by real elections
+LEAP = 2**33  # fits every field, but is unreachable by real elections
 
 
 def send_forgery(world: World, rng: Rng, process: Process) -> None:
     """Send a random forged message to `process`."""
     core = process.machine.core
     if not core.commit_index:
-        return                 # a node that has never seen a leader cannot detect a forgery
+        return  # a node that has never seen a leader cannot detect a forgery
     what = rng.choice(list(_FORGERIES))
     world.trace(INTRUDER, f"sends {what} to {process.host.name}")
     hello = Hello(
@@ -70,8 +70,9 @@ def receive_forgery(process: Process, hello: Hello, kind: int, body: bytes) -> N
     except ProtocolError as fault:
         process.world.trace(process.host.name, f"closes the connection: {fault}")
     if _raft_state(process) != before:
-        process.world.fail("P8: forged message changed a node", f"{process.host.name}: {before}, then "
-                           f"{_raft_state(process)}")
+        process.world.fail(
+            "P8: forged message changed a node", f"{process.host.name}: {before}, then {_raft_state(process)}"
+        )
 
 
 def _raft_state(process: Process) -> tuple:
@@ -94,8 +95,10 @@ def _append(process: Process, **changes: object) -> Append:
 
 def _removed(process: Process) -> Removed:
     intruder = Member(INTRUDER, ADDRESS, True)
-    return Removed(Position(process.machine.core.term, 2**40),
-                   encode(configuration(process.machine.core.configuration.cluster_id, [intruder])))
+    return Removed(
+        Position(process.machine.core.term, 2**40),
+        encode(configuration(process.machine.core.configuration.cluster_id, [intruder])),
+    )
 
 
 def _conflict(process: Process) -> Append:
@@ -138,6 +141,7 @@ _FORGERIES: dict[str, Callable[[Process], Message]] = {
     "Removed": _removed,
     "Release in the leader's name": lambda process: _token(process)._replace(successor=""),
     "TimeoutNow with another node's token": lambda process: TimeoutNow(
-        Release(INTRUDER, 1, process.machine.core.term, "another"), ORIGIN),
+        Release(INTRUDER, 1, process.machine.core.term, "another"), ORIGIN
+    ),
     "TimeoutNow in the leader's name": lambda process: TimeoutNow(_token(process), ORIGIN),
 }

@@ -59,8 +59,9 @@ class Join:
         self._poll()
 
     def _apply(self, process: Process) -> None:
-        refusal = process.machine.request_join(process.now, self._target.address, self._target.instance,
-                                     discards=self._discards)
+        refusal = process.machine.request_join(
+            process.now, self._target.address, self._target.instance, discards=self._discards
+        )
         if refusal:
             self._end(f"join failed: {refusal.describe()}")
 
@@ -110,9 +111,9 @@ class Joins:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._kept: dict[str, bool] = {}       # host → whether its write was acknowledged
+        self._kept: dict[str, bool] = {}  # host → whether its write was acknowledged
         self.pending: list[Join] = []
-        self.admitted: dict[str, str] = {}     # host → the last instance that another cluster admitted
+        self.admitted: dict[str, str] = {}  # host → the last instance that another cluster admitted
 
     @property
     def done(self) -> int:
@@ -149,8 +150,7 @@ class Joins:
                 self._world.fail("P3: store lost silently", name)
 
     def why_unsettled(self) -> str:
-        """Describe the hosts that lack a working cluster or have unapplied entries. Empty if there are none.
-        """
+        """Describe the hosts that lack a working cluster or have unapplied entries. Empty if none do."""
         wrong = []
         for host in self._world.hosts:
             status = host.process.published if host.process else None

@@ -33,8 +33,9 @@ class Command:
 
     stuck = False
 
-    def __init__(self, supervisor: Supervisor, on_offer: Callable[[Command], None],
-                 on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, supervisor: Supervisor, on_offer: Callable[[Command], None], on_change: Callable[[], None]
+    ) -> None:
         self._host = supervisor.host
         self._loop = supervisor.loop
         self._on_offer = on_offer
@@ -45,9 +46,9 @@ class Command:
         self.group = None
         self.term = 0
         self.advertised = ""
-        self._number = 0            # counts process groups
-        self._has_started = False     # CMD has started
-        self._is_connected = True       # `raftctl lead` is connected
+        self._number = 0  # counts process groups
+        self._has_started = False  # CMD has started
+        self._is_connected = True  # `raftctl lead` is connected
 
     def __str__(self) -> str:
         return LEAD
@@ -71,6 +72,7 @@ class Command:
         def check() -> None:
             if (phase, number) == (self.phase, self._number):
                 action()
+
         self._loop.after(span, check)
 
     def prepare(self) -> None:

@@ -31,7 +31,7 @@ class Leases:
         self._confirmed: list[Confirmed] = []
         self._seen: dict[str, tuple] = {}
         self._cache: dict[tuple[str, str], tuple[Instant | None, int, int]] = {}
-        self._released: dict[tuple[Instance, int], int] = {}     # (instance, incarnation) → released term
+        self._released: dict[tuple[Instance, int], int] = {}  # (instance, incarnation) → released term
 
     # --- lease holders
 
@@ -49,8 +49,11 @@ class Leases:
         self._seen[process.key] = (process, lease_state.leading, seen, sticky_until)
         if former is not process or was_leading != lease_state.leading or self._world.clocks_stopped:
             return True
-        ended = (process.now.reached(sticky_until) or sticky_until.boot < until.boot
-                 or sticky_until.raw < until.raw)
+        ended = (
+            process.now.reached(sticky_until)
+            or sticky_until.boot < until.boot
+            or sticky_until.raw < until.raw
+        )
         return ended or (lease_state.leading and any(one is not other for one, other in zip(seen, before)))
 
     def record_release(self, instance: Instance, incarnation: int, term: int) -> None:
@@ -58,9 +61,11 @@ class Leases:
         self._released[instance, incarnation] = term
 
     def check(self) -> None:
-        holders = [host.process for host in self._world.all_hosts
-                   if host.process and host.process.has_lease
-                   and not self._world.checkers.is_leftover(host.process)]
+        holders = [
+            host.process
+            for host in self._world.all_hosts
+            if host.process and host.process.has_lease and not self._world.checkers.is_leftover(host.process)
+        ]
         if len(holders) > 1:
             # Stopped clocks may violate P2, but only for a bounded time (pitfall 7.1).
             holders = [holder for holder in holders if not self._is_stale(holder)]
@@ -68,8 +73,9 @@ class Leases:
             self._world.fail("P2: two lease holders", " ".join(holder.host.name for holder in holders))
         for holder in holders:
             if holder.lease_state.term <= self._released.get((holder.instance, holder.incarnation), 0):
-                self._world.fail("P4: lease in a released term",
-                                 f"{holder.host.name} {holder.lease_state.term}")
+                self._world.fail(
+                    "P4: lease in a released term", f"{holder.host.name} {holder.lease_state.term}"
+                )
             # An interim leader holds a lease so that its resources can stop, but must not report LEADER.
             is_eligible = holder.host.eligibility.priority and holder.is_healthy
             if holder.machine.core._state.reports_leader and not is_eligible:
@@ -90,17 +96,22 @@ class Leases:
         """Check that no other node can be elected before the lease expires. This fails long before leases
         overlap.
         """
-        state = holder.machine.core._state         # the core has no public view of its log
+        state = holder.machine.core._state  # the core has no public view of its log
         running = {host.process.instance: host.process for host in self._world.hosts if host.process}
         end = self._when(holder, holder.lease_state.lease_end, holder.host.clock.first_reaches)
         voters = self._electorate(state)
-        bound = [voter for voter in {voter: True for some in voters for voter in some}
-                 if voter == holder.instance or self._is_bound(voter, running.get(voter), end)]
+        bound = [
+            voter
+            for voter in {voter: True for some in voters for voter in some}
+            if voter == holder.instance or self._is_bound(voter, running.get(voter), end)
+        ]
         # During a membership change, a quorum of either configuration intersects every quorum of both
         # (dissertation §4.1).
         if not any(is_quorum(bound, some) for some in voters):
-            self._world.fail("P2: lease without a sticky quorum",
-                             f"{holder.host.name}: {' '.join(bound)} of {' '.join(voters[0])}")
+            self._world.fail(
+                "P2: lease without a sticky quorum",
+                f"{holder.host.name}: {' '.join(bound)} of {' '.join(voters[0])}",
+            )
 
     @staticmethod
     def _electorate(state) -> list[tuple[Instance, ...]]:
@@ -118,8 +129,9 @@ class Leases:
             # Informed peers reject it. If an uninformed peer admits it, later violations are excused.
             return True
         until = process.sticky_until
-        return (not process.now.reached(until)
-                and self._when(process, until, process.host.clock.reaches) >= end)
+        return (
+            not process.now.reached(until) and self._when(process, until, process.host.clock.reaches) >= end
+        )
 
     def _when(self, process: Process, instant: Instant, reaches: Callable[[int, Instant], int]) -> int:
         """Return the simulated time at which the clock of `process` reaches `instant`. Cached."""
@@ -134,8 +146,11 @@ class Leases:
     def confirmed(self, response: Confirmed) -> None:
         """Check that a reply to `state` does not contradict one that finished earlier (pitfall 7.1)."""
         for other in self._confirmed:
-            if (other.end < response.begin and other.term >= response.term
-                    and (other.term, other.host) != (response.term, response.host)):
+            if (
+                other.end < response.begin
+                and other.term >= response.term
+                and (other.term, other.host) != (response.term, response.host)
+            ):
                 self._world.fail("P2: conflicting LEADER replies", f"{other}, {response}")
         self._confirmed.append(response)
 

@@ -56,9 +56,11 @@ def unexplained(history: list[Operation]) -> str | None:
 
 def _next(operations: list[Operation], placed: int, key: _Key, seen_values) -> list[tuple[int, _Key]]:
     left = [(place, one) for place, one in enumerate(operations) if not placed >> place & 1]
-    if any(one.outcome == DONE and 0 < one.revision <= key.newest and one.revision != key.revision
-           for _, one in left):
-        return []           # revisions only grow, so the one that it observed cannot recur
+    if any(
+        one.outcome == DONE and 0 < one.revision <= key.newest and one.revision != key.revision
+        for _, one in left
+    ):
+        return []  # revisions only grow, so the one that it observed cannot recur
     first_end = min(one.end if one.outcome == DONE else FOREVER for _, one in left)
     found = []
     for place, one in left:
@@ -81,7 +83,7 @@ def _after(one: Operation, key: _Key, seen_values) -> _Key | None:
         return _sees(key, one.revision) if one.value == key.value else None
     if one.code == "not_found":
         return key if key.value is None else None
-    if one.code is not None:                    # a failed compare-and-set
+    if one.code is not None:  # a failed compare-and-set
         return _sees(key, one.revision) if one.revision != one.expected else None
     if one.revision <= key.newest:
         return None

@@ -18,7 +18,7 @@ def _readdress(world: World, rng: Rng, addresses: dict[Host, str]) -> None:
     former = {host.address: address for host, address in addresses.items()}
     for host, address in addresses.items():
         if rng.chance(0.3):
-            host.lose_power()       # peers do not learn that the old address is gone
+            host.lose_power()  # peers do not learn that the old address is gone
         else:
             host.end_process("is stopped to move")
         world.trace(host.name, f"moves from {host.address} to {address}")
@@ -26,7 +26,7 @@ def _readdress(world: World, rng: Rng, addresses: dict[Host, str]) -> None:
         host.address = address
     world.reindex_addresses()
     right = {host.address for host in world.hosts}
-    for host in world.hosts:        # the operator updates the remaining lists when faults are healed
+    for host in world.hosts:  # the operator updates the remaining lists when faults are healed
         host.has_wrong_list = set(host.listed) != right
 
 

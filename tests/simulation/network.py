@@ -36,8 +36,8 @@ class Connection:
         self.is_open = True
         self.stalled_since = 0
         self.stalled: list[tuple[int, bytes]] = []
-        self.requeued = 0         # leading frames in `stalled` that were in flight when the cut happened
-        self.arrives = opened      # arrival time of the latest frame
+        self.requeued = 0  # leading frames in `stalled` that were in flight when the cut happened
+        self.arrives = opened  # arrival time of the latest frame
 
 
 class Network:
@@ -49,7 +49,7 @@ class Network:
         self._latency = latency_ms
         self._slow = slow
         self._rng = world.rng.child("network")
-        self._cut: dict[tuple[str, str], int] = {}      # route → number of active cuts
+        self._cut: dict[tuple[str, str], int] = {}  # route → number of active cuts
         self._connections: list[Connection] = []
         self._generation = 0
         self.delays: dict[tuple[str, str], float] = {}  # route → latency multiplier
@@ -99,16 +99,18 @@ class Network:
         exclusion = None
         if other is None or not other.is_reachable:
             refusal = "refused"
-        elif process.is_reachable and not (self.is_cut(process.address, address)
-                                           or self.is_cut(address, process.address)):
+        elif process.is_reachable and not (
+            self.is_cut(process.address, address) or self.is_cut(address, process.address)
+        ):
             refusal, exclusion = self._handshake(process, other, address)
         if refusal:
             process.failed_to_dial(address, refusal, exclusion)
             wait = self._rng.between(REDIAL_MS[0] * MS, REDIAL_MS[1] * MS)
             self._world.after(wait, self.dial, process, address)
 
-    def _handshake(self, process: Process, other: Process, address: str
-                   ) -> tuple[str, PeerRefusalCode | None]:
+    def _handshake(
+        self, process: Process, other: Process, address: str
+    ) -> tuple[str, PeerRefusalCode | None]:
         """Return the reason for a refusal ("" on success), and its code if the peer excludes `process`."""
         self._generation += 1
         ours = process.hello(address, self._generation)
@@ -151,8 +153,11 @@ class Network:
             self._world.after(connection.dialer.silence_ns, self._check_timeout, connection)
 
     def _check_timeout(self, connection: Connection) -> None:
-        if (connection.is_open and connection.stalled_since
-                and self._world.now - connection.stalled_since >= connection.dialer.silence_ns):
+        if (
+            connection.is_open
+            and connection.stalled_since
+            and self._world.now - connection.stalled_since >= connection.dialer.silence_ns
+        ):
             self.end(connection, "timed out")
 
     def latency(self, route: tuple[str, str]) -> int:
@@ -189,8 +194,9 @@ class Network:
         if dialer.connections.get(address) is connection:
             del dialer.connections[address]
             dialer.disconnected(address, connection.hello.generation, reason)
-            self._world.after(self._rng.between(REDIAL_MS[0] * MS, REDIAL_MS[1] * MS), self.dial, dialer,
-                              address)
+            self._world.after(
+                self._rng.between(REDIAL_MS[0] * MS, REDIAL_MS[1] * MS), self.dial, dialer, address
+            )
 
     def reset(self, source: str, target: str) -> None:
         """Reset the connection from `source` to `target`, as a middlebox would."""
@@ -223,11 +229,13 @@ class Network:
         for address, body in bodies.items():
             if self.is_cut(source, address) or self.is_cut(address, source):
                 continue
-            self._world.after(self.latency((source, address)), self._notify_peer, address, supervisor_hello,
-                              kind, body)
+            self._world.after(
+                self.latency((source, address)), self._notify_peer, address, supervisor_hello, kind, body
+            )
 
-    def _notify_peer(self, address: str, hello: Hello, kind: int, body: bytes,
-                      tries: int = NOTIFY_TRIES) -> None:
+    def _notify_peer(
+        self, address: str, hello: Hello, kind: int, body: bytes, tries: int = NOTIFY_TRIES
+    ) -> None:
         host = self._world.host_at(address)
         if host and host.process and host.process.is_reachable:
             host.process.post(("frame", hello, kind, body))

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from simulation.network import Connection
 
 MS = 1_000_000
-RETRY_NS = 1000 * MS     # the retry interval of `storage/wal.py`
+RETRY_NS = 1000 * MS  # the retry interval of `storage/wal.py`
 DATA = "/data"
 # Both the sender's and the receiver's checkers decode each message.
 _decoded = functools.lru_cache(256)(decode_message)
@@ -66,11 +66,11 @@ class Process(Ports):
         self._alarm: int | None = None
         self._effects = 0
         self.crash_at_effect = 0
-        self.pending: Any = None       # the write in flight
+        self.pending: Any = None  # the write in flight
         self._room: int | None = None
         self._next_try = 0
         self._led_term = 0
-        self.is_corrupted = False        # its store was corrupted in memory
+        self.is_corrupted = False  # its store was corrupted in memory
         self.on_exit: Callable[[Process], None] = lambda process: None
         self.on_resigned: Callable[[], None] = lambda: None
         self._open()
@@ -90,12 +90,19 @@ class Process(Ports):
         self.snapshots = data.snapshots
         self.peer_memory = data.peer_memory
         self._snapshotter = Snapshotter(self)
-        self.key = self.instance + ("/copy" if host.is_copy else "")     # one disk, one process at a time
+        self.key = self.instance + ("/copy" if host.is_copy else "")  # one disk, one process at a time
         self.world.checkers.recovered(self, data.restored)
         profile = self.world.profile
         eligibility = EligibilityReport(host.eligibility.priority, healthy=not profile.checks)
-        core = Core(self.instance, self.incarnation, self.timing, data.restored, self.now,
-                    rng.child("core").fraction, eligibility)
+        core = Core(
+            self.instance,
+            self.incarnation,
+            self.timing,
+            data.restored,
+            self.now,
+            rng.child("core").fraction,
+            eligibility,
+        )
         bootstrap = None
         if not data.restored.entries and not identity.cluster_id:
             target = read_join_target(DATA, host.disk)
@@ -107,12 +114,18 @@ class Process(Ports):
                 self.world.new_cluster_id,
             )
         settings = NodeSettings(
-            self.timing, host.takeover_delay, STORE_LIMIT, self.world.applications.needs_proof,
-            profile.preempt_ms * MS if host.eligibility.preempt else None, profile.log_bytes,
-            profile.compare_ms * MS)
+            self.timing,
+            host.takeover_delay,
+            STORE_LIMIT,
+            self.world.applications.needs_proof,
+            profile.preempt_ms * MS if host.eligibility.preempt else None,
+            profile.log_bytes,
+            profile.compare_ms * MS,
+        )
         own = Identity(self.address, self.instance, self.incarnation, self.start_id, host.listed)
-        self.machine = Node(own, settings, self, core, data.store, self.peer_memory, identity.cluster_id,
-                            bootstrap)
+        self.machine = Node(
+            own, settings, self, core, data.store, self.peer_memory, identity.cluster_id, bootstrap
+        )
 
     # --- observable state
 
@@ -145,17 +158,35 @@ class Process(Ports):
 
     @property
     def reports_leader(self) -> bool:
-        return (self.is_alive and self.published is not None
-                and self.published.state(self.now, self.instance) == "LEADER")
+        return (
+            self.is_alive
+            and self.published is not None
+            and self.published.state(self.now, self.instance) == "LEADER"
+        )
 
     def hello(self, expected: str, generation: int) -> Hello:
         status = self.published or self.machine.status()
         term, last = self.machine.durable
-        own = Hello(VERSION, PEER, status.cluster_id, self.address, expected,
-                    self.instance, self.incarnation, self.start_id, term, last, status.fresh,
-                    status.bootstrap_list, generation, election_min_ns=self.timing.election_min,
-                    heartbeat_ns=self.timing.heartbeat, release=__version__,
-                    cluster_state=status.cluster_state, key_count=status.key_count)
+        own = Hello(
+            VERSION,
+            PEER,
+            status.cluster_id,
+            self.address,
+            expected,
+            self.instance,
+            self.incarnation,
+            self.start_id,
+            term,
+            last,
+            status.fresh,
+            status.bootstrap_list,
+            generation,
+            election_min_ns=self.timing.election_min,
+            heartbeat_ns=self.timing.heartbeat,
+            release=__version__,
+            cluster_state=status.cluster_state,
+            key_count=status.key_count,
+        )
         return advertised(own, status.joining)
 
     # --- inputs
@@ -411,7 +442,8 @@ _STEPS = {
     "connected": Process._on_connected,
     "disconnected": Process._on_disconnected,
     "other_cluster": lambda process, address, hello: process.machine.found_other_cluster(
-        process.now, parse(address), hello),
+        process.now, parse(address), hello
+    ),
     "accepted": lambda process, hello: process.machine.accepted(process.now, hello),
     "done": lambda process, *done: process.machine.persisted(process.now, *done),
     "taken": lambda process, mark: process.machine.upkeep.snapshot_taken(process.now, mark),
@@ -423,9 +455,11 @@ _STEPS = {
     "bootstrap": lambda process: process.machine.call(process.now, Node.bootstrap),
     "report": lambda process, report: process.machine.receive_report(report),
     "off": lambda process, *proof: process.machine.call(
-        process.now, lambda node, now: node.leadership.confirm_fenced(*proof)),
+        process.now, lambda node, now: node.leadership.confirm_fenced(*proof)
+    ),
     "stop": lambda process: process.machine.stop(process.now),
-    "resign": Process._resign, "orphaned": Process._orphaned,
+    "resign": Process._resign,
+    "orphaned": Process._orphaned,
     "call": lambda process, function: function(process),
     "change": lambda process, step: process.machine.core.step(process.now, step),
 }

@@ -37,13 +37,13 @@ if TYPE_CHECKING:
     from simulation.world import World
 
 MS = 1_000_000
-FIRST_TOKEN = 1 << 41           # above the tokens of transfers
-SIZES = (1, 3, 5, 3)            # the cluster cycles through these sizes
+FIRST_TOKEN = 1 << 41  # above the tokens of transfers
+SIZES = (1, 3, 5, 3)  # the cluster cycles through these sizes
 HOSTS = 6
 POLL_MS = 150
 MAX_POLLS = 40
 FOLLOWS_MANUAL = 0.75
-STATUS_MS = 1000                # time for a starting node to learn which peers reject it
+STATUS_MS = 1000  # time for a starting node to learn which peers reject it
 TRIES = 5
 # The wall clock advances one minute between commands that create a cluster. `first_position` assumes an upper
 # bound on the number of elections and writes per unit of wall time.
@@ -66,8 +66,8 @@ class Operator:
         self._rng = world.rng.child("operator")
         self._next_size = self._rng.between(0, len(SIZES))
         self._requests_sent = self._begun = 0
-        self._is_busy = self._is_over = False       # creating a cluster; starting no new operations
-        self._absent = 0                              # hosts that have not rejoined the new cluster yet
+        self._is_busy = self._is_over = False  # creating a cluster; starting no new operations
+        self._absent = 0  # hosts that have not rejoined the new cluster yet
 
     # --- choosing hosts
 
@@ -84,7 +84,8 @@ class Operator:
     def _configuration(self) -> Configuration:
         """The lease holder's configuration, or failing that the one in the newest log."""
         cores = [host.process.machine.core for host in self._up if host.process.has_lease] or [
-            host.process.machine.core for host in self._up]
+            host.process.machine.core for host in self._up
+        ]
         return max(cores, key=lambda core: core.durable[1]).configuration if cores else NO_MEMBERS
 
     def _is_in_newest(self, process: Process) -> bool:
@@ -125,8 +126,11 @@ class Operator:
 
     def _add(self, leader: Host, rng: Rng) -> None:
         # Skip the leader: the peer that rejects it may no longer be a member.
-        off = [host for host in self._world.hosts if host is not leader
-               and (host.is_down or host.process and self._is_outside(host.process))]
+        off = [
+            host
+            for host in self._world.hosts
+            if host is not leader and (host.is_down or host.process and self._is_outside(host.process))
+        ]
         if off:
             self._wipe_and_join(rng.choice(off), leader)
         elif len(self._world.hosts) < HOSTS:
@@ -145,8 +149,11 @@ class Operator:
     def _switch_off_removed(self, leader: Host) -> None:
         configuration = leader.process.machine.core.configuration
         for host in self._world.hosts:
-            if (host.process and self._is_in_newest(host.process)
-                    and not configuration.find(host.process.instance)):
+            if (
+                host.process
+                and self._is_in_newest(host.process)
+                and not configuration.find(host.process.instance)
+            ):
                 host.wipe()
                 host.is_down = True
 
@@ -156,8 +163,13 @@ class Operator:
         """
         for host in self._world.hosts:
             wait = host.process.published.wait if host.process and host.process.published else None
-            if (wait and wait.needs_proof and wait.silent and not wait.silent.address
-                    and not any(map(self._world.applications.runs_at, self._world.hosts))):
+            if (
+                wait
+                and wait.needs_proof
+                and wait.silent
+                and not wait.silent.address
+                and not any(map(self._world.applications.runs_at, self._world.hosts))
+            ):
                 host.process.post(("off", host.process.published.view.term, wait.silent.record))
 
     def confirm_stopped(self) -> None:
@@ -165,12 +177,17 @@ class Operator:
         world = self._world
         for host in world.hosts:
             error = host.supervisor and host.supervisor.report.stop_error
-            if (not error or error.reason is not Reason.STOP_UNVERIFIABLE or host.is_running_application
-                    or not host.process or world.now < self._next_confirmation):
+            if (
+                not error
+                or error.reason is not Reason.STOP_UNVERIFIABLE
+                or host.is_running_application
+                or not host.process
+                or world.now < self._next_confirmation
+            ):
                 continue
             self._next_confirmation = world.now + 300 * MS
             world.transfers.request(host.process, host.address, RequestKind.FENCED)
-            host.supervisor.reload()      # for a cluster that had moved on before the failure was reported
+            host.supervisor.reload()  # for a cluster that had moved on before the failure was reported
 
     def replace(self, rng: Rng) -> None:
         """Replace the disk of a host that the quorum does not need."""
@@ -212,10 +229,9 @@ class Operator:
             return
         self._is_busy = False
         for host in lost:
-            host.bring_up()           # they were only powered off
+            host.bring_up()  # they were only powered off
 
-    def _recover_on(self, host: Host, survivors: dict[Host, Instance], lost: list[Host], rng: Rng
-                    ) -> None:
+    def _recover_on(self, host: Host, survivors: dict[Host, Instance], lost: list[Host], rng: Rng) -> None:
         """Follow the steps of `cli/data/recover.py`. Raises `RaftctlError` if it would refuse."""
         host.end_process("is stopped for recover")
         host.start_later()
@@ -228,20 +244,35 @@ class Operator:
         names = [member.address for member in members if member.instance not in others.values()]
         # By now its configuration file lists all hosts, and those missing from its log are up.
         listed = [address for address in self._world.addresses if address != host.address]
-        responses = {address: self._probe(host, address)
-                   for address in sorted({*listed, *(member.address for member in members)})}
-        if any(not found.configuration.find(instance) and not responses[other.address].hello
-               for other, instance in others.items()):
+        responses = {
+            address: self._probe(host, address)
+            for address in sorted({*listed, *(member.address for member in members)})
+        }
+        if any(
+            not found.configuration.find(instance) and not responses[other.address].hello
+            for other, instance in others.items()
+        ):
             raise RaftctlError("a survivor has not started yet")
-        problem = check_recovery(found.configuration, own.instance, found.last,
-                          find_members(found.configuration, own.instance, names), responses)
+        problem = check_recovery(
+            found.configuration,
+            own.instance,
+            found.last,
+            find_members(found.configuration, own.instance, names),
+            responses,
+        )
         if problem:
             raise RaftctlError(problem)
 
         def begin() -> None:
-            self._world.pauses.is_on = False        # `recover` ends a pause
-            self._create_cluster(host, own, found.store, found.last, rng, lambda *begun: (
-                self._world.checkers.recovered_from(own.instance, others.values(), *begun)))
+            self._world.pauses.is_on = False  # `recover` ends a pause
+            self._create_cluster(
+                host,
+                own,
+                found.store,
+                found.last,
+                rng,
+                lambda *begun: self._world.checkers.recovered_from(own.instance, others.values(), *begun),
+            )
             self._bring_back([*lost, *others], host, rng)
 
         host.is_down = True
@@ -251,7 +282,8 @@ class Operator:
         """Return the result that `cli/data/recover.py` would get from probing `address`."""
         other = self._world.host_at(address)
         cut = self._world.network.is_cut(host.address, address) or self._world.network.is_cut(
-            address, host.address)
+            address, host.address
+        )
         if other is None or other.process is None or other.process.is_deaf or cut:
             return ProbeResult(None, "no answer")
         if other.is_frozen:
@@ -282,14 +314,27 @@ class Operator:
         with locked_new_directory(DATA, deadline_s=0, files=host.disk):
             pass
         store = Store(load([backup.body]))
-        self._create_cluster(host, NO_DATA, store, backup.position, rng, lambda *begun: (
-            self._world.checkers.restored_from(backup.position, *begun)))
+        self._create_cluster(
+            host,
+            NO_DATA,
+            store,
+            backup.position,
+            rng,
+            lambda *begun: self._world.checkers.restored_from(backup.position, *begun),
+        )
         self._bring_back(others, host, rng)
 
     # --- shared by recover and restore
 
-    def _create_cluster(self, host: Host, former: DirectoryIdentity, store: Store, last: Position, rng: Rng,
-                       check: Callable[[str, Position, Store], None]) -> None:
+    def _create_cluster(
+        self,
+        host: Host,
+        former: DirectoryIdentity,
+        store: Store,
+        last: Position,
+        rng: Rng,
+        check: Callable[[str, Position, Store], None],
+    ) -> None:
         """Write the new cluster's data, retrying if killed before the commit point, then check the result."""
         node = config_of(host)
         if rng.chance(0.3):
@@ -297,8 +342,9 @@ class Operator:
         self._begun += 1
         ids = iter((self._world.new_cluster_id(), host.new_instance()))
         try:
-            recover.write_data(node, former, store, last, BEGIN_S + STEP_S * self._begun, lambda: next(ids),
-                               host.disk)
+            recover.write_data(
+                node, former, store, last, BEGIN_S + STEP_S * self._begun, lambda: next(ids), host.disk
+            )
         except Died:
             self._world.trace(host.name, "is killed while creating a cluster")
         host.disk = host.disk.restarted()
@@ -313,8 +359,7 @@ class Operator:
         check(found.cluster_id, begun.last, begun.store)
 
     def _bring_back(self, others: list[Host], member: Host, rng: Rng) -> None:
-        """Rejoin `others` with empty directories. Against the manual's advice, some may keep their old data.
-        """
+        """Rejoin `others` with empty directories. Against the manual's advice, some may keep their data."""
         follows_manual = self._is_over or rng.chance(FOLLOWS_MANUAL)
         self._world.checkers.clusters.is_leftover = not follows_manual
         self._absent = len(others)

@@ -42,8 +42,8 @@ class Orphan:
         self.world = host.world
         self._rng = host.rng.child(f"orphan {host.starts}")
         self.notified: list[Process] = []
-        self.in_pause = host.has_journaled_pause      # later leaders learn from the log that it keeps running
-        self.is_awaited = True         # the service cannot restart until cleanup is over
+        self.in_pause = host.has_journaled_pause  # later leaders learn from the log that it keeps running
+        self.is_awaited = True  # the service cannot restart until cleanup is over
         self._after_stop: AfterStop | None = None
 
     def begin(self) -> None:
@@ -64,7 +64,7 @@ class Orphan:
 
     def _run(self, process: Process) -> None:
         if not self.is_awaited:
-            self._over(process)         # the host has lost power since
+            self._over(process)  # the host has lost power since
             return
         if self.host.is_frozen:
             self.world.after(10 * MS, self._run, process)
@@ -98,8 +98,7 @@ class AfterStop(Supervisor):
         term = process.machine.core.view().term
         self.world.trace(self.host.name, f"after-stop releases term {term}")
         self.world.checkers.released(process, term)
-        self._notify_peers(RAFT, term,
-                         encode_message(Release(process.instance, process.incarnation, term)))
+        self._notify_peers(RAFT, term, encode_message(Release(process.instance, process.incarnation, term)))
         self.parts.resources.post(Recover(process.instance, parse_journal(text) if text else None))
         self.stop(done, orderly=False)
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 MS = 1_000_000
 TIMEOUT_MS = 1500
-FIRST_TOKEN = 1 << 41       # above the tokens of clients and transfers
+FIRST_TOKEN = 1 << 41  # above the tokens of clients and transfers
 
 
 class Pauses:
@@ -50,8 +50,11 @@ class Pauses:
             host = self._world.host_at(text) if self.is_on and text else None
             if host and host.supervisor and host.supervisor.report.state in (State.STARTING, State.STOPPING):
                 self._world.fail("P6.10: paused while resources start or stop", text)
-        elif (response.refusal and response.refusal.reason is RefusalReason.ACTIVE_HOST_UNREACHABLE
-              and not any(map(self._may_run_at, self._world.hosts))):
+        elif (
+            response.refusal
+            and response.refusal.reason is RefusalReason.ACTIVE_HOST_UNREACHABLE
+            and not any(map(self._may_run_at, self._world.hosts))
+        ):
             self._world.transfers.request(process, response.refusal.subject, RequestKind.FENCED)
 
     def _may_run_at(self, host: Host) -> bool:

@@ -31,11 +31,11 @@ class Known(NamedTuple):
 class PeerMemoryModel:
     def __init__(self, world: World) -> None:
         self._world = world
-        self._known: dict[Instance, dict[Instance, Known]] = {}      # observer → instance → state
+        self._known: dict[Instance, dict[Instance, Known]] = {}  # observer → instance → state
         self._durable: dict[Instance, dict[Instance, Known]] = {}
         self._at_disk: dict[Instance, dict[Instance, Known]] = {}
         self._refusals: dict[tuple[str, int], dict[str, int]] = {}  # process → peer → consecutive refusals
-        self._met_original: set[str] = set()        # start IDs of copies
+        self._met_original: set[str] = set()  # start IDs of copies
 
     def _of(self, observer: Process) -> dict[Instance, Known]:
         return self._known.setdefault(observer.key, {})
@@ -46,19 +46,29 @@ class PeerMemoryModel:
         """Check and record that `observer` accepted the `hello` of `process`."""
         known = self._of(observer).get(hello.instance)
         if known is not None and _is_older(hello, known):
-            self._world.fail("P7: admitted a node known to be rolled back",
-                             f"{observer.host.name} knows {known}, {process.host.name} shows {hello}")
-        self._of(observer)[hello.instance] = Known(hello.incarnation, hello.start_id, hello.term,
-                                                   known.acked if known else 0)
-        reached = [address for address, found in observer.machine.peers.reached.items()
-                   if found.hello.instance == hello.instance and address != hello.address]
-        lives = any(host.process and host.process is not process and host.process.instance == hello.instance
-                    for host in self._world.all_hosts)
+            self._world.fail(
+                "P7: admitted a node known to be rolled back",
+                f"{observer.host.name} knows {known}, {process.host.name} shows {hello}",
+            )
+        self._of(observer)[hello.instance] = Known(
+            hello.incarnation, hello.start_id, hello.term, known.acked if known else 0
+        )
+        reached = [
+            address
+            for address, found in observer.machine.peers.reached.items()
+            if found.hello.instance == hello.instance and address != hello.address
+        ]
+        lives = any(
+            host.process and host.process is not process and host.process.instance == hello.instance
+            for host in self._world.all_hosts
+        )
         core = observer.machine.core
         takes_part = core.configuration.find(hello.instance) and core.view().removed == ORIGIN
         if reached and lives and takes_part:
-            self._world.fail("P7: admitted two processes of one instance",
-                             f"{observer.host.name} has {reached[0]}, and admits {hello.address}")
+            self._world.fail(
+                "P7: admitted two processes of one instance",
+                f"{observer.host.name} has {reached[0]}, and admits {hello.address}",
+            )
         if process.start_id in self._met_original:
             self._world.fail("P7: admitted a copy that had reached its original", process.host.name)
         if process.host.is_copy and process.address != self._world.hosts[process.host.number - 1].address:
@@ -98,15 +108,16 @@ class PeerMemoryModel:
     def writing(self, observer: Process) -> None:
         """Record that a write is in flight, carrying what `observer` knows about the members."""
         members = observer.machine.core.configuration
-        self._at_disk[observer.key] = {instance: known for instance, known in self._of(observer).items()
-                                       if members.find(instance)}
+        self._at_disk[observer.key] = {
+            instance: known for instance, known in self._of(observer).items() if members.find(instance)
+        }
 
     def durable(self, observer: Process) -> None:
         self._durable[observer.key] = self._at_disk.get(observer.key, {})
 
     def started(self, observer: Process) -> None:
         if observer.host.is_rolled_back:
-            self._durable.pop(observer.key, None)       # its own memory was rolled back to an unknown state
+            self._durable.pop(observer.key, None)  # its own memory was rolled back to an unknown state
         self._known[observer.key] = dict(self._durable.get(observer.key, {}))
 
     # --- queries
@@ -119,5 +130,4 @@ class PeerMemoryModel:
 def _is_older(hello: Hello, known: Known) -> bool | None:
     if hello.incarnation == known.incarnation and hello.start_id != known.start_id:
         return True
-    return (hello.incarnation < known.incarnation or hello.term < known.term
-            or hello.last.index < known.acked)
+    return hello.incarnation < known.incarnation or hello.term < known.term or hello.last.index < known.acked

@@ -27,8 +27,13 @@ RESTORED = "restored"
 
 def config_of(host: Host) -> Any:
     """Return the configuration fields that `recover` and `restore` need."""
-    return SimpleNamespace(address=parse(host.address), data_dir=DATA, heartbeat_ns=host.timing.heartbeat,
-                           election_min_ns=host.timing.election_min, election_max_ns=host.timing.election_max)
+    return SimpleNamespace(
+        address=parse(host.address),
+        data_dir=DATA,
+        heartbeat_ns=host.timing.heartbeat,
+        election_min_ns=host.timing.election_min,
+        election_max_ns=host.timing.election_max,
+    )
 
 
 def restore(host: Host) -> None:

@@ -37,19 +37,21 @@ class Result(NamedTuple):
     digest: str
     plan: tuple[Fault, ...]
     lines: tuple[str, ...]
-    leaderless_ns: int = 0         # the longest election, in timed profiles
-    rule: str = ""                 # the violated rule, without details
+    leaderless_ns: int = 0  # the longest election, in timed profiles
+    rule: str = ""  # the violated rule, without details
 
 
-def run(name: str, seed: int, on_trace: Callable[[str], None] | None = None,
-        plan: tuple[Fault, ...] | None = None) -> Result:
+def run(
+    name: str, seed: int, on_trace: Callable[[str], None] | None = None, plan: tuple[Fault, ...] | None = None
+) -> Result:
     """Run one seed of a profile or its short form. `plan` overrides the generated faults."""
     with scaled():
         return _run(name, seed, on_trace, plan)
 
 
-def _run(name: str, seed: int, on_trace: Callable[[str], None] | None,
-         plan: tuple[Fault, ...] | None) -> Result:
+def _run(
+    name: str, seed: int, on_trace: Callable[[str], None] | None, plan: tuple[Fault, ...] | None
+) -> Result:
     profile = PROFILES.get(name) or SHORT_PROFILES[name]
     world = World(profile, seed, on_trace)
     drawn = faults.plan(profile, world.rng.child("plan")) if plan is None else plan
@@ -64,8 +66,19 @@ def _run(name: str, seed: int, on_trace: Callable[[str], None] | None,
     except Exception as error:  # noqa: BLE001  (any crash is a finding, reported with its seed)
         failure = Violation(f"unexpected {type(error).__name__}", world.now, error)
         world.trace("traceback", _where(error))
-    result = Result(name, seed, None, None, world.events, world.checkers.clusters.committed,
-                    world.clients.done, world.digest, drawn, tuple(world.lines[-60:]), leaderless)
+    result = Result(
+        name,
+        seed,
+        None,
+        None,
+        world.events,
+        world.checkers.clusters.committed,
+        world.clients.done,
+        world.digest,
+        drawn,
+        tuple(world.lines[-60:]),
+        leaderless,
+    )
     if failure is None:
         return result
     if failure.excuse:
@@ -113,19 +126,20 @@ def _execute(world: World, plan: tuple[Fault, ...]) -> int:
 
 def start_hosts(world: World) -> None:
     """Create the hosts and schedule their starts according to one of the profile's bootstrap modes."""
-    rng = world.rng.child("founding")       # the label is part of the seed
+    rng = world.rng.child("founding")  # the label is part of the seed
     size = rng.choice(world.profile.sizes)
     how = rng.choice(world.profile.bootstrap)
     addresses = tuple(f"tcp://h{number}:8089" for number in range(1, size + 1))
     for number in range(size):
         joins = how in ("join", "late")
-        host = world.add_host(() if joins or how == "apart" else addresses,
-                              addresses[0] if joins and number else None)
+        host = world.add_host(
+            () if joins or how == "apart" else addresses, addresses[0] if joins and number else None
+        )
         if how == restores.RESTORED:
             restores.restore(host)
         latest = 2500 if how == "some" else 200
         if how == "subset" and rng.chance(0.4):
-            continue                                        # starts when faults are healed
+            continue  # starts when faults are healed
         world.after(rng.between(0, latest) * MS, host.start)
         if how == "apart" and rng.chance(0.5):
             world.after(2400 * MS, world.joins.write, host)
@@ -168,18 +182,27 @@ def _must_progress(world: World) -> None:
         if profile.vips and not world.kernels.at_leader:
             return False
         if any(host.process.reports_leader and host.process.machine.core.is_full for host in up):
-            return False                    # the leader refuses writes although a majority has room
+            return False  # the leader refuses writes although a majority has room
         any_eligible = any(host.eligibility.priority and host.process.is_healthy for host in up)
-        return (world.clients.done >= begin + profile.responses and world.checkers.committed > before
-                and sum(1 for host in up if host.process.reports_leader) == any_eligible)
+        return (
+            world.clients.done >= begin + profile.responses
+            and world.checkers.committed > before
+            and sum(1 for host in up if host.process.reports_leader) == any_eligible
+        )
 
     healed = world.now
     while not has_progressed():
         # A frozen node may notice its supervisor's death only now, which delays the host's restart.
         if world.now >= max(healed, world.left_behind_until) + timeout:
-            states = [f"{host.name} " + (host.process.published.state(host.process.now, host.process.instance)
-                                         if host.process and host.process.published else "down")
-                      for host in world.hosts]
+            states = [
+                f"{host.name} "
+                + (
+                    host.process.published.state(host.process.now, host.process.instance)
+                    if host.process and host.process.published
+                    else "down"
+                )
+                for host in world.hosts
+            ]
             world.fail("no progress after healing", ", ".join(states))
         world.operator.confirm_off()
         world.operator.confirm_stopped()
@@ -208,11 +231,18 @@ def _must_catch_up(world: World) -> None:
         members = leader.process.machine.core.configuration
         instances = [host.process.instance for host in up]
         all_running = all_admitted and all(member.instance in instances for member in members.members)
-        return ", ".join(f"{host.name} at {host.process.machine.applier.applied}" for host in up
-                         if members.find(host.process.instance) and not host.disk.is_full
-                         and not _may_be_refused(world, host)
-                         and (host.process.machine.applier.applied < target or all_running
-                              and members.find(host.process.instance).address != host.address))
+        return ", ".join(
+            f"{host.name} at {host.process.machine.applier.applied}"
+            for host in up
+            if members.find(host.process.instance)
+            and not host.disk.is_full
+            and not _may_be_refused(world, host)
+            and (
+                host.process.machine.applier.applied < target
+                or all_running
+                and members.find(host.process.instance).address != host.address
+            )
+        )
 
     latest = world.now + 10 * max(host.timing.election_max for host in world.hosts)
     while behind():
@@ -223,6 +253,7 @@ def _must_catch_up(world: World) -> None:
 
 def _must_detect_corruption(world: World) -> None:
     """Check that a node with a corrupted store exits soon after the next comparison (P1.6)."""
+
     def still_runs() -> str:
         return ", ".join(host.name for host in world.hosts if host.process and host.process.is_corrupted)
 
@@ -243,9 +274,13 @@ def _must_not_leak_requests(world: World) -> None:
 
     A node that its peers reject is exempt, because it receives no entries until it restarts.
     """
+
     def kept() -> str:
-        found = {host.name: list(host.process.machine.requests._open) for host in world.hosts
-                 if host.process and not _may_be_refused(world, host)}
+        found = {
+            host.name: list(host.process.machine.requests._open)
+            for host in world.hosts
+            if host.process and not _may_be_refused(world, host)
+        }
         return ", ".join(f"{name}: {tokens}" for name, tokens in found.items() if tokens)
 
     latest = world.now + 10 * max(host.timing.election_max for host in world.hosts)

@@ -22,10 +22,14 @@ from simulation.scripts import ScriptProcess
 # Zeroing 16 MiB segments would dominate the run time. The share reserved for votes is larger because a
 # simulated run holds far more elections than a real full disk would see.
 PATCHES: list[tuple[Any, str, Any]] = [
-    (wal, "SEGMENT_SIZE", 16 * 1024), (wal, "VOTES_SHARE", 4), (disk_health, "WRITE_BYTES", 4 * 1024),
+    (wal, "SEGMENT_SIZE", 16 * 1024),
+    (wal, "VOTES_SHARE", 4),
+    (disk_health, "WRITE_BYTES", 4 * 1024),
     (datadir, "read_journal", lambda path: None),
-    (HookRunner, "process_type", ScriptProcess), (VipDriver, "process_type", vips.Process),
-    (Probe, "process_type", ScriptProcess), (systemd, "guards", units.GUARDS),
+    (HookRunner, "process_type", ScriptProcess),
+    (VipDriver, "process_type", vips.Process),
+    (Probe, "process_type", ScriptProcess),
+    (systemd, "guards", units.GUARDS),
     (systemd, "parse_statuses", units.parse_statuses),
 ]
 

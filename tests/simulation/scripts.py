@@ -28,8 +28,13 @@ class ScriptProcess:
     output = None
     line = ""
 
-    def __init__(self, loop: Loop, on_line: Callable, on_end: Callable[[Outcome], None],
-                 on_stuck: Callable = lambda: None) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        on_line: Callable,
+        on_end: Callable[[Outcome], None],
+        on_stuck: Callable = lambda: None,
+    ) -> None:
         self._loop = loop
         self._on_end = on_end
         self._supervisor = loop.supervisor
@@ -40,8 +45,14 @@ class ScriptProcess:
         self._input: HookInput | None = None
         self._is_finished = self._is_ending = False
 
-    def start(self, script: Any, environment: Any, hook_input: HookInput, timeout_ns: int | None,
-              on_spawn: Callable[[Group], None]) -> None:
+    def start(
+        self,
+        script: Any,
+        environment: Any,
+        hook_input: HookInput,
+        timeout_ns: int | None,
+        on_spawn: Callable[[Group], None],
+    ) -> None:
         self._input = hook_input
         self._after(5, lambda: on_spawn(self._host.new_group()))
 
@@ -86,14 +97,13 @@ class ScriptProcess:
 
     def _switch_off(self, *, has_slept: bool) -> None:
         fails = self._supervisor.fence_failures_left > 0 and self._rng.chance(0.3)
-        if fails or has_slept:      # a script is killed when its frozen host resumes
+        if fails or has_slept:  # a script is killed when its frozen host resumes
             self._supervisor.fence_failures_left -= fails
             self._finish(FAILED)
             return
         member = self._input.member
         if not self._supervisor.parts.lease.left_ns:
-            self._world.fail("P6.9: fencing without the lease",
-                             f"{member} by {self._host.name}")
+            self._world.fail("P6.9: fencing without the lease", f"{member} by {self._host.name}")
         self._world.host_at(member).switch_off()
         self._finish(OK)
 

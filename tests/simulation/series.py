@@ -47,7 +47,7 @@ class _Tally:
         self.began = time.monotonic()
         self.done: dict[str, int] = dict.fromkeys(names, 0)
         self.broken: dict[str, list[int]] = {name: [] for name in names}
-        self.leaderless: dict[str, list[float]] = {}     # timed profiles only, in units of election max
+        self.leaderless: dict[str, list[float]] = {}  # timed profiles only, in units of election max
         self.events = self.responses = self.excused = 0
 
     def add(self, name: str, runs: Sequence[_Run]) -> None:
@@ -75,20 +75,30 @@ class _Tally:
     def progress(self, total: int) -> str:
         span = time.monotonic() - self.began
         left = span / self.runs * (total - self.runs) if self.runs else 0
-        return (f"{self.runs} of {total} runs, {sum(map(len, self.broken.values()))} failed, "
-                f"{span:.0f} s, about {left:.0f} s to go")
+        return (
+            f"{self.runs} of {total} runs, {sum(map(len, self.broken.values()))} failed, "
+            f"{span:.0f} s, about {left:.0f} s to go"
+        )
 
     def summary(self) -> list[str]:
         span = time.monotonic() - self.began
-        lines = [f"{self.runs} runs of {len(self.done)} profiles, {self.events} events, "
-                 f"{self.responses} responses, "
-                 f"{sum(map(len, self.broken.values()))} failed, {self.excused} excused, {span:.1f} s, "
-                 f"{self.events / span:.0f} events/s"]
-        lines += [f"  {name}: a leader within {USUAL} × election max in {_usual(spans)} of {len(spans)} "
-                  f"runs, worst case {max(spans):.1f}" + (": TOO SLOW" if _is_slow(spans) else "")
-                  for name, spans in self.leaderless.items() if spans]
-        return lines + [f"  {name}: seeds {' '.join(map(str, sorted(seeds)))}"
-                        for name, seeds in self.broken.items() if seeds]
+        lines = [
+            f"{self.runs} runs of {len(self.done)} profiles, {self.events} events, "
+            f"{self.responses} responses, "
+            f"{sum(map(len, self.broken.values()))} failed, {self.excused} excused, {span:.1f} s, "
+            f"{self.events / span:.0f} events/s"
+        ]
+        lines += [
+            f"  {name}: a leader within {USUAL} × election max in {_usual(spans)} of {len(spans)} "
+            f"runs, worst case {max(spans):.1f}" + (": TOO SLOW" if _is_slow(spans) else "")
+            for name, spans in self.leaderless.items()
+            if spans
+        ]
+        return lines + [
+            f"  {name}: seeds {' '.join(map(str, sorted(seeds)))}"
+            for name, seeds in self.broken.items()
+            if seeds
+        ]
 
 
 def _usual(spans: Sequence[float]) -> int:
@@ -113,8 +123,11 @@ def run_series(names: Sequence[str], seeds: range, jobs: int) -> int:
     before = signal.signal(signal.SIGTERM, _stop)
     try:
         with _signals_blocked():
-            futures.update((pool.submit(_batch, name, list(seeds[start:start + BATCH])), name)
-                           for start in range(0, len(seeds), BATCH) for name in names)
+            futures.update(
+                (pool.submit(_batch, name, list(seeds[start : start + BATCH])), name)
+                for start in range(0, len(seeds), BATCH)
+                for name in names
+            )
         _collect(futures, tally, total)
     except KeyboardInterrupt:
         stopped = True
@@ -122,7 +135,7 @@ def run_series(names: Sequence[str], seeds: range, jobs: int) -> int:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         pool.shutdown(wait=True, cancel_futures=True)
         for future in [future for future in futures if not future.cancelled()]:
-            tally.add(futures.pop(future), future.result())      # batches that were still running
+            tally.add(futures.pop(future), future.result())  # batches that were still running
         signal.signal(signal.SIGTERM, before)
     print("\n".join(tally.summary()))
     if stopped:
@@ -142,8 +155,12 @@ def _collect(futures: dict[Any, str], tally: _Tally, total: int) -> None:
         future = done.get()
         tally.add(futures.pop(future), future.result())
         if sys.stderr.isatty():
-            print(f"\r{tally.progress(total)} ", end="\n" if tally.runs == total else "", file=sys.stderr,
-                  flush=True)
+            print(
+                f"\r{tally.progress(total)} ",
+                end="\n" if tally.runs == total else "",
+                file=sys.stderr,
+                flush=True,
+            )
         elif time.monotonic() - last_report > PROGRESS_EVERY_S:
             last_report = time.monotonic()
             print(tally.progress(total), file=sys.stderr, flush=True)
@@ -153,15 +170,22 @@ def _batch(name: str, seeds: list[int]) -> list[_Run]:
     found = []
     for seed in seeds:
         result = run(name, seed)
-        found.append(_Run(seed, result.events, result.operations, result.violation or "",
-                          bool(result.excuse), result.leaderless_ns))
+        found.append(
+            _Run(
+                seed,
+                result.events,
+                result.operations,
+                result.violation or "",
+                bool(result.excuse),
+                result.leaderless_ns,
+            )
+        )
     return found
 
 
 @contextlib.contextmanager
 def _signals_blocked() -> Iterator[None]:
-    """Defer signals. One that arrives during `submit` leaves the pool half started and unable to shut down.
-    """
+    """Defer signals. One during `submit` leaves the pool half started and unable to shut down."""
     ours = {signal.SIGINT, signal.SIGTERM}
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ours)
     try:
@@ -180,7 +204,7 @@ def _init_worker() -> None:
     if sys.implementation.name == "pypy":
         importlib.import_module("pypyjit").set_param(COMPILE_EARLY)
     else:
-        gc.freeze()         # do not scan objects inherited from the parent
+        gc.freeze()  # do not scan objects inherited from the parent
         gc.set_threshold(COLLECT_EVERY)
     logging.disable(logging.CRITICAL)
     for number in (signal.SIGINT, signal.SIGTERM):

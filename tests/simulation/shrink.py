@@ -14,7 +14,7 @@ def shrink(result: Result) -> tuple[Fault, ...]:
         start = 0
         shorter = False
         while start < len(plan):
-            rest = plan[:start] + plan[start + size:]
+            rest = plan[:start] + plan[start + size :]
             if run(result.profile, result.seed, plan=tuple(rest)).rule == result.rule:
                 plan = rest
                 shorter = True

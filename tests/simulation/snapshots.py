@@ -48,7 +48,7 @@ class Snapshotter:
         try:
             step()
         except DiskError as fault:
-            self._draft = None      # the thread has died, so nothing more is written
+            self._draft = None  # the thread has died, so nothing more is written
             host.disk_failed(fault)
 
     def _begin(self) -> None:

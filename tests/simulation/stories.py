@@ -28,8 +28,9 @@ from simulation.world import World
 
 DIRECTORY = Path(__file__).resolve().parent.parent / "stories"
 _KINDS = {"service": UNIT, "hooks": HOOKS, "lead": LEAD}
-_CHECK = schema.Check(("/check",), schema.CHECK_INTERVAL_NS, schema.CHECK_TIMEOUT_NS, schema.FALL,
-                      schema.RISE)
+_CHECK = schema.Check(
+    ("/check",), schema.CHECK_INTERVAL_NS, schema.CHECK_TIMEOUT_NS, schema.FALL, schema.RISE
+)
 _MONITOR = schema.Check(("/monitor",), schema.MONITOR_INTERVAL_NS, schema.MONITOR_TIMEOUT_NS, schema.FALL)
 # The words after `cluster with`, and how each changes the profile.
 _OPTIONS: dict[str, dict] = {
@@ -42,9 +43,18 @@ _OPTIONS: dict[str, dict] = {
     "slow-monitor": {"monitors": (_MONITOR._replace(start_period_ns=60 * SECOND),)},
 }
 _PROFILE = Profile(
-    "story", {}, "", clients=0, slow=0.0, hooks=True, required_fence=0.0, log_bytes=1 << 30,
+    "story",
+    {},
+    "",
+    clients=0,
+    slow=0.0,
+    hooks=True,
+    required_fence=0.0,
+    log_bytes=1 << 30,
     timing=Timing(schema.HEARTBEAT_NS, schema.ELECTION_MIN_NS, schema.ELECTION_MAX_NS),
-    delays_ms=(schema.TAKEOVER_DELAY_NS // MS,), preempt_ms=schema.PREEMPT_DELAY_NS // MS)
+    delays_ms=(schema.TAKEOVER_DELAY_NS // MS,),
+    preempt_ms=schema.PREEMPT_DELAY_NS // MS,
+)
 
 
 class _FixedRng(Rng):
@@ -78,7 +88,8 @@ class Story:
             host.start()
         self.world.run_until(10 * SECOND)
         self.world.on_announce = lambda who, what: self.log.append(
-            f"{(self.world.now - self._since) / SECOND:5.1f} s  {who}  {what}")
+            f"{(self.world.now - self._since) / SECOND:5.1f} s  {who}  {what}"
+        )
         self.log.append(f"{_leader(self.world).name}  {_status(_leader(self.world))}")
 
     def execute(self, sentence: str) -> None:
@@ -114,7 +125,8 @@ def _status(host: Host) -> str:
     if process and process.published.wait:
         parts[0] += f" ({_short(process.published.wait.reason)})"
     running = ["the VIP"] * (host in world.kernels.holders) + [
-        kind for kind in world.applications.kinds if world.applications.runs_at(host, kind)]
+        kind for kind in world.applications.kinds if world.applications.runs_at(host, kind)
+    ]
     parts += [f"runs {' and '.join(running)}"] * bool(running)
     report = host.supervisor.report if host.supervisor else None
     if report and report.cause:
@@ -133,8 +145,12 @@ def _leader(world: World) -> Host:
 
 
 def _routes(host: Host) -> list[tuple[str, str]]:
-    return [route for other in host.world.hosts if other is not host
-            for route in ((host.address, other.address), (other.address, host.address))]
+    return [
+        route
+        for other in host.world.hosts
+        if other is not host
+        for route in ((host.address, other.address), (other.address, host.address))
+    ]
 
 
 def _cut_off_for(host: Host, span_ns: int) -> None:
@@ -146,6 +162,7 @@ def _stay_down(action: Callable[[Host], None]) -> Callable[[Host], None]:
     def stay_down(host: Host) -> None:
         host.is_down = True
         action(host)
+
     return stay_down
 
 
@@ -155,8 +172,9 @@ def _restart_unit(host: Host, span_ns: int = SECOND) -> None:
 
 
 def _transfer(host: Host) -> None:
-    host.world.transfers.request(_leader(host.world).process, host.process.instance, timeout_ms=200_000,
-                             by=f"root@{host.name}")
+    host.world.transfers.request(
+        _leader(host.world).process, host.process.instance, timeout_ms=200_000, by=f"root@{host.name}"
+    )
 
 
 def _set(name: str, value: object, *, of_unit: bool = False) -> Callable[[Host], None]:
@@ -196,7 +214,8 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator reloads HOST": lambda host: host.supervisor.reload(),
     "operator transfers to HOST": _transfer,
     "operator confirms that HOST has stopped": lambda host: host.world.transfers.request(
-        _leader(host.world).process, host.address, RequestKind.FENCED),
+        _leader(host.world).process, host.address, RequestKind.FENCED
+    ),
     "operator pauses": lambda story: story.world.pauses.request(_leader(story.world).process, is_on=True),
     "operator resumes": lambda story: story.world.pauses.request(_leader(story.world).process, is_on=False),
 }
@@ -213,7 +232,7 @@ def run_text(text: str, name: str = "story") -> str:
                 if story:
                     story.execute(command.text)
                 elif command.text.startswith("cluster with "):
-                    story = Story(re.split(r", | and ", command.text[len("cluster with "):]))
+                    story = Story(re.split(r", | and ", command.text[len("cluster with ") :]))
                 else:
                     raise BadScript("a story must start with: cluster with ...")
             except BadScript as error:

@@ -139,14 +139,41 @@ def _configuration(host: Host) -> NodeConfig:
     kinds = host.world.applications.kinds
     address = parse(host.address)
     retry = int(host.rng.child("retry").chance(0.3))
-    events = tuple((name, Script(("/" + name,), HOOK_TIMEOUT_NS, retry)) for name in ("leader", "follower")
-                   if HOOKS in kinds)
-    return NodeConfig("/c", address, address.host, address.host, None, host.name, (), 1, 2, 3, None,
-                      "/simulated", False, None, "info", events, None, (), True, host.name, "", None,
-                      takeover_delay_ns=host.takeover_delay, services=(UNIT,) if UNIT in kinds else (),
-                      checks=profile.checks, monitors=profile.monitors,
-                      virtual_addresses=WANTED if profile.vips else (),
-                      fence=Script(("/fence",), HOOK_TIMEOUT_NS) if profile.fences else None)
+    events = tuple(
+        (name, Script(("/" + name,), HOOK_TIMEOUT_NS, retry))
+        for name in ("leader", "follower")
+        if HOOKS in kinds
+    )
+    return NodeConfig(
+        "/c",
+        address,
+        address.host,
+        address.host,
+        None,
+        host.name,
+        (),
+        1,
+        2,
+        3,
+        None,
+        "/simulated",
+        False,
+        None,
+        "info",
+        events,
+        None,
+        (),
+        True,
+        host.name,
+        "",
+        None,
+        takeover_delay_ns=host.takeover_delay,
+        services=(UNIT,) if UNIT in kinds else (),
+        checks=profile.checks,
+        monitors=profile.monitors,
+        virtual_addresses=WANTED if profile.vips else (),
+        fence=Script(("/fence",), HOOK_TIMEOUT_NS) if profile.fences else None,
+    )
 
 
 class Supervisor:
@@ -173,14 +200,24 @@ class Supervisor:
         context.groups = SimpleNamespace(attach=_ignore, register=_ignore)
         self._reports = context.reports
         platform = Platform(self._make_drivers, self._save, lambda loop, path, done: done(host.disk_problem))
-        self.parts = _Parts(context, self._node, self._notify, self._shut_down,
-                            lambda: host.clock.at(self.world.now), platform)
+        self.parts = _Parts(
+            context,
+            self._node,
+            self._notify,
+            self._shut_down,
+            lambda: host.clock.at(self.world.now),
+            platform,
+        )
         self.parts.resources._perform = functools.partial(log.perform, self.parts.resources._perform)
 
-    def _make_drivers(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post
-                      ) -> dict[Kind, Driver]:
-        return {**make_drivers(context, node, lease, post), Kind.ORPHANS: _OrphanDriver(self, post),
-                Kind.COMMAND: Commands(context, node, lease, post)}
+    def _make_drivers(
+        self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post
+    ) -> dict[Kind, Driver]:
+        return {
+            **make_drivers(context, node, lease, post),
+            Kind.ORPHANS: _OrphanDriver(self, post),
+            Kind.COMMAND: Commands(context, node, lease, post),
+        }
 
     @property
     def report(self) -> Report:
@@ -188,15 +225,18 @@ class Supervisor:
 
     # --- the journal
 
-    def _save(self, loop: Loop, data_dir: str, journal: Journal | None, on_done: Callable[[str], None]
-              ) -> None:
+    def _save(
+        self, loop: Loop, data_dir: str, journal: Journal | None, on_done: Callable[[str], None]
+    ) -> None:
         """Rename, then sync. Either may fail, and a power loss between them may undo the rename."""
         host = self.host
         text = encode_journal(journal).decode() if journal else None
 
         def later(step: Callable[[], None]) -> None:
-            loop.after(self.rng.between(0, WRITE_MS * MS),
-                       lambda: later(step) if host.disk_hangs else fail() if host.journal_fails else step())
+            loop.after(
+                self.rng.between(0, WRITE_MS * MS),
+                lambda: later(step) if host.disk_hangs else fail() if host.journal_fails else step(),
+            )
 
         def fail() -> None:
             self._finish_write = _ignore
@@ -227,9 +267,14 @@ class Supervisor:
         self._fence = FenceTarget()
         self.parts.attach(_FakeLeaseState(process))
         if is_first:
-            self.parts.recover(ipc.DirectoryOpened(
-                same_lock=True, same_boot=not self.host.has_rebooted,
-                journal=self.host.journal, instance=process.instance))
+            self.parts.recover(
+                ipc.DirectoryOpened(
+                    same_lock=True,
+                    same_boot=not self.host.has_rebooted,
+                    journal=self.host.journal,
+                    instance=process.instance,
+                )
+            )
             self.host.has_rebooted = False
             if LEAD in self.world.applications.kinds:
                 self.parts.resources.drivers[Kind.COMMAND].expect_client()
@@ -253,8 +298,13 @@ class Supervisor:
         self._last_state = output
         if state == "LEADER" != previous:
             self.world.announce(self.host.name, "is the leader")
-        self._later(process, self.parts.receive_state, ipc.StateChanged(
-            state, previous, status.view.term, status.leader_address, status.cause, (), "", output[2]))
+        self._later(
+            process,
+            self.parts.receive_state,
+            ipc.StateChanged(
+                state, previous, status.view.term, status.leader_address, status.cause, (), "", output[2]
+            ),
+        )
 
     def _later(self, process: Process, receive: Callable[[Any], None], message: ipc.FromNode) -> None:
         self.world.after(SOCKET_NS, lambda: self.is_alive and process is self.process and receive(message))
@@ -301,8 +351,24 @@ class Supervisor:
     def _notify_peers(self, kind: int, term: int, body: bytes) -> None:
         known = self._known
         address = self.host.address
-        hello = Hello(VERSION, SUPERVISOR, known.machine.cluster_id, address, "",
-                      known.instance, known.incarnation, "", term)
-        self.world.network.notify(address, hello, kind, {
-            member.address: body for member in known.published.view.configuration.members
-            if member.address != address})
+        hello = Hello(
+            VERSION,
+            SUPERVISOR,
+            known.machine.cluster_id,
+            address,
+            "",
+            known.instance,
+            known.incarnation,
+            "",
+            term,
+        )
+        self.world.network.notify(
+            address,
+            hello,
+            kind,
+            {
+                member.address: body
+                for member in known.published.view.configuration.members
+                if member.address != address
+            },
+        )

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 MS = 1_000_000
 TIMEOUT_MS = 1500
-FIRST_TOKEN = 1 << 40       # above the tokens of clients
+FIRST_TOKEN = 1 << 40  # above the tokens of clients
 
 
 class Transfers:
@@ -22,8 +22,14 @@ class Transfers:
         self._responses: dict[int, int] = {}
         self.done = 0
 
-    def request(self, process: Process, to: str, kind: RequestKind = RequestKind.TRANSFER,
-            timeout_ms: int = TIMEOUT_MS, by: str = "") -> None:
+    def request(
+        self,
+        process: Process,
+        to: str,
+        kind: RequestKind = RequestKind.TRANSFER,
+        timeout_ms: int = TIMEOUT_MS,
+        by: str = "",
+    ) -> None:
         """Send a request to `process`. For a transfer, `to` is the target instance, or empty for the best
         one.
         """

@@ -21,8 +21,8 @@ _INACTIVE = UnitStatus(stop_timeout_ns=90_000 * MS)
 
 
 class StopFault(enum.Enum):
-    STUCK = "stuck"                    # a process survives, even SIGKILL, and systemd sees it
-    UNVERIFIABLE = "unverifiable"      # ExecStop fails, and systemd cannot see the leftovers
+    STUCK = "stuck"  # a process survives, even SIGKILL, and systemd sees it
+    UNVERIFIABLE = "unverifiable"  # ExecStop fails, and systemd cannot see the leftovers
 
 
 class Guards:
@@ -79,7 +79,7 @@ class Unit:
                 on_line(self._last_success)
         elif "show" in argv:
             own = self._status._replace(load="bad-setting") if self.is_unloadable else self._status
-            for name in argv[argv.index("--") + 1:]:
+            for name in argv[argv.index("--") + 1 :]:
                 on_line(own if name == UNIT else _INACTIVE)
         elif "start" in argv:
             self._applications.check_start(self._host)
@@ -128,8 +128,13 @@ class Unit:
         elif fault is StopFault.STUCK:
             self._set(active=Activity.FAILED, result="timeout", has_processes=True)
         else:
-            self._set(active=Activity.FAILED, result="exit-code", has_processes=False, main_started_ns=0,
-                      stop_command_incomplete=True)
+            self._set(
+                active=Activity.FAILED,
+                result="exit-code",
+                has_processes=False,
+                main_started_ns=0,
+                stop_command_incomplete=True,
+            )
 
     def crash(self, *, restarts: bool) -> None:
         """Kill the unit's process. If `restarts` is set, systemd restarts it immediately."""

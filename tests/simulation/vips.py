@@ -77,7 +77,8 @@ class Kernels:
     def is_clear(self, host: Host) -> bool:
         """Return True if `host` has neither the VIP nor a process that could add it."""
         return host not in self.holders and all(
-            process.status is not None for process in self.processes if process.host is host)
+            process.status is not None for process in self.processes if process.host is host
+        )
 
     @property
     def at_leader(self) -> bool:
@@ -88,10 +89,15 @@ class Kernels:
 class Process:
     """Replaces `raftctl.resources.vip_process.VipProcess` and its child process."""
 
-    pid = 1 << 30           # not a real PID
+    pid = 1 << 30  # not a real PID
 
-    def __init__(self, loop: Any, wanted: Sequence[VirtualAddress], left_ns: Callable[[], int],
-                 on_news: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(
+        self,
+        loop: Any,
+        wanted: Sequence[VirtualAddress],
+        left_ns: Callable[[], int],
+        on_news: Callable[[dict[str, Any]], None],
+    ) -> None:
         self._supervisor = loop.supervisor
         self._left_ns = left_ns
         self._on_news = on_news

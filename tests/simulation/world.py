@@ -44,8 +44,13 @@ class World:
     `now` is the time in ns since the start of the run. `on_trace` receives each line of the trace.
     """
 
-    def __init__(self, profile: Profile, seed: int, on_trace: Callable[[str], None] | None = None,
-                 rng: Rng | None = None) -> None:
+    def __init__(
+        self,
+        profile: Profile,
+        seed: int,
+        on_trace: Callable[[str], None] | None = None,
+        rng: Rng | None = None,
+    ) -> None:
         self.profile = profile
         self.seed = seed
         self.rng = rng or Rng(f"{profile.seed_label or profile.name} {seed}")
@@ -59,13 +64,13 @@ class World:
         self._pushed = self._clusters = 0
         self._tick_rng = self.rng.child("turns")
         self.hosts: list[Host] = []
-        self.copies: list[Host] = []            # extra hosts that run on a copied directory (P7)
+        self.copies: list[Host] = []  # extra hosts that run on a copied directory (P7)
         self.excuses: list[str] = []
-        self.clocks_stopped = False             # any host's clocks have ever been stopped
+        self.clocks_stopped = False  # any host's clocks have ever been stopped
         self.left_behind_until = 0  # until when peers may wait for a killed supervisor's resources
-        self.bootstrapped: Host | None = None    # the target of a manual bootstrap
+        self.bootstrapped: Host | None = None  # the target of a manual bootstrap
         self._by_address: dict[str, Host] = {}
-        self.moves = 0                          # number of address changes
+        self.moves = 0  # number of address changes
         self.network = Network(self, profile.latency_ms, profile.slow)
         self.checkers = Checkers(self)
         self.chunk_triggers = ChunkTriggers()

@@ -26,15 +26,20 @@ class Node:
     """Acts as inbox, status and history. `replies` gives the response for each kind of request."""
 
     def __init__(self, directory, role=LEADER, **replies):
-        self.replies = dict.fromkeys((RequestKind.TRANSFER, RequestKind.TAKEN_OVER),
-                                     NodeResponse(None, 0, b"i2"))
+        self.replies = dict.fromkeys(
+            (RequestKind.TRANSFER, RequestKind.TAKEN_OVER), NodeResponse(None, 0, b"i2")
+        )
         kinds = {kind.name.lower(): kind for kind in RequestKind} | {"remote": RequestKind.REMOTE_ACTION}
         self.replies.update({kinds[kind]: answer for kind, answer in replies.items()})
         self.submitted = []
         self.calls = []
         self.notes = []
-        self.latest = SimpleNamespace(view=SimpleNamespace(role=role, configuration=MEMBERS, removed=ORIGIN),
-                                     leader_address="tcp://h1:1", pause=Pause(), runs_at="tcp://h1:1")
+        self.latest = SimpleNamespace(
+            view=SimpleNamespace(role=role, configuration=MEMBERS, removed=ORIGIN),
+            leader_address="tcp://h1:1",
+            pause=Pause(),
+            runs_at="tcp://h1:1",
+        )
         self.drain = Drain(str(directory))
         eligibility = EligibilityState(self.drain, self, has_check=False)
         self.actions = CommandHandlers(self, self, None, self, eligibility, None, None)

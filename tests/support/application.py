@@ -22,8 +22,10 @@ COMMAND = [sys.executable, "-I", "-S", os.path.abspath(__file__)]
 
 def record(directory: str, host: str, event: str, at_ns: int | None = None) -> None:
     """Atomically append "TIME_NS HOST EVENT TERM" to the log. The time defaults to now."""
-    line = (f"{time.monotonic_ns() if at_ns is None else at_ns} {host} {event} "
-            f"{os.environ.get('RAFTCTL_TERM', '?')}\n")
+    line = (
+        f"{time.monotonic_ns() if at_ns is None else at_ns} {host} {event} "
+        f"{os.environ.get('RAFTCTL_TERM', '?')}\n"
+    )
     descriptor = os.open(os.path.join(directory, LOG), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     os.write(descriptor, line.encode())
     os.close(descriptor)
@@ -35,6 +37,7 @@ def serve(directory: str, host: str, slow_s: float, *, logs_killed: bool = False
     A killed instance cannot log its own end. With `logs_killed`, each instance writes a heartbeat to the lock
     file, and its successor logs "killed" with the time of the last one.
     """
+
     def beat() -> None:
         if logs_killed:
             os.pwrite(lock, f"{host} {time.monotonic_ns()}".encode("ascii"), 0)
@@ -57,7 +60,7 @@ def serve(directory: str, host: str, slow_s: float, *, logs_killed: bool = False
     record(directory, host, "begin")
     try:
         os.write(1, b"ready\n")
-    except BrokenPipeError:          # the hook has been killed
+    except BrokenPipeError:  # the hook has been killed
         pass
     until = None
     while (until is None or time.monotonic() < until) and not os.path.exists(over):
@@ -72,7 +75,7 @@ def serve(directory: str, host: str, slow_s: float, *, logs_killed: bool = False
 def start(directory: str, host: str, slow_s: float) -> int:
     """The `leader` hook: start the application in its own session, and wait until it is ready."""
     if os.path.exists(stop_fails_file(directory, host)):
-        return 0            # still running; `systemctl start` also succeeds for an active unit
+        return 0  # still running; `systemctl start` also succeeds for an active unit
     reading, writing = os.pipe()
     pid = os.fork()
     if not pid:
@@ -87,7 +90,7 @@ def start(directory: str, host: str, slow_s: float) -> int:
     part = pid_file(directory, host) + ".new"
     with open(part, "w", encoding="ascii") as file:
         file.write(str(pid))
-    os.rename(part, pid_file(directory, host))          # readers never see a partial PID
+    os.rename(part, pid_file(directory, host))  # readers never see a partial PID
     return 0 if os.read(reading, 100) == b"ready\n" else 1
 
 

@@ -34,9 +34,13 @@ class HookCluster:
         """Write the script that serves as both hooks of a host; return its path."""
         path = os.path.join(self.directory, f"hook{port}.sh")
         with open(path, "w", encoding="utf-8") as file:
-            file.write(HOOK.format(pid=shlex.quote(application.pid_file(self.directory, port)),
-                                   stop_fails=shlex.quote(application.stop_fails_file(self.directory, port)),
-                                   command=shlex.join(application.COMMAND)))
+            file.write(
+                HOOK.format(
+                    pid=shlex.quote(application.pid_file(self.directory, port)),
+                    stop_fails=shlex.quote(application.stop_fails_file(self.directory, port)),
+                    command=shlex.join(application.COMMAND),
+                )
+            )
         os.chmod(path, 0o755)
         return path
 
@@ -49,7 +53,7 @@ class HookCluster:
         self.end_applications()
         for host in self.cluster.hosts:
             host.kill()
-        for host in self.cluster.hosts:       # clean up after the killed supervisors
+        for host in self.cluster.hosts:  # clean up after the killed supervisors
             application.stop(self.directory, str(host.port))
 
     def end_applications(self):
@@ -79,8 +83,17 @@ class HookCluster:
 
     def wait_running_on_leader(self):
         """Wait until the application runs on the host that is LEADER; return that host."""
-        return wait_for(lambda: next((host for host in self.cluster.hosts if host.port == self.running()
-                                      and host.state() == "LEADER"), None), "it runs on the leader")
+        return wait_for(
+            lambda: next(
+                (
+                    host
+                    for host in self.cluster.hosts
+                    if host.port == self.running() and host.state() == "LEADER"
+                ),
+                None,
+            ),
+            "it runs on the leader",
+        )
 
     def wait_healthy(self):
         """Wait until all hosts agree on a leader and the application runs there; return that host."""
@@ -150,8 +163,11 @@ class LeadCluster(HookCluster):
 
     def lead(self, host, *argv, options=("--restart",)):
         with open(os.path.join(host.directory, "lead"), "ab") as errors:
-            self.leads[host] = subprocess.Popen([*PROGRAM, "-c", host.config, "lead", *options, "--", *argv],
-                                                stdin=subprocess.DEVNULL, stderr=errors)
+            self.leads[host] = subprocess.Popen(
+                [*PROGRAM, "-c", host.config, "lead", *options, "--", *argv],
+                stdin=subprocess.DEVNULL,
+                stderr=errors,
+            )
         return self.leads[host]
 
     def pid(self, host):

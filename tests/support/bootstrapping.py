@@ -17,8 +17,9 @@ def instance_of(address):
 
 
 def hello_of(is_fresh, bootstrap_list, cluster_id, instance):
-    return Hello(VERSION, PEER, cluster_id, "", "", instance, 1, "s", fresh=is_fresh,
-                 bootstrap_list=bootstrap_list)
+    return Hello(
+        VERSION, PEER, cluster_id, "", "", instance, 1, "s", fresh=is_fresh, bootstrap_list=bootstrap_list
+    )
 
 
 def fresh(address, bootstrap_list=ADDRESSES, instance=None):

@@ -105,8 +105,9 @@ def wait_for(condition: Callable[[], Any], what: str | Callable[[], str]) -> Any
 
 def raftctl(*args: str, **options: Any) -> subprocess.CompletedProcess[bytes]:
     """Run the command line as a user would."""
-    return subprocess.run([*PROGRAM, *args], capture_output=True, timeout=WAIT_TIMEOUT_S, check=False,
-                          **options)
+    return subprocess.run(
+        [*PROGRAM, *args], capture_output=True, timeout=WAIT_TIMEOUT_S, check=False, **options
+    )
 
 
 def has_exited(pid: int) -> bool:
@@ -114,7 +115,7 @@ def has_exited(pid: int) -> bool:
     try:
         with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as file:
             return file.read().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):      # it may exit between open and read
+    except (FileNotFoundError, ProcessLookupError):  # it may exit between open and read
         return True
 
 
@@ -140,15 +141,27 @@ def processes() -> Iterator[ProcessEntry]:
 
 def node_of(supervisor: int) -> int | None:
     """Return the PID of a supervisor's node process, or None."""
-    return next((process.pid for process in processes()
-                 if process.parent == supervisor and "--supervisor-fd" in process.argv), None)
+    return next(
+        (
+            process.pid
+            for process in processes()
+            if process.parent == supervisor and "--supervisor-fd" in process.argv
+        ),
+        None,
+    )
 
 
 class Host:
     """A supervisor and its node, with their own configuration, data directory and log."""
 
-    def __init__(self, directory: str, port: int, settings: dict[str, Any], ip: str = "127.0.0.1",
-                 inside: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        directory: str,
+        port: int,
+        settings: dict[str, Any],
+        ip: str = "127.0.0.1",
+        inside: Sequence[str] = (),
+    ) -> None:
         self.port = port
         self.address = f"tcp://{ip}:{port}"
         self._inside = list(inside)
@@ -158,8 +171,12 @@ class Host:
         os.makedirs(self.directory)
         self.config = os.path.join(self.directory, "config.json")
         self.log = os.path.join(self.directory, "log")
-        self.settings = {"address": self.address, "dataDir": os.path.join(self.directory, "data"),
-                         "logFile": self.log, **settings}
+        self.settings = {
+            "address": self.address,
+            "dataDir": os.path.join(self.directory, "data"),
+            "logFile": self.log,
+            **settings,
+        }
         self.supervisor: subprocess.Popen[bytes] | None = None
         self.write_config()
 
@@ -173,15 +190,23 @@ class Host:
     def spawn(self, *args: str) -> subprocess.Popen[bytes]:
         """Start a command on this host, in a session of its own."""
         with open(os.path.join(self.directory, "stderr"), "ab") as errors:
-            return subprocess.Popen([*self._inside, *(self.program or PROGRAM), "-c", self.config, *args],
-                                    start_new_session=True, stdin=subprocess.DEVNULL,
-                                    stdout=subprocess.DEVNULL, stderr=errors)
+            return subprocess.Popen(
+                [*self._inside, *(self.program or PROGRAM), "-c", self.config, *args],
+                start_new_session=True,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=errors,
+            )
 
     def raftctl(self, *args: str) -> subprocess.CompletedProcess[bytes]:
         """Run the command line on this host."""
-        return subprocess.run([*self._inside, *(self.program or PROGRAM), "-c", self.config, *args],
-                              capture_output=True, timeout=WAIT_TIMEOUT_S, check=False,
-                              stdin=subprocess.DEVNULL)
+        return subprocess.run(
+            [*self._inside, *(self.program or PROGRAM), "-c", self.config, *args],
+            capture_output=True,
+            timeout=WAIT_TIMEOUT_S,
+            check=False,
+            stdin=subprocess.DEVNULL,
+        )
 
     def request(self, action: str, **fields: Any) -> dict[str, Any]:
         """Send a request to the command socket; return the reply, or {} if the daemon does not respond."""
@@ -235,8 +260,9 @@ class Host:
 
     def copy_data(self, to: str) -> None:
         """Copy the data directory of a running node, skipping sockets and temporary files."""
-        shutil.copytree(os.path.join(self.directory, "data"), to,
-                        ignore=shutil.ignore_patterns("*.sock", "*.new"))
+        shutil.copytree(
+            os.path.join(self.directory, "data"), to, ignore=shutil.ignore_patterns("*.sock", "*.new")
+        )
 
     def log_text(self) -> str:
         """Return the log so far. A running daemon writes each line slightly after the event."""
@@ -258,11 +284,14 @@ class Cluster:
         """With a `network`, each host gets its own namespace; otherwise all share the loopback interface."""
         ports = sorted(free_ports(count))
         common = {**self.SETTINGS, **({"insecure": True} if network else {}), **settings}
-        places = [(network.ip(number), network.inside(number)) if network else ("127.0.0.1", [])
-                  for number in range(count)]
+        places = [
+            (network.ip(number), network.inside(number)) if network else ("127.0.0.1", [])
+            for number in range(count)
+        ]
         common.setdefault("clusterNodes", [f"tcp://{ip}:{port}" for port, (ip, _) in zip(ports, places)])
-        self.hosts = [Host(str(directory), port, common, ip, inside)
-                      for port, (ip, inside) in zip(ports, places)]
+        self.hosts = [
+            Host(str(directory), port, common, ip, inside) for port, (ip, inside) in zip(ports, places)
+        ]
 
     def __enter__(self):
         return self
@@ -288,6 +317,7 @@ class Cluster:
 
     def leader(self) -> Host:
         """Wait until exactly one host is LEADER and all other running hosts follow it; return it."""
+
         def settled() -> Host | None:
             states = {host: host.request("state") for host in self.hosts if host.supervisor is not None}
             leaders = [host for host, state in states.items() if state.get("state") == "LEADER"]
@@ -295,9 +325,26 @@ class Cluster:
             terms = [states[host]["term"] for host in leaders]
             assert all(former < later for former, later in zip(terms, terms[1:])), f"two leaders: {states}"
             # A joining node knows its leader before it has the log, and serves no clients until then.
-            follow = all(state.get("leader") == leaders[0].address and state["state"] != "UNINITIALIZED"
-                         for state in states.values()) if len(leaders) == 1 else False
+            follow = (
+                all(
+                    state.get("leader") == leaders[0].address and state["state"] != "UNINITIALIZED"
+                    for state in states.values()
+                )
+                if len(leaders) == 1
+                else False
+            )
             return leaders[0] if follow else None
-        return wait_for(settled, lambda: "all hosts agree on one leader: " + str(
-            {host.port: host.request("state") or host.log_text()[-1000:]
-             for host in self.hosts if host.supervisor is not None}))
+
+        return wait_for(
+            settled,
+            lambda: (
+                "all hosts agree on one leader: "
+                + str(
+                    {
+                        host.port: host.request("state") or host.log_text()[-1000:]
+                        for host in self.hosts
+                        if host.supervisor is not None
+                    }
+                )
+            ),
+        )

@@ -61,7 +61,7 @@ class Model:
             self.base = write.base
             self.entries = []
         for each in write.entries:
-            del self.entries[each.index - self.base.index - 1:]
+            del self.entries[each.index - self.base.index - 1 :]
             self.entries.append(each)
         self.dropped = max(self.dropped, write.drop_upto)
 
@@ -71,9 +71,12 @@ class Model:
             return False
         gone = found.base.index - self.base.index
         positions = [self.base, *(each.position for each in self.entries)]
-        return (0 <= gone < len(positions) and found.base == positions[gone]
-                and (not gone or found.base.index <= self.dropped)
-                and list(found.entries) == self.entries[gone:])
+        return (
+            0 <= gone < len(positions)
+            and found.base == positions[gone]
+            and (not gone or found.base.index <= self.dropped)
+            and list(found.entries) == self.entries[gone:]
+        )
 
 
 class Workload:
@@ -83,9 +86,9 @@ class Workload:
         self.disk = disk
         self.finished = False
         self.acknowledged = self.in_flight = Model()
-        self.marks = []         # durable, newest first
-        self.pending = None       # a snapshot that may have become durable
-        self.refused = 0        # snapshots rejected for lack of space
+        self.marks = []  # durable, newest first
+        self.pending = None  # a snapshot that may have become durable
+        self.refused = 0  # snapshots rejected for lack of space
         self.full_seen = 0
 
     def begin(self):
@@ -124,7 +127,7 @@ class Workload:
             self.pending = None
             return
         for offset in range(0, found.size, 400):
-            writer.write(body(found)[offset:offset + 400])
+            writer.write(body(found)[offset : offset + 400])
         writer.finish()
         self._durable(found)
 
@@ -132,7 +135,7 @@ class Workload:
         while not self.write(chunk=Chunk(found, 0, b"")):
             self.refused += 1
         for offset in range(0, found.size, size):
-            chunk = Chunk(found, offset, body(found)[offset:offset + size])
+            chunk = Chunk(found, offset, body(found)[offset : offset + size])
             self.write(chunk=chunk, **(last if chunk.is_last else {}))
 
     def run(self):
@@ -140,13 +143,13 @@ class Workload:
         self.write(hard=HardState(1, "n1", 5), entries=entries(1, 2, 1), memory=b"one")
         self.write(entries=entries(3, 4, 1))
         self.write(hard=HardState(2, "n2", 5), committed=3)
-        self.write(entries=entries(5, 7, 2))                      # starts a segment
+        self.write(entries=entries(5, 7, 2))  # starts a segment
         self.take_snapshot(mark(4, 1, 1000))
-        self.write(entries=entries(6, 9, 3), memory=b"two")       # overwrites across a segment boundary
+        self.write(entries=entries(6, 9, 3), memory=b"two")  # overwrites across a segment boundary
         self.take_snapshot(mark(7, 3, 900))
         self.write(entries=entries(10, 11, 3), drop_upto=4)
-        self.write(entries=entries(12, 24, 3), committed=10)      # larger than two segments
-        self.write(entries=(entry(20, 4),), drop_upto=4)          # overwrites an earlier segment
+        self.write(entries=entries(12, 24, 3), committed=10)  # larger than two segments
+        self.write(entries=(entry(20, 4),), drop_upto=4)  # overwrites an earlier segment
         self.take_snapshot(mark(19, 3, 10))
         self.write(hard=HardState(5, None, 6), drop_upto=7)
         self.write(committed=19)
@@ -167,8 +170,9 @@ class Workload:
 
     def _check_marks(self, snapshots):
         kept = list(snapshots.marks)
-        with_pending = sorted(self.marks + [self.pending] if self.pending else self.marks,
-                            key=lambda one: -one.position.index)[:2]
+        with_pending = sorted(
+            self.marks + [self.pending] if self.pending else self.marks, key=lambda one: -one.position.index
+        )[:2]
         assert kept in (self.marks, with_pending), (kept, self.marks, self.pending)
         assert not snapshots.warnings
         for one in kept:

@@ -13,8 +13,14 @@ from raftctl.observe.report import MemberReport, MemberRow
 from raftctl.raft.messages import ORIGIN
 from raftctl.util.instants import Instant
 
-CONFIG = SimpleNamespace(name="h1", service_name="raftctl", data_dir="/data", path="/etc/raftctl.json",
-                         store_limit=1 << 20, has_workload=False)
+CONFIG = SimpleNamespace(
+    name="h1",
+    service_name="raftctl",
+    data_dir="/data",
+    path="/etc/raftctl.json",
+    store_limit=1 << 20,
+    has_workload=False,
+)
 
 
 def address(name):
@@ -22,8 +28,9 @@ def address(name):
 
 
 def row(name, code=None, **fields):
-    return MemberRow(address(name), name, name, connected=code is None, problem=code and code.value,
-                     problem_code=code)._replace(**fields)
+    return MemberRow(
+        address(name), name, name, connected=code is None, problem=code and code.value, problem_code=code
+    )._replace(**fields)
 
 
 def report(state="FOLLOWER", **fields):
@@ -31,15 +38,17 @@ def report(state="FOLLOWER", **fields):
 
 
 def node_status(*, is_full=False, **fields):
-    view = SimpleNamespace(removed=ORIGIN, is_full=is_full, is_hung=False,
-                           configuration=SimpleNamespace(members=()))
+    view = SimpleNamespace(
+        removed=ORIGIN, is_full=is_full, is_hung=False, configuration=SimpleNamespace(members=())
+    )
     required = dict.fromkeys(name for name in NodeStatus._fields if name not in NodeStatus._field_defaults)
     return NodeStatus(**{**required, "view": view, "leader_address": address("h1"), **fields})
 
 
 def cluster_facts(*members, status=None, **fields):
-    return ClusterFacts(CONFIG, status or node_status(), address("h1"), "h1", (), members, {}, Instant(0, 0),
-                        silence_ms=2000)._replace(**fields)
+    return ClusterFacts(
+        CONFIG, status or node_status(), address("h1"), "h1", (), members, {}, Instant(0, 0), silence_ms=2000
+    )._replace(**fields)
 
 
 def host_facts(*reports, **fields):

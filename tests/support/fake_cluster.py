@@ -42,7 +42,7 @@ class Host(Ports):
         self.listed = listed
         self.join = join
         self.first_address = address
-        self.up: set = set()                  # the addresses that it is connected to
+        self.up: set = set()  # the addresses that it is connected to
         self.incarnation = 0
         self.wiped = 0
         self.hard = HardState()
@@ -52,8 +52,8 @@ class Host(Ports):
         self.base = ORIGIN
         self.snapshots = {}
         self.part = b""
-        self.has_room = True                  # for snapshots and the level
-        self.max_level = self.level = FIRST_LEVEL     # the format levels of its release and its data
+        self.has_room = True  # for snapshots and the level
+        self.max_level = self.level = FIRST_LEVEL  # the format levels of its release and its data
         self.release = __version__
         self.alive = False
         self.exit_reason = ""
@@ -68,7 +68,7 @@ class Host(Ports):
         self.targets = ()
         self.replies = {}
         self.decisions = []
-        self.refused: dict = {}               # address → when its last failed dial was reported
+        self.refused: dict = {}  # address → when its last failed dial was reported
         self.published: NodeStatus | None = None
         if self.log and not self.base.index and not self.cluster_id:
             self.cluster_id = decode(self.log[0].body).cluster_id
@@ -78,19 +78,33 @@ class Host(Ports):
         if marks:
             loader.feed(self.snapshots[marks[-1]])
         store = Store(loader.finish() if marks else None)
-        core = Core(self.instance, self.incarnation, TIMING,
-                    Restored(self.hard, tuple(self.log), self.base, marks, self.committed),
-                    self.world.instant, draw)
+        core = Core(
+            self.instance,
+            self.incarnation,
+            TIMING,
+            Restored(self.hard, tuple(self.log), self.base, marks, self.committed),
+            self.world.instant,
+            draw,
+        )
         bootstrap = None
         if not self.log and not self.cluster_id:
-            bootstrap = Bootstrap(self.address, self.instance, self.listed, self.join,
-                                  lambda: f"c{self.world.count()}")
-        identity = Identity(self.address, self.instance, self.incarnation, str(self.world.count()),
-                            self.listed)
-        settings = NodeSettings(TIMING, TAKEOVER_DELAY_NS, STORE_LIMIT, self.world.needs_proof,
-                                log_bytes=self.world.log_bytes, compare_every_ns=self.world.compare_every)
-        self.replica = Node(identity, settings, self, core, store, admission.Memory(), self.cluster_id,
-                            bootstrap)
+            bootstrap = Bootstrap(
+                self.address, self.instance, self.listed, self.join, lambda: f"c{self.world.count()}"
+            )
+        identity = Identity(
+            self.address, self.instance, self.incarnation, str(self.world.count()), self.listed
+        )
+        settings = NodeSettings(
+            TIMING,
+            TAKEOVER_DELAY_NS,
+            STORE_LIMIT,
+            self.world.needs_proof,
+            log_bytes=self.world.log_bytes,
+            compare_every_ns=self.world.compare_every,
+        )
+        self.replica = Node(
+            identity, settings, self, core, store, admission.Memory(), self.cluster_id, bootstrap
+        )
         self.due = self.world.instant
 
     @property
@@ -123,11 +137,24 @@ class Host(Ports):
 
     def hello(self, expected: str = "") -> Hello:
         status = self.published or self.replica.status()
-        own = Hello(1, "peer", status.cluster_id, self.address, expected, self.instance, self.incarnation,
-                    "s", fresh=status.fresh, bootstrap_list=status.bootstrap_list,
-                    generation=self.world.generation, release=self.release,
-                    cluster_state=status.cluster_state, key_count=status.key_count, level=status.level,
-                    max_level=self.max_level)
+        own = Hello(
+            1,
+            "peer",
+            status.cluster_id,
+            self.address,
+            expected,
+            self.instance,
+            self.incarnation,
+            "s",
+            fresh=status.fresh,
+            bootstrap_list=status.bootstrap_list,
+            generation=self.world.generation,
+            release=self.release,
+            cluster_state=status.cluster_state,
+            key_count=status.key_count,
+            level=status.level,
+            max_level=self.max_level,
+        )
         return advertised(own, status.joining)
 
     def tick(self) -> None:
@@ -170,7 +197,7 @@ class Host(Ports):
             self.base = write.base
             self.log = []
         for entry in write.entries:
-            del self.log[entry.index - self.base.index - 1:]
+            del self.log[entry.index - self.base.index - 1 :]
             self.log.append(entry)
         if write.drop_upto > self.base.index:
             gone = write.drop_upto - self.base.index
@@ -204,7 +231,7 @@ class Host(Ports):
         self.replies[request.token] = response
 
     def run_remote_action(self, request: NodeRequest, action: Any) -> None:
-        self.on_remote_action(request, action)      # set by the tests that need it
+        self.on_remote_action(request, action)  # set by the tests that need it
 
     def publish_lease(self, view: Any, *, renews: bool) -> None:
         if renews:
@@ -226,7 +253,7 @@ class World:
         self._count = 0
         self.needs_proof = needs_proof
         self.nodes: dict[str, Host] = {}
-        self.unreachable: set = set()      # addresses that cannot be dialed
+        self.unreachable: set = set()  # addresses that cannot be dialed
         self.log_bytes = LOG_BYTES
         self.chunk_bytes = 50
         self.compare_every = EVERY_NS
@@ -242,8 +269,9 @@ class World:
 
     def add(self, port: int, listed: tuple[int, ...] = (), join: int | None = None) -> Host:
         address = f"tcp://h:{port}"
-        node = Host(self, address, tuple(f"tcp://h:{other}" for other in listed),
-                    f"tcp://h:{join}" if join else None)
+        node = Host(
+            self, address, tuple(f"tcp://h:{other}" for other in listed), f"tcp://h:{join}" if join else None
+        )
         node.up = set()
         node.links = {}
         self.nodes[address] = node
@@ -269,8 +297,11 @@ class World:
                 theirs = other.hello()
                 ours = node.hello(target)
                 refusal = admission.check_hello(ours, theirs)
-                if (refusal and refusal.code is admission.PeerRefusalCode.CLUSTER
-                        and self.now_ms >= node.refused.get(target, 0) + REDIAL_MS):
+                if (
+                    refusal
+                    and refusal.code is admission.PeerRefusalCode.CLUSTER
+                    and self.now_ms >= node.refused.get(target, 0) + REDIAL_MS
+                ):
                     node.refused[target] = self.now_ms
                     node.replica.found_other_cluster(self.instant, parse(target), theirs)
                     node.tick()
@@ -333,7 +364,7 @@ def _deliver(node: Host, kind: str, payload: Any) -> None:
         node.replica.disconnected(node.world.instant, parse(payload), 0, "gone")
     elif kind == "read":
         peer, wanted = payload
-        data = node.snapshots.get(wanted.mark, b"")[wanted.offset:wanted.offset + node.world.chunk_bytes]
+        data = node.snapshots.get(wanted.mark, b"")[wanted.offset : wanted.offset + node.world.chunk_bytes]
         node.replica.upkeep.chunk_read(node.world.instant, peer, wanted, data or None)
     else:
         node.replica.receive(node.world.instant, *payload)

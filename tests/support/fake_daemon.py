@@ -26,7 +26,7 @@ class FakeDaemon:
     def __init__(self, **replies):
         self.replies = replies
         self.requests = []
-        self.keys = {}              # extra configuration keys
+        self.keys = {}  # extra configuration keys
         daemon = self
 
         class Handler(socketserver.StreamRequestHandler):

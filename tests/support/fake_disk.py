@@ -14,7 +14,7 @@ import threading
 from raftctl.storage.disk_io import Files
 
 SECTOR = 512
-directory_of = functools.lru_cache(maxsize=None)(os.path.dirname)      # hot: few names, millions of calls
+directory_of = functools.lru_cache(maxsize=None)(os.path.dirname)  # hot: few names, millions of calls
 
 
 class Died(BaseException):
@@ -36,8 +36,8 @@ class _File:
     def store(self, sectors, size):
         self.stored.extend(bytes(max(0, size - len(self.stored))))
         for sector in sectors:
-            part = self.cached[sector * SECTOR:min((sector + 1) * SECTOR, size)]
-            self.stored[sector * SECTOR:sector * SECTOR + len(part)] = part
+            part = self.cached[sector * SECTOR : min((sector + 1) * SECTOR, size)]
+            self.stored[sector * SECTOR : sector * SECTOR + len(part)] = part
 
 
 class FakeDisk(Files):
@@ -148,7 +148,7 @@ class FakeDisk(Files):
         return len(self._open[descriptor].cached)
 
     def read(self, descriptor, size, offset):
-        return bytes(self._open[descriptor].cached[offset:offset + size])
+        return bytes(self._open[descriptor].cached[offset : offset + size])
 
     def write(self, descriptor, data, offset):
         self._step()
@@ -160,7 +160,7 @@ class FakeDisk(Files):
         try:
             self._step()
         except OSError:
-            file.dirty = set()   # like ext4 and XFS, mark the unwritten pages clean (pitfall 5.1)
+            file.dirty = set()  # like ext4 and XFS, mark the unwritten pages clean (pitfall 5.1)
             raise
         file.store(sorted(file.dirty), len(file.cached))
         file.dirty = set()
@@ -178,13 +178,13 @@ class FakeDisk(Files):
         if self.keeps_cache:
             return
         file = self._open[descriptor]
-        written = {sector: file.cached[sector * SECTOR:(sector + 1) * SECTOR] for sector in file.dirty}
+        written = {sector: file.cached[sector * SECTOR : (sector + 1) * SECTOR] for sector in file.dirty}
         known = min(len(file.stored), len(file.cached))
         with memoryview(file.stored) as stored, stored[:known] as part:  # release the views before resizing
             file.cached[:known] = part
         file.cached[known:] = bytes(len(file.cached) - known)
         for sector, part in written.items():
-            file.cached[sector * SECTOR:sector * SECTOR + len(part)] = part
+            file.cached[sector * SECTOR : sector * SECTOR + len(part)] = part
 
     def try_lock(self, descriptor):
         return True
@@ -220,7 +220,7 @@ class FakeDisk(Files):
         self._step()
         for names in (self.names_now, self.names_stored) if self.is_directory(path) else ():
             for name in [name for name in names if name.startswith(path + "/")]:
-                names[target + name[len(path):]] = names.pop(name)
+                names[target + name[len(path) :]] = names.pop(name)
             names[target] = names.pop(path, None)
         if path in self.names_now:
             self.names_now[target] = self.names_now.pop(path)
@@ -231,7 +231,7 @@ class FakeDisk(Files):
         if self.is_directory(path):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
         self._step()
-        del self.names_now[path]          # open descriptors stay readable
+        del self.names_now[path]  # open descriptors stay readable
 
     def remove_directory(self, path):
         self._step()
@@ -264,7 +264,7 @@ class HungDisk(FakeDisk):
 
     def __init__(self):
         super().__init__()
-        self.hung = threading.Event()      # set once a sync is blocked
+        self.hung = threading.Event()  # set once a sync is blocked
         self._healthy = threading.Event()
         self._healthy.set()
 

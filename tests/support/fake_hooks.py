@@ -115,7 +115,7 @@ class FakeProcess:
         self._on_end(outcome._replace(line=self.line))
 
     def terminate(self, why):
-        if not (self.is_running or self.why):       # the shell at the gate dies at once
+        if not (self.is_running or self.why):  # the shell at the gate dies at once
             self._loop.after(0, lambda: self.exit(Outcome(False, f"signal 15 (SIGTERM), {why}")))
         self.why = why
 
@@ -144,8 +144,30 @@ def exit_all(outcome=OK):
 def node(names, retry=0, data_dir="/none"):
     hook = Script(("/bin/true",), 30 * SECOND, retry)
     events = tuple((name, hook) for name in names)
-    return NodeConfig("", Address("h1", 1), "h1", "h1", None, "h1", (), 1, 2, 3, None, data_dir, False,
-                      None, "info", events, None, (), True, "x", "", None)
+    return NodeConfig(
+        "",
+        Address("h1", 1),
+        "h1",
+        "h1",
+        None,
+        "h1",
+        (),
+        1,
+        2,
+        3,
+        None,
+        data_dir,
+        False,
+        None,
+        "info",
+        events,
+        None,
+        (),
+        True,
+        "x",
+        "",
+        None,
+    )
 
 
 class World:
@@ -164,11 +186,19 @@ class World:
         self.slow_writes = None
         self.node = node(names, retry, str(directory))._replace(services=services)
         self.context = NodeContext(self.loop, LOG)
-        self.host = Host(self.context, self.node, self.notices.append, lambda: self.done.append(1),
-                         platform=Platform(save_journal=self._save))
+        self.host = Host(
+            self.context,
+            self.node,
+            self.notices.append,
+            lambda: self.done.append(1),
+            platform=Platform(save_journal=self._save),
+        )
         self.host.attach(self.lease_state)
-        self.host.recover(ipc.DirectoryOpened("n1", journal and encode_journal(journal).decode(),
-                                              same_lock=True, same_boot=True))
+        self.host.recover(
+            ipc.DirectoryOpened(
+                "n1", journal and encode_journal(journal).decode(), same_lock=True, same_boot=True
+            )
+        )
         self.host.node_ready("n1")
 
     @property
@@ -199,8 +229,9 @@ class World:
             view = ClusterView(Role.LEADER, term, record or term, allows_processes=True)
         else:
             view = ClusterView(Role.STANDBY if name == "FOLLOWER" and leader else Role.UNKNOWN, term)
-        self.host.receive_state(ipc.StateChanged(name, "?", term, leader, "r", (), "",
-                                                 view._replace(**view_fields)))
+        self.host.receive_state(
+            ipc.StateChanged(name, "?", term, leader, "r", (), "", view._replace(**view_fields))
+        )
 
     def close(self):
         self.host.close()

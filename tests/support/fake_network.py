@@ -14,7 +14,7 @@ from raftctl.util.addresses import parse
 from support.keys import KEY_A, KEY_B
 
 DEADLINE_S = 10.0
-LONG_NS = 600 * 1_000_000_000       # a timeout that no test reaches
+LONG_NS = 600 * 1_000_000_000  # a timeout that no test reaches
 SECRET = KEY_A
 OTHER = KEY_B
 
@@ -47,8 +47,7 @@ class EventLog:
 
     def wait(self, matches, count=1):
         with self._changed:
-            assert self._changed.wait_for(lambda: sum(map(matches, self.all)) >= count,
-                                          DEADLINE_S), self.all
+            assert self._changed.wait_for(lambda: sum(map(matches, self.all)) >= count, DEADLINE_S), self.all
             return [event for event in self.all if matches(event)][count - 1]
 
     def wait_kind(self, kind, count=1):

@@ -47,7 +47,7 @@ def main() -> None:
                 data = read(supervisor)
                 kinds = [codec.kind_of(type(each)) for each in reader.receive(data)] if data else ["eof"]
                 if "ping" in kinds and not ignores_pings:
-                    with contextlib.suppress(BrokenPipeError):      # the next read returns EOF
+                    with contextlib.suppress(BrokenPipeError):  # the next read returns EOF
                         supervisor.sendall(ipc.encode(ipc.Pong()))
                 control.sendall("".join(json.dumps({"received": kind}) + "\n" for kind in kinds).encode())
                 if not data:
@@ -58,7 +58,7 @@ def read(supervisor: socket.socket) -> bytes:
     try:
         return supervisor.recv(65536)
     except ConnectionResetError:
-        return b""          # it exited with unread data
+        return b""  # it exited with unread data
 
 
 def execute(command: dict, supervisor: socket.socket, lease: LeaseState, control: socket.socket) -> None:

@@ -12,5 +12,7 @@ def awaiting_fence():
     old = three.leader
     old.kill()
     three.world.run(8000)
-    new, = (node for node in three.world.nodes.values() if node.alive and node.replica.core.role == "leader")
+    (new,) = (
+        node for node in three.world.nodes.values() if node.alive and node.replica.core.role == "leader"
+    )
     return three, new, old

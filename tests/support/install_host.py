@@ -29,8 +29,13 @@ class World:
         self.others.mkdir()
         (directory / "run").mkdir()
         self.systemctl()
-        self.host = svcinstall.SystemdHost(True, str(self.units), (str(self.others),), str(directory / "run"),
-                                    restart_scripts=str(directory / "restart.d"))
+        self.host = svcinstall.SystemdHost(
+            True,
+            str(self.units),
+            (str(self.others),),
+            str(directory / "run"),
+            restart_scripts=str(directory / "restart.d"),
+        )
         self.config = write_config(directory, SINGLE)
         self.unit = self.units / "raft-daemon-1.service"
 
@@ -52,6 +57,18 @@ class World:
         return svcinstall.uninstall(self.options(**options), host or self.host)
 
     def options(self, **given):
-        return argparse.Namespace(**{"config": self.config, "node": None, "dry_run": False, "now": False,
-                                     "force": False, "diff": False, "hardened": False,
-                                     "run_as": None, "user": False, "all": False, **given})
+        return argparse.Namespace(
+            **{
+                "config": self.config,
+                "node": None,
+                "dry_run": False,
+                "now": False,
+                "force": False,
+                "diff": False,
+                "hardened": False,
+                "run_as": None,
+                "user": False,
+                "all": False,
+                **given,
+            }
+        )

@@ -101,8 +101,9 @@ class Client:
         return not self.data and not self.is_closed
 
     def start(self, script="exec sleep 600", *, session=True):
-        self.process = subprocess.Popen(["sh", "-c", script], start_new_session=session,
-                                        stdin=subprocess.DEVNULL)
+        self.process = subprocess.Popen(
+            ["sh", "-c", script], start_new_session=session, stdin=subprocess.DEVNULL
+        )
         return linux.pidfd_open(self.process.pid)
 
     def offer(self, script="exec sleep 600"):

@@ -39,8 +39,13 @@ class LiveResources:
         self.context = NodeContext(self.loop, logging.getLogger("test"))
         self.context.reports.add_to_history = lambda event, text: self.history.append((event.value, text))
         self.lease = LeaseWatch(self.loop, lambda: self.manager.post(self.view))
-        self.manager = ResourceManager(self.context, node((), data_dir=str(directory))._replace(**config),
-                                       self.lease, self.notices.append, lambda: self.shutdowns.append(True))
+        self.manager = ResourceManager(
+            self.context,
+            node((), data_dir=str(directory))._replace(**config),
+            self.lease,
+            self.notices.append,
+            lambda: self.shutdowns.append(True),
+        )
         self.context.groups.attach(self.lease_state)
         self.lease.attach(self.lease_state)
         self.loop.on_signal = lambda number: self.manager.reap()
@@ -78,8 +83,9 @@ class LiveResources:
 
     def lead(self, term=5, record=12, *, allows_processes=True):
         self.set_lease(term, 10 * TIMEOUT_S)
-        self._send_state("LEADER", "elected", role=Role.LEADER, term=term, record=record,
-                         allows_processes=allows_processes)
+        self._send_state(
+            "LEADER", "elected", role=Role.LEADER, term=term, record=record, allows_processes=allows_processes
+        )
 
     def demote(self, reason="switchover"):
         """Give up the leadership, but keep the lease."""

@@ -18,5 +18,5 @@ def literals(source):
 
 def example(name, marker):
     """Return the only example in a page that contains `marker`."""
-    text, = (text for text in literals(page(name)) if marker in text)
+    (text,) = (text for text in literals(page(name)) if marker in text)
     return text

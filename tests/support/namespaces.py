@@ -30,8 +30,11 @@ def unavailable_reason() -> str:
         return f"{missing[0]} is not installed"
     if os.geteuid() != 0:
         return "network namespaces need root"
-    if subprocess.run(["unshare", "--net", "ip", "link", "add", "name", "switch", "type", "bridge"],
-                      capture_output=True, check=False).returncode:
+    if subprocess.run(
+        ["unshare", "--net", "ip", "link", "add", "name", "switch", "type", "bridge"],
+        capture_output=True,
+        check=False,
+    ).returncode:
         return "cannot create a network namespace with a bridge"
     return ""
 
@@ -108,8 +111,13 @@ class Network:
             time.sleep(0.01)
         run(f"ip link add port{number} type veth peer name eth0 netns {keeper.pid}")
         run(f"ip link set port{number} master switch up")
-        for command in ("link set lo up", f"address add {self.ip(number)}/24 dev eth0", "link set eth0 up",
-                      "rule add pref 10 lookup local", "rule del pref 0"):
+        for command in (
+            "link set lo up",
+            f"address add {self.ip(number)}/24 dev eth0",
+            "link set eth0 up",
+            "rule add pref 10 lookup local",
+            "rule del pref 0",
+        ):
             self._ip(number, command)
 
     def _ip(self, number: int, command: str) -> None:
@@ -149,5 +157,11 @@ def _enter(namespace: int) -> None:
 
 
 def run(line: str) -> str:
-    return subprocess.run(line.split(), check=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                          text=True, timeout=TIMEOUT_S).stdout
+    return subprocess.run(
+        line.split(),
+        check=True,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        text=True,
+        timeout=TIMEOUT_S,
+    ).stdout

@@ -15,8 +15,9 @@ def other_release(directory: Path, *changes: tuple[str, str, str]) -> list[str]:
 
     Each change is (path under raftctl/, old text, new text).
     """
-    shutil.copytree(os.path.join(TOP, "raftctl"), directory / "raftctl",
-                    ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(
+        os.path.join(TOP, "raftctl"), directory / "raftctl", ignore=shutil.ignore_patterns("__pycache__")
+    )
     shutil.copy(os.path.join(TOP, "raftctl.py"), directory)
     for name, before, after in changes:
         path = directory / "raftctl" / name

@@ -11,8 +11,9 @@ def run(*command, cwd, path="", **extra):
     omitted = ("PYTHONPATH", *["PYTHONPYCACHEPREFIX"] * (command[0] != sys.executable))
     environment = {name: value for name, value in os.environ.items() if name not in omitted}
     environment.update(PYTHONDONTWRITEBYTECODE="1", **({"PYTHONPATH": str(path)} if path else {}), **extra)
-    return subprocess.run([str(arg) for arg in command], cwd=cwd, env=environment, capture_output=True,
-                          timeout=60, check=False)
+    return subprocess.run(
+        [str(arg) for arg in command], cwd=cwd, env=environment, capture_output=True, timeout=60, check=False
+    )
 
 
 def pythons():

@@ -45,11 +45,12 @@ class PausableCluster(ThreeNodes):
         assert self.leader.published.pause.is_on
 
     def raft_leaders(self):
-        return [node for node in self.world.nodes.values()
-                if node.alive and node.replica.core.role == "leader"]
+        return [
+            node for node in self.world.nodes.values() if node.alive and node.replica.core.role == "leader"
+        ]
 
     def lose_leader(self):
         self.leader.kill()
         self.world.run(8000)
-        new, = self.raft_leaders()
+        (new,) = self.raft_leaders()
         return new

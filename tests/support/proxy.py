@@ -26,7 +26,7 @@ class Connection:
 
     def cut(self) -> None:
         for sock in (self.dialer, self.listener):
-            with contextlib.suppress(OSError):      # closed already
+            with contextlib.suppress(OSError):  # closed already
                 sock.shutdown(socket.SHUT_RDWR)
 
 
@@ -63,7 +63,7 @@ class Proxy:
             connection.cut()
 
     def _accept(self) -> None:
-        with contextlib.suppress(OSError):          # `__exit__` has shut the socket down
+        with contextlib.suppress(OSError):  # `__exit__` has shut the socket down
             while True:
                 threading.Thread(target=self._serve, args=self._server.accept()[:1], daemon=True).start()
 
@@ -87,7 +87,7 @@ class Proxy:
 
     def _relay(self, connection: Connection, source: socket.socket, sink: socket.socket) -> None:
         is_from_dialer = source is connection.dialer
-        with contextlib.suppress(OSError):          # a node may reset its connection at any time
+        with contextlib.suppress(OSError):  # a node may reset its connection at any time
             while data := source.recv(_RECEIVE_SIZE):
                 (connection.sent if is_from_dialer else connection.received).extend(data)
                 tamper = self.tamper

@@ -49,8 +49,11 @@ class Leader:
         self.acknowledge(2)
 
     def win(self, term):
-        for given in (Campaign(), Received("n2", 1, PreVoteReply(term, True, 0)),
-                      Received("n2", 1, VoteReply(term, True))):
+        for given in (
+            Campaign(),
+            Received("n2", 1, PreVoteReply(term, True, 0)),
+            Received("n2", 1, VoteReply(term, True)),
+        ):
             self.give(given)
         assert (self.core.role, self.core.term) == (LEADER, term)
 

@@ -41,8 +41,9 @@ class Node:
     def __init__(self, name, report=DEFAULT_REPORT):
         self.now = Instant(0, 0)
         restored = Restored(HardState(1), (BOOTSTRAP_ENTRY,))
-        self.core = Core(name, 1, Timing(100 * MS, 500 * MS, 1000 * MS), restored, self.now, lambda: 0.0,
-                         report)
+        self.core = Core(
+            name, 1, Timing(100 * MS, 500 * MS, 1000 * MS), restored, self.now, lambda: 0.0, report
+        )
         self.sent = []
         self.replies = []
         for peer in ("n1", "n2", "n3"):
@@ -90,8 +91,13 @@ def ack(peer, match, round_=1):
 @pytest.fixture
 def leader():
     """n1, the leader of term 2, with its no-op 2:2 on all nodes."""
-    node = Node("n1").give(Campaign(), Received("n2", 1, PreVoteReply(2, True, 0)),
-                           Received("n2", 1, VoteReply(2, True)), ack("n2", 2), ack("n3", 2))
+    node = Node("n1").give(
+        Campaign(),
+        Received("n2", 1, PreVoteReply(2, True, 0)),
+        Received("n2", 1, VoteReply(2, True)),
+        ack("n2", 2),
+        ack("n3", 2),
+    )
     assert node.role == LEADER and node.is_leased
     node.sent.clear()
     return node

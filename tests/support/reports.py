@@ -18,6 +18,11 @@ FAILED_CHECK = Cause(Reason.CHECK_FAILED, "check", "status 7")
 def report(state, record=0, stopped_through=0, has_resources=True, stop_limit_ns=LIMIT, **fields):
     """Return the report of a host in `state`; a failed stop comes with its error and ineligibility."""
     if state is STOP_FAILED:
-        fields = {"eligibility": Eligibility.INELIGIBLE, "cause": BUSY_MOUNT, "stop_error": BUSY_MOUNT,
-                  "stop_failures": 1, **fields}
+        fields = {
+            "eligibility": Eligibility.INELIGIBLE,
+            "cause": BUSY_MOUNT,
+            "stop_error": BUSY_MOUNT,
+            "stop_failures": 1,
+            **fields,
+        }
     return Report(state, state is STOPPED, record, stopped_through, has_resources, stop_limit_ns, **fields)

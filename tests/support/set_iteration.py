@@ -22,8 +22,9 @@ def find_set_iteration(tree):
         if isinstance(node, (ast.Assign, ast.AnnAssign)):
             attributes.learn(node, attributes_only=True)
         elif isinstance(node, ast.ClassDef):
-            fields = [line for line in node.body if isinstance(line, ast.AnnAssign)
-                      and is_set_type(line.annotation)]
+            fields = [
+                line for line in node.body if isinstance(line, ast.AnnAssign) and is_set_type(line.annotation)
+            ]
             attributes.sets.update(f".{line.target.id}" for line in fields)
     found = []
     _visit_scope(tree, _Names(attributes), found)
@@ -97,8 +98,11 @@ def _visit(node, names, found):
     if _iterates(node, names):
         found.append(node.lineno)
     for child in ast.iter_child_nodes(node):
-        if (isinstance(node, ast.Call) and _name(node.func) in UNORDERED
-                and isinstance(child, ast.GeneratorExp)):
+        if (
+            isinstance(node, ast.Call)
+            and _name(node.func) in UNORDERED
+            and isinstance(child, ast.GeneratorExp)
+        ):
             for part in ast.iter_child_nodes(child):
                 _visit_children_only(part, names, found)
         else:

@@ -23,8 +23,12 @@ def small_disks(hosts):
             directory = os.path.join(host.directory, "data")
             os.mkdir(directory)
             options = f"size={SIZE_MIB}m,mode=700"
-            result = subprocess.run(["mount", "-t", "tmpfs", "-o", options, "none", directory],
-                                    capture_output=True, text=True, check=False)
+            result = subprocess.run(
+                ["mount", "-t", "tmpfs", "-o", options, "none", directory],
+                capture_output=True,
+                text=True,
+                check=False,
+            )
             if result.returncode:
                 pytest.skip(f"cannot mount a tmpfs: {result.stderr.strip()}")
             mounted.append(directory)

@@ -6,7 +6,7 @@ from raftctl.cluster.requests import RequestKind
 from raftctl.kv import command_format
 from support.fake_cluster import World
 
-FEW_BYTES = 1200      # about four entries
+FEW_BYTES = 1200  # about four entries
 
 
 def three(log_bytes=FEW_BYTES):

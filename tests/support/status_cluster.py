@@ -51,15 +51,25 @@ class StatusProbe:
         self.inbox = InlineInbox(node)
         self.write_since = None
         self.eligibility = EligibilityState(self, self.inbox, has_check=False)
-        self.others = ()          # the probes that reply to a request for their report
+        self.others = ()  # the probes that reply to a request for their report
         self.status = Status(
-            Settings, node.replica.identity, self.inbox, node.published, self.connections, self.contacts,
-            lambda: self.write_since, self.eligibility,
+            Settings,
+            node.replica.identity,
+            self.inbox,
+            node.published,
+            self.connections,
+            self.contacts,
+            lambda: self.write_since,
+            self.eligibility,
             indexes=lambda: (self.status.latest.view.commit_index, self.status.latest.applied),
-            last_entry=lambda: ORIGIN, free_bytes=lambda: None, recent_history=tuple, wrong_keys=dict)
+            last_entry=lambda: ORIGIN,
+            free_bytes=lambda: None,
+            recent_history=tuple,
+            wrong_keys=dict,
+        )
 
-    is_on = False             # whether it is drained; the probe doubles as the drain flag
-    with_output = True        # as for a client with write access
+    is_on = False  # whether it is drained; the probe doubles as the drain flag
+    with_output = True  # as for a client with write access
 
     def connections(self):
         return {parse(target): self.connection(target) for target in self.node.targets}
@@ -100,8 +110,9 @@ class StatusProbe:
         return self.status.cluster(state, 1.0, with_output=self.with_output, fetch=self.fetch)
 
     def fetch(self, addresses):
-        return {other.node.address: other.report() for other in self.others
-                if other.node.address in addresses}
+        return {
+            other.node.address: other.report() for other in self.others if other.node.address in addresses
+        }
 
     def report(self):
         self.status.update(self.node.published, self.node.state)

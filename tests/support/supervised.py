@@ -122,16 +122,18 @@ class FakeNode(Connection):
         return self.send(ipc.NodeListening())
 
     def publish(self, term, lease_s=600, leading=True):
-        return self.command("publish", incarnation=self.incarnation, term=term, leading=leading,
-                            lease_s=lease_s)
+        return self.command(
+            "publish", incarnation=self.incarnation, term=term, leading=leading, lease_s=lease_s
+        )
 
     def state(self, state, term, leader=None, previous="CANDIDATE", reason="test reason", record=None):
         if state == "LEADER":
             view = ClusterView(Role.LEADER, term, record or term, allows_processes=True)
         else:
             view = ClusterView(Role.STANDBY if state == "FOLLOWER" and leader else Role.UNKNOWN, term)
-        return self.send(ipc.StateChanged(state, previous, term, leader, reason, (self.address,), "c" * 32,
-                                          view))
+        return self.send(
+            ipc.StateChanged(state, previous, term, leader, reason, (self.address,), "c" * 32, view)
+        )
 
     def lead(self, term, lease_s=600, record=None):
         """Become the leader. The takeover record `record` defaults to the term."""
@@ -189,8 +191,19 @@ class RunningHook(Connection):
 class SupervisorProcess:
     """A supervisor with `count` fake nodes. `patch` is Python code that runs in it before it starts."""
 
-    def __init__(self, directory, count=1, events=("leader", "follower"), *, timeout_s=60, retry=0,
-                 environ=None, stderr=None, stdin=subprocess.DEVNULL, patch=""):
+    def __init__(
+        self,
+        directory,
+        count=1,
+        events=("leader", "follower"),
+        *,
+        timeout_s=60,
+        retry=0,
+        environ=None,
+        stderr=None,
+        stdin=subprocess.DEVNULL,
+        patch="",
+    ):
         self.directory = directory
         self._nodes = listen(directory / "nodes.sock")
         self._hooks = listen(directory / "hooks.sock")
@@ -205,22 +218,55 @@ class SupervisorProcess:
         if stderr is not None:
             configs = tuple(config._replace(log_file=None) for config in configs)
         supervisor_log = str(directory / "supervisor.log") if stderr is None else None
-        self.loaded = Config(str(directory / "config.json"), count > 1, configs, supervisor_log, "debug",
-                             "raftctl", "", None)
+        self.loaded = Config(
+            str(directory / "config.json"), count > 1, configs, supervisor_log, "debug", "raftctl", "", None
+        )
         with open(directory / "stderr", "wb") as errors:
             self.process = subprocess.Popen(
-                [sys.executable, "-S", "-c", SUPERVISOR, patch, repr(self.loaded),
-                 str(directory / "messages"),
-                 sys.executable, "-S", str(FAKE_NODE), str(directory / "nodes.sock")],
-                stderr=errors if stderr is None else stderr, stdin=stdin,
-                env=dict(os.environ, PYTHONPATH=TOP, **(environ or {})))
+                [
+                    sys.executable,
+                    "-S",
+                    "-c",
+                    SUPERVISOR,
+                    patch,
+                    repr(self.loaded),
+                    str(directory / "messages"),
+                    sys.executable,
+                    "-S",
+                    str(FAKE_NODE),
+                    str(directory / "nodes.sock"),
+                ],
+                stderr=errors if stderr is None else stderr,
+                stdin=stdin,
+                env=dict(os.environ, PYTHONPATH=TOP, **(environ or {})),
+            )
 
     def _config(self, port, events):
         directory = str(self.directory)
-        return NodeConfig(f"{directory}/config.json", Address("h1", port), "127.0.0.1", "127.0.0.1", None,
-                          f"n{port}", (), 100_000_000, 500_000_000, 1_000_000_000, None,
-                          f"{directory}/{port}", False, f"{directory}/{port}.log", "debug", events, None, (),
-                          True, "raftctl", "", None)
+        return NodeConfig(
+            f"{directory}/config.json",
+            Address("h1", port),
+            "127.0.0.1",
+            "127.0.0.1",
+            None,
+            f"n{port}",
+            (),
+            100_000_000,
+            500_000_000,
+            1_000_000_000,
+            None,
+            f"{directory}/{port}",
+            False,
+            f"{directory}/{port}.log",
+            "debug",
+            events,
+            None,
+            (),
+            True,
+            "raftctl",
+            "",
+            None,
+        )
 
     def node(self):
         """Wait for the next node process that the supervisor starts."""

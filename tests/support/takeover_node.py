@@ -22,9 +22,14 @@ class Node:
     """A `Takeover` whose proposals are committed immediately."""
 
     def __init__(self, own="n1", delay_ms=3000, log=None, has_work=True, limit_ms=30_000, needs_proof=False):
-        self.acks = {}          # instance → instant of its last acknowledgement
-        self.takeover = Takeover(own, delay_ms * MS, lambda instance: f"<{instance}>",
-                                 needs_proof=needs_proof, last_ack=self.acks.get)
+        self.acks = {}  # instance → instant of its last acknowledgement
+        self.takeover = Takeover(
+            own,
+            delay_ms * MS,
+            lambda instance: f"<{instance}>",
+            needs_proof=needs_proof,
+            last_ack=self.acks.get,
+        )
         self.own = own
         self.log = log if log is not None else Log()
         self.has_work = has_work

@@ -35,19 +35,42 @@ def snapshot(hosts):
 
 def firing(directory, before, after):
     """Return the alerts that fire ten minutes after the metrics change from `before` to `after`."""
-    series = [{"series": name, "values": f"{before.get(name, '_')}{'+0' * (name in before)}x{BEFORE_MIN} "
-                                         f"{after.get(name, '_')}{'+0' * (name in after)}x{AFTER_MIN}"}
-              for name in sorted({*before, *after})]
+    series = [
+        {
+            "series": name,
+            "values": f"{before.get(name, '_')}{'+0' * (name in before)}x{BEFORE_MIN} "
+            f"{after.get(name, '_')}{'+0' * (name in after)}x{AFTER_MIN}",
+        }
+        for name in sorted({*before, *after})
+    ]
     end = f"{BEFORE_MIN + AFTER_MIN}m"
-    queries = [{"expr": f'count(ALERTS{{alertname="{name}",alertstate="firing"}}) or vector(0)',
-              "eval_time": end, "exp_samples": [{"labels": "{}", "value": 0}]} for name in sorted(ALERTS)]
+    queries = [
+        {
+            "expr": f'count(ALERTS{{alertname="{name}",alertstate="firing"}}) or vector(0)',
+            "eval_time": end,
+            "exp_samples": [{"labels": "{}", "value": 0}],
+        }
+        for name in sorted(ALERTS)
+    ]
     (directory / "rules.yml").write_text(RULES)
     # JSON is YAML.
-    (directory / "test.yml").write_text(json.dumps({
-        "rule_files": ["rules.yml"], "evaluation_interval": "1m",
-        "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": queries}]}))
-    result = subprocess.run(["promtool", "test", "rules", "test.yml"], cwd=directory, capture_output=True,
-                          text=True, timeout=60, check=False)
+    (directory / "test.yml").write_text(
+        json.dumps(
+            {
+                "rule_files": ["rules.yml"],
+                "evaluation_interval": "1m",
+                "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": queries}],
+            }
+        )
+    )
+    result = subprocess.run(
+        ["promtool", "test", "rules", "test.yml"],
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     output = result.stdout + result.stderr
     found = set(re.findall(r'alertname=\\?"(\w+)', output))
     assert found or "SUCCESS" in output, output
@@ -69,8 +92,16 @@ def promtool():
 def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, monkeypatch):
     failing = tmp_path / "failing"
     script = ["/bin/sh", "-c", f"! [ -e {failing} ]"]
-    with web_cluster(tmp_path, 3, **SLOW_ELECTIONS, check={"run": script, "interval": "100 ms"},
-                     events={"state": script}) as cluster, PatchedDisks(cluster.hosts, monkeypatch) as disks:
+    with (
+        web_cluster(
+            tmp_path,
+            3,
+            **SLOW_ELECTIONS,
+            check={"run": script, "interval": "100 ms"},
+            events={"state": script},
+        ) as cluster,
+        PatchedDisks(cluster.hosts, monkeypatch) as disks,
+    ):
         leader = cluster.start().leader()
         wait_for(lambda: all(metric(host, "check_ok") for host in cluster.hosts), "each check passes")
         healthy = snapshot(cluster.hosts)
@@ -87,8 +118,12 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
             else:
                 leader.kill_node()
         leader = cluster.leader()
-        wait_for(lambda: all(metric(host, "check_ok") and metric(host, "voters_reachable") == 3
-                             for host in cluster.hosts), "all are back")
+        wait_for(
+            lambda: all(
+                metric(host, "check_ok") and metric(host, "voters_reachable") == 3 for host in cluster.hosts
+            ),
+            "all are back",
+        )
         assert firing(tmp_path, healthy, snapshot(cluster.hosts)) == {"RaftctlLeaderFlapping"}
 
         failing.touch()
@@ -113,8 +148,10 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
         found = firing(tmp_path, healthy, snapshot(cluster.hosts))
         assert {"RaftctlDown", "RaftctlPeerDisconnected"} <= found
         second.kill()
-        wait_for(lambda: metric(leader, 'problems{severity="critical"}') and not metric(leader, "is_leader"),
-                 "the leader has lost its quorum")
+        wait_for(
+            lambda: metric(leader, 'problems{severity="critical"}') and not metric(leader, "is_leader"),
+            "the leader has lost its quorum",
+        )
         found = firing(tmp_path, healthy, snapshot(cluster.hosts))
         assert {"RaftctlCritical", "RaftctlNoLeader", "RaftctlNoQuorum"} <= found
 

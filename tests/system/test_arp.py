@@ -39,8 +39,13 @@ def neighbors(network):
 
 def on(network, number, command):
     """Run `ip command` on a host and return its output."""
-    return subprocess.run([*network.inside(number), "ip", *command.split()], check=True, text=True,
-                          stdout=subprocess.PIPE, timeout=TIMEOUT_S).stdout
+    return subprocess.run(
+        [*network.inside(number), "ip", *command.split()],
+        check=True,
+        text=True,
+        stdout=subprocess.PIPE,
+        timeout=TIMEOUT_S,
+    ).stdout
 
 
 def hardware_address(link_output):

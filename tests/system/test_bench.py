@@ -12,8 +12,16 @@ import pytest
 
 BENCH = Path(__file__).resolve().parents[1] / "bench"
 COMMANDS = ("coldstart", "failover", "growth", "idle", "lock", "peers", "startup", "write")
-MODULES = ("bare.py", "common.py", "downloads.py", "failover_systems.py", "grpc_client.py", "load.py",
-           "pysyncobj_node.py", "systems.py")
+MODULES = (
+    "bare.py",
+    "common.py",
+    "downloads.py",
+    "failover_systems.py",
+    "grpc_client.py",
+    "load.py",
+    "pysyncobj_node.py",
+    "systems.py",
+)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -64,8 +72,13 @@ for path in sys.argv[1:]:
 @pytest.fixture(scope="module")
 def replies():
     """Map each command to the [status, output] of `--help` and of an unknown option."""
-    done = subprocess.run([sys.executable, "-c", PROBE, *(str(BENCH / name) for name in COMMANDS)], text=True,
-                          capture_output=True, timeout=60, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", PROBE, *(str(BENCH / name) for name in COMMANDS)],
+        text=True,
+        capture_output=True,
+        timeout=60,
+        check=True,
+    )
     lines = [json.loads(line) for line in done.stdout.splitlines()]
     return dict(zip(COMMANDS, zip(lines[::2], lines[1::2])))
 
@@ -79,8 +92,9 @@ def test_command_has_help_and_rejects_unknown_options(replies, name):
     assert refused == [2, ""]
 
 
-@pytest.mark.parametrize("percent, expected", [
-    (0, 1), (1, 1), (50, 50), (50.1, 51), (99, 99), (99.1, 100), (100, 100)])
+@pytest.mark.parametrize(
+    "percent, expected", [(0, 1), (1, 1), (50, 50), (50.1, 51), (99, 99), (99.1, 100), (100, 100)]
+)
 def test_percentile_is_the_nearest_rank(common, percent, expected):
     assert common.percentile(list(range(100, 0, -1)), percent) == expected
 
@@ -107,7 +121,8 @@ def test_table_aligns_names_left_and_numbers_right(common):
         "---------------------\n"
         "a             1  0.13\n"
         "long name    64  12.3\n"
-        "none       1234     -")
+        "none       1234     -"
+    )
 
 
 def test_the_file_system_is_that_of_the_longest_mount(common):
@@ -139,8 +154,12 @@ def _gone(pid):
 
 
 def _start(how):
-    return subprocess.Popen([sys.executable, "-c", RUN, str(BENCH), how], stdout=subprocess.PIPE,
-                            stderr=subprocess.DEVNULL, text=True)
+    return subprocess.Popen(
+        [sys.executable, "-c", RUN, str(BENCH), how],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+    )
 
 
 def test_run_prints_json_and_cleans_up():
@@ -153,14 +172,20 @@ def test_run_prints_json_and_cleans_up():
     assert _gone(sleeper)
 
 
-@pytest.mark.parametrize("number, target, status", [(signal.SIGTERM, "run", 143), (signal.SIGINT, "run", 130),
-                                                  (signal.SIGKILL, "worker", 137),
-                                                  (signal.SIGKILL, "run", -9)])
+@pytest.mark.parametrize(
+    "number, target, status",
+    [
+        (signal.SIGTERM, "run", 143),
+        (signal.SIGINT, "run", 130),
+        (signal.SIGKILL, "worker", 137),
+        (signal.SIGKILL, "run", -9),
+    ],
+)
 def test_interrupted_run_cleans_up(number, target, status):
     with _start("wait") as run:
         directory, sleeper, worker = json.loads(run.stdout.readline())
         os.kill(run.pid if target == "run" else worker, number)
-        assert run.stdout.read() == ""      # blocks until every writer has exited
+        assert run.stdout.read() == ""  # blocks until every writer has exited
         assert run.wait(60) == status
     assert not os.path.exists(directory)
     assert _gone(sleeper)
@@ -168,17 +193,22 @@ def test_interrupted_run_cleans_up(number, target, status):
 
 # --- the clients
 
+
 def _server_bytes(grpc_client, stream, message=bytes(35)):
     """Return a complete etcd response, preceded by control frames."""
-    return b"".join((
-        grpc_client.frame(grpc_client.SETTINGS, 0, 0, b"\0\5\0\0\x40\0"),
-        grpc_client.frame(grpc_client.SETTINGS, grpc_client.ACK, 0, b""),
-        grpc_client.frame(grpc_client.WINDOW_UPDATE, 0, 0, b"\0\0\0\x77"),
-        grpc_client.frame(grpc_client.PING, 0, 0, b"12345678"),
-        grpc_client.frame(grpc_client.HEADERS, grpc_client.END_HEADERS, stream, b"\x88"),
-        grpc_client.frame(grpc_client.DATA, 0, stream, message),
-        grpc_client.frame(grpc_client.HEADERS, grpc_client.END_HEADERS | grpc_client.END_STREAM, stream,
-                          b"\xbf")))
+    return b"".join(
+        (
+            grpc_client.frame(grpc_client.SETTINGS, 0, 0, b"\0\5\0\0\x40\0"),
+            grpc_client.frame(grpc_client.SETTINGS, grpc_client.ACK, 0, b""),
+            grpc_client.frame(grpc_client.WINDOW_UPDATE, 0, 0, b"\0\0\0\x77"),
+            grpc_client.frame(grpc_client.PING, 0, 0, b"12345678"),
+            grpc_client.frame(grpc_client.HEADERS, grpc_client.END_HEADERS, stream, b"\x88"),
+            grpc_client.frame(grpc_client.DATA, 0, stream, message),
+            grpc_client.frame(
+                grpc_client.HEADERS, grpc_client.END_HEADERS | grpc_client.END_STREAM, stream, b"\xbf"
+            ),
+        )
+    )
 
 
 def test_grpc_response_is_reassembled_from_any_fragments(grpc_client):
@@ -186,11 +216,13 @@ def test_grpc_response_is_reassembled_from_any_fragments(grpc_client):
     for stream, cut in ((1, 1), (3, 7), (5, 1000)):
         session.request()
         data = _server_bytes(grpc_client, stream)
-        pieces = [data[at:at + cut] for at in range(0, len(data), cut)]
+        pieces = [data[at : at + cut] for at in range(0, len(data), cut)]
         assert [session.receive(piece) for piece in pieces] == [None] * (len(pieces) - 1) + [True]
         # SETTINGS and PING must be acknowledged.
-        assert session.pending == (grpc_client.frame(grpc_client.SETTINGS, grpc_client.ACK, 0, b"")
-                             + grpc_client.frame(grpc_client.PING, grpc_client.ACK, 0, b"12345678"))
+        assert session.pending == (
+            grpc_client.frame(grpc_client.SETTINGS, grpc_client.ACK, 0, b"")
+            + grpc_client.frame(grpc_client.PING, grpc_client.ACK, 0, b"12345678")
+        )
         session.pending = b""
 
 
@@ -224,7 +256,7 @@ def test_later_calls_use_indexed_headers(grpc_client):
     first = session.request()
     second = session.request()
     assert b"/etcdserverpb.KV/Put" in first and b"/etcdserverpb.KV/Put" not in second
-    assert second[9:15] == bytes((0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe))
+    assert second[9:15] == bytes((0x83, 0x86, 0xC1, 0xC0, 0xBF, 0xBE))
     assert (first[5:9], second[5:9]) == (b"\0\0\0\1", b"\0\0\0\3")
 
 
@@ -278,10 +310,16 @@ def test_run_without_replies_has_no_latency(load):
 
 # --- smoke tests
 
+
 def _report(name, *options, **environment):
-    done = subprocess.run([sys.executable, str(BENCH / name), "--short", "--json", *options],
-                          capture_output=True, text=True, timeout=300, check=False,
-                          env={**os.environ, **environment})
+    done = subprocess.run(
+        [sys.executable, str(BENCH / name), "--short", "--json", *options],
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+        env={**os.environ, **environment},
+    )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
@@ -291,18 +329,30 @@ def test_peers_reports_missing_systems_and_compares_checkouts_with_a_secret(tmp_
     other = str(BENCH.parents[1])
     report = _report("peers", "--secret", "--against", other, XDG_CACHE_HOME=str(tmp_path))
     lacks = f"etcd is not in {tmp_path}/raftctl-bench"
-    assert report["missing"] == {"etcd 3.4": lacks, "etcd 3.5": lacks,
-                                 "pysyncobj": "PySyncObj is not installed"}
+    assert report["missing"] == {
+        "etcd 3.4": lacks,
+        "etcd 3.5": lacks,
+        "pysyncobj": "PySyncObj is not installed",
+    }
     rows = [(row["load"], row["clients"], row["system"]) for row in report["rows"]]
-    assert rows == [(kind, clients, system) for clients in (1, 8, 64)
-                    for kind in ("write", "read", "stale read") for system in ("raftctl", other)]
+    assert rows == [
+        (kind, clients, system)
+        for clients in (1, 8, 64)
+        for kind in ("write", "read", "stale read")
+        for system in ("raftctl", other)
+    ]
     assert all(row["refused"] == 0 and row["per_s"] > 0 and len(row["ratios"]) == 1 for row in report["rows"])
     assert os.listdir(tmp_path) == []
 
 
 def test_against_rejects_a_directory_without_raftctl():
-    done = subprocess.run([sys.executable, str(BENCH / "peers"), "--against", "/"], capture_output=True,
-                          text=True, timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, str(BENCH / "peers"), "--against", "/"],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 2 and "there is no raftctl.py in /" in done.stderr
 
 
@@ -315,15 +365,21 @@ def test_cached_systems_have_ratios():
     report = _report("peers")
     for row in report["rows"]:
         assert row["refused"] == 0
-        others = {other["system"] for other in report["rows"] if other is not row and other["per_s"]
-                  and (other["load"], other["clients"]) == (row["load"], row["clients"])}
+        others = {
+            other["system"]
+            for other in report["rows"]
+            if other is not row
+            and other["per_s"]
+            and (other["load"], other["clients"]) == (row["load"], row["clients"])
+        }
         assert set(row["ratios"]) == others
 
 
 def test_idle_compares_nodes_with_a_check_and_without(tmp_path):
     report = _report("idle", XDG_CACHE_HOME=str(tmp_path))
     assert {(row["system"], row["role"]) for row in report["rows"]} == {
-        (system, role) for system in ("raftctl", "raftctl with a check") for role in ("leader", "follower")}
+        (system, role) for system in ("raftctl", "raftctl with a check") for role in ("leader", "follower")
+    }
     assert report["missing"] and report["elections"] == 0
 
 

@@ -45,7 +45,7 @@ def test_client_that_leaks_connections_cannot_exhaust_file_descriptors(tmp_path)
                 sock.sendall(b'{"action":"get","key":"k"}\n')
                 sock.recv(1000)
         other = next(host for host in cluster.hosts if host is not victim)
-        for number in range(150):                       # 37 MB: two new WAL segments and a snapshot
+        for number in range(150):  # 37 MB: two new WAL segments and a snapshot
             other.request("put", key=f"k{number % 20}", value="x" * 250_000)
         assert victim.supervisor.poll() is None, victim.log_text()[-600:]
 
@@ -60,8 +60,10 @@ def test_node_waiting_for_its_port_replies_no_leader(tmp_path):
             wait_for(lambda: os.path.exists(socket_path(host)), "the socket exists")
             replies = []
             while not replies:
-                with contextlib.suppress(Exception), CommandClient([("unix", socket_path(host))],
-                                                                   timeout_s=9) as client:
+                with (
+                    contextlib.suppress(Exception),
+                    CommandClient([("unix", socket_path(host))], timeout_s=9) as client,
+                ):
                     replies.append(client.request({"action": "get", "key": "k", "timeoutMs": 1000}))
         assert replies[0]["error"]["code"] == "no_leader", replies
 
@@ -69,14 +71,15 @@ def test_node_waiting_for_its_port_replies_no_leader(tmp_path):
 @pytest.mark.parametrize("kind", ["unix", "tcp"])
 def test_join_is_canceled_when_its_client_disconnects(tmp_path, kind):
     with Cluster(tmp_path, 1, command_port=free_ports(1)[0]) as cluster:
-        host, = cluster.hosts
+        (host,) = cluster.hosts
         del host.settings["clusterNodes"]
         host.write_config()
         cluster.start().leader()
         endpoint = endpoint_of(host, kind)
         with CommandClient([endpoint], timeout_s=1) as client, contextlib.suppress(Exception):
-            client.request({"action": "join", "address": "tcp://127.0.0.1:9", "discardData": True,
-                            "timeoutMs": 15_000})
+            client.request(
+                {"action": "join", "address": "tcp://127.0.0.1:9", "discardData": True, "timeoutMs": 15_000}
+            )
         wait_for(lambda: host.request("state")["joining"] is None, "the join is canceled")
 
 

@@ -38,6 +38,7 @@ def cold_start(cluster: Cluster, seed: int) -> Host:
         found = sorted((host.request("state") for host in cluster.hosts), key=lambda one: one["state"])
         states = [one["state"] for one in found]
         return found[-1] if states == ["FOLLOWER"] * (len(hosts) - 1) + ["LEADER"] else None
+
     assert wait_for(settled, "one leader, all others followers")["leaseMs"] > 0
     return leader
 
@@ -86,17 +87,21 @@ def test_state_has_exact_output_and_exit_status(seven):
 
 def test_p4_new_leader_runs_its_hook_after_sigkill_and_after_sigterm(tmp_path):
     script = tmp_path / "hook.sh"
-    script.write_text('#!/bin/sh\n'
-                      'echo "$RAFTCTL_EVENT $RAFTCTL_TERM $RAFTCTL_ADDRESS" >> "$(dirname "$0")/ran"\n'
-                      'echo hook output\n')
+    script.write_text(
+        "#!/bin/sh\n"
+        'echo "$RAFTCTL_EVENT $RAFTCTL_TERM $RAFTCTL_ADDRESS" >> "$(dirname "$0")/ran"\n'
+        "echo hook output\n"
+    )
     script.chmod(script.stat().st_mode | stat.S_IXUSR)
     ran = tmp_path / "ran"
     events = {"leader": str(script), "follower": str(script)}
     with Cluster(tmp_path, 3, events=events) as cluster:
         old = cold_start(cluster, 4)
         first = old.request("state")["term"]
-        wait_for(lambda: ran.exists() and f"leader {first} {old.address}\n" in ran.read_text(),
-                 "the first leader's hook")
+        wait_for(
+            lambda: ran.exists() and f"leader {first} {old.address}\n" in ran.read_text(),
+            "the first leader's hook",
+        )
         assert old.request("put", key="k", value="v")["ok"]
         old.kill_node()
         new = cluster.leader()
@@ -106,8 +111,13 @@ def test_p4_new_leader_runs_its_hook_after_sigkill_and_after_sigterm(tmp_path):
         assert new.request("get", key="k")["value"] == "v"
         new.wait_for_log("[Event: leader] hook output")
         if new is not old:
-            wait_for(lambda: any(line.startswith("follower") and line.endswith(old.address)
-                                 for line in ran.read_text().splitlines()), "the old leader's hook")
+            wait_for(
+                lambda: any(
+                    line.startswith("follower") and line.endswith(old.address)
+                    for line in ran.read_text().splitlines()
+                ),
+                "the old leader's hook",
+            )
         pid = new.node_pid
         assert new.stop() == 0
         assert has_exited(pid)
@@ -115,8 +125,11 @@ def test_p4_new_leader_runs_its_hook_after_sigkill_and_after_sigterm(tmp_path):
 
         def has_run_elsewhere():
             ran_so_far = [line.split() for line in ran.read_text().splitlines()]
-            return any(event == "leader" and int(later) > term and address != new.address
-                       for event, later, address in ran_so_far)
+            return any(
+                event == "leader" and int(later) > term and address != new.address
+                for event, later, address in ran_so_far
+            )
+
         wait_for(has_run_elsewhere, "the successor's hook")
 
 
@@ -129,8 +142,11 @@ def test_second_daemon_on_the_same_directory_exits_with_6(seven):
 
 def test_node_inherits_the_interpreter_options_of_its_supervisor(seven):
     with open(f"/proc/{seven.leader().node_pid}/cmdline", "rb") as file:
-        assert file.read().split(b"\0")[1:3] == [arg.encode() for arg in PROGRAM[1:]] == [
-            b"-S", PROGRAM[-1].encode()]
+        assert (
+            file.read().split(b"\0")[1:3]
+            == [arg.encode() for arg in PROGRAM[1:]]
+            == [b"-S", PROGRAM[-1].encode()]
+        )
 
 
 def test_node_exits_when_its_supervisor_dies(tmp_path):
@@ -171,7 +187,7 @@ def test_transfer_succeeds_right_after_the_target_starts_or_is_undrained(tmp_pat
         assert successor.request("transfer", to=leader.address).get("leader") == leader.address
         assert successor.stop() == 0
         successor.start()
-        wait_for(successor.state, "the node responds")      # but it knows no leader yet
+        wait_for(successor.state, "the node responds")  # but it knows no leader yet
         reply = successor.request("transfer", to=successor.address)
         assert reply.get("leader") == successor.address, reply
 
@@ -200,18 +216,21 @@ def test_follower_and_leader_both_report_a_frozen_or_dead_member(tmp_path):
         follower, other = [host for host in cluster.hosts if host is not leader]
         pid = other.node_pid
         for host in (follower, leader):
-            wait_for(lambda host=host: host.request("status").get("tolerates") == 1,
-                     f"{host.port} has reached all members")
+            wait_for(
+                lambda host=host: host.request("status").get("tolerates") == 1,
+                f"{host.port} has reached all members",
+            )
 
         def degraded_status():
             found = follower.request("status")
             return found if found.get("tolerates") == 0 else None
+
         os.kill(pid, signal.SIGSTOP)
         try:
             rows = wait_for(degraded_status, "the frozen node is unreachable")["members"]
             assert next(row for row in rows if row["address"] == other.address)["problemCode"]
         finally:
-            with contextlib.suppress(ProcessLookupError):       # its supervisor may have killed it by now
+            with contextlib.suppress(ProcessLookupError):  # its supervisor may have killed it by now
                 os.kill(pid, signal.SIGCONT)
         wait_for(lambda: follower.request("status").get("tolerates") == 1, "it is reachable again")
         other.kill()
@@ -222,8 +241,9 @@ def test_follower_and_leader_both_report_a_frozen_or_dead_member(tmp_path):
             return (reply, failed[0]) if [row["problemCode"] for row in failed] == ["peer_down"] else None
 
         for host in (follower, leader):
-            reply, row = wait_for(lambda host=host: only_dead_row(host),
-                                  f"{host.port} reports the dead member")
+            reply, row = wait_for(
+                lambda host=host: only_dead_row(host), f"{host.port} reports the dead member"
+            )
             assert row["address"] == other.address
             assert row["lastContactMs"] is not None and not row["connected"]
             assert reply["tolerates"] == 0
@@ -243,8 +263,11 @@ def test_bootstrap_forms_a_cluster_without_the_missing_node(tmp_path):
 
         def reason():
             return cluster.hosts[0].request("state").get("reason", "")
-        wait_for(lambda: all(part in text for text in [reason()] for part in (missing, "2 of 3")),
-                 lambda: f"the reason names the missing node: {reason()}")
+
+        wait_for(
+            lambda: all(part in text for text in [reason()] for part in (missing, "2 of 3")),
+            lambda: f"the reason names the missing node: {reason()}",
+        )
         result = raftctl("-c", cluster.hosts[0].config, "bootstrap")
         assert result.returncode == 0, result.stderr
         cluster.leader()
@@ -333,9 +356,14 @@ def test_p3_two_nodes_joining_each_other_form_one_cluster(tmp_path):
     with standalone_hosts(tmp_path, 2) as cluster:
         hosts = cluster.start().hosts
         wait_for(lambda: [host.state() for host in hosts] == ["LEADER"] * 2, "two clusters of one")
-        joins = [subprocess.Popen([*PROGRAM, "-c", host.config, "join", other.address],
-                                  stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-                 for host, other in (hosts, hosts[::-1])]
+        joins = [
+            subprocess.Popen(
+                [*PROGRAM, "-c", host.config, "join", other.address],
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+            )
+            for host, other in (hosts, hosts[::-1])
+        ]
         errors = [join.communicate(timeout=WAIT_TIMEOUT_S)[1] for join in joins]
         # The later request also succeeds if the other node has already joined.
         assert sorted(join.returncode for join in joins) in ([0, 1], [0, 0]), errors
@@ -367,9 +395,12 @@ def test_p3_kill_9_of_all_nodes_under_load_loses_no_acknowledged_write(killed, s
     acknowledged: list = []
     stop = threading.Event()
     cold_start(killed, seed)
-    writers = [threading.Thread(target=_write_until,
-                                args=(killed.hosts[number % 3], f"w{seed}-{number}", acknowledged, stop))
-               for number in range(8)]
+    writers = [
+        threading.Thread(
+            target=_write_until, args=(killed.hosts[number % 3], f"w{seed}-{number}", acknowledged, stop)
+        )
+        for number in range(8)
+    ]
     for writer in writers:
         writer.start()
     wanted = 50 + random.Random(seed).randrange(400)

@@ -34,10 +34,16 @@ FULL = [*MOUNTED, 'mount -t tmpfs -o nr_inodes=1 none "$0" && exec "$@"']
 def start(directory, data_dir, *wrapper):
     """Run `raftctl start` until it fails; return its exit status and output."""
     config = directory / "config.json"
-    port, = free_ports(1)
+    (port,) = free_ports(1)
     config.write_text(json.dumps({"address": f"tcp://127.0.0.1:{port}", "dataDir": str(data_dir)}))
-    result = subprocess.run([*wrapper, *PROGRAM, "-c", str(config), "start"], stdin=subprocess.DEVNULL,
-                           capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=False)
+    result = subprocess.run(
+        [*wrapper, *PROGRAM, "-c", str(config), "start"],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=False,
+    )
     return result.returncode, result.stdout + result.stderr
 
 
@@ -97,12 +103,14 @@ def test_p8_new_data_directory_is_private_under_any_umask(tmp_path):
     finally:
         os.umask(previous)
     assert (data / "instance").exists()
-    assert [path for path in (data, *data.rglob("*"))
-            if not path.is_socket() and path.stat().st_mode & 0o022] == []
+    assert [
+        path for path in (data, *data.rglob("*")) if not path.is_socket() and path.stat().st_mode & 0o022
+    ] == []
 
 
-@pytest.mark.parametrize("wrapper, message", [(READ_ONLY, "read-only file system"),
-                                               (FULL, "no space left on device")])
+@pytest.mark.parametrize(
+    "wrapper, message", [(READ_ONLY, "read-only file system"), (FULL, "no space left on device")]
+)
 def test_p3_read_only_or_full_file_system_is_a_disk_error(tmp_path, wrapper, message):
     (tmp_path / "mount").mkdir()
     require_wrapper(*wrapper, str(tmp_path / "mount"))
@@ -121,10 +129,11 @@ def test_startup_logs_the_size_of_a_truncated_torn_tail(tmp_path):
             end = len(file.read().rstrip(b"\x00"))
             last = (end - 1) // 512 * 512
             file.seek(last)
-            file.write(bytes(512))     # the record's last sector never reached the disk
+            file.write(bytes(512))  # the record's last sector never reached the disk
         host.start()
-        match = wait_for(lambda: re.search(r"log/0000000001: .*torn .* (\d+) bytes", host.log_text()),
-                         host.log_text)
+        match = wait_for(
+            lambda: re.search(r"log/0000000001: .*torn .* (\d+) bytes", host.log_text()), host.log_text
+        )
         cluster.leader()
     assert 3000 - 512 < int(match.group(1)) < 3200
 

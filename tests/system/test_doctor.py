@@ -24,8 +24,11 @@ def run_doctor(host):
     """Return the exit status, the checks that ran, and the findings that are not ok."""
     result = host.raftctl("doctor", "--json", "--timeout", "60")
     findings = json.loads(result.stdout)["findings"]
-    return (result.returncode, {finding["check"] for finding in findings},
-            [finding for finding in findings if finding["result"] != "ok"])
+    return (
+        result.returncode,
+        {finding["check"] for finding in findings},
+        [finding for finding in findings if finding["result"] != "ok"],
+    )
 
 
 def texts(findings, field, *values):
@@ -34,12 +37,25 @@ def texts(findings, field, *values):
 
 def test_doctor_passes_a_healthy_cluster_and_then_finds_each_fault(cluster, tmp_path):
     first, second, third = cluster.hosts
-    wait_for(lambda: all(row["connected"] for host in cluster.hosts
-                         for row in host.request("status")["members"]), "all members are connected")
+    wait_for(
+        lambda: all(row["connected"] for host in cluster.hosts for row in host.request("status")["members"]),
+        "all members are connected",
+    )
     status, checks, findings = run_doctor(first)
     assert (status, findings) == (0, [])
-    assert checks == {"cluster", "connections", "election min", "disk", "clocks", "versions", "files",
-                      "configuration", "hooks", "service", "space"}
+    assert checks == {
+        "cluster",
+        "connections",
+        "election min",
+        "disk",
+        "clocks",
+        "versions",
+        "files",
+        "configuration",
+        "hooks",
+        "service",
+        "space",
+    }
     second.settings["priority"] = 7
     second.write_config()
     (tmp_path / "hook.sh").chmod(0o644)

@@ -9,8 +9,11 @@ from raftctl.util.exit_status import DISK, DONE
 
 # Compare the stores every second instead of every hour.
 FAST_CHECKS = "cluster/consistency.py", "EVERY_NS = HOUR\n", "EVERY_NS = HOUR // 3600\n"
-CORRUPTION = ("kv/state_machine.py", "            self._items[key] = value, index\n",
-              "            self._items[key] = value.replace(b'good', b'bad'), index\n")
+CORRUPTION = (
+    "kv/state_machine.py",
+    "            self._items[key] = value, index\n",
+    "            self._items[key] = value.replace(b'good', b'bad'), index\n",
+)
 
 
 def test_p1_6_host_with_a_corrupted_store_exits_and_the_others_continue(tmp_path):
@@ -26,8 +29,10 @@ def test_p1_6_host_with_a_corrupted_store_exits_and_the_others_continue(tmp_path
         third.supervisor = None
         third.wait_for_log("store differs")
         assert cluster.leader() in (first, second)
-        wait_for(lambda: {"store_diverged", "store_outvoted"} & set(first.problem_codes()),
-                 "status reports the divergence")
+        wait_for(
+            lambda: {"store_diverged", "store_outvoted"} & set(first.problem_codes()),
+            "status reports the divergence",
+        )
         assert second.raftctl("get", "key").stdout == b"good"
 
 
@@ -47,7 +52,8 @@ def test_p1_6_neither_of_two_diverged_hosts_exits_and_the_bad_one_can_rejoin(tmp
         assert second.stop() == DONE
         second.program = good
         second.start()
-        wait_for(lambda: second.raftctl("join", first.address, "--discard-data").returncode == DONE,
-                 "it joins")
+        wait_for(
+            lambda: second.raftctl("join", first.address, "--discard-data").returncode == DONE, "it joins"
+        )
         assert cluster.leader() and second.raftctl("get", "--stale", "key").stdout == b"good"
         wait_for(lambda: first.request("status").get("problems") == [], "the problem has cleared")

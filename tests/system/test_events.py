@@ -38,15 +38,18 @@ class EventLog:
 
     def wait(self, event, **expected):
         """Wait for `event` with these fields, consuming it and all earlier events."""
+
         def find():
-            for position, line in enumerate(self.lines()[self._read:], self._read + 1):
+            for position, line in enumerate(self.lines()[self._read :], self._read + 1):
                 found = dict(zip(("event", "previous", "state", "leader", "member", "members"), line))
                 if found["event"] == event and all(found[name] == value for name, value in expected.items()):
                     self._read = position
                     return found
             return None
-        return wait_for(find, lambda: f"{event} {expected} in {self._path}, which has "
-                        f"{self.lines()[self._read:]}")
+
+        return wait_for(
+            find, lambda: f"{event} {expected} in {self._path}, which has {self.lines()[self._read :]}"
+        )
 
 
 @pytest.fixture
@@ -86,14 +89,17 @@ def test_p5_every_event_runs_its_hook_on_each_affected_host(tmp_path, hook):
             os.kill(pid, signal.SIGSTOP)
         logs[second].wait("quorum lost", leader="")
         for pid in others:
-            with contextlib.suppress(ProcessLookupError):       # its supervisor may have killed it by now
+            with contextlib.suppress(ProcessLookupError):  # its supervisor may have killed it by now
                 os.kill(pid, signal.SIGCONT)
         logs[second].wait("quorum regained")
         last = cluster.leader()
 
         # A fourth node joins and is removed again.
-        fourth = Host(str(tmp_path), free_ports(1)[0], {**Cluster.SETTINGS, "join": last.address,
-                                                        "events": dict.fromkeys(EVENTS, hook)})
+        fourth = Host(
+            str(tmp_path),
+            free_ports(1)[0],
+            {**Cluster.SETTINGS, "join": last.address, "events": dict.fromkeys(EVENTS, hook)},
+        )
         cluster.hosts.append(fourth)
         fourth.start()
         logs[fourth] = EventLog(fourth)
@@ -115,6 +121,7 @@ def test_p5_every_event_runs_its_hook_on_each_affected_host(tmp_path, hook):
 
 
 # --- Event hooks alongside `leader` and `follower`
+
 
 def both(supervisor, *labels):
     """Wait for one hook from each queue, in either order."""
@@ -153,7 +160,7 @@ def test_p5_queued_events_run_in_order_and_the_latest_are_kept(start_supervisor)
     for term in range(2, 102):
         node.state("CANDIDATE", term)
         node.follow(term)
-    supervisor.wait_for_messages(4 + 1 + 2 * 100)       # the startup messages, then the state changes
+    supervisor.wait_for_messages(4 + 1 + 2 * 100)  # the startup messages, then the state changes
     slow.exit()
     ran = []
     while not ran or ran[-1] != "state(101)" or ran.count("state(101)") < 2:
@@ -197,8 +204,10 @@ def test_root_refuses_a_world_writable_event_script(tmp_path, hook):
 
 # --- Supervisor crash
 
+
 def test_p6_no_script_outlives_a_killed_supervisor(tmp_path):
     """Covers a hook from each queue, the check, and their children. One ignores SIGTERM (pitfall 9.4)."""
+
     def script(name, text):
         path = tmp_path / name
         path.write_text(f"#!/bin/sh\n{text}\n")
@@ -220,8 +229,10 @@ def test_p6_no_script_outlives_a_killed_supervisor(tmp_path):
         pids = [int(name.read_text()) for name in names]
         node = host.node_pid
         # A script may be ahead of the supervisor, which publishes its group only after starting it.
-        wait_for(lambda: set(pids) <= published_groups(node),
-                 lambda: f"{pids} are in the lease state: {published_groups(node)}")
+        wait_for(
+            lambda: set(pids) <= published_groups(node),
+            lambda: f"{pids} are in the lease state: {published_groups(node)}",
+        )
         started = time.monotonic()
         os.kill(host.supervisor.pid, signal.SIGKILL)
         host.supervisor.wait(20)
@@ -246,7 +257,7 @@ def published_groups(node):
         try:
             if not os.readlink(path).startswith("/memfd:raftctl-lease"):
                 continue
-        except FileNotFoundError:        # closed since the listing
+        except FileNotFoundError:  # closed since the listing
             continue
         lease_state = LeaseState.attach(os.open(path, os.O_RDWR | os.O_CLOEXEC))
         try:
@@ -272,11 +283,14 @@ def processes_in_groups(numbers):
 
 # --- hook test
 
+
 def test_hook_test_runs_an_event_and_the_check_with_the_daemons_user_and_directory(tmp_path):
     script = tmp_path / "hook.sh"
     # The temporary name includes the PID, because the daemon may run the script at the same time.
-    script.write_text(f"#!/bin/sh\n{{ id -u; pwd; }} > {tmp_path}/$RAFTCTL_EVENT.$$\n"
-                      f"cd {tmp_path} && mv $RAFTCTL_EVENT.$$ $RAFTCTL_EVENT\n")
+    script.write_text(
+        f"#!/bin/sh\n{{ id -u; pwd; }} > {tmp_path}/$RAFTCTL_EVENT.$$\n"
+        f"cd {tmp_path} && mv $RAFTCTL_EVENT.$$ $RAFTCTL_EVENT\n"
+    )
     script.chmod(0o755)
     settings = {"events": {"state": str(script)}, "check": {"run": str(script), "interval": "1 day"}}
     with Cluster(tmp_path, 1, **settings).start() as cluster:
@@ -284,8 +298,9 @@ def test_hook_test_runs_an_event_and_the_check_with_the_daemons_user_and_directo
         cluster.leader()
         for event in ("state", "check"):
             file = tmp_path / event
-            by_daemon = wait_for(lambda file=file: file.exists() and file.read_text(),
-                                 f"{event} by the daemon")
+            by_daemon = wait_for(
+                lambda file=file: file.exists() and file.read_text(), f"{event} by the daemon"
+            )
             file.unlink()
             result = raftctl("-c", host.config, "hook", "test", event, "--json", cwd="/")
             assert result.returncode == 0, result

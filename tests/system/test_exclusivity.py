@@ -48,7 +48,7 @@ def fail_over_from_a_frozen_node(world):
     try:
         world.assert_fails_over(first, 10)
     finally:
-        with contextlib.suppress(ProcessLookupError):       # its supervisor may have killed it by now
+        with contextlib.suppress(ProcessLookupError):  # its supervisor may have killed it by now
             os.kill(pid, signal.SIGCONT)
 
 
@@ -78,8 +78,10 @@ def switch_over_to_a_preempting_host(world):
     preferred.start()
     assert world.assert_fails_over(first, 5) is preferred
     world.wait_for_leader(preferred)
-    wait_for(lambda: (preferred.request("status").get("leaderChange") or {}).get("code") == "preempted",
-             "preemption is given as the cause")
+    wait_for(
+        lambda: (preferred.request("status").get("leaderChange") or {}).get("code") == "preempted",
+        "preemption is given as the cause",
+    )
 
 
 def test_p6_successor_waits_for_the_application_even_after_the_delay(applications):
@@ -109,8 +111,10 @@ def wait_across_two_leader_changes(world):
         is_elected = (state.get("state"), state.get("leader")) == ("CANDIDATE", host.address)
         return is_elected and first.address in state["reason"]
 
-    second = wait_for(lambda: next(filter(waits_for_first, world.cluster.hosts), None),
-                      "an elected leader is waiting to take over")
+    second = wait_for(
+        lambda: next(filter(waits_for_first, world.cluster.hosts), None),
+        "an elected leader is waiting to take over",
+    )
     second.kill_node()
     world.wait_running(other_than=first)
     world.assert_exclusive(3)
@@ -124,13 +128,22 @@ def test_p6_successor_waits_out_the_delay_if_the_old_supervisor_is_dead(applicat
         first.kill()
         others = [host for host in world.cluster.hosts if host is not first]
         other = others[0]
-        waiting = wait_for(lambda: next((state for state in (host.request("state") for host in others)
-                                         if state.get("takeoverMs") is not None), None),
-                           "an elected leader is waiting to take over")
+        waiting = wait_for(
+            lambda: next(
+                (
+                    state
+                    for state in (host.request("state") for host in others)
+                    if state.get("takeoverMs") is not None
+                ),
+                None,
+            ),
+            "an elected leader is waiting to take over",
+        )
         assert waiting["state"] == "CANDIDATE" and 0 < waiting["takeoverMs"] <= 5000
         assert first.address in waiting["reason"]
-        wait_for(lambda: any(line[2] == "clash" for line in world.lines()),
-                 "the successor starts after the delay")
+        wait_for(
+            lambda: any(line[2] == "clash" for line in world.lines()), "the successor starts after the delay"
+        )
         assert time.monotonic() - started > 5
         # The orphaned application keeps running, as raftctl-guarantees(7) documents.
         assert other.request("put", key="k", value="v").get("ok")
@@ -150,6 +163,7 @@ def test_p6_restarted_host_stops_its_leftover_application_first(applications):
             lines = [line[2] for line in world.lines()]
             assert state != "LEADER" or "end" in lines, lines
             return state == "LEADER" and lines == ["begin", "end", "begin"]
+
         wait_for(runs_again, "the application has restarted")
         world.assert_exclusive(2)
         assert world.gap_s() < 10
@@ -272,8 +286,10 @@ def assert_takeover_is_blocked(world, first):
 
     for host in world.cluster.hosts:
         if host is not first:
-            wait_for(lambda host=host: reports_failed_fence(host),
-                     lambda host=host: host.raftctl("status").stdout.decode())
+            wait_for(
+                lambda host=host: reports_failed_fence(host),
+                lambda host=host: host.raftctl("status").stdout.decode(),
+            )
     assert world.running() == first.port and len(world.lines()) == 1
 
 
@@ -293,6 +309,15 @@ def fence_by_script(world, first, frozen):
         file.write(" ".join(map(str, frozen)))
     second = world.wait_running(other_than=first)
     assert all(has_exited(pid) for pid in frozen)
-    assert [line[2] for line in world.lines()] == ["begin", "begin"]     # the first was killed: no clash
-    wait_for(lambda: [entry["cause"] for entry in second.request("history", limit=100)["entries"]
-                      if entry["event"] == "fenced"] == [f"{first.address}: status 0"], "the history entry")
+    assert [line[2] for line in world.lines()] == ["begin", "begin"]  # the first was killed: no clash
+    wait_for(
+        lambda: (
+            [
+                entry["cause"]
+                for entry in second.request("history", limit=100)["entries"]
+                if entry["event"] == "fenced"
+            ]
+            == [f"{first.address}: status 0"]
+        ),
+        "the history entry",
+    )

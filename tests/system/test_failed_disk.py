@@ -31,8 +31,10 @@ def check_failed_sync(cluster, disks, error, message, hint):
     assert len(lines) == 1, lines
     assert f"{data_dir(first)}/log/0000000001: {message}" in lines[0] and hint in lines[0]
     others = [host for host in cluster.hosts if host is not first]
-    second = wait_for(lambda: next((host for host in others if host.state() == "LEADER"), None),
-                      "another host is the leader")
+    second = wait_for(
+        lambda: next((host for host in others if host.state() == "LEADER"), None),
+        "another host is the leader",
+    )
     assert second.request("state")["term"] > term
     # The operator restarts the node. It must not trust what the page cache holds of the failed write.
     disks.release_all()

@@ -40,27 +40,36 @@ def test_p3_full_disks_reject_writes_still_elect_and_recover_when_space_is_freed
         assert 40 < count < 100
         for _ in range(20):
             assert put(leader, count)["error"]["code"] == "store_full"
-        check_values(leader, count)          # no rejected write took effect
-        full = wait_for(lambda: [host for host in cluster.hosts if host.request("status")["diskFull"]],
-                        "status reports a full disk")
+        check_values(leader, count)  # no rejected write took effect
+        full = wait_for(
+            lambda: [host for host in cluster.hosts if host.request("status")["diskFull"]],
+            "status reports a full disk",
+        )
         for host in full:
             host.wait_for_log("no space left")
             host.wait_for_log(os.path.join(host.directory, "data", "log"))
         # Voting needs no space, so a killed leader is still replaced.
         term = leader.request("state")["term"]
         leader.kill_node()
-        wait_for(lambda: any(host.request("state").get("term", 0) > term and host.state() == "LEADER"
-                             for host in cluster.hosts), "another leader")
+        wait_for(
+            lambda: any(
+                host.request("state").get("term", 0) > term and host.state() == "LEADER"
+                for host in cluster.hosts
+            ),
+            "another leader",
+        )
         leader = cluster.leader()
         check_values(leader, count)
         for host in cluster.hosts:
             os.unlink(filler(host))
         wait_for(lambda: put(leader, count).get("ok"), "a write after space was freed")
         assert put(leader, count + 1)["ok"]
-        wait_for(lambda: any("free space again" in host.log_text() for host in cluster.hosts),
-                 "recovery is logged")
-        wait_for(lambda: not any(host.request("status")["diskFull"] for host in cluster.hosts),
-                 "no disk is full")
+        wait_for(
+            lambda: any("free space again" in host.log_text() for host in cluster.hosts), "recovery is logged"
+        )
+        wait_for(
+            lambda: not any(host.request("status")["diskFull"] for host in cluster.hosts), "no disk is full"
+        )
         for host in cluster.hosts:
             assert host.stop() == 0
         for host in cluster.hosts:
@@ -84,8 +93,13 @@ def test_p3_leader_with_a_full_disk_switches_over_and_every_node_reports_the_dis
             return any(host.state() == "LEADER" for host in others)
 
         wait_for(has_moved, "another leader")
-        wait_for(lambda: any((host.request("status").get("leaderChange") or {}).get("code") == "disk_full"
-                             for host in others), "the full disk is given as the cause")
+        wait_for(
+            lambda: any(
+                (host.request("status").get("leaderChange") or {}).get("code") == "disk_full"
+                for host in others
+            ),
+            "the full disk is given as the cause",
+        )
         wait_for(lambda: put(full, next(numbers)).get("ok"), "a write under the other leader")
 
         def full_disks(host):
@@ -98,8 +112,10 @@ def test_p3_leader_with_a_full_disk_switches_over_and_every_node_reports_the_dis
             return full.request("status")["diskFull"]
 
         wait_for(log_is_full, "the log has no more room")
-        wait_for(lambda: all(full_disks(host) == [full.address] for host in cluster.hosts),
-                 "all hosts report the full disk")
+        wait_for(
+            lambda: all(full_disks(host) == [full.address] for host in cluster.hosts),
+            "all hosts report the full disk",
+        )
         for host in cluster.hosts:
             wait_for(lambda host=host: "disk_full" in host.problem_codes(), "status lists the problem")
         os.unlink(filler(full))

@@ -22,8 +22,10 @@ CASES = 30
 def subjects(tmp_path_factory):
     """The subject for each `Target.setup`. Targets share a daemon here, to save its start."""
     with contextlib.ExitStack() as stack:
-        yield {setup: stack.enter_context(setup(tmp_path_factory.mktemp("fuzz")))
-               for setup in dict.fromkeys(target.setup for target in TARGETS.values())}
+        yield {
+            setup: stack.enter_context(setup(tmp_path_factory.mktemp("fuzz")))
+            for setup in dict.fromkeys(target.setup for target in TARGETS.values())
+        }
 
 
 @pytest.mark.parametrize("name", TARGETS)
@@ -60,15 +62,20 @@ def test_parser_hang_is_found(monkeypatch):
     assert isinstance(runner.run(TARGETS["config"], [b"{}"], deadline_s=0.1).fault, runner.Hang)
 
 
-@pytest.mark.parametrize(("name", "function", "fault", "deadline_s", "expected"), [
-    ("peer-plain", "raftctl.cluster.node.Node.receive", "1 / 0", 60, AssertionError),
-    ("peer-plain", "raftctl.cluster.node.Node.receive", "time.sleep(3600)", 0.5, runner.Hang),
-    ("http", "raftctl.server.http_server.reply_to", "1 / 0", 60, AssertionError),
-], ids=["node exits", "node loop hangs", "internal error is only logged"])
+@pytest.mark.parametrize(
+    ("name", "function", "fault", "deadline_s", "expected"),
+    [
+        ("peer-plain", "raftctl.cluster.node.Node.receive", "1 / 0", 60, AssertionError),
+        ("peer-plain", "raftctl.cluster.node.Node.receive", "time.sleep(3600)", 0.5, runner.Hang),
+        ("http", "raftctl.server.http_server.reply_to", "1 / 0", 60, AssertionError),
+    ],
+    ids=["node exits", "node loop hangs", "internal error is only logged"],
+)
 def test_daemon_fault_is_found(tmp_path, monkeypatch, name, function, fault, deadline_s, expected):
     (tmp_path / "sitecustomize.py").write_text(
         f"import sys, time\nsys.path.insert(0, {cluster.TOP!r})\n"
-        f"import raftctl.cluster.node, raftctl.server.http_server\n{function} = lambda *_: {fault}\n")
+        f"import raftctl.cluster.node, raftctl.server.http_server\n{function} = lambda *_: {fault}\n"
+    )
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setattr(cluster, "PROGRAM", cluster.WITH_SITE)
     result = runner.run(TARGETS[name], itertools.islice(runner.inputs(name, SEED), CASES), deadline_s)

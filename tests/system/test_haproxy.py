@@ -83,12 +83,20 @@ def balanced(tmp_path):
         config = tmp_path / "haproxy.cfg"
         config.write_text(CONFIG.format(front=front, servers="\n".join(servers)))
         with open(tmp_path / "haproxy.log", "wb") as log:
-            haproxy = stack.enter_context(subprocess.Popen([HAPROXY, "-db", "-f", str(config)], stdout=log,
-                                                           stderr=log, stdin=subprocess.DEVNULL))
+            haproxy = stack.enter_context(
+                subprocess.Popen(
+                    [HAPROXY, "-db", "-f", str(config)], stdout=log, stderr=log, stdin=subprocess.DEVNULL
+                )
+            )
         stack.callback(haproxy.kill)
-        wait_for(lambda: all(f"/h{host.port} is DOWN" in (tmp_path / "haproxy.log").read_text()
-                             for host in cluster.hosts if host is not leader),
-                 "HAProxy has marked the followers down")
+        wait_for(
+            lambda: all(
+                f"/h{host.port} is DOWN" in (tmp_path / "haproxy.log").read_text()
+                for host in cluster.hosts
+                if host is not leader
+            ),
+            "HAProxy has marked the followers down",
+        )
         yield cluster, front
 
 

@@ -28,8 +28,13 @@ class CheckedCluster(HookCluster):
                 file.write(SCRIPT.format(directory=self.directory, port=host.port))
             os.chmod(script, 0o755)
             # Each run starts two processes, so a shorter interval would dominate the CPU time.
-            host.settings["check"] = {"run": script, "interval": "1 s", "timeout": "5 s",
-                                      "fall": 2, "rise": 2}
+            host.settings["check"] = {
+                "run": script,
+                "interval": "1 s",
+                "timeout": "5 s",
+                "fall": 2,
+                "rise": 2,
+            }
             host.write_config()
 
     def inject(self, host, fault):
@@ -40,8 +45,10 @@ class CheckedCluster(HookCluster):
         self.wait_for_verdict(host, "passing")
 
     def wait_for_verdict(self, host, state):
-        wait_for(lambda: (host.request("state").get("check") or {}).get("state") == state,
-                 f"the check of {host.address} is {state}")
+        wait_for(
+            lambda: (host.request("state").get("check") or {}).get("state") == state,
+            f"the check of {host.address} is {state}",
+        )
 
 
 def test_p6_host_whose_check_fails_or_hangs_does_not_lead(tmp_path):
@@ -54,16 +61,18 @@ def test_p6_host_whose_check_fails_or_hangs_does_not_lead(tmp_path):
 def switch_over_without_failback(world):
     first = world.wait_healthy()
     world.inject(first, "fails")
-    second = world.assert_fails_over(first, 10)      # well under the takeover delay
+    second = world.assert_fails_over(first, 10)  # well under the takeover delay
     state = wait_for(lambda: first.state() == "FOLLOWER" and first.request("state"), "it follows")
     assert f"web{first.port}.sh exited with status 7" in state["reason"]
     assert state["check"]["state"] == "failing" and state["check"]["lastLine"] == "no route"
     assert state["check"]["cause"].endswith("status 7: no route")
     assert b"\ncheck: failing" in raftctl("-c", first.config, "status", "--verbose").stdout
-    assert any(entry["event"] == "check" and entry["cause"].endswith("status 7: no route")
-               for entry in first.request("history", limit=100)["entries"])
+    assert any(
+        entry["event"] == "check" and entry["cause"].endswith("status 7: no route")
+        for entry in first.request("history", limit=100)["entries"]
+    )
     world.heal(first)
-    time.sleep(1.5)                          # long enough for an unwanted failback to start
+    time.sleep(1.5)  # long enough for an unwanted failback to start
     assert world.running() == second.port and second.state() == "LEADER"
     world.assert_exclusive(2)
 

@@ -28,21 +28,34 @@ def test_each_node_records_leader_changes_and_their_causes(cluster):
     others = [host for host in cluster.hosts if host is not leader]
     result = raftctl("-c", leader.config, "history", "--limit", "200", "--json")
     assert result.returncode == 0, result
-    assert ("leading", leader.address) in [(entry["event"], entry["leader"])
-                                           for entry in json.loads(result.stdout)["entries"]]
+    assert ("leading", leader.address) in [
+        (entry["event"], entry["leader"]) for entry in json.loads(result.stdout)["entries"]
+    ]
     assert all(("elected", leader.address) in events(host) for host in others)
     # After a crash, the next node process records the signal.
     leader.kill_node()
-    wait_for(lambda: any(entry["event"] == "exited" and "signal 9 (SIGKILL)" in entry["cause"]
-                         and entry["by"] == "supervisor" for entry in history(leader)), "the exit entry")
+    wait_for(
+        lambda: any(
+            entry["event"] == "exited"
+            and "signal 9 (SIGKILL)" in entry["cause"]
+            and entry["by"] == "supervisor"
+            for entry in history(leader)
+        ),
+        "the exit entry",
+    )
     now = cluster.leader()
     wait_for(lambda: ("leaderless", None) in events(others[0]), "the leaderless entry")
     # A leader that loses its quorum names the unreachable members.
     silent = [host for host in cluster.hosts if host is not now]
     for host in silent:
         host.kill()
-    wait_for(lambda: any(entry["event"] == "lost" and all(host.address in entry["cause"] for host in silent)
-                         for entry in history(now)), lambda: f"the lost entry: {history(now)}")
+    wait_for(
+        lambda: any(
+            entry["event"] == "lost" and all(host.address in entry["cause"] for host in silent)
+            for entry in history(now)
+        ),
+        lambda: f"the lost entry: {history(now)}",
+    )
 
 
 def test_history_names_the_operator_and_survives_a_restart_and_a_torn_tail(cluster):
@@ -54,9 +67,13 @@ def test_history_names_the_operator_and_survives_a_restart_and_a_torn_tail(clust
     assert result.returncode == 0, result
     requests = [entry for entry in history(leader) if entry["event"] == "requested"]
     assert requests[-1]["cause"] == f"remove {gone.address}" and "@" in requests[-1]["by"]
-    wait_for(lambda: any(entry["event"] == "members" and gone.address in entry["cause"]
-                         and "removed" in entry["cause"] for entry in history(follower)),
-             "the membership change")
+    wait_for(
+        lambda: any(
+            entry["event"] == "members" and gone.address in entry["cause"] and "removed" in entry["cause"]
+            for entry in history(follower)
+        ),
+        "the membership change",
+    )
     before = history(follower)
     assert follower.stop() == 0
     path = os.path.join(follower.directory, "data", "history")
@@ -67,12 +84,13 @@ def test_history_names_the_operator_and_survives_a_restart_and_a_torn_tail(clust
     follower.start()
     wait_for(follower.state, "the follower is back")
     after = history(follower)
-    assert after[:len(before)] == before
-    assert [entry["event"] for entry in after[len(before):]][:2] == ["stopping", "started"]
+    assert after[: len(before)] == before
+    assert [entry["event"] for entry in after[len(before) :]][:2] == ["stopping", "started"]
 
 
 def agreed_cause(cluster, former):
     """Return the reason code for the move away from `former`, once status and history agree on all hosts."""
+
     def seen(host):
         change = host.request("status").get("leaderChange") or {}
         last = next((entry for entry in reversed(history(host)) if entry["event"] == "elected"), {})

@@ -41,8 +41,10 @@ def test_tested_hook_inherits_nothing_from_the_running_daemon(tmp_path):
             os.umask(old_umask)
             del os.environ["DAEMON_ONLY"]
         term = cluster.leader().request("state")["term"]
-        by_daemon = wait_for(lambda: (tmp_path / f"leader.{term}").exists()
-                             and (tmp_path / f"leader.{term}").read_text(), "the daemon's own hook")
+        by_daemon = wait_for(
+            lambda: (tmp_path / f"leader.{term}").exists() and (tmp_path / f"leader.{term}").read_text(),
+            "the daemon's own hook",
+        )
         result = raftctl("-c", host.config, "hook", "test", "leader", "--json", cwd=tmp_path, umask=0o077)
         assert result.returncode == 0, result
         lines = (tmp_path / "leader.0").read_text().splitlines()
@@ -67,10 +69,22 @@ def test_root_runs_the_hook_as_the_service_user(public_directory):
         pytest.skip("no system-wide Python that other users can run")
     script = write_script(directory)
     config = directory / "config.json"
-    config.write_text(json.dumps({"address": "tcp://127.0.0.1:8089", "dataDir": str(directory / "data"),
-                                  "user": "nobody", "events": {"follower": str(script)}}))
-    result = subprocess.run([python, os.path.join(TOP, "raftctl.py"), "-c", str(config), "hook", "test",
-                           "follower"], capture_output=True, timeout=WAIT_TIMEOUT_S, check=False)
+    config.write_text(
+        json.dumps(
+            {
+                "address": "tcp://127.0.0.1:8089",
+                "dataDir": str(directory / "data"),
+                "user": "nobody",
+                "events": {"follower": str(script)},
+            }
+        )
+    )
+    result = subprocess.run(
+        [python, os.path.join(TOP, "raftctl.py"), "-c", str(config), "hook", "test", "follower"],
+        capture_output=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=False,
+    )
     assert result.returncode == 0, result
     lines = (directory / "follower.0").read_text().splitlines()
     assert lines[0] != "0" and lines[2] == "/" and "USER=nobody" in lines

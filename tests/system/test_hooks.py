@@ -21,8 +21,12 @@ def write_hook(directory, name, *lines):
 
 def test_p6_follower_hook_can_use_the_store_during_shutdown_and_after_a_crash(tmp_path):
     """Otherwise a hook that saves its state first would fail and leave the application running."""
-    saves = write_hook(tmp_path, "follower", '[ "$RAFTCTL_PREVIOUS_STATE" = LEADER ] || exit 0',
-                       "raftctl put $RAFTCTL_ADDRESS $RAFTCTL_TERM && raftctl get $RAFTCTL_ADDRESS")
+    saves = write_hook(
+        tmp_path,
+        "follower",
+        '[ "$RAFTCTL_PREVIOUS_STATE" = LEADER ] || exit 0',
+        "raftctl put $RAFTCTL_ADDRESS $RAFTCTL_TERM && raftctl get $RAFTCTL_ADDRESS",
+    )
     with Cluster(tmp_path, 3, events={"leader": "/bin/true", "follower": saves}).start() as cluster:
         for method in ("stop", "kill_node"):
             leader = cluster.leader()
@@ -30,8 +34,12 @@ def test_p6_follower_hook_can_use_the_store_during_shutdown_and_after_a_crash(tm
             term = str(leader.request("state")["term"])
             getattr(leader, method)()
             # After a kill, the hook has to wait for the node to restart.
-            wait_for(lambda leader=leader, term=term: cluster.leader().request(
-                "get", key=leader.address).get("value") == term, leader.log_text)
+            wait_for(
+                lambda leader=leader, term=term: (
+                    cluster.leader().request("get", key=leader.address).get("value") == term
+                ),
+                leader.log_text,
+            )
             leader.wait_for_log("[Event: follower] finished: status 0")
             assert "[Event: follower] failed" not in leader.log_text()
 
@@ -103,8 +111,12 @@ def leader_status(port):
 
 def test_p5_failed_leader_hook_causes_failover_and_status_shows_why(tmp_path):
     works = tmp_path / "works on"
-    script = write_hook(tmp_path, "hook", '[ $RAFTCTL_EVENT = follower ] || grep -q "$RAFTCTL_ADDRESS" '
-                        f'"{works}" || {{ echo no such device; echo; exit 7; }}')
+    script = write_hook(
+        tmp_path,
+        "hook",
+        '[ $RAFTCTL_EVENT = follower ] || grep -q "$RAFTCTL_ADDRESS" '
+        f'"{works}" || {{ echo no such device; echo; exit 7; }}',
+    )
     works.write_text("")
     with Cluster(tmp_path, 3, events={"leader": script, "follower": script}) as cluster:
         pages = dict(zip(cluster.hosts, free_ports(3)))
@@ -124,8 +136,11 @@ def test_p5_failed_leader_hook_causes_failover_and_status_shows_why(tmp_path):
         (failed,) = failures(cluster.hosts[0])
         assert (failed["code"], failed["subject"]) == ("script_failed", "leader")
         assert "status 7: no such device" in cluster.hosts[0].raftctl("status").stdout.decode()
-        entries = [entry["cause"] for entry in cluster.hosts[0].request("history")["entries"]
-                   if entry["event"] == "hook-failed"]
+        entries = [
+            entry["cause"]
+            for entry in cluster.hosts[0].request("history")["entries"]
+            if entry["event"] == "hook-failed"
+        ]
         assert entries[0] == "leader: status 7: no such device"
 
 

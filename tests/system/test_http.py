@@ -46,15 +46,18 @@ def test_status_and_metrics_agree_with_the_command_socket(cluster):
     text = fetch(leader, "/metrics")[1].decode()
     for line in ("raftctl_up 1", "raftctl_is_leader 1", f"raftctl_term {state['term']}"):
         assert line in text.splitlines()
-    count = float(next(line.split()[1] for line in text.splitlines()
-                       if line.startswith("raftctl_sync_seconds_count")))
+    count = float(
+        next(line.split()[1] for line in text.splitlines() if line.startswith("raftctl_sync_seconds_count"))
+    )
     assert count > 0
 
 
 def test_overview_page_shows_the_leader_and_the_history(cluster):
     leader = cluster.leader()
-    page = wait_for(lambda: [text for text in [fetch(cluster.hosts[0], "/")[1].decode()] if "<ol>" in text],
-                    "the history in the page")[0]
+    page = wait_for(
+        lambda: [text for text in [fetch(cluster.hosts[0], "/")[1].decode()] if "<ol>" in text],
+        "the history in the page",
+    )[0]
     name = leader.request("state")["name"]
     assert f'<h1 class="long">{name} ' in page and f"<b>{name}</b>" in page
     for path in ("/", "/status"):
@@ -128,6 +131,7 @@ def test_leader_endpoint_moves_to_a_follower_when_the_leader_dies(tmp_path):
             lines = fetch(others[0], "/metrics")[1].decode().splitlines()
             name = "raftctl_leader_changes_total "
             return float(next(line for line in lines if line.startswith(name)).split()[1])
+
         before = changes()
         assert before >= 1
         leader.kill()

@@ -54,7 +54,7 @@ def world(request, tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
         disks = stack.enter_context(request.param(applications.cluster.hosts, monkeypatch))
         stack.enter_context(applications)
-        stack.callback(disks.release_all)       # a process blocked on a frozen disk cannot be killed
+        stack.callback(disks.release_all)  # a process blocked on a frozen disk cannot be killed
         yield applications, disks
 
 

@@ -32,6 +32,7 @@ def test_inspect_finds_no_damage_under_load_and_all_acknowledged_writes_after_a_
                 key = f"key {len(written) % 5}"
                 if host.request("put", key=key, value="v" * 200_000).get("ok"):
                     written.append(key)
+
         writer = threading.Thread(target=write)
         writer.start()
         try:
@@ -53,7 +54,7 @@ def test_inspect_finds_no_damage_under_load_and_all_acknowledged_writes_after_a_
         assert [one["address"] for one in report["configuration"]["members"]] == [host.address]
         assert report["entries"][-1]["key"] == written[-1] and report["entries"][-1]["valueSize"] == 200_000
         assert report["log"]["last"]["index"] >= len(written) + 2
-        host.start()        # inspecting left the data usable
+        host.start()  # inspecting left the data usable
         cluster.leader()
 
 
@@ -81,16 +82,22 @@ def test_p3_inspect_and_start_report_the_same_damage(killed):
     assert report["entries"][-1]["key"] == "k1"
     refused = raftctl("-c", host.config, "start")
     assert refused.returncode == 74
-    assert (f"{fault['file']}: {fault['problem']}; {fault['hint']}"
-            in (refused.stderr.decode() + host.log_text()))
+    assert f"{fault['file']}: {fault['problem']}; {fault['hint']}" in (
+        refused.stderr.decode() + host.log_text()
+    )
 
 
 def test_user_without_read_permission_gets_status_6_and_no_output(killed):
     require_wrapper(*UNPRIVILEGED)
     data = os.path.join(killed.directory, "data")
     os.chmod(data, 0o000)
-    refused = subprocess.run([*UNPRIVILEGED, *PROGRAM, "inspect", data], capture_output=True, text=True,
-                             timeout=WAIT_TIMEOUT_S, check=False)
+    refused = subprocess.run(
+        [*UNPRIVILEGED, *PROGRAM, "inspect", data],
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=False,
+    )
     os.chmod(data, 0o700)
     assert (refused.returncode, refused.stdout) == (6, "")
     assert f"{data}: permission denied" in refused.stderr

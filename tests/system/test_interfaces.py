@@ -26,8 +26,12 @@ def loop():
     if reason:
         pytest.skip(reason)
     with Network(0):
-        for line in ("link add name nic type veth peer name far", "link set nic up", "link set far up",
-                     "address add 10.97.0.1/24 dev nic"):
+        for line in (
+            "link add name nic type veth peer name far",
+            "link set nic up",
+            "link set far up",
+            "address add 10.97.0.1/24 dev nic",
+        ):
             run(f"ip {line}")
         created = Loop()
         yield created

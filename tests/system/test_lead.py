@@ -25,6 +25,7 @@ def leads(tmp_path):
 
 # --- Failover. Each step starts from a healthy cluster and leaves one that recovers by itself.
 
+
 def test_p6_command_stops_first_when_the_node_or_lead_is_killed_or_frozen(leads):
     with leads((0.5, 0.5, 0.5)) as world:
         fail_over_from_a_killed_node(world)
@@ -52,9 +53,9 @@ def fail_over_from_a_frozen_node(world):
     pid = first.node_pid
     os.kill(pid, signal.SIGSTOP)
     try:
-        world.assert_fails_over(first, SOON_S)       # before the takeover delay or the hang timeout
+        world.assert_fails_over(first, SOON_S)  # before the takeover delay or the hang timeout
     finally:
-        with contextlib.suppress(ProcessLookupError):       # its supervisor may have killed it by now
+        with contextlib.suppress(ProcessLookupError):  # its supervisor may have killed it by now
             os.kill(pid, signal.SIGCONT)
     wait_for(lambda: "lease expired" in world.lead_stderr(first), lambda: world.lead_stderr(first))
 
@@ -70,7 +71,7 @@ def stop_the_command_on_quorum_loss(world):
         assert [line[1:3] for line in world.lines()[before:]] == [[str(first.port), "end"]]
     finally:
         for pid in others:
-            with contextlib.suppress(ProcessLookupError):       # its supervisor may have killed it by now
+            with contextlib.suppress(ProcessLookupError):  # its supervisor may have killed it by now
                 os.kill(pid, signal.SIGCONT)
     world.wait_running()
     world.assert_exclusive(2)
@@ -83,7 +84,7 @@ def stop_the_command_of_a_frozen_lead(world):
     first.kill_node()
     world.assert_fails_over(first, 10)
     world.leads[first].send_signal(signal.SIGCONT)
-    time.sleep(1)           # stale messages must not make it start CMD
+    time.sleep(1)  # stale messages must not make it start CMD
     world.assert_exclusive(2)
 
 
@@ -133,7 +134,7 @@ def switch_over_on_shutdown(world):
     assert world.lines()[-1][2] == "end" or world.running() != first.port
     second = world.assert_fails_over(first, 10)
     assert not os.path.exists(os.path.join(first.directory, "data", "resources.json"))
-    first.start()           # its `lead --restart` finds the new daemon
+    first.start()  # its `lead --restart` finds the new daemon
     assert world.wait_healthy() is second
     # It knows its leader at once, but replies only after it has persisted the new term.
     wait_for(lambda: all(row["matchIndex"] for row in second.request("status")["members"]), "it has replied")
@@ -197,8 +198,10 @@ def clean_up_with_after_stop(world):
 def kill_a_command_that_ignores_sigterm(world, stubborn):
     """The whole group is killed at 80% of the takeover delay, before the successor starts (pitfall 9.6)."""
     first = world.wait_healthy()
-    stubborn.write_text(f"#!/bin/sh\ntrap '' TERM\n{shlex.join(application.COMMAND)} {world.directory} "
-                        f"{first.port} 600 serve &\nwait; sleep 600\n")
+    stubborn.write_text(
+        f"#!/bin/sh\ntrap '' TERM\n{shlex.join(application.COMMAND)} {world.directory} "
+        f"{first.port} 600 serve &\nwait; sleep 600\n"
+    )
     stubborn.chmod(0o755)
     world.leads[first].kill()
     wait_for(lambda: world.running() is None, "CMD has stopped")
@@ -252,13 +255,18 @@ def test_p6_command_never_runs_twice_under_random_faults(leads, seed):
     rng = random.Random(seed)
     faults = {
         "kill the node": lambda world, host: host.kill_node(),
-        "kill the supervisor": kill_supervisor, "kill lead": kill_lead, "stop": stop_and_start,
+        "kill the supervisor": kill_supervisor,
+        "kill lead": kill_lead,
+        "stop": stop_and_start,
         "transfer": transfer,
         "freeze the node": lambda world, host: freeze(functools.partial(os.kill, host.node_pid), rng),
         "freeze lead": lambda world, host: freeze(world.leads[host].send_signal, rng),
         "freeze lead and kill the node": lambda world, host: (
-            world.leads[host].send_signal(signal.SIGSTOP), host.kill_node(), time.sleep(rng.random()),
-            world.leads[host].send_signal(signal.SIGCONT)),
+            world.leads[host].send_signal(signal.SIGSTOP),
+            host.kill_node(),
+            time.sleep(rng.random()),
+            world.leads[host].send_signal(signal.SIGCONT),
+        ),
     }
     with leads((0.2, 0.7, 1.2), delay="6 s") as world:
         for _ in range(10):
@@ -269,6 +277,7 @@ def test_p6_command_never_runs_twice_under_random_faults(leads, seed):
 
 
 # --- A single node: exit statuses, environment and signals
+
 
 @contextlib.contextmanager
 def single(directory):
@@ -301,15 +310,29 @@ def idle_node(shared_node):
 
 
 def run_lead(world, *argv, options=()):
-    return subprocess.run([*PROGRAM, "-c", world.host.config, "lead", *options, "--", *argv],
-                          capture_output=True, text=True, check=False, timeout=WAIT_TIMEOUT_S)
+    return subprocess.run(
+        [*PROGRAM, "-c", world.host.config, "lead", *options, "--", *argv],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=WAIT_TIMEOUT_S,
+    )
 
 
-@pytest.mark.parametrize("argv, status", [
-    (["true"], 0), (["sh", "-c", "exit 7"], 7), (["sh", "-c", "kill -9 $$"], 137),
-    (["sh", "-c", "kill -TERM $$"], 143), (["/nowhere/to/be/result"], 127), (["no-such-command"], 127),
-    (["/etc/passwd"], 126), (["/"], 126), (["sh", "-c", "exit 3", "-c", "--", "--restart"], 3),
-])
+@pytest.mark.parametrize(
+    "argv, status",
+    [
+        (["true"], 0),
+        (["sh", "-c", "exit 7"], 7),
+        (["sh", "-c", "kill -9 $$"], 137),
+        (["sh", "-c", "kill -TERM $$"], 143),
+        (["/nowhere/to/be/result"], 127),
+        (["no-such-command"], 127),
+        (["/etc/passwd"], 126),
+        (["/"], 126),
+        (["sh", "-c", "exit 3", "-c", "--", "--restart"], 3),
+    ],
+)
 def test_lead_exits_with_the_status_of_the_command(idle_node, argv, status):
     result = run_lead(idle_node, *argv)
     assert result.returncode == status, result.stderr

@@ -22,8 +22,11 @@ def commands(host):
 
 
 def exit_causes(host):
-    return [entry["cause"] for entry in host.request("history").get("entries", ())
-            if entry["event"] == "lead-exited"]
+    return [
+        entry["cause"]
+        for entry in host.request("history").get("entries", ())
+        if entry["event"] == "lead-exited"
+    ]
 
 
 def test_status_and_history_show_the_lead_commands(tmp_path):
@@ -35,7 +38,7 @@ def test_status_and_history_show_the_lead_commands(tmp_path):
         assert running["pid"] == world.pid(first) and running["waiterPid"] == world.leads[first].pid
         assert running["term"] == first.request("state")["term"]
         description = running["command"]
-        program = os.path.basename(application.COMMAND[0])      # a long path is abbreviated
+        program = os.path.basename(application.COMMAND[0])  # a long path is abbreviated
         assert description.endswith(f"{program}, {len(application.COMMAND) + 3} arguments")
         other = next(host for host in world.cluster.hosts if host is not first)
         (waiting,) = wait_for(lambda: commands(other), "a follower's command is waiting")
@@ -59,8 +62,9 @@ def test_status_and_history_show_the_lead_commands(tmp_path):
 
         third = world.wait_running_on_leader()
         os.kill(world.pid(third), signal.SIGKILL)
-        wait_for(lambda: "exited on its own; signal 9" in str(exit_causes(third)),
-                 "the exit is in the history")
+        wait_for(
+            lambda: "exited on its own; signal 9" in str(exit_causes(third)), "the exit is in the history"
+        )
         wait_for(lambda: commands(third) == [], "it is gone")
 
 

@@ -41,8 +41,10 @@ def kill_supervisor(host):
 def test_p6_command_survives_daemon_restarts_during_a_pause_and_keeps_running_after_resume(world):
     first = world.wait_healthy()
     pid = world.pid(first)
-    (row,) = wait_for(lambda: [row for row in first.request("status")["leadCommands"] if row["pid"] == pid],
-                      "the supervisor has reported it")
+    (row,) = wait_for(
+        lambda: [row for row in first.request("status")["leadCommands"] if row["pid"] == pid],
+        "the supervisor has reported it",
+    )
     since_s = read_time(row["since"])
     assert first.raftctl("pause").returncode == 0
     assert first.request("status")["pause"]["runsAt"] == first.address
@@ -58,8 +60,14 @@ def test_p6_command_survives_daemon_restarts_during_a_pause_and_keeps_running_af
         assert host.stop() == 0
         host.start()
     world.wait_for_leader(first)
-    (row,) = wait_for(lambda: [row for row in first.request("status")["leadCommands"]
-                               if row["waiterPid"] == world.leads[first].pid], "lead has reconnected")
+    (row,) = wait_for(
+        lambda: [
+            row
+            for row in first.request("status")["leadCommands"]
+            if row["waiterPid"] == world.leads[first].pid
+        ],
+        "lead has reconnected",
+    )
     assert (row["state"], row["pid"]) == ("runs", pid)
     assert abs(read_time(row["since"]) - since_s) < 0.5, "the start time must be CMD's, not the daemon's"
     assert first.raftctl("resume").returncode == 0

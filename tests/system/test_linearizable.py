@@ -13,8 +13,8 @@ sys.path.insert(0, os.path.join(TOP, "tests", "lab"))
 import clients
 
 ROUNDS = 3
-CLIENTS = 2     # per host
-MIN_REPLIES = 400    # replies per round
+CLIENTS = 2  # per host
+MIN_REPLIES = 400  # replies per round
 
 
 def final_reads(hosts, keys):
@@ -32,11 +32,23 @@ def test_p1_p3_history_is_linearizable_across_kills_of_all_nodes(tmp_path):
         cluster.start().leader()
         for number in range(ROUNDS):
             keys = [f"{number}-{key}" for key in "abc"]
-            active = [clients.Client((), os.path.join(host.directory, "data", "command.sock"),
-                                        f"{number}-{host.port}-{client}", keys)
-                         for host in cluster.hosts for client in range(CLIENTS)]
-            wait_for(lambda active=active: all(one.has_replies for one in active)
-                     and sum(one.count_replies() for one in active) > MIN_REPLIES, "all clients have replies")
+            active = [
+                clients.Client(
+                    (),
+                    os.path.join(host.directory, "data", "command.sock"),
+                    f"{number}-{host.port}-{client}",
+                    keys,
+                )
+                for host in cluster.hosts
+                for client in range(CLIENTS)
+            ]
+            wait_for(
+                lambda active=active: (
+                    all(one.has_replies for one in active)
+                    and sum(one.count_replies() for one in active) > MIN_REPLIES
+                ),
+                "all clients have replies",
+            )
             for host in cluster.hosts:
                 host.kill()
             history = [one for client in active for one in client.stop()]

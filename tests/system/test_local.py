@@ -16,9 +16,15 @@ from support.cluster import PROGRAM, WAIT_TIMEOUT_S, WITH_SITE, has_exited, wait
 class Local:
     def __init__(self, directory, *args):
         self.lines = []
-        self.process = subprocess.Popen([*PROGRAM, "start", "--local", *args], cwd=directory, text=True,
-                                        bufsize=1, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                                        start_new_session=True)
+        self.process = subprocess.Popen(
+            [*PROGRAM, "start", "--local", *args],
+            cwd=directory,
+            text=True,
+            bufsize=1,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
 
@@ -45,15 +51,17 @@ def leaders(local):
 
 
 def run(command, directory):
-    return subprocess.run(shlex.split(command), cwd=directory, capture_output=True, timeout=WAIT_TIMEOUT_S,
-                          check=False)
+    return subprocess.run(
+        shlex.split(command), cwd=directory, capture_output=True, timeout=WAIT_TIMEOUT_S, check=False
+    )
 
 
 def test_local_cluster_prints_working_commands_fails_over_and_cleans_up(tmp_path):
     local = Local(tmp_path, "3")
     try:
-        pasted = wait_for(lambda: re.findall(r"^\s*(\S.* -c \S+ .*)$", local.text, re.MULTILINE),
-                          "the commands")
+        pasted = wait_for(
+            lambda: re.findall(r"^\s*(\S.* -c \S+ .*)$", local.text, re.MULTILINE), "the commands"
+        )
         assert len(pasted) == 3
         leader, pid = wait_for(lambda: leaders(local), "the first leader")[0]
         config = re.search(r"-c (\S+)", pasted[0]).group(1)
@@ -84,8 +92,14 @@ def test_signal_during_startup_leaves_nothing_behind(tmp_path, number):
     temporary = tmp_path / "tmp"
     temporary.mkdir()
     environment = dict(os.environ, TMPDIR=str(temporary))
-    process = subprocess.Popen([*PROGRAM, "start", "--local", "3"], env=environment, cwd=tmp_path,
-                               stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
+    process = subprocess.Popen(
+        [*PROGRAM, "start", "--local", "3"],
+        env=environment,
+        cwd=tmp_path,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
     wait_for(lambda: list(temporary.iterdir()), "its directory")
     process.send_signal(number)
     process.wait(WAIT_TIMEOUT_S)

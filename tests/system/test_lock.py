@@ -37,8 +37,18 @@ class Job:
         self.pids = []
 
     def start(self, host, script, *options):
-        self.processes.append(host.spawn("lock", *options, self.name, "--", "sh", "-c",
-                                         f'cd "$0" || exit; {script}', str(self.directory)))
+        self.processes.append(
+            host.spawn(
+                "lock",
+                *options,
+                self.name,
+                "--",
+                "sh",
+                "-c",
+                f'cd "$0" || exit; {script}',
+                str(self.directory),
+            )
+        )
         return self.processes[-1]
 
     def run(self, host, script, *options):
@@ -154,8 +164,9 @@ def test_command_and_its_descendants_are_gone_before_the_takeover_if_the_daemon_
     leader = cluster.leader()
     host = next(host for host in cluster.hosts if host is not leader)
     # The command obeys SIGTERM. Its child, in another process group, does not.
-    holder = job.hold(host, "setsid sh -c 'trap \"\" TERM; echo $PPID $$ > pids; exec sleep 600' & wait",
-                      *SHORT_TTL)
+    holder = job.hold(
+        host, "setsid sh -c 'trap \"\" TERM; echo $PPID $$ > pids; exec sleep 600' & wait", *SHORT_TTL
+    )
     host.kill()
     try:
         assert job.run(leader, ALONE) == 0

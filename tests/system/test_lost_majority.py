@@ -20,11 +20,11 @@ def test_p3_survivor_recovers_and_the_others_rejoin_with_empty_disks(tmp_path):
         term = leader.request("state")["term"]
         lost = ["recover", "--yes", "--lost", f"{second.address},{third.address}"]
         refused = first.raftctl(*lost)
-        assert refused.returncode == 6, refused      # its own node is still running
+        assert refused.returncode == 6, refused  # its own node is still running
         wait_for(lambda: first.request("get", key="b", stale=True).get("value"), "the survivor has it")
         first.stop()
         refused = first.raftctl(*lost)
-        assert refused.returncode == 1, refused      # the "lost" nodes are still running
+        assert refused.returncode == 1, refused  # the "lost" nodes are still running
         for host in (second, third):
             host.kill()
         result = first.raftctl(*lost)
@@ -38,8 +38,10 @@ def test_p3_survivor_recovers_and_the_others_rejoin_with_empty_disks(tmp_path):
         for host in (second, third):
             move_data_aside(host)
             host.start()
-        wait_for(lambda: [row["role"] for row in first.request("status")["members"]] == ["voter"] * 3,
-                 "all three vote again")
+        wait_for(
+            lambda: [row["role"] for row in first.request("status")["members"]] == ["voter"] * 3,
+            "all three vote again",
+        )
         put(third, c="3")
 
 
@@ -84,7 +86,7 @@ def test_recover_accepts_the_member_names_that_status_showed(tmp_path):
         wait_for(lambda: [peer["name"] for peer in read_peers(data)] == ["db2"], "the name is on disk")
         lost.kill()
         survivor.stop()
-        survivor.start()            # the name must survive a run that never reaches db2
+        survivor.start()  # the name must survive a run that never reaches db2
         survivor.stop()
         assert survivor.raftctl("recover", "--yes", "--lost", "db3").returncode == USAGE
         assert survivor.raftctl("recover", "--yes", "--lost", "db2").returncode == 0

@@ -86,7 +86,8 @@ def test_address_stays_while_renewed_and_then_expires(kernel, events):
     assert kernel.set(addresses, 1) == [0, 0]
     assert all(can_bind(each.address) for each in addresses), "both are usable immediately"
     assert {(each.placed, each.is_permanent) for each in kernel.addresses()} >= {
-        (each, False) for each in addresses}
+        (each, False) for each in addresses
+    }
     until = time.monotonic() + 2.5
     while time.monotonic() < until:
         time.sleep(0.25)
@@ -103,8 +104,12 @@ def test_address_is_never_chosen_as_source(kernel):
     run("ip route add default via 10.99.0.11")
     addresses = bridge_addresses(51)
     assert kernel.set(addresses, 5) == [0, 0]
-    for target, own in (("10.99.0.11", "10.99.0.1"), ("10.98.0.1", "10.99.0.1"), ("192.0.2.1", "10.99.0.1"),
-                        ("fd99::11", "fd99::1")):
+    for target, own in (
+        ("10.99.0.11", "10.99.0.1"),
+        ("10.98.0.1", "10.99.0.1"),
+        ("192.0.2.1", "10.99.0.1"),
+        ("fd99::11", "fd99::1"),
+    ):
         with socket.socket(socket.AF_INET6 if ":" in target else socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.connect((target, 9))
             assert sender.getsockname()[0] == own, target
@@ -127,13 +132,19 @@ def test_each_address_gets_its_own_result(kernel):
     kernel.remove([first, second])
 
 
-@pytest.mark.parametrize("address, device", [
-    ("10.99.0.54", DEVICE), ("fd99::54", DEVICE),
-    # Behind a gateway, and unroutable.
-    ("192.0.2.1", None), ("fd98::1", None),
-])
+@pytest.mark.parametrize(
+    "address, device",
+    [
+        ("10.99.0.54", DEVICE),
+        ("fd99::54", DEVICE),
+        # Behind a gateway, and unroutable.
+        ("192.0.2.1", None),
+        ("fd98::1", None),
+    ],
+)
 def test_interface_is_found_by_route(kernel, address, device):
     run("ip route replace default via 10.99.0.11")
+
     def find():
         found = kernel.interface_for(address)
         return found and socket.if_indextoname(found)
@@ -187,8 +198,10 @@ class FakeDumpSocket:
         flags, bodies = next(self._dumps)
         address = netlink._NEW_ADDRESS
         done = netlink._DONE
-        return b"".join(netlink._message(kind, flags, self._sequence, body)
-                        for kind, body in [*((address, body) for body in bodies), (done, bytes(4))])
+        return b"".join(
+            netlink._message(kind, flags, self._sequence, body)
+            for kind, body in [*((address, body) for body in bodies), (done, bytes(4))]
+        )
 
 
 @pytest.fixture
@@ -198,6 +211,7 @@ def fake_kernel():
         kernel.close()
         kernel._socket = FakeDumpSocket(*dumps)
         return kernel
+
     return build
 
 

@@ -30,8 +30,10 @@ def far_from_midnight(monkeypatch):
 
 def spawn(hosts, log):
     """Start the job named after `log` on each host. It appends its host's port to that file."""
-    return [host.spawn("once", log.name, "--per", "day", "--", "sh", "-c", f"echo {host.port} >> {log}")
-            for host in hosts]
+    return [
+        host.spawn("once", log.name, "--per", "day", "--", "sh", "-c", f"echo {host.port} >> {log}")
+        for host in hosts
+    ]
 
 
 def statuses(processes):
@@ -61,7 +63,7 @@ def test_job_runs_once_on_the_leader_and_every_node_exports_its_success(cluster,
 
 def test_metrics_show_a_job_that_never_succeeded_and_survive_invalid_records(cluster):
     leader = cluster.leader()
-    values = ["[", "[" * 5000, '{"run":3}', '{"lastSuccess":1e999}', f'{{"lastSuccess":{10 ** 400}}}', "{}"]
+    values = ["[", "[" * 5000, '{"run":3}', '{"lastSuccess":1e999}', f'{{"lastSuccess":{10**400}}}', "{}"]
     keys = [f'{JOB_PREFIX}"bad\\{number}' for number in range(len(values))]
     for key, value in zip(keys, values):
         assert leader.request("put", key=key, value=value)["revision"]

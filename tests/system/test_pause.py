@@ -39,8 +39,9 @@ def test_p6_resume_is_refused_while_active_host_is_unreachable(world):
     assert first.raftctl("pause").returncode == 0
     first.kill()
     other = next(host for host in world.cluster.hosts if host is not first)
-    refused = wait_for(lambda: b"is unreachable" in (result := other.raftctl("resume")).stderr and result,
-                       other.log_text)
+    refused = wait_for(
+        lambda: b"is unreachable" in (result := other.raftctl("resume")).stderr and result, other.log_text
+    )
     assert refused.returncode == 1 and f"raftctl fence confirm {first.address}".encode() in refused.stderr
     before = world.lines()
     assert before[-1][2] == "begin"

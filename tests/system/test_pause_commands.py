@@ -22,8 +22,11 @@ def run(host, *command):
 
 
 def events(host):
-    return [(entry["event"], entry["by"]) for entry in host.request("history").get("entries", ())
-            if entry["event"] in ("paused", "resumed")]
+    return [
+        (entry["event"], entry["by"])
+        for entry in host.request("history").get("entries", ())
+        if entry["event"] in ("paused", "resumed")
+    ]
 
 
 def test_p6_pause_is_visible_everywhere_blocks_moves_and_defers_drain(world):
@@ -34,7 +37,7 @@ def test_p6_pause_is_visible_everywhere_blocks_moves_and_defers_drain(world):
     assert run(third, "pause") == (0, f"already paused: resources stay on {shorten(first.address)}\n")
     before = world.lines()
     for host in world.cluster.hosts:
-        (event, by), = wait_for(lambda host=host: events(host), "the pause is in the history")
+        ((event, by),) = wait_for(lambda host=host: events(host), "the pause is in the history")
         assert event == "paused" and "@" in by
         assert host.request("status")["pause"]["runsAt"] == first.address
         assert "paused" in host.problem_codes()
@@ -46,8 +49,10 @@ def test_p6_pause_is_visible_everywhere_blocks_moves_and_defers_drain(world):
     assert world.lines() == before and first.state() == "LEADER"
     assert run(third, "resume") == (0, "resumed\n")
     world.assert_fails_over(first, 10)
-    wait_for(lambda: [event for event, _ in events(second)] == ["paused", "resumed"],
-             lambda: f"both events are in the history: {events(second)}")
+    wait_for(
+        lambda: [event for event, _ in events(second)] == ["paused", "resumed"],
+        lambda: f"both events are in the history: {events(second)}",
+    )
 
 
 def test_p6_failover_from_dead_host_during_pause_needs_fence_confirm_and_resume(world):
@@ -58,8 +63,14 @@ def test_p6_failover_from_dead_host_during_pause_needs_fence_confirm_and_resume(
     application.stop(world.directory, str(first.port))
     wait_for(lambda: "paused_host_down" in other.problem_codes(), other.log_text)
     assert run(other, "status", "--check")[0] == 2
-    wait_for(lambda: any("the cluster is paused" in host.request("state").get("reason", "")
-                         for host in world.cluster.hosts if host is not first), "a new leader is waiting")
+    wait_for(
+        lambda: any(
+            "the cluster is paused" in host.request("state").get("reason", "")
+            for host in world.cluster.hosts
+            if host is not first
+        ),
+        "a new leader is waiting",
+    )
     assert run(other, "fence", "confirm", first.address, "--yes")[0] == 0
     wait_for(lambda: "paused_stopped" in other.problem_codes(), other.log_text)
     assert world.running() is None, "the cluster is still paused"

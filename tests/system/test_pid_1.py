@@ -16,8 +16,9 @@ def test_pid_1_elects_a_leader_and_stops_cleanly_on_sigterm(tmp_path):
     if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this host does not allow PID namespaces")
     argv = ["timeout", "-s", "KILL", "60", *UNSHARE, sys.executable, "-m", "raftctl", "start", "--local", "1"]
-    with subprocess.Popen(argv, cwd=TOP, env={**os.environ, "TMPDIR": str(tmp_path)}, text=True,
-                          stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(
+        argv, cwd=TOP, env={**os.environ, "TMPDIR": str(tmp_path)}, text=True, stdout=subprocess.PIPE
+    ) as process:
         assert any("LEADER" in line for line in process.stdout)
         os.kill(only_child(only_child(process.pid)), signal.SIGTERM)
         assert process.wait() == 0

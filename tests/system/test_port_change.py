@@ -16,8 +16,9 @@ def move(host, port, listed=None):
     host.port = port
     host.address = f"tcp://127.0.0.1:{port}"
     host.settings["address"] = host.address
-    host.settings["clusterNodes"] = listed or [host.address if address == previous else address
-                                               for address in host.settings["clusterNodes"]]
+    host.settings["clusterNodes"] = listed or [
+        host.address if address == previous else address for address in host.settings["clusterNodes"]
+    ]
     host.write_config()
 
 
@@ -72,7 +73,7 @@ def check_port_change_under_writes(cluster, leader):
 def check_clone_is_rejected(cluster, directory):
     """Start a clone of a member's disk at a different address."""
     original = next(host for host in cluster.hosts if host is not cluster.leader())
-    port, = free_ports(1)
+    (port,) = free_ports(1)
     copy = Host(str(directory), port, {**original.settings, "address": f"tcp://127.0.0.1:{port}"})
     copy.settings.update(dataDir=os.path.join(copy.directory, "data"), logFile=copy.log)
     copy.write_config()
@@ -82,7 +83,7 @@ def check_clone_is_rejected(cluster, directory):
     copy.start()
     wait_for(lambda: "may_be_copy" in copy.problem_codes(), lambda: str(copy.request("status")))
     original.stop()
-    original.start()            # while the clone is running
+    original.start()  # while the clone is running
     cluster.hosts.remove(copy)
     try:
         cluster.leader()
@@ -116,8 +117,15 @@ def test_data_directory_is_renamed_when_port_changes(tmp_path):
         def write(port):
             node = {key: host.settings[key] for key in host.settings if key not in ("address", "logFile")}
             with open(host.config, "w", encoding="utf-8") as file:
-                json.dump({"dataDir": parent, "logFile": host.log, **node,
-                           "nodes": [{"address": f"tcp://127.0.0.1:{port}"}]}, file)
+                json.dump(
+                    {
+                        "dataDir": parent,
+                        "logFile": host.log,
+                        **node,
+                        "nodes": [{"address": f"tcp://127.0.0.1:{port}"}],
+                    },
+                    file,
+                )
 
         write(previous)
         host.start()

@@ -47,8 +47,9 @@ def test_request_without_newline_gets_reply_and_connection_closes(host):
 
 
 def test_pipelined_requests_get_ordered_replies_with_ids(host):
-    lines = b"".join(b'{"id":%d,"action":"put","key":"k","value":"%d"}\n' % (number, number)
-                     for number in range(50))
+    lines = b"".join(
+        b'{"id":%d,"action":"put","key":"k","value":"%d"}\n' % (number, number) for number in range(50)
+    )
     replies = [json.loads(line) for line in exchange(host, lines).splitlines()]
     assert [reply["id"] for reply in replies] == list(range(50))
     assert all(one["revision"] < other["revision"] for one, other in zip(replies, replies[1:]))
@@ -56,7 +57,7 @@ def test_pipelined_requests_get_ordered_replies_with_ids(host):
 
 def test_request_can_arrive_byte_by_byte(host):
     line = b'{"action":"state"}\n'
-    assert json.loads(exchange(host, *(line[at:at + 1] for at in range(len(line)))))["state"] == "LEADER"
+    assert json.loads(exchange(host, *(line[at : at + 1] for at in range(len(line)))))["state"] == "LEADER"
 
 
 def test_values_are_text_or_base64_in_both_directions(host):
@@ -127,13 +128,15 @@ def test_without_quorum_only_stale_reads_succeed(tmp_path):
         leader = cluster.start().leader()
         leader.request("put", key="k", value="v")
         survivor = next(host for host in cluster.hosts if host is not leader)
-        wait_for(lambda: survivor.request("get", key="k", stale=True).get("value") == "v",
-                 "the follower's copy")
+        wait_for(
+            lambda: survivor.request("get", key="k", stale=True).get("value") == "v", "the follower's copy"
+        )
         for host in cluster.hosts:
             if host is not survivor:
                 host.kill()
-        wait_for(lambda: survivor.request("state").get("leader", "no answer") is None,
-                 "the loss of the leader")
+        wait_for(
+            lambda: survivor.request("state").get("leader", "no answer") is None, "the loss of the leader"
+        )
         assert raftctl("-c", survivor.config, "put", "k", "w", "--timeout", "1").returncode == 4
         assert raftctl("-c", survivor.config, "get", "k", "--timeout", "1").returncode == 4
         assert raftctl("-c", survivor.config, "get", "k", "--stale").stdout == b"v"

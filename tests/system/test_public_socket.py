@@ -66,7 +66,7 @@ def attack(stack, host):
     client = connect(stack, host)
     assert exchange(client, {"action": "state"})[0]["ok"]
     pid = host.node_pid
-    os.kill(pid, signal.SIGSTOP)        # so that the node holds the last reference
+    os.kill(pid, signal.SIGSTOP)  # so that the node holds the last reference
     wait_for(lambda: is_stopped(pid), "the node is stopped")
     send_lingering_socket(stack, client)
     send_lingering_socket(stack, client)

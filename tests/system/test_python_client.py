@@ -77,8 +77,9 @@ def test_a_refused_write_changed_nothing_and_is_not_worth_repeating(client, key,
     assert client.is_leader()
 
 
-@pytest.mark.parametrize(("method", "arguments"), [
-    ("get", ()), ("items", ()), ("put", ("v",)), ("delete", ()), ("watch", ())])
+@pytest.mark.parametrize(
+    ("method", "arguments"), [("get", ()), ("items", ()), ("put", ("v",)), ("delete", ()), ("watch", ())]
+)
 def test_a_bytes_key_is_a_type_error(client, method, arguments):
     with pytest.raises(TypeError):
         next(getattr(client, method)(b"k", *arguments))
@@ -123,7 +124,7 @@ def test_a_missing_configuration_is_reported(tmp_path):
 def test_an_interrupted_request_does_not_leave_its_reply_to_the_next(client, monkeypatch):
     state = client.poll("interrupted")
     with monkeypatch.context() as patch:
-        patch.setattr(LineReader, "next_line", lambda _: sys.exit())     # as a signal handler might
+        patch.setattr(LineReader, "next_line", lambda _: sys.exit())  # as a signal handler might
         with pytest.raises(SystemExit):
             client.poll("interrupted", since=state, wait_s=1)
     assert client.is_leader()
@@ -147,7 +148,7 @@ def test_the_client_and_its_watch_reconnect_after_a_restart(host, client):
     states = client.watch("restarted")
     assert next(states) == []
     assert host.stop() == 0
-    with pytest.raises(raftctl.Unavailable):     # not OutcomeUnknown, although the connection was open
+    with pytest.raises(raftctl.Unavailable):  # not OutcomeUnknown, although the connection was open
         client.put("restarted", "v")
     host.start()
     wait_for(lambda: host.state() == "LEADER", "the node leads")

@@ -58,7 +58,7 @@ def open_files(pid):
     directory = f"/proc/{pid}/fd"
     paths = []
     for name in os.listdir(directory):
-        with contextlib.suppress(FileNotFoundError):        # closed meanwhile
+        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
             paths.append(os.readlink(os.path.join(directory, name)))
     return paths
 
@@ -86,10 +86,14 @@ def test_setting_that_needs_restart_is_reported_on_every_reload(host):
     assert "restart required to change heartbeat" in reload(host, logLevel="info")
 
 
-@pytest.mark.parametrize("content, detail", [
-    ("{", "line 1, column 2"), ('{"address": "tcp://127.0.0.1:1", "priority": -1}', "out of range"),
-    (None, "no such file"),
-])
+@pytest.mark.parametrize(
+    "content, detail",
+    [
+        ("{", "line 1, column 2"),
+        ('{"address": "tcp://127.0.0.1:1", "priority": -1}', "out of range"),
+        (None, "no such file"),
+    ],
+)
 def test_p9_invalid_file_changes_nothing_and_logs_one_line(host, content, detail):
     pid = host.node_pid
     if content is None:
@@ -142,12 +146,15 @@ def test_health_check_is_added_changed_and_removed_while_leading(host, tmp_path)
     wait_for(lambda: check() and check()["inARow"] >= 2, "two runs")
     # The check keeps passing until it has failed 100 times.
     assert (check()["state"], check()["lastStatus"], check()["lastLine"]) == (
-        "passing", "status 3", "at work")
+        "passing",
+        "status 3",
+        "at work",
+    )
     assert host.state() == "LEADER"
     reload(host, check={"run": str(script), "interval": "100 ms", "fall": 2})
     wait_for(lambda: check()["state"] == "failing", "the check fails")
     wait_for(lambda: check()["inARow"] >= 5, "it keeps failing")
-    assert host.state() == "LEADER"         # there is no better host
+    assert host.state() == "LEADER"  # there is no better host
     del host.settings["check"]
     reload(host)
     wait_for(lambda: check() is None, "the check is gone")

@@ -20,9 +20,12 @@ def test_daemons_survive_replacement_of_their_zipapp(tmp_path):
     hook = ["/bin/sh", "-c", "echo $RAFTCTL_EVENT"]
     with Cluster(tmp_path, 3, events={"leader": hook, "follower": hook}) as cluster:
         for host in cluster.hosts:
-            host.supervisor = subprocess.Popen([sys.executable, "-S", program, "-c", host.config, "start"],
-                                               stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
-                                               stderr=subprocess.DEVNULL)
+            host.supervisor = subprocess.Popen(
+                [sys.executable, "-S", program, "-c", host.config, "start"],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+            )
         first = cluster.leader()
         nodes = {host: host.node_pid for host in cluster.hosts}
         os.replace(other, program)
@@ -38,8 +41,11 @@ def test_daemons_survive_replacement_of_their_zipapp(tmp_path):
         assert third.raftctl("get", "key").stdout == b"value"
         assert {host for host in cluster.hosts if host.supervisor and host.node_pid != nodes[host]} <= {first}
         assert [host.stop() for host in cluster.hosts if host.supervisor] == [0, 0]
-        assert [host.address for host in cluster.hosts
-                if any(text in host.log_text() for text in ("Traceback", "internal error"))] == []
+        assert [
+            host.address
+            for host in cluster.hosts
+            if any(text in host.log_text() for text in ("Traceback", "internal error"))
+        ] == []
 
 
 def test_clients_survive_replacement_of_their_zipapp(tmp_path):
@@ -58,10 +64,16 @@ with raftctl.connect(sys.argv[2], timeout=60) as cluster:
 """
     with Cluster(tmp_path, 1) as cluster:
         host = cluster.start().leader()
-        commands = ([str(program), "-c", host.config, "watch", "--once", "key"],
-                    ["-c", script, str(program), host.config])
-        watch, python = (subprocess.Popen([sys.executable, "-I", "-S", *arguments], stdin=subprocess.PIPE,
-                                          stdout=subprocess.PIPE) for arguments in commands)
+        commands = (
+            [str(program), "-c", host.config, "watch", "--once", "key"],
+            ["-c", script, str(program), host.config],
+        )
+        watch, python = (
+            subprocess.Popen(
+                [sys.executable, "-I", "-S", *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            )
+            for arguments in commands
+        )
         with watch, python:
             try:
                 assert watch.stdout.readline() and python.stdout.readline()

@@ -27,7 +27,7 @@ class Services:
         monkeypatch.setattr(svcinstall, "run_systemctl", self.systemctl)
 
     def systemctl(self, _, argv):
-        host, = (host for host in self.cluster.hosts if argv == ["restart", f"raft{host.port}.service"])
+        (host,) = (host for host in self.cluster.hosts if argv == ["restart", f"raft{host.port}.service"])
         with self.lock:
             self.down += 1
             assert self.down == 1, f"{host.port} stops while another host is down"
@@ -81,8 +81,16 @@ def test_restart_waits_while_another_host_is_down(services, monkeypatch):
     first, _, third = services.cluster.hosts
     services.cluster.leader()
     third.stop()
-    wait_for(lambda: not all(row["connected"] for row in first.request("status")["members"]
-                             if row["address"] == third.address), "the disconnect is detected")
+    wait_for(
+        lambda: (
+            not all(
+                row["connected"]
+                for row in first.request("status")["members"]
+                if row["address"] == third.address
+            )
+        ),
+        "the disconnect is detected",
+    )
     with pytest.raises(NoLeader):
         services.restart(first, timeout=1.0)
     assert not services.restarted

@@ -67,8 +67,10 @@ def test_p3_7_rollback_is_possible_until_upgrade_is_finished(tmp_path):
 
             finished = third.raftctl("upgrade", "--finish", "--yes")
             assert (finished.returncode, finished.stdout) == (DONE, b"format level 2\n"), finished
-            wait_for(lambda: all(host.request("status").get("formatLevel") == 2 for host in cluster.hosts),
-                     "level 2 everywhere")
+            wait_for(
+                lambda: all(host.request("status").get("formatLevel") == 2 for host in cluster.hosts),
+                "level 2 everywhere",
+            )
             assert second.stop() == DONE
             second.program = older
             second.start()
@@ -82,13 +84,18 @@ def test_p3_7_rollback_is_possible_until_upgrade_is_finished(tmp_path):
             empty = Host(str(tmp_path), free_ports(1)[0], {**Cluster.SETTINGS, "join": third.address})
             cluster.hosts.append(empty)
             empty.start()
-            wait_for(lambda: b"does not support; upgrade it there" in empty.raftctl("status").stdout,
-                     "status explains why the join is refused")
+            wait_for(
+                lambda: b"does not support; upgrade it there" in empty.raftctl("status").stdout,
+                "status explains why the join is refused",
+            )
             assert empty.stop() == DONE
             empty.program = newer
             empty.start()
             wait_for(lambda: empty.request("status").get("formatLevel") == 2, "level 2 on a new member")
         cluster.leader()
         assert len(writer.acknowledged) > 20
-        assert [number for number in writer.acknowledged
-                if first.request("get", key=f"k{number}").get("value") != str(number)] == []
+        assert [
+            number
+            for number in writer.acknowledged
+            if first.request("get", key=f"k{number}").get("value") != str(number)
+        ] == []

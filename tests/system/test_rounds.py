@@ -10,10 +10,25 @@ ROUNDS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 
 
 def test_p6_one_application_at_a_time_in_a_few_rounds(tmp_path):
-    found = subprocess.run([sys.executable, ROUNDS, "--rounds", "2", "--seed", "1", "--delay", "5",
-                            "--only", "^(kill -9 of the node|partition of the leader)$"],
-                           env=dict(os.environ, TMPDIR=str(tmp_path)),
-                           capture_output=True, text=True, timeout=300, check=False)
+    found = subprocess.run(
+        [
+            sys.executable,
+            ROUNDS,
+            "--rounds",
+            "2",
+            "--seed",
+            "1",
+            "--delay",
+            "5",
+            "--only",
+            "^(kill -9 of the node|partition of the leader)$",
+        ],
+        env=dict(os.environ, TMPDIR=str(tmp_path)),
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
     assert found.returncode == 0, found.stdout + found.stderr
     faults = ["kill -9 of the node"] + ["partition of the leader"] * ("skipping" not in found.stdout)
     last = [line[:45].rstrip() for line in found.stdout.splitlines()[-4:]]

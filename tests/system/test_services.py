@@ -38,8 +38,12 @@ def test_p6_units_are_active_only_on_the_leader(tmp_path):
 
         def active():
             """Return the active units as (host, unit) pairs."""
-            return [(host, unit) for host in cluster.hosts for unit in UNITS
-                    if host.systemd.state(unit) == "active"]
+            return [
+                (host, unit)
+                for host in cluster.hosts
+                for unit in UNITS
+                if host.systemd.state(unit) == "active"
+            ]
 
         def leads_with_units():
             leader = cluster.leader()
@@ -54,8 +58,13 @@ def test_p6_units_are_active_only_on_the_leader(tmp_path):
         second.systemd.write("web.service", "failed")
         wait_for(lambda: cluster.leader() is not second, second.log_text)
         third = leads_with_units()
-        wait_for(lambda: any(entry["event"] == "resource-failed" and "web.service" in entry["cause"]
-                             for entry in second.request("history")["entries"]), second.log_text)
+        wait_for(
+            lambda: any(
+                entry["event"] == "resource-failed" and "web.service" in entry["cause"]
+                for entry in second.request("history")["entries"]
+            ),
+            second.log_text,
+        )
 
         third.kill()
         assert [host for host, _ in active()] == [third] * 2

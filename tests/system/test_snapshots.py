@@ -28,7 +28,7 @@ def log_size(host: Host) -> int:
 def size_of(entry: os.DirEntry) -> int:
     try:
         return entry.stat().st_size
-    except FileNotFoundError:        # compacted in the meantime
+    except FileNotFoundError:  # compacted in the meantime
         return 0
 
 
@@ -56,8 +56,10 @@ def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_pat
         assert leader.request("state")["term"] == term, "installing the snapshot caused an election"
         snapshots = os.path.join(leader.directory, "data", "snapshots")
         shutil.rmtree(snapshots)
-        wait_for(lambda: os.path.isdir(snapshots) and any(map(is_snapshot_name, os.listdir(snapshots))),
-                 "the deleted snapshots are replaced")
+        wait_for(
+            lambda: os.path.isdir(snapshots) and any(map(is_snapshot_name, os.listdir(snapshots))),
+            "the deleted snapshots are replaced",
+        )
         fill(leader, ROUNDS + 3, 2)
         for host in cluster.hosts:
             assert host.stop() == 0

@@ -25,8 +25,10 @@ def test_p6_only_one_restored_host_leads_and_both_report_conflict(tmp_path):
         second.start()
         wait_for(lambda: "yielded_to_cluster" in second.problem_codes(), second.log_text)
         assert second.state() == "CANDIDATE" and second.raftctl("get", "--stale", "a").stdout == b"1"
-        wait_for(lambda: "keys there: 1, here: 2" in str(first.request("status")["problems"]),
-                 "the first host reports the conflict")
+        wait_for(
+            lambda: "keys there: 1, here: 2" in str(first.request("status")["problems"]),
+            "the first host reports the conflict",
+        )
         assert second.raftctl("status", "--check").returncode == 2
         for command in (("get", "a"), ("put", "c", "3"), ("del", "a"), ("keys",), ("backup", file)):
             assert second.raftctl(*command).returncode == 4, command

@@ -51,7 +51,7 @@ def test_frozen_member_delays_status_only_briefly(cluster):
     leader = cluster.leader()
     frozen = next(host for host in cluster.hosts if host is not leader)
     pid = frozen.node_pid
-    os.kill(frozen.supervisor.pid, signal.SIGSTOP)         # otherwise it would kill the frozen node
+    os.kill(frozen.supervisor.pid, signal.SIGSTOP)  # otherwise it would kill the frozen node
     os.kill(pid, signal.SIGSTOP)
     try:
         started = time.monotonic()
@@ -90,8 +90,13 @@ def test_large_prefix_read_is_paginated(cluster):
 
 def test_watch_redraws_until_interrupted(cluster):
     master, slave = pty.openpty()
-    watch = subprocess.Popen([*PROGRAM, "-c", cluster.file, "status", "--watch"], stdin=slave, stdout=slave,
-                             stderr=slave, start_new_session=True)
+    watch = subprocess.Popen(
+        [*PROGRAM, "-c", cluster.file, "status", "--watch"],
+        stdin=slave,
+        stdout=slave,
+        stderr=slave,
+        start_new_session=True,
+    )
     os.close(slave)
     output = b""
     try:

@@ -19,6 +19,7 @@ from raftctl.raft.messages import Release
 
 # --- startup and graceful shutdown
 
+
 def test_shutdown_runs_follower_and_stop_hooks_before_node_exits(start_supervisor):
     supervisor = start_supervisor(events=("leader", "follower", "start", "stop"))
     node = supervisor.node().start_up()
@@ -32,8 +33,14 @@ def test_shutdown_runs_follower_and_stop_hooks_before_node_exits(start_superviso
     node.finish_stop()
     assert supervisor.wait() == 0
     assert supervisor.message_kinds() == [
-        "directory_opened", "node_loaded", "peers_resolved", "node_listening", "state_changed",
-        "node_stopping", "node_exited"]
+        "directory_opened",
+        "node_loaded",
+        "peers_resolved",
+        "node_listening",
+        "state_changed",
+        "node_stopping",
+        "node_exited",
+    ]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -54,15 +61,30 @@ def test_p5_hook_gets_environment_and_json_and_its_output_is_logged(start_superv
     node.lead(7)
     hook = supervisor.hook()
     expected = {
-        "event": "leader", "state": "LEADER", "previousState": "CANDIDATE", "term": 7,
-        "leader": "tcp://h1:8001", "address": "tcp://h1:8001", "config": supervisor.loaded.path,
-        "members": ["tcp://h1:8001"], "member": None, "reason": "test reason"}
+        "event": "leader",
+        "state": "LEADER",
+        "previousState": "CANDIDATE",
+        "term": 7,
+        "leader": "tcp://h1:8001",
+        "address": "tcp://h1:8001",
+        "config": supervisor.loaded.path,
+        "members": ["tcp://h1:8001"],
+        "member": None,
+        "reason": "test reason",
+    }
     assert hook.hello["json"] == expected
     assert hook.hello["environ"] == {
-        "RAFTCTL_EVENT": "leader", "RAFTCTL_STATE": "LEADER", "RAFTCTL_PREVIOUS_STATE": "CANDIDATE",
-        "RAFTCTL_TERM": "7", "RAFTCTL_LEADER": "tcp://h1:8001", "RAFTCTL_ADDRESS": "tcp://h1:8001",
-        "RAFTCTL_CONFIG": supervisor.loaded.path, "RAFTCTL_MEMBERS": "tcp://h1:8001", "RAFTCTL_MEMBER": "",
-        "RAFTCTL_REASON": "test reason"}
+        "RAFTCTL_EVENT": "leader",
+        "RAFTCTL_STATE": "LEADER",
+        "RAFTCTL_PREVIOUS_STATE": "CANDIDATE",
+        "RAFTCTL_TERM": "7",
+        "RAFTCTL_LEADER": "tcp://h1:8001",
+        "RAFTCTL_ADDRESS": "tcp://h1:8001",
+        "RAFTCTL_CONFIG": supervisor.loaded.path,
+        "RAFTCTL_MEMBERS": "tcp://h1:8001",
+        "RAFTCTL_MEMBER": "",
+        "RAFTCTL_REASON": "test reason",
+    }
     hook.exit()
     stop_leading(supervisor, node)
     assert "[tcp://h1:8001] INFO [Event: leader] hook output\n" in supervisor.log()
@@ -78,6 +100,7 @@ def stop_leading(supervisor, node, term=7):
 
 
 # --- hooks and the lease
+
 
 def test_p2_leader_hook_does_not_start_without_published_lease(start_supervisor):
     supervisor = start_supervisor()
@@ -117,7 +140,7 @@ def test_p5_lease_expiry_on_frozen_node_kills_leader_hook_and_runs_follower(star
     assert follower.hello["json"]["reason"] == "the lease expired"
     follower.exit()
     os.kill(node.pid, signal.SIGCONT)
-    node.lead(5, record=6)      # record 5 is closed, so it cannot start a hook restarted (P6)
+    node.lead(5, record=6)  # record 5 is closed, so it cannot start a hook restarted (P6)
     supervisor.hook("leader(5)").exit()
     stop_leading(supervisor, node, 5)
 
@@ -146,7 +169,7 @@ def test_p5_hooks_run_serially_and_skip_to_current_state(start_supervisor):
     for term in range(2, 30, 2):
         node.lead(term).follow(term + 1)
     node.lead(40)
-    supervisor.wait_for_messages(4 + 1 + 2 * 14 + 1)       # startup messages, then state changes
+    supervisor.wait_for_messages(4 + 1 + 2 * 14 + 1)  # startup messages, then state changes
     slow.exit()
     supervisor.hook("leader(40)").exit()
     node.lead(41)
@@ -185,6 +208,7 @@ def test_p5_follower_hook_runs_after_last_failed_leader_attempt(start_supervisor
 
 
 # --- node exits
+
 
 def test_p4_killed_leader_is_released_demoted_and_restarted(start_supervisor):
     supervisor = start_supervisor()
@@ -308,7 +332,7 @@ def test_startup_errors_are_retried_after_first_successful_start(start_superviso
     """Status 2: the configuration has become invalid. Status 6: an exiting process still holds the lock."""
     supervisor = start_supervisor(events=())
     first = supervisor.node().start_up()
-    supervisor.wait_for_messages(4)          # the supervisor ignores NodeListening from a dead node
+    supervisor.wait_for_messages(4)  # the supervisor ignores NodeListening from a dead node
     first.kill()
     supervisor.node().exit(status)
     restarted = supervisor.node().start_up()
@@ -383,8 +407,11 @@ def test_p4_unresponsive_node_is_killed_released_and_restarted(start_supervisor)
 def test_watchdog_is_not_fed_while_any_node_is_unresponsive(start_supervisor, notify_socket):
     """Pitfall 9.4."""
     supervisor = start_supervisor(
-        2, events=(), patch=FAST_PINGS + "; child.MAX_MISSED_PINGS = 10 ** 6",
-        environ={"NOTIFY_SOCKET": notify_socket.getsockname(), "WATCHDOG_USEC": "200000"})
+        2,
+        events=(),
+        patch=FAST_PINGS + "; child.MAX_MISSED_PINGS = 10 ** 6",
+        environ={"NOTIFY_SOCKET": notify_socket.getsockname(), "WATCHDOG_USEC": "200000"},
+    )
     nodes = [supervisor.node().start_up(), supervisor.node().start_up()]
     while notify_socket.recv(4096) != b"WATCHDOG=1":
         pass
@@ -418,11 +445,14 @@ def test_p6_leftover_resources_are_stopped_first(start_supervisor):
 
 def test_exception_in_thread_ends_supervisor(start_supervisor):
     """Its nodes then see EOF and clean up (P6)."""
-    supervisor = start_supervisor(events=(), patch="""
+    supervisor = start_supervisor(
+        events=(),
+        patch="""
 from raftctl.supervisor import config_reload
 def fail(*args):
     raise RuntimeError("on purpose")
-config_reload.read = fail""")
+config_reload.read = fail""",
+    )
     supervisor.node().start_up()
     supervisor.signal(signal.SIGHUP)
     assert supervisor.wait() == 70
@@ -430,6 +460,7 @@ config_reload.read = fail""")
 
 
 # --- stopping
+
 
 def test_node_that_ignores_stop_request_is_killed_and_demoted(start_supervisor):
     supervisor = start_supervisor(patch="child._REPLY_TIMEOUT_NS = 3 * 10**8")
@@ -513,6 +544,7 @@ def test_shutdown_during_restart_backoff(start_supervisor):
 
 # --- systemd and logging
 
+
 def test_systemd_is_notified_of_status_readiness_and_shutdown(start_supervisor, notify_socket):
     supervisor = start_supervisor(2, events=(), environ={"NOTIFY_SOCKET": notify_socket.getsockname()})
     nodes = sorted([supervisor.node(), supervisor.node()], key=lambda node: node.address)
@@ -544,7 +576,10 @@ def test_node_waiting_for_its_address_is_reported_ready(start_supervisor, notify
     node.send(ipc.DirectoryOpened("n1", None, same_lock=True, same_boot=True))
     node.send(ipc.WaitingToListen("no such address"))
     assert [notify_socket.recv(4096) for _ in range(3)] == [
-        b"STATUS=starting", b"STATUS=no such address", b"READY=1"]
+        b"STATUS=starting",
+        b"STATUS=no such address",
+        b"READY=1",
+    ]
     supervisor.signal()
     node.acknowledge_stop()
     node.finish_stop()

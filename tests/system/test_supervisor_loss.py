@@ -38,6 +38,7 @@ def leader_unaffected(world):
 
 # --- while the leader is running
 
+
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
     with slow_cluster(tmp_path_factory.mktemp("running")) as world:
@@ -90,6 +91,7 @@ def test_after_stop_is_silent_if_daemon_never_ran(tmp_path):
 
 
 # --- after the leader dies
+
 
 def test_p4_p6_supervisor_loss_fails_over_quickly_but_copy_or_reboot_releases_nothing(tmp_path):
     """Failover must wait for neither the 20 s election timeout nor the 20 s takeover delay."""
@@ -211,8 +213,10 @@ def test_p6_new_leader_waits_for_after_stop_that_starts_late(tmp_path, monkeypat
         first.supervisor.wait(20)
         first.supervisor = None
         wait_for((directory / "blocked").exists, "after-stop is starting")
-        wait_for(lambda: any(f"waiting for {first.address} to stop" in host.log_text()
-                             for host in others), "the new leader is waiting")
+        wait_for(
+            lambda: any(f"waiting for {first.address} to stop" in host.log_text() for host in others),
+            "the new leader is waiting",
+        )
         end = time.monotonic() + 3.0
         while time.monotonic() < end:
             assert [line[2] for line in world.lines()] == ["begin"]

@@ -37,8 +37,10 @@ def reload_keys(host, *keys):
     """Replace the secret file of a running host, and wait until its node uses the new keys."""
     give_keys(host, *keys)
     send_sighup(host)
-    wait_for(lambda: all(accepts(host, key, keys[0]) == (key in keys) for key in (KEY_A, KEY_B, KEY_C)),
-             f"{host.address} presents {keys[0]} and accepts exactly {keys}")
+    wait_for(
+        lambda: all(accepts(host, key, keys[0]) == (key in keys) for key in (KEY_A, KEY_B, KEY_C)),
+        f"{host.address} presents {keys[0]} and accepts exactly {keys}",
+    )
 
 
 def accepts(host, presented, trusted):
@@ -77,17 +79,22 @@ def wait_until_healthy(cluster):
         rows = [row for row in status.get("members", ()) if row["role"] == "voter" and row["connected"]]
         return len(rows) == len(cluster.hosts) and not status["problems"]
 
-    wait_for(lambda: all(map(is_healthy, cluster.hosts)),
-             lambda: f"a healthy cluster: {[host.request('status') for host in cluster.hosts]}")
+    wait_for(
+        lambda: all(map(is_healthy, cluster.hosts)),
+        lambda: f"a healthy cluster: {[host.request('status') for host in cluster.hosts]}",
+    )
     return leader, next(host for host in cluster.hosts if host is not leader)
 
 
 @contextlib.contextmanager
 def undisturbed(cluster):
     """Yield the leader and a follower. The block must not cause a restart or an election."""
+
     def identities():
-        return [(state["pid"], state["term"], state["leader"])
-                for state in (host.request("state") for host in cluster.hosts)]
+        return [
+            (state["pid"], state["term"], state["leader"])
+            for state in (host.request("state") for host in cluster.hosts)
+        ]
 
     leader, follower = wait_until_healthy(cluster)
     before = identities()
@@ -99,10 +106,14 @@ def undisturbed(cluster):
 
 def wait_for_mismatch(host, *others):
     """Wait until the status of `host` names exactly `others` (hosts or IP addresses) for a wrong key."""
+
     def named():
         problems = host.request("status").get("problems", ())
-        return sorted(problem["problem"].partition(": ")[0] for problem in problems
-                      if problem["code"] == "secret_mismatch" and problem["hint"])
+        return sorted(
+            problem["problem"].partition(": ")[0]
+            for problem in problems
+            if problem["code"] == "secret_mismatch" and problem["hint"]
+        )
 
     expected = sorted(other if isinstance(other, str) else parse(other.address).short for other in others)
     wait_for(lambda: named() == expected, lambda: f"a key mismatch in {host.request('status')}")
@@ -120,17 +131,23 @@ def cluster(tmp_path_factory):
 def test_p8_command_port_answers_queries_but_gives_no_access_to_the_store(cluster):
     leader = cluster.leader()
     put(leader, private="value")
-    requests = [{"action": "state"}, {"action": "status"}, {"action": "get", "key": "private"},
-                {"action": "put", "key": "private", "value": "changed"}, {"action": "transfer"}]
+    requests = [
+        {"action": "state"},
+        {"action": "status"},
+        {"action": "get", "key": "private"},
+        {"action": "put", "key": "private", "value": "changed"},
+        {"action": "transfer"},
+    ]
     with socket.create_connection(("127.0.0.1", leader.settings["command_port"]), WAIT_TIMEOUT_S) as sock:
         sock.sendall(b"".join(json.dumps(request).encode() + b"\n" for request in requests))
         with sock.makefile("rb") as replies:
             codes = [json.loads(replies.readline()).get("error", {}).get("code") for _ in requests]
     assert codes == [None, None, "not_allowed", "not_allowed", "not_allowed"]
-    assert leader.raftctl("get", "private").stdout == b"value"       # through the unix socket
+    assert leader.raftctl("get", "private").stdout == b"value"  # through the unix socket
 
 
 # --- eavesdropping
+
 
 @pytest.fixture(scope="module")
 def backup(cluster, tmp_path_factory):
@@ -153,8 +170,16 @@ def test_p8_recorded_traffic_reveals_data_only_without_a_secret(tmp_path, backup
         rejected = follower.request("put", key="replicated_key", value="forwarded_value", ifAbsent=True)
         assert rejected["error"]["code"] == "compare_failed"
         wait_for(lambda: follower.request("get", key="snapshot_key", stale=True).get("ok"), "the snapshot")
-        known = ["snapshot_key", "snapshot_value", "replicated_key", "replicated_value", "forwarded_value",
-                 leader.request("state")["clusterId"], leader.address, follower.address]
+        known = [
+            "snapshot_key",
+            "snapshot_value",
+            "replicated_key",
+            "replicated_value",
+            "forwarded_value",
+            leader.request("state")["clusterId"],
+            leader.address,
+            follower.address,
+        ]
     recording = b"".join(connection.sent + connection.received for connection in connections(cluster))
     assert [text for text in known if text.encode() in recording] == ([] if key else known)
 
@@ -214,8 +239,10 @@ def test_p8_replayed_connection_is_closed_and_changes_nothing(cluster):
         put(follower, replayed="old")
         revision = leader.request("put", key="replayed", value="new")["revision"]
         for recording in [bytes(one.sent) for one in proxy.connections if not one.is_closed]:
-            with socket.create_connection(proxy.target, WAIT_TIMEOUT_S) as sock, \
-                    contextlib.suppress(ConnectionError):
+            with (
+                socket.create_connection(proxy.target, WAIT_TIMEOUT_S) as sock,
+                contextlib.suppress(ConnectionError),
+            ):
                 sock.sendall(recording)
                 while sock.recv(65536):
                     pass
@@ -245,9 +272,12 @@ def test_p8_proxy_with_its_own_certificate_is_rejected_by_both_sides(cluster, tm
     write_secret(key_file, KEY_C)
     with undisturbed(cluster) as (leader, follower):
         proxy = cluster.proxies[follower]
-        proxy.intercept = lambda connection: results.append((
-            impersonate(connection.dialer, key_file, is_server=True),
-            impersonate(connection.listener, key_file, is_server=False)))
+        proxy.intercept = lambda connection: results.append(
+            (
+                impersonate(connection.dialer, key_file, is_server=True),
+                impersonate(connection.listener, key_file, is_server=False),
+            )
+        )
         try:
             proxy.cut()
             wait_for_mismatch(leader, follower)
@@ -259,6 +289,7 @@ def test_p8_proxy_with_its_own_certificate_is_rejected_by_both_sides(cluster, tm
 
 
 # --- rotation and failover
+
 
 class Writer:
     """Writes new keys through `host`, one after the other, until `stop` is set."""
@@ -332,6 +363,7 @@ def test_p8_key_is_rotated_under_writes_without_failover(tmp_path):
 
 # --- hosts with the wrong key
 
+
 def test_member_with_wrong_key_is_named_on_both_sides(cluster):
     with undisturbed(cluster) as (_, follower):
         others = [host for host in cluster.hosts if host is not follower]
@@ -376,7 +408,7 @@ def test_join_reports_a_wrong_key_and_succeeds_with_the_right_one(tmp_path):
         with joiner.spawn("join", target.address) as command:
             errors = pathlib.Path(joiner.directory, "stderr")
             wait_for(lambda: "wrong key" in errors.read_text(), errors.read_text)
-            wait_for_mismatch(target, "127.0.0.1")      # the target knows the joiner by no other name
+            wait_for_mismatch(target, "127.0.0.1")  # the target knows the joiner by no other name
             assert len(cluster.leaders()) == 2
             reload_keys(joiner, KEY_A)
             assert command.wait(WAIT_TIMEOUT_S) == 0, errors.read_text()

@@ -22,8 +22,10 @@ from raftctl.raft.wire_format import encode_message
 
 # Above the limit of 256 connections per listener, but two such floods fit into 1024 file descriptors.
 MANY = 320
-HTTP = (b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 40\r\n\r\n"
-        b'{"action":"put","key":"k","value":"v"}\n')
+HTTP = (
+    b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 40\r\n\r\n"
+    b'{"action":"put","key":"k","value":"v"}\n'
+)
 PAYLOADS = {
     "garbage": bytes(range(256)) * 16,
     "an HTTP request": HTTP,
@@ -110,7 +112,7 @@ def test_p8_many_stalled_connections_do_not_affect_cluster(cluster):
                 sock.settimeout(10)
                 with contextlib.suppress(OSError):
                     sock.connect(("127.0.0.1", port))
-                    sock.send(b"{")      # the first byte of a request or of a frame length
+                    sock.send(b"{")  # the first byte of a request or of a frame length
         assert cluster.leader() is leader
 
 
@@ -137,23 +139,37 @@ def test_other_users_can_only_query_state(cluster):
     leader = cluster.leader()
     if os.geteuid() != 0:
         pytest.skip("only root can become another user")
-    program = ("import os, socket, sys\n"
-               "sock = socket.socket(socket.AF_UNIX); sock.connect(sys.argv[1]); os.write(1, b'')\n"
-               "for line in sys.argv[2:]:\n"
-               "    sock.sendall(line.encode() + b'\\n'); print(sock.makefile().readline().strip())\n")
+    program = (
+        "import os, socket, sys\n"
+        "sock = socket.socket(socket.AF_UNIX); sock.connect(sys.argv[1]); os.write(1, b'')\n"
+        "for line in sys.argv[2:]:\n"
+        "    sock.sendall(line.encode() + b'\\n'); print(sock.makefile().readline().strip())\n"
+    )
     path = os.path.join(leader.directory, "data", "command.public.sock")
     for directory in (os.path.dirname(path), leader.directory, os.path.dirname(leader.directory)):
         os.chmod(directory, 0o755)
     parent = os.path.dirname(os.path.dirname(leader.directory))
     os.chmod(parent, 0o755)
     os.chmod(os.path.dirname(parent), 0o755)
-    requests = ['{"action":"state"}', '{"action":"get","key":"still"}',
-                '{"action":"put","key":"a","value":"b"}', '{"action":"join","address":"tcp://h:1"}',
-                '{"action":"bootstrap"}']
+    requests = [
+        '{"action":"state"}',
+        '{"action":"get","key":"still"}',
+        '{"action":"put","key":"a","value":"b"}',
+        '{"action":"join","address":"tcp://h:1"}',
+        '{"action":"bootstrap"}',
+    ]
     try:
-        result = subprocess.run([sys.executable, "-c", program, path, *requests], user=65534, group=65534,
-                                extra_groups=[], capture_output=True, text=True, timeout=30, cwd="/",
-                                check=False)
+        result = subprocess.run(
+            [sys.executable, "-c", program, path, *requests],
+            user=65534,
+            group=65534,
+            extra_groups=[],
+            capture_output=True,
+            text=True,
+            timeout=30,
+            cwd="/",
+            check=False,
+        )
     except PermissionError as error:
         pytest.skip(f"another user can't run this Python: {error}")
     replies = [json.loads(line) for line in result.stdout.splitlines()]

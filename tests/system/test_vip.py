@@ -47,8 +47,10 @@ class Monitor:
         """Record an overlap if one host had the VIP both before and after another host was seen with it."""
         before = [False] * len(self._kernels)
         while not self._stop.wait(0.003):
-            now = [any(found.placed.address == ADDRESS for found in kernel.addresses())
-                   for kernel in self._kernels]
+            now = [
+                any(found.placed.address == ADDRESS for found in kernel.addresses())
+                for kernel in self._kernels
+            ]
             # Hosts are polled in this order.
             for one, other in itertools.combinations(range(len(now)), 2):
                 if now[one] and before[other] and (now[other] or before[one]):
@@ -61,8 +63,11 @@ def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):
     reason = namespaces.unavailable_reason()
     if reason:
         pytest.skip(reason)
-    with Network(3) as network, Cluster(tmp_path, 3, network, vip=VIP) as cluster, \
-            Monitor(network) as monitor:
+    with (
+        Network(3) as network,
+        Cluster(tmp_path, 3, network, vip=VIP) as cluster,
+        Monitor(network) as monitor,
+    ):
         for number in range(3):
             for line in ("link add name eth1 type veth peer name far", "link set eth1 up", "link set far up"):
                 run(" ".join([*network.inside(number), "ip", line]))
@@ -70,9 +75,11 @@ def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):
 
         def wait_on_leader(step):
             """Wait until the VIP is on the leader, and return that host's number."""
+
             def is_on_leader():
                 leaders = [number for number, host in enumerate(cluster.hosts) if host.state() == "LEADER"]
                 return monitor.holders == leaders and len(leaders) == 1
+
             wait_for(is_on_leader, lambda: f"{step}: the VIP is on {monitor.holders}")
             assert monitor.overlaps == [], step
             return monitor.holders[0]
@@ -109,7 +116,7 @@ def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):
 
         def reported_vips():
             members = cluster.hosts[leader].request("status")["members"]
-            report, = (row["report"] for row in members if row["isLeader"])
+            (report,) = (row["report"] for row in members if row["isLeader"])
             return [vip["address"] for vip in report["virtualAddresses"] if vip["since"]]
 
         # The supervisor reports the VIPs to its node shortly after adding them.

@@ -90,9 +90,15 @@ finally:
 
 
 def run(text):
-    result = subprocess.run(["unshare", "-rn", sys.executable, "-c", NETWORK, text], stdout=subprocess.PIPE,
-                          stderr=subprocess.STDOUT, text=True, timeout=60, check=False,
-                          env={**os.environ, "PYTHONPATH": str(TOP)})
+    result = subprocess.run(
+        ["unshare", "-rn", sys.executable, "-c", NETWORK, text],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=60,
+        check=False,
+        env={**os.environ, "PYTHONPATH": str(TOP)},
+    )
     assert result.returncode == 0, result.stdout
     return result.stdout.strip()
 
@@ -114,7 +120,8 @@ print(ip("address", "show", "near"))
 
 def test_p6_vip_is_announced_when_carrier_appears():
     """The switch boots later than the hosts."""
-    assert run("""
+    assert (
+        run("""
 set_timing("_ANNOUNCE_AGAIN_NS", 200_000_000)       # normally 5 s
 on_other_host("ip", "link", "set", "far", "down")
 held = start_vip()
@@ -122,12 +129,15 @@ captured = listen(2)
 on_other_host("ip", "link", "set", "far", "up")
 print(captured())
 stop_vip(*held)
-""") == "02:00:00:00:00:01"
+""")
+        == "02:00:00:00:00:01"
+    )
 
 
 def test_p6_vip_is_announced_again_after_conflict_ends():
     """A frozen host resumes and briefly answers ARP for the VIP, which misleads its neighbors."""
-    assert run("""
+    assert (
+        run("""
 set_timing("_RENEWALS_PER_PROBE", 2)                # 0.5 s
 held = start_vip()
 on_other_host("ip", "address", "add", "10.0.0.50/32", "dev", "far")
@@ -136,12 +146,15 @@ captured = listen(2)
 on_other_host("ip", "address", "del", "10.0.0.50/32", "dev", "far")
 print(captured())
 stop_vip(*held)
-""") == "02:00:00:00:00:01"
+""")
+        == "02:00:00:00:00:01"
+    )
 
 
 def test_p6_announcement_uses_current_mac_address():
     """Bonding and NetworkManager (cloned-mac-address) can change it."""
-    assert run("""
+    assert (
+        run("""
 held = start_vip()
 captured = listen(2)
 ip("link", "set", "near", "down")
@@ -149,22 +162,28 @@ ip("link", "set", "near", "address", "02:00:00:00:00:02")
 ip("link", "set", "near", "up")
 print(captured())
 stop_vip(*held)
-""") == "02:00:00:00:00:02"
+""")
+        == "02:00:00:00:00:02"
+    )
 
 
 def test_p6_pause_during_conflict_keeps_vip():
-    assert run("""
+    assert (
+        run("""
 on_other_host("ip", "address", "add", "10.0.0.50/32", "dev", "far")
 pid, sock = vip_process.start([VirtualAddress("10.0.0.50", 32)], lambda: 10**9)
 time.sleep(0.3)
 sock.send(b"k")                                     # `VipProcess.keep`
 print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), "10.0.0.50" in ip("address", "show", "near"))
-""") == "2 True"
+""")
+        == "2 True"
+    )
 
 
 @pytest.mark.parametrize("prefix", [32, 24])
 def test_host_address_stays_primary_and_source_after_being_replaced(prefix):
-    assert run(f"""
+    assert (
+        run(f"""
 def is_in_order(own):
     listed = [line.split()[3] for line in ip("-4", "-o", "address", "show", "near").splitlines()]
     if listed != [own + "/24", "10.0.0.50/{prefix}"]:
@@ -178,4 +197,6 @@ ip("address", "del", "10.0.0.1/24", "dev", "near")
 ip("address", "add", "10.0.0.3/24", "dev", "near")
 wait_for(lambda: is_in_order("10.0.0.3"))
 print(reaches("10.0.0.50"), stop_vip(*held))
-""") == "True 0"
+""")
+        == "True 0"
+    )

@@ -43,7 +43,8 @@ class Process:
         self.lease_state = LeaseState.create()
         self.lease(lease_s)
         self.pid, self.sock = vip_process.start(
-            wanted, left_ns or (lambda: self.lease_state.left_ns(TERM, clock.now)))
+            wanted, left_ns or (lambda: self.lease_state.left_ns(TERM, clock.now))
+        )
         self.sock.settimeout(LIMIT_S)
         self._reader = ipc.MessageReader(ipc.FROM_VIP)
 
@@ -106,7 +107,7 @@ def wait_until(condition, what):
 def test_vips_are_held_until_lease_expires(network):
     with Process(lease_s=3) as process:
         assert process.receive() == HELD
-        time.sleep(2)           # longer than the lifetime of an address that is not renewed
+        time.sleep(2)  # longer than the lifetime of an address that is not renewed
         assert can_bind() == [True, True]
         assert process.status() == 0
         assert can_bind() == [False, False]
@@ -140,14 +141,17 @@ def test_vips_briefly_outlive_dead_supervisor(network):
         assert can_bind() == [False, False]
 
 
-@pytest.mark.parametrize("after", [WANTED, tuple(each._replace(prefix=25) for each in WANTED)],
-                         ids=["same prefix", "changed prefix"])
+@pytest.mark.parametrize(
+    "after",
+    [WANTED, tuple(each._replace(prefix=25) for each in WANTED)],
+    ids=["same prefix", "changed prefix"],
+)
 def test_p6_kernel_keeps_vips_during_pause_until_next_process_adopts_them(network, after):
     with Process() as process:
         assert process.receive() == HELD
         process.sock.sendall(b"k")
         assert process.status() == vip_process.KEPT
-    time.sleep(2.5)             # longer than the normal lifetime
+    time.sleep(2.5)  # longer than the normal lifetime
     assert can_bind() == [True, True]
     with Process(after) as successor:
         assert successor.receive() == HELD

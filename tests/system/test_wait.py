@@ -22,14 +22,16 @@ def waiting(host, *argv):
 def test_wait_exits_0_when_condition_holds_and_4_on_timeout(cluster):
     first, *others = cluster.hosts
     assert raftctl("-c", first.config, "wait", "leader", "--timeout", "0.3").returncode == 3
-    early = waiting(first, "state=uninitialized")       # started before the daemon
+    early = waiting(first, "state=uninitialized")  # started before the daemon
     first.start()
     assert early.wait(WAIT_TIMEOUT_S) == 0
     early.stderr.close()
     late = raftctl("-c", first.config, "wait", "leader", "--timeout", "0.3")
     assert late.returncode == 4
-    waits = [waiting(first, *argv) for argv in (["leader"], ["quorum"], ["state=leader,follower"],
-                                                  [f"member={others[0].address}"])]
+    waits = [
+        waiting(first, *argv)
+        for argv in (["leader"], ["quorum"], ["state=leader,follower"], [f"member={others[0].address}"])
+    ]
     for host in others:
         host.start()
     assert [wait.wait(WAIT_TIMEOUT_S) for wait in waits] == [0, 0, 0, 0]

@@ -68,8 +68,12 @@ def test_a_key_is_printed_when_it_is_created_changed_and_deleted(follower, store
         revision = store.put("color", "red")
         assert next_state(watch) == {"key": "color", "value": "red", "revision": revision}
         revision = store.put("color", b"\xff")
-        assert next_state(watch) == {"key": "color", "value": "/w==", "encoding": "base64",
-                                     "revision": revision}
+        assert next_state(watch) == {
+            "key": "color",
+            "value": "/w==",
+            "encoding": "base64",
+            "revision": revision,
+        }
         store.delete("color")
         assert next_state(watch) == absent
 
@@ -84,7 +88,7 @@ def test_a_prefix_is_printed_as_a_whole(follower, store):
         store.put("apple", "not watched")
         store.put("app/a", "2")
         assert keys() == ["app/a", "app/b"]
-        store.delete("app/b")       # the newest revision stays the same
+        store.delete("app/b")  # the newest revision stays the same
         assert keys() == ["app/a"]
 
 
@@ -164,10 +168,19 @@ def test_bad_arguments_get_one_line(follower, args):
 
 def test_malformed_requests_do_not_end_the_node(follower):
     pid = follower.node_pid
-    for fields in ({}, {"key": 1}, {"key": ""}, {"key": "\ud800"}, {"key": "\ud800", "prefix": True},
-                   {"key": "k", "prefix": "yes"}, {"key": "k", "version": 1}, {"key": "k", "waitMs": -1},
-                   {"key": "k", "waitMs": MAX_WATCH_MS + 1}, {"key": "k", "waitMs": 10 ** 400},
-                   {"key": "k", "waitMs": 0.5}):
+    for fields in (
+        {},
+        {"key": 1},
+        {"key": ""},
+        {"key": "\ud800"},
+        {"key": "\ud800", "prefix": True},
+        {"key": "k", "prefix": "yes"},
+        {"key": "k", "version": 1},
+        {"key": "k", "waitMs": -1},
+        {"key": "k", "waitMs": MAX_WATCH_MS + 1},
+        {"key": "k", "waitMs": 10**400},
+        {"key": "k", "waitMs": 0.5},
+    ):
         assert follower.request("watch", **fields)["ok"] is False, fields
     assert follower.node_pid == pid
 

@@ -24,9 +24,13 @@ def test_daemon_restarts_node_and_runs_hooks_after_directory_is_removed(tmp_path
         program = str(tmp_path / "raftctl.pyz")
         assert raftctl("pack", "-o", program).returncode == 0
     program, config = (os.path.relpath(path, directory) for path in (program, host.config))
-    host.supervisor = subprocess.Popen([sys.executable, "-S", program, "-c", config, "start"], cwd=directory,
-                                       stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
-                                       stderr=subprocess.DEVNULL)
+    host.supervisor = subprocess.Popen(
+        [sys.executable, "-S", program, "-c", config, "start"],
+        cwd=directory,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     try:
         assert host.node_pid
         wait_for(lambda: host.log_text().count("[Event: leader] /\n") == 1, "the hook has run")
@@ -45,7 +49,8 @@ def test_commands_work_in_removed_directory(tmp_path):
     script = 'cd "$0" && rmdir "$0" && exec "$@"'
     for command in ("check-config", "svcinstall --dry-run", "--version"):
         argv = ["/bin/sh", "-c", script, str(tmp_path / "gone"), *PROGRAM, "-c", str(config)]
-        result = subprocess.run(argv + command.split(), capture_output=True, timeout=WAIT_TIMEOUT_S,
-                                check=False)
+        result = subprocess.run(
+            argv + command.split(), capture_output=True, timeout=WAIT_TIMEOUT_S, check=False
+        )
         assert result.returncode == 0, result.stderr
         (tmp_path / "gone").mkdir()

@@ -75,14 +75,16 @@ def test_running_supervisor_replaces_the_start_hint(tmp_path):
 SERVICE = "systemctl start raftctl, or see why it is down: systemctl status raftctl"
 
 
-@pytest.mark.parametrize(("second_line", "expected"), [
-    ("# for {path}", SERVICE),
-    ("# for {path} --node tcp://h1:8089", SERVICE),
-    ("# for {path}.other", "raftctl -c {path} start"),
-    ("[Unit]", "raftctl -c {path} start"),
-])
-def test_start_hint_prefers_the_installed_service(
-        second_line, expected, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("second_line", "expected"),
+    [
+        ("# for {path}", SERVICE),
+        ("# for {path} --node tcp://h1:8089", SERVICE),
+        ("# for {path}.other", "raftctl -c {path} start"),
+        ("[Unit]", "raftctl -c {path} start"),
+    ],
+)
+def test_start_hint_prefers_the_installed_service(second_line, expected, tmp_path, monkeypatch):
     monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
     path = tmp_path / "c.json"
     path.write_text('{"address": "tcp://localhost:8089", "dataDir": "d"}')
@@ -94,11 +96,14 @@ def test_start_hint_prefers_the_installed_service(
     assert installed_unit.start_hint(location) == f"raftctl -c {path} start"
 
 
-@pytest.mark.parametrize(("unit", "expected"), [
-    ("[Service]\nUser=web\n", "web"),
-    ("[Service]\n", None),
-    (None, "written"),
-])
+@pytest.mark.parametrize(
+    ("unit", "expected"),
+    [
+        ("[Service]\nUser=web\n", "web"),
+        ("[Service]\n", None),
+        (None, "written"),
+    ],
+)
 def test_service_user_comes_from_the_unit(unit, expected, tmp_path, monkeypatch):
     """`--run-as` is recorded only in the unit, not in the configuration file."""
     monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
@@ -184,9 +189,15 @@ def test_p8_port_held_by_another_user_gets_no_request(tmp_path, has_secret, by_h
 def test_p8_host_and_port_are_verified_only_if_a_local_node_has_that_port(tmp_path, listener, monkeypatch):
     monkeypatch.setattr("raftctl.net.sockets.listeners", lambda host, port: {54321})
     port = listener.getsockname()[1]
-    config = write_config(tmp_path, {"nodes": [
-        {"address": "tcp://localhost:8090", "dataDir": "e", "command_port": 1},
-        {**NODE, "command_port": port}]})
+    config = write_config(
+        tmp_path,
+        {
+            "nodes": [
+                {"address": "tcp://localhost:8090", "dataDir": "e", "command_port": 1},
+                {**NODE, "command_port": port},
+            ]
+        },
+    )
     monkeypatch.setenv("RAFTCTL_CONFIG", config)
     assert_no_request_is_sent(at("127.0.0.1", port), listener, ConnectFailure.WRONG_USER)
     with FakeDaemon(state={"state": "LEADER"}) as other:
@@ -317,6 +328,7 @@ def test_endpoints_are_tried_in_order(tmp_path):
 
 def test_socket_of_an_untrusted_user_is_rejected(tmp_path):
     """If "dataDir" is in a world-writable directory, an attacker could otherwise receive root's requests."""
+
     class Connected:
         def connect(self, path):
             pass
@@ -362,8 +374,9 @@ def test_connect_retries_while_the_backlog_is_full(tmp_path):
         sock.close()
 
 
-@pytest.mark.parametrize("above, here, is_owned_by", [
-    (0o755, 0o711, True), (0o1777, 0o711, False), (0o755, 0o1777, False)])
+@pytest.mark.parametrize(
+    "above, here, is_owned_by", [(0o755, 0o711, True), (0o1777, 0o711, False), (0o755, 0o1777, False)]
+)
 def test_ownership_requires_directories_that_are_not_world_writable(tmp_path, above, here, is_owned_by):
     directory = tmp_path / "data"
     directory.mkdir()
@@ -382,7 +395,8 @@ def test_unreachable_error_lists_each_endpoint_and_its_reason(tmp_path):
         client.request({"action": "put"})
     assert str(caught.value) == (
         f"no daemon at {tmp_path}/s (no such file or directory) or 127.0.0.1:{port} (connection refused) "
-        "or a..b:1 (unknown name)")
+        "or a..b:1 (unknown name)"
+    )
 
 
 def test_with_a_secret_only_the_unix_socket_has_write_access(tmp_path):
@@ -390,8 +404,10 @@ def test_with_a_secret_only_the_unix_socket_has_write_access(tmp_path):
         config = write_config(tmp_path, {**NODE, "dataDir": ".", "command_port": server.port})
         with find(config).open(DEADLINE_S) as local:
             assert local.request({"action": "join"})["can_write"]
-        with client.Client(at("127.0.0.1", server.port, config)) as remote, \
-                pytest.raises(client.NothingChanged) as caught:
+        with (
+            client.Client(at("127.0.0.1", server.port, config)) as remote,
+            pytest.raises(client.NothingChanged) as caught,
+        ):
             remote.put("k", "v")
     assert (caught.value.code, caught.value.exit_status) == ("not_allowed", 6)
     assert "ssh" in caught.value.hint
@@ -485,9 +501,13 @@ def test_large_reply_arrives_intact():
 
 def test_client_avoids_slow_imports():
     code = "import sys, raftctl.client; print(*sorted(sys.modules))"
-    done = subprocess.run([sys.executable, "-I", "-S", "-c",
-                           f"import sys; sys.path.insert(0, {str(TOP)!r}); {code}"],
-                          capture_output=True, text=True, timeout=30, check=True)
+    done = subprocess.run(
+        [sys.executable, "-I", "-S", "-c", f"import sys; sys.path.insert(0, {str(TOP)!r}); {code}"],
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=True,
+    )
     loaded = set(done.stdout.split())
     heavy = {"hmac", "hashlib", "logging", "threading", "subprocess", "ssl", "socketserver", "random"}
     assert loaded & heavy == set()
@@ -496,6 +516,7 @@ def test_client_avoids_slow_imports():
 def test_endless_reply_is_rejected(monkeypatch):
     monkeypatch.setattr(protocol, "REPLY_LIMIT", 100_000)
     with socket.create_server(("127.0.0.1", 0)) as server:
+
         def flood():
             sock, _ = server.accept()
             with sock, contextlib.suppress(OSError):
@@ -512,15 +533,21 @@ def test_endless_reply_is_rejected(monkeypatch):
 
 
 def test_reset_before_the_owner_check_means_unreachable(monkeypatch):
-    monkeypatch.setattr("raftctl.client._connect", lambda *_: socket.socket())       # as after a reset
+    monkeypatch.setattr("raftctl.client._connect", lambda *_: socket.socket())  # as after a reset
     client = CommandClient([("tcp", "127.0.0.1", 1)], is_trusted_uid=lambda uid: True)
     with client, pytest.raises(Unreachable, match="transport endpoint is not connected"):
         client.request({"action": "state"})
 
 
-@pytest.mark.parametrize(("code", "expected"), [
-    ("no_leader", client.Unavailable), ("stopping", client.Unavailable),
-    ("bad_request", client.NothingChanged), ("unknown_outcome", OutcomeUnknown)])
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("no_leader", client.Unavailable),
+        ("stopping", client.Unavailable),
+        ("bad_request", client.NothingChanged),
+        ("unknown_outcome", OutcomeUnknown),
+    ],
+)
 def test_public_client_tells_what_became_of_a_failed_write(tmp_path, code, expected):
     with FakeDaemon(put={"code": code}) as daemon, client.connect(daemon.config(tmp_path)) as cluster:
         with pytest.raises(expected) as caught:
@@ -531,8 +558,11 @@ def test_public_client_tells_what_became_of_a_failed_write(tmp_path, code, expec
 @pytest.mark.parametrize("code", ["no_leader", "bad_request", "compare_failed", "unknown_outcome"])
 def test_errors_of_the_public_client_survive_pickling(tmp_path, code):
     """A process pool hangs if it cannot unpickle a worker's exception."""
-    with FakeDaemon(put={"code": code, "reason": "why", "revision": 7}) as daemon, \
-            client.connect(daemon.config(tmp_path)) as cluster, pytest.raises(RaftctlError) as caught:
+    with (
+        FakeDaemon(put={"code": code, "reason": "why", "revision": 7}) as daemon,
+        client.connect(daemon.config(tmp_path)) as cluster,
+        pytest.raises(RaftctlError) as caught,
+    ):
         cluster.put("k", "v")
     error = caught.value
     copy = pickle.loads(pickle.dumps(error))

@@ -7,8 +7,16 @@ from raftctl import ipc
 from raftctl.failover.model import ClusterView, Report, Role
 from raftctl.util.errors import ProtocolError
 
-STATE = ipc.StateChanged("LEADER", "CANDIDATE", 7, "tcp://h1:8089", "elected", ("tcp://h1:8089",), "c" * 32,
-                         ClusterView(Role.LEADER, 7, 12))
+STATE = ipc.StateChanged(
+    "LEADER",
+    "CANDIDATE",
+    7,
+    "tcp://h1:8089",
+    "elected",
+    ("tcp://h1:8089",),
+    "c" * 32,
+    ClusterView(Role.LEADER, 7, 12),
+)
 
 
 def typed(messages):
@@ -20,8 +28,13 @@ def receive(data, messages=ipc.FROM_NODE):
 
 
 def test_messages_survive_however_the_stream_is_split():
-    sent = [ipc.NodeLoaded("n1", 3, 6, ""), ipc.NodeListening(), STATE, ipc.NodeStopping(),
-            STATE._replace(leader=None)]
+    sent = [
+        ipc.NodeLoaded("n1", 3, 6, ""),
+        ipc.NodeListening(),
+        STATE,
+        ipc.NodeStopping(),
+        STATE._replace(leader=None),
+    ]
     stream = b"".join(map(ipc.encode, sent))
     for cut in range(len(stream)):
         reader = ipc.MessageReader(ipc.FROM_NODE)
@@ -33,11 +46,19 @@ def test_every_report_survives_encoding():
     assert receive(b"".join(map(ipc.encode, sent)), ipc.TO_NODE) == typed(sent)
 
 
-@pytest.mark.parametrize("line", [
-    b"nonsense\n", b"[]\n", b"{}\n", b'{"kind":7}\n', b'{"kind":"status_line"}\n',
-    b'{"kind":"node_loaded","instance":"a","incarnation":true,"term":1,"clusterId":""}\n',
-    pytest.param(b"[" * 100000 + b"\n", id="deep"), pytest.param(b"x" * (ipc.LINE_LIMIT + 1), id="long"),
-])
+@pytest.mark.parametrize(
+    "line",
+    [
+        b"nonsense\n",
+        b"[]\n",
+        b"{}\n",
+        b'{"kind":7}\n',
+        b'{"kind":"status_line"}\n',
+        b'{"kind":"node_loaded","instance":"a","incarnation":true,"term":1,"clusterId":""}\n',
+        pytest.param(b"[" * 100000 + b"\n", id="deep"),
+        pytest.param(b"x" * (ipc.LINE_LIMIT + 1), id="long"),
+    ],
+)
 def test_an_invalid_line_is_a_protocol_error(line):
     with pytest.raises(ProtocolError):
         receive(line)
@@ -49,9 +70,11 @@ def test_unknown_kinds_and_fields_of_a_newer_release_are_ignored():
 
 
 def test_unknown_enum_values_are_skipped_only_in_messages_that_are_just_displayed():
-    data = (b'{"kind":"supervisor_event","event":"new","at":1.0,"text":""}\n'
-            b'{"kind":"lead_command_report",'
-            b'"commands":[{"command":"a","state":"new","since":1.0,"waiterPid":7}]}\n{"kind":"ping"}\n')
+    data = (
+        b'{"kind":"supervisor_event","event":"new","at":1.0,"text":""}\n'
+        b'{"kind":"lead_command_report",'
+        b'"commands":[{"command":"a","state":"new","since":1.0,"waiterPid":7}]}\n{"kind":"ping"}\n'
+    )
     assert receive(data, ipc.TO_NODE) == typed([ipc.Ping()])
     with pytest.raises(ProtocolError):
         receive(b'{"kind":"report","state":"new"}\n', ipc.TO_NODE)

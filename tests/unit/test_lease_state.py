@@ -38,7 +38,7 @@ def test_writer_killed_during_publish_leaves_the_previous_value_intact():
     for count in range(len(changed) + 1):
         lease_state._memory[:] = old
         for at in changed[:count]:
-            lease_state._memory[at:at + 1] = new[at:at + 1]
+            lease_state._memory[at : at + 1] = new[at : at + 1]
         assert lease_state.read() == before
     lease_state._memory[:] = new
     assert lease_state.read() == after
@@ -49,13 +49,19 @@ def test_reader_never_sees_a_torn_value():
     lease_state = LeaseState.create()
     os.set_inheritable(lease_state.fd, True)
     writer = subprocess.Popen(
-        [sys.executable, "-c", "import sys\n"
-         "from raftctl.lease_state import PublishedLease, LeaseState\n"
-         "from raftctl.util.instants import Instant\n"
-         "lease_state = LeaseState.attach(int(sys.argv[1]))\n"
-         "for n in range(1, 20001): lease_state.publish(PublishedLease(n, n, True, Instant(n, n)))",
-         str(lease_state.fd)],
-        pass_fds=(lease_state.fd,), env={"PYTHONPATH": str(Path(__file__).parents[2])})
+        [
+            sys.executable,
+            "-c",
+            "import sys\n"
+            "from raftctl.lease_state import PublishedLease, LeaseState\n"
+            "from raftctl.util.instants import Instant\n"
+            "lease_state = LeaseState.attach(int(sys.argv[1]))\n"
+            "for n in range(1, 20001): lease_state.publish(PublishedLease(n, n, True, Instant(n, n)))",
+            str(lease_state.fd),
+        ],
+        pass_fds=(lease_state.fd,),
+        env={"PYTHONPATH": str(Path(__file__).parents[2])},
+    )
     seen = 0
     while seen < 20000:
         state = lease_state.read()

@@ -54,8 +54,9 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _format(findings: Sequence[Finding]) -> list[str]:
-    table = output.columns([(finding.result.value, finding.check.value, finding.text)
-                            for finding in findings])
+    table = output.columns(
+        [(finding.result.value, finding.check.value, finding.text) for finding in findings]
+    )
     lines = []
     for line, finding in zip(table, findings):
         lines += [line, f"    try: {finding.hint}"] if finding.hint else [line]
@@ -72,8 +73,9 @@ def _run_checks(options: argparse.Namespace) -> DoctorReply:
     except CommandError as error:
         problems = [Problem(ProblemCode.NOT_QUERIED, detail=str(error), command=error.hint)]
         try:
-            status = daemon.call(actions.STATUS, StatusRequest(no_output=True),
-                                 min(options.timeout, _STATUS_S))
+            status = daemon.call(
+                actions.STATUS, StatusRequest(no_output=True), min(options.timeout, _STATUS_S)
+            )
         except RaftctlError as failure:
             problems.append(Problem(ProblemCode.NO_STATUS, detail=str(failure)))
     node = daemon.node or options.node
@@ -85,7 +87,7 @@ def _check_offline(config: str | None) -> list[Problem]:
     try:
         loaded = load(config, environ=os.environ, for_client=True, bind_problem=assume_first())
     except UsageError:
-        return []       # `host-check` reports it
+        return []  # `host-check` reports it
     return [*_last_errors(loaded), *_dial_peers(loaded)]
 
 
@@ -96,10 +98,10 @@ def _last_errors(loaded: Config) -> list[Problem]:
         try:
             log = _read_tail(path) if path else _read_journal(loaded.service_name)
         except (RaftctlError, OSError, subprocess.SubprocessError):
-            continue        # there is no log before the first start, or this user may not read it
+            continue  # there is no log before the first start, or this user may not read it
         for line in log.decode("utf-8", "backslashreplace").split("\n"):
             if line.startswith("raftctl: ") and not line.startswith("raftctl: warning: "):
-                errors = [line]     # a start that failed before opening its log makes older errors obsolete
+                errors = [line]  # a start that failed before opening its log makes older errors obsolete
             elif any(tag in line for tag in _ERROR_TAGS) and not any(tag in line for tag in _SCRIPT_TAGS):
                 errors.append(line)
     return [Problem(ProblemCode.LAST_ERROR, detail=line) for line in errors[-_ERROR_LINES:]]
@@ -108,21 +110,23 @@ def _last_errors(loaded: Config) -> list[Problem]:
 def _read_tail(path: str) -> bytes:
     with open(open_regular(path, os.O_RDONLY), "rb") as file:
         if file.seek(max(os.fstat(file.fileno()).st_size - _LOG_TAIL_BYTES, 0)):
-            file.readline(_LOG_TAIL_BYTES)      # a partial line
+            file.readline(_LOG_TAIL_BYTES)  # a partial line
         return file.read(_LOG_TAIL_BYTES)
 
 
 def _read_journal(service: str) -> bytes:
     argv = ["journalctl", "--unit", service, "--lines", "2000", "--output", "cat", "--no-pager", "--quiet"]
-    return subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=_JOURNAL_S,
-                          check=True).stdout
+    return subprocess.run(
+        argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=_JOURNAL_S, check=True
+    ).stdout
 
 
 def _dial_peers(loaded: Config) -> list[Problem]:
     """Try to connect to the hosts in `clusterNodes`, in threads because DNS lookups have no timeout."""
     addresses = sorted({address for node in loaded.nodes for address in node.cluster_nodes})
     results: dict[Address, Problem | None] = {
-        address: Problem(ProblemCode.PORT_CLOSED, detail="timed out", peer=address) for address in addresses}
+        address: Problem(ProblemCode.PORT_CLOSED, detail="timed out", peer=address) for address in addresses
+    }
 
     def dial(address: Address) -> None:
         try:
@@ -130,8 +134,9 @@ def _dial_peers(loaded: Config) -> list[Problem]:
             results[address] = Problem(ProblemCode.PORT_OPEN, peer=address)
         except (OSError, UnicodeError) as error:
             is_local = find_bind_problem(address.host) is None
-            results[address] = None if is_local else Problem(ProblemCode.PORT_CLOSED, detail=describe(error),
-                                                             peer=address)
+            results[address] = (
+                None if is_local else Problem(ProblemCode.PORT_CLOSED, detail=describe(error), peer=address)
+            )
 
     threads = [threading.Thread(target=dial, args=(address,), daemon=True) for address in addresses]
     for thread in threads:

@@ -36,7 +36,7 @@ def find(options: argparse.Namespace, limit: int) -> Sequence[HistoryEntry]:
         return request(options, limit)
     except Unreachable as unreachable:
         if len(client.find_all(options)) > 1:
-            raise               # each node has its own file, so --node is required
+            raise  # each node has its own file, so --node is required
         path = os.path.join(client.locate_daemon(options).data_dir, "history")
         try:
             entries = history_file.read(path, limit)

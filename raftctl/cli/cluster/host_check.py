@@ -43,7 +43,7 @@ def run(options: argparse.Namespace) -> int:
 
 def examine(config: str | None, choice: str | None) -> HostReport:
     """Check this host. `choice` is the value of --node; an address is assumed to be local."""
-    hosts = [choice[len(_SCHEME):].rpartition(":")[0]] if choice and choice.startswith(_SCHEME) else []
+    hosts = [choice[len(_SCHEME) :].rpartition(":")[0]] if choice and choice.startswith(_SCHEME) else []
     try:
         loaded = load_for_running(hosts, config, environ=os.environ, for_client=True)
         # A daemon passes its current address, but the file may already have a new one for the next start.
@@ -51,12 +51,12 @@ def examine(config: str | None, choice: str | None) -> HostReport:
     except UsageError as error:
         # The error itself is omitted, because it may quote a secret.
         path = config or os.environ.get("RAFTCTL_CONFIG") or DEFAULT_CONFIG
-        code = (ProblemCode.NO_LOCAL_ADDRESS if isinstance(error, HostNotListed)
-                else ProblemCode.CONFIG_INVALID)
+        code = (
+            ProblemCode.NO_LOCAL_ADDRESS if isinstance(error, HostNotListed) else ProblemCode.CONFIG_INVALID
+        )
         return HostReport((to_finding(Problem(code, subject=path, command=_command(path))),), __version__)
     problems = [*_configuration(node), *_scripts(node), _service(loaded, node), _space(node)]
-    return HostReport(tuple(map(to_finding, problems)), __version__, shared_settings(node),
-                      _contents(node))
+    return HostReport(tuple(map(to_finding, problems)), __version__, shared_settings(node), _contents(node))
 
 
 def _command(path: str) -> str:
@@ -64,9 +64,12 @@ def _command(path: str) -> str:
 
 
 def _configuration(node: NodeConfig) -> list[Problem]:
-    if node.secret_file and not node.secrets:      # otherwise it would look like a node without a secret
-        return [Problem(ProblemCode.SECRET_UNREADABLE, subject=node.secret_file,
-                        command=_command(node.path or ""))]
+    if node.secret_file and not node.secrets:  # otherwise it would look like a node without a secret
+        return [
+            Problem(
+                ProblemCode.SECRET_UNREADABLE, subject=node.secret_file, command=_command(node.path or "")
+            )
+        ]
     warnings = [Problem(ProblemCode.CONFIG_WARNING, detail=text) for text in check_config.all_warnings(node)]
     return warnings or [Problem(ProblemCode.CONFIG_OK)]
 
@@ -75,9 +78,16 @@ def _scripts(node: NodeConfig) -> list[Problem]:
     scripts = check_config.examine_scripts(node)
     command = _command(node.path or "")
     # If a whole command line was mistaken for a path, its arguments must not leave this host.
-    problems = [Problem(ProblemCode.SCRIPT_UNUSABLE, subject=script.event, command=command,
-                        detail=script.problem.replace(script.argv[0], script.argv[0].partition(" ")[0]))
-                for script in scripts if script.problem is not None]
+    problems = [
+        Problem(
+            ProblemCode.SCRIPT_UNUSABLE,
+            subject=script.event,
+            command=command,
+            detail=script.problem.replace(script.argv[0], script.argv[0].partition(" ")[0]),
+        )
+        for script in scripts
+        if script.problem is not None
+    ]
     error = services_check.why_unavailable(node)
     if error:
         problems.append(Problem(ProblemCode.SERVICES_UNUSABLE, detail=error, command=command))
@@ -94,8 +104,13 @@ def _space(node: NodeConfig) -> Problem:
     except OSError as error:
         return Problem(ProblemCode.SPACE_UNKNOWN, subject=directory, detail=reason(error), command=command)
     free = stats.f_bavail * stats.f_frsize
-    return Problem(ProblemCode.SPACE_OK if free >= needed else ProblemCode.SPACE_LOW, subject=node.data_dir,
-                   number=free >> 20, size=needed, command=command)
+    return Problem(
+        ProblemCode.SPACE_OK if free >= needed else ProblemCode.SPACE_LOW,
+        subject=node.data_dir,
+        number=free >> 20,
+        size=needed,
+        command=command,
+    )
 
 
 def _service(loaded: Config, node: NodeConfig) -> Problem:
@@ -118,8 +133,13 @@ def _compare_unit(loaded: Config, node: NodeConfig, path: str, text: str, *, for
     _, choice = installed_unit.split_origin(installed_unit.origin_of(text))
     user = None if for_user else installed_unit.service_user(node)
     # Reconstruct the options of the original `svcinstall` from the installed unit.
-    options = argparse.Namespace(config=loaded.path, node=choice and str(node.address), run_as=user,
-                                 hardened=unit_file.is_hardened(text), force=False)
+    options = argparse.Namespace(
+        config=loaded.path,
+        node=choice and str(node.address),
+        run_as=user,
+        hardened=unit_file.is_hardened(text),
+        force=False,
+    )
     try:
         _, unit, present = svcinstall.prepare(options, svcinstall.this_host(for_user), for_client=True)
         if unit.text != present:
@@ -131,8 +151,11 @@ def _compare_unit(loaded: Config, node: NodeConfig, path: str, text: str, *, for
     directory, name = os.path.split(path)
     wants = "default.target.wants" if for_user else "multi-user.target.wants"
     if not os.path.lexists(os.path.join(directory, wants, name)):
-        return Problem(ProblemCode.SERVICE_DISABLED, subject=path,
-                       command=f"systemctl{' --user' if for_user else ''} enable {name}")
+        return Problem(
+            ProblemCode.SERVICE_DISABLED,
+            subject=path,
+            command=f"systemctl{' --user' if for_user else ''} enable {name}",
+        )
     return Problem(ProblemCode.SERVICE_OK)
 
 
@@ -142,7 +165,7 @@ def _contents(node: NodeConfig) -> dict[str, str]:
     for event, hook in node.scripts:
         # None is skipped so that releases agree: `units` is None here, and older releases lack that field.
         settings = repr((hook.argv[1:], *(value for value in hook[1:] if value is not None))).encode()
-        earlier = found.get(f'"{event}"', "").encode()      # `check` and `monitor` may list several scripts
+        earlier = found.get(f'"{event}"', "").encode()  # `check` and `monitor` may list several scripts
         found[f'"{event}"'] = _digest(earlier, settings, _read_script(hook))
     return found
 

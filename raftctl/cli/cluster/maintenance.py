@@ -56,8 +56,9 @@ def undrain(options: argparse.Namespace) -> int:
     return DONE
 
 
-def _switch_over(options: argparse.Namespace, action: ApiAction[RequestT, ReplyT], request: RequestT, *,
-                 any_node: bool) -> ReplyT:
+def _switch_over(
+    options: argparse.Namespace, action: ApiAction[RequestT, ReplyT], request: RequestT, *, any_node: bool
+) -> ReplyT:
     """Send a request that waits for resources to stop, by default for as long as they may take."""
     given_s = options.timeout
     options.timeout = given_s or _SWITCHOVER_S
@@ -82,7 +83,7 @@ def showing_pending_stops(daemon: client.Daemon) -> Iterator[None]:
             try:
                 lines = pending_stops(daemon.call(actions.STATUS, StatusRequest(), REPLY_S).members)
             except RaftctlError:
-                continue        # the main request reports an unresponsive daemon
+                continue  # the main request reports an unresponsive daemon
             if lines and lines != printed and not finished.is_set():
                 output.report("; ".join(lines))
             printed = lines
@@ -108,16 +109,21 @@ def pause(options: argparse.Namespace) -> int:
 def resume(options: argparse.Namespace) -> int:
     """Leave maintenance mode."""
     reply = client.find_any(options).call(actions.RESUME, Empty(), options.timeout)
-    output.show(reply, "resumed" if reply.changed else "the cluster was not paused",
-                as_json=options.json)
+    output.show(reply, "resumed" if reply.changed else "the cluster was not paused", as_json=options.json)
     return DONE
 
 
 def fence(options: argparse.Namespace) -> int:
     """Prompt for confirmation, then report to the cluster that the host NAME is powered off."""
-    output.confirm(f"if {options.name} is still running the resources, they will run on two hosts at once",
-                   options.name, is_given=options.yes)
+    output.confirm(
+        f"if {options.name} is still running the resources, they will run on two hosts at once",
+        options.name,
+        is_given=options.yes,
+    )
     reply = client.find_any(options).call(actions.FENCED, FencedRequest(options.name), options.timeout)
-    output.show(reply, f"{options.name} is confirmed off; the next leader will start the resources",
-                as_json=options.json)
+    output.show(
+        reply,
+        f"{options.name} is confirmed off; the next leader will start the resources",
+        as_json=options.json,
+    )
     return DONE

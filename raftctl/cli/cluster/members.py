@@ -43,8 +43,11 @@ def join(options: argparse.Namespace) -> int:
     finished = threading.Event()
     threading.Thread(target=_report_waits, args=(daemon, finished), daemon=True).start()
     try:
-        daemon.call(actions.JOIN, JoinClusterRequest(address, options.discard_data),
-                    min(options.timeout, LONGEST_REPLY_S))
+        daemon.call(
+            actions.JOIN,
+            JoinClusterRequest(address, options.discard_data),
+            min(options.timeout, LONGEST_REPLY_S),
+        )
     except OutcomeUnknown:
         pass  # The node may have restarted before replying; polling its state will show.
     except CommandError as error:
@@ -69,7 +72,7 @@ def _report_waits(daemon: client.Daemon, finished: threading.Event) -> None:
         try:
             reply = daemon.call(actions.STATE, Empty(), _REQUEST_TIMEOUT_S)
         except RaftctlError:
-            return      # the command itself reports the error
+            return  # the command itself reports the error
         if reply.joining and not finished.is_set():
             reporter.update(reply.reason)
 
@@ -110,8 +113,7 @@ def _await_voter(
 
 
 class _WaitReporter:
-    """Reports each reason once it has persisted for `_REPORT_AFTER_S`, so that a quick join prints nothing.
-    """
+    """Reports each reason once it has lasted for `_REPORT_AFTER_S`, so that a quick join prints nothing."""
 
     def __init__(self) -> None:
         self._reason = ""
@@ -140,9 +142,7 @@ def _show_joined(options: argparse.Namespace, reply: StatusReply, *, keep_listed
     members = {member.address for member in reply.members}
     addresses = sorted(members | (listed if keep_listed else set()), key=parse)
     if options.json:
-        output.show_json(
-            {"address": state.address, "clusterId": state.cluster_id, "clusterNodes": addresses}
-        )
+        output.show_json({"address": state.address, "clusterId": state.cluster_id, "clusterNodes": addresses})
     elif set(addresses) == listed:
         output.report(f"{state.address} is a voter; its configuration already lists all members")
     else:
@@ -168,8 +168,9 @@ def bootstrap(options: argparse.Namespace) -> int:
     """Bootstrap the cluster from the listed nodes that are reachable now; print its id and members."""
     reply = client.find(options).call(actions.BOOTSTRAP, Empty(), options.timeout)
     addresses = sorted(reply.members, key=parse)
-    output.show(reply, f"cluster {reply.cluster_id} of {len(addresses)}: {' '.join(addresses)}",
-                as_json=options.json)
+    output.show(
+        reply, f"cluster {reply.cluster_id} of {len(addresses)}: {' '.join(addresses)}", as_json=options.json
+    )
     return DONE
 
 
@@ -184,9 +185,10 @@ def leave(options: argparse.Namespace) -> int:
     daemon = client.find(options)
     state = daemon.call(actions.STATE, Empty(), options.timeout)
     address = state.address
-    if state.removed:       # an earlier `leave` may have been interrupted before its reply
-        output.show({"address": address, "members": []}, f"{address} was already removed",
-                    as_json=options.json)
+    if state.removed:  # an earlier `leave` may have been interrupted before its reply
+        output.show(
+            {"address": address, "members": []}, f"{address} was already removed", as_json=options.json
+        )
         return DONE
     return _remove(options, daemon, address)
 
@@ -205,7 +207,9 @@ def _report_restart_lock(daemon: client.Daemon, removed: str) -> None:
     The operator must release it, because the waiting hosts may have the same release that failed on that
     node.
     """
-    with contextlib.suppress(RaftctlError):         # usually no such key; `svcrestart` reports it too
+    with contextlib.suppress(RaftctlError):  # usually no such key; `svcrestart` reports it too
         if daemon.call(actions.GET, GetRequest(LOCK_KEY), _REQUEST_TIMEOUT_S).value == removed:
-            output.report("the removed node still holds the restart lock of svcrestart; once it is safe for "
-                          f"the other hosts to restart, run: raftctl del {LOCK_KEY}")
+            output.report(
+                "the removed node still holds the restart lock of svcrestart; once it is safe for "
+                f"the other hosts to restart, run: raftctl del {LOCK_KEY}"
+            )

@@ -33,7 +33,7 @@ _WATCH_PERIOD_S = 1.0
 _CHANGES = 5
 _ENTRIES = 200
 
-_Note = tuple[str, str]     # a label and its text
+_Note = tuple[str, str]  # a label and its text
 
 
 def run(options: argparse.Namespace) -> int:
@@ -62,11 +62,14 @@ def query(options: argparse.Namespace, *, with_output: bool = True) -> list[Stat
         if daemon.node.lower() in covered:
             continue
         try:
-            status = daemon.call(actions.STATUS, StatusRequest(no_output=not with_output),
-                                 max(deadline_s - time.monotonic(), 0.1))
+            status = daemon.call(
+                actions.STATUS,
+                StatusRequest(no_output=not with_output),
+                max(deadline_s - time.monotonic(), 0.1),
+            )
         except RaftctlError as error:
             if not replies:
-                raise           # `find_all` lists responsive daemons first, so there are none
+                raise  # `find_all` lists responsive daemons first, so there are none
             problem = Problem(ProblemCode.NO_DAEMON, daemon.node, detail=str(error)).render()
             replies[0] = replies[0]._replace(problems=(*replies[0].problems, problem))
         else:
@@ -87,7 +90,7 @@ def _watch_screen(options: argparse.Namespace) -> list[str]:
         raise
     except RaftctlError as error:
         if isinstance(error, CommandError) and error.code is ErrorCode.NOT_ALLOWED:
-            return lines        # every user may read the status, but not the history
+            return lines  # every user may read the status, but not the history
         return [*lines, str(error)]
 
 
@@ -167,14 +170,25 @@ def _table(status: StatusReply, *, verbose: bool) -> list[str]:
         contact = "this node" if member.address == status.state.address else _last_contact(member)
         is_witness = member.is_voter and member.ineligible is Ineligibility.WITNESS
         role = "witness" if is_witness else member.role.value
-        rows.append(["*" if member.is_leader else "", member.name, member.address, role,
-                     member.version or "-", _number(member.behind), contact, _number(member.match_index),
-                     ", ".join(_flags(member))])
+        rows.append(
+            [
+                "*" if member.is_leader else "",
+                member.name,
+                member.address,
+                role,
+                member.version or "-",
+                _number(member.behind),
+                contact,
+                _number(member.match_index),
+                ", ".join(_flags(member)),
+            ]
+        )
     hidden = [] if verbose else ["INDEX"]
     if not any(row[-1] for row in rows[1:]):
         hidden.append("FLAGS")
-    return output.columns([[cell for heading, cell in zip(rows[0], row) if heading not in hidden]
-                           for row in rows])
+    return output.columns(
+        [[cell for heading, cell in zip(rows[0], row) if heading not in hidden] for row in rows]
+    )
 
 
 def _number(value: int | None) -> str:
@@ -242,7 +256,7 @@ def fail_check(text: str) -> int:
     """Print UNKNOWN and the reason on standard output, because monitors ignore standard error."""
     try:
         _print_check(UNKNOWN, text)
-    except RaftctlError as error:               # standard output itself has failed
+    except RaftctlError as error:  # standard output itself has failed
         output.report(str(error))
     return UNKNOWN
 
@@ -259,13 +273,19 @@ def evaluate(status: StatusReply) -> tuple[int, str, str]:
         level = CRITICAL
     else:
         level = WARNING if status.problems else OK
-    parts = [summary.paused(status), summary.headline(status), summary.why_not_promoted(status),
-             *(problem.problem for problem in status.problems)]
+    parts = [
+        summary.paused(status),
+        summary.headline(status),
+        summary.why_not_promoted(status),
+        *(problem.problem for problem in status.problems),
+    ]
     return level, "; ".join(filter(None, parts)), _performance_data(status) if status.members else ""
 
 
 def _performance_data(status: StatusReply) -> str:
     """Return items of the form label=value;warning;critical;minimum;maximum. "2:" alerts below 2."""
     behind = max(row.behind or 0 for row in status.members)
-    return (f"voters={status.voters_reachable};{status.voters}:;{status.voters_needed}:;0;{status.voters} "
-            f"problems={len(status.problems)};0;;0 behind={behind};;;0 term={status.state.term}c")
+    return (
+        f"voters={status.voters_reachable};{status.voters}:;{status.voters_needed}:;0;{status.voters} "
+        f"problems={len(status.problems)};0;;0 behind={behind};;;0 term={status.state.term}c"
+    )

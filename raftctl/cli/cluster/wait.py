@@ -38,8 +38,9 @@ def run(options: argparse.Namespace) -> int:
         except RaftctlError as error:
             timed_out = isinstance(error, CommandError) and error.code is ErrorCode.TIMEOUT
             if timed_out and left_s <= _MAX_REQUEST_S:
-                raise CommandError(ErrorCode.TIMEOUT,
-                                   f"timed out after {options.timeout:g} s: {error}") from None
+                raise CommandError(
+                    ErrorCode.TIMEOUT, f"timed out after {options.timeout:g} s: {error}"
+                ) from None
             if not (timed_out or _is_down(error)) or time.monotonic() >= end_s:
                 raise
             time.sleep(_RETRY_S)
@@ -52,7 +53,8 @@ def run(options: argparse.Namespace) -> int:
 def _is_down(error: RaftctlError) -> bool:
     """Return True if the daemon is down or stopping, and so may respond after a restart."""
     return isinstance(error, Unreachable) or (
-        isinstance(error, CommandError) and error.code is ErrorCode.STOPPING)
+        isinstance(error, CommandError) and error.code is ErrorCode.STOPPING
+    )
 
 
 def parse_condition(text: str) -> WaitRequest:

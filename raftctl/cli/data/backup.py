@@ -80,7 +80,7 @@ class ProgressLine:
             print(f"\r{done} of {self._total} {self._unit}", end="\x1b[K", file=sys.stderr, flush=True)
 
     def __exit__(self, *_: object) -> None:
-        if self._is_terminal:           # erase the progress line
+        if self._is_terminal:  # erase the progress line
             print("\r", end="\x1b[K", file=sys.stderr, flush=True)
 
 
@@ -96,15 +96,17 @@ def back_up(options: argparse.Namespace) -> int:
     if not has_valid_checksum(data):
         raise RaftctlError("the backup was corrupted in transit; nothing was written; try again")
     if reply.undecided:
-        output.report(f"the backup omits the last {reply.undecided} entries of this node's log, because they "
-                      "are not known to be committed")
+        output.report(
+            f"the backup omits the last {reply.undecided} entries of this node's log, because they "
+            "are not known to be committed"
+        )
     if options.file == "-":
         output.write(data)
         return DONE
     output.write_file(options.file, bytes(data))
     if options.json:
         output.show_json(codec.encode(reply))
-    elif output.is_terminal():          # stay quiet under cron
+    elif output.is_terminal():  # stay quiet under cron
         output.line(f"{options.file}: {reply.keys} keys, as of revision {reply.revision}")
     return DONE
 
@@ -142,7 +144,7 @@ def read_backup(path: str) -> tuple[SnapshotMark, Contents]:
                 contents = load(read_body(SYSTEM, mark, descriptor))
             finally:
                 os.close(descriptor)
-        configurations.decode(mark.configuration)       # so that callers need not handle `Malformed`
+        configurations.decode(mark.configuration)  # so that callers need not handle `Malformed`
         return mark, contents
     except PermissionError as error:
         raise NotAllowed(f"{path}: {reason(error)}; make it readable for this user, or use sudo") from error
@@ -175,28 +177,46 @@ def inspect(options: argparse.Namespace) -> int:
     rows = [(key.decode(), revision, len(value)) for key, (value, revision) in contents.items.items()]
     if options.json:
         keys = [{"key": key, "revision": revision, "valueSize": size} for key, revision, size in rows]
-        output.show_json({"path": options.dir, "intact": True, "clusterId": found.cluster_id,
-                          "members": members, **mark.position._asdict(), "keys": len(rows),
-                          "bytes": contents.bytes, **({"entries": keys} if options.log else {})})
+        output.show_json(
+            {
+                "path": options.dir,
+                "intact": True,
+                "clusterId": found.cluster_id,
+                "members": members,
+                **mark.position._asdict(),
+                "keys": len(rows),
+                "bytes": contents.bytes,
+                **({"entries": keys} if options.log else {}),
+            }
+        )
         return DONE
     # The snapshot format has no timestamp.
-    written = [] if is_stream(options.dir) else [
-        f"{'written':<12} {clock.wall_text(os.stat(options.dir).st_mtime)} (file modification time)"]
-    lines = [f"{options.dir}: valid backup", *written,
-             f"{'cluster':<12} {found.cluster_id}",
-             f"{'members':<12} {' '.join(members)}", f"{'term':<12} {mark.position.term}",
-             f"{'last index':<12} {mark.position.index}",
-             f"{'store':<12} {len(rows)} keys, {contents.bytes} bytes"]
+    written = (
+        []
+        if is_stream(options.dir)
+        else [f"{'written':<12} {clock.wall_text(os.stat(options.dir).st_mtime)} (file modification time)"]
+    )
+    lines = [
+        f"{options.dir}: valid backup",
+        *written,
+        f"{'cluster':<12} {found.cluster_id}",
+        f"{'members':<12} {' '.join(members)}",
+        f"{'term':<12} {mark.position.term}",
+        f"{'last index':<12} {mark.position.index}",
+        f"{'store':<12} {len(rows)} keys, {contents.bytes} bytes",
+    ]
     if options.log and rows:
-        table = [("REVISION", "BYTES", "KEY"), *((str(revision), str(size), output.escape(key))
-                                                 for key, revision, size in rows)]
+        table = [
+            ("REVISION", "BYTES", "KEY"),
+            *((str(revision), str(size), output.escape(key)) for key, revision, size in rows),
+        ]
         lines += ["", *output.columns(table)]
     output.line("\n".join(lines))
     return DONE
 
 
-_WRITERS = 16           # concurrent writes, which the leader batches
-_CHUNK_KEYS = 100       # keys written per connection
+_WRITERS = 16  # concurrent writes, which the leader batches
+_CHUNK_KEYS = 100  # keys written per connection
 # The identity of an empty data directory.
 NO_DATA = DirectoryIdentity("", "", 0, "", 0, 0)
 
@@ -222,25 +242,32 @@ def restore(options: argparse.Namespace) -> int:
             with with_hints(node):
                 held.enter_context(_locked(node))
         except NotAllowed as error:
-            raise NotAllowed(f"{error}; or, to restore into the running cluster, leave it running and add "
-                             "--into-running") from error
+            raise NotAllowed(
+                f"{error}; or, to restore into the running cluster, leave it running and add --into-running"
+            ) from error
         _require_no_cluster(node)
         # The backup's takeover record and pause do not describe the resources running now (P6).
         create_cluster(node, NO_DATA, store, mark.position, f"restore {options.file}", as_json=options.json)
     if len(node.cluster_nodes) > 1:
-        output.report("do not restore on any other host, or it will form a separate cluster; hosts without "
-                      "data join this one automatically")
-        output.report("if another host has data from the old cluster or from a restore, move it aside before "
-                      f"starting raftctl there: {move_aside_command(node.data_dir)}")
+        output.report(
+            "do not restore on any other host, or it will form a separate cluster; hosts without "
+            "data join this one automatically"
+        )
+        output.report(
+            "if another host has data from the old cluster or from a restore, move it aside before "
+            f"starting raftctl there: {move_aside_command(node.data_dir)}"
+        )
     return DONE
 
 
 def _require_space(needed_bytes: int, limit_bytes: int) -> None:
     if needed_bytes > limit_bytes:
-        raise CommandError(ErrorCode.STORE_FULL,
-                           f"the restore needs a store of {needed_bytes} bytes, but storeLimit is "
-                           f"{render_size(limit_bytes)}; nothing was changed",
-                           hint='raise "storeLimit" on all hosts, and restart those that are running')
+        raise CommandError(
+            ErrorCode.STORE_FULL,
+            f"the restore needs a store of {needed_bytes} bytes, but storeLimit is "
+            f"{render_size(limit_bytes)}; nothing was changed",
+            hint='raise "storeLimit" on all hosts, and restart those that are running',
+        )
 
 
 @contextlib.contextmanager
@@ -249,9 +276,10 @@ def _locked(node: NodeConfig) -> Iterator[None]:
         with locked_new_directory(node.data_dir, deadline_s=LOCK_S):
             yield
     except DirectoryHasCluster as error:
-        raise UsageError(f"{error}; to restore into that cluster, start it and add --into-running; to create "
-                         f"a new cluster, move the data aside: {move_aside_command(node.data_dir)}"
-                         ) from error
+        raise UsageError(
+            f"{error}; to restore into that cluster, start it and add --into-running; to create "
+            f"a new cluster, move the data aside: {move_aside_command(node.data_dir)}"
+        ) from error
 
 
 def _require_no_cluster(node: NodeConfig) -> None:
@@ -259,13 +287,17 @@ def _require_no_cluster(node: NodeConfig) -> None:
     listed = {address for address in (*node.cluster_nodes, node.join) if address and address != node.address}
     for address, found in sorted(probe(sorted(listed), node.address, node.secrets, PROBE_S).items()):
         if found.hello and found.hello.cluster_id:
-            raise RaftctlError(f"{address} is running in cluster {found.hello.cluster_id}; to restore into "
-                               "that cluster, add --into-running; to create a new one, first stop raftctl on "
-                               "all hosts and move their data aside (raftctl help aside); nothing was "
-                               "changed")
+            raise RaftctlError(
+                f"{address} is running in cluster {found.hello.cluster_id}; to restore into "
+                "that cluster, add --into-running; to create a new one, first stop raftctl on "
+                "all hosts and move their data aside (raftctl help aside); nothing was "
+                "changed"
+            )
         if found.is_up and not found.hello:
-            raise RaftctlError(f"cannot determine whether {address} belongs to a cluster ({found.problem}); "
-                               "stop raftctl there first; nothing was changed")
+            raise RaftctlError(
+                f"cannot determine whether {address} belongs to a cluster ({found.problem}); "
+                "stop raftctl there first; nothing was changed"
+            )
 
 
 # --- into a running cluster
@@ -280,13 +312,14 @@ def _write_into(options: argparse.Namespace, mark: SnapshotMark, contents: Conte
     present = set(daemon.call(actions.KEYS, KeysRequest(stream=True), options.timeout).keys)
     status = daemon.call(actions.STATUS, StatusRequest(), options.timeout)
     _require_not_behind(status.state, mark, contents)
-    items = [(key, held) for key, held in contents.items.items()
-             if options.replace or key.decode() not in present]
+    items = [
+        (key, held) for key, held in contents.items.items() if options.replace or key.decode() not in present
+    ]
     # raftctl's own keys have an allowance on top of the limit.
     growth = _growth(daemon, [item for item in items if not is_own_key(item[0])], present, options.timeout)
     if growth:
         _require_space(status.store_bytes + growth, status.store_limit)
-    parts = [items[start:start + _CHUNK_KEYS] for start in range(0, len(items), _CHUNK_KEYS)]
+    parts = [items[start : start + _CHUNK_KEYS] for start in range(0, len(items), _CHUNK_KEYS)]
     written: list[bytes] = []
     stopping = threading.Event()
     try:
@@ -299,13 +332,17 @@ def _write_into(options: argparse.Namespace, mark: SnapshotMark, contents: Conte
             finally:
                 stopping.set()
                 pool.shutdown(cancel_futures=True)
-    except BaseException:               # Ctrl-C as well
-        output.report(f"{len(written)} of {len(items)} keys were written; run the same command again to "
-                      "continue")
+    except BaseException:  # Ctrl-C as well
+        output.report(
+            f"{len(written)} of {len(items)} keys were written; run the same command again to continue"
+        )
         raise
     kept = len(contents.items) - len(written)
-    output.show({"written": len(written), "kept": kept},
-                f"keys written: {len(written)}, existing keys kept: {kept}", as_json=options.json)
+    output.show(
+        {"written": len(written), "kept": kept},
+        f"keys written: {len(written)}, existing keys kept: {kept}",
+        as_json=options.json,
+    )
     return DONE
 
 
@@ -322,10 +359,13 @@ def _require_not_behind(state: StateReply, mark: SnapshotMark, contents: Content
             f"{mark.position.term}, revision {contents.applied}), so fencing tokens or revisions would go "
             "backward; nothing was changed; restore offline, which discards the running cluster's keys: stop "
             "raftctl and move the data aside on all hosts (raftctl help aside), then run restore without "
-            "--into-running on one host")
+            "--into-running on one host"
+        )
     if state.cluster_id != configurations.decode(mark.configuration).cluster_id:
-        output.report("warning: the backup is from another cluster, which may have issued higher fencing "
-                      "tokens and revisions after the backup; only an offline restore starts above those")
+        output.report(
+            "warning: the backup is from another cluster, which may have issued higher fencing "
+            "tokens and revisions after the backup; only an offline restore starts above those"
+        )
 
 
 def _growth(daemon: client.Daemon, items: Sequence[_Item], present: set[str], timeout_s: float) -> int:
@@ -344,8 +384,13 @@ def _growth(daemon: client.Daemon, items: Sequence[_Item], present: set[str], ti
     return sum(max(len(key) + len(value) - sizes.get(key.decode(), 0), 0) for key, (value, _) in items)
 
 
-def _write(daemon: client.Daemon, items: Sequence[_Item], written: list[bytes], stopping: threading.Event,
-           options: argparse.Namespace) -> None:
+def _write(
+    daemon: client.Daemon,
+    items: Sequence[_Item],
+    written: list[bytes],
+    stopping: threading.Event,
+    options: argparse.Namespace,
+) -> None:
     """Write `items` in order until `stopping` is set, appending each key to `written`. Thread-safe."""
     with daemon.open(options.timeout) as connection:
         for key, (value, _) in items:
@@ -355,7 +400,7 @@ def _write(daemon: client.Daemon, items: Sequence[_Item], written: list[bytes], 
             try:
                 connection.call(actions.PUT, request)
             except CommandError as error:
-                if error.code is not ErrorCode.COMPARE_FAILED:      # the key was written concurrently
+                if error.code is not ErrorCode.COMPARE_FAILED:  # the key was written concurrently
                     raise
             else:
                 written.append(key)

@@ -26,8 +26,14 @@ from raftctl.util import clock, quantities
 from raftctl.util.errors import REJOIN_HINT, Malformed
 from raftctl.util.exit_status import DONE, NO
 
-_KINDS = {NOOP: "noop", COMMAND: "command", CONFIGURATION: "configuration", TAKEOVER: "takeover",
-          COMPARISON: "comparison", LEVEL: "level"}
+_KINDS = {
+    NOOP: "noop",
+    COMMAND: "command",
+    CONFIGURATION: "configuration",
+    TAKEOVER: "takeover",
+    COMPARISON: "comparison",
+    LEVEL: "level",
+}
 _OPERATIONS = {command_format.PUT: "put", command_format.DELETE: "delete"}
 
 
@@ -85,9 +91,11 @@ def _to_json(found: Survey) -> dict[str, Any]:
     identity = found.identity
     hard = found.log.hard_state
     members = found.members and {
-        "index": found.members.entry_index, "committed": found.members.is_committed,
+        "index": found.members.entry_index,
+        "committed": found.members.is_committed,
         "clusterId": found.members.value.cluster_id,
-        "members": [member._asdict() for member in found.members.value.members]}
+        "members": [member._asdict() for member in found.members.value.members],
+    }
     return {
         "path": found.path,
         "intact": not found.damage,
@@ -107,8 +115,11 @@ def _to_json(found: Survey) -> dict[str, Any]:
             "removed": None if hard.removed == ORIGIN else hard.removed._asdict(),
         },
         "configuration": members,
-        "log": {"after": found.log.base._asdict(), "last": found.log.last._asdict(),
-                "committed": found.committed},
+        "log": {
+            "after": found.log.base._asdict(),
+            "last": found.log.last._asdict(),
+            "committed": found.committed,
+        },
         "segments": [{**segment._asdict(), "state": segment.state.value} for segment in found.segments],
         "snapshots": [
             {
@@ -154,8 +165,10 @@ def _describe_body(entry: Entry) -> tuple[dict[str, Any], str]:
         return _describe_takeover(takeover_record.decode(entry.index, entry.term, entry.body))
     if entry.kind == CONFIGURATION:
         members = decode(entry.body).members
-        return ({"members": [member._asdict() for member in members]},
-                ", ".join(member.address + ("" if member.voter else " (learner)") for member in members))
+        return (
+            {"members": [member._asdict() for member in members]},
+            ", ".join(member.address + ("" if member.voter else " (learner)") for member in members),
+        )
     if entry.kind == LEVEL:
         level = decode_level(entry.body)
         return {"level": level}, f"format level raised to {level}"
@@ -164,23 +177,37 @@ def _describe_body(entry: Entry) -> tuple[dict[str, Any], str]:
 
 def _describe_takeover(found: takeover_record.Content) -> tuple[dict[str, Any], str]:
     if isinstance(found, takeover_record.Done):
-        return ({"operation": "done", "record": found.record},
-                f"the resources of record {found.record} have stopped")
+        return (
+            {"operation": "done", "record": found.record},
+            f"the resources of record {found.record} have stopped",
+        )
     if isinstance(found, takeover_record.Managed):
-        return ({"operation": "managed", "record": found.record, "pause": found.pause},
-                f"record {found.record} is managed again after the resume in entry {found.pause}")
+        return (
+            {"operation": "managed", "record": found.record, "pause": found.pause},
+            f"record {found.record} is managed again after the resume in entry {found.pause}",
+        )
     if isinstance(found, takeover_record.StopFailed):
-        return ({"operation": "stop_failed", "record": found.record, "failures": found.failures},
-                f"the resources of record {found.record} failed to stop (attempt {found.failures})")
+        return (
+            {"operation": "stop_failed", "record": found.record, "failures": found.failures},
+            f"the resources of record {found.record} failed to stop (attempt {found.failures})",
+        )
     if isinstance(found, takeover_record.Pause):
         operation = "pause" if found.is_on else "resume"
         at = clock.wall_text(found.at)
-        return ({"operation": operation, "at": at, "by": found.by or None},
-                f"{operation} at {at}" + (f" by {found.by}" if found.by else ""))
-    return ({"operation": "open", "instance": found.instance, "delayMs": found.delay / quantities.MILLISECOND,
-             "limitMs": found.limit / quantities.MILLISECOND},
-            f"record for instance {found.instance}, delay {quantities.render_duration(found.delay)}, "
-            f"stop limit {quantities.render_duration(found.limit)}")
+        return (
+            {"operation": operation, "at": at, "by": found.by or None},
+            f"{operation} at {at}" + (f" by {found.by}" if found.by else ""),
+        )
+    return (
+        {
+            "operation": "open",
+            "instance": found.instance,
+            "delayMs": found.delay / quantities.MILLISECOND,
+            "limitMs": found.limit / quantities.MILLISECOND,
+        },
+        f"record for instance {found.instance}, delay {quantities.render_duration(found.delay)}, "
+        f"stop limit {quantities.render_duration(found.limit)}",
+    )
 
 
 # --- text output
@@ -193,18 +220,42 @@ def _quoted(key: str) -> str:
 
 def describe(found: Survey) -> list[str]:
     """Return the text report, without the log entries."""
-    blocks = [[f"{found.path}: {_verdict(found)}", *_labeled(_identity_rows(found)),
-               *_labeled(_state_rows(found))]]
+    blocks = [
+        [f"{found.path}: {_verdict(found)}", *_labeled(_identity_rows(found)), *_labeled(_state_rows(found))]
+    ]
     members = found.members.value.members if found.members else ()
     tables = (
-        (("MEMBER", "ROLE", "INSTANCE"),
-         [(item.address, "voter" if item.voter else "learner", item.instance) for item in members]),
-        (("SEGMENT", "STATE", "FIRST", "LAST", "USED", "SIZE"),
-         [(item.name, _segment_state(item.state.value, item.torn), str(item.first or "-"),
-           str(item.last or "-"), str(item.used), str(item.size)) for item in found.segments]),
-        (("SNAPSHOT", "STATE", "INDEX", "TERM", "SIZE"),
-         [(item.name, item.state.value, str(item.mark.position.index) if item.mark else "-",
-           str(item.mark.position.term) if item.mark else "-", str(item.size)) for item in found.snapshots]),
+        (
+            ("MEMBER", "ROLE", "INSTANCE"),
+            [(item.address, "voter" if item.voter else "learner", item.instance) for item in members],
+        ),
+        (
+            ("SEGMENT", "STATE", "FIRST", "LAST", "USED", "SIZE"),
+            [
+                (
+                    item.name,
+                    _segment_state(item.state.value, item.torn),
+                    str(item.first or "-"),
+                    str(item.last or "-"),
+                    str(item.used),
+                    str(item.size),
+                )
+                for item in found.segments
+            ],
+        ),
+        (
+            ("SNAPSHOT", "STATE", "INDEX", "TERM", "SIZE"),
+            [
+                (
+                    item.name,
+                    item.state.value,
+                    str(item.mark.position.index) if item.mark else "-",
+                    str(item.mark.position.term) if item.mark else "-",
+                    str(item.size),
+                )
+                for item in found.snapshots
+            ],
+        ),
     )
     blocks += [output.columns([headings, *rows]) for headings, rows in tables if rows]
     if found.damage:
@@ -224,14 +275,21 @@ def _identity_rows(found: Survey) -> list[tuple[str, str]]:
     identity = found.identity
     holder = found.holder
     by = f"pid {holder.pid}" if holder.pid else "a process in another namespace"
-    lock = {True: f"held by {by}: the node is running, so its last record may be incomplete",
-            False: "not held by any visible process",
-            None: "unknown: cannot read /proc/locks"}[holder.held]
+    lock = {
+        True: f"held by {by}: the node is running, so its last record may be incomplete",
+        False: "not held by any visible process",
+        None: "unknown: cannot read /proc/locks",
+    }[holder.held]
     rows = [("lock", lock)]
     if identity is None:
         return [("instance", "none"), *rows]
-    return [("cluster", identity.cluster_id or "none yet"), ("instance", identity.instance),
-            ("incarnation", str(identity.incarnation)), ("boot id", identity.boot_id), *rows]
+    return [
+        ("cluster", identity.cluster_id or "none yet"),
+        ("instance", identity.instance),
+        ("incarnation", str(identity.incarnation)),
+        ("boot id", identity.boot_id),
+        *rows,
+    ]
 
 
 def _state_rows(found: Survey) -> list[tuple[str, str]]:
@@ -241,10 +299,14 @@ def _state_rows(found: Survey) -> list[tuple[str, str]]:
     members = found.members
     is_damaged = any(item.state is FileState.DAMAGED for item in found.segments)
     caveat = " (before the damage)" if is_damaged else ""
-    log = (f"no entries after {base.index}" if last == base else
-           f"entries {base.index + 1} to {last.index}, last term {last.term}")
+    log = (
+        f"no entries after {base.index}"
+        if last == base
+        else f"entries {base.index + 1} to {last.index}, last term {last.term}"
+    )
     rows = [
-        ("term", f"{hard.term}{caveat}"), ("vote", hard.vote or "none"),
+        ("term", f"{hard.term}{caveat}"),
+        ("vote", hard.vote or "none"),
         ("stickiness", quantities.render_duration(hard.sticky_ns) if hard.sticky_ns else "none"),
         ("removed", "no" if hard.removed == ORIGIN else f"yes, at log index {hard.removed.index}"),
         ("log", f"{log}{caveat}"),

@@ -64,8 +64,12 @@ def _get_several(options: argparse.Namespace) -> int:
     wanted = [_key(key) for key in options.key if key or not options.prefix]
     # If the keys do not fit in one request, read their common prefix and filter, to keep the read atomic.
     by_prefix = options.prefix or len(json.dumps(wanted)) > _KEYS_LIMIT
-    request = ReadRequest(None if by_prefix else tuple(wanted),
-                          _common_prefix(wanted) if by_prefix else "", stale=options.stale, stream=True)
+    request = ReadRequest(
+        None if by_prefix else tuple(wanted),
+        _common_prefix(wanted) if by_prefix else "",
+        stale=options.stale,
+        stream=True,
+    )
     _check_separator(options)
     reply = client.find_any(options).call(actions.READ, request, options.timeout)
     named = set(wanted)
@@ -99,8 +103,10 @@ def _check_separator(options: argparse.Namespace) -> None:
 
 def _report_undecided(undecided: Sequence[str]) -> None:
     if undecided:
-        output.report("omitted keys whose last write cannot be confirmed without a leader: "
-                      + " ".join(map(output.escape, undecided)))
+        output.report(
+            "omitted keys whose last write cannot be confirmed without a leader: "
+            + " ".join(map(output.escape, undecided))
+        )
 
 
 def keys(options: argparse.Namespace) -> int:
@@ -123,14 +129,18 @@ def put(options: argparse.Namespace) -> int:
     """Store VALUE, or standard input for "-", and print the revision."""
     if options.if_absent and options.if_rev is not None:
         raise UsageError("--if-absent and --if-rev are mutually exclusive; --if-absent means --if-rev 0")
-    request = PutRequest(_key(options.key), *encode_value(_value(options.value)), options.if_rev,
-                         options.if_absent)
+    request = PutRequest(
+        _key(options.key), *encode_value(_value(options.value)), options.if_rev, options.if_absent
+    )
     try:
         reply = client.find_any(options).call(actions.PUT, request, options.timeout)
     except CommandError as error:
         if options.if_absent and error.code is ErrorCode.COMPARE_FAILED:
-            raise CommandError(error.code, f"the key already exists, with revision {error.revision}; nothing "
-                                           "was changed", revision=error.revision) from error
+            raise CommandError(
+                error.code,
+                f"the key already exists, with revision {error.revision}; nothing was changed",
+                revision=error.revision,
+            ) from error
         raise
     return _show_revision(options, reply)
 

@@ -34,7 +34,7 @@ def load_as_started(options: argparse.Namespace) -> Config:
     resources would run twice. This host may also have lost its address.
     """
     own = None
-    with contextlib.suppress(UsageError):               # --node may also be a name or a port
+    with contextlib.suppress(UsageError):  # --node may also be a name or a port
         own = parse(options.node) if options.node else None
     if own is not None:
         return _load_as(options.config, own.host)
@@ -60,7 +60,7 @@ def find_as_started(config: str | None, **flags: bool) -> Config | None:
         try:
             # Skip a host with several entries: its file must specify each node's address explicitly.
             found += [_load_as(config, host, **flags)] if hosts.count(host) == 1 else []
-        except UsageError as error:         # expected for another host's entry
+        except UsageError as error:  # expected for another host's entry
             problems.append(error)
     if problems and not found:
         raise problems[0]
@@ -97,8 +97,9 @@ def with_hints(node: NodeConfig) -> Iterator[None]:
     except DirectoryInUse as error:
         raise DirectoryInUse(error.problem, f"stop it first: {installed_unit.stop_command(node)}") from error
     except FileNotFoundError as error:
-        raise UsageError(f"{node.data_dir}: no node data found; to start from a backup, run: raftctl restore "
-                         "FILE") from error
+        raise UsageError(
+            f"{node.data_dir}: no node data found; to start from a backup, run: raftctl restore FILE"
+        ) from error
     except OSError as error:
         raise _not_written(node, error) from error
     except (DiskError, UnusablePath) as fault:

@@ -72,15 +72,14 @@ _INDEX_STEP = 10**9
 class ProbeResult(NamedTuple):
     """The result of probing one address."""
 
-    hello: Hello | None                     # None if the handshake did not complete
-    problem: str = ""                       # why not
-    is_up: bool = False                     # the port accepts connections
-    failure: DialFailure | None = None      # why it does not
+    hello: Hello | None  # None if the handshake did not complete
+    problem: str = ""  # why not
+    is_up: bool = False  # the port accepts connections
+    failure: DialFailure | None = None  # why it does not
 
 
 class Survivor(NamedTuple):
-    """The contents of the data directory. `store` has all entries applied through `last`, the end of the log.
-    """
+    """The contents of the data directory. `store` has all entries applied through `last`, the last one."""
 
     configuration: Configuration
     last: Position
@@ -102,14 +101,21 @@ def run(options: argparse.Namespace) -> int:
         lost = find_members(survivor.configuration, left.identity.instance, names, aliases)
         found = _probe_and_check(node, left.identity, survivor, lost)
         _warn(node, survivor, lost, found)
-        output.confirm(f"{node.address.short} is about to create a new cluster", node.address.short,
-                       is_given=options.yes)
-        if not options.yes:         # during the prompt, hosts may have come up and elected a leader
+        output.confirm(
+            f"{node.address.short} is about to create a new cluster", node.address.short, is_given=options.yes
+        )
+        if not options.yes:  # during the prompt, hosts may have come up and elected a leader
             found = _probe_and_check(node, left.identity, survivor, lost)
         time.sleep(longest_lease_ns(found) / SECOND)
         # Keep the directory's identity: resources that the supervisor left running still belong to it.
-        create_cluster(node, left.identity, survivor.store, survivor.last, f"recover --lost {options.lost}",
-                      as_json=options.json)
+        create_cluster(
+            node,
+            left.identity,
+            survivor.store,
+            survivor.last,
+            f"recover --lost {options.lost}",
+            as_json=options.json,
+        )
     if node.fence_is_required:
         _report_fencing_needed(survivor.store, lost)
     return DONE
@@ -123,9 +129,11 @@ def _report_fencing_needed(store: Store, lost: Sequence[Member]) -> None:
     last = store.takeover
     for member in lost:
         if last and not last.done and last.instance == member.instance:
-            output.report(f"{parse(member.address).short} may still be running the resources; if it is "
-                          "definitely powered off, start this node and run: "
-                          f"raftctl fence confirm {member.instance[:8]}")
+            output.report(
+                f"{parse(member.address).short} may still be running the resources; if it is "
+                "definitely powered off, start this node and run: "
+                f"raftctl fence confirm {member.instance[:8]}"
+            )
 
 
 def read_survivor(node: NodeConfig, identity: DirectoryIdentity, files: Files = SYSTEM) -> Survivor:
@@ -142,37 +150,50 @@ def read_survivor(node: NodeConfig, identity: DirectoryIdentity, files: Files = 
         return _read(node, identity, files)
     except DataFileError as fault:
         if isinstance(fault.__cause__, OSError):
-            raise               # an I/O error; the data itself may be intact
-        raise RaftctlError(f"{fault.path}: {fault.problem}; if no other host has intact data, start over "
-                           f"from the newest snapshot: {move_aside_command(node.data_dir)}, then run raftctl "
-                           "restore with the last file in old.*/snapshots") from fault
+            raise  # an I/O error; the data itself may be intact
+        raise RaftctlError(
+            f"{fault.path}: {fault.problem}; if no other host has intact data, start over "
+            f"from the newest snapshot: {move_aside_command(node.data_dir)}, then run raftctl "
+            "restore with the last file in old.*/snapshots"
+        ) from fault
 
 
 def _read(node: NodeConfig, identity: DirectoryIdentity, files: Files) -> Survivor:
     with contextlib.closing(Snapshots.open(os.path.join(node.data_dir, "snapshots"), files)) as snapshots:
-        wal, found = Wal.open(os.path.join(node.data_dir, "log"), identity.instance, files, must_exist=True,
-                              snapshots=snapshots)
+        wal, found = Wal.open(
+            os.path.join(node.data_dir, "log"), identity.instance, files, must_exist=True, snapshots=snapshots
+        )
         wal.close()
-        restored = Restored(found.hard_state, found.entries, found.base, snapshots.marks[::-1],
-                            found.committed)
+        restored = Restored(
+            found.hard_state, found.entries, found.base, snapshots.marks[::-1], found.committed
+        )
         # This core only reads its log, so its time and randomness are dummies.
-        core = Core(identity.instance, identity.incarnation,
-                    Timing(node.heartbeat_ns, node.election_min_ns, node.election_max_ns), restored,
-                    Instant(0, 0), lambda: 0.0)
+        core = Core(
+            identity.instance,
+            identity.incarnation,
+            Timing(node.heartbeat_ns, node.election_min_ns, node.election_max_ns),
+            restored,
+            Instant(0, 0),
+            lambda: 0.0,
+        )
         store = Store(load(snapshots.body(snapshots.marks[0]))) if snapshots.marks else Store()
     if core.view().removed != ORIGIN:
-        raise RaftctlError(f"{node.address} was removed from its cluster and may be missing later writes; to "
-                           "save its data, start it and run: raftctl backup --stale")
+        raise RaftctlError(
+            f"{node.address} was removed from its cluster and may be missing later writes; to "
+            "save its data, start it and run: raftctl backup --stale"
+        )
     for entry in (*core.take_recovered(), *core.undecided()):
         apply_entry(store, entry)
     return Survivor(core.configuration, core.durable[1], store)
 
 
-def _probe_and_check(node: NodeConfig, own: DirectoryIdentity, survivor: Survivor, lost: tuple[Member, ...]
-                ) -> dict[str, ProbeResult]:
+def _probe_and_check(
+    node: NodeConfig, own: DirectoryIdentity, survivor: Survivor, lost: tuple[Member, ...]
+) -> dict[str, ProbeResult]:
     """Probe the other hosts and return the results; raise `RaftctlError` if recovery is unsafe."""
-    others = {parse(member.address) for member in survivor.configuration.members
-              if member.instance != own.instance}
+    others = {
+        parse(member.address) for member in survivor.configuration.members if member.instance != own.instance
+    }
     listed = {address for address in node.cluster_nodes if address != node.address}
     found = probe(sorted(others | listed), node.address, node.secrets, PROBE_S)
     problem = check_recovery(survivor.configuration, own.instance, survivor.last, lost, found)
@@ -181,15 +202,21 @@ def _probe_and_check(node: NodeConfig, own: DirectoryIdentity, survivor: Survivo
     return found
 
 
-def _warn(node: NodeConfig, survivor: Survivor, lost: Sequence[Member],
-          found: Mapping[str, ProbeResult]) -> None:
+def _warn(
+    node: NodeConfig, survivor: Survivor, lost: Sequence[Member], found: Mapping[str, ProbeResult]
+) -> None:
     own = node.address.short
     names = " and ".join(parse(member.address).short for member in lost)
-    up = [parse(member.address).host for member in lost
-          if found[member.address].failure is DialFailure.CONNECTION_REFUSED]
+    up = [
+        parse(member.address).host
+        for member in lost
+        if found[member.address].failure is DialFailure.CONNECTION_REFUSED
+    ]
     for host in up:
-        output.report(f"{host} is up but not running raftctl; if its disk is intact and was not restored "
-                      "from an image, it is not lost: start raftctl on it instead")
+        output.report(
+            f"{host} is up but not running raftctl; if its disk is intact and was not restored "
+            "from an image, it is not lost: start raftctl on it instead"
+        )
     last = survivor.last
     for line in (
         f"{own} will create a new single-node cluster from its entire log (last entry {last.index}, term "
@@ -206,8 +233,10 @@ def _warn(node: NodeConfig, survivor: Survivor, lost: Sequence[Member],
 
 # --- probing the other members
 
-def probe(addresses: Sequence[Address], own: Address, secrets: tuple[Secret, ...],
-          timeout_s: float) -> dict[str, ProbeResult]:
+
+def probe(
+    addresses: Sequence[Address], own: Address, secrets: tuple[Secret, ...], timeout_s: float
+) -> dict[str, ProbeResult]:
     """Probe all addresses in parallel, blocking for at most `timeout_s`, including DNS lookups.
 
     `own` is the address sent in our hello. The probe identifies itself as a supervisor, so that peers do not
@@ -228,7 +257,7 @@ def probe(addresses: Sequence[Address], own: Address, secrets: tuple[Secret, ...
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(max(deadline_s + _GRACE_S - time.monotonic(), 0))          # a DNS lookup may hang
+        thread.join(max(deadline_s + _GRACE_S - time.monotonic(), 0))  # a DNS lookup may hang
     if faults:
         raise faults[0]
     return dict(found)
@@ -249,8 +278,13 @@ def _probe_one(address: Address, own: Hello, secrets: tuple[Secret, ...], deadli
 
 # --- safety checks (pure functions)
 
-def find_members(configuration: Configuration, own: Instance, names: Sequence[str],
-                 aliases: Mapping[str, str] | None = None) -> tuple[Member, ...]:
+
+def find_members(
+    configuration: Configuration,
+    own: Instance,
+    names: Sequence[str],
+    aliases: Mapping[str, str] | None = None,
+) -> tuple[Member, ...]:
     """Resolve `names` (member name, address, host:port or host) to members.
 
     `aliases` maps addresses to configured names, where known. Raises `UsageError` unless each name matches
@@ -266,17 +300,25 @@ def find_members(configuration: Configuration, own: Instance, names: Sequence[st
         # As in `status`, a host name takes precedence over a configured name.
         matches = matches or [member for member in others if aliases.get(member.address) == name]
         if len(matches) != 1:
-            known = ", ".join(parse(other.address).short if not aliases.get(other.address)
-                              else f"{aliases[other.address]} ({parse(other.address).short})"
-                              for other in others)
+            known = ", ".join(
+                parse(other.address).short
+                if not aliases.get(other.address)
+                else f"{aliases[other.address]} ({parse(other.address).short})"
+                for other in others
+            )
             what = "matches several members" if matches else "is not another member of the cluster"
             raise UsageError(f'--lost: "{name}" {what}; the other members are: {known}')
         found += matches
     return tuple(found)
 
 
-def check_recovery(configuration: Configuration, own: Instance, last: Position, lost: Sequence[Member],
-                   found: Mapping[str, ProbeResult]) -> str:
+def check_recovery(
+    configuration: Configuration,
+    own: Instance,
+    last: Position,
+    lost: Sequence[Member],
+    found: Mapping[str, ProbeResult],
+) -> str:
     """Return why the member `own`, whose log ends at `last`, must not create a new cluster, or "" if it may.
 
     `found` maps addresses to probe results, for all other members and all hosts in `clusterNodes`. The latter
@@ -285,21 +327,26 @@ def check_recovery(configuration: Configuration, own: Instance, last: Position, 
     left = [member for member in configuration.members if member not in lost]
     if is_quorum([member.instance for member in left], configuration.voters):
         names = " and ".join(member.address for member in left)
-        return (f"{names} are a majority of the voters and need no recovery; start raftctl on them, wait for "
-                "a leader, then remove the lost members: raftctl remove NAME")
+        return (
+            f"{names} are a majority of the voters and need no recovery; start raftctl on them, wait for "
+            "a leader, then remove the lost members: raftctl remove NAME"
+        )
     for member in configuration.members:
         if member.instance != own:
             check = _check_lost if member in lost else _check_survivor
-            problem = check(configuration.cluster_id, last,
-                            _result_for(member, configuration.cluster_id, found))
+            problem = check(
+                configuration.cluster_id, last, _result_for(member, configuration.cluster_id, found)
+            )
             if problem:
                 return f"{member.address} {problem}"
     for address, result in sorted(found.items()):
         if configuration.at_address(address) is not None:
             continue
         if result.hello is None and result.is_up:
-            return (f"{address} is up and may belong to a cluster ({result.problem}); fix the connection, or "
-                    "stop raftctl on that host first")
+            return (
+                f"{address} is up and may belong to a cluster ({result.problem}); fix the connection, or "
+                "stop raftctl on that host first"
+            )
         problem = _check_survivor(configuration.cluster_id, last, result) if result.hello else ""
         if problem:
             return f"{address} {problem}"
@@ -312,37 +359,51 @@ def _result_for(member: Member, cluster_id: str, found: Mapping[str, ProbeResult
     hello = occupant.hello
     if hello and hello.cluster_id == cluster_id and hello.instance != member.instance:
         occupant = ProbeResult(None, "another member has its address")
-    return next((result for result in found.values()
-                 if result.hello and result.hello.instance == member.instance), occupant)
+    return next(
+        (result for result in found.values() if result.hello and result.hello.instance == member.instance),
+        occupant,
+    )
 
 
 def _check_lost(cluster_id: str, last: Position, found: ProbeResult) -> str:
     if found.hello is None:
-        return (f"is not lost: its port accepts connections ({found.problem}); power off that host, or stop "
-                "raftctl on it" if found.is_up else "")
+        return (
+            f"is not lost: its port accepts connections ({found.problem}); power off that host, or stop "
+            "raftctl on it"
+            if found.is_up
+            else ""
+        )
     if found.hello.cluster_id == cluster_id:
-        return ("is not lost: its node is running; if raftctl status on that host shows a leader, this host "
-                "can rejoin the cluster; to discard its data anyway, stop raftctl on it first")
+        return (
+            "is not lost: its node is running; if raftctl status on that host shows a leader, this host "
+            "can rejoin the cluster; to discard its data anyway, stop raftctl on it first"
+        )
     return _check_other_cluster(found.hello)
 
 
 def _check_survivor(cluster_id: str, last: Position, found: ProbeResult) -> str:
     if found.hello is None:
-        return (f"is not listed in --lost and is not responding ({found.problem}); start raftctl on it so "
-                "that the logs can be compared, or add it to --lost if it is permanently lost")
+        return (
+            f"is not listed in --lost and is not responding ({found.problem}); start raftctl on it so "
+            "that the logs can be compared, or add it to --lost if it is permanently lost"
+        )
     if found.hello.cluster_id != cluster_id:
         return _check_other_cluster(found.hello)
     if found.hello.last > last:
-        return (f"has a newer log ({found.hello.last}) than this host ({last}); run recover on that host, so "
-                "that its newer entries are not lost")
+        return (
+            f"has a newer log ({found.hello.last}) than this host ({last}); run recover on that host, so "
+            "that its newer entries are not lost"
+        )
     return ""
 
 
 def _check_other_cluster(hello: Hello) -> str:
     if not hello.cluster_id:
-        return ""           # an empty node, waiting to join a cluster
-    return (f"was already recovered and now belongs to cluster {hello.cluster_id}; to join that cluster, "
-            "move this host's data aside (raftctl help aside) and start it")
+        return ""  # an empty node, waiting to join a cluster
+    return (
+        f"was already recovered and now belongs to cluster {hello.cluster_id}; to join that cluster, "
+        "move this host's data aside (raftctl help aside) and start it"
+    )
 
 
 def longest_lease_ns(found: Mapping[str, ProbeResult]) -> int:
@@ -355,23 +416,35 @@ def longest_lease_ns(found: Mapping[str, ProbeResult]) -> int:
 
 # --- writing the new cluster's data
 
-def create_cluster(node: NodeConfig, former: DirectoryIdentity, store: Store, last: Position, command: str, *,
-                   as_json: bool) -> None:
+
+def create_cluster(
+    node: NodeConfig, former: DirectoryIdentity, store: Store, last: Position, command: str, *, as_json: bool
+) -> None:
     """Make the node the only member of a new cluster; print the cluster ID and the start command.
 
     `command` is recorded in the history. See `write_data` for the other parameters.
     """
     now_s = time.time()
     cluster_id, first = write_data(node, former, store, last, int(now_s))
-    with contextlib.suppress(OSError):                      # the history is informational only
+    with contextlib.suppress(OSError):  # the history is informational only
         entry = HistoryEntry(clock.wall_text(now_s), HistoryEvent.REQUESTED, first.term, cause=command)
         append_entries(os.path.join(node.data_dir, "history"), [entry])
-    output.report(f"terms and revisions are derived from this host's clock ({clock.wall_text(now_s)}); "
-                  "make sure it is correct before any later restore")
-    output.show({"clusterId": cluster_id, "address": str(node.address), "keys": store.count,
-                 "term": first.term, "revision": first.index},
-                f"created cluster {cluster_id} on {node.address}, keys: {store.count}; start it: "
-                f"{installed_unit.start_command(node)}", as_json=as_json)
+    output.report(
+        f"terms and revisions are derived from this host's clock ({clock.wall_text(now_s)}); "
+        "make sure it is correct before any later restore"
+    )
+    output.show(
+        {
+            "clusterId": cluster_id,
+            "address": str(node.address),
+            "keys": store.count,
+            "term": first.term,
+            "revision": first.index,
+        },
+        f"created cluster {cluster_id} on {node.address}, keys: {store.count}; start it: "
+        f"{installed_unit.start_command(node)}",
+        as_json=as_json,
+    )
 
 
 def first_position(last: Position, now_s: int) -> Position:
@@ -385,16 +458,25 @@ def first_position(last: Position, now_s: int) -> Position:
     seconds = now_s - _EPOCH_S if now_s - _EPOCH_S < TERM_JUMP else 0
     # Vary the step with the clock, so that two restores of one backup issue different tokens.
     part = max(seconds, 0) % _TERM_STEP
-    return Position(_above(last.term, seconds, _TERM_STEP + part),
-                    _above(last.index, seconds * _MAX_WRITES_PER_S, _INDEX_STEP + part * _MAX_WRITES_PER_S))
+    return Position(
+        _above(last.term, seconds, _TERM_STEP + part),
+        _above(last.index, seconds * _MAX_WRITES_PER_S, _INDEX_STEP + part * _MAX_WRITES_PER_S),
+    )
 
 
 def _above(last: int, by_clock: int, step: int) -> int:
     return by_clock if by_clock > last else last + step
 
 
-def write_data(node: NodeConfig, former: DirectoryIdentity, store: Store, last: Position, now_s: int,
-               random_id: Callable[[], str] = clock.random_id, files: Files = SYSTEM) -> tuple[str, Position]:
+def write_data(
+    node: NodeConfig,
+    former: DirectoryIdentity,
+    store: Store,
+    last: Position,
+    now_s: int,
+    random_id: Callable[[], str] = clock.random_id,
+    files: Files = SYSTEM,
+) -> tuple[str, Position]:
     """Write the data of a new single-node cluster that holds `store`; return its id and base position.
 
     The caller holds the directory's lock. `former` is its previous identity, `last` the end of the old
@@ -404,7 +486,7 @@ def write_data(node: NodeConfig, former: DirectoryIdentity, store: Store, last: 
     identity = former._replace(cluster_id=random_id(), instance=random_id(), incarnation=1)
     first = first_position(last, now_s)
     store.applied = first.index
-    if store.pause.is_on:           # end the pause: the operator has confirmed that the other hosts are off
+    if store.pause.is_on:  # end the pause: the operator has confirmed that the other hosts are off
         store.pause = Pause(first.index, False, now_s)
     if store.takeover:
         # Move this host's record to its new instance. Otherwise the old one would need fencing (P6.9).
@@ -420,12 +502,14 @@ def write_data(node: NodeConfig, former: DirectoryIdentity, store: Store, last: 
     return identity.cluster_id, first
 
 
-def write_new_cluster(path: str, identity: DirectoryIdentity, mark: SnapshotMark, body: Iterable[bytes],
-                      files: Files = SYSTEM) -> None:
+def write_new_cluster(
+    path: str, identity: DirectoryIdentity, mark: SnapshotMark, body: Iterable[bytes], files: Files = SYSTEM
+) -> None:
     """Replace the data in `path` with `identity`, the snapshot `mark`, and an empty log that follows it.
 
     The caller holds the lock. `body` yields the snapshot's body in chunks. See also `replace_data`.
     """
+
     def write(directory: str) -> None:
         _write_log(directory, identity.instance, mark, body, files)
         with guarded(directory, "writing new data"):
@@ -434,8 +518,9 @@ def write_new_cluster(path: str, identity: DirectoryIdentity, mark: SnapshotMark
     replace_data(path, write, files)
 
 
-def _write_log(directory: str, instance: str, mark: SnapshotMark, body: Iterable[bytes], files: Files
-               ) -> None:
+def _write_log(
+    directory: str, instance: str, mark: SnapshotMark, body: Iterable[bytes], files: Files
+) -> None:
     with contextlib.closing(Snapshots.open(os.path.join(directory, "snapshots"), files)) as snapshots:
         draft = snapshots.begin(mark)
         for part in body:

@@ -46,7 +46,7 @@ def run(options: argparse.Namespace) -> int:
     nodes = loaded.nodes if options.node is None else (pick(loaded, options.node),)
     if not options.json:
         output.line("\n".join(_as_text(loaded, nodes)))
-    found = as_json(loaded, nodes)          # its warnings may take a while
+    found = as_json(loaded, nodes)  # its warnings may take a while
     if options.json:
         output.show_json(found)
     for warning in (warning for node in found["nodes"] for warning in node["warnings"]):
@@ -70,15 +70,18 @@ def check_prerequisites(loaded: Config, nodes: tuple[NodeConfig, ...]) -> None:
             raise UsageError(f'{loaded.path}: "logFile": {file} is a directory; use a file path')
     missing = unit_file.missing_program(installed_unit.unit_of(loaded.path, loaded.service_name))
     if missing:
-        raise UsageError(f"{loaded.service_name}.service runs {missing}, which does not exist; reinstall the "
-                         "service with its original options: raftctl svcinstall")
+        raise UsageError(
+            f"{loaded.service_name}.service runs {missing}, which does not exist; reinstall the "
+            "service with its original options: raftctl svcinstall"
+        )
     for node in nodes:
         ancestor = nearest(node.data_dir)
         if not os.path.isdir(ancestor):
             raise UsageError(f'{loaded.path}: "dataDir": {node.data_dir}: {ancestor} is not a directory')
         require_private(node.data_dir)
-        why = (services_check.why_not_allowed(node, installed_unit.service_user(node))
-               or services_check.why_unavailable(node))
+        why = services_check.why_not_allowed(
+            node, installed_unit.service_user(node)
+        ) or services_check.why_unavailable(node)
         if why:
             raise UsageError(f"{loaded.path}: {why}")
     for script in (script for node in nodes for script in examine_scripts(node)):
@@ -97,8 +100,12 @@ def nearest(path: str) -> str:
 def examine_scripts(node: NodeConfig) -> list[CheckedScript]:
     """Check each script of `node` as the daemon would, in the order of `node.scripts`."""
     as_root = script_check.runs_as_root(installed_unit.service_user(node))
-    return [script_check.examine(name, Script(script.argv, script.timeout_ns, getattr(script, "retry", 0)),
-                                 as_root=as_root) for name, script in node.scripts]
+    return [
+        script_check.examine(
+            name, Script(script.argv, script.timeout_ns, getattr(script, "retry", 0)), as_root=as_root
+        )
+        for name, script in node.scripts
+    ]
 
 
 def _with_settings(node: NodeConfig) -> list[tuple[CheckedScript, Script | schema.Check]]:
@@ -107,36 +114,51 @@ def _with_settings(node: NodeConfig) -> list[tuple[CheckedScript, Script | schem
 
 # --- warnings
 
+
 def all_warnings(node: NodeConfig) -> list[str]:
     """Return warnings about the settings, scripts, listeners, services and VIPs of `node`."""
     as_root = script_check.runs_as_root(installed_unit.service_user(node))
-    return [*_value_warnings(node), *(permissions.untrusted_arguments(node) if as_root else ()),
-            *_listener_warnings(node), *services_check.warnings(node),
-            *services_check.dropin_warnings(node), *vip_check.warnings(node)]
+    return [
+        *_value_warnings(node),
+        *(permissions.untrusted_arguments(node) if as_root else ()),
+        *_listener_warnings(node),
+        *services_check.warnings(node),
+        *services_check.dropin_warnings(node),
+        *vip_check.warnings(node),
+    ]
 
 
 def _value_warnings(node: NodeConfig) -> list[str]:
     """Return warnings about values that are allowed, but look like a mistake."""
     paths = {"dataDir": node.data_dir, "logFile": node.log_file, "secretFile": node.secret_file}
-    found = [f'"{key}": {path} contains "$", but variables are not expanded'
-             for key, path in paths.items() if path and "$" in path]
+    found = [
+        f'"{key}": {path} contains "$", but variables are not expanded'
+        for key, path in paths.items()
+        if path and "$" in path
+    ]
     found += _exposure_warnings(node)
     if len(node.cluster_nodes) == 2:
-        found.append("a two-node cluster has no leader while either node is down; add a third machine as "
-                     '"witness": "HOST"')
+        found.append(
+            "a two-node cluster has no leader while either node is down; add a third machine as "
+            '"witness": "HOST"'
+        )
     delay = quantities.render_duration(node.takeover_delay_ns)
     if 0 < node.takeover_delay_ns < quantities.SECOND // 2:
         found.append(f'"takeover delay" is {delay}, too short for resources to stop; raise it')
     follower_ns = _excess_follower_timeout_ns(node)
     # The default timeout gets no warning, because the user did not choose it. `_remarks` mentions it.
     if follower_ns not in (0, schema.HOOK_TIMEOUT_NS):
-        found.append(f'"follower" may take {quantities.render_duration(follower_ns)}, but a new leader waits '
-                     f'only {delay} for an unreachable host; raise "takeover delay", or lower the "timeout"')
+        found.append(
+            f'"follower" may take {quantities.render_duration(follower_ns)}, but a new leader waits '
+            f'only {delay} for an unreachable host; raise "takeover delay", or lower the "timeout"'
+        )
     fence_budget_ns = max(node.takeover_delay_ns - SILENT_NS, 0)
     if node.fence and not node.fence_is_required and fence_budget_ns < node.fence.timeout_ns:
-        found.append(f'"fence" has only {quantities.render_duration(fence_budget_ns)} to power off a host '
-                     f'before resources start anyway; raise "takeover delay" ({delay}), or set '
-                     '"required": true')
+        found.append(
+            f'"fence" has only {quantities.render_duration(fence_budget_ns)} to power off a host '
+            f'before resources start anyway; raise "takeover delay" ({delay}), or set '
+            '"required": true'
+        )
     return found
 
 
@@ -162,8 +184,9 @@ def _exposure_warnings(node: NodeConfig) -> list[str]:
     elif node.insecure and not is_command_port_open:
         found.append('"insecure" has no effect, because this node listens only on loopback; remove it')
     if is_command_port_open:
-        found.append(f"without a secret, the command port on {node.command_host} serves only state, "
-                     "status and wait")
+        found.append(
+            f"without a secret, the command port on {node.command_host} serves only state, status and wait"
+        )
     return found
 
 
@@ -174,24 +197,33 @@ def _move_warnings(loaded: Config, node: NodeConfig) -> list[str]:
         origin = read_origin(node.data_dir)
         previous = [address for _, address in find_orphaned(node.data_dir, node.path, addresses)]
     except (OSError, RaftctlError):
-        return []           # the directory belongs to another user
+        return []  # the directory belongs to another user
     if origin and origin.config == node.path and origin.address != str(node.address):
         previous.append(origin.address)
-    return [f"its address was {address} at the last start, and it will keep its data; if other addresses "
-            'change too, first list all new ones in "clusterNodes" on every host' for address in previous]
+    return [
+        f"its address was {address} at the last start, and it will keep its data; if other addresses "
+        'change too, first list all new ones in "clusterNodes" on every host'
+        for address in previous
+    ]
 
 
 def _listener_warnings(node: NodeConfig) -> list[str]:
     """Return warnings about listeners that cannot be bound now, or would bind a different address."""
-    hosts = {"address": node.listen_host, "command_port": node.command_port and node.command_host,
-             "http": node.http and node.http.host}
+    hosts = {
+        "address": node.listen_host,
+        "command_port": node.command_port and node.command_host,
+        "http": node.http and node.http.host,
+    }
     problems = {key: sockets.listen_problem(host, key) for key, host in hosts.items() if host}
     elsewhere = "" if problems["address"] else sockets.peer_listen_host(node.listen_host)[1]
-    return [*filter(None, [elsewhere]), *(f"{problem}; the daemon will keep retrying"
-                                          for problem in problems.values() if problem)]
+    return [
+        *filter(None, [elsewhere]),
+        *(f"{problem}; the daemon will keep retrying" for problem in problems.values() if problem),
+    ]
 
 
 # --- text output
+
 
 def _as_text(loaded: Config, nodes: tuple[NodeConfig, ...]) -> list[str]:
     count = len(loaded.nodes)
@@ -207,8 +239,11 @@ def _as_text(loaded: Config, nodes: tuple[NodeConfig, ...]) -> list[str]:
 
 def _rows(node: NodeConfig) -> list[tuple[str, str]]:
     remarks = _remarks(node)
-    rows = [(key.name, key.as_text(node) + (f" ({remarks[key.name]})" if remarks.get(key.name) else ""))
-            for key in schema.KEYS if key.format and key.scope is not Scope.FILE]
+    rows = [
+        (key.name, key.as_text(node) + (f" ({remarks[key.name]})" if remarks.get(key.name) else ""))
+        for key in schema.KEYS
+        if key.format and key.scope is not Scope.FILE
+    ]
     return [*rows, ("command socket", _socket(node))]
 
 
@@ -259,21 +294,27 @@ def _script_row(node: NodeConfig, script: CheckedScript, settings: Script | sche
         label = f"hook {script.event}"
         limits = f"{limits}, retry {script.retry}"
         limits += ", required" if settings.required else ""
-    found = (f"mode {script.mode}, owner {script.owner}, run by {script.interpreter}"
-             if script.problem is None else "WOULD NOT RUN")
+    found = (
+        f"mode {script.mode}, owner {script.owner}, run by {script.interpreter}"
+        if script.problem is None
+        else "WOULD NOT RUN"
+    )
     return label, f"{' '.join(script.argv)}: {found}; {limits}"
 
 
 # --- JSON output
 
+
 def as_json(loaded: Config, nodes: tuple[NodeConfig, ...]) -> dict[str, Any]:
     """Return the --json output for `nodes`."""
     return {
-        "path": loaded.path, "isCluster": loaded.is_cluster,
+        "path": loaded.path,
+        "isCluster": loaded.is_cluster,
         **_values_as_json(loaded, Scope.FILE),
-        "logFile": loaded.log_file, "logLevel": loaded.log_level,
+        "logFile": loaded.log_file,
+        "logLevel": loaded.log_level,
         "nodes": [_node_json(loaded, node) for node in nodes],
-    }  # fmt: skip
+    }
 
 
 def _values_as_json(config: Config | NodeConfig, *scopes: Scope) -> dict[str, object]:
@@ -288,8 +329,9 @@ def _values_as_json(config: Config | NodeConfig, *scopes: Scope) -> dict[str, ob
 
 
 def _node_json(loaded: Config, node: NodeConfig) -> dict[str, Any]:
-    scripts = [(script.event, _script_json(node, script, settings))
-               for script, settings in _with_settings(node)]
+    scripts = [
+        (script.event, _script_json(node, script, settings)) for script, settings in _with_settings(node)
+    ]
     return {
         **_values_as_json(node, Scope.NODE, Scope.ANY),
         "commandSocket": _socket(node),
@@ -298,7 +340,7 @@ def _node_json(loaded: Config, node: NodeConfig) -> dict[str, Any]:
         **{key: [script for event, script in scripts if event == key] for key in (CHECK, MONITOR)},
         "fence": dict(scripts).get(FENCE),
         "warnings": [f"{node.name}: {one}" for one in (*all_warnings(node), *_move_warnings(loaded, node))],
-    }  # fmt: skip
+    }
 
 
 def _script_json(node: NodeConfig, script: CheckedScript, settings: Script | schema.Check) -> dict[str, Any]:
@@ -314,7 +356,11 @@ def _script_json(node: NodeConfig, script: CheckedScript, settings: Script | sch
     elif script.event == FOLLOWER_HOOK:
         limits["required"] = settings.required
     return {
-        "run": list(script.argv), "timeoutMs": milliseconds(script.timeout_ns),
-        "mode": script.mode, "owner": script.owner, "interpreter": script.interpreter,
-        "problem": script.problem, **limits,
-    }  # fmt: skip
+        "run": list(script.argv),
+        "timeoutMs": milliseconds(script.timeout_ns),
+        "mode": script.mode,
+        "owner": script.owner,
+        "interpreter": script.interpreter,
+        "problem": script.problem,
+        **limits,
+    }

@@ -90,23 +90,35 @@ def package() -> bytes:
     """Return the bytes of the package."""
     contents = pyz.contents()
     released_s = _release_date(contents["man/raftctl.1"].decode())
-    files = {_PROGRAM: pyz.archive(compiled=False),
-             _DOC + "copyright": _copyright(contents["LICENSE"].decode()),
-             _DOC + "changelog.gz": _gzip(_changelog(released_s))}
+    files = {
+        _PROGRAM: pyz.archive(compiled=False),
+        _DOC + "copyright": _copyright(contents["LICENSE"].decode()),
+        _DOC + "changelog.gz": _gzip(_changelog(released_s)),
+    }
     for name, content in shared_files(zsh="zsh/vendor-completions").items():
         is_page = name.startswith("man/")
         files[f"usr/share/{name}{'.gz' * is_page}"] = _gzip(content) if is_page else content
     # Hosts in FIPS mode refuse MD5 unless it is marked as not used for security.
-    sums = "".join(f"{hashlib.md5(files[name], usedforsecurity=False).hexdigest()}  {name}\n"
-                   for name in sorted(files))
+    sums = "".join(
+        f"{hashlib.md5(files[name], usedforsecurity=False).hexdigest()}  {name}\n" for name in sorted(files)
+    )
     size = sum(-(-len(content) // 1024) for content in files.values())
-    control = {"control": _CONTROL.format(version=__version__, maintainer=_MAINTAINER, size=size),
-               "md5sums": sums, **_SCRIPTS}
-    return b"!<arch>\n" + b"".join((
-        _member("debian-binary", b"2.0\n", released_s),
-        _member("control.tar.gz", _tar({name: text.encode() for name, text in control.items()}, _SCRIPTS,
-                                       released_s), released_s),
-        _member("data.tar.gz", _tar(files, (_PROGRAM,), released_s), released_s)))
+    control = {
+        "control": _CONTROL.format(version=__version__, maintainer=_MAINTAINER, size=size),
+        "md5sums": sums,
+        **_SCRIPTS,
+    }
+    return b"!<arch>\n" + b"".join(
+        (
+            _member("debian-binary", b"2.0\n", released_s),
+            _member(
+                "control.tar.gz",
+                _tar({name: text.encode() for name, text in control.items()}, _SCRIPTS, released_s),
+                released_s,
+            ),
+            _member("data.tar.gz", _tar(files, (_PROGRAM,), released_s), released_s),
+        )
+    )
 
 
 def _release_date(page: str) -> int:
@@ -136,8 +148,9 @@ def _member(name: str, content: bytes, date_s: int) -> bytes:
 def _tar(files: dict[str, bytes], executable: Container[str], date_s: int) -> bytes:
     """Return a compressed archive of `files` and the directories above them, all owned by root."""
     buffer = io.BytesIO()
-    directories = {"/".join(name.split("/")[:depth]) for name in files
-                   for depth in range(name.count("/") + 1)}
+    directories = {
+        "/".join(name.split("/")[:depth]) for name in files for depth in range(name.count("/") + 1)
+    }
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.GNU_FORMAT) as archive:
         for name in sorted({*directories, *files}):
             entry = tarfile.TarInfo(f"./{name}" if name else ".")
@@ -156,10 +169,12 @@ def _tar(files: dict[str, bytes], executable: Container[str], date_s: int) -> by
 
 def _gzip(content: bytes) -> bytes:
     """Return `content` as a gzip file (RFC 1952) of stored blocks (RFC 1951, 3.2.4)."""
-    blocks = [content[at:at + _STORED_BLOCK] for at in range(0, len(content), _STORED_BLOCK)] or [b""]
+    blocks = [content[at : at + _STORED_BLOCK] for at in range(0, len(content), _STORED_BLOCK)] or [b""]
     last = len(blocks) - 1
-    body = b"".join(struct.pack("<BHH", number == last, len(block), len(block) ^ 0xFFFF) + block
-                    for number, block in enumerate(blocks))
+    body = b"".join(
+        struct.pack("<BHH", number == last, len(block), len(block) ^ 0xFFFF) + block
+        for number, block in enumerate(blocks)
+    )
     # No file name and no date; XFL 2 (this writer's best compression); OS 3 (Unix).
     header = b"\x1f\x8b\x08\x00" + bytes(4) + b"\x02\x03"
     return header + body + struct.pack("<II", zlib.crc32(content), len(content))

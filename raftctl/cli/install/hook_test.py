@@ -63,7 +63,7 @@ class _Daemon(enum.Enum):
     DOWN = enum.auto()
     LEADER = enum.auto()
     STANDBY = enum.auto()
-    PAUSED = enum.auto()        # the cluster is paused, and the resources are not on this host
+    PAUSED = enum.auto()  # the cluster is paused, and the resources are not on this host
 
 
 # Event → the state, previous state and leader in its input.
@@ -81,13 +81,16 @@ _DEFAULT_FACTS = ("FOLLOWER", "CANDIDATE", _Leader.OTHER)
 # The damage that running an event's script would do in each state of the daemon.
 _HARM: dict[tuple[str, _Daemon], str] = {
     ("follower", _Daemon.LEADER): "this node leads, so it would stop the resources, and nothing would "
-                                  "restart them; test it on a standby, or first run: raftctl transfer",
+    "restart them; test it on a standby, or first run: raftctl transfer",
     ("leader", _Daemon.STANDBY): "this node does not lead, so it would start the resources a second time; "
-                                 "test it on the leader, or move leadership here: raftctl transfer",
+    "test it on the leader, or move leadership here: raftctl transfer",
     ("leader", _Daemon.PAUSED): "the cluster is paused and the resources are not on this host, so they "
-                                "could run twice; first run: raftctl resume",
-    **{("stop", state): "the daemon keeps running, and would not restart what the script stops"
-       for state in _Daemon if state is not _Daemon.DOWN},
+    "could run twice; first run: raftctl resume",
+    **{
+        ("stop", state): "the daemon keeps running, and would not restart what the script stops"
+        for state in _Daemon
+        if state is not _Daemon.DOWN
+    },
 }
 
 
@@ -97,8 +100,7 @@ def run(options: argparse.Namespace) -> int:
         return _rerun(options)
     if options.event is None:
         raise UsageError("hook test needs an EVENT, such as leader")
-    reject_options(options, ["timeout"], "hook test",
-                   'the script uses its "timeout" from the configuration')
+    reject_options(options, ["timeout"], "hook test", 'the script uses its "timeout" from the configuration')
     status = _query_status(options)
     # The daemon's address selects this host's entry in `clusterNodes`, as the name service may be down.
     hosts = [parse(status.state.address).host] if status else []
@@ -139,8 +141,15 @@ def _test(event: str, hook: Script, account: ServiceAccount, document: HookInput
     outcome = _run_script(event, hook, environment, document, on_output)
     took_ms = round((time.monotonic() - started_s) * 1000)
     if as_json:
-        output.show_json({**described, "output": lines, "succeeded": outcome.succeeded,
-                          "outcome": outcome.text, "tookMs": took_ms})
+        output.show_json(
+            {
+                **described,
+                "output": lines,
+                "succeeded": outcome.succeeded,
+                "outcome": outcome.text,
+                "tookMs": took_ms,
+            }
+        )
     else:
         output.line(f"{'succeeded' if outcome.succeeded else 'failed':14}{outcome.text}, after {took_ms} ms")
     return DONE if outcome.succeeded else NO
@@ -164,8 +173,9 @@ def _query_status(options: argparse.Namespace) -> StatusReply | None:
     except client.DaemonUnreachable as error:
         # A daemon whose reply is unreadable may well be running the resources.
         if error.cause is client.ConnectFailure.BAD_REPLY and not options.force:
-            raise NotAllowed(f"cannot check that the test is safe: {error}; use --force to run it anyway"
-                             ) from error
+            raise NotAllowed(
+                f"cannot check that the test is safe: {error}; use --force to run it anyway"
+            ) from error
         return None
     except RaftctlError:
         return None
@@ -227,11 +237,12 @@ def _is_used(directory: str) -> bool:
     except FileNotFoundError:
         return False
     except OSError:
-        return True         # it belongs to another user
+        return True  # it belongs to another user
 
 
-def _describe(event: str, hook: Script, account: ServiceAccount, environment: dict[str, str],
-              document: HookInput) -> dict[str, Any]:
+def _describe(
+    event: str, hook: Script, account: ServiceAccount, environment: dict[str, str], document: HookInput
+) -> dict[str, Any]:
     path, *arguments = hook.argv
     problem: str | None = None
     argv = list(hook.argv)
@@ -240,10 +251,15 @@ def _describe(event: str, hook: Script, account: ServiceAccount, environment: di
     except (OSError, ValueError) as error:
         problem = reason(error) if isinstance(error, OSError) else str(error)
     return {
-        "event": event, "argv": argv, "problem": problem, "timeoutMs": hook.timeout_ns // 1_000_000,
-        "user": user_name(account.user), "directory": _SERVICE_DIRECTORY,
-        "environment": environment, "standardInput": codec.encode(document),
-    }  # fmt: skip
+        "event": event,
+        "argv": argv,
+        "problem": problem,
+        "timeoutMs": hook.timeout_ns // 1_000_000,
+        "user": user_name(account.user),
+        "directory": _SERVICE_DIRECTORY,
+        "environment": environment,
+        "standardInput": codec.encode(document),
+    }
 
 
 def _show(described: dict[str, Any]) -> None:
@@ -259,8 +275,13 @@ def _show(described: dict[str, Any]) -> None:
     output.write("".join(f"{line}\n" for line in lines).encode("utf-8", "backslashreplace"))
 
 
-def _run_script(event: str, hook: Script, environment: dict[str, str], document: HookInput,
-                on_output: Callable[[str], None]) -> Outcome:
+def _run_script(
+    event: str,
+    hook: Script,
+    environment: dict[str, str],
+    document: HookInput,
+    on_output: Callable[[str], None],
+) -> Outcome:
     """Run the script to completion. Ctrl-C terminates it like a timeout; a second Ctrl-C kills it."""
     loop = Loop()
     outcomes: list[Outcome] = []
@@ -277,7 +298,7 @@ def _run_script(event: str, hook: Script, environment: dict[str, str], document:
 
     loop.on_signal = receive
     loop.catch((signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
-    is_check = event in (CHECK, MONITOR)        # killed at its timeout, without a grace period
+    is_check = event in (CHECK, MONITOR)  # killed at its timeout, without a grace period
     limit = f"timed out after {quantities.render_duration(hook.timeout_ns)}"
     try:
         if is_check:
@@ -291,6 +312,7 @@ def _run_script(event: str, hook: Script, environment: dict[str, str], document:
 
 
 # --- the service environment
+
 
 class ServiceAccount(NamedTuple):
     """The numeric user and group IDs that a tested script runs with, and its base environment."""
@@ -320,12 +342,18 @@ def service_account(node: NodeConfig) -> ServiceAccount:
     if name is not None and name != "root":
         found = find_user(name)
         login = {"HOME": found.pw_dir, "LOGNAME": name, "USER": name, "SHELL": found.pw_shell}
-        account = ServiceAccount(found.pw_uid, found.pw_gid, tuple(os.getgrouplist(name, found.pw_gid)),
-                                 {**account.environ, **login})
+        account = ServiceAccount(
+            found.pw_uid,
+            found.pw_gid,
+            tuple(os.getgrouplist(name, found.pw_gid)),
+            {**account.environ, **login},
+        )
     why = why_untrusted(node.path, account.user)
     if why:
-        raise NotAllowed(f"{node.path}: refusing to run its scripts as {name or 'root'}: {why}; run this "
-                         "command as the daemon's user, or fix it with chown root and chmod go-w")
+        raise NotAllowed(
+            f"{node.path}: refusing to run its scripts as {name or 'root'}: {why}; run this "
+            "command as the daemon's user, or fix it with chown root and chmod go-w"
+        )
     return account
 
 

@@ -62,8 +62,13 @@ def archive(*, compiled: bool) -> bytes:
     """Return the bytes of the packed file."""
     members = {"__main__.py": ENTRY, **contents()}
     if compiled:
-        members.update({f"{name}c": _byte_code(name, source) for name, source in members.items()
-                        if name.startswith("raftctl/")})
+        members.update(
+            {
+                f"{name}c": _byte_code(name, source)
+                for name, source in members.items()
+                if name.startswith("raftctl/")
+            }
+        )
     buffer = io.BytesIO()
     buffer.write(START)
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as file:
@@ -83,8 +88,7 @@ def contents() -> dict[str, bytes]:
     for name in _NEEDED:
         if name not in found:
             where = os.path.dirname(raftctl.__file__)
-            raise RaftctlError(f"{where}: {name} is missing from this copy of raftctl; "
-                               "reinstall it")
+            raise RaftctlError(f"{where}: {name} is missing from this copy of raftctl; reinstall it")
     return found
 
 
@@ -100,8 +104,12 @@ def _files() -> dict[str, bytes]:
     is_checkout = (parent / "raftctl.py").is_file()
     directories = [package, parent / "units", parent / "man"] if is_checkout else [package]
     # Skip links: editors leave broken ones, and we ship none.
-    found = {str(path.relative_to(parent)): path.read_bytes() for directory in directories
-             for path in directory.rglob("*") if path.is_file() and not path.is_symlink()}
+    found = {
+        str(path.relative_to(parent)): path.read_bytes()
+        for directory in directories
+        for path in directory.rglob("*")
+        if path.is_file() and not path.is_symlink()
+    }
     return {**found, "LICENSE": (parent / "LICENSE").read_bytes() if is_checkout else _installed_license()}
 
 

@@ -116,8 +116,11 @@ def _restart(options: argparse.Namespace, host: svcinstall.SystemdHost, limit_s:
     # After a change of "serviceName" the file's service keeps its old name until `svcinstall` runs.
     previous = next((name for name in read_units(host.units, loaded.path) if name != unit), "")
     rename_hint = f"; the service is still named {previous}; to rename it: raftctl svcinstall --now"
-    output.report(f"{unit}: restarted" if done else
-                  f"{unit} is not running, and was not started{rename_hint if previous else ''}")
+    output.report(
+        f"{unit}: restarted"
+        if done
+        else f"{unit} is not running, and was not started{rename_hint if previous else ''}"
+    )
 
 
 @contextlib.contextmanager
@@ -139,8 +142,14 @@ def _locked(directory: str) -> Iterator[Callable[[], bool]]:
         os.close(descriptor)
 
 
-def _restart_under_lock(find: Callable[[], Daemon], lock_host: Callable[[], bool], together: set[str],
-                        unit: str, host: svcinstall.SystemdHost, limit_s: float) -> bool:
+def _restart_under_lock(
+    find: Callable[[], Daemon],
+    lock_host: Callable[[], bool],
+    together: set[str],
+    unit: str,
+    host: svcinstall.SystemdHost,
+    limit_s: float,
+) -> bool:
     """Restart the service while holding the restart lock. Return False if it was not running.
 
     Raises `NoLeader` if a step times out, and `UsageError` if this release cannot read the data.
@@ -157,8 +166,9 @@ def _restart_under_lock(find: Callable[[], Daemon], lock_host: Callable[[], bool
         if state == "failed":
             # The previous release or configuration failed to start, and this node may still hold the lock.
             svcinstall.run_systemctl(host, ["start", unit])
-        status = _retry(lambda: find().call(actions.STATUS, StatusRequest(), _REQUEST_TIMEOUT_S), end_s,
-                        "no reply")
+        status = _retry(
+            lambda: find().call(actions.STATUS, StatusRequest(), _REQUEST_TIMEOUT_S), end_s, "no reply"
+        )
         too_new = format_level_problem(unit, status.format_level)
         if too_new:
             raise UsageError(f"{too_new}; nothing was restarted")
@@ -172,9 +182,11 @@ def _restart_under_lock(find: Callable[[], Daemon], lock_host: Callable[[], bool
         if lock:
             lock.move_resources({lock.name, *together}, time.monotonic() + limit_s)
     except RaftctlError as error:
-        raise NoLeader(f"{unit} was not restarted, because its resources could not be moved: {error}; this "
-                       "host keeps the restart lock, so that no other host restarts; fix the cause, then "
-                       f"run: raftctl del {LOCK_KEY}") from None
+        raise NoLeader(
+            f"{unit} was not restarted, because its resources could not be moved: {error}; this "
+            "host keeps the restart lock, so that no other host restarts; fix the cause, then "
+            f"run: raftctl del {LOCK_KEY}"
+        ) from None
     try:
         svcinstall.run_systemctl(host, ["restart", unit])
         if lock:
@@ -182,9 +194,11 @@ def _restart_under_lock(find: Callable[[], Daemon], lock_host: Callable[[], bool
     except RaftctlError as error:
         if not lock:
             raise
-        raise NoLeader(f"{unit} was restarted, but has not recovered: {error}; {lock.name} keeps the restart "
-                       "lock, so that no other host restarts; fix the cause (see raftctl status), then run: "
-                       f"raftctl del {LOCK_KEY}") from None
+        raise NoLeader(
+            f"{unit} was restarted, but has not recovered: {error}; {lock.name} keeps the restart "
+            "lock, so that no other host restarts; fix the cause (see raftctl status), then run: "
+            f"raftctl del {LOCK_KEY}"
+        ) from None
     return True
 
 
@@ -210,9 +224,10 @@ class _RestartLock:
         """
         _retry(self._try_acquire, end_s, f"the leader waits {_LEADER_DELAY_S:.0f} s for others to go first")
         try:
-            _retry(lambda: _can_spare(own, self._status()), end_s,
-                   "too few of the other voters are connected")
-        except BaseException:       # also Ctrl-C: this host is not restarted, so it must not block others
+            _retry(
+                lambda: _can_spare(own, self._status()), end_s, "too few of the other voters are connected"
+            )
+        except BaseException:  # also Ctrl-C: this host is not restarted, so it must not block others
             with contextlib.suppress(RaftctlError):
                 self._remove()
             raise
@@ -260,8 +275,11 @@ class _RestartLock:
         Meanwhile, an operator may have deleted the lock, and another node may have acquired it.
         """
         # Rewrite the key: once the node has applied this revision, it has all entries that it missed.
-        _retry(lambda: self._holder() != self.name or self._write(self._revision), end_s,
-               f"{LOCK_KEY} keeps changing")
+        _retry(
+            lambda: self._holder() != self.name or self._write(self._revision),
+            end_s,
+            f"{LOCK_KEY} keeps changing",
+        )
         _retry(lambda: self._state().last_applied >= self._revision, end_s, "it has not caught up")
         _retry(lambda: _has_checked(self._status()), end_s, "its check has not run yet")
         _retry(self._require_health, min(end_s, time.monotonic() + _HEALTH_TIMEOUT_S), "")
@@ -279,8 +297,10 @@ class _RestartLock:
             self._problem_before = ""
             return True
         self._free_since = time.monotonic()
-        raise NoLeader(f"the restart lock is held by {holder}, which is restarting or has not come back; "
-                       f"if it is permanently lost, run: raftctl del {LOCK_KEY}")
+        raise NoLeader(
+            f"the restart lock is held by {holder}, which is restarting or has not come back; "
+            f"if it is permanently lost, run: raftctl del {LOCK_KEY}"
+        )
 
     def _require_health(self) -> bool:
         """Return True, or raise `NoLeader` if this node could lead before the restart and no longer can."""
@@ -308,12 +328,17 @@ class _RestartLock:
 
     def _remove(self) -> bool:
         """Release the lock unless another node has taken it meanwhile."""
-        self._try_call(actions.DELETE, DeleteRequest(LOCK_KEY, self._revision), ErrorCode.NOT_FOUND,
-                       ErrorCode.COMPARE_FAILED)
+        self._try_call(
+            actions.DELETE,
+            DeleteRequest(LOCK_KEY, self._revision),
+            ErrorCode.NOT_FOUND,
+            ErrorCode.COMPARE_FAILED,
+        )
         return True
 
-    def _try_call(self, action: ApiAction[RequestT, ReplyT], request: RequestT, *expected: ErrorCode
-                  ) -> ReplyT | None:
+    def _try_call(
+        self, action: ApiAction[RequestT, ReplyT], request: RequestT, *expected: ErrorCode
+    ) -> ReplyT | None:
         """Return the daemon's reply, or None if it fails with one of the `expected` codes."""
         try:
             return self._find().call(action, request, _REQUEST_TIMEOUT_S)
@@ -359,8 +384,7 @@ def _has_checked(status: StatusReply) -> bool:
 
 def _can_spare(own: set[str], status: StatusReply) -> bool:
     """Return whether the connected voters outside `own` are a majority, or (in a cluster of two) all."""
-    others = [member for member in status.members
-              if member.is_voter and member.address not in own]
+    others = [member for member in status.members if member.is_voter and member.address not in own]
     connected = [member for member in others if member.connected and not member.problem]
     return len(connected) >= min(status.voters_needed, len(others))
 
@@ -385,10 +409,10 @@ def _retry(attempt: Callable[[], ResultT], end_s: float, otherwise: str) -> Resu
 def finish_upgrade(options: argparse.Namespace) -> int:
     """Raise the format level, once an operator has confirmed it; print the resulting level."""
     daemon = client.find_any(options)
-    if not options.yes and _may_be_ready(
-            daemon.call(actions.STATUS, StatusRequest(), options.timeout)):
-        output.confirm("after this, the cluster cannot be rolled back to the previous release", "finish",
-                       is_given=False)
+    if not options.yes and _may_be_ready(daemon.call(actions.STATUS, StatusRequest(), options.timeout)):
+        output.confirm(
+            "after this, the cluster cannot be rolled back to the previous release", "finish", is_given=False
+        )
     reply = daemon.call(actions.UPGRADE, Empty(), options.timeout)
     output.show(reply, f"format level {reply.format_level}", as_json=options.json)
     return DONE

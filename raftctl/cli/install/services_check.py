@@ -21,8 +21,16 @@ from raftctl.util.fs import reason
 
 FSTAB = "/etc/fstab"
 # A target may pull these in to wait for the host; they are not its members.
-_SYSTEM_TARGETS = ("network-online.target", "network.target", "nss-lookup.target", "time-sync.target",
-                   "local-fs.target", "remote-fs.target", "sysinit.target", "basic.target")
+_SYSTEM_TARGETS = (
+    "network-online.target",
+    "network.target",
+    "nss-lookup.target",
+    "time-sync.target",
+    "local-fs.target",
+    "remote-fs.target",
+    "sysinit.target",
+    "basic.target",
+)
 # A systemd LoadState → why the unit cannot be started.
 _NOT_LOADED = {
     "not-found": "no such unit on this host; install it, then run: systemctl daemon-reload",
@@ -34,8 +42,10 @@ def why_not_allowed(node: NodeConfig, user: str | None) -> str:
     """Return why raftctl can't start the units of `node` as `user` (None: root), "" if it can."""
     if not node.services or user in (None, "root"):
         return ""
-    return (f'"services": user {user} cannot start or stop units; run raftctl as root, or use "events" '
-            "scripts with a polkit(8) rule")
+    return (
+        f'"services": user {user} cannot start or stop units; run raftctl as root, or use "events" '
+        "scripts with a polkit(8) rule"
+    )
 
 
 def why_unavailable(node: NodeConfig) -> str:
@@ -45,9 +55,17 @@ def why_unavailable(node: NodeConfig) -> str:
         unmanageable = _why_target_is_unmanageable(states)
     except RaftctlError as error:
         return f'"services": {error}'
-    return next((f'"services": {unit}: ' + _NOT_LOADED.get(
-        state.load, "the unit failed to load; see: systemctl status {unit}").format(unit=unit)
-        for unit, state in states.items() if state.load != "loaded"), unmanageable)
+    return next(
+        (
+            f'"services": {unit}: '
+            + _NOT_LOADED.get(state.load, "the unit failed to load; see: systemctl status {unit}").format(
+                unit=unit
+            )
+            for unit, state in states.items()
+            if state.load != "loaded"
+        ),
+        unmanageable,
+    )
 
 
 def why_unsafe(node: NodeConfig) -> str:
@@ -55,7 +73,7 @@ def why_unsafe(node: NodeConfig) -> str:
     try:
         return _why_target_is_unmanageable(query(node.services))
     except RaftctlError:
-        return ""               # `why_unavailable` reports the error
+        return ""  # `why_unavailable` reports the error
 
 
 def _why_target_is_unmanageable(states: Statuses) -> str:
@@ -68,8 +86,10 @@ def _why_target_is_unmanageable(states: Statuses) -> str:
         for target, state in targets.items():
             unmanaged = sorted(set(state.pulls_in) - managed)
             if unmanaged:
-                return (f'"services": {target} starts {", ".join(unmanaged)}, which raftctl cannot guard, '
-                        f'watch or stop; add it to "services", or give it PartOf={target}')
+                return (
+                    f'"services": {target} starts {", ".join(unmanaged)}, which raftctl cannot guard, '
+                    f'watch or stop; add it to "services", or give it PartOf={target}'
+                )
         targets = query(sorted(part for part in parts if part.endswith(".target")))
     return ""
 
@@ -81,18 +101,29 @@ def warnings(node: NodeConfig) -> list[str]:
         triggers = _triggers(states)
         mounted = fstab_warnings(node.services)
     except RaftctlError:
-        return []               # `why_unavailable` reports the error
+        return []  # `why_unavailable` reports the error
     has_started = _has_started_resources(node)
     rogue = [unit for unit, state in states.items() if state.is_active and not has_started]
     return [
-        *(f"{unit} is active, but raftctl did not start it; run: systemctl disable --now {unit}"
-          for unit in rogue),
-        *(f"{unit} is enabled at boot, but only raftctl should start it; run: systemctl disable {unit}"
-          for unit, state in states.items() if state.starts_at_boot and unit not in rogue),
-        *(f'{trigger} may start {unit}, but only raftctl should; add it to "services", and run: '
-          f"systemctl disable --now {trigger}" for trigger, unit in triggers.items()),
-        *(f"{unit} stays active when {' or '.join(state.parts)} fails; list that unit instead"
-          for unit, state in states.items() if state.type == "oneshot" and state.parts),
+        *(
+            f"{unit} is active, but raftctl did not start it; run: systemctl disable --now {unit}"
+            for unit in rogue
+        ),
+        *(
+            f"{unit} is enabled at boot, but only raftctl should start it; run: systemctl disable {unit}"
+            for unit, state in states.items()
+            if state.starts_at_boot and unit not in rogue
+        ),
+        *(
+            f'{trigger} may start {unit}, but only raftctl should; add it to "services", and run: '
+            f"systemctl disable --now {trigger}"
+            for trigger, unit in triggers.items()
+        ),
+        *(
+            f"{unit} stays active when {' or '.join(state.parts)} fails; list that unit instead"
+            for unit, state in states.items()
+            if state.type == "oneshot" and state.parts
+        ),
         *mounted,
     ]
 
@@ -107,10 +138,16 @@ def fstab_warnings(units: Sequence[str]) -> list[str]:
         return []
     except OSError as error:
         raise RaftctlError(f"{FSTAB}: {reason(error)}") from None
-    automatic = {_mount_unit(fields[1]) for fields in entries
-                 if len(fields) > 2 and "noauto" not in "".join(fields[3:4]).split(",")}
-    return [f"{unit} is in {FSTAB} without noauto, so mount -a mounts it on a standby; add that option"
-            for unit in mounts if unit in automatic]
+    automatic = {
+        _mount_unit(fields[1])
+        for fields in entries
+        if len(fields) > 2 and "noauto" not in "".join(fields[3:4]).split(",")
+    }
+    return [
+        f"{unit} is in {FSTAB} without noauto, so mount -a mounts it on a standby; add that option"
+        for unit in mounts
+        if unit in automatic
+    ]
 
 
 def _mount_unit(mount_point: str) -> str:
@@ -130,7 +167,7 @@ def dropin_warnings(node: NodeConfig) -> list[str]:
     try:
         wanted = dropins.find_wanted(name, node.services, tuple(installed))
     except RaftctlError:
-        return []               # `why_unavailable` reports the error
+        return []  # `why_unavailable` reports the error
     status = dropins.compare(name, wanted, installed)
     problems = [problem.render() for problem in drop_in_problems(name, status)]
     return [f"{each.problem}; to fix it: {each.hint}" for each in problems]
@@ -142,14 +179,21 @@ def _has_started_resources(node: NodeConfig) -> bool:
         # A node whose port changed in the file uses its previous data directory until its next start.
         previous = [path for path, _ in find_orphaned(node.data_dir, node.path, ())]
     except (OSError, RaftctlError):
-        return True             # unknown: the directory belongs to another user
+        return True  # unknown: the directory belongs to another user
     return any(peek_journal(read_journal(path)).resources for path in (node.data_dir, *previous))
 
 
 def _triggers(states: Statuses) -> dict[str, str]:
     """Return trigger → unit for the timers, sockets and the like that may now start a unit of `states`."""
     # Triggers that are stopped together with their unit are skipped: they start nothing.
-    found = {trigger: unit for unit, state in states.items() for trigger in state.triggers
-             if trigger not in states and trigger not in state.parts}
-    return {trigger: found[trigger] for trigger, state in query(tuple(found)).items()
-            if state.is_active or state.starts_at_boot}
+    found = {
+        trigger: unit
+        for unit, state in states.items()
+        for trigger in state.triggers
+        if trigger not in states and trigger not in state.parts
+    }
+    return {
+        trigger: found[trigger]
+        for trigger, state in query(tuple(found)).items()
+        if state.is_active or state.starts_at_boot
+    }

@@ -80,8 +80,9 @@ class SystemdHost(NamedTuple):
 
     def files_of(self, service: str) -> list[str]:
         """Return the paths of the unit `service`, and of its script for needrestart."""
-        return [os.path.join(directory, service) for directory in (self.units, self.restart_scripts)
-                if directory]
+        return [
+            os.path.join(directory, service) for directory in (self.units, self.restart_scripts) if directory
+        ]
 
 
 def this_host(for_user: bool) -> SystemdHost:
@@ -99,8 +100,16 @@ def this_host(for_user: bool) -> SystemdHost:
     others = ("/etc/systemd/user", "/usr/local/lib/systemd/user", "/usr/lib/systemd/user")
     runtime = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}"
     share = base_directory(os.environ, "XDG_DATA_HOME", ".local/share") if installs_pages else None
-    return SystemdHost(is_root, units, others, os.path.join(runtime, "systemd"), ("systemctl", "--user"),
-                       share, restart_scripts="", for_user=True)
+    return SystemdHost(
+        is_root,
+        units,
+        others,
+        os.path.join(runtime, "systemd"),
+        ("systemctl", "--user"),
+        share,
+        restart_scripts="",
+        for_user=True,
+    )
 
 
 def require_host(options: argparse.Namespace, host: SystemdHost) -> None:
@@ -109,14 +118,17 @@ def require_host(options: argparse.Namespace, host: SystemdHost) -> None:
         # sudo drops RAFTCTL_CONFIG, so the file is named.
         is_named = options.config is not None or getattr(options, "all", False)
         argv = [*program(), *([] if is_named else ["-c", config_path(None, os.environ)]), *sys.argv[1:]]
-        raise NotAllowed(f"only root can change {host.units}; nothing was changed; run: sudo "
-                         + shlex.join(argv))
+        raise NotAllowed(
+            f"only root can change {host.units}; nothing was changed; run: sudo " + shlex.join(argv)
+        )
     if not os.path.isdir(host.booted):
         raise RaftctlError(
             f"this user's systemd instance is not running ({host.booted} is missing); nothing was changed; "
-            "log in as this user, or first run: loginctl enable-linger" if host.for_user else
-            "this host does not run systemd; nothing was changed; have your init system run: "
-            "raftctl -c FILE start")
+            "log in as this user, or first run: loginctl enable-linger"
+            if host.for_user
+            else "this host does not run systemd; nothing was changed; have your init system run: "
+            "raftctl -c FILE start"
+        )
     if shutil.which(host.systemctl[0]) is None:
         raise RaftctlError(f"{host.systemctl[0]} is not in PATH; nothing was changed")
 
@@ -131,8 +143,12 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     path = os.path.join(host.units, unit.file_name)
     changes = _plan_dropins(host, loaded, unit.text)
     if options.diff:
-        return max([_show_difference(path, before, unit.text),
-                    *(_show_difference(file, _read(file), text) for file, text in changes.items())])
+        return max(
+            [
+                _show_difference(path, before, unit.text),
+                *(_show_difference(file, _read(file), text) for file, text in changes.items()),
+            ]
+        )
     for warning in (*unit.warnings, *([] if changes_nothing else _examine(loaded, host))):
         output.report(f"warning: {warning}")
     is_update = before not in (None, unit.text)
@@ -158,8 +174,10 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     for argv in enabling:
         run_systemctl(host, argv)
     _sync(host)
-    runs_old_unit = is_update and call_systemctl(
-        host, ["is-active", unit.file_name]).stdout.strip() not in ("inactive", "failed")
+    runs_old_unit = is_update and call_systemctl(host, ["is-active", unit.file_name]).stdout.strip() not in (
+        "inactive",
+        "failed",
+    )
     for argv in starting:
         run_systemctl(host, argv)
     output.report("enabled and started" if options.now else "enabled")
@@ -168,8 +186,9 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     return DONE
 
 
-def prepare(options: argparse.Namespace, host: SystemdHost, *, for_client: bool
-            ) -> tuple[Config, Unit, str | None]:
+def prepare(
+    options: argparse.Namespace, host: SystemdHost, *, for_client: bool
+) -> tuple[Config, Unit, str | None]:
     """Return the configuration, its freshly rendered unit, and the installed unit's text (None if absent).
 
     Without --force, raises `NotAllowed` if the installed unit belongs to something else, or if data would be
@@ -187,15 +206,19 @@ def prepare(options: argparse.Namespace, host: SystemdHost, *, for_client: bool
 def _load(options: argparse.Namespace, host: SystemdHost, **overrides: Any) -> Config:
     """Return the configuration, with the command's options overriding its keys."""
     loaded = load(options.config, environ=os.environ, as_root=not host.for_user, **overrides)
-    run_as = getattr(options, "run_as", None)           # only svcinstall has these two
-    loaded = loaded._replace(user=loaded.user if run_as is None else run_as,
-                             hardened=loaded.hardened or getattr(options, "hardened", False))
+    run_as = getattr(options, "run_as", None)  # only svcinstall has these two
+    loaded = loaded._replace(
+        user=loaded.user if run_as is None else run_as,
+        hardened=loaded.hardened or getattr(options, "hardened", False),
+    )
     if not host.for_user:
         return loaded
     own = user_name(os.geteuid())
     if loaded.user not in (None, own):
-        raise UsageError(f"a user service of {own} cannot run as {loaded.user}; remove --user or "
-                         + ("--run-as" if run_as else f'"user" in {loaded.path}'))
+        raise UsageError(
+            f"a user service of {own} cannot run as {loaded.user}; remove --user or "
+            + ("--run-as" if run_as else f'"user" in {loaded.path}')
+        )
     if loaded.hardened:
         raise UsageError("a user service cannot be sandboxed; remove --user or --hardened")
     return loaded._replace(user=own)
@@ -210,8 +233,12 @@ def _show_difference(path: str, before: str | None, text: str) -> int:
     """Print a diff from `before` to `text`. Return 0 if they are equal, otherwise 1."""
     import difflib
 
-    found = difflib.unified_diff((before or "").splitlines(True), text.splitlines(True),
-                                 path if before is not None else os.devnull, f"{path} (would be written)")
+    found = difflib.unified_diff(
+        (before or "").splitlines(True),
+        text.splitlines(True),
+        path if before is not None else os.devnull,
+        f"{path} (would be written)",
+    )
     output.write("".join(found).encode("utf-8", "surrogateescape"))
     return DONE if text == before else NO
 
@@ -226,8 +253,9 @@ def _show_steps(host: SystemdHost, steps: list[list[str]]) -> None:
         output.report(f"  {shlex.join([*host.systemctl, *argv])}")
 
 
-def _next_steps(options: argparse.Namespace, host: SystemdHost, loaded: Config, unit: Unit, *,
-                runs_old_unit: bool) -> Iterator[str]:
+def _next_steps(
+    options: argparse.Namespace, host: SystemdHost, loaded: Config, unit: Unit, *, runs_old_unit: bool
+) -> Iterator[str]:
     """Yield the commands that the operator should run next."""
     argv = [*display_program(), *([] if options.config is None else ["-c", loaded.path])]
     if len(loaded.nodes) > 1:
@@ -239,11 +267,12 @@ def _next_steps(options: argparse.Namespace, host: SystemdHost, loaded: Config, 
         # Not done here: a restart may move the leadership, so the operator chooses the moment.
         yield shlex.join([*argv, "svcrestart", *["--user"] * host.for_user])
     if host.for_user:
-        yield "loginctl enable-linger"      # otherwise a user's services end at logout
+        yield "loginctl enable-linger"  # otherwise a user's services end at logout
     yield shlex.join([*argv, "status"])
 
 
 # --- drop-ins
+
 
 def sync_dropins(host: SystemdHost, loaded: Config) -> None:
     """Make the drop-ins of the installed service match `services`; raise `RaftctlError`."""
@@ -264,8 +293,11 @@ def _plan_dropins(host: SystemdHost, loaded: Config, unit_text: str) -> dict[str
         services = (pick(loaded, address) if address else loaded.nodes[0]).services
     with _failure_as_warning():
         wanted = dropins.find_wanted(loaded.service_name, services, tuple(installed))
-        return {dropins.path_of(host.units, unit): wanted.get(unit, "") for unit in {**wanted, **installed}
-                if wanted.get(unit) != installed.get(unit)}
+        return {
+            dropins.path_of(host.units, unit): wanted.get(unit, "")
+            for unit in {**wanted, **installed}
+            if wanted.get(unit) != installed.get(unit)
+        }
     return {}
 
 
@@ -300,6 +332,7 @@ def _enabled(host: SystemdHost, units: Sequence[str]) -> list[str]:
 
 # --- checks before the first change
 
+
 def _refuse_foreign(host: SystemdHost, before: str | None, unit: Unit) -> None:
     path = os.path.join(host.units, unit.file_name)
     why = _why_foreign(before, unit)
@@ -308,8 +341,10 @@ def _refuse_foreign(host: SystemdHost, before: str | None, unit: Unit) -> None:
     for directory in host.other_units if before is None else ():
         other = os.path.join(directory, unit.file_name)
         if os.path.lexists(other):
-            raise NotAllowed(f"{other}: a service with this name already exists; "
-                             'choose another "serviceName", or override it with --force')
+            raise NotAllowed(
+                f"{other}: a service with this name already exists; "
+                'choose another "serviceName", or override it with --force'
+            )
 
 
 def _why_foreign(before: str | None, unit: Unit) -> str:
@@ -336,7 +371,8 @@ def _refuse_duplicate_or_orphan(host: SystemdHost, unit: Unit) -> None:
             raise NotAllowed(
                 f'{path} already runs {unit.origin} under its previous "serviceName", and two services '
                 f"cannot share a data directory; remove it (the data is kept): {systemctl} disable --now "
-                f"{name} && rm -f {shlex.join(host.files_of(name))}; then try again")
+                f"{name} && rm -f {shlex.join(host.files_of(name))}; then try again"
+            )
 
 
 def _examine(loaded: Config, host: SystemdHost) -> list[str]:
@@ -344,8 +380,16 @@ def _examine(loaded: Config, host: SystemdHost) -> list[str]:
 
     Raises `UsageError` if the service could not do its work, or if another user could change what root runs.
     """
-    why = next(filter(None, (services_check.why_not_allowed(node, loaded.user)
-                             or services_check.why_unsafe(node) for node in loaded.nodes)), "")
+    why = next(
+        filter(
+            None,
+            (
+                services_check.why_not_allowed(node, loaded.user) or services_check.why_unsafe(node)
+                for node in loaded.nodes
+            ),
+        ),
+        "",
+    )
     if why:
         raise UsageError(f"{loaded.path}: {why}")
     for node in loaded.nodes:
@@ -354,17 +398,23 @@ def _examine(loaded: Config, host: SystemdHost) -> list[str]:
         return []
     as_root = script_check.runs_as_root(loaded.user)
     if as_root:
-        problems = [*permissions.problems(loaded, program()),
-                  *permissions.untrusted_scripts(loaded)]
+        problems = [*permissions.problems(loaded, program()), *permissions.untrusted_scripts(loaded)]
     else:
-        problems = (permissions.problems_for_non_root_service(loaded.path, program())
-                    if os.geteuid() == 0 else [])
+        problems = (
+            permissions.problems_for_non_root_service(loaded.path, program()) if os.geteuid() == 0 else []
+        )
     if problems:
         raise UsageError(f"{problems[0]}; nothing was changed")
     return _user_warnings(loaded) + [
-        f"{node.name}: {problem}" for node in loaded.nodes
-        for problem in (*script_check.problems(node, as_root=as_root), services_check.why_unavailable(node),
-                        *services_check.warnings(node)) if problem]
+        f"{node.name}: {problem}"
+        for node in loaded.nodes
+        for problem in (
+            *script_check.problems(node, as_root=as_root),
+            services_check.why_unavailable(node),
+            *services_check.warnings(node),
+        )
+        if problem
+    ]
 
 
 def _user_warnings(loaded: Config) -> list[str]:
@@ -383,20 +433,32 @@ def _user_warnings(loaded: Config) -> list[str]:
         return {path: user_name(owner) for path, owner in owners.items() if owner != user}
 
     parents = dict.fromkeys(os.path.dirname(node.data_dir) for node in loaded.nodes)
-    closed = [directory for directory in parents
-              if os.path.isdir(directory) and not os.stat(directory).st_mode & stat.S_IXOTH]
+    closed = [
+        directory
+        for directory in parents
+        if os.path.isdir(directory) and not os.stat(directory).st_mode & stat.S_IXOTH
+    ]
     # systemd makes the service's user the owner of default directories, so those need no warning.
     own = [node.data_dir for node in loaded.nodes if not node.data_dir_is_default and has_data(node.data_dir)]
     return [
-        *(f"{directory} is not accessible to {name}; run: chmod 755 {shlex.quote(directory)}"
-          for directory in others(closed)),
-        *(f"{file} belongs to {owner}, but {name} must read it; run: chown {name} {shlex.quote(file)}"
-          for file, owner in others([node.secret_file for node in loaded.nodes if node.secret_file]).items()),
-        *(f"{directory} belongs to {owner}, but {name} must write to it; stop the service, then run: "
-          f"chown -R {name} {shlex.quote(directory)}" for directory, owner in others(own).items())]
+        *(
+            f"{directory} is not accessible to {name}; run: chmod 755 {shlex.quote(directory)}"
+            for directory in others(closed)
+        ),
+        *(
+            f"{file} belongs to {owner}, but {name} must read it; run: chown {name} {shlex.quote(file)}"
+            for file, owner in others([node.secret_file for node in loaded.nodes if node.secret_file]).items()
+        ),
+        *(
+            f"{directory} belongs to {owner}, but {name} must write to it; stop the service, then run: "
+            f"chown -R {name} {shlex.quote(directory)}"
+            for directory, owner in others(own).items()
+        ),
+    ]
 
 
 # --- svcuninstall
+
 
 def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> int:
     """Stop, disable and remove the unit, keeping data and configuration. Return 1 if there is no unit.
@@ -419,8 +481,15 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
             managed = list(dropins.read_installed(host.units, name.removesuffix(".service")))
             for unit in _enabled(host, managed):
                 output.line(shlex.join([*host.systemctl, "disable", unit]))
-            output.line(shlex.join(["rm", *(dropins.path_of(host.units, unit) for unit in managed),
-                                    os.path.join(host.units, name)]))
+            output.line(
+                shlex.join(
+                    [
+                        "rm",
+                        *(dropins.path_of(host.units, unit) for unit in managed),
+                        os.path.join(host.units, name),
+                    ]
+                )
+            )
         output.line(shlex.join([*host.systemctl, "daemon-reload"]))
         return DONE
     if not options.force:
@@ -429,20 +498,20 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
         _uninstall(host, name)
     if host.share and not read_units(host.units):
         _remove_extras(host, host.share)
-    output.report("data and configuration were kept; if this node is leaving its cluster permanently, run "
-                  "on another host: raftctl remove NAME")
+    output.report(
+        "data and configuration were kept; if this node is leaving its cluster permanently, run "
+        "on another host: raftctl remove NAME"
+    )
     return DONE
 
 
 def find_installed(host: SystemdHost) -> dict[str, str]:
     """Return the units that `svcinstall` wrote and that start this program: file name → text."""
-    return {name: text for name, text in read_units(host.units).items()
-            if unit_file.runs(text, program())}
+    return {name: text for name, text in read_units(host.units).items() if unit_file.runs(text, program())}
 
 
 def _find_own(options: argparse.Namespace, host: SystemdHost) -> dict[str, str]:
-    """Return file name → text for this configuration's unit, if any. Raises `NotAllowed` for a foreign one.
-    """
+    """Return file name → text for this configuration's unit, if any. A foreign one raises `NotAllowed`."""
     # Resolve no names: the host may have lost its address, or DNS may be down.
     unit = _render(options, host, _load(options, host, for_client=True, bind_problem=assume_first()))
     path = os.path.join(host.units, unit.file_name)
@@ -465,8 +534,10 @@ def _refuse_while_paused(units: dict[str, str]) -> None:
         moved = [path for directory in directories for path, _ in find_orphaned(directory, config, ())]
         journals = [peek_journal(read_journal(path)) for path in (*directories, *moved)]
         if any(journal.pause and journal.resources for journal in journals):
-            raise NotAllowed(f"{name}: the cluster is paused, so the resources on this host would keep "
-                             "running; not removed; first run raftctl resume, or use --force")
+            raise NotAllowed(
+                f"{name}: the cluster is paused, so the resources on this host would keep "
+                "running; not removed; first run raftctl resume, or use --force"
+            )
 
 
 def _uninstall(host: SystemdHost, name: str) -> None:
@@ -483,18 +554,24 @@ def _uninstall(host: SystemdHost, name: str) -> None:
 
 # --- manual pages, completions and the raftctl group
 
+
 def shared_files(zsh: str = "zsh/site-functions") -> dict[str, bytes]:
     """Return manual pages and completions: path in a directory such as /usr/local/share → content.
 
     That directory is an XDG base directory, which man, bash and fish search. `zsh` is the subdirectory
     in which zsh looks for completions.
     """
-    pages = {name.rpartition("/")[2]: content for name, content in pyz.contents().items()
-             if name.startswith("man/")}
-    return {**{f"man/man{name[-1]}/{name}": content for name, content in pages.items()},
-            "bash-completion/completions/raftctl": completion.SCRIPTS["bash"].encode(),
-            f"{zsh}/_raftctl": completion.SCRIPTS["zsh"].encode(),
-            "fish/vendor_completions.d/raftctl.fish": completion.SCRIPTS["fish"].encode()}
+    pages = {
+        name.rpartition("/")[2]: content
+        for name, content in pyz.contents().items()
+        if name.startswith("man/")
+    }
+    return {
+        **{f"man/man{name[-1]}/{name}": content for name, content in pages.items()},
+        "bash-completion/completions/raftctl": completion.SCRIPTS["bash"].encode(),
+        f"{zsh}/_raftctl": completion.SCRIPTS["zsh"].encode(),
+        "fish/vendor_completions.d/raftctl.fish": completion.SCRIPTS["fish"].encode(),
+    }
 
 
 def _install_extras(host: SystemdHost, share: str) -> None:
@@ -516,7 +593,7 @@ def _remove_extras(host: SystemdHost, share: str) -> None:
     """Remove the manual pages, the completions and, unless it has members, the group."""
     with _failure_as_warning():
         for name in shared_files():
-            _remove(os.path.join(share, name))      # the directories stay, as others use them
+            _remove(os.path.join(share, name))  # the directories stay, as others use them
     with _failure_as_warning():
         if not host.for_user and group_id(GROUP) is not None and not grp.getgrnam(GROUP).gr_mem:
             _require_success(_call(host.remove_group, _COMMAND_TIMEOUT_S))
@@ -532,6 +609,7 @@ def _failure_as_warning() -> Iterator[None]:
 
 
 # --- files and commands
+
 
 def _restart_script(unit: Unit) -> bytes:
     config, node = split_origin(unit.origin)
@@ -609,8 +687,15 @@ def call_systemctl(host: SystemdHost, argv: Sequence[str]) -> subprocess.Complet
 
 def _call(argv: Sequence[str], limit_s: float) -> subprocess.CompletedProcess[str]:
     try:
-        return subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True,
-                              errors="replace", timeout=limit_s, check=False)
+        return subprocess.run(
+            argv,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=limit_s,
+            check=False,
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         why = reason(error) if isinstance(error, OSError) else f"timed out after {limit_s:.0f} s"
         raise RaftctlError(f"{shlex.join(argv)}: {why}") from None

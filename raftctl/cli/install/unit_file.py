@@ -46,12 +46,26 @@ _REINSTALL = "then reinstall the service with its original options: raftctl svci
 
 # The restrictions that `--hardened` applies to every service.
 _ALWAYS = (
-    "NoNewPrivileges=yes", "PrivateDevices=yes", "ProtectKernelTunables=yes", "ProtectKernelModules=yes",
-    "ProtectKernelLogs=yes", "ProtectControlGroups=yes", "ProtectClock=yes", "ProtectHostname=yes",
-    "ProtectProc=invisible", "RestrictNamespaces=yes", "RestrictRealtime=yes", "RestrictSUIDSGID=yes",
-    "LockPersonality=yes", "RemoveIPC=yes", "KeyringMode=private", "SystemCallArchitectures=native",
-    "SystemCallFilter=@system-service", "SystemCallErrorNumber=EPERM", "UMask=0027",
-)  # fmt: skip
+    "NoNewPrivileges=yes",
+    "PrivateDevices=yes",
+    "ProtectKernelTunables=yes",
+    "ProtectKernelModules=yes",
+    "ProtectKernelLogs=yes",
+    "ProtectControlGroups=yes",
+    "ProtectClock=yes",
+    "ProtectHostname=yes",
+    "ProtectProc=invisible",
+    "RestrictNamespaces=yes",
+    "RestrictRealtime=yes",
+    "RestrictSUIDSGID=yes",
+    "LockPersonality=yes",
+    "RemoveIPC=yes",
+    "KeyringMode=private",
+    "SystemCallArchitectures=native",
+    "SystemCallFilter=@system-service",
+    "SystemCallErrorNumber=EPERM",
+    "UMask=0027",
+)
 _HOMES = ("/home", "/root", "/run/user")
 _TEMPORARY = ("/tmp", "/var/tmp")
 # AF_NETLINK: the resolver reads the addresses of the host.
@@ -77,8 +91,9 @@ class Unit(NamedTuple):
     directories: tuple[str, ...] = ()
 
 
-def render(loaded: Config, chosen: NodeConfig | None, program: Sequence[str], *, for_user: bool = False
-           ) -> Unit:
+def render(
+    loaded: Config, chosen: NodeConfig | None, program: Sequence[str], *, for_user: bool = False
+) -> Unit:
     """Return the unit that starts all nodes of `loaded`, or only `chosen`.
 
     `program` is the absolute argv prefix that starts raftctl. `loaded` must have been read with
@@ -87,8 +102,10 @@ def render(loaded: Config, chosen: NodeConfig | None, program: Sequence[str], *,
     """
     nodes = loaded.nodes if chosen is None else (chosen,)
     if for_user and any(node.virtual_addresses for node in nodes):
-        raise UsageError(f'{loaded.path}: "vip": a user service cannot add IP addresses; install a system '
-                         "service instead: sudo raftctl svcinstall")
+        raise UsageError(
+            f'{loaded.path}: "vip": a user service cannot add IP addresses; install a system '
+            "service instead: sudo raftctl svcinstall"
+        )
     selection = [] if chosen is None else ["--node", str(chosen.address)]
     origin = loaded.path + (f"{NODE_OF_ORIGIN}{chosen.address}" if chosen else "")
     data_dirs = [node.data_dir for node in nodes]
@@ -101,8 +118,9 @@ def render(loaded: Config, chosen: NodeConfig | None, program: Sequence[str], *,
     warnings: list[str] = []
     if loaded.hardened:
         logs = [file for file in (loaded.log_file, *(node.log_file for node in nodes)) if file]
-        hardening, warnings = _sandbox(loaded.user, nodes, [*paths, *logs],
-                                       [*directories, *map(os.path.dirname, logs)])
+        hardening, warnings = _sandbox(
+            loaded.user, nodes, [*paths, *logs], [*directories, *map(os.path.dirname, logs)]
+        )
     values = {
         "marker": MARKER,
         "origin": ORIGIN + _one_line("configuration", origin),
@@ -111,18 +129,32 @@ def render(loaded: Config, chosen: NodeConfig | None, program: Sequence[str], *,
         "paths": " ".join(_quote(path) for path in dict.fromkeys(paths) if path.startswith("/")),
         "command": command_line([*program, "-c", loaded.path, "start", *selection]),
         # `after-stop` also gets the directories: the configuration may change while the service runs.
-        "after_stop": command_line([*program, "-c", loaded.path, "after-stop", *selection,
-                                    *(arg for path in data_dirs for arg in ("--data-dir", path))]),
-        "identity": "\n".join(["# Runs as the user who installed it."] if for_user
-                              else _identity(loaded, nodes, state_dirs)),
+        "after_stop": command_line(
+            [
+                *program,
+                "-c",
+                loaded.path,
+                "after-stop",
+                *selection,
+                *(arg for path in data_dirs for arg in ("--data-dir", path)),
+            ]
+        ),
+        "identity": "\n".join(
+            ["# Runs as the user who installed it."] if for_user else _identity(loaded, nodes, state_dirs)
+        ),
         "ordering": _USER_ORDERING if for_user else _SYSTEM_ORDERING,
         "target": "default.target" if for_user else "multi-user.target",
         "hardening": "\n".join(hardening),
         "stop_seconds": str(stop_seconds(nodes)),
     }
     template = string.Template(read_resource("units/raftctl.service").decode("utf-8"))
-    return Unit(f"{loaded.service_name}.service", origin, template.substitute(values), tuple(warnings),
-                tuple(directories) if loaded.hardened else ())
+    return Unit(
+        f"{loaded.service_name}.service",
+        origin,
+        template.substitute(values),
+        tuple(warnings),
+        tuple(directories) if loaded.hardened else (),
+    )
 
 
 def _is_root(user: str | None) -> bool:
@@ -131,8 +163,14 @@ def _is_root(user: str | None) -> bool:
 
 def missing_program(text: str) -> str:
     """Return the interpreter or program that the unit `text` starts, if it is missing; otherwise ""."""
-    return next((arg for arg in command_of(text, "ExecStart=")[:2]
-                 if arg.startswith("/") and not os.path.exists(arg)), "")
+    return next(
+        (
+            arg
+            for arg in command_of(text, "ExecStart=")[:2]
+            if arg.startswith("/") and not os.path.exists(arg)
+        ),
+        "",
+    )
 
 
 def is_hardened(text: str) -> bool:
@@ -156,13 +194,17 @@ def refuse_orphaned_data(loaded: Config) -> None:
     raises for a changed port, if the service's user lacks the permission to rename the data directory.
     """
     wanted = [node.data_dir for node in loaded.nodes]
-    for directory, systemctl in ((locate.SYSTEM_UNITS, "systemctl"),
-                              (locate.user_units(os.environ), "systemctl --user")):
+    for directory, systemctl in (
+        (locate.SYSTEM_UNITS, "systemctl"),
+        (locate.user_units(os.environ), "systemctl --user"),
+    ):
         for name, text in read_units(directory, loaded.path).items() if directory else ():
             advice = orphaned_data_hint(text, wanted, loaded.path, f"{systemctl} stop {name}")
             if advice:
-                raise UsageError(f"{loaded.path}: {advice}; {_REINSTALL}; to start with no data instead, "
-                                 "move the old directory away")
+                raise UsageError(
+                    f"{loaded.path}: {advice}; {_REINSTALL}; to start with no data instead, "
+                    "move the old directory away"
+                )
     addresses = [str(node.address) for node in loaded.nodes]
     for node in loaded.nodes:
         user = service_user(node)
@@ -171,7 +213,8 @@ def refuse_orphaned_data(loaded: Config) -> None:
                 raise UsageError(
                     f"{loaded.path}: the data is in {previous}, which {user} cannot rename for the new "
                     f"port; run: systemctl stop {loaded.service_name}.service && "
-                    f"{move_command(previous, node.data_dir)}; {_REINSTALL}")
+                    f"{move_command(previous, node.data_dir)}; {_REINSTALL}"
+                )
 
 
 def orphaned_data_hint(text: str, wanted: Sequence[str], config: str, stop: str) -> str:
@@ -183,14 +226,18 @@ def orphaned_data_hint(text: str, wanted: Sequence[str], config: str, stop: str)
     if orphan is None:
         return ""
     previous, new = orphan
-    return (f'"dataDir" is now {new}, but the data is still in {previous}; move it: '
-            f"{stop} && {move_command(previous, new)}")
+    return (
+        f'"dataDir" is now {new}, but the data is still in {previous}; move it: '
+        f"{stop} && {move_command(previous, new)}"
+    )
 
 
 def runs(text: str, program: Sequence[str]) -> bool:
     """Return True if the unit `text` runs the argv prefix `program`, with any interpreter."""
-    return any(line.startswith("ExecStart=") and f" {command_line(program[1:])} -c " in line
-               for line in text.split("\n"))
+    return any(
+        line.startswith("ExecStart=") and f" {command_line(program[1:])} -c " in line
+        for line in text.split("\n")
+    )
 
 
 def stop_seconds(nodes: Sequence[NodeConfig]) -> int:
@@ -199,8 +246,10 @@ def stop_seconds(nodes: Sequence[NodeConfig]) -> int:
     `services` is excluded: the daemon extends the timeout while it waits for a unit (sd_notify(3)).
     """
     settings = [controller_settings(node._replace(services=())) for node in nodes]
-    limits = [Controller(each._replace(resources=(*each.resources, each.commands))).shutdown_limit_ns
-              for each in settings]
+    limits = [
+        Controller(each._replace(resources=(*each.resources, each.commands))).shutdown_limit_ns
+        for each in settings
+    ]
     return max(-(-max(limits) // _SECOND_NS) + STOP_MARGIN_S, USUAL_STOP_S)
 
 
@@ -234,8 +283,9 @@ def _identity(loaded: Config, nodes: Sequence[NodeConfig], state_dirs: Sequence[
 def _description(text: str) -> str:
     """Return the value of Description=. It can't be quoted, so a final backslash would join the next line."""
     if text.endswith("\\"):
-        raise UsageError(f'the description "{text}" ends with a backslash, which a systemd unit '
-                         "does not allow; remove it")
+        raise UsageError(
+            f'the description "{text}" ends with a backslash, which a systemd unit does not allow; remove it'
+        )
     return _one_line("description", text).replace("%", "%%")
 
 
@@ -250,13 +300,14 @@ def _quote(arg: str) -> str:
 def _one_line(what: str, text: str) -> str:
     if any(ord(character) < 32 or ord(character) == 127 for character in text):
         raise UsageError(f"the {what} {text!r} has a control character, which a systemd unit does not allow")
-    if any("\udc80" <= character <= "\udcff" for character in text):       # surrogate-escaped bytes
+    if any("\udc80" <= character <= "\udcff" for character in text):  # surrogate-escaped bytes
         raise UsageError(f"the {what} {text!r} is not UTF-8, which a systemd unit requires; rename it")
     return text
 
 
-def _sandbox(user: str | None, nodes: Sequence[NodeConfig], files: Sequence[str], writable: Sequence[str]
-             ) -> tuple[list[str], list[str]]:
+def _sandbox(
+    user: str | None, nodes: Sequence[NodeConfig], files: Sequence[str], writable: Sequence[str]
+) -> tuple[list[str], list[str]]:
     """Return the sandbox directives of a hardened service, and warnings about their surprising effects.
 
     `files` are all paths that the service uses, except scripts. `writable` are the directories that it writes
@@ -268,12 +319,18 @@ def _sandbox(user: str | None, nodes: Sequence[NodeConfig], files: Sequence[str]
     # Node.js generates machine code at run time.
     uses_jit = any(arg.endswith(".js") or os.path.basename(arg) in _NODE for arg in scripts)
     moves_addresses = any(node.virtual_addresses for node in nodes) or (_is_root(user) and scripts)
-    ports = [port for node in nodes
-             for port in (node.address.port, node.command_port, node.http and node.http.port) if port]
-    capabilities = " ".join([*([_LOW_PORTS] if min(ports) < _LOW_PORT else []),
-                             *(_VIP_CAPABILITIES if moves_addresses else [])])
+    ports = [
+        port
+        for node in nodes
+        for port in (node.address.port, node.command_port, node.http and node.http.port)
+        if port
+    ]
+    capabilities = " ".join(
+        [*([_LOW_PORTS] if min(ports) < _LOW_PORT else []), *(_VIP_CAPABILITIES if moves_addresses else [])]
+    )
     lines = [
-        "# The sandbox also applies to scripts. If it breaks one, see: raftctl help svcinstall", *_ALWAYS,
+        "# The sandbox also applies to scripts. If it breaks one, see: raftctl help svcinstall",
+        *_ALWAYS,
         # `strict` makes /run read-only, where scripts may write files.
         f"ProtectSystem={'full' if scripts else 'strict'}",
         f"ProtectHome={'read-only' if at_home else 'yes'}",
@@ -291,14 +348,19 @@ def _sandbox(user: str | None, nodes: Sequence[NodeConfig], files: Sequence[str]
         "scripts run in the same sandbox: /usr, /boot and /etc are read-only, and they cannot use devices, "
         f"mount, run sudo or set the clock{kept}; units that they start are not affected; test them with "
         "systemctl restart, because raftctl hook test runs outside the sandbox"
-        if scripts else "",
+        if scripts
+        else "",
         "scripts get a private /tmp, which is deleted when the service stops"
-        if scripts and not temporary else "",
+        if scripts and not temporary
+        else "",
         "MemoryDenyWriteExecute is omitted, because Node.js generates code at run time" if uses_jit else "",
     ]
     return list(filter(None, lines)), list(filter(None, warnings))
 
 
 def _below(paths: Sequence[str], directories: Sequence[str]) -> list[str]:
-    return [path for path in dict.fromkeys(paths)
-            if any(path == directory or path.startswith(directory + "/") for directory in directories)]
+    return [
+        path
+        for path in dict.fromkeys(paths)
+        if any(path == directory or path.startswith(directory + "/") for directory in directories)
+    ]

@@ -21,22 +21,35 @@ from raftctl.util.fs import reason
 
 # The files in which Linux distributions and other failover programs configure addresses.
 FILES = (
-    "/etc/keepalived/*.conf", "/etc/keepalived/*/*.conf", "/etc/network/interfaces",
-    "/etc/network/interfaces.d/*", "/etc/netplan/*.yaml", "/etc/systemd/network/*.network",
-    "/etc/NetworkManager/system-connections/*", "/etc/sysconfig/network-scripts/ifcfg-*",
-    "/etc/sysconfig/network/ifcfg-*", "/var/lib/pacemaker/cib/cib.xml", "/etc/ucarp/*.conf",
-)  # fmt: skip
+    "/etc/keepalived/*.conf",
+    "/etc/keepalived/*/*.conf",
+    "/etc/network/interfaces",
+    "/etc/network/interfaces.d/*",
+    "/etc/netplan/*.yaml",
+    "/etc/systemd/network/*.network",
+    "/etc/NetworkManager/system-connections/*",
+    "/etc/sysconfig/network-scripts/ifcfg-*",
+    "/etc/sysconfig/network/ifcfg-*",
+    "/var/lib/pacemaker/cib/cib.xml",
+    "/etc/ucarp/*.conf",
+)
 _FILE_LIMIT = 1 << 20
 # The total timeout for resolving all members: `doctor` has only a few seconds per host.
 _LOOKUP_S = 1.0
 # Firmware (DMI) file → its text → the cloud that this text identifies.
 CLOUDS = {
     "/sys/class/dmi/id/sys_vendor": {
-        "Amazon EC2": "Amazon EC2", "Google": "Google Cloud", "DigitalOcean": "DigitalOcean",
-        "Hetzner": "Hetzner Cloud", "OpenStack Foundation": "OpenStack"},
+        "Amazon EC2": "Amazon EC2",
+        "Google": "Google Cloud",
+        "DigitalOcean": "DigitalOcean",
+        "Hetzner": "Hetzner Cloud",
+        "OpenStack Foundation": "OpenStack",
+    },
     "/sys/class/dmi/id/chassis_asset_tag": {
-        "7783-7084-3265-9085-8269-3286-77": "Azure", "OracleCloud.com": "Oracle Cloud"},
-}  # fmt: skip
+        "7783-7084-3265-9085-8269-3286-77": "Azure",
+        "OracleCloud.com": "Oracle Cloud",
+    },
+}
 
 
 def warnings(node: NodeConfig) -> list[str]:
@@ -45,7 +58,7 @@ def warnings(node: NodeConfig) -> list[str]:
         return []
     conflicts = _node_conflicts(node)
     if conflicts:
-        return conflicts         # the other warnings would advise removing a host's own address
+        return conflicts  # the other warnings would advise removing a host's own address
     found = [*_local_warnings(node.virtual_addresses), *_file_warnings(node.virtual_addresses)]
     return found if "leader" in dict(node.events) else found + _cloud_warnings()
 
@@ -60,8 +73,11 @@ def _node_conflicts(node: NodeConfig) -> list[str]:
     for host in dict.fromkeys(address.host for address in node.cluster_nodes):
         with contextlib.suppress(OSError, UnicodeError):
             known = {info[4][0] for info in resolve_host(host, 0, deadline_s)}
-            found += [f'"vip": {vip.address} is the address of {host}; choose an unused address'
-                      for vip in node.virtual_addresses if vip.address in known]
+            found += [
+                f'"vip": {vip.address} is the address of {host}; choose an unused address'
+                for vip in node.virtual_addresses
+                if vip.address in known
+            ]
     return found
 
 
@@ -74,23 +90,34 @@ def _local_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:
                 try:
                     find_interface(kernel, vip)
                 except NoInterfaceError as problem:
-                    advice = "" if vip.device else (
-                        f'; specify its interface: {{"address": "{vip.address}", "dev": "eth0"}}')
+                    advice = (
+                        ""
+                        if vip.device
+                        else (f'; specify its interface: {{"address": "{vip.address}", "dev": "eth0"}}')
+                    )
                     found.append(f'"vip": this host would be unable to lead: {problem}{advice}')
             # raftctl always sets a lifetime, so a permanent address belongs to another program.
-            permanent = {one.placed.address: one.placed.interface for one in kernel.addresses()
-                     if one.is_permanent}
-        return found + [f'"vip": {vip.address} was added to {socket.if_indextoname(permanent[vip.address])} '
-                        "by another program; remove it, because only the leader may have it"
-                        for vip in wanted if vip.address in permanent]
+            permanent = {
+                one.placed.address: one.placed.interface for one in kernel.addresses() if one.is_permanent
+            }
+        return found + [
+            f'"vip": {vip.address} was added to {socket.if_indextoname(permanent[vip.address])} '
+            "by another program; remove it, because only the leader may have it"
+            for vip in wanted
+            if vip.address in permanent
+        ]
     except OSError as error:
         return [f'"vip": cannot list the addresses of this host: {reason(error)}']
 
 
 def _file_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:
     texts = {path: _read(path) for pattern in FILES for path in sorted(glob.glob(pattern))}
-    return [f'"vip": {vip.address} is also configured in {path}; remove it from that file'
-            for path, text in texts.items() for vip in wanted if _mentions(text, vip.address)]
+    return [
+        f'"vip": {vip.address} is also configured in {path}; remove it from that file'
+        for path, text in texts.items()
+        for vip in wanted
+        if _mentions(text, vip.address)
+    ]
 
 
 def _mentions(text: str, address: str) -> bool:
@@ -99,9 +126,13 @@ def _mentions(text: str, address: str) -> bool:
 
 
 def _cloud_warnings() -> list[str]:
-    return [f'"vip": {cloud} routes only addresses assigned through its API; move the address with a leader '
-            "hook as well; see: raftctl help vip"
-            for path, clouds in CLOUDS.items() for cloud in [clouds.get(_read(path).strip())] if cloud]
+    return [
+        f'"vip": {cloud} routes only addresses assigned through its API; move the address with a leader '
+        "hook as well; see: raftctl help vip"
+        for path, clouds in CLOUDS.items()
+        for cloud in [clouds.get(_read(path).strip())]
+        if cloud
+    ]
 
 
 def _read(path: str) -> str:

@@ -45,8 +45,10 @@ def check_arguments(options: argparse.Namespace) -> None:
     elif options.name is None or not options.cmd:
         raise UsageError(f"NAME and -- CMD are required; see: raftctl help {options.command}")
     elif not _NAME.fullmatch(options.name):
-        raise UsageError(f'invalid name "{options.name:.40}"; use up to 128 letters, digits and _ . @ : -, '
-                         "starting with a letter or digit")
+        raise UsageError(
+            f'invalid name "{options.name:.40}"; use up to 128 letters, digits and _ . @ : -, '
+            "starting with a letter or digit"
+        )
     else:
         check_command(options.cmd)
 
@@ -59,7 +61,7 @@ def check_command(argv: Sequence[str]) -> None:
     if path is None:
         raise JobError(f'"{argv[0]}": command not found', COMMAND_NOT_FOUND)
     try:
-        if os.access(path, os.R_OK):        # a binary may be executable without being readable
+        if os.access(path, os.R_OK):  # a binary may be executable without being readable
             read_interpreter(path)
     except (OSError, ValueError) as error:
         raise JobError(f"{argv[0]}: {error}", CANNOT_EXECUTE) from None

@@ -43,7 +43,7 @@ def run(options: argparse.Namespace) -> int:
             if not lock.acquire(0 if options.nonblock else options.wait):
                 status: int = options.conflict_exit_code
                 return status
-            cluster.close()     # otherwise the watchdog would inherit the connection and keep it open
+            cluster.close()  # otherwise the watchdog would inherit the connection and keep it open
             return _run_command(lock, options.cmd)
         finally:
             lock.release()
@@ -59,7 +59,7 @@ class _Lock:
         self.record = LockRecord(clock.random_id(8), socket.gethostname(), os.getpid(), 0.0, ttl_ms)
         self.revision = 0
         self.renewed = LONG_AGO
-        self.may_release = False        # the key may hold our record, and no command of ours is running
+        self.may_release = False  # the key may hold our record, and no command of ours is running
 
     def acquire(self, wait_s: float) -> bool:
         """Return False if another process still has the lock after `wait_s`. Raises `JobError`."""
@@ -77,8 +77,9 @@ class _Lock:
                         break
                     if time.monotonic() >= end_s:
                         return False
-                    state = self._cluster.poll(self._key, since=state,
-                                               wait_s=min(held_s, end_s - time.monotonic()))
+                    state = self._cluster.poll(
+                        self._key, since=state, wait_s=min(held_s, end_s - time.monotonic())
+                    )
                     outage.end()
                 self.record = self.record._replace(since=time.time())
                 self.may_release = True
@@ -195,11 +196,30 @@ class _Row(NamedTuple):
 def _list(cluster: Client, *, as_json: bool) -> int:
     state = cluster.poll(LOCK_PREFIX, prefix=True)
     records = {item.key: decode(LockRecord, item) for item in state.items}
-    rows = [_Row(key.removeprefix(LOCK_PREFIX), record.host, record.pid, clock.wall_text(record.since),
-                 record.ttl_ms, not record.remaining_ms(state.age_ms(key)))
-            for key, record in records.items()]
-    table = [("NAME", "HOST", "PID", "SINCE", "TTL", "STATUS"),
-             *[(row.name, row.host, str(row.pid), row.since, f"{row.ttl_ms / 1000:g} s",
-                "expired" if row.expired else "held") for row in rows]]
+    rows = [
+        _Row(
+            key.removeprefix(LOCK_PREFIX),
+            record.host,
+            record.pid,
+            clock.wall_text(record.since),
+            record.ttl_ms,
+            not record.remaining_ms(state.age_ms(key)),
+        )
+        for key, record in records.items()
+    ]
+    table = [
+        ("NAME", "HOST", "PID", "SINCE", "TTL", "STATUS"),
+        *[
+            (
+                row.name,
+                row.host,
+                str(row.pid),
+                row.since,
+                f"{row.ttl_ms / 1000:g} s",
+                "expired" if row.expired else "held",
+            )
+            for row in rows
+        ],
+    ]
     output.show({"locks": rows}, "\n".join(output.columns(table)), as_json=as_json)
     return DONE

@@ -61,9 +61,9 @@ class _Job:
         self._period_s = period_s
         self._force = force
         self._state: KeySnapshot | None = None
-        self._in_doubt: tuple[str, int] | None = None       # value and revision of an unanswered claim
-        self._previous: Run | None = None                   # the unfinished run, as first seen
-        self._claiming_until_s = 0.0                        # set when this host is first seen to be LEADER
+        self._in_doubt: tuple[str, int] | None = None  # value and revision of an unanswered claim
+        self._previous: Run | None = None  # the unfinished run, as first seen
+        self._claiming_until_s = 0.0  # set when this host is first seen to be LEADER
 
     def acquire(self, timeout_s: float) -> bool:
         """Return True once this invocation has the slot, or False if another has. Raises `JobError`."""
@@ -83,8 +83,9 @@ class _Job:
             # A host that became the leader just before the timeout must not drop the slot.
             if time.monotonic() >= max(end_s, self._claiming_until_s):
                 claimed = "the claim was not confirmed" if self._in_doubt else "no host claimed the slot"
-                raise JobError(f"{self._name} was not started: {claimed} within {timeout_s:g} s; {problem}",
-                               TIMED_OUT)
+                raise JobError(
+                    f"{self._name} was not started: {claimed} within {timeout_s:g} s; {problem}", TIMED_OUT
+                )
 
     def _attempt(self, left_s: float) -> bool | None:
         """Read the record and take the next step. Return None if the slot is still undecided."""
@@ -109,8 +110,9 @@ class _Job:
         if is_running:
             record = record._replace(skipped=self._claim)
         else:
-            record = record._replace(run=Run(self._claim, self._period_s, socket.gethostname(), time.time()),
-                                     skipped=None)
+            record = record._replace(
+                run=Run(self._claim, self._period_s, socket.gethostname(), time.time()), skipped=None
+            )
         if not self._write_claim(encode(record), state.revision):
             return None
         return self._check(record) is SlotState.OURS
@@ -137,16 +139,23 @@ class _Job:
         last = record.claims[-1] if record.claims else self._claim
         slot = jobs.check_slot(record, self._claim, self._period_s, int(time.time()), _utc_offset)
         if slot is SlotState.OURS and record.run and record.run.claim != self._claim:
-            raise JobError(f"{self._name} was skipped: the run that started at {_utc(record.run.started)} on "
-                           f"{record.run.host} has not finished", INTERRUPTED_BY_CLUSTER)
+            raise JobError(
+                f"{self._name} was skipped: the run that started at {_utc(record.run.started)} on "
+                f"{record.run.host} has not finished",
+                INTERRUPTED_BY_CLUSTER,
+            )
         if self._force and slot is not SlotState.OURS:
             return SlotState.FREE
         if slot is SlotState.FUTURE_CLAIM:
-            raise JobError(f"{self._name} was not started: its last claim is from the future "
-                           f"({_utc(last.at)}); check the clocks, then run it with --force")
+            raise JobError(
+                f"{self._name} was not started: its last claim is from the future "
+                f"({_utc(last.at)}); check the clocks, then run it with --force"
+            )
         if slot is SlotState.OTHER_ZONE:
-            raise JobError(f"{self._name} was not started: it last ran in time zone {last.zone}, but this "
-                           f"host uses {self._claim.zone}; use one zone everywhere, then run with --force")
+            raise JobError(
+                f"{self._name} was not started: it last ran in time zone {last.zone}, but this "
+                f"host uses {self._claim.zone}; use one zone everywhere, then run with --force"
+            )
         if slot is SlotState.FORGOTTEN:
             raise JobError(f"{self._name} was not started: later slots have run since this one", TIMED_OUT)
         return slot
@@ -163,8 +172,9 @@ class _Job:
         duration_s = round(time.monotonic() - started_s, 3)
         end_s = time.monotonic() + _WRITE_TIMEOUT_S
         success = None if status else time.time()
-        while error_text := self._update(lambda run: run._replace(exit_status=status, duration_s=duration_s),
-                                         success):
+        while error_text := self._update(
+            lambda run: run._replace(exit_status=status, duration_s=duration_s), success
+        ):
             if time.monotonic() >= end_s:
                 output.report(f"cannot record the result of {self._name}: {error_text}")
                 break
@@ -173,8 +183,9 @@ class _Job:
 
     def _wait_for(self, process: subprocess.Popen[bytes]) -> int:
         # As in system(3): the terminal sends SIGINT and SIGQUIT to the command as well.
-        handlers = {number: signal.signal(number, signal.SIG_IGN)
-                    for number in (signal.SIGINT, signal.SIGQUIT)}
+        handlers = {
+            number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGQUIT)
+        }
         for number in (signal.SIGTERM, signal.SIGHUP):
             handlers[number] = signal.signal(number, lambda number, frame: process.send_signal(number))
         while process.poll() is None:
@@ -221,15 +232,18 @@ class _Row(NamedTuple):
     status: _RunStatus
     exit_status: Optional[int]
     duration_s: Optional[float]
-    skipped_slot: Optional[str]     # the latest slot, if it was skipped because this run had not finished
+    skipped_slot: Optional[str]  # the latest slot, if it was skipped because this run had not finished
     last_success: Optional[str]
 
 
 def _list(cluster: Client, *, as_json: bool) -> int:
     state = cluster.poll(JOB_PREFIX, prefix=True)
     records = {item.key: decode(JobRecord, item) for item in state.items}
-    rows = [_row(key.removeprefix(JOB_PREFIX), record, record.run, state.age_ms(key))
-            for key, record in records.items() if record.run]
+    rows = [
+        _row(key.removeprefix(JOB_PREFIX), record, record.run, state.age_ms(key))
+        for key, record in records.items()
+        if record.run
+    ]
     table = [("NAME", "SLOT", "HOST", "STATUS", "DURATION"), *map(_cells, rows)]
     output.show({"jobs": rows}, "\n".join(output.columns(table)), as_json=as_json)
     return DONE
@@ -241,8 +255,16 @@ def _row(name: str, record: JobRecord, run: Run, age_ms: int) -> _Row:
     else:
         status = _RunStatus.FAILED if run.exit_status else _RunStatus.SUCCEEDED
     skipped = _slot_text(record.skipped, run.period_s) if record.skipped else None
-    return _Row(name, _slot_text(run.claim, run.period_s), run.host, status, run.exit_status, run.duration_s,
-                skipped, _utc(record.last_success) if record.last_success else None)
+    return _Row(
+        name,
+        _slot_text(run.claim, run.period_s),
+        run.host,
+        status,
+        run.exit_status,
+        run.duration_s,
+        skipped,
+        _utc(record.last_success) if record.last_success else None,
+    )
 
 
 def _cells(row: _Row) -> tuple[str, ...]:
@@ -254,7 +276,7 @@ def _cells(row: _Row) -> tuple[str, ...]:
 
 def _slot_text(claim: Claim, period_s: int) -> str:
     start = _utc(claim.slot(period_s, _utc_offset))
-    return start[:len("YYYY-MM-DD")] if period_s >= jobs.DAY_S else start
+    return start[: len("YYYY-MM-DD")] if period_s >= jobs.DAY_S else start
 
 
 def _utc_offset(unix_time: int) -> int:

@@ -44,8 +44,9 @@ def run(options: argparse.Namespace) -> int:
             backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S) if status else _FIRST_BACKOFF_S
 
 
-def _next_state(cluster: Client, options: argparse.Namespace, state: KeySnapshot | None,
-                retry_at_s: float | None) -> KeySnapshot:
+def _next_state(
+    cluster: Client, options: argparse.Namespace, state: KeySnapshot | None, retry_at_s: float | None
+) -> KeySnapshot:
     """Wait for a state other than `state`, or return `state` again at the monotonic time `retry_at_s`."""
     key = options.prefix if options.key is None else options.key
     outage = Outage()
@@ -100,9 +101,9 @@ def _run_command(argv: list[str], data: bytes, variables: dict[str, str]) -> int
             os.close(read_end)
         with Waiter(command, EXIT_SIGNALS) as waiter:
             command.release({**os.environ, **variables})
-            with contextlib.suppress(BrokenPipeError), pipe:        # CMD need not read its input
+            with contextlib.suppress(BrokenPipeError), pipe:  # CMD need not read its input
                 while data:
-                    data = data[pipe.write(data):]
+                    data = data[pipe.write(data) :]
             waiter.wait_for_command()
             if waiter.received:
                 waiter.wait_for_group()
@@ -110,7 +111,7 @@ def _run_command(argv: list[str], data: bytes, variables: dict[str, str]) -> int
     if waiter.received:
         # systemd regards death by SIGTERM as a clean stop, but status 143 as a failure.
         signal.raise_signal(waiter.received)
-        raise SystemExit(128 + waiter.received)     # PID 1 of a container survives its own signals
+        raise SystemExit(128 + waiter.received)  # PID 1 of a container survives its own signals
     return status
 
 

@@ -60,10 +60,16 @@ class Watchdog:
 
 def _watch(channel: socket.socket, group: Group, record: LockRecord, renewed: Instant) -> int:
     # Stopping a service, or `pkill raftctl`, signals the watchdog together with the `lock` process.
-    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1,
-                   signal.SIGUSR2):
+    for number in (
+        signal.SIGHUP,
+        signal.SIGINT,
+        signal.SIGQUIT,
+        signal.SIGTERM,
+        signal.SIGUSR1,
+        signal.SIGUSR2,
+    ):
         signal.signal(number, signal.SIG_IGN)
-    with contextlib.suppress(ConnectionError):      # the `lock` process has died
+    with contextlib.suppress(ConnectionError):  # the `lock` process has died
         channel.send(_READY, socket.MSG_NOSIGNAL)
         while True:
             left_s = clock.now().left_within(renewed.plus(record.terminate_ns)) / 1e9
@@ -81,8 +87,9 @@ def _watch(channel: socket.socket, group: Group, record: LockRecord, renewed: In
 
 def terminate(group: Group, record: LockRecord, renewed: Instant) -> str:
     """Send SIGTERM to `group`, and SIGKILL before the lock can expire. Return "", or why it survived."""
-    grace_ns = min(clock.now().left_within(renewed.plus(record.kill_ns)),
-                   record.kill_ns - record.terminate_ns)
+    grace_ns = min(
+        clock.now().left_within(renewed.plus(record.kill_ns)), record.kill_ns - record.terminate_ns
+    )
     results: list[str] = []
     with contextlib.closing(Loop()) as loop:
         Termination(loop, group, grace_ns, lambda: results.append(""), results.append).poll()

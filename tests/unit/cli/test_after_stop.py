@@ -124,6 +124,7 @@ def test_missing_directory_is_not_created(tmp_path, caplog):
 
 def test_inaccessible_directory_is_skipped(data, caplog, monkeypatch):
     """systemd also runs after-stop when the start failed for this reason."""
+
     def fail(path, deadline_s):
         raise PermissionError(errno.EACCES, "Permission denied", f"{path}/lock")
 
@@ -147,23 +148,41 @@ def test_term_is_read_from_the_newest_record(data):
 
 def test_node_option_works_without_the_local_address(tmp_path, monkeypatch):
     path = tmp_path / "config.json"
-    path.write_text(json.dumps({"clusterNodes": ["tcp://192.0.2.1:8089", "tcp://192.0.2.2:8089"],
-                                "insecure": True, "dataDir": str(tmp_path / "data")}))
+    path.write_text(
+        json.dumps(
+            {
+                "clusterNodes": ["tcp://192.0.2.1:8089", "tcp://192.0.2.2:8089"],
+                "insecure": True,
+                "dataDir": str(tmp_path / "data"),
+            }
+        )
+    )
     done = []
     monkeypatch.setattr(after_stop, "clean_up", done.append)
     options = argparse.Namespace(config=str(path), node="tcp://192.0.2.2:8089", lease_fd=None, data_dir=None)
     assert after_stop.run(options) == 0 and done == [[]]
 
 
-@pytest.mark.parametrize("started_as, lookups", [
-    ("tcp://h2.invalid:8089", 0),
-    ("tcp://h4.invalid:8089", 2),         # the list has changed since the start
-    (None, 2)])
+@pytest.mark.parametrize(
+    "started_as, lookups",
+    [
+        ("tcp://h2.invalid:8089", 0),
+        ("tcp://h4.invalid:8089", 2),  # the list has changed since the start
+        (None, 2),
+    ],
+)
 def test_p6_service_finds_its_node_without_dns(data, tmp_path, monkeypatch, started_as, lookups):
     """DNS timeouts take minutes, during which the old leader's resources would overlap with the new one's."""
     path = tmp_path / "config.json"
-    path.write_text(json.dumps({"clusterNodes": ["tcp://h1.invalid:8089", "tcp://h2.invalid:8089"],
-                                "insecure": True, "dataDir": data}))
+    path.write_text(
+        json.dumps(
+            {
+                "clusterNodes": ["tcp://h1.invalid:8089", "tcp://h2.invalid:8089"],
+                "insecure": True,
+                "dataDir": data,
+            }
+        )
+    )
     if started_as:
         write_origin(data, Origin(str(path), started_as))
     names = []
@@ -174,8 +193,9 @@ def test_p6_service_finds_its_node_without_dns(data, tmp_path, monkeypatch, star
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(after_stop, "clean_up",
-                        lambda found: done.extend(str(node.sender.node.address) for node in found))
+    monkeypatch.setattr(
+        after_stop, "clean_up", lambda found: done.extend(str(node.sender.node.address) for node in found)
+    )
     options = argparse.Namespace(config=str(path), node=None, lease_fd=None, data_dir=None)
     if lookups:
         with pytest.raises(UsageError, match="no entry of"):
@@ -191,8 +211,11 @@ def test_p6_service_finds_its_node_without_dns(data, tmp_path, monkeypatch, star
 
 def test_p6_unusable_log_file_does_not_prevent_cleanup(data, tmp_path, monkeypatch, capfd):
     path = tmp_path / "config.json"
-    path.write_text(json.dumps({"address": "tcp://127.0.0.1:8089", "dataDir": data,
-                                "logFile": str(tmp_path / "none" / "log")}))
+    path.write_text(
+        json.dumps(
+            {"address": "tcp://127.0.0.1:8089", "dataDir": data, "logFile": str(tmp_path / "none" / "log")}
+        )
+    )
     done = []
     monkeypatch.setattr(after_stop, "clean_up", lambda found: done.extend(node.journal for node in found))
     assert after_stop.run(argparse.Namespace(config=str(path), node=None, lease_fd=None, data_dir=None)) == 0
@@ -265,8 +288,30 @@ LOG = logging.getLogger("test cleanup")
 
 
 def node_of(directory, events=()):
-    return NodeConfig("", Address("h1", 1), "h1", "h1", None, "h1", (), 1, 2, 3, None, str(directory), False,
-                      None, "info", events, None, (), True, "x", "", None)
+    return NodeConfig(
+        "",
+        Address("h1", 1),
+        "h1",
+        "h1",
+        None,
+        "h1",
+        (),
+        1,
+        2,
+        3,
+        None,
+        str(directory),
+        False,
+        None,
+        "info",
+        events,
+        None,
+        (),
+        True,
+        "x",
+        "",
+        None,
+    )
 
 
 @pytest.fixture
@@ -292,8 +337,9 @@ def test_p4_release_times_out_after_one_second(tmp_path):
     """The peer's accept queue is full."""
     listener = socket.create_server(("127.0.0.1", 0), backlog=0)
     with listener, socket.create_connection(listener.getsockname()):
-        hung = argparse.Namespace(endpoint=lambda: after_stop.PeerEndpoint(
-            "tcp://h2:1", ("127.0.0.1",), listener.getsockname()[1]))
+        hung = argparse.Namespace(
+            endpoint=lambda: after_stop.PeerEndpoint("tcp://h2:1", ("127.0.0.1",), listener.getsockname()[1])
+        )
         started = time.monotonic()
         after_stop.clean_up([exited(hung)])
         assert 0.9 < time.monotonic() - started < 10
@@ -309,8 +355,11 @@ def script(directory, name, text):
 @pytest.fixture
 def group():
     """A process group that ignores SIGTERM."""
-    process = subprocess.Popen(["/bin/sh", "-c", "trap '' TERM; echo ready; while :; do sleep 0.1; done"],
-                               start_new_session=True, stdout=subprocess.PIPE)
+    process = subprocess.Popen(
+        ["/bin/sh", "-c", "trap '' TERM; echo ready; while :; do sleep 0.1; done"],
+        start_new_session=True,
+        stdout=subprocess.PIPE,
+    )
     assert process.stdout.readline() == b"ready\n"
     yield process
     if process.poll() is None:
@@ -328,6 +377,7 @@ def test_p6_stopping_resources_does_not_wait_for_the_log(tmp_path, peer, monkeyp
         while not (tmp_path / "ran").exists() and time.monotonic() < end:
             time.sleep(0.01)
         return 7 if (tmp_path / "ran").exists() else 6
+
     given = exited(peer, left=journal(hook, record=0, term=0), node=node_of(tmp_path))
     after_stop.clean_up([given._replace(read_term=read)])
     assert peer.join().frames == [(hello.RAFT, Release("n1", 3, 7))]
@@ -336,8 +386,11 @@ def test_p6_stopping_resources_does_not_wait_for_the_log(tmp_path, peer, monkeyp
 def test_p4_journal_term_is_released_first_and_a_later_log_term_afterward(monkeypatch):
     released = []
     unblock = threading.Event()
-    monkeypatch.setattr(after_stop.PeerNotifier, "release", lambda notifier, sender, term, endpoints: (
-        released.append(term), unblock.set()))
+    monkeypatch.setattr(
+        after_stop.PeerNotifier,
+        "release",
+        lambda notifier, sender, term, endpoints: (released.append(term), unblock.set()),
+    )
     for term in (7, 9):
         unblock.clear()
         given = exited(None, left=journal(record=0))
@@ -357,6 +410,7 @@ def test_p4_reading_the_log_times_out(monkeypatch, caplog):
 def test_internal_error_while_reading_the_log_propagates(tmp_path):
     def read():
         raise ZeroDivisionError
+
     with pytest.raises(ZeroDivisionError):
         after_stop.clean_up([exited(None)._replace(read_term=read)])
 
@@ -392,7 +446,8 @@ def notices(monkeypatch):
 
 @pytest.mark.parametrize("published", [False, True])
 def test_p6_leftover_groups_are_killed_before_follower_runs_and_peers_are_kept_waiting(
-        tmp_path, group, notices, published):
+    tmp_path, group, notices, published
+):
     hook = script(tmp_path, "follower", f"cut -d' ' -f3 /proc/{group.pid}/stat > {tmp_path}/state\n")
     groups = (process_groups.of(group.pid),)
     left = journal(hook, groups=() if published else groups)
@@ -420,8 +475,9 @@ def test_p6_the_journal_of_another_instance_closes_no_record(tmp_path, notices):
 
 def test_p6_during_a_pause_the_term_is_released_and_resources_are_left_alone(tmp_path, peer, group):
     groups = (process_groups.of(group.pid),)
-    left = journal(script(tmp_path, "follower", f"touch {tmp_path}/ran\n"), groups=groups,
-                   pause=21, intact=True)
+    left = journal(
+        script(tmp_path, "follower", f"touch {tmp_path}/ran\n"), groups=groups, pause=21, intact=True
+    )
     save(tmp_path, left)
     after_stop.clean_up([exited(peer, left=left, named=groups, node=node_of(tmp_path))])
     assert peer.join().frames == [(hello.RAFT, Release("n1", 3, 7))]

@@ -36,18 +36,29 @@ def offered(capfd, *words):
     return [line.split("\t")[0] for line in capfd.readouterr().out.splitlines()]
 
 
-@pytest.mark.parametrize("words, expected", [
-    (["svcu"], ["svcuninstall"]), (["-c", "x.json", "tran"], ["transfer"]), (["after"], []),
-    (["state", "--is", "f"], ["follower"]), (["wait", "q"], ["quorum"]),
-    (["wait", "state=c"], ["state=candidate"]),
-    (["hook", ""], ["test", "rerun"]), (["hook", "test", "leader"], ["leader", "leader-change"]),
-    (["hook", "test", "f"], ["follower", "fence"]),
-    (["completion", ""], ["bash", "zsh", "fish"]), (["help", "repl"], ["replace"]),
-    (["svcinstall", "--dr"], ["--dry-run"]), (["status", "--j"], ["--json"]),
-    # Files, or a program with its arguments: the shell offers them.
-    (["check-config", ""], []), (["pack", "-o", ""], []), (["lead", "--", "ls", ""], []),
-    (["nonsense", ""], []),
-])
+@pytest.mark.parametrize(
+    "words, expected",
+    [
+        (["svcu"], ["svcuninstall"]),
+        (["-c", "x.json", "tran"], ["transfer"]),
+        (["after"], []),
+        (["state", "--is", "f"], ["follower"]),
+        (["wait", "q"], ["quorum"]),
+        (["wait", "state=c"], ["state=candidate"]),
+        (["hook", ""], ["test", "rerun"]),
+        (["hook", "test", "leader"], ["leader", "leader-change"]),
+        (["hook", "test", "f"], ["follower", "fence"]),
+        (["completion", ""], ["bash", "zsh", "fish"]),
+        (["help", "repl"], ["replace"]),
+        (["svcinstall", "--dr"], ["--dry-run"]),
+        (["status", "--j"], ["--json"]),
+        # Files, or a program with its arguments: the shell offers them.
+        (["check-config", ""], []),
+        (["pack", "-o", ""], []),
+        (["lead", "--", "ls", ""], []),
+        (["nonsense", ""], []),
+    ],
+)
 def test_candidates(words, expected, capfd):
     assert offered(capfd, *words) == expected
 
@@ -61,7 +72,7 @@ def test_all_commands_and_their_options_are_offered(capfd):
 
 
 def test_names_and_keys_come_from_the_daemon_and_are_shell_safe(tmp_path, capfd, monkeypatch):
-    monkeypatch.setattr(completion, "_TIMEOUT_S", PATIENCE_S)    # the default is too short under load
+    monkeypatch.setattr(completion, "_TIMEOUT_S", PATIENCE_S)  # the default is too short under load
     keys = ["motd", "more", "$(reboot)", "m;reboot", "two words", "m`x`"]
     with FakeDaemon(status=STATUS, keys={"keys": keys, "more": False}) as daemon:
         config = daemon.config(tmp_path, with_socket=True)
@@ -86,15 +97,27 @@ def test_a_shell_completes_a_line(name, tmp_path):
         pytest.skip(f"{name} is not installed; on Debian: apt-get install {name}")
     program = tmp_path / "raftctl"
     message = tmp_path / "message"
-    program.write_text(f'#!/bin/sh\ncase $1 in comple*) exec {shlex.join(PROGRAM)} "$@" ;; esac\n'
-                       f'echo "$@" > {message}.new; mv {message}.new {message}\n')
+    program.write_text(
+        f'#!/bin/sh\ncase $1 in comple*) exec {shlex.join(PROGRAM)} "$@" ;; esac\n'
+        f'echo "$@" > {message}.new; mv {message}.new {message}\n'
+    )
     program.chmod(0o755)
     inside, outside = pty.openpty()
-    environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "TERM": "dumb",
-                   "HOME": str(tmp_path)}
+    environment = {
+        **os.environ,
+        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+        "TERM": "dumb",
+        "HOME": str(tmp_path),
+    }
     # fish needs a controlling terminal.
-    shell = subprocess.Popen(["setsid", "--ctty", *command], stdin=outside, stdout=outside, stderr=outside,
-                             cwd=tmp_path, env=environment)
+    shell = subprocess.Popen(
+        ["setsid", "--ctty", *command],
+        stdin=outside,
+        stdout=outside,
+        stderr=outside,
+        cwd=tmp_path,
+        env=environment,
+    )
     os.close(outside)
     try:
         os.write(inside, f"{begin}\rraftctl svcuni\t--dr\t--fo\t\r".encode())

@@ -32,9 +32,21 @@ def write_config(directory, data_dir):
 
 
 def start_lead(directory, *options, argv=("true",)):
-    return subprocess.Popen([sys.executable, str(TOP / "raftctl.py"), "-c", str(directory / "n.json"),
-                             "lead", *options, "--", *argv], stderr=subprocess.PIPE, text=True,
-                            start_new_session=True)
+    return subprocess.Popen(
+        [
+            sys.executable,
+            str(TOP / "raftctl.py"),
+            "-c",
+            str(directory / "n.json"),
+            "lead",
+            *options,
+            "--",
+            *argv,
+        ],
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
 
 
 @contextlib.contextmanager
@@ -182,8 +194,9 @@ def test_p6_cmd_terminated_by_the_next_supervisor_is_restarted(tmp_path):
 
 
 @pytest.mark.parametrize("is_visible, status", [(True, OWN_FAILURE), (False, TIMED_OUT)])
-def test_denied_socket_ends_the_wait_but_a_denied_directory_does_not(tmp_path, monkeypatch, is_visible,
-                                                                     status):
+def test_denied_socket_ends_the_wait_but_a_denied_directory_does_not(
+    tmp_path, monkeypatch, is_visible, status
+):
     def deny(sock, path):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
@@ -218,9 +231,11 @@ def test_restart_still_works_after_sighup_reloaded_cmd(tmp_path):
     """ExecReload=kill -HUP $MAINPID"""
     write_config(tmp_path, ".")
     # Not a signal handler: one that prints while `print` is still running raises RuntimeError.
-    program = ("import os, signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP]); "
-               r"os.write(2, b'up\n'); signal.sigwait([signal.SIGHUP]); os.write(2, b'reloads\n'); "
-               "signal.pause()")
+    program = (
+        "import os, signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP]); "
+        r"os.write(2, b'up\n'); signal.sigwait([signal.SIGHUP]); os.write(2, b'reloads\n'); "
+        "signal.pause()"
+    )
     with supervisor(tmp_path) as accept:
         command = start_lead(tmp_path, "--restart", argv=(sys.executable, "-c", program))
         with accept() as sock:
@@ -229,9 +244,9 @@ def test_restart_still_works_after_sighup_reloaded_cmd(tmp_path):
             assert "up\n" in iter(command.stderr.readline, "")
             command.send_signal(signal.SIGHUP)
             assert "reloads\n" in iter(command.stderr.readline, "")
-            linux.pidfd_send_signal(pidfd, signal.SIGKILL)     # as the supervisor does on demotion
+            linux.pidfd_send_signal(pidfd, signal.SIGKILL)  # as the supervisor does on demotion
             os.close(pidfd)
             send(sock, "lead_finished", lost=True)
-            os.close(start_cmd(sock))                           # the next leadership
+            os.close(start_cmd(sock))  # the next leadership
         command.terminate()
         command.communicate(timeout=20)

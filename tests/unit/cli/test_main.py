@@ -68,8 +68,7 @@ def test_help_has_no_colors(arguments, monkeypatch):
 @pytest.mark.parametrize("arguments", (["--version"], ["state"], ["status", "--check"]))
 def test_non_cpython_is_rejected(arguments, capfd, monkeypatch):
     monkeypatch.setattr(sys, "implementation", types.SimpleNamespace(name="pypy"))
-    assert run(capfd, *arguments) == (
-        2, "", f"raftctl: {sys.executable} is pypy; raftctl requires CPython\n")
+    assert run(capfd, *arguments) == (2, "", f"raftctl: {sys.executable} is pypy; raftctl requires CPython\n")
 
 
 @pytest.mark.parametrize(
@@ -110,7 +109,7 @@ def test_version_is_the_bare_number(capfd, arguments):
         ([], "no command; see: raftctl --help"),
         (["sttae"], '"sttae" is not a command; did you mean "state"?'),
         (["nodee"], '"nodee" is not a command; see: raftctl help'),
-        (["help", "nagios"], '"nagios" is not a command; see: raftctl help'),      # which lists the topics
+        (["help", "nagios"], '"nagios" is not a command; see: raftctl help'),  # which lists the topics
         (["set", "k", "v"], '"set" is not a command; did you mean "put"?'),
         (["failover"], '"failover" is not a command; did you mean "transfer"?'),
         (["help", "failovr"], '"failovr" is not a command; did you mean "failover"?'),
@@ -163,14 +162,27 @@ def test_version_is_the_bare_number(capfd, arguments):
         ),
         (["history", "--limit", "0"], "argument --limit: 0 is out of range"),
         # An unset shell variable must not select a default.
-        (["drain", ""],
-         "argument NAME: it is empty (an unset variable?); nothing was done; see: raftctl help drain"),
-        *(([*args.split(), ""], f"argument {name}: it is empty (an unset variable?); nothing was done")
-          for args, name in (("transfer", "NAME"), ("remove", "NAME"), ("fence confirm", "NAME"),
-                              ("backup", "FILE"), ("restore", "FILE"),
-                              ("pack -o", "-o/--output"), ("inspect", "DIR"), ("check-config", "FILE"),
-                              ("join", "ADDRESS"), ("start --join", "--join"),
-                              ("state", "HOST"), ("svcinstall --run-as", "--run-as"))),
+        (
+            ["drain", ""],
+            "argument NAME: it is empty (an unset variable?); nothing was done; see: raftctl help drain",
+        ),
+        *(
+            ([*args.split(), ""], f"argument {name}: it is empty (an unset variable?); nothing was done")
+            for args, name in (
+                ("transfer", "NAME"),
+                ("remove", "NAME"),
+                ("fence confirm", "NAME"),
+                ("backup", "FILE"),
+                ("restore", "FILE"),
+                ("pack -o", "-o/--output"),
+                ("inspect", "DIR"),
+                ("check-config", "FILE"),
+                ("join", "ADDRESS"),
+                ("start --join", "--join"),
+                ("state", "HOST"),
+                ("svcinstall --run-as", "--run-as"),
+            )
+        ),
         (["pack", "-o", "-"], "-: not a regular file"),
         (["fence", "confirm", "h1"], "if h1 is still running the resources"),
         (["get", ""], "the key is empty"),
@@ -187,22 +199,25 @@ def test_p9_bad_input_is_one_line_and_status_2(capfd, arguments, line):
     assert stderr.startswith(f"raftctl: {line}") and stderr.count("\n") == 1
 
 
-@pytest.mark.parametrize(("args", "message"), (
-    ("hook rerun --member h2", "hook rerun takes no --member: it reruns the leader's own hooks"),
-    ("hook rerun --term 7", "hook rerun takes no --term: "),
-    ("hook rerun --force", "hook rerun takes no --force: "),
-    ("hook test leader --timeout 5", "hook test takes no --timeout: the script uses its "),
-    ("--node n1 state h1 9089", "state HOST PORT takes no --node: the port already selects the node"),
-    ("inspect /tmp --node n1", "inspect DIR takes no --node: DIR already selects the node"),
-    ("-c x svcrestart --all", "svcrestart --all takes no --config: it selects all installed services"),
-    ("svcuninstall --all --node n1", "svcuninstall --all takes no --node: "),
-    ("restore x --replace", "restore takes no --replace: it requires --into-running"),
-    ("restore x --timeout 9", "restore takes no --timeout: it requires --into-running"),
-    ("get a b -0 --json", "--json takes no --null: JSON output needs no separator"),
-    ("keys -0 --json", "--json takes no --null: "),
-    ("--join h1 start", "--join must come after the command; see: raftctl help start"),
-    ("--timeout=5 status", "--timeout=5 must come after the command; see: raftctl help status"),
-))
+@pytest.mark.parametrize(
+    ("args", "message"),
+    (
+        ("hook rerun --member h2", "hook rerun takes no --member: it reruns the leader's own hooks"),
+        ("hook rerun --term 7", "hook rerun takes no --term: "),
+        ("hook rerun --force", "hook rerun takes no --force: "),
+        ("hook test leader --timeout 5", "hook test takes no --timeout: the script uses its "),
+        ("--node n1 state h1 9089", "state HOST PORT takes no --node: the port already selects the node"),
+        ("inspect /tmp --node n1", "inspect DIR takes no --node: DIR already selects the node"),
+        ("-c x svcrestart --all", "svcrestart --all takes no --config: it selects all installed services"),
+        ("svcuninstall --all --node n1", "svcuninstall --all takes no --node: "),
+        ("restore x --replace", "restore takes no --replace: it requires --into-running"),
+        ("restore x --timeout 9", "restore takes no --timeout: it requires --into-running"),
+        ("get a b -0 --json", "--json takes no --null: JSON output needs no separator"),
+        ("keys -0 --json", "--json takes no --null: "),
+        ("--join h1 start", "--join must come after the command; see: raftctl help start"),
+        ("--timeout=5 status", "--timeout=5 must come after the command; see: raftctl help status"),
+    ),
+)
 def test_p9_an_option_without_effect_is_refused(capfd, args, message):
     """Ignoring `--join` before `start` would bootstrap a separate cluster."""
     status, printed, stderr = run(capfd, *args.split())
@@ -242,7 +257,7 @@ def test_help_starts_with_the_commands_usage(capfd, name):
     with pytest.raises(SystemExit) as ended:
         main([name, "--help"])
     assert ended.value.code == 0
-    assert printed.startswith(capfd.readouterr().out)       # topics of that name follow
+    assert printed.startswith(capfd.readouterr().out)  # topics of that name follow
 
 
 def test_help_for_an_action_shows_its_command(capfd):
@@ -254,8 +269,11 @@ def test_help_for_an_action_shows_its_command(capfd):
     (
         (KeyboardInterrupt(), 130, ""),
         (ValueError("two\nlines"), 70, "raftctl: internal error at "),
-        (ZipImportError("bad header: '/usr/bin/raftctl'"), 5,
-         "raftctl: bad header: '/usr/bin/raftctl': the program is damaged, or was replaced"),
+        (
+            ZipImportError("bad header: '/usr/bin/raftctl'"),
+            5,
+            "raftctl: bad header: '/usr/bin/raftctl': the program is damaged, or was replaced",
+        ),
         (MemoryError(), 5, "raftctl: out of memory; raise the limit (ulimit -v, "),
         (RuntimeError("can't start new thread"), 5, "raftctl: cannot start a thread; raise the limit "),
         (OSError(errno.EMFILE, "Too many open files"), 5, "raftctl: too many open files; raise the limit "),
@@ -296,23 +314,33 @@ def test_full_disk_is_reported():
             check=False,
         )
     assert (done.returncode, done.stderr) == (
-        5,          # not 1 ("no") or 4 ("nothing was changed")
+        5,  # not 1 ("no") or 4 ("nothing was changed")
         b"raftctl: cannot write to standard output (no space left on device)\n",
     )
 
 
 def test_a_short_write_to_unbuffered_standard_output_is_an_error(tmp_path):
-    code = ("import resource, sys; from raftctl.cli.main import main; "
-            "resource.setrlimit(resource.RLIMIT_FSIZE, (2, 2)); sys.exit(main(['version']))")
+    code = (
+        "import resource, sys; from raftctl.cli.main import main; "
+        "resource.setrlimit(resource.RLIMIT_FSIZE, (2, 2)); sys.exit(main(['version']))"
+    )
     with open(tmp_path / "out", "wb") as out:
-        done = subprocess.run([sys.executable, "-B", "-u", "-c", code], cwd=ROOT, stdout=out,
-                              stderr=subprocess.PIPE, timeout=30, check=False)
+        done = subprocess.run(
+            [sys.executable, "-B", "-u", "-c", code],
+            cwd=ROOT,
+            stdout=out,
+            stderr=subprocess.PIPE,
+            timeout=30,
+            check=False,
+        )
     assert (done.returncode, (tmp_path / "out").read_text()) == (5, __version__[:2])
 
 
 def test_the_interpreter_is_found_without_a_path_variable():
-    code = ("from raftctl.cli.main import main; from raftctl.util.installation import program; "
-            "import sys; sys.executable = ''; main(['version']); print(program()[0])")
+    code = (
+        "from raftctl.cli.main import main; from raftctl.util.installation import program; "
+        "import sys; sys.executable = ''; main(['version']); print(program()[0])"
+    )
     assert os.path.samefile(python("-c", code).stdout.splitlines()[-1], sys.executable)
 
 

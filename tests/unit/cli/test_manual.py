@@ -54,7 +54,8 @@ def test_a_topic_has_its_title_text_and_indented_commands(capfd, monkeypatch):
     source = "On any host:\n.Dl raftctl remove h4\n.Pp\nSee\n.Xr raftctl 1 .\n"
     monkeypatch.setattr(manual, "topics", lambda: {"Shrink the cluster": source})
     assert explained(capfd, "shrink") == (
-        "Shrink the cluster\n\nOn any host:\n\n    raftctl remove h4\n\nSee raftctl(1).\n")
+        "Shrink the cluster\n\nOn any host:\n\n    raftctl remove h4\n\nSee raftctl(1).\n"
+    )
 
 
 def test_help_references_in_the_manual_resolve(capfd):
@@ -63,11 +64,20 @@ def test_help_references_in_the_manual_resolve(capfd):
         assert explained(capfd, *topic.split())
 
 
-@pytest.mark.parametrize("topic, titles", [
-    ("rotate", ["Rotate the secret"]),
-    ("secret", ["Create the secret for TLS encryption", "Fix a wrong or damaged secret",
-                "Add the first secret to a running cluster"]),
-])
+@pytest.mark.parametrize(
+    "topic, titles",
+    [
+        ("rotate", ["Rotate the secret"]),
+        (
+            "secret",
+            [
+                "Create the secret for TLS encryption",
+                "Fix a wrong or damaged secret",
+                "Add the first secret to a running cluster",
+            ],
+        ),
+    ],
+)
 def test_error_messages_about_the_secret_lead_to_just_their_topics(capfd, topic, titles):
     assert [line for line in explained(capfd, topic).splitlines() if line in manual.topics()] == titles
 
@@ -103,13 +113,17 @@ def test_command_shows_usage_and_unknown_topic_gets_a_hint(capfd):
 
 
 def test_example_is_printed_without_markup(capfd):
-    text, = (text for text in literals(page("raftctl-operations.7")) if text.startswith("groups:"))
+    (text,) = (text for text in literals(page("raftctl-operations.7")) if text.startswith("groups:"))
     assert explained(capfd, "--example", "prometheus") == text
 
 
-@pytest.mark.parametrize("words, text", [
-    ((), "--example needs a topic"), (("shrink",), '"Shrink the cluster" has no example'),
-])
+@pytest.mark.parametrize(
+    "words, text",
+    [
+        ((), "--example needs a topic"),
+        (("shrink",), '"Shrink the cluster" has no example'),
+    ],
+)
 def test_topic_without_an_example_is_an_error(words, text, capfd):
     assert main(["help", "--example", *words]) == 2
     assert text in capfd.readouterr().err

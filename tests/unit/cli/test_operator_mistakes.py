@@ -74,11 +74,19 @@ def test_put_reports_unreadable_stdin(tmp_path, monkeypatch, capfd):
 
 @pytest.mark.parametrize("command", ("pause", "resume"))
 def test_commands_accept_any_node_of_a_cluster_file(command, tmp_path, capfd):
-    replies = {"state": {"state": "LEADER", "clusterId": "c"},
-               command: {"paused": command == "pause", "changed": True, "runsAt": None}}
+    replies = {
+        "state": {"state": "LEADER", "clusterId": "c"},
+        command: {"paused": command == "pause", "changed": True, "runsAt": None},
+    }
     with FakeDaemon(**replies) as one, FakeDaemon(**replies) as other:
-        nodes = [{"address": f"tcp://127.0.0.1:{port}", "commandPort": daemon.port,
-                  "dataDir": str(tmp_path / str(port))} for port, daemon in ((101, one), (102, other))]
+        nodes = [
+            {
+                "address": f"tcp://127.0.0.1:{port}",
+                "commandPort": daemon.port,
+                "dataDir": str(tmp_path / str(port)),
+            }
+            for port, daemon in ((101, one), (102, other))
+        ]
         path = tmp_path / "cluster.json"
         path.write_text(json.dumps({"nodes": nodes}))
         assert main(["-c", str(path), command]) == 0
@@ -94,10 +102,18 @@ def test_json_is_valid_whatever_a_path_holds(capfdbinary, monkeypatch):
 
 def test_unwritable_help_is_not_an_internal_error():
     with open("/dev/full", "wb") as full:
-        done = subprocess.run([sys.executable, "raftctl.py", "--help"], cwd=ROOT, stdout=full,
-                              stderr=subprocess.PIPE, check=False, timeout=30)
+        done = subprocess.run(
+            [sys.executable, "raftctl.py", "--help"],
+            cwd=ROOT,
+            stdout=full,
+            stderr=subprocess.PIPE,
+            check=False,
+            timeout=30,
+        )
     assert (done.returncode, done.stderr) == (
-        5, b"raftctl: cannot write to standard output (no space left on device)\n")
+        5,
+        b"raftctl: cannot write to standard output (no space left on device)\n",
+    )
 
 
 def test_a_relative_name_in_a_removed_directory(tmp_path, monkeypatch, capfd):
@@ -157,4 +173,3 @@ def test_svcrestart_says_that_it_found_no_service(tmp_path, capfd):
     (tmp_path / "other.service").write_text("# written by raftctl svcinstall\n# for /etc/x.json\n")
     assert rolling_restart.restart(options, host) == 0
     assert "; other.service uses another copy of raftctl: see raftctl help upgrade" in capfd.readouterr().err
-

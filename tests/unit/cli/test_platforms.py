@@ -57,10 +57,18 @@ exec "$REAL_OPENSSL" "$@"
 @pytest.fixture
 def run_on(tmp_path):
     def run(system, command):
-        code = (f"import sys\nsys.path.insert(0, {str(TOP)!r})\n{system}\n"
-                "from raftctl.cli.main import main\nsys.exit(main())")
-        return subprocess.run([sys.executable, "-S", "-X", "utf8", "-c", code, *command.split()],
-                              cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+        code = (
+            f"import sys\nsys.path.insert(0, {str(TOP)!r})\n{system}\n"
+            "from raftctl.cli.main import main\nsys.exit(main())"
+        )
+        return subprocess.run(
+            [sys.executable, "-S", "-X", "utf8", "-c", code, *command.split()],
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
 
     return run
 
@@ -87,15 +95,18 @@ def test_keygen_works_on_macos(run_on, tmp_path, monkeypatch):
     assert len(parse_secrets((tmp_path / "secret").read_bytes())) == 1
 
 
-@pytest.mark.parametrize(("system", "command", "advice"), [
-    pytest.param(MACOS, "start --local 3", "requires Linux", id="macOS start"),
-    pytest.param(MACOS, "state", "requires Linux", id="macOS state"),
-    pytest.param(WINDOWS, "start --local 3", "on Linux", id="Windows start"),
-    pytest.param(WINDOWS, "pack", "on Linux", id="Windows pack"),
-    pytest.param(MINIMAL, "start --local 3", "python3-minimal", id="minimal start"),
-    pytest.param(MINIMAL, "status --check", "python3-minimal", id="minimal status"),
-    pytest.param(PORTABLE_WITHOUT_CTYPES, "start --local 1", "ctypes", id="no ctypes"),
-])
+@pytest.mark.parametrize(
+    ("system", "command", "advice"),
+    [
+        pytest.param(MACOS, "start --local 3", "requires Linux", id="macOS start"),
+        pytest.param(MACOS, "state", "requires Linux", id="macOS state"),
+        pytest.param(WINDOWS, "start --local 3", "on Linux", id="Windows start"),
+        pytest.param(WINDOWS, "pack", "on Linux", id="Windows pack"),
+        pytest.param(MINIMAL, "start --local 3", "python3-minimal", id="minimal start"),
+        pytest.param(MINIMAL, "status --check", "python3-minimal", id="minimal status"),
+        pytest.param(PORTABLE_WITHOUT_CTYPES, "start --local 1", "ctypes", id="no ctypes"),
+    ],
+)
 def test_an_unsuitable_system_gets_one_clear_line(run_on, system, command, advice):
     done = run_on(system, command)
     (line,) = done.stderr.splitlines()

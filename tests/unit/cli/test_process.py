@@ -45,7 +45,7 @@ def test_prefork_is_a_session_leader_on_return(forked):
 def test_p6_prefork_never_executes_without_release(forked, tmp_path):
     child = forked("touch", str(tmp_path / "ran"))
     assert not child.has_exited()
-    child._channel.close()           # its parent is gone
+    child._channel.close()  # its parent is gone
     assert exit_status(child) == 126
     assert not (tmp_path / "ran").exists()
 
@@ -83,8 +83,9 @@ def test_p6_releasing_a_terminated_prefork_has_no_effect(forked):
     assert child.reap() == 128 + signal.SIGTERM
 
 
-@pytest.mark.parametrize("argv, status", [
-    (("/nowhere/at/all",), 127), (("/etc/passwd/x",), 127), (("/etc/passwd",), 126)])
+@pytest.mark.parametrize(
+    "argv, status", [(("/nowhere/at/all",), 127), (("/etc/passwd/x",), 127), (("/etc/passwd",), 126)]
+)
 def test_exec_failure_yields_the_same_status_as_a_shell(forked, argv, status):
     child = forked(*argv)
     child.release(dict(os.environ))
@@ -98,8 +99,7 @@ def test_missing_interpreter_is_not_reported_as_a_missing_script(forked, capfd, 
     child = forked(str(script))
     child.release(dict(os.environ))
     assert exit_status(child) == 127
-    assert capfd.readouterr().err == (
-        f"raftctl: {script}: the interpreter in its #! line does not exist\n")
+    assert capfd.readouterr().err == (f"raftctl: {script}: the interpreter in its #! line does not exist\n")
 
 
 def test_invalid_environment_is_reported(forked, capfd):
@@ -129,6 +129,7 @@ LEAVES_A_CHILD = "sleep 600 & echo $! > pid; exit 3"
 @pytest.fixture
 def script(forked, tmp_path):
     """Start a script, and return it and the pid that it writes to the file `pid`, once that runs sleep."""
+
     def start(text):
         child = forked("bash", "-c", f'cd "$0" && ulimit -c 0 || exit; {text}', str(tmp_path))
         child.release(dict(os.environ))
@@ -205,7 +206,7 @@ def test_interrupt_after_the_command_has_exited_replaces_its_status(script):
     child, leftover = script(LEAVES_A_CHILD)
     wait_for(child.has_exited, "the command exits")
     child.forward(signal.SIGINT)
-    os.kill(leftover, signal.SIGKILL)       # a shell's `&` ignores SIGINT
+    os.kill(leftover, signal.SIGKILL)  # a shell's `&` ignores SIGINT
     assert child.reap() == INTERRUPTED
 
 

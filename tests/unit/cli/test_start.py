@@ -84,7 +84,7 @@ def test_start_returns_the_status_of_the_supervisor(supervisor, config):
 def test_failed_start_points_to_the_log_files(supervisor, config, tmp_path, capfd):
     supervisor.during = lambda loaded, observer: 6
     main(["-c", config, "start"])
-    assert capfd.readouterr().err == ""       # the log already went to standard error
+    assert capfd.readouterr().err == ""  # the log already went to standard error
     path = tmp_path / "logs.json"
     node = dict(CLUSTER["nodes"][0], logFile="a")
     path.write_text(json.dumps({"logFile": "g", "nodes": [node]}))
@@ -171,16 +171,16 @@ def test_reload_signal_does_not_kill_a_waiting_start(supervisor, config, monkeyp
 
 
 @pytest.mark.parametrize("reason, starts", [("unknown name", True), ("192.0.2.7 is not on this host", False)])
-def test_host_that_ran_before_starts_while_dns_is_down(
-        supervisor, tmp_path, monkeypatch, reason, starts):
+def test_host_that_ran_before_starts_while_dns_is_down(supervisor, tmp_path, monkeypatch, reason, starts):
     """Otherwise restarting all nodes, as in an upgrade, would take the cluster down until DNS recovers."""
     path = tmp_path / "c.json"
     data = tmp_path / "data"
     data.mkdir()
     listed = ["tcp://h1:8089", "tcp://h1:8090", "tcp://h2:8089", "tcp://h3:9080"]
     # The HTTP port collides with h3's address, but h3 has its own file.
-    path.write_text(json.dumps({"clusterNodes": listed, "insecure": True, "dataDir": str(data),
-                                "http": "0.0.0.0:9080"}))
+    path.write_text(
+        json.dumps({"clusterNodes": listed, "insecure": True, "dataDir": str(data), "http": "0.0.0.0:9080"})
+    )
     write_origin(str(data), Origin(str(path), "tcp://h2:8089"))
     monkeypatch.setattr(start, "find_bind_problem", lambda host: reason)
     results = []
@@ -188,7 +188,8 @@ def test_host_that_ran_before_starts_while_dns_is_down(
     def on_result(found):
         results.append(found)
         if isinstance(found, HostNotListed):
-            raise InterruptedError      # it would keep waiting for an address
+            raise InterruptedError  # it would keep waiting for an address
+
     if not starts:
         with pytest.raises(InterruptedError):
             start._poll_config(str(path), on_result)
@@ -311,8 +312,15 @@ def test_node_command_passes_its_descriptors_to_the_server(config, monkeypatch):
     argv = f"--join tcp://h9:1 -c {config} node --node tcp://127.0.0.1:8090 --supervisor-fd 5 --lease-fd 6"
     assert main(argv.split()) == 74
     ((node, supervisor_fd, lease_fd, after_stop),) = calls
-    assert after_stop[-7:] == ["-c", str(config), "--node", "tcp://127.0.0.1:8090", "after-stop",
-                               "--data-dir", node.data_dir]
+    assert after_stop[-7:] == [
+        "-c",
+        str(config),
+        "--node",
+        "tcp://127.0.0.1:8090",
+        "after-stop",
+        "--data-dir",
+        node.data_dir,
+    ]
     assert (node.name, str(node.join), supervisor_fd, lease_fd) == ("b", "tcp://h9:1", 5, 6)
 
 
@@ -321,8 +329,9 @@ def test_node_command_uses_the_address_chosen_by_the_supervisor(tmp_path, monkey
     nodes = []
     monkeypatch.setattr(server_main, "run", lambda node, *_: nodes.append(node) or 0)
     path = tmp_path / "list.json"
-    path.write_text(json.dumps({"clusterNodes": ["tcp://192.0.2.1:8089", "tcp://192.0.2.2:8089"],
-                                "insecure": True}))
+    path.write_text(
+        json.dumps({"clusterNodes": ["tcp://192.0.2.1:8089", "tcp://192.0.2.2:8089"], "insecure": True})
+    )
     assert main(f"-c {path} node --node tcp://192.0.2.2:8089 --supervisor-fd 5 --lease-fd 6".split()) == 0
     assert str(nodes[0].address) == "tcp://192.0.2.2:8089"
 
@@ -395,8 +404,9 @@ def test_local_keeps_the_logs_of_a_failed_cluster(supervisor, tmpdir_root, capfd
     assert main(["start", "--local", "1"]) == 70
     (directory,) = tmpdir_root.iterdir()
     message = capfd.readouterr().err
-    assert message == (f"raftctl: exited with status 70, internal error; see {directory}/supervisor.log "
-                    f"{directory}/n1.log\n")
+    assert message == (
+        f"raftctl: exited with status 70, internal error; see {directory}/supervisor.log {directory}/n1.log\n"
+    )
 
 
 def test_local_removes_its_directory_when_the_supervisor_fails(supervisor, tmpdir_root):

@@ -107,8 +107,24 @@ def test_timeout_is_sent_to_the_daemon(cli):
     assert daemon.requests[0]["timeoutMs"] == 250
 
 
-ARGUMENTS = ("state", "-c", "--config", "--config=f", "f", "--is", "leader", "Follower, candidate", "nobody",
-         "--json", "--node", "10000", "0", "-1", "--", "")
+ARGUMENTS = (
+    "state",
+    "-c",
+    "--config",
+    "--config=f",
+    "f",
+    "--is",
+    "leader",
+    "Follower, candidate",
+    "nobody",
+    "--json",
+    "--node",
+    "10000",
+    "0",
+    "-1",
+    "--",
+    "",
+)
 # The modules that the fast path may import, beyond those needed to run any zip application.
 MAY_IMPORT = {"_socket", "_json", "errno", "__future__"}
 
@@ -139,9 +155,17 @@ def test_fast_parser_agrees_with_the_full_parser():
     assert accepted > 20
 
 
-@pytest.mark.parametrize("arguments", [
-    ["state"], ["-c", "f", "state"], ["--config", "f", "state"], ["state", "-c", "f"],
-    ["state", "--is", "leader"], ["-c", "f", "state", "--is", "leader,follower"]])
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["state"],
+        ["-c", "f", "state"],
+        ["--config", "f", "state"],
+        ["state", "-c", "f"],
+        ["state", "--is", "leader"],
+        ["-c", "f", "state", "--is", "leader,follower"],
+    ],
+)
 def test_fast_parser_accepts_the_simple_forms(arguments):
     state.parse_arguments(arguments)
 
@@ -158,14 +182,30 @@ def outcomes(directory, capfd, monkeypatch, reply, *arguments):
     return found
 
 
-@pytest.mark.parametrize("arguments", [
-    ["state"], ["state", "--is", "leader"], ["state", "--is", "Leader, candidate"],
-    ["state", "127.0.0.1", "PORT"],
-    ["state", "localhost", "PORT", "--is", "follower"], ["state", "--json"], ["state", "--timeout", "2"],
-    ["state", "[127.0.0.1]", "PORT"], ["state", "--is", "nobody"], ["state", "127.0.0.1"]])
-@pytest.mark.parametrize("reply", [
-    {"state": "LEADER", "term": 7, "leader": None, "reason": "x"}, {"state": "FOLLOWER"}, {"code": "timeout"},
-    {"state": "CANDIDATE", "reason": "h\u00f6rt \"nichts\""}])
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["state"],
+        ["state", "--is", "leader"],
+        ["state", "--is", "Leader, candidate"],
+        ["state", "127.0.0.1", "PORT"],
+        ["state", "localhost", "PORT", "--is", "follower"],
+        ["state", "--json"],
+        ["state", "--timeout", "2"],
+        ["state", "[127.0.0.1]", "PORT"],
+        ["state", "--is", "nobody"],
+        ["state", "127.0.0.1"],
+    ],
+)
+@pytest.mark.parametrize(
+    "reply",
+    [
+        {"state": "LEADER", "term": 7, "leader": None, "reason": "x"},
+        {"state": "FOLLOWER"},
+        {"code": "timeout"},
+        {"state": "CANDIDATE", "reason": 'h\u00f6rt "nichts"'},
+    ],
+)
 def test_fast_and_slow_paths_give_the_same_result(tmp_path, capfd, monkeypatch, arguments, reply):
     fast, slow = outcomes(tmp_path, capfd, monkeypatch, reply, *arguments)
     assert fast == slow
@@ -194,10 +234,21 @@ def server(tmp_path):
     return found
 
 
-@pytest.mark.parametrize("reply", [b"", b"{}\n", b'{"ok": true, "state": "KING"}\n', b"[]\n", b"x\n",
-                                   b'{"ok": true, "state": "LEADER"}', b"x" * 200_000])
+@pytest.mark.parametrize(
+    "reply",
+    [
+        b"",
+        b"{}\n",
+        b'{"ok": true, "state": "KING"}\n',
+        b"[]\n",
+        b"x\n",
+        b'{"ok": true, "state": "LEADER"}',
+        b"x" * 200_000,
+    ],
+)
 def test_p2_fast_path_prints_nothing_for_an_invalid_reply(capfd, server, config, reply):
     with server:
+
         def serve():
             sock = server.accept()[0]
             sock.recv(4096)
@@ -241,30 +292,48 @@ def test_connection_error_is_reported_by_the_slow_path(tmp_path, capfd):
 
 def test_p9_malformed_json_raises_value_error_without_the_json_module():
     """On Python 3.10 and 3.11, the C scanner's error class is missing unless `json` was imported."""
-    done = subprocess.run([sys.executable, "-I", "-S", "-c", PARSES, str(TOP)],
-                          capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, "-I", "-S", "-c", PARSES, str(TOP)],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("change", [
-    "sys.modules['_json'] = None",
-    "import _json; _json.make_scanner = lambda rules: scan(object() if type(rules) is type else rules)",
-    "import socket; sys.modules['_socket'] = None",
-    "import socket, _socket; _socket.AF_UNIX = None",
-], ids=["no _json", "changed _json", "no _socket", "changed _socket"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        "sys.modules['_json'] = None",
+        "import _json; _json.make_scanner = lambda rules: scan(object() if type(rules) is type else rules)",
+        "import socket; sys.modules['_socket'] = None",
+        "import socket, _socket; _socket.AF_UNIX = None",
+    ],
+    ids=["no _json", "changed _json", "no _socket", "changed _socket"],
+)
 def test_state_works_if_a_private_module_of_python_changes(change, tmp_path):
-    code = (f"import sys; from _json import make_scanner as scan\n{change}\n"
-            "from raftctl.cli.main import main; sys.exit(main())")
+    code = (
+        f"import sys; from _json import make_scanner as scan\n{change}\n"
+        "from raftctl.cli.main import main; sys.exit(main())"
+    )
     with FakeDaemon(state={"state": "LEADER"}) as daemon:
         config = daemon.config(tmp_path, with_socket=True)
-        done = subprocess.run([sys.executable, "-S", "-c", code, "-c", config, "state"], cwd=TOP,
-                              capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(
+            [sys.executable, "-S", "-c", code, "-c", config, "state"],
+            cwd=TOP,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
     assert (done.returncode, done.stdout, done.stderr) == (0, '{ "state": "LEADER" }\n', "")
 
 
 def modules(*command):
-    done = subprocess.run([sys.executable, "-I", "-S", *command], capture_output=True, text=True, timeout=60,
-                          check=False)
+    done = subprocess.run(
+        [sys.executable, "-I", "-S", *command], capture_output=True, text=True, timeout=60, check=False
+    )
     assert done.returncode == 0, done.stderr
     # -v names each module as it is loaded.
     return set(re.findall(r"^import '?([\w.]+)'? #", done.stderr, re.MULTILINE))
@@ -275,15 +344,37 @@ def test_packed_state_command_imports_few_modules(tmp_path):
     packed = tmp_path / "raftctl.pyz"
     bare = tmp_path / "bare.pyz"
     assert main(["pack", "-o", str(packed)]) == 0
-    subprocess.run([sys.executable, "-c", "import sys, zipfile\n"
-                    "zipfile.ZipFile(sys.argv[1], 'w').writestr('__main__.py', 'pass')", str(bare)],
-                   check=True)
+    subprocess.run(
+        [
+            sys.executable,
+            "-c",
+            "import sys, zipfile\nzipfile.ZipFile(sys.argv[1], 'w').writestr('__main__.py', 'pass')",
+            str(bare),
+        ],
+        check=True,
+    )
     with FakeDaemon(state={"state": "LEADER"}) as daemon:
         loaded = modules("-v", str(packed), "-c", daemon.config(tmp_path, with_socket=True), "state")
     extra = loaded - modules("-v", str(bare))
     ours = {name for name in extra if name.split(".")[0] == "raftctl"}
     assert extra - ours <= MAY_IMPORT
-    assert ours == {"raftctl"} | {f"raftctl.{name}" for name in (
-        "util", "util.errors", "util.exit_status", "util.node_states", "util.strict_json", "cli", "cli.main",
-        "cli.output", "cli.state", "config", "config.locate", "config.json_file", "config.spelling", "net",
-        "net.unix_socket")}
+    assert ours == {"raftctl"} | {
+        f"raftctl.{name}"
+        for name in (
+            "util",
+            "util.errors",
+            "util.exit_status",
+            "util.node_states",
+            "util.strict_json",
+            "cli",
+            "cli.main",
+            "cli.output",
+            "cli.state",
+            "config",
+            "config.locate",
+            "config.json_file",
+            "config.spelling",
+            "net",
+            "net.unix_socket",
+        )
+    }

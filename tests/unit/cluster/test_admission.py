@@ -44,15 +44,18 @@ def refusal_text(memory, **fields):
     return refusal and refusal.message
 
 
-@pytest.mark.parametrize("seen, code", [
-    (None, None),
-    (Seen(7, "s-h2", 5), None),
-    (Seen(6, "other", 5), None),
-    (Seen(8, "s-h2", 0), PeerRefusalCode.OUTDATED),
-    (Seen(7, "other", 0), PeerRefusalCode.OUTDATED),
-    (Seen(7, "s-h2", 6), PeerRefusalCode.OUTDATED),
-    (Seen(6, "other", 6), PeerRefusalCode.OUTDATED),
-])
+@pytest.mark.parametrize(
+    "seen, code",
+    [
+        (None, None),
+        (Seen(7, "s-h2", 5), None),
+        (Seen(6, "other", 5), None),
+        (Seen(8, "s-h2", 0), PeerRefusalCode.OUTDATED),
+        (Seen(7, "other", 0), PeerRefusalCode.OUTDATED),
+        (Seen(7, "s-h2", 6), PeerRefusalCode.OUTDATED),
+        (Seen(6, "other", 6), PeerRefusalCode.OUTDATED),
+    ],
+)
 def test_p7_rolled_back_or_copied_data_directory_is_refused(seen, code):
     refusal = check_instance(hello("h2", incarnation=7, term=5), seen)
     assert (refusal and refusal.code) == code
@@ -63,22 +66,31 @@ def test_p4_supervisor_may_report_an_older_incarnation():
 
 
 @pytest.mark.parametrize("again", [lambda memory: memory, restarted])
-@pytest.mark.parametrize("fields, detail", [
-    ({}, None),
-    ({"incarnation": 8, "start_id": "b"}, None),
-    ({"incarnation": 6, "start_id": "b"}, "(incarnation 6 after 7)"),
-    ({"start_id": "b"}, "(incarnation 7 from two processes)"),
-    ({"incarnation": 8, "start_id": "b", "term": 4}, "(term 4 after 5)"),
-])
+@pytest.mark.parametrize(
+    "fields, detail",
+    [
+        ({}, None),
+        ({"incarnation": 8, "start_id": "b"}, None),
+        ({"incarnation": 6, "start_id": "b"}, "(incarnation 6 after 7)"),
+        ({"start_id": "b"}, "(incarnation 7 from two processes)"),
+        ({"incarnation": 8, "start_id": "b", "term": 4}, "(term 4 after 5)"),
+    ],
+)
 def test_p7_handshake_is_remembered_across_a_restart(again, fields, detail):
     message = refusal_text(again(known()), **fields)
     assert message is None if detail is None else detail in message
 
 
-@pytest.mark.parametrize("message", [
-    Vote(6, ORIGIN), VoteReply(6, True), VoteReply(6, False), AppendReply(6, 1, 1, False, 0, ORIGIN),
-    Append(6, 7, 1, 1, ORIGIN, 0, ()),
-])
+@pytest.mark.parametrize(
+    "message",
+    [
+        Vote(6, ORIGIN),
+        VoteReply(6, True),
+        VoteReply(6, False),
+        AppendReply(6, 1, 1, False, 0, ORIGIN),
+        Append(6, 7, 1, 1, ORIGIN, 0, ()),
+    ],
+)
 def test_p7_term_must_not_drop_below_that_of_a_vote_or_ack(message):
     memory = known()
     memory.observe("i-h2", message)
@@ -87,20 +99,32 @@ def test_p7_term_must_not_drop_below_that_of_a_vote_or_ack(message):
         assert refusal_text(each, incarnation=8, start_id="b", term=6) is None
 
 
-@pytest.mark.parametrize("message", [
-    PreVote(6, ORIGIN), PreVoteReply(6, True, 0), PreVoteReply(6, False, 0), Release("i-h2", 7, 6),
-])
+@pytest.mark.parametrize(
+    "message",
+    [
+        PreVote(6, ORIGIN),
+        PreVoteReply(6, True, 0),
+        PreVoteReply(6, False, 0),
+        Release("i-h2", 7, 6),
+    ],
+)
 def test_p7_term_that_may_not_be_durable_is_not_recorded(message):
     memory = known()
     memory.observe("i-h2", message)
     assert refusal_text(memory, incarnation=8, start_id="b") is None
 
 
-@pytest.mark.parametrize("last, detail", [
-    (Position(5, 9), None), (Position(5, 8), None),
-    (Position(5, 7), "ends at 7"), (Position(6, 7), "ends at 7"), (Position(6, 8), None),
-    (ORIGIN, "ends at 0"),
-])
+@pytest.mark.parametrize(
+    "last, detail",
+    [
+        (Position(5, 9), None),
+        (Position(5, 8), None),
+        (Position(5, 7), "ends at 7"),
+        (Position(6, 7), "ends at 7"),
+        (Position(6, 8), None),
+        (ORIGIN, "ends at 0"),
+    ],
+)
 def test_p7_3_5_log_must_include_acknowledged_committed_entries(last, detail):
     memory = known()
     memory.acknowledged([("i-h2", 8)])
@@ -148,7 +172,7 @@ def test_unchanged_table_is_not_written_again():
 
 def test_p7_member_is_forgotten_only_once_its_removal_is_committed():
     memory = restarted(known())
-    assert memory.take((), committed=False) is None        # the removal may be rolled back
+    assert memory.take((), committed=False) is None  # the removal may be rolled back
     assert memory.take((), committed=True) == b""
 
 
@@ -170,8 +194,10 @@ def test_truncated_table_is_malformed(size):
             decode(whole[:size])
 
 
-@pytest.mark.parametrize("wrong", [bytes(24) + b"\x00\x01a", bytes(24) + b"\x01\xff\x01a",
-                                   bytes(24) + b"\x41" + b"a" * 65 + b"\x01a"])
+@pytest.mark.parametrize(
+    "wrong",
+    [bytes(24) + b"\x00\x01a", bytes(24) + b"\x01\xff\x01a", bytes(24) + b"\x41" + b"a" * 65 + b"\x01a"],
+)
 def test_table_with_an_invalid_id_is_malformed(wrong):
     with pytest.raises(Malformed):
         decode(wrong)

@@ -78,7 +78,7 @@ def test_returning_follower_installs_and_serves_the_snapshot():
 
 def test_leader_keeps_its_term_during_a_snapshot_transfer():
     world = three()
-    world.chunk_bytes = 1         # about 400 round trips
+    world.chunk_bytes = 1  # about 400 round trips
     leader, away, _other = by_role(world)
     away.kill()
     write(world, leader, 40)
@@ -110,7 +110,7 @@ def test_leader_does_not_spin_when_a_snapshot_is_due_during_a_transfer():
     leader, away, _other = by_role(world)
     away.kill()
     write(world, leader, 20)
-    leader.read_chunk = lambda peer, wanted: None       # a slow transfer
+    leader.read_chunk = lambda peer, wanted: None  # a slow transfer
     away.start()
     away.tick()
     world.run(50)
@@ -184,7 +184,7 @@ def test_comparison_entries_alone_trigger_the_daily_snapshot():
     applier.take_snapshot(now)
     applier.take_snapshot(now.plus(EVERY_NS))
     applier.snapshots.end(succeeded=True)
-    world.compare_every = 1                   # for the next start
+    world.compare_every = 1  # for the next start
     leader.replica.upkeep.comparison._every = 1
     world.run(6000)
     assert leader.published.applied > applier.store.applied
@@ -199,15 +199,14 @@ def test_large_store_needs_more_writes_between_snapshots():
     world.run(50)
     before = index_of(leader)
     since = leader.replica.applier.snapshots._applied
-    write(world, leader, (10_000 - since) // 230)      # a quarter of 40,000, at about 210 per write
+    write(world, leader, (10_000 - since) // 230)  # a quarter of 40,000, at about 210 per write
     assert index_of(leader) == before
     write(world, leader, 20)
     assert index_of(leader) > before
 
 
 def test_proposal_covered_by_an_installed_snapshot_has_an_unknown_outcome():
-    requests = ClientRequests(Store(), lambda now, given: None, lambda address, body: True, {},
-                              STORE_LIMIT)
+    requests = ClientRequests(Store(), lambda now, given: None, lambda address, body: True, {}, STORE_LIMIT)
     now = Instant(0, 0)
     requests.observe_leader(now, View(LEADER, 2, "n1", now, 0, 0, NO_MEMBERS), "a")
     for token in (1, 2):
@@ -220,8 +219,7 @@ def test_proposal_covered_by_an_installed_snapshot_has_an_unknown_outcome():
 
 
 def test_p8_malformed_forward_reply_is_rejected_and_the_request_keeps_waiting():
-    requests = ClientRequests(Store(), lambda now, given: None, lambda address, body: True, {},
-                              STORE_LIMIT)
+    requests = ClientRequests(Store(), lambda now, given: None, lambda address, body: True, {}, STORE_LIMIT)
     now = Instant(0, 0)
     requests.observe_leader(now, View(FOLLOWER, 3, "n2", now, 0, 0, NO_MEMBERS), "b")
     for token, kind in ((1, RequestKind.PROPOSE), (2, RequestKind.READ)):

@@ -363,7 +363,7 @@ def test_join_takes_precedence_over_the_list():
 def test_forced_bootstrap_uses_the_reachable_nodes():
     bootstrap = node(H2)
     bootstrap.connected(0, H3, fresh(H3))
-    assert bootstrap.bootstrap(1).code is BootstrapCode.NOT_DIALED       # h1 may have a cluster
+    assert bootstrap.bootstrap(1).code is BootstrapCode.NOT_DIALED  # h1 may have a cluster
     assert bootstrap.effects() == ()
     bootstrap.disconnected(H1, "connection refused")
     assert bootstrap.bootstrap(1) is None
@@ -393,8 +393,7 @@ def test_bootstrap_without_a_list_does_not_wait():
         (lambda f: f.connected(0, H3, fresh(H3, bootstrap_list=(H3, H2))), BootstrapCode.PEER_DISAGREES),
         (lambda f: f.connected(0, H3, fresh(H3, bootstrap_list=())), BootstrapCode.PEER_DISAGREES),
         (lambda f: f.receive_entry(0, H1, ENTRY), BootstrapCode.IN_PROGRESS),
-        (lambda f: (f.receive_entry(0, H1, ENTRY), f.adopted()),
-         BootstrapCode.ALREADY_MEMBER),
+        (lambda f: (f.receive_entry(0, H1, ENTRY), f.adopted()), BootstrapCode.ALREADY_MEMBER),
         (
             lambda f: (f.connected(0, H1, fresh(H1)), f.connected(0, H3, fresh(H3))),
             BootstrapCode.UNNECESSARY,
@@ -608,8 +607,9 @@ def test_p8_entry_1_with_an_invalid_address_is_rejected(address):
     """It would stay on disk and crash every start."""
     bootstrap = node()
     with pytest.raises(ProtocolError, match="an invalid address"):
-        bootstrap.receive_entry(0, H2, encode(configuration("c1", [
-            Member("n1", H1, True), Member("x", address, True)])))
+        bootstrap.receive_entry(
+            0, H2, encode(configuration("c1", [Member("n1", H1, True), Member("x", address, True)]))
+        )
     assert bootstrap.effects() == ()
 
 
@@ -628,7 +628,7 @@ def test_p7_rejection_by_one_cluster_does_not_discard_another():
     bootstrap.connected(0, H2, member_of("c9", H2))
     bootstrap.alarm(500 * MS)
     assert [effect.address for effect in bootstrap.effects() if isinstance(effect, Send)] == [H2]
-    bootstrap.accepted(600 * MS, H3, member_of("c2", H3))          # meanwhile
+    bootstrap.accepted(600 * MS, H3, member_of("c2", H3))  # meanwhile
     bootstrap.replied(700 * MS, H2, JoinReply(instance_of(H1), Refusal(RefusalReason.UNINVITED), True))
     bootstrap.accepted(800 * MS, H2, member_of("c9", H2))
     bootstrap.accepted(800 * MS, H3, member_of("c2", H3))

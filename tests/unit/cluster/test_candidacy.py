@@ -24,8 +24,9 @@ def three():
 
 
 def raft_leader(three):
-    (node,) = [node for node in three.world.nodes.values()
-               if node.alive and node.replica.core.role == "leader"]
+    (node,) = [
+        node for node in three.world.nodes.values() if node.alive and node.replica.core.role == "leader"
+    ]
     return node
 
 
@@ -112,14 +113,16 @@ def test_p5_a_preferred_host_preempts_only_after_it_has_been_healthy_for_the_del
     candidacy = Candidacy(eligible=True, preempt_delay_ns=30)
 
     def preempts(ns, **rating):
-        return candidacy.health(Instant(ns, ns), report(STOPPED, **rating), is_incumbent=False,
-                                has_leader=True).preempt
+        return candidacy.health(
+            Instant(ns, ns), report(STOPPED, **rating), is_incumbent=False, has_leader=True
+        ).preempt
 
     assert [preempts(100), preempts(129), preempts(130)] == [False, False, True]
     assert [preempts(140, **DEGRADED), preempts(150), preempts(179), preempts(180)] == [False] * 3 + [True]
 
 
 # --- a failed stop
+
 
 def fail_to_stop(three):
     index = three.start_resources()
@@ -166,8 +169,9 @@ def test_p6_a_supervisors_notice_of_a_failed_stop_blocks_the_next_leader(three):
     index = three.start_resources()
     old.kill()
     for node in three.others:
-        node.replica.leadership.receive_notice(three.world.instant, old.instance,
-                                               encode_notice(Notice.STOP_FAILED, index))
+        node.replica.leadership.receive_notice(
+            three.world.instant, old.instance, encode_notice(Notice.STOP_FAILED, index)
+        )
     three.world.run(30_000)
     assert three.world.leaders() == [] and raft_leader(three).store.takeover.stop_failures == 1
 

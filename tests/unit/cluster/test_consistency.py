@@ -39,8 +39,11 @@ def compared_checksums(world):
     """Run until every node has every digest of one entry; return the checksums."""
     for _ in range(1000):
         world.run(10)
-        digests = [digest for node in world.nodes.values()
-                   for digest in node.replica.upkeep.comparison._digests.values()]
+        digests = [
+            digest
+            for node in world.nodes.values()
+            for digest in node.replica.upkeep.comparison._digests.values()
+        ]
         if len(digests) == len(world.nodes) ** 2 and len({digest.index for digest in digests}) == 1:
             return {digest.checksum for digest in digests}
     raise AssertionError("no comparison completed")
@@ -61,7 +64,8 @@ def test_p1_6_only_the_corrupted_member_exits(count, leads):
     assert not wrong.alive and "store differs" in wrong.exit_reason
     healthy = [node for node in world.nodes.values() if node is not wrong]
     assert [(node.alive, node.exit_reason, node.published.drift.others) for node in healthy] == [
-        (True, "", (wrong.instance,))] * (count - 1)
+        (True, "", (wrong.instance,))
+    ] * (count - 1)
     assert all(node.instance in node.published.drift.agreeing for node in healthy)
 
 
@@ -81,7 +85,7 @@ def test_p1_6_returning_member_is_compared():
     # Its disk corrupts the value while it is down.
     away.log = [entry._replace(body=entry.body.replace(b"value", b"valve")) for entry in away.log]
     world.run(5000 + EVERY_MS)
-    world.compare_every = 1 << 60             # after the restart, it triggers no new comparison
+    world.compare_every = 1 << 60  # after the restart, it triggers no new comparison
     away.start()
     away.tick()
     world.run(1000)
@@ -102,7 +106,7 @@ def test_p1_6_a_peer_that_reconnects_gets_the_last_digest():
     leader.send = record
     world.run(5000 + EVERY_MS)
     _, last = sent[-1]
-    leader.digest = lambda index, image: None       # no later comparison finishes and sends a digest
+    leader.digest = lambda index, image: None  # no later comparison finishes and sends a digest
     sent.clear()
     away.start()
     away.tick()
@@ -181,15 +185,16 @@ def test_p1_6_only_an_agreeing_majority_makes_a_member_exit():
     two_of_five = compared(voters("abcde"), a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 6))
     assert two_of_five.exit_reason(THREE) == ""
     assert compared(a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 8)).exit_reason(THREE) == ""
-    assert "tcp://b:1 and tcp://c:1" in compared(
-        a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 6)).exit_reason(THREE)
+    assert "tcp://b:1 and tcp://c:1" in compared(a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 6)).exit_reason(
+        THREE
+    )
 
 
 def test_a_difference_stands_until_an_equal_digest_disproves_it():
     comparison = compared(a=Digest(7, 5), b=Digest(7, 5), c=Digest(7, 6))
     assert comparison.drift == Drift(7, ("c",), ("a", "b"))
     comparison.observe("b", encode_digest(Digest(9, 2)))
-    assert not comparison.check(THREE, "abc")        # b agreed, and has moved on to the next entry
+    assert not comparison.check(THREE, "abc")  # b agreed, and has moved on to the next entry
     comparison.digested(Digest(9, 2))
     assert not comparison.check(THREE, "abc") and comparison.drift == Drift(7, ("c",), ("a", "b"))
     comparison.observe("c", encode_digest(Digest(9, 2)))

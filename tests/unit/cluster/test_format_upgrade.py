@@ -90,7 +90,7 @@ def test_p3_7_older_release_rejects_the_entry_snapshot_and_directory(newer, monk
     directory = open_directory("/data", new_instance=lambda: "n1", files=disk)
     directory.adopt_level(2)
     directory.close()
-    again = open_directory("/data", new_instance=lambda: "n2", files=disk)      # the level survives a restart
+    again = open_directory("/data", new_instance=lambda: "n2", files=disk)  # the level survives a restart
     again.close()
     store = Store()
     store.apply_level(3, encode_level(2))
@@ -99,8 +99,11 @@ def test_p3_7_older_release_rejects_the_entry_snapshot_and_directory(newer, monk
     loader.feed(image)
     assert loader.finish().level == 2
     monkeypatch.undo()
-    with pytest.raises(DiskError, match="/data: the cluster was upgraded to format level 2, but this "
-                                        "release supports only 1; install the release"):
+    with pytest.raises(
+        DiskError,
+        match="/data: the cluster was upgraded to format level 2, but this "
+        "release supports only 1; install the release",
+    ):
         open_directory("/data", new_instance=lambda: "n3", files=disk)
     with pytest.raises(DiskError, match="format level 2"):
         Store().apply_level(3, encode_level(2))

@@ -93,8 +93,11 @@ def test_5_5_leader_refuses_writes_that_no_quorum_has_space_for():
 @pytest.mark.parametrize("full, refuses", [("", False), ("b", False), ("bl", False), ("bc", True)])
 def test_5_5_two_of_three_voters_need_space_and_learners_do_not_count(full, refuses):
     members = configuration("c", [Member(name, name, name != "l") for name in "abcl"])
-    state = SimpleNamespace(room=UNLIMITED, configuration=members, progress={
-        peer: SimpleNamespace(room=0 if peer in full else UNLIMITED) for peer in "bcl"})
+    state = SimpleNamespace(
+        room=UNLIMITED,
+        configuration=members,
+        progress={peer: SimpleNamespace(room=0 if peer in full else UNLIMITED) for peer in "bcl"},
+    )
     assert bool(why_refused(state)) is refuses
 
 
@@ -110,10 +113,10 @@ def test_5_5_full_disk_and_its_recovery_are_logged_once():
 def test_5_5_peer_is_sent_only_what_fits_on_its_disk():
     leader = FullLeader()
     first = leader.last
-    leader.propose(8)                                # 10,000 bytes each
+    leader.propose(8)  # 10,000 bytes each
     leader.sent.clear()
     leader.reply(first, 25_000)
-    assert leader.sent == []                         # more than that is already in flight
+    assert leader.sent == []  # more than that is already in flight
     leader.lose(first)
     assert [len(one.entries) for one in leader.sent] == [2]
     leader.sent.clear()
@@ -149,8 +152,14 @@ class Follower:
         members = [Member("n1", "n1", True), Member("n2", "n2", True)]
         entry = Entry(1, 1, CONFIGURATION, encode(configuration("c", members)))
         self.now = Instant(0, 0)
-        self.core = Core("n2", 1, Timing(100 * MS, 500 * MS, 1000 * MS), Restored(HardState(1), (entry,)),
-                         self.now, lambda: 0.0)
+        self.core = Core(
+            "n2",
+            1,
+            Timing(100 * MS, 500 * MS, 1000 * MS),
+            Restored(HardState(1), (entry,)),
+            self.now,
+            lambda: 0.0,
+        )
         self.write = None
         self.sent = []
         self.round = 0
@@ -201,7 +210,7 @@ def test_5_5_full_follower_accepts_what_fits_and_reports_the_remaining_space():
 def test_5_5_pending_writes_count_against_the_reported_space():
     follower = Follower()
     follower.append(Position(1, 1), big(2), big(3))
-    follower.give(DiskSpace(2 * (1000 + ENTRY_COST) + 500))     # measured after entry 1, the last durable one
+    follower.give(DiskSpace(2 * (1000 + ENTRY_COST) + 500))  # measured after entry 1, the last durable one
     follower.append(Position(2, 3), big(4))
     assert follower.core.view().last_index == 3
 
@@ -231,7 +240,7 @@ def test_fitting_returns_a_prefix_of_the_entries():
     cost = 1000 + ENTRY_COST
     assert trim_to_fit(entries, UNLIMITED) == trim_to_fit(entries, 5 * cost) == entries
     for room in range(0, 5 * cost, 97):
-        assert trim_to_fit(entries, room) == entries[:room // cost]
+        assert trim_to_fit(entries, room) == entries[: room // cost]
     assert trim_to_fit((), 0) == ()
 
 
@@ -268,12 +277,12 @@ def test_5_5_entries_that_do_not_fit_wait_without_blocking_a_term_change():
     leader = SlowLeader()
     first = leader.core.view().last_index + 1
     leader.propose(8)
-    leader.give(DiskSpace(35_000))                           # the first is being written; two more fit
+    leader.give(DiskSpace(35_000))  # the first is being written; two more fit
     assert leader.sync() == [first]
     assert [one.index for one in leader.write.entries] == [first + 1, first + 2]
     leader.sync()
     assert leader.write is None
-    leader.give(Received("n2", 1, AppendReply(9, 1, 1, False, 0, ORIGIN)))    # a newer term must be saved
+    leader.give(Received("n2", 1, AppendReply(9, 1, 1, False, 0, ORIGIN)))  # a newer term must be saved
     assert leader.write.hard_state.term == 9 and leader.write.entries == ()
     leader.sync()
     leader.give(DiskSpace(UNLIMITED))
@@ -285,8 +294,12 @@ def test_5_5_a_write_is_bounded_and_the_next_takes_the_rest(monkeypatch):
     leader = SlowLeader()
     first = leader.core.view().last_index + 1
     leader.propose(6)
-    assert [leader.sync() for _ in range(4)] == [[first], [first + 1, first + 2], [first + 3, first + 4],
-                                                 [first + 5]]
+    assert [leader.sync() for _ in range(4)] == [
+        [first],
+        [first + 1, first + 2],
+        [first + 3, first + 4],
+        [first + 5],
+    ]
     assert leader.write is None
 
 

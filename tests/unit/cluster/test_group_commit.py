@@ -9,7 +9,7 @@ from raftctl.util.instants import Instant
 
 
 def at(ns: int) -> Instant:
-    return Instant(10 ** 9 + ns, 10 ** 9 + ns)
+    return Instant(10**9 + ns, 10**9 + ns)
 
 
 @pytest.fixture

@@ -67,15 +67,26 @@ def test_p8_only_adjacent_versions_are_compatible():
 
 
 def test_symmetric_rules_refuse_on_both_sides():
-    pairs = [(hello("h1"), hello("h2", cluster_id="d")), (hello("h1"), hello("h2", instance="i-h1")),
-             (hello("h1", fresh=True, bootstrap_list=LIST), hello("h2", fresh=True, bootstrap_list=LONGER)),
-             (hello("h1"), hello("h2", expected_address="tcp://h3:8089"))]
+    pairs = [
+        (hello("h1"), hello("h2", cluster_id="d")),
+        (hello("h1"), hello("h2", instance="i-h1")),
+        (hello("h1", fresh=True, bootstrap_list=LIST), hello("h2", fresh=True, bootstrap_list=LONGER)),
+        (hello("h1"), hello("h2", expected_address="tcp://h3:8089")),
+    ]
     assert [code_of(a, b) for a, b in pairs] == [code_of(b, a) for a, b in pairs]
 
 
-FULL = hello("h1", expected_address="tcp://[fd00::2]:8089", term=7, last=Position(6, 99), fresh=True,
-             bootstrap_list=LIST, generation=3, election_min_ns=500_000_000,
-             heartbeat_ns=100_000_000)._replace(name="n\u00f6rdlich", release="1.0.0")
+FULL = hello(
+    "h1",
+    expected_address="tcp://[fd00::2]:8089",
+    term=7,
+    last=Position(6, 99),
+    fresh=True,
+    bootstrap_list=LIST,
+    generation=3,
+    election_min_ns=500_000_000,
+    heartbeat_ns=100_000_000,
+)._replace(name="n\u00f6rdlich", release="1.0.0")
 
 
 @pytest.mark.parametrize("original", [FULL, hello("h2", cluster_id=""), supervisor("h3")])
@@ -153,11 +164,17 @@ INVALID = [
 ]
 
 
-@pytest.mark.parametrize("name, value", [
-    *((name, value) for name, values in INVALID for value in values),
-    *((name, value) for name in ("name", "release")
-      for value in (None, 7, "x" * 65, "a b", "\x1b[2J", "a\n")),
-])
+@pytest.mark.parametrize(
+    "name, value",
+    [
+        *((name, value) for name, values in INVALID for value in values),
+        *(
+            (name, value)
+            for name in ("name", "release")
+            for value in (None, 7, "x" * 65, "a b", "\x1b[2J", "a\n")
+        ),
+    ],
+)
 def test_p8_invalid_field_is_rejected_by_name(name, value):
     fields = json.loads(encode_hello(FULL))
     fields[name] = value
@@ -165,8 +182,10 @@ def test_p8_invalid_field_is_rejected_by_name(name, value):
         decode_hello(json.dumps(fields).encode())
 
 
-@pytest.mark.parametrize("name", ["version", "role", "clusterId", "address", "expectedAddress", "instance",
-                                  "incarnation", "startId"])
+@pytest.mark.parametrize(
+    "name",
+    ["version", "role", "clusterId", "address", "expectedAddress", "instance", "incarnation", "startId"],
+)
 def test_p8_a_missing_field_is_refused_by_name(name):
     fields = json.loads(encode_hello(FULL))
     del fields[name]
@@ -174,10 +193,19 @@ def test_p8_a_missing_field_is_refused_by_name(name):
         decode_hello(json.dumps(fields).encode())
 
 
-@pytest.mark.parametrize("body", [
-    b"", b"GET / HTTP/1.1", b"[]", b"[" * 4000, b"\xff" * 100, b'{"version":1,"version":1}',
-    b'{"version":NaN}', b" " * 4097,
-])
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"GET / HTTP/1.1",
+        b"[]",
+        b"[" * 4000,
+        b"\xff" * 100,
+        b'{"version":1,"version":1}',
+        b'{"version":NaN}',
+        b" " * 4097,
+    ],
+)
 def test_p8_garbage_is_rejected(body):
     with pytest.raises(ProtocolError, match="Hello"):
         decode_hello(body)

@@ -87,8 +87,13 @@ class HangingNode(Node):
 @pytest.fixture
 def leader():
     """n1, leading term 2 with its no-op replicated at 2:2, and hung on the next write."""
-    node = HangingNode("n1").give(Campaign(), Received("n2", 1, PreVoteReply(2, True, 0)),
-                            Received("n2", 1, VoteReply(2, True)), ack("n2", 2), ack("n3", 2))
+    node = HangingNode("n1").give(
+        Campaign(),
+        Received("n2", 1, PreVoteReply(2, True, 0)),
+        Received("n2", 1, VoteReply(2, True)),
+        ack("n2", 2),
+        ack("n3", 2),
+    )
     assert node.role == LEADER and node.is_leased
     node.hang().give(Proposed(1, COMMAND, b"x"))
     return node
@@ -130,8 +135,13 @@ def test_p2_5_5_acks_do_not_restore_the_lease(leader):
 
 
 def test_5_5_leader_sets_a_deadline_for_the_hang_between_heartbeats():
-    node = HangingNode("n1").give(Campaign(), Received("n2", 1, PreVoteReply(2, True, 0)),
-                            Received("n2", 1, VoteReply(2, True)), ack("n2", 2), ack("n3", 2))
+    node = HangingNode("n1").give(
+        Campaign(),
+        Received("n2", 1, PreVoteReply(2, True, 0)),
+        Received("n2", 1, VoteReply(2, True)),
+        ack("n2", 2),
+        ack("n3", 2),
+    )
     node.hang().at(30).give(Proposed(1, COMMAND, b"x"))
     beat(node, 100, HANG_MS)
     assert not node.is_hung and node.deadline == Instant(2030 * MS, 2030 * MS)
@@ -143,8 +153,11 @@ def test_5_5_pending_transfer_fails_and_the_most_current_peer_takes_over(leader)
     leader.at(RELEASE_MS).give(TimerFired())
     sent = leader.taken(TimeoutNow)
     assert [peer for peer, _ in sent] == ["n3"]
-    assert [answer.refusal.code for answer in leader.replies if getattr(answer, "request", 0) == 7 and
-            hasattr(answer, "refusal")] == ["no_leader"]
+    assert [
+        answer.refusal.code
+        for answer in leader.replies
+        if getattr(answer, "request", 0) == 7 and hasattr(answer, "refusal")
+    ] == ["no_leader"]
 
 
 @pytest.mark.parametrize("number", [-1, 1])
@@ -165,9 +178,15 @@ def test_5_5_hang_and_recovery_are_reported_to_peers(follower):
     assert follower.taken(EligibilityReport) == [("n1", good), ("n3", good)] and not follower.is_hung
 
 
-@pytest.mark.parametrize("given", [
-    Campaign(), TimerFired(), Received("n1", 1, TimeoutNow(Release("n1", 1, 2, "n2"), Position(2, 2))),
-    Received("n1", 1, Release("n1", 1, 2))])
+@pytest.mark.parametrize(
+    "given",
+    [
+        Campaign(),
+        TimerFired(),
+        Received("n1", 1, TimeoutNow(Release("n1", 1, 2, "n2"), Position(2, 2))),
+        Received("n1", 1, Release("n1", 1, 2)),
+    ],
+)
 def test_5_5_hung_follower_does_not_campaign(follower, given):
     follower.at(HANG_MS).give(TimerFired())
     for ms in range(HANG_MS, 9000, 500):
@@ -181,8 +200,10 @@ def test_5_5_hung_follower_does_not_campaign(follower, given):
 
 def test_5_5_only_the_newest_replies_wait_for_a_hung_disk(follower):
     for round_ in range(2, 1000):
-        follower.give(Received("n1", 1, Append(2, 1, 500 * MS, round_, Position(1, 1), 1, ())),
-                      Received("n3", 1, Vote(1, Position(1, 1))))
+        follower.give(
+            Received("n1", 1, Append(2, 1, 500 * MS, round_, Position(1, 1), 1, ())),
+            Received("n3", 1, Vote(1, Position(1, 1))),
+        )
     assert follower.taken((AppendReply, VoteReply)) == []
     follower.resume()
     (leader, newest), (candidate, _) = follower.taken((AppendReply, VoteReply))
@@ -247,7 +268,8 @@ def test_5_5_threshold_resets_after_a_minute_without_hangs(follower):
     follower.at(HANG_MS).give(TimerFired()).resume()
     begin_ms = HANG_MS + RESET_NS // MS
     follower.at(begin_ms).hang().give(
-        Received("n1", 1, Append(2, 1, 500 * MS, 2, Position(2, 2), 2, (Entry(2, 3, COMMAND, b""),))))
+        Received("n1", 1, Append(2, 1, 500 * MS, 2, Position(2, 2), 2, (Entry(2, 3, COMMAND, b""),)))
+    )
     assert not follower.is_hung
     assert follower.at(begin_ms + HANG_MS).give(TimerFired()).is_hung
 

@@ -28,26 +28,44 @@ def test_request_and_reply_round_trip():
         assert decode_join_reply(encode_join_reply(reply)) == reply
 
 
-@pytest.mark.parametrize("body", [
-    b"", b"[]", b"[" * 100_000, b"\xff", b'{"instance": "i"}', b'{"address": "h4", "instance": "i"}',
-    b'{"address": 7, "instance": "i"}', b'{"address": ["tcp://h4:1"], "instance": "i"}',
-    b'{"address": "tcp://H4:8089", "instance": "i"}', b'{"address": "tcp://h4:8089", "instance": ""}',
-    b'{"address": "tcp://h4:8089", "instance": "%s"}' % (b"i" * 65),
-    b'{"address": "tcp://h4:8089", "instance": "a", "instance": "b"}',
-    b'{"address": "tcp://h4:8089", "instance": "a", "isSuccessor": 1}',
-    b'{"address": "tcp://h\\u00004:8089", "instance": "a"}',
-    b'{"address": "tcp://%s:8089", "instance": "a"}' % (b"h" * 300),
-])
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"[]",
+        b"[" * 100_000,
+        b"\xff",
+        b'{"instance": "i"}',
+        b'{"address": "h4", "instance": "i"}',
+        b'{"address": 7, "instance": "i"}',
+        b'{"address": ["tcp://h4:1"], "instance": "i"}',
+        b'{"address": "tcp://H4:8089", "instance": "i"}',
+        b'{"address": "tcp://h4:8089", "instance": ""}',
+        b'{"address": "tcp://h4:8089", "instance": "%s"}' % (b"i" * 65),
+        b'{"address": "tcp://h4:8089", "instance": "a", "instance": "b"}',
+        b'{"address": "tcp://h4:8089", "instance": "a", "isSuccessor": 1}',
+        b'{"address": "tcp://h\\u00004:8089", "instance": "a"}',
+        b'{"address": "tcp://%s:8089", "instance": "a"}' % (b"h" * 300),
+    ],
+)
 def test_p8_malformed_join_is_rejected(body):
     with pytest.raises(ProtocolError):
         decode_join(body)
 
 
-@pytest.mark.parametrize("body", [
-    b"", b"{}", b"[" * 100_000, b'{"instance": "i", "refusal": {}}',
-    b'{"instance": "i", "refusal": {}, "isFinal": 1}', b'{"instance": "i", "refusal": "no", "isFinal": true}',
-    b'{"instance": 1, "refusal": {}, "isFinal": true}', b'{"instance": "", "refusal": {}, "isFinal": true}',
-])
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"{}",
+        b"[" * 100_000,
+        b'{"instance": "i", "refusal": {}}',
+        b'{"instance": "i", "refusal": {}, "isFinal": 1}',
+        b'{"instance": "i", "refusal": "no", "isFinal": true}',
+        b'{"instance": 1, "refusal": {}, "isFinal": true}',
+        b'{"instance": "", "refusal": {}, "isFinal": true}',
+    ],
+)
 def test_p8_malformed_reply_is_rejected(body):
     with pytest.raises(ProtocolError):
         decode_join_reply(body)

@@ -77,8 +77,9 @@ def test_commit_index_write_does_not_delay_a_vote(follower):
     assert follower.core._state.hard.vote == "n3"
 
 
-@pytest.mark.parametrize("trigger", [Stopping(), Received("n3", 1, PreVote(1, Position(0, 0)))],
-                         ids=["stopping", "leaderless"])
+@pytest.mark.parametrize(
+    "trigger", [Stopping(), Received("n3", 1, PreVote(1, Position(0, 0)))], ids=["stopping", "leaderless"]
+)
 def test_leaderless_node_writes_the_commit_index_when_no_election_is_imminent(follower, trigger):
     follower.append(1, 2)
     follower.append(2, after=2)
@@ -99,12 +100,18 @@ def test_startup_returns_all_known_commits_at_once():
 
 def test_p1_leader_cannot_replace_entries_committed_before_the_restart():
     follower = Follower(2, (Entry(1, 2, COMMAND, b""), Entry(1, 3, COMMAND, b"")))
-    follower.give(Received("n2", 1, Append(2, 1, TIMING.election_min, 1, Position(1, 2), 2,
-                                           (Entry(2, 3, COMMAND, b""),))))
+    follower.give(
+        Received(
+            "n2", 1, Append(2, 1, TIMING.election_min, 1, Position(1, 2), 2, (Entry(2, 3, COMMAND, b""),))
+        )
+    )
     assert follower.core.view().last_index == 3
     with pytest.raises(InvariantError, match="truncation of committed entries"):
-        follower.give(Received("n2", 1, Append(2, 1, TIMING.election_min, 1, Position(1, 1), 2,
-                                               (Entry(2, 2, COMMAND, b""),))))
+        follower.give(
+            Received(
+                "n2", 1, Append(2, 1, TIMING.election_min, 1, Position(1, 1), 2, (Entry(2, 2, COMMAND, b""),))
+            )
+        )
 
 
 def test_store_is_restored_before_the_first_tick():

@@ -48,15 +48,18 @@ def report(eligibility, reason):
     return lambda node, now: node.receive_report(rating)
 
 
-@pytest.mark.parametrize("act, cause", [
-    (transfer, Cause(Reason.TRANSFER, "root@h2")),
-    (lambda node, now: transfer(node, now, drains=True), Cause(Reason.DRAINED, "root@h2")),
-    (lambda node, now: node.set_drained(True), Cause(Reason.DRAINED)),
-    (report(Eligibility.UNHEALTHY, Reason.CHECK_FAILED), Cause(Reason.CHECK_FAILED, "web")),
-    (report(Eligibility.INELIGIBLE, Reason.RESOURCE_FAILED), Cause(Reason.RESOURCE_FAILED, "web")),
-    (lambda node, now: (node.stop(now), node.resign(now)), Cause(Reason.DAEMON_STOPPED)),
-    (lambda node, now: (node.stop(now), node.leadership.orphaned(now)), Cause(Reason.CRASHED)),
-])
+@pytest.mark.parametrize(
+    "act, cause",
+    [
+        (transfer, Cause(Reason.TRANSFER, "root@h2")),
+        (lambda node, now: transfer(node, now, drains=True), Cause(Reason.DRAINED, "root@h2")),
+        (lambda node, now: node.set_drained(True), Cause(Reason.DRAINED)),
+        (report(Eligibility.UNHEALTHY, Reason.CHECK_FAILED), Cause(Reason.CHECK_FAILED, "web")),
+        (report(Eligibility.INELIGIBLE, Reason.RESOURCE_FAILED), Cause(Reason.RESOURCE_FAILED, "web")),
+        (lambda node, now: (node.stop(now), node.resign(now)), Cause(Reason.DAEMON_STOPPED)),
+        (lambda node, now: (node.stop(now), node.leadership.orphaned(now)), Cause(Reason.CRASHED)),
+    ],
+)
 def test_step_down_cause_is_shared_without_script_output(world, act, cause):
     (leader,) = world.leaders()
     leader.replica.call(world.instant, act)
@@ -82,8 +85,9 @@ def test_reason_from_a_newer_release_is_unknown():
     assert decode_change(body.replace(b"drained", b"eclipse")).cause == Cause(Reason.UNKNOWN)
 
 
-@pytest.mark.parametrize("body", [
-    b"", b"\xff", b"[]", b'{"term":1}', b'{"term":1,"former":"[","cause":{"reason":"drained"}}'])
+@pytest.mark.parametrize(
+    "body", [b"", b"\xff", b"[]", b'{"term":1}', b'{"term":1,"former":"[","cause":{"reason":"drained"}}']
+)
 def test_p8_malformed_frame_is_a_protocol_error(body):
     with pytest.raises(ProtocolError):
         decode_change(body)

@@ -24,8 +24,10 @@ def orphan(three):
 
 
 def raft_leader(three):
-    return next((node for node in three.world.nodes.values()
-                 if node.alive and node.replica.core.role == "leader"), None)
+    return next(
+        (node for node in three.world.nodes.values() if node.alive and node.replica.core.role == "leader"),
+        None,
+    )
 
 
 def notify(three, old, notice, index):
@@ -55,8 +57,9 @@ def test_p6_no_wait_for_vips_that_were_removed_with_the_supervisor():
     assert not old.replica.leadership.has_only_vips, "a hook may run"
     three.report(old, RUNNING, index)
     old.replica.stop(three.world.instant)
-    old.replica.call(three.world.instant,
-                     lambda machine, now: machine.leadership.orphaned(now, has_stopped=True))
+    old.replica.call(
+        three.world.instant, lambda machine, now: machine.leadership.orphaned(now, has_stopped=True)
+    )
     old.tick()
     three.world.run(1)
     old.kill()
@@ -94,8 +97,14 @@ def test_p6_all_peers_are_notified_before_the_release(monkeypatch):
     index = three.start_resources()
     sent = []
     send = three.leader.send
-    monkeypatch.setattr(three.leader, "send", lambda address, kind, body, urgent: (
-        sent.append((str(address), kind, body)), send(address, kind, body, urgent))[1])
+    monkeypatch.setattr(
+        three.leader,
+        "send",
+        lambda address, kind, body, urgent: (
+            sent.append((str(address), kind, body)),
+            send(address, kind, body, urgent),
+        )[1],
+    )
     orphan(three)
     others = [node.address for node in three.world.nodes.values() if node is not three.leader]
     notices = [(address, body) for address, kind, body in sent if kind == hello.NOTICE]

@@ -29,6 +29,7 @@ OPENED = Record(20, 3, "n1", 3, 40)
 
 # --- the replicated state
 
+
 def apply(last, pause, index, body):
     return after(last, pause, decode(index, 3, body))
 
@@ -52,8 +53,10 @@ def test_p6_record_committed_after_a_pause_is_ignored_and_proposed_again():
     takeover = Takeover("n1", 3, str)
     takeover.host = report(STOPPED, 0, 0, True, LIMIT)
     now = Instant(0, 0)
-    proposals = [takeover.decide(now, NO_RECORD, LeaderView(2, now, True, pause=pause)).propose
-             for pause in (Pause(), Pause(), Pause(21, True), Pause(23, False))]
+    proposals = [
+        takeover.decide(now, NO_RECORD, LeaderView(2, now, True, pause=pause)).propose
+        for pause in (Pause(), Pause(), Pause(21, True), Pause(23, False))
+    ]
     assert proposals == [proposals[0], None, None, proposals[0]] and proposals[0]
     kept = OPENED._replace(is_managed=False)
     assert apply(kept, Pause(21, True), 22, encode_open("n1", 5, 50))[0] == kept._replace(delay=5, limit=50)
@@ -97,7 +100,7 @@ def test_p6_new_leader_applies_earlier_entries_before_it_answers_a_resume():
     cluster.leader.kill()
     while not cluster.raft_leaders():
         cluster.world.run(1)
-    new, = cluster.raft_leaders()
+    (new,) = cluster.raft_leaders()
     assert not new.published.pause.is_on, "it does not know yet that the pause is committed"
     token = cluster.request_pause(new, is_on=False, run_ms=8000)
     response = new.replies[token]
@@ -274,10 +277,16 @@ def test_p6_leader_without_resources_closes_the_record_of_a_dead_host():
         assert (new.replies[token].code, new.replies[token].value) == (None, b"")
 
 
-@pytest.mark.parametrize("body", [
-    b"", b"\x03", encode_pause_request(encode_managed(1, 1), 1),
-    encode_pause_request(encode_pause(0, is_on=True), 10**6),
-    encode_pause_request(encode_pause(1 << 63, is_on=True), 1)])
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"\x03",
+        encode_pause_request(encode_managed(1, 1), 1),
+        encode_pause_request(encode_pause(0, is_on=True), 10**6),
+        encode_pause_request(encode_pause(1 << 63, is_on=True), 1),
+    ],
+)
 def test_malformed_pause_request_is_rejected(body):
     cluster = PausableCluster()
     request = NodeRequest(cluster.world.count(), RequestKind.PAUSE, body)

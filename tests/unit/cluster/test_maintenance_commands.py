@@ -62,6 +62,6 @@ def test_p6_host_drained_during_a_pause_leads_until_the_resume():
     assert old.state == "CANDIDATE" and old.published.cause == "drained by an operator"
     cluster.report(old, STOPPED, stopped_through=cluster.index)
     cluster.world.run(300)
-    after, = cluster.world.leaders()
+    (after,) = cluster.world.leaders()
     assert after is not old and after.published.record > cluster.index
     cluster.report(after, RUNNING, after.published.record)

@@ -34,6 +34,7 @@ class IdleCluster(PausableCluster):
 
 # --- a deposed leader that does not know it yet
 
+
 def test_p6_deposed_leader_does_not_answer_a_resume():
     cluster = IdleCluster()
     old = cluster.leader
@@ -70,6 +71,7 @@ def test_p6_deposed_leader_does_not_answer_a_pause():
 
 # --- the resources are stopping
 
+
 def outcome(cluster, token):
     """Stop the resources. Return (response during the stop, is paused, record is closed)."""
     leader = cluster.leader
@@ -84,7 +86,7 @@ def outcome(cluster, token):
 def test_p6_switchover_does_not_overtake_a_pause():
     cluster = PausableCluster()
     token = cluster.request_pause(run_ms=0)
-    moved = cluster.submit(RequestKind.TRANSFER)                # like a failed check, drain or preemption
+    moved = cluster.submit(RequestKind.TRANSFER)  # like a failed check, drain or preemption
     cluster.world.run(50)
     assert cluster.leader.replies[moved].code == "refused" and cluster.leader.state == "LEADER"
     assert cluster.leader.published.pause.is_on
@@ -117,13 +119,14 @@ def test_p6_stopping_daemon_does_not_confirm_a_pause():
 
 # --- the resources have not started yet
 
+
 def test_p6_pause_waits_for_a_leader_hook_added_by_a_reload():
     cluster = IdleCluster()
     leader = cluster.leader
     send_report(cluster, leader, state=STOPPED)
     cluster.world.run(50)
     cluster.index = leader.published.record
-    send_report(cluster, leader, STARTING)       # the hook runs
+    send_report(cluster, leader, STARTING)  # the hook runs
     token = cluster.request_pause()
     send_report(cluster, leader, STARTING, pause_index=0)
     assert token not in leader.replies
@@ -142,7 +145,7 @@ def test_p6_pause_waits_for_the_leader_hook_after_a_lease_gap():
     cluster.world.run(200)
     cluster.index = leader.published.record
     assert leader.state == "LEADER" and cluster.index > first, "another record"
-    send_report(cluster, leader, STARTING, stopped_through=first)     # its hook runs
+    send_report(cluster, leader, STARTING, stopped_through=first)  # its hook runs
     token = cluster.request_pause()
     send_report(cluster, leader, STARTING, stopped_through=first, pause_index=0)
     assert token not in leader.replies
@@ -150,17 +153,20 @@ def test_p6_pause_waits_for_the_leader_hook_after_a_lease_gap():
 
 # --- a request whose entry is applied must not be passed to the next leader
 
+
 def test_p6_a_pause_takes_effect_once():
     cluster = PausableCluster()
     old = cluster.leader
     paused = cluster.request_pause()
     assert old.published.pause.is_on and paused not in old.replies
-    old.alive = False                   # SIGSTOP before the pause is journaled, so resources stop
+    old.alive = False  # SIGSTOP before the pause is journaled, so resources stop
     cluster.world.run(3000)
-    new, = cluster.raft_leaders()
+    (new,) = cluster.raft_leaders()
     notice = encode_notice(Notice.STOPPED, cluster.index)
-    new.replica.call(cluster.world.instant,
-                     lambda machine, now: machine.leadership.receive_notice(now, old.instance, notice))
+    new.replica.call(
+        cluster.world.instant,
+        lambda machine, now: machine.leadership.receive_notice(now, old.instance, notice),
+    )
     new.tick()
     cluster.world.run(200)
     resumed = cluster.request_pause(new, is_on=False, run_ms=100)
@@ -187,12 +193,13 @@ def test_p6_applied_pause_is_not_retried_after_a_leader_change():
 
 # --- a refused request must not take effect
 
+
 def test_p6_a_pause_that_is_in_the_log_is_not_refused():
     cluster = PausableCluster()
     leader = cluster.leader
     others = [node for node in cluster.world.nodes.values() if node is not leader]
     for node in others:
-        node.kill()                              # no quorum for a while
+        node.kill()  # no quorum for a while
     first = cluster.request_pause()
     second = cluster.request_pause(is_on=False)
     assert leader.replies[first].code == "unknown_outcome"
@@ -207,20 +214,22 @@ def test_p6_a_pause_that_is_in_the_log_is_not_refused():
 
 # --- the active host never received the pause
 
+
 def test_p6_pause_is_unconfirmed_if_the_active_host_never_received_it():
     cluster = PausableCluster()
     old = cluster.leader
     cluster.request_pause(run_ms=0)
-    cluster.world.run(1)                         # the followers have the entry, but the leader has no ack
+    cluster.world.run(1)  # the followers have the entry, but the leader has no ack
     cut(cluster.world, old)
     cluster.world.run(3000)
     assert not old.published.pause.is_on and old.state != "LEADER", "so its supervisor runs `follower`"
-    new, = cluster.raft_leaders()
+    (new,) = cluster.raft_leaders()
     token = cluster.request_pause(new, run_ms=3000)
     assert new.replies[token].refusal.reason is RefusalReason.PAUSE_UNCONFIRMED
 
 
 # --- the client has timed out
+
 
 def test_p6_pause_does_not_take_effect_after_its_timeout():
     three = ThreeNodes()
@@ -233,7 +242,7 @@ def test_p6_pause_does_not_take_effect_after_its_timeout():
     other.replica.call(three.world.instant, lambda machine, now: machine.requests.expire(token))
     other.tick()
     assert other.replies[token].code == "unknown_outcome"
-    three.world.run(60_000)                      # a slow `leader` hook, or a wait for fencing
+    three.world.run(60_000)  # a slow `leader` hook, or a wait for fencing
     three.start_resources()
     three.world.run(300)
     assert not three.leader.store.pause.is_on

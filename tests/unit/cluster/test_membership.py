@@ -27,8 +27,12 @@ def promoted(match_index=7, ack_age=0, *, may_change=True, has_acked=True):
     if has_acked:
         progress.last_ack = NOW.plus(-ack_age)
     members = [Member("n1", "tcp://h:1", True), Member("n2", "tcp://h:2", False)]
-    core = SimpleNamespace(configuration=configuration("c", members), may_change=may_change,
-                           progress={"n2": progress}, caught_up_index=7)
+    core = SimpleNamespace(
+        configuration=configuration("c", members),
+        may_change=may_change,
+        progress={"n2": progress},
+        caught_up_index=7,
+    )
     wanted, _ = Admissions(HEARTBEAT, ELECTION_MAX).advance(NOW, core, {}, {})
     return wanted is not None and wanted.is_voter("n2")
 
@@ -64,11 +68,14 @@ def admits(address, *, count=3, ack_ms=None, led_ms=60_000, reached="new"):
     progress.last_ack = None if ack_ms is None else NOW.plus(-ack_ms * MS)
     members = [Member(f"n{number}", f"tcp://h:{number}", True) for number in range(1, count + 1)]
     core = SimpleNamespace(
-        configuration=configuration("c", members), may_change=True, caught_up_index=7,
-        progress={member.instance: progress for member in members}, led_since=NOW.plus(-led_ms * MS))
+        configuration=configuration("c", members),
+        may_change=True,
+        caught_up_index=7,
+        progress={member.instance: progress for member in members},
+        led_since=NOW.plus(-led_ms * MS),
+    )
     admissions = Admissions(HEARTBEAT, ELECTION_MAX)
-    there = {
-        address: SimpleNamespace(hello=SimpleNamespace(instance=reached))}
+    there = {address: SimpleNamespace(hello=SimpleNamespace(instance=reached))}
     admissions.submit(NOW, JoinRequest(address, "new"))
     wanted, replies = admissions.advance(NOW, core, there, {})
     assert admissions.advance(NOW, core, there, {}) == (wanted, []), "answered once"
@@ -87,25 +94,35 @@ def test_p7_wiped_member_is_replaced_even_in_a_full_cluster():
     assert admits("tcp://h:9", count=MEMBER_LIMIT) == [RefusalReason.CLUSTER_FULL]
 
 
-@pytest.mark.parametrize("is_settled, lease_ms, is_uninvited", [
-    (True, 100, True), (False, 100, False), (True, 0, False)])
+@pytest.mark.parametrize(
+    "is_settled, lease_ms, is_uninvited", [(True, 100, True), (False, 100, False), (True, 0, False)]
+)
 def test_p7_only_a_current_leader_declares_a_successor_uninvited(is_settled, lease_ms, is_uninvited):
     """A partitioned leader does not know which nodes have been admitted since."""
     core = SimpleNamespace(
-        configuration=configuration("c", [Member("n1", "tcp://h:1", True)]), may_change=True,
-        is_settled=is_settled, view=lambda: SimpleNamespace(lease_end=NOW.plus(lease_ms * MS)))
+        configuration=configuration("c", [Member("n1", "tcp://h:1", True)]),
+        may_change=True,
+        is_settled=is_settled,
+        view=lambda: SimpleNamespace(lease_end=NOW.plus(lease_ms * MS)),
+    )
     admissions = Admissions(HEARTBEAT, ELECTION_MAX)
-    there = {
-        "tcp://h:9": SimpleNamespace(hello=SimpleNamespace(instance="new"))}
+    there = {"tcp://h:9": SimpleNamespace(hello=SimpleNamespace(instance="new"))}
     admissions.submit(NOW, JoinRequest("tcp://h:9", "new", is_successor=True))
     wanted, ((_, reply),) = admissions.advance(NOW, core, there, {})
     assert wanted is None
     assert (reply.is_uninvited, reply.is_final) == (is_uninvited, is_uninvited)
 
 
-@pytest.mark.parametrize("ack_ms, led_ms, replaces", [
-    (SILENCE_MS + 1, 60_000, True), (SILENCE_MS, 60_000, False), (100, 60_000, False),
-    (None, SILENCE_MS + 1, True), (None, SILENCE_MS, False)])
+@pytest.mark.parametrize(
+    "ack_ms, led_ms, replaces",
+    [
+        (SILENCE_MS + 1, 60_000, True),
+        (SILENCE_MS, 60_000, False),
+        (100, 60_000, False),
+        (None, SILENCE_MS + 1, True),
+        (None, SILENCE_MS, False),
+    ],
+)
 def test_p7_member_that_may_be_alive_is_not_replaced(ack_ms, led_ms, replaces):
     found = admits("tcp://h:2", ack_ms=ack_ms, led_ms=led_ms)
     assert found == ([("new", False)] if replaces else [RefusalReason.PREDECESSOR_ALIVE])

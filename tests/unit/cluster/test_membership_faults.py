@@ -45,8 +45,10 @@ def test_p7_nodes_swap_addresses_and_one_loses_its_disk(kept, wiped):
     assert len(world.leaders()) == 1
     found = members(world)
     assert wiped.instance in [m.instance for m in found.values()], wiped.published.waiting_for
-    assert all(found[node.address].instance == node.instance and found[node.address].voter
-               for node in world.nodes.values())
+    assert all(
+        found[node.address].instance == node.instance and found[node.address].voter
+        for node in world.nodes.values()
+    )
 
 
 def transfer_to(world, to):
@@ -63,8 +65,8 @@ def test_p7_reelected_leader_welcomes_a_node_that_another_leader_admitted():
     wiped.kill()
     wiped.wipe()
     start(world, wiped)
-    world.run(2000)                         # `first` waits for the old instance to time out
-    for node in (*others, second):          # as in a rolling restart
+    world.run(2000)  # `first` waits for the old instance to time out
+    for node in (*others, second):  # as in a rolling restart
         transfer_to(world, node)
     while not first.replica.core.configuration.find(wiped.instance):
         world.run(1)
@@ -89,11 +91,11 @@ def test_leave_removes_the_local_host(tmp_path):
     handler = AdminNode(tmp_path, remove=NodeResponse(ErrorCode.REFUSED))
     handler.address = moved.address
     handler.instance = moved.instance
-    handler.refusal("remove", address=moved.address)        # the request that `leave` sends
+    handler.refusal("remove", address=moved.address)  # the request that `leave` sends
     ((_, body),) = handler.submitted
     answer = world.call(moved, RequestKind.REMOVE, body, 1000)
     if answer.code is None:
-        moved.kill()                                        # it is no longer a member
+        moved.kill()  # it is no longer a member
         world.run(30_000)
     assert world.leaders(), f"the wrong member was removed: {answer}"
 

@@ -139,6 +139,6 @@ def test_removed_node_rejoins_as_a_new_instance(removed):
     leader, gone = removed
     before = list(gone.log)
     assert join(gone, leader.address, discards=True) is None
-    leader.world.run(13000)        # the address is free, so there is no old instance to wait for
+    leader.world.run(13000)  # the address is free, so there is no old instance to wait for
     assert progress(gone).is_admitted and leader.replica.core.configuration.find("new")
     assert not leader.replica.core.configuration.find(gone.instance) and gone.log == before

@@ -63,8 +63,14 @@ def test_small_append_is_not_sent_as_urgent(monkeypatch):
     (leader,) = world.leaders()
     seen = []
     send = leader.send
-    monkeypatch.setattr(leader, "send", lambda address, kind, body, urgent: (
-        seen.append((b"small" in body, urgent)), send(address, kind, body, urgent))[1])
+    monkeypatch.setattr(
+        leader,
+        "send",
+        lambda address, kind, body, urgent: (
+            seen.append((b"small" in body, urgent)),
+            send(address, kind, body, urgent),
+        )[1],
+    )
     world.call(leader, RequestKind.PROPOSE, command_format.encode_put(b"small", b"v"))
     assert set(seen) == {(True, False)}
 
@@ -185,7 +191,7 @@ def test_p4_graceful_shutdown_transfers_leadership_within_milliseconds():
     old.tick()
     assert old.state != "LEADER"
     world.run(250)
-    assert not world.leaders()        # it sends heartbeats until its resources have stopped
+    assert not world.leaders()  # it sends heartbeats until its resources have stopped
     old.replica.resign(world.instant)
     old.tick()
     world.run(60)
@@ -200,8 +206,9 @@ def test_p4_transfer_requested_at_a_follower_moves_leadership_to_the_target():
     response = world.call(proxy, RequestKind.TRANSFER, encode_transfer(target.instance, ""))
     assert response == NodeResponse(None, 0, target.instance.encode())
     assert world.leaders() == [target]
-    response = world.call(proxy, RequestKind.TRANSFER, encode_transfer("nobody", ""),
-                         span_ms=TIMING.election_max // MS + 50)
+    response = world.call(
+        proxy, RequestKind.TRANSFER, encode_transfer("nobody", ""), span_ms=TIMING.election_max // MS + 50
+    )
     assert response.refusal == Refusal(RefusalReason.SUCCESSOR_NOT_VOTER, "nobody")
     assert world.leaders() == [target]
 
@@ -280,8 +287,9 @@ def test_join_refusal_expires_unless_repeated():
     assert joiner.published.join_refusal == ""
 
 
-@pytest.mark.parametrize("reply", [
-    JoinReply("another-instance", FULL, True), JoinReply("i0-h-4", FULL, False)])
+@pytest.mark.parametrize(
+    "reply", [JoinReply("another-instance", FULL, True), JoinReply("i0-h-4", FULL, False)]
+)
 def test_temporary_or_misaddressed_join_refusal_is_not_reported(reply):
     world = three()
     leader = world.leaders()[0]

@@ -41,16 +41,19 @@ def bootstrapped():
 
 
 def former(address, members=ALL, removed=ORIGIN):
-    return FormerAddress("a", address, SimpleNamespace(configuration=members,
-                                                       view=lambda: SimpleNamespace(removed=removed)),
-                         Memory())
+    return FormerAddress(
+        "a",
+        address,
+        SimpleNamespace(configuration=members, view=lambda: SimpleNamespace(removed=removed)),
+        Memory(),
+    )
 
 
 def test_p7_node_that_reaches_itself_at_its_former_address_remains_a_copy():
     own = former(NEW)
     assert (own.address, own.disconnected(B, 0, PeerRefusalCode.COPY), own.is_copy) == (A, (), False)
     own.disconnected(A, 0, PeerRefusalCode.COPY)
-    own.disconnected(A, 0, None)         # the original is restarted
+    own.disconnected(A, 0, None)  # the original is restarted
     assert own.is_copy and own.refusal.code is PeerRefusalCode.ORIGINAL_RUNNING
 
 
@@ -88,8 +91,10 @@ def test_p7_a_moved_node_first_dials_only_its_old_address(code, then):
     assert set(node.targets) - {"tcp://h:1"} == then
 
 
-@pytest.mark.parametrize("own", [former(A), former(NEW, known(a=A)), former(NEW, known(b=B, c=C)),
-                                 former(NEW, removed=Position(1, 9))])
+@pytest.mark.parametrize(
+    "own",
+    [former(A), former(NEW, known(a=A)), former(NEW, known(b=B, c=C)), former(NEW, removed=Position(1, 9))],
+)
 def test_no_probe_is_needed_if_no_peer_could_be_misled(own):
     assert (own.address, own.refusal) == ("", None)
 
@@ -120,7 +125,7 @@ def test_p7_copy_is_refused_while_the_original_runs_at_an_unrecorded_address():
     memory.dialed(NEW, "b")
     assert memory.check(hello(A, "a"), hello(NEW, "b")) is None
     assert memory.check(hello(A, "a"), hello(OTHER, "b")).code in SUPERSEDED
-    assert memory.check(hello(B, "a"), hello(OTHER, "b")).code in SUPERSEDED       # a is at b's old address
+    assert memory.check(hello(B, "a"), hello(OTHER, "b")).code in SUPERSEDED  # a is at b's old address
     memory.retain_dial_results((B, C))
     later = hello(OTHER, "b")._replace(incarnation=2)
     assert memory.check(hello(A, "a"), later) is None
@@ -154,14 +159,20 @@ def test_p7_possible_copy_refuses_incoming_connections_but_still_dials():
     assert memory.check(hello(NEW, "a", expected=B), hello(B, "b")) is None
 
 
-@pytest.mark.parametrize("addresses, wanted", [
-    ({}, None), ({"a": A, "b": B}, None), ({"x": NEW}, None),
-    ({"b": NEW}, known(a=A, b=NEW, c=C)),
-    ({"a": B, "b": A}, known(a=B, b=A, c=C)),                       # they swapped
-    ({"a": NEW, "b": OTHER, "c": B}, known(a=NEW, b=OTHER, c=B)),
-    ({"a": C}, None),                                               # the new address of c is not known yet
-    ({"a": C, "b": A}, None), ({"a": C, "b": NEW}, known(a=A, b=NEW, c=C)),
-])
+@pytest.mark.parametrize(
+    "addresses, wanted",
+    [
+        ({}, None),
+        ({"a": A, "b": B}, None),
+        ({"x": NEW}, None),
+        ({"b": NEW}, known(a=A, b=NEW, c=C)),
+        ({"a": B, "b": A}, known(a=B, b=A, c=C)),  # they swapped
+        ({"a": NEW, "b": OTHER, "c": B}, known(a=NEW, b=OTHER, c=B)),
+        ({"a": C}, None),  # the new address of c is not known yet
+        ({"a": C, "b": A}, None),
+        ({"a": C, "b": NEW}, known(a=A, b=NEW, c=C)),
+    ],
+)
 def test_moves_are_recorded_together_without_duplicate_addresses(addresses, wanted):
     assert relocated(ALL, addresses) == wanted
 

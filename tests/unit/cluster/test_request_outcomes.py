@@ -53,12 +53,13 @@ def two_leaders(world, old):
 
 # --- drain
 
+
 def test_drain_does_not_report_an_interim_leader_during_a_slow_stop(tmp_path):
     three = ThreeNodes()
     index = three.start_resources()
     leader = three.leader
-    token = three.submit(RequestKind.TRANSFER)                     # the request that `drain` sends
-    three.world.run(5000)                           # it times out before the stop completes
+    token = three.submit(RequestKind.TRANSFER)  # the request that `drain` sends
+    three.world.run(5000)  # it times out before the stop completes
     expire(three.world, leader, token)
     response = leader.replies[token]
     problem = Node(tmp_path, transfer=response).request("drain")["problem"]
@@ -72,7 +73,7 @@ def test_drain_does_not_report_an_interim_leader_during_another_switchover(tmp_p
     three = ThreeNodes()
     index = three.start_resources()
     leader = three.leader
-    three.submit(RequestKind.TRANSFER)              # like a failed check or preemption
+    three.submit(RequestKind.TRANSFER)  # like a failed check or preemption
     token = three.submit(RequestKind.TRANSFER)
     three.world.run(10)
     problem = Node(tmp_path, transfer=leader.replies[token]).request("drain")["problem"]
@@ -84,7 +85,7 @@ def test_drain_does_not_report_an_interim_leader_during_another_switchover(tmp_p
 
 def test_drain_overtaken_by_undrain_is_reported_as_canceled(tmp_path):
     node = Node(tmp_path)
-    del node.replies[RequestKind.TRANSFER]                       # a slow stop
+    del node.replies[RequestKind.TRANSFER]  # a slow stop
     responses = []
     posted = queue.SimpleQueue()
     post = node.post
@@ -106,6 +107,7 @@ def test_drain_overtaken_by_undrain_is_reported_as_canceled(tmp_path):
 
 
 # --- remove
+
 
 def test_uncommitted_removal_does_not_make_a_retry_report_not_found():
     world, leader = bootstrapped()
@@ -138,6 +140,7 @@ def test_deposed_leader_does_not_report_not_found():
 
 # --- fence confirm
 
+
 def five_without_proof():
     """Return (world, new, old), where `new` is waiting for `old` to be fenced."""
     world = World(needs_proof=True)
@@ -147,13 +150,13 @@ def five_without_proof():
     for node in world.nodes.values():
         send_report(world, node, report(STOPPED, 0, 0, True, 5_000_000_000))
     world.run(100)
-    old, = world.leaders()
+    (old,) = world.leaders()
     index = old.published.record
     send_report(world, old, report(RUNNING, index, 0, True, 5_000_000_000))
     world.run(100)
     old.kill()
     world.run(8000)
-    new, = raft_leaders(world)
+    (new,) = raft_leaders(world)
     assert new.state == "CANDIDATE" and new.published.wait.needs_proof
     return world, new, old
 
@@ -171,7 +174,7 @@ def test_deposed_leader_does_not_accept_fence_confirm():
     response = stale.replies.get(token)
     heal()
     world.run(60_000)
-    leader, = raft_leaders(world)
+    (leader,) = raft_leaders(world)
     is_waiting = leader.state == "CANDIDATE" and leader.published.wait.needs_proof
     assert not (is_waiting and response and response.code is None), '"h1 counts as off"'
 
@@ -182,9 +185,9 @@ def test_fence_confirm_does_not_apply_to_a_later_failure():
     first = three.start_resources()
     world = three.world
     host = three.leader
-    host.kill()                                      # power failure
+    host.kill()  # power failure
     world.run(8000)
-    second, = raft_leaders(world)
+    (second,) = raft_leaders(world)
     isolated = next(node for node in world.nodes.values() if node not in (host, second))
     heal = cut(world, isolated)
     world.run(3000)
@@ -192,11 +195,11 @@ def test_fence_confirm_does_not_apply_to_a_later_failure():
     world.run(int(FENCE_CONFIRM_S * 1000))
     expire(world, isolated, token)
     assert isolated.replies[token].code == "no_leader"
-    host.start()                                     # the power is back
+    host.start()  # the power is back
     host.tick()
     send_report(world, host, report(STOPPED, 0, first, True, 5_000_000_000))
     world.run(5000)
-    leader, = raft_leaders(world)
+    (leader,) = raft_leaders(world)
     if leader is not host:
         taken = leader.published.record
         submit(world, leader, RequestKind.TRANSFER, encode_transfer(host.instance, ""), 100)
@@ -207,11 +210,12 @@ def test_fence_confirm_does_not_apply_to_a_later_failure():
     assert host.state == "LEADER" and index > first
     send_report(world, host, report(RUNNING, index, first, True, 5_000_000_000))
     world.run(1000)
-    host.alive = False                               # the node hangs while its resources keep running
+    host.alive = False  # the node hangs while its resources keep running
     heal()
     world.run(30_000)
-    leader, = raft_leaders(world)
+    (leader,) = raft_leaders(world)
     assert leader.state == "CANDIDATE" and leader.published.wait.needs_proof, "the confirmation has expired"
+
 
 def test_fence_confirm_waits_only_briefly_for_a_leader(tmp_path, monkeypatch):
     spans = []
@@ -223,6 +227,7 @@ def test_fence_confirm_waits_only_briefly_for_a_leader(tmp_path, monkeypatch):
 
 # --- hook rerun, transfer
 
+
 def test_interrupted_rerun_has_an_unknown_outcome(tmp_path):
     three = ThreeNodes()
     index = three.start_resources()
@@ -233,7 +238,7 @@ def test_interrupted_rerun_has_an_unknown_outcome(tmp_path):
     three.world.run(100)
     again = three.record(leader)
     assert again > index
-    three.report(leader, STARTING, again, stopped_through=index)    # the new `leader` hook runs
+    three.report(leader, STARTING, again, stopped_through=index)  # the new `leader` hook runs
     cut(three.world, leader)
     three.world.run(3000)
     assert Node(tmp_path, rerun=leader.replies[token]).refusal("rerun")[0] == "unknown_outcome"
@@ -244,7 +249,7 @@ def test_interrupted_transfer_does_not_claim_that_nothing_changed():
     three.start_resources()
     leader = three.leader
     token = three.submit(RequestKind.TRANSFER)
-    three.world.run(1000)                            # `follower` runs
+    three.world.run(1000)  # `follower` runs
     cut(three.world, leader)
     three.world.run(3000)
     response = leader.replies[token]
@@ -257,7 +262,7 @@ def test_interrupted_leader_removal_has_an_unknown_outcome():
     leader = three.leader
     world = three.world
     token = submit(world, leader, RequestKind.REMOVE, encode_removal(leader.address, forced=False), 500)
-    three.report(leader, STOPPED, stopped_through=index)           # its resources have stopped
+    three.report(leader, STOPPED, stopped_through=index)  # its resources have stopped
     while leader.replica.core.role == "leader":
         world.run(1)
     for node in world.nodes.values():
@@ -282,10 +287,11 @@ def test_transfer_fails_if_leadership_returns_to_the_same_host(tmp_path):
     three.report(former, STOPPED, stopped_through=index)
     while token not in former.replies:
         world.run(1)
-    successor = next(node for node in world.nodes.values()
-                     if node.instance.encode() == former.replies[token].value)
+    successor = next(
+        node for node in world.nodes.values() if node.instance.encode() == former.replies[token].value
+    )
     assert successor is not witness
-    successor.kill()                                 # or its check has just failed
+    successor.kill()  # or its check has just failed
     token = submit(world, former, RequestKind.TAKEN_OVER, b"", 6000)
     assert raft_leaders(world) == [former] and former.state == "LEADER"
     index = three.start_resources()
@@ -298,10 +304,11 @@ def test_transfer_fails_if_leadership_returns_to_the_same_host(tmp_path):
 
 # --- upgrade
 
+
 def test_appended_upgrade_does_not_claim_that_nothing_changed(newer):
     world, leader, nodes = cluster(2, 2, 2)
     others = [node for node in nodes if node is not leader]
-    first = submit(world, leader, RequestKind.FINISH_UPGRADE, b"", 2)       # the followers persist the entry
+    first = submit(world, leader, RequestKind.FINISH_UPGRADE, b"", 2)  # the followers persist the entry
     others[0].kill()
     others[1].kill()
     expire(world, leader, first)
@@ -318,13 +325,14 @@ def test_appended_upgrade_does_not_claim_that_nothing_changed(newer):
 
 # --- all modifying requests
 
+
 def test_frozen_daemon_drops_requests_whose_clients_have_disconnected(tmp_path, monkeypatch):
     """During SIGSTOP or suspend the kernel queues the request, and its timeout starts only when read."""
     path = str(tmp_path / "s")
     node = Served()
     found = []
     monkeypatch.setattr(rpc, "is_closed", lambda sock: found.append(is_closed(sock)) or found[-1])
-    frozen = CommandServer(None, path, node)         # it listens, and no thread runs
+    frozen = CommandServer(None, path, node)  # it listens, and no thread runs
     with socket.socket(socket.AF_UNIX) as client:
         client.connect(path)
         client.sendall(b'{"action": "put", "key": "k", "value": "old", "timeoutMs": 100}\n')

@@ -102,11 +102,11 @@ def lead_lose_and_lead_again(node):
 def test_overwritten_requests_are_proposed_again(node):
     lead_lose_and_lead_again(node)
     node.append(4, {3: 6})
-    assert node.replies == []                        # 2:5 and 2:6 could still be committed elsewhere
+    assert node.replies == []  # 2:5 and 2:6 could still be committed elsewhere
     node.proposed.clear()
     node.requests.apply(Entry(4, 5, NOOP, b""))
     node.tick(4, "own", leads=True)
-    assert node.proposed == [1, 2]                   # now neither can be, so both are proposed again
+    assert node.proposed == [1, 2]  # now neither can be, so both are proposed again
     for token, index in ((1, 7), (2, 8)):
         node.requests.accepted([Accepted(token, 4, index)])
     for index in (6, 7, 8):
@@ -121,7 +121,7 @@ def test_request_beyond_the_new_log_is_rejected_without_further_writes(node):
     node.requests.accepted([Accepted(-1, 2, 12)])
     node.tick(3, "other")
     node.requests.apply(Entry(3, 5, NOOP, b""))
-    (request, response), = node.requests.take_responses()
+    ((request, response),) = node.requests.take_responses()
     assert (request.origin, response) == (("sender", 9), refuse(Refusal(RefusalReason.NO_LEADER)))
 
 
@@ -153,7 +153,7 @@ def test_waiting_request_is_resent_when_the_same_leader_is_reelected(node):
     node.submit(1)
     node.reply(1, NodeResponse(ErrorCode.NO_LEADER))
     node.tick(2, "other")
-    assert node.sent == [("other", 1)]               # in this term it will not lead again
+    assert node.sent == [("other", 1)]  # in this term it will not lead again
     node.tick(3, "other")
     assert node.sent == [("other", 1)] * 2
 
@@ -191,8 +191,13 @@ def test_late_refusal_from_the_previous_leader_is_ignored(node):
 
 
 def test_p8_malformed_forwarded_removal_leaves_no_state():
-    requests = ClientRequests(Store(), lambda now, given: None, lambda address, body: True,
-                              {RequestKind.REMOVE: Removals("own")}, STORE_LIMIT)
+    requests = ClientRequests(
+        Store(),
+        lambda now, given: None,
+        lambda address, body: True,
+        {RequestKind.REMOVE: Removals("own")},
+        STORE_LIMIT,
+    )
     now = Instant(0, 0)
     requests.observe_leader(now, View(LEADER, 2, "own", now, 0, 0, NO_MEMBERS), "own")
     with pytest.raises(ProtocolError):

@@ -160,7 +160,7 @@ def test_p6_resources_keep_running_while_a_transfer_waits_for_its_successor(thre
     index = three.start_resources()
     other = three.others[0]
     stop(three, other)
-    three.world.run(7)                  # so that the deadline does not fall on a heartbeat
+    three.world.run(7)  # so that the deadline does not fall on a heartbeat
     token = three.submit(to=other.instance)
     three.world.run(ELECTION_MAX_MS - 1)
     assert token not in three.leader.replies
@@ -274,7 +274,7 @@ def test_taken_over_on_a_frozen_leader_is_forwarded_to_its_successor(three):
     # The node loses leadership and learns of the new leader in the same tick.
     former = three.leader
     token = three.submit(RequestKind.TAKEN_OVER)
-    former.alive = False                                   # like SIGSTOP: connections stay open
+    former.alive = False  # like SIGSTOP: connections stay open
     three.world.run(4000)
     (three.leader,) = three.world.leaders()
     while not any(node is former for _, node, *_ in three.world.queue):
@@ -335,7 +335,7 @@ def test_p6_drained_leader_stops_its_resources_before_the_transfer(three):
     assert not any("to stop its resources" in line for line in second.decisions)
     three.leader.replica.set_drained(False)
     three.world.run(3000)
-    assert three.world.leaders() == [second]          # no failback
+    assert three.world.leaders() == [second]  # no failback
 
 
 def test_1_8_drained_leader_without_a_successor_is_an_interim_leader(three):

@@ -35,36 +35,46 @@ def test_p6_done_entry_closes_only_the_record_with_its_index():
     assert next_record(None, 10, 3, encode_done(7)) is None
 
 
-@pytest.mark.parametrize("record", [
-    None, Record(7, 2, "n1", 3, 40), Record(7, 2, "n1", 3, 40, True),
-    Record(7, 2, "n1", 3, 40, False, False, 2)])
+@pytest.mark.parametrize(
+    "record",
+    [
+        None,
+        Record(7, 2, "n1", 3, 40),
+        Record(7, 2, "n1", 3, 40, True),
+        Record(7, 2, "n1", 3, 40, False, False, 2),
+    ],
+)
 def test_record_round_trips_through_a_snapshot(record):
     for pause in (Pause(), Pause(9, True, 1_800_000_000), Pause(9, True, 1_800_000_000, "root@h2")):
         assert decode_state(encode_state(record, pause)) == (record, pause)
 
 
-@pytest.mark.parametrize("body", [
-    b"", b"\x01", b"\x05" + bytes(8), encode_done(1) + b"x", b"\x01" + bytes(16)])
+@pytest.mark.parametrize(
+    "body", [b"", b"\x01", b"\x05" + bytes(8), encode_done(1) + b"x", b"\x01" + bytes(16)]
+)
 def test_malformed_entry_is_rejected(body):
     with pytest.raises(Malformed):
         next_record(None, 1, 1, body)
 
 
-@pytest.mark.parametrize("body", [
-    bytes(16), bytes(17) + b"\x02n", bytes(53), bytes(53) + b"\xff", bytes(53) + b"n" * 65])
+@pytest.mark.parametrize(
+    "body", [bytes(16), bytes(17) + b"\x02n", bytes(53), bytes(53) + b"\xff", bytes(53) + b"n" * 65]
+)
 def test_malformed_record_is_rejected(body):
     with pytest.raises(Malformed):
         decode_state(body)
 
 
-@pytest.mark.parametrize("body", [
-    b"", b"\x00" + bytes(8), b"\x06" + bytes(8), encode_notice(Notice.STOPPED, 1) + b"x"])
+@pytest.mark.parametrize(
+    "body", [b"", b"\x00" + bytes(8), b"\x06" + bytes(8), encode_notice(Notice.STOPPED, 1) + b"x"]
+)
 def test_malformed_notice_is_rejected(body):
     with pytest.raises(ProtocolError):
         decode_notice(body)
 
 
 # --- no wait
+
 
 def test_without_a_hook_there_is_no_record_and_no_wait():
     node = Node(has_work=False)
@@ -194,6 +204,7 @@ def test_p6_third_leader_waits_for_the_second_if_it_took_over():
 
 # --- VIPs
 
+
 def use_vips(node, limit_ms=0):
     """Give the host VIPs that the kernel removes within 1.6 s."""
     node.takeover.host = report(STOPPED, 0, 0, True, limit_ms * MS, vip_expiry_ns=1600 * MS)
@@ -232,6 +243,7 @@ def test_p6_takeover_delay_is_at_least_the_vip_expiry():
 
 
 # --- another host's supervisor has died
+
 
 def orphan(node, ms, instance="n1", before=0):
     notice = encode_notice(Notice.ORPHANED, node.log.last.index - before)
@@ -374,6 +386,7 @@ def test_p6_without_a_report_only_the_hosts_open_record_is_orphaned():
 
 # --- this host's record
 
+
 def test_p6_reelected_leader_keeps_its_record_until_its_resources_stop():
     node = Node()
     first = node.poll(0, 2).record
@@ -410,7 +423,7 @@ def test_p6_local_stop_failure_causes_no_wait_and_keeps_the_record_open():
 def test_p6_new_supervisor_stops_leftover_resources_first():
     log = log_with_open_record()
     node = Node("n1", log=log)
-    node.supervisor(RUNNING, 0)            # it is recovering from the journal
+    node.supervisor(RUNNING, 0)  # it is recovering from the journal
     plan = node.poll(1000, 5, 1000)
     assert plan.blocker == "waiting for this host's previous resources to stop" and not plan.record
     assert node.poll(30_900, 5, 1000).blocker, "its supervisor reports them as running"
@@ -489,6 +502,7 @@ def test_p6_shorter_stop_timeout_leaves_the_record_unchanged():
 
 # --- switchover
 
+
 def test_p6_yielding_leader_starts_nothing_and_is_clear_once_its_record_is_closed():
     node = Node()
     first = node.poll(0, 2).record
@@ -534,11 +548,12 @@ def test_p6_stopping_leader_is_settled_once_its_stop_is_committed():
 
 # --- a leader that stalled
 
+
 def test_p6_stall_does_not_count_as_silence():
     log = log_with_open_record(1000)
     node = Node("n2", 1000, log)
     assert node.poll(400, 3).until == at(1000)
-    node.polled_ms = 2990                     # SIGSTOP in between
+    node.polled_ms = 2990  # SIGSTOP in between
     assert node.poll(3000, 3).until == at(3700)
     node.takeover.receive_notice(at(3500), "n1", encode_notice(Notice.STOPPING, log.last.index))
     assert node.poll(3700, 3).blocker, "it would have missed this notice"

@@ -13,24 +13,27 @@ from raftctl.failover.notices import encode_notice
 
 
 def states(three):
-    return {node.address: (node.state, node.published.cause)
-            for node in three.world.nodes.values() if node.alive}
+    return {
+        node.address: (node.state, node.published.cause) for node in three.world.nodes.values() if node.alive
+    }
 
 
 # --- the awaited host is removed
 
+
 def remove(three, new, old):
     token = three.submit(RequestKind.REMOVE, encode_removal(old.address, forced=False).decode("latin-1"), new)
     three.world.run(100)
-    assert token in new.replies          # removed, or refused
+    assert token in new.replies  # removed, or refused
 
 
 def notify(three, new, old, notice, index, span_ms):
     """Deliver `notice` from the supervisor of `old` every 100 ms."""
     body = encode_notice(notice, index)
     for _ in range(0, span_ms, 100):
-        new.replica.call(three.world.instant,
-                         lambda node, now: node.leadership.receive_notice(now, old.instance, body))
+        new.replica.call(
+            three.world.instant, lambda node, now: node.leadership.receive_notice(now, old.instance, body)
+        )
         new.tick()
         three.world.run(100)
 
@@ -44,7 +47,9 @@ def slow_stop(**settings):
     three.world.run(50)
     old.kill()
     three.world.run(2500)
-    new, = (node for node in three.world.nodes.values() if node.alive and node.replica.core.role == "leader")
+    (new,) = (
+        node for node in three.world.nodes.values() if node.alive and node.replica.core.role == "leader"
+    )
     notify(three, new, old, Notice.STOPPING, index, 3000)
     assert new.state == "CANDIDATE" and "to stop its resources" in new.published.cause
     return three, index, old, new
@@ -74,10 +79,11 @@ def test_p6_fencing_continues_after_a_removal_request():
 
 # --- shutdown while a record is being committed
 
+
 def test_p6_shutdown_closes_a_record_under_which_nothing_started():
     three = ThreeNodes(hooked=False, needs_proof=True)
     for node in three.world.nodes.values():
-        three.report(node, STOPPED)              # the leader proposes its record in this tick
+        three.report(node, STOPPED)  # the leader proposes its record in this tick
     leader = three.leader
     assert leader.store.takeover is None
     leader.replica.stop(three.world.instant)

@@ -48,22 +48,32 @@ def append(kind, body):
     return Append(3, 1, 500_000_000, 1, ORIGIN, 0, (Entry(3, 1, kind, body),))
 
 
-@pytest.mark.parametrize("kind, body", [
-    (COMMAND, encode_put(b"k", b"v")), (TAKEOVER, encode_open("i-h1", HOUR, 0)), (TAKEOVER, encode_done(7)),
-])
+@pytest.mark.parametrize(
+    "kind, body",
+    [
+        (COMMAND, encode_put(b"k", b"v")),
+        (TAKEOVER, encode_open("i-h1", HOUR, 0)),
+        (TAKEOVER, encode_done(7)),
+    ],
+)
 def test_valid_entries_are_accepted(kind, body):
     assert read(append(kind, body)).entries[0].body == body
 
 
-@pytest.mark.parametrize("kind, body, problem", [
-    (COMMAND, b"", "store command truncated"), (COMMAND, b"\x09\x00", "unknown operation 9"),
-    (TAKEOVER, b"\x01", "takeover entry"),
-    (TAKEOVER, encode_open("i-h1", HOUR + 1, 0), "delay 3600000000001 ns"),
-    (TAKEOVER, encode_open("i;h1", 0, 0), "takeover entry: instance i;h1"),
-    (TAKEOVER, encode_pause(1 << 63, is_on=True), "pause at Unix time 9223372036854775808"),
-    (TAKEOVER, encode_pause(0, "a\x1b[2J", is_on=True), "by 'a"),
-    (LEVEL, b"", "format level length: 0"), (LEVEL, b"\xff", "format level 255 needs a newer raftctl"),
-])
+@pytest.mark.parametrize(
+    "kind, body, problem",
+    [
+        (COMMAND, b"", "store command truncated"),
+        (COMMAND, b"\x09\x00", "unknown operation 9"),
+        (TAKEOVER, b"\x01", "takeover entry"),
+        (TAKEOVER, encode_open("i-h1", HOUR + 1, 0), "delay 3600000000001 ns"),
+        (TAKEOVER, encode_open("i;h1", 0, 0), "takeover entry: instance i;h1"),
+        (TAKEOVER, encode_pause(1 << 63, is_on=True), "pause at Unix time 9223372036854775808"),
+        (TAKEOVER, encode_pause(0, "a\x1b[2J", is_on=True), "by 'a"),
+        (LEVEL, b"", "format level length: 0"),
+        (LEVEL, b"\xff", "format level 255 needs a newer raftctl"),
+    ],
+)
 def test_p8_entry_that_would_crash_or_stall_every_node_is_rejected(kind, body, problem):
     with pytest.raises(ProtocolError, match=problem):
         read(append(kind, body))
@@ -83,10 +93,15 @@ def test_p8_malformed_first_snapshot_chunk_is_rejected():
             read(install(size, data))
 
 
-@pytest.mark.parametrize("message", [
-    Release("i-h1", 3, 7), TimeoutNow(Release("i-h1", 3, 7, "i-h2"), ORIGIN), Vote(8, ORIGIN),
-    Vote(8, ORIGIN, Release("i-h2", 3, 7, "i-h1")),
-])
+@pytest.mark.parametrize(
+    "message",
+    [
+        Release("i-h1", 3, 7),
+        TimeoutNow(Release("i-h1", 3, 7, "i-h2"), ORIGIN),
+        Vote(8, ORIGIN),
+        Vote(8, ORIGIN, Release("i-h2", 3, 7, "i-h1")),
+    ],
+)
 def test_p4_peer_cannot_release_or_campaign_on_behalf_of_another(message):
     assert read(message) == message
     if message != Vote(8, ORIGIN):
@@ -115,12 +130,19 @@ REQUEST = {"address": "tcp://h:1", "instance": "i-h1", "isSuccessor": False}
 REPLY = codec.encode(JoinReply("i-h1", Refusal(RefusalReason.UNINVITED), True))
 
 
-@pytest.mark.parametrize("read_body, honest, forged", [
-    (decode_join, REQUEST, {"address": "tcp://h:1/../x"}), (decode_join, REQUEST, {"address": 7}),
-    (decode_join, REQUEST, {"address": f"tcp://{'h' * 300}:1"}), (decode_join, REQUEST, {"instance": "i;h1"}),
-    (decode_join, REQUEST, {"isSuccessor": "no"}), (decode_join_reply, REPLY, {"refusal": ""}),
-    (decode_join_reply, REPLY, {"instance": "a\nb"}), (decode_join_reply, REPLY, {"isFinal": None}),
-])
+@pytest.mark.parametrize(
+    "read_body, honest, forged",
+    [
+        (decode_join, REQUEST, {"address": "tcp://h:1/../x"}),
+        (decode_join, REQUEST, {"address": 7}),
+        (decode_join, REQUEST, {"address": f"tcp://{'h' * 300}:1"}),
+        (decode_join, REQUEST, {"instance": "i;h1"}),
+        (decode_join, REQUEST, {"isSuccessor": "no"}),
+        (decode_join_reply, REPLY, {"refusal": ""}),
+        (decode_join_reply, REPLY, {"instance": "a\nb"}),
+        (decode_join_reply, REPLY, {"isFinal": None}),
+    ],
+)
 def test_p8_invalid_join_request_or_reply_is_rejected(read_body, honest, forged):
     assert read_body(json.dumps(honest).encode()).instance == "i-h1"
     with pytest.raises(ProtocolError):

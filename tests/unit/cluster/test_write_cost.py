@@ -50,8 +50,12 @@ def counted(monkeypatch, owner, name, matches=lambda *_: True):
 
 def test_concurrent_writes_share_one_append_one_encoding_and_one_disk_write(monkeypatch):
     world, leader = three_nodes()
-    appends = counted(monkeypatch, transport, "encode_message",
-                      lambda message: isinstance(message, Append) and message.entries)
+    appends = counted(
+        monkeypatch,
+        transport,
+        "encode_message",
+        lambda message: isinstance(message, Append) and message.entries,
+    )
     sent = counted(monkeypatch, leader, "send", lambda address, kind, body, urgent: PUT in body)
     writes = counted(monkeypatch, leader, "submit")
     for _ in range(8):
@@ -59,9 +63,9 @@ def test_concurrent_writes_share_one_append_one_encoding_and_one_disk_write(monk
     leader.tick()
     world.run(20)
     assert len(leader.replies) == 8
-    assert [len(message.entries) for message, in appends] == [8]
+    assert [len(message.entries) for (message,) in appends] == [8]
     assert len(sent) == 2 and sent[0][2] is sent[1][2]
-    assert [len(write.entries) for write, in writes] == [8]
+    assert [len(write.entries) for (write,) in writes] == [8]
 
 
 def test_entry_has_the_same_encoding_on_disk_and_wire_and_its_body_is_not_copied():
@@ -74,7 +78,7 @@ def test_entry_has_the_same_encoding_on_disk_and_wire_and_its_body_is_not_copied
 def test_write_does_not_trigger_a_reconcile(monkeypatch):
     world, leader = three_nodes()
     while leader.replica.core._state.heartbeat_due != world.instant.plus(50 * MS):
-        world.run(1)                 # until halfway between two heartbeats
+        world.run(1)  # until halfway between two heartbeats
     reconciles = counted(monkeypatch, Node, "_reconcile")
     views = counted(monkeypatch, Core, "view")
     assert world.call(leader, RequestKind.PROPOSE, PUT, 5).code is None
@@ -85,7 +89,7 @@ def test_heartbeats_publish_the_renewed_lease_without_a_reconcile(monkeypatch):
     world, leader = three_nodes()
     world.run(1000)
     reconciles = counted(monkeypatch, Node, "_reconcile", lambda node, now: node is leader.replica)
-    world.run(5000)                  # fifty heartbeats
+    world.run(5000)  # fifty heartbeats
     assert len(reconciles) <= 6
     assert leader.published.state(world.instant, leader.instance) == "LEADER"
 
@@ -97,9 +101,9 @@ def test_ack_of_an_old_round_does_not_recompute_the_lease(monkeypatch):
     renewals = counted(monkeypatch, lease, "renew", lambda state, now: state.own == leader.instance)
     leader.replica.submit(world.instant, NodeRequest(world.count(), RequestKind.PROPOSE, PUT))
     leader.tick()
-    world.run(4)                     # less than a heartbeat: no new round
+    world.run(4)  # less than a heartbeat: no new round
     assert len(counts) >= 2
-    assert len(renewals) <= 1        # only for the local write
+    assert len(renewals) <= 1  # only for the local write
 
 
 def test_read_is_confirmed_by_its_own_round():
@@ -118,7 +122,7 @@ def test_read_is_confirmed_by_the_fastest_follower(slow, monkeypatch):
         progress.latency_ns = 2 * MS if number == slow else MS
     sent = counted(monkeypatch, leader, "send")
     assert world.call(leader, RequestKind.READ, b"key", 5).code == "not_found"
-    (address, *_), = sent
+    ((address, *_),) = sent
     assert world.nodes[str(address)].instance == peers[1 - slow][0]
 
 
@@ -129,14 +133,14 @@ def test_read_falls_back_to_the_other_follower_at_the_next_heartbeat(monkeypatch
         world.run(1)
     sent = counted(monkeypatch, leader, "send")
     assert world.call(leader, RequestKind.READ, b"key", 5).value == b"v" * 100
-    (address, *_), = sent
+    ((address, *_),) = sent
     monkeypatch.setattr(world.nodes[str(address)].replica, "receive", lambda *_: None)
     token = world.count()
     leader.replica.submit(world.instant, NodeRequest(token, RequestKind.READ, b"key"))
     leader.tick()
     world.run(40)
     assert token not in leader.replies
-    world.run(10)                    # the next heartbeat goes to both
+    world.run(10)  # the next heartbeat goes to both
     assert leader.replies[token].value == b"v" * 100
     assert world.call(leader, RequestKind.READ, b"key", 5).value == b"v" * 100
 
@@ -151,7 +155,9 @@ def test_p2_batch_shares_one_timestamp_taken_after_it_arrived(monkeypatch):
     machine = SimpleNamespace(
         submit=lambda now, item: calls.append(("request", now.boot)),
         persisted=lambda now, *_: calls.append(("disk", now.boot)),
-        tick=lambda now: now.plus(10 ** 12), core=SimpleNamespace(role=FOLLOWER))
+        tick=lambda now: now.plus(10**12),
+        core=SimpleNamespace(role=FOLLOWER),
+    )
     batches = [
         [
             NodeRequest(1, RequestKind.PROPOSE, PUT),

@@ -65,17 +65,39 @@ def test_the_single_node_example_loads_unchanged(tmp_path):
     loaded = read(tmp_path, SINGLE)
     path = str(tmp_path / "n1.json")
     node = NodeConfig(
-        path=path, address=BOTH[0], listen_host="localhost", command_host="127.0.0.1", command_port=10000,
-        name="localhost", cluster_nodes=(), heartbeat_ns=50 * MILLISECOND, election_min_ns=200 * MILLISECOND,
-        election_max_ns=SECOND, join=None, data_dir="/var/lib/raftctl/8089", data_dir_is_default=True,
-        log_file="/var/log/raft-daemon-1.log", log_level="info", events=(), secret_file=None, secrets=(),
-        insecure=False, service_name="raft-daemon-1", description="raftctl node tcp://localhost:8089",
+        path=path,
+        address=BOTH[0],
+        listen_host="localhost",
+        command_host="127.0.0.1",
+        command_port=10000,
+        name="localhost",
+        cluster_nodes=(),
+        heartbeat_ns=50 * MILLISECOND,
+        election_min_ns=200 * MILLISECOND,
+        election_max_ns=SECOND,
+        join=None,
+        data_dir="/var/lib/raftctl/8089",
+        data_dir_is_default=True,
+        log_file="/var/log/raft-daemon-1.log",
+        log_level="info",
+        events=(),
+        secret_file=None,
+        secrets=(),
+        insecure=False,
+        service_name="raft-daemon-1",
+        description="raftctl node tcp://localhost:8089",
         user=None,
-    )  # fmt: skip
+    )
     assert loaded.nodes == (node,)
     assert loaded[:2] == (path, False)
-    assert loaded[3:] == ("/var/log/raft-daemon-1.log", "info", "raft-daemon-1", node.description, None,
-                           False)
+    assert loaded[3:] == (
+        "/var/log/raft-daemon-1.log",
+        "info",
+        "raft-daemon-1",
+        node.description,
+        None,
+        False,
+    )
 
 
 def test_the_cluster_example_loads_unchanged(tmp_path):
@@ -130,17 +152,20 @@ def test_key_names_are_distinct_and_their_fields_exist():
         assert key.field in ("", *(schema.Config if key.scope is schema.Scope.FILE else NodeConfig)._fields)
 
 
-@pytest.mark.parametrize("fields, expected", [
-    ({}, (100, 2000, 2400)),
-    ({"election__min": 300}, (75, 300, 1000)),
-    ({"election__min": "2 s"}, (100, 2000, 2400)),
-    ({"election__min": "10 s"}, (100, 10_000, 12_000)),
-    ({"election__max": 360}, (75, 300, 360)),
-    ({"election__max": 20}, (5, 20, 20)),
-    ({"election__max": "5 s"}, (100, 2000, 5000)),
-    ({"election__min": 100, "election__max": 100}, (25, 100, 100)),
-    ({"heartbeat": 249}, (249, 2000, 2400)),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "fields, expected",
+    [
+        ({}, (100, 2000, 2400)),
+        ({"election__min": 300}, (75, 300, 1000)),
+        ({"election__min": "2 s"}, (100, 2000, 2400)),
+        ({"election__min": "10 s"}, (100, 10_000, 12_000)),
+        ({"election__max": 360}, (75, 300, 360)),
+        ({"election__max": 20}, (5, 20, 20)),
+        ({"election__max": "5 s"}, (100, 2000, 5000)),
+        ({"election__min": 100, "election__max": 100}, (25, 100, 100)),
+        ({"heartbeat": 249}, (249, 2000, 2400)),
+    ],
+)
 def test_unset_timeouts_are_derived_from_set_ones(tmp_path, fields, expected):
     node = node_of(tmp_path, **fields)
     found = (node.heartbeat_ns, node.election_min_ns, node.election_max_ns)
@@ -167,12 +192,15 @@ def test_relative_config_path_yields_absolute_paths(tmp_path, monkeypatch):
 
 
 def test_events_are_canonicalized_and_ordered(tmp_path):
-    node = node_of(tmp_path, events={
-        "end": ["/d.sh", "--now", ""],
-        "Follower": {"run": ["/b.py", "x"], "timeout": "5 s", "RETRY": 2},
-        "initialize": {"run": "/c.sh"},
-        "leader": "/a.sh",
-    })  # fmt: skip
+    node = node_of(
+        tmp_path,
+        events={
+            "end": ["/d.sh", "--now", ""],
+            "Follower": {"run": ["/b.py", "x"], "timeout": "5 s", "RETRY": 2},
+            "initialize": {"run": "/c.sh"},
+            "leader": "/a.sh",
+        },
+    )
     assert node.events == (
         ("leader", Script(("/a.sh",), 30 * SECOND, 0)),
         ("follower", Script(("/b.py", "x"), 5 * SECOND, 2)),
@@ -181,12 +209,25 @@ def test_events_are_canonicalized_and_ordered(tmp_path):
     )
 
 
-@pytest.mark.parametrize("written, event", [
-    ("state change", "state"), ("stateChange", "state"), ("heartbeat timeout", "candidate"),
-    ("listen", "start"), ("initialize", "start"), ("end", "stop"), ("leader change", "leader change"),
-    ("leaderChange", "leader change"), ("Leader_Change", "leader change"), ("quorum-lost", "quorum lost"),
-    ("QuorumRegained", "quorum regained"), ("join", "join"), ("leave", "leave"), ("candidate", "candidate"),
-])
+@pytest.mark.parametrize(
+    "written, event",
+    [
+        ("state change", "state"),
+        ("stateChange", "state"),
+        ("heartbeat timeout", "candidate"),
+        ("listen", "start"),
+        ("initialize", "start"),
+        ("end", "stop"),
+        ("leader change", "leader change"),
+        ("leaderChange", "leader change"),
+        ("Leader_Change", "leader change"),
+        ("quorum-lost", "quorum lost"),
+        ("QuorumRegained", "quorum regained"),
+        ("join", "join"),
+        ("leave", "leave"),
+        ("candidate", "candidate"),
+    ],
+)
 def test_event_names_accept_any_spelling_and_legacy_aliases(tmp_path, written, event):
     assert [name for name, _ in node_of(tmp_path, events={written: "/a.sh"}).events] == [event]
 
@@ -207,8 +248,8 @@ def test_ipv6_addresses_are_canonicalized(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "address", ["tcp://[fe80::1%25eth0]:1", "tcp://[2001:db8::1]:1", "tcp://node_1.lan.:1",
-                "tcp://xn--kln-sna:1"]
+    "address",
+    ["tcp://[fe80::1%25eth0]:1", "tcp://[2001:db8::1]:1", "tcp://node_1.lan.:1", "tcp://xn--kln-sna:1"],
 )
 def test_all_address_forms_are_accepted(tmp_path, address):
     if "%" in address:
@@ -259,40 +300,70 @@ def test_cluster_nodes_are_sorted_and_include_this_node(tmp_path):
 
 def test_shared_file_sets_witness_and_priorities(tmp_path):
     add_secret(tmp_path)
-    path = write(tmp_path, {"clusterNodes": ["tcp://h1:8089", "tcp://h2:8089"], "witness": "tcp://h3:8089",
-                            "priorities": {"H2": 150}})
-    found = [load(path, environ={}, as_root=True, bind_problem=assume(host)).nodes[0]
-             for host in ("h1", "h2", "h3")]
+    path = write(
+        tmp_path,
+        {
+            "clusterNodes": ["tcp://h1:8089", "tcp://h2:8089"],
+            "witness": "tcp://h3:8089",
+            "priorities": {"H2": 150},
+        },
+    )
+    found = [
+        load(path, environ={}, as_root=True, bind_problem=assume(host)).nodes[0]
+        for host in ("h1", "h2", "h3")
+    ]
     assert [(node.address.host, node.priority) for node in found] == [("h1", 100), ("h2", 150), ("h3", 0)]
     assert {node.cluster_nodes for node in found} == {HOSTS}
 
 
 def test_witness_has_no_resource_scripts(tmp_path):
     add_secret(tmp_path)
-    path = write(tmp_path, {"clusterNodes": ["tcp://h1:8089", "tcp://h2:8089"], "witness": "tcp://h3:8089",
-                            "events": {"leader": "web.sh", "follower": "web.sh", "join": "web.sh"},
-                            "check": "web.sh", "fence": "off.sh"})
-    found = [load(path, environ={}, as_root=True, bind_problem=assume(host)).nodes[0]
-             for host in ("h1", "h3")]
+    path = write(
+        tmp_path,
+        {
+            "clusterNodes": ["tcp://h1:8089", "tcp://h2:8089"],
+            "witness": "tcp://h3:8089",
+            "events": {"leader": "web.sh", "follower": "web.sh", "join": "web.sh"},
+            "check": "web.sh",
+            "fence": "off.sh",
+        },
+    )
+    found = [
+        load(path, environ={}, as_root=True, bind_problem=assume(host)).nodes[0] for host in ("h1", "h3")
+    ]
     assert [sorted(dict(node.scripts)) for node in found] == [
-        ["check", "fence", "follower", "join", "leader"], ["join"]]
+        ["check", "fence", "follower", "join", "leader"],
+        ["join"],
+    ]
 
 
-@pytest.mark.parametrize("fields, message", [
-    ({"witness": "tcp://localhost:2"}, '"witness" requires "clusterNodes"'),
-    ({"clusterNodes": ["tcp://localhost:1"], "priorities": {"h9": 1}},
-     '"h9" is not in "clusterNodes"'),
-    ({"clusterNodes": ["tcp://localhost:1", "tcp://localhost:2"], "priorities": {"localhost": 1}},
-     '"localhost" must match exactly one host in "clusterNodes"; hosts without a priority: '
-     'localhost:1, localhost:2'),
-    ({"clusterNodes": ["tcp://localhost:1"], "witness": "tcp://localhost:2",
-      "priorities": {"localhost:2": 1}},
-     '"localhost:2" must match exactly one host in "clusterNodes"; hosts without a priority: localhost:1'),
-    ({"clusterNodes": ["tcp://localhost:1"], "priorities": {"localhost": 1, "tcp://localhost:1": 150}},
-     '"priorities": "tcp://localhost:1" must match exactly one host in "clusterNodes"; hosts without a '
-     'priority: none'),
-    ({"priorities": {"h1": 256}}, '"priorities": "h1": 256 is out of range; use 0 to 255'),
-])
+@pytest.mark.parametrize(
+    "fields, message",
+    [
+        ({"witness": "tcp://localhost:2"}, '"witness" requires "clusterNodes"'),
+        ({"clusterNodes": ["tcp://localhost:1"], "priorities": {"h9": 1}}, '"h9" is not in "clusterNodes"'),
+        (
+            {"clusterNodes": ["tcp://localhost:1", "tcp://localhost:2"], "priorities": {"localhost": 1}},
+            '"localhost" must match exactly one host in "clusterNodes"; hosts without a priority: '
+            "localhost:1, localhost:2",
+        ),
+        (
+            {
+                "clusterNodes": ["tcp://localhost:1"],
+                "witness": "tcp://localhost:2",
+                "priorities": {"localhost:2": 1},
+            },
+            '"localhost:2" must match exactly one host in "clusterNodes"; '
+            "hosts without a priority: localhost:1",
+        ),
+        (
+            {"clusterNodes": ["tcp://localhost:1"], "priorities": {"localhost": 1, "tcp://localhost:1": 150}},
+            '"priorities": "tcp://localhost:1" must match exactly one host in "clusterNodes"; '
+            "hosts without a priority: none",
+        ),
+        ({"priorities": {"h1": 256}}, '"priorities": "h1": 256 is out of range; use 0 to 255'),
+    ],
+)
 def test_witness_or_priority_without_a_matching_host_is_rejected(tmp_path, fields, message):
     with pytest.raises(UsageError) as caught:
         node_of(tmp_path, **{"address": "tcp://localhost:1", **fields})
@@ -307,11 +378,18 @@ def test_shell_syntax_error_names_the_key(tmp_path, key):
 
 def test_priority_and_preempt_are_inherited_or_overridden(tmp_path):
     assert node_of(tmp_path, address="tcp://localhost:1").priority == 100
-    loaded = read(tmp_path, {
-        "priority": 50, "preempt": True, "clusterNodes": ["tcp://localhost:8089"],
-        "nodes": [{"address": "tcp://localhost:8089", "priority": 0, "preempt": False},
-                  {"address": "tcp://localhost:8090"}],
-    })  # fmt: skip
+    loaded = read(
+        tmp_path,
+        {
+            "priority": 50,
+            "preempt": True,
+            "clusterNodes": ["tcp://localhost:8089"],
+            "nodes": [
+                {"address": "tcp://localhost:8089", "priority": 0, "preempt": False},
+                {"address": "tcp://localhost:8090"},
+            ],
+        },
+    )
     assert [(node.priority, node.preempt) for node in loaded.nodes] == [(0, False), (50, True)]
 
 
@@ -319,13 +397,31 @@ def test_priority_and_preempt_are_inherited_or_overridden(tmp_path):
 
 
 def test_top_level_keys_are_defaults_for_the_nodes(tmp_path):
-    loaded = read(tmp_path, {
-        "heartbeat": 50, "dataDir": "data", "logFile": "supervisor.log", "logLevel": "debug", "user": "raft",
-        "events": {"leader": "/a.sh"}, "clusterNodes": ["tcp://localhost:8089"], "serviceName": "s",
-        "nodes": [{"address": "tcp://localhost:8089"},
-                  {"address": "tcp://localhost:8090", "heartbeat": 60, "dataDir": "own", "logLevel": "error",
-                   "logFile": "own.log", "events": {}, "name": "b"}],
-    })  # fmt: skip
+    loaded = read(
+        tmp_path,
+        {
+            "heartbeat": 50,
+            "dataDir": "data",
+            "logFile": "supervisor.log",
+            "logLevel": "debug",
+            "user": "raft",
+            "events": {"leader": "/a.sh"},
+            "clusterNodes": ["tcp://localhost:8089"],
+            "serviceName": "s",
+            "nodes": [
+                {"address": "tcp://localhost:8089"},
+                {
+                    "address": "tcp://localhost:8090",
+                    "heartbeat": 60,
+                    "dataDir": "own",
+                    "logLevel": "error",
+                    "logFile": "own.log",
+                    "events": {},
+                    "name": "b",
+                },
+            ],
+        },
+    )
     shown = [
         (
             n.heartbeat_ns // MILLISECOND,
@@ -384,12 +480,15 @@ def test_ambiguous_node_choice_is_rejected(tmp_path):
 # -- paths --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("environ, as_root, expected", [
-    ({"XDG_STATE_HOME": "/s", "HOME": "/h"}, True, "/var/lib/raftctl/8089"),
-    ({"XDG_STATE_HOME": "/s", "HOME": "/h"}, False, "/s/raftctl/8089"),
-    ({"XDG_STATE_HOME": "relative", "HOME": "/h"}, False, "/h/.local/state/raftctl/8089"),
-    ({"HOME": "/h"}, False, "/h/.local/state/raftctl/8089"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "environ, as_root, expected",
+    [
+        ({"XDG_STATE_HOME": "/s", "HOME": "/h"}, True, "/var/lib/raftctl/8089"),
+        ({"XDG_STATE_HOME": "/s", "HOME": "/h"}, False, "/s/raftctl/8089"),
+        ({"XDG_STATE_HOME": "relative", "HOME": "/h"}, False, "/h/.local/state/raftctl/8089"),
+        ({"HOME": "/h"}, False, "/h/.local/state/raftctl/8089"),
+    ],
+)
 def test_the_default_data_directory_depends_on_the_user(tmp_path, environ, as_root, expected):
     node = read(tmp_path, {"address": "tcp://localhost:8089"}, environ=environ, as_root=as_root).nodes[0]
     assert (node.data_dir, node.data_dir_is_default) == (expected, True)
@@ -434,8 +533,7 @@ def test_no_matching_entry_raises_no_own_entry():
 
 def test_reading_the_configuration_imports_no_slow_module():
     heavy = ("logging", "dataclasses", "subprocess", "difflib", "asyncio", "argparse")
-    program = "import sys; sys.path.insert(0, sys.argv[1]); import raftctl.config.loader\n"\
-              "print(*sys.modules)"
+    program = "import sys; sys.path.insert(0, sys.argv[1]); import raftctl.config.loader\nprint(*sys.modules)"
     root = str(TOP)
     done = subprocess.run(
         [sys.executable, "-I", "-S", "-c", program, root], capture_output=True, text=True, check=True

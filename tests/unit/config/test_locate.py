@@ -28,17 +28,64 @@ FILES = {
     "the shortest": LOCAL,
     "one of three": {"address": "tcp://h2:8089", "clusterNodes": THREE, "insecure": True},
     "a list alone": {"clusterNodes": ["tcp://127.0.0.1:8089"]},
-    "all else": {"ADDRESS": "tcp://127.0.0.1:8089", "dataDir": "data", "command_port": 8090, "name": "n1",
-                 "command_host": "127.0.0.1", "secretFile": "s", "takeover delay": 0, "description": "Käse"},
+    "all else": {
+        "ADDRESS": "tcp://127.0.0.1:8089",
+        "dataDir": "data",
+        "command_port": 8090,
+        "name": "n1",
+        "command_host": "127.0.0.1",
+        "secretFile": "s",
+        "takeover delay": 0,
+        "description": "Käse",
+    },
     "a cluster": {"dataDir": "d", "nodes": [LOCAL, {"address": "tcp://localhost:8091", "name": "b"}]},
     "a cluster at home": {"nodes": [{**LOCAL, "dataDir": "/d"}, {"address": "tcp://localhost:8091"}]},
 }
-VALUES = [0, 1, 8090, 65536, 1.5, True, None, "", "x", "h1", "~/x", "../up", "tcp://h1:8089", "tcp://h1:0",
-          "tcp://[::1]:8089/", "TCP://H1:8089", "tcp://127.0.0.1:08089", "8089", "h1:8090", "[::1]", "1 s",
-          [], {}, ["x"], ["h1", "h2"], THREE,
-          ["tcp://h1:1", "tcp://h1:2"], [LOCAL], [LOCAL, {"Address": "tcp://localhost:8091"}]]
-NAMES = ["address", "command_port", "command_host", "name", "clusterNodes", "dataDir", "secretFile", "Nodes",
-         "serviceName", "takeover delay", "join", "events"]
+VALUES = [
+    0,
+    1,
+    8090,
+    65536,
+    1.5,
+    True,
+    None,
+    "",
+    "x",
+    "h1",
+    "~/x",
+    "../up",
+    "tcp://h1:8089",
+    "tcp://h1:0",
+    "tcp://[::1]:8089/",
+    "TCP://H1:8089",
+    "tcp://127.0.0.1:08089",
+    "8089",
+    "h1:8090",
+    "[::1]",
+    "1 s",
+    [],
+    {},
+    ["x"],
+    ["h1", "h2"],
+    THREE,
+    ["tcp://h1:1", "tcp://h1:2"],
+    [LOCAL],
+    [LOCAL, {"Address": "tcp://localhost:8091"}],
+]
+NAMES = [
+    "address",
+    "command_port",
+    "command_host",
+    "name",
+    "clusterNodes",
+    "dataDir",
+    "secretFile",
+    "Nodes",
+    "serviceName",
+    "takeover delay",
+    "join",
+    "events",
+]
 
 
 def find_location(*arguments):
@@ -107,10 +154,13 @@ def test_locate_agrees_with_the_loader_on_valid_files(file, monkeypatch):
 
 
 def test_locate_rejects_the_node_choices_that_the_loader_rejects(file):
-    path = file({"nodes": [{"address": "tcp://localhost:8089", "name": "db"},
-                           {"address": "tcp://127.0.0.1:8090"}]})
-    for locate in (lambda: find_location(path, os.environ, "localhost"),
-                   lambda: pick(load(path, environ=os.environ), "localhost")):
+    path = file(
+        {"nodes": [{"address": "tcp://localhost:8089", "name": "db"}, {"address": "tcp://127.0.0.1:8090"}]}
+    )
+    for locate in (
+        lambda: find_location(path, os.environ, "localhost"),
+        lambda: pick(load(path, environ=os.environ), "localhost"),
+    ):
         with pytest.raises(UsageError, match='no node matches "localhost"'):
             locate()
 
@@ -130,8 +180,10 @@ def test_port_with_a_socket_wins(file, tmp_path, monkeypatch):
     directory = tmp_path / "system" / "8090"
     directory.mkdir(parents=True)
     (directory / "command.sock").touch()
-    for keys in ({"clusterNodes": ["tcp://h1:8089", "tcp://h2:8090"]},
-                 {"clusterNodes": ["tcp://h1:8089", "tcp://h2:8089"], "witness": "tcp://h3:8090"}):
+    for keys in (
+        {"clusterNodes": ["tcp://h1:8089", "tcp://h2:8090"]},
+        {"clusterNodes": ["tcp://h1:8089", "tcp://h2:8089"], "witness": "tcp://h3:8090"},
+    ):
         assert find_location(file(keys), os.environ).data_dir == str(directory)
 
 
@@ -142,14 +194,20 @@ def test_invalid_unrelated_keys_do_not_hide_the_daemon(file):
         load(file(content), environ=os.environ)
 
 
-@pytest.mark.parametrize("content, choice, why", [
-    ({"address": "udp://h1:8089"}, None, '"address": "udp://h1:8089" is not a valid address'),
-    ({}, None, '"address" is missing'),
-    ({"clusterNodes": []}, None, '"clusterNodes": '),
-    (FILES["a cluster"], None, "has 2 nodes; choose one with --node"), ("[]", None, "not a JSON object"),
-    (FILES["a cluster"], "h9", 'no node matches "h9"'), ("{", None, "line 1, column 2"),
-    ({**LOCAL, "command_port": "x"}, None, '"command_port": expected an unquoted integer'),
-    ({**LOCAL, "command_port": 8090, "command_host": 5}, None, '"command_host": expected a string')])
+@pytest.mark.parametrize(
+    "content, choice, why",
+    [
+        ({"address": "udp://h1:8089"}, None, '"address": "udp://h1:8089" is not a valid address'),
+        ({}, None, '"address" is missing'),
+        ({"clusterNodes": []}, None, '"clusterNodes": '),
+        (FILES["a cluster"], None, "has 2 nodes; choose one with --node"),
+        ("[]", None, "not a JSON object"),
+        (FILES["a cluster"], "h9", 'no node matches "h9"'),
+        ("{", None, "line 1, column 2"),
+        ({**LOCAL, "command_port": "x"}, None, '"command_port": expected an unquoted integer'),
+        ({**LOCAL, "command_port": 8090, "command_host": 5}, None, '"command_host": expected a string'),
+    ],
+)
 def test_p9_loader_reports_what_locate_cannot_read(file, content, choice, why):
     with pytest.raises(UsageError) as caught:
         find_location(file(content), os.environ, choice)
@@ -164,22 +222,30 @@ def test_root_finds_the_daemon_of_the_files_owner(file, monkeypatch, tmp_path):
 
     home = pwd.getpwuid(65534).pw_dir
     assert default_paths.default_data_dirs(path, 8089, {}) == (
-        "/var/lib/raftctl/8089", f"{home}/.local/state/raftctl/8089")
+        "/var/lib/raftctl/8089",
+        f"{home}/.local/state/raftctl/8089",
+    )
 
 
 def test_a_user_finds_the_daemon_of_root(file, monkeypatch):
     monkeypatch.setattr(default_paths.os, "geteuid", lambda: 1000)
     found = default_paths.default_data_dirs(file(LOCAL), 8089, {"XDG_STATE_HOME": "/s"})
     assert [path for directory in found for path in default_paths.sockets_of(directory)] == [
-        "/s/raftctl/8089/command.sock", "/run/raftctl/8089.sock", "/var/lib/raftctl/8089/command.sock"]
+        "/s/raftctl/8089/command.sock",
+        "/run/raftctl/8089.sock",
+        "/var/lib/raftctl/8089/command.sock",
+    ]
 
 
-@pytest.mark.parametrize("environ, directory", [
-    ({"HOME": "/h"}, "/h/.config/systemd/user"),
-    ({"HOME": "/h", "XDG_CONFIG_HOME": "/c"}, "/c/systemd/user"),
-    ({"HOME": "/h", "XDG_CONFIG_HOME": "relative"}, "/h/.config/systemd/user"),
-    ({"HOME": "none"}, None),
-])
+@pytest.mark.parametrize(
+    "environ, directory",
+    [
+        ({"HOME": "/h"}, "/h/.config/systemd/user"),
+        ({"HOME": "/h", "XDG_CONFIG_HOME": "/c"}, "/c/systemd/user"),
+        ({"HOME": "/h", "XDG_CONFIG_HOME": "relative"}, "/h/.config/systemd/user"),
+        ({"HOME": "none"}, None),
+    ],
+)
 def test_user_unit_directory_follows_xdg(environ, directory):
     assert default_paths.user_units(environ) == directory
 
@@ -206,7 +272,7 @@ def test_daemon_is_found_until_its_data_is_moved(file, tmp_path, monkeypatch):
     monkeypatch.setattr(default_paths, "SYSTEM_UNITS", str(tmp_path))
     previous = tmp_path / "previous"
     new = tmp_path / "new"
-    for directory in (previous, new):            # `new` is a disk that was mounted for this
+    for directory in (previous, new):  # `new` is a disk that was mounted for this
         directory.mkdir(0o711)
     config = file({**LOCAL, "dataDir": "previous"})
     unit = render(load(config, environ={}), None, ["/bin/sh"])
@@ -216,8 +282,9 @@ def test_daemon_is_found_until_its_data_is_moved(file, tmp_path, monkeypatch):
     options = argparse.Namespace(node=None, config=config)
     assert client.find(options).endpoints == (("unix", str(previous / "command.sock")),)
     # Neither command may suggest a restart, because the start would fail.
-    options = argparse.Namespace(node=None, config=config, file=None, json=True, all=False, user=False,
-                                 timeout=1.0)
+    options = argparse.Namespace(
+        node=None, config=config, file=None, json=True, all=False, user=False, timeout=1.0
+    )
     host = SystemdHost(True, booted=str(tmp_path), systemctl=("true",))
     for run in (check_config.run, lambda options: rolling_restart.restart(options, host)):
         with pytest.raises(UsageError, match=f"stop raftctl.service && mv -T {previous} {new}; then"):
@@ -228,8 +295,7 @@ def test_daemon_is_found_until_its_data_is_moved(file, tmp_path, monkeypatch):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the directory above the data belongs to root")
 @pytest.mark.parametrize("user, may", [("nobody", False), ("root", True)])
-def test_port_change_is_refused_if_the_user_cannot_rename_the_data(
-        file, tmp_path, monkeypatch, user, may):
+def test_port_change_is_refused_if_the_user_cannot_rename_the_data(file, tmp_path, monkeypatch, user, may):
     monkeypatch.setattr(default_paths, "SYSTEM_DATA", str(tmp_path))
     config = file({"address": "tcp://localhost:8090", "user": user})
     (tmp_path / "8089").mkdir()
@@ -238,8 +304,9 @@ def test_port_change_is_refused_if_the_user_cannot_rename_the_data(
     if may:
         unit_file.refuse_orphaned_data(load(config, environ={}))
         return
-    options = argparse.Namespace(node=None, config=config, file=None, json=True, all=False, user=False,
-                                 timeout=1.0)
+    options = argparse.Namespace(
+        node=None, config=config, file=None, json=True, all=False, user=False, timeout=1.0
+    )
     host = SystemdHost(True, booted=str(tmp_path), systemctl=("true",))
     for run in (check_config.run, lambda options: rolling_restart.restart(options, host)):
         with pytest.raises(UsageError, match=f"mv -T {tmp_path}/8089 {tmp_path}/8090; then"):
@@ -276,7 +343,7 @@ def test_inaccessible_file_is_not_reported_as_missing(tmp_path):
     directory.chmod(0)
     user = os.geteuid()
     if user == 0:
-        os.seteuid(65534)           # root can enter any directory
+        os.seteuid(65534)  # root can enter any directory
     try:
         with pytest.raises(UsageError, match="c.json: permission denied; use sudo"):
             load(str(directory / "c.json"), environ={})

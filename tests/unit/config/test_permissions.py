@@ -39,7 +39,8 @@ def started(monkeypatch):
 
 @pytest.mark.parametrize("command, variable", [("start", "NOTIFY_SOCKET"), ("after-stop", "SERVICE_RESULT")])
 def test_untrusted_config_fails_a_service_and_warns_on_manual_start(
-        config, started, capfd, monkeypatch, command, variable):
+    config, started, capfd, monkeypatch, command, variable
+):
     os.chown(config, 1234, 0)
     problem = f"{config}: unsafe permissions: {config} belongs to user 1234{HINT}\n"
     assert main(["-c", str(config), command]) == 0
@@ -96,7 +97,8 @@ def test_writable_data_is_untrusted(config):
         os.chown(path, 1234, 0)
         assert permissions.problems(loaded, ()) == [
             f"{path}: unsafe permissions: {path} belongs to user 1234; stop the service, then run: "
-            f"chown -R root {data} && chmod -R go-w {data}"]
+            f"chown -R root {data} && chmod -R go-w {data}"
+        ]
         os.chown(path, 0, 0)
 
 
@@ -112,7 +114,8 @@ def test_all_program_modules_are_checked(config, tmp_path, monkeypatch):
     (package / "net" / "client.py").chmod(0o666)
     module = package / "net" / "client.py"
     assert permissions.problems(loaded, program) == [
-        f"{module}: unsafe permissions: {module} is writable by others (mode 0666){HINT}"]
+        f"{module}: unsafe permissions: {module} is writable by others (mode 0666){HINT}"
+    ]
     Path(program[1]).chmod(0o666)
     first, *_ = permissions.problems(loaded, program)
     assert first.startswith(f"{program[1]}: unsafe permissions")

@@ -47,13 +47,16 @@ def test_keys_keep_their_order(read):
     assert read(KEY_B.pem + KEY_A.pem) == (KEY_B, KEY_A)
 
 
-@pytest.mark.parametrize("data", [
-    pytest.param((KEY_A.pem + KEY_B.pem).replace(b"\n", b"\r\n"), id="CRLF"),
-    pytest.param(b"\xef\xbb\xbf" + KEY_A.pem + KEY_B.pem, id="byte order mark"),
-    pytest.param(KEY_A.pem.rstrip() + KEY_B.pem.rstrip(), id="no final newlines"),
-    pytest.param(b"# old\n" + KEY_A.pem + b"\n# new\n" + KEY_B.pem, id="comments"),
-    pytest.param((KEY_A.pem + KEY_B.pem).replace(b"\n", b" \n  "), id="indented"),
-])
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param((KEY_A.pem + KEY_B.pem).replace(b"\n", b"\r\n"), id="CRLF"),
+        pytest.param(b"\xef\xbb\xbf" + KEY_A.pem + KEY_B.pem, id="byte order mark"),
+        pytest.param(KEY_A.pem.rstrip() + KEY_B.pem.rstrip(), id="no final newlines"),
+        pytest.param(b"# old\n" + KEY_A.pem + b"\n# new\n" + KEY_B.pem, id="comments"),
+        pytest.param((KEY_A.pem + KEY_B.pem).replace(b"\n", b" \n  "), id="indented"),
+    ],
+)
 def test_what_an_editor_may_add_is_ignored(read, data):
     assert read(data) == (KEY_A, KEY_B)
 
@@ -75,20 +78,25 @@ def with_changed_key(secret, position):
     return secret._replace(private_key=bytes(key))
 
 
-@pytest.mark.parametrize("data", [
-    pytest.param(with_changed_key(KEY_A, 0).pem, id="changed key header"),
-    pytest.param(with_changed_key(KEY_A, SCALAR[0]).pem, id="changed private scalar"),
-    pytest.param(KEY_A.pem + with_changed_key(KEY_B, SCALAR[-1]).pem, id="changed second key"),
-    pytest.param(KEY_A.pem.replace(b"MIGH", b"MI*H"), id="invalid character"),
-    pytest.param(KEY_A.pem.replace(b"MIGH", b"MIG"), id="missing character"),
-    pytest.param(KEY_A._replace(certificate=KEY_B.certificate).pem, id="certificate of another key"),
-    pytest.param(KEY_A._replace(certificate=b"junk").pem, id="invalid certificate"),
-    pytest.param(KEY_A.pem.partition(b"-----BEGIN CERT")[0], id="no certificate"),
-    pytest.param(KEY_A.pem.partition(b"END PRIVATE KEY-----")[2], id="no key"),
-    pytest.param(KEY_A.pem.replace(b"PRIVATE", b"ENCRYPTED PRIVATE"), id="encrypted key"),
-    pytest.param(KEY_A.pem.replace(b"KEY-----\nM", b"KEY-----\nProc-Type: 4,ENCRYPTED\n\nM"),
-                 id="encrypted key in the traditional format"),
-])
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(with_changed_key(KEY_A, 0).pem, id="changed key header"),
+        pytest.param(with_changed_key(KEY_A, SCALAR[0]).pem, id="changed private scalar"),
+        pytest.param(KEY_A.pem + with_changed_key(KEY_B, SCALAR[-1]).pem, id="changed second key"),
+        pytest.param(KEY_A.pem.replace(b"MIGH", b"MI*H"), id="invalid character"),
+        pytest.param(KEY_A.pem.replace(b"MIGH", b"MIG"), id="missing character"),
+        pytest.param(KEY_A._replace(certificate=KEY_B.certificate).pem, id="certificate of another key"),
+        pytest.param(KEY_A._replace(certificate=b"junk").pem, id="invalid certificate"),
+        pytest.param(KEY_A.pem.partition(b"-----BEGIN CERT")[0], id="no certificate"),
+        pytest.param(KEY_A.pem.partition(b"END PRIVATE KEY-----")[2], id="no key"),
+        pytest.param(KEY_A.pem.replace(b"PRIVATE", b"ENCRYPTED PRIVATE"), id="encrypted key"),
+        pytest.param(
+            KEY_A.pem.replace(b"KEY-----\nM", b"KEY-----\nProc-Type: 4,ENCRYPTED\n\nM"),
+            id="encrypted key in the traditional format",
+        ),
+    ],
+)
 def test_p8_damaged_file_is_refused(refusal, data):
     assert "damaged" in refusal(data)
 
@@ -97,8 +105,14 @@ def test_p8_damaged_file_is_refused(refusal, data):
 def test_python_without_tls_gets_one_line(tmp_path, sabotage):
     write_secret(tmp_path / "secret")
     code = f"import sys; {sabotage}; from raftctl.cli.main import main; sys.exit(main(sys.argv[1:]))"
-    done = subprocess.run([sys.executable, "-c", code, "-c", write_config(tmp_path, SINGLE), "start"],
-                          cwd=TOP, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", code, "-c", write_config(tmp_path, SINGLE), "start"],
+        cwd=TOP,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert (done.returncode, done.stdout) == (2, "")
     (line,) = done.stderr.splitlines()
     assert "cannot use TLS" in line

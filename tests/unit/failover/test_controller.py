@@ -116,6 +116,7 @@ def running(*resources, **hooks):
 
 # --- start and stop
 
+
 def test_p6_resources_start_in_order_and_stop_in_reverse_order():
     host = Host(VIP, DB, WEB, HOOKS)
     assert host.settle() == ["stop vip"], "a killed run may have left the address"
@@ -273,6 +274,7 @@ def test_p6_a_reload_changes_only_the_next_activation_unless_nothing_has_to_rest
 
 # --- failures
 
+
 def test_p5_a_failed_host_backs_off_and_is_a_last_resort_until_the_failure_expires():
     host = running(DB)
     for record, backoff_s in ((12, 1), (14, 2), (16, 4)):
@@ -337,6 +339,7 @@ def test_failures_caused_by_a_missing_interface_disappear_when_it_returns():
 
 
 # --- failed stops
+
 
 def stop_failed(error):
     host = running(VIP, DB)
@@ -429,6 +432,7 @@ def test_p6_after_a_reboot_in_a_pause_a_failing_follower_script_is_not_a_failed_
 
 # --- recovery and pause
 
+
 def test_p6_recovery_ends_leftover_processes_and_then_stops_what_the_journal_names():
     journal = running(DB, HOOKS).journal._replace(groups=(GROUP,))
     host = Host(WEB, journal=journal)
@@ -474,7 +478,7 @@ def test_p6_in_a_pause_resources_outlive_the_lease_and_the_daemon_and_are_adopte
     host.post(model.Shutdown(orderly=True))
     assert host.wait(60) == [] and host.is_down
     host = Host(VIP, DB, journal=host.journal)
-    host.see(pause_index=15, paused=False)      # the node replays an older resume
+    host.see(pause_index=15, paused=False)  # the node replays an older resume
     host.lead(record=10, term=5)
     assert host.settle() == ["detach vip", "detach db"]
     host.see(pause_index=21, paused=False)

@@ -66,6 +66,7 @@ def test_new_term_without_a_leader_is_not_an_event():
 
 # --- members
 
+
 def test_initial_members_are_not_an_event():
     assert Changes(H1).observe_members(THREE) == []
 
@@ -73,7 +74,9 @@ def test_initial_members_are_not_an_event():
 def test_join_and_leave_name_the_member():
     found = seen().observe_members((H1, H3, H4))
     assert [(one.event, one.facts.member, one.facts.reason) for one in found] == [
-        ("leave", H2, f"{H2} is no longer a member"), ("join", H4, f"{H4} is a member now")]
+        ("leave", H2, f"{H2} is no longer a member"),
+        ("join", H4, f"{H4} is a member now"),
+    ]
     assert found[0].facts.members == (H1, H3, H4) and found[0].facts.state == "FOLLOWER"
 
 
@@ -102,6 +105,7 @@ def test_event_has_the_latest_members():
 
 
 # --- quorum
+
 
 def test_a_quorum_that_was_never_lost_is_not_regained():
     made = seen()
@@ -134,6 +138,7 @@ def test_unknown_quorum_keeps_the_previous_value(after, expected):
 
 # --- the queue
 
+
 def make_event(event, term=0, member=None):
     return HookEvent(event, Facts(term=term, member=member))
 
@@ -148,8 +153,9 @@ def drain(queue):
 def test_p5_events_are_delivered_in_order():
     """Pitfall 9.5: keepalived's scripts ran out of order."""
     queue = EventQueue()
-    given = [make_event(event, term)
-             for term in range(4) for event in ("candidate", "state", "leader change")]
+    given = [
+        make_event(event, term) for term in range(4) for event in ("candidate", "state", "leader change")
+    ]
     assert not any(map(queue.put, given))
     assert drain(queue) == given and queue.take() is None
 
@@ -161,9 +167,12 @@ def test_full_queue_drops_the_oldest_superseded_event():
     for term in range(EVENTS_LIMIT - 2):
         assert not queue.put(make_event("state", term))
     assert queue.put(make_event("leader change")) == make_event("state", 0)
-    assert drain(queue) == [make_event("quorum lost"), make_event("join", member="h4"),
-                            *(make_event("state", term) for term in range(1, EVENTS_LIMIT - 2)),
-                            make_event("leader change")]
+    assert drain(queue) == [
+        make_event("quorum lost"),
+        make_event("join", member="h4"),
+        *(make_event("state", term) for term in range(1, EVENTS_LIMIT - 2)),
+        make_event("leader change"),
+    ]
 
 
 def test_quorum_regained_supersedes_quorum_lost():

@@ -15,8 +15,9 @@ MOUNT = "data.mount"
 STARTED_NS = 100
 INACTIVE = UnitStatus()
 ACTIVE = UnitStatus(Activity.ACTIVE, has_processes=True, start_began_ns=110, main_started_ns=110)
-CRASHED = ACTIVE._replace(active=Activity.FAILED, result="exit-code", has_processes=False, main_exited_ns=200,
-                          stop_began_ns=201)
+CRASHED = ACTIVE._replace(
+    active=Activity.FAILED, result="exit-code", has_processes=False, main_exited_ns=200, stop_began_ns=201
+)
 EXITED_NONZERO_ON_STOP = CRASHED._replace(main_exited_ns=202)
 EXEC_STOP_FAILED = CRASHED._replace(remains_after_exit=True, main_exited_ns=120, stop_command_incomplete=True)
 LEFTOVERS = UnitStatus(has_processes=True, kill_mode="none")
@@ -25,8 +26,11 @@ LEFTOVERS = UnitStatus(has_processes=True, kill_mode="none")
 def faults(*polls):
     """Return (second, reason, unit) for each fault in polls of (second, status or statuses)."""
     watch = UnitWatch(WEB, STARTED_NS)
-    return [(second, cause.reason, cause.subject) for second, seen in polls
-            for cause in watch.observe(second * SECOND, seen if isinstance(seen, dict) else {WEB: seen})]
+    return [
+        (second, cause.reason, cause.subject)
+        for second, seen in polls
+        for cause in watch.observe(second * SECOND, seen if isinstance(seen, dict) else {WEB: seen})
+    ]
 
 
 def test_p5_a_crash_without_a_restart_is_a_failure_at_once():
@@ -38,20 +42,27 @@ def test_p5_each_automatic_restart_counts_once_even_across_a_manual_restart():
     assert faults(*polls) == [(second, Reason.RESTARTED, WEB) for second in (2, 2, 5, 5, 6)]
 
 
-@pytest.mark.parametrize(("last", "ran_ns", "restarts", "has_succeeded", "failures"), [
-    (Activity.ACTIVE, 5 * SECOND, 1, True, 0),
-    (Activity.AUTO_RESTART, 5 * SECOND, 1, True, 0),
-    (Activity.ACTIVE, 5 * SECOND - 1, 1, True, 1),
-    (Activity.ACTIVE, HOUR, 1, False, 1),
-    (Activity.ACTIVE, HOUR, 3, True, 2),
-    (Activity.ACTIVATING, HOUR, 1, True, 1),      # the main process's start time is that of an earlier run
-])
-def test_p5_a_restart_is_no_failure_after_a_long_successful_run(last, ran_ns, restarts, has_succeeded,
-                                                                failures):
+@pytest.mark.parametrize(
+    ("last", "ran_ns", "restarts", "has_succeeded", "failures"),
+    [
+        (Activity.ACTIVE, 5 * SECOND, 1, True, 0),
+        (Activity.AUTO_RESTART, 5 * SECOND, 1, True, 0),
+        (Activity.ACTIVE, 5 * SECOND - 1, 1, True, 1),
+        (Activity.ACTIVE, HOUR, 1, False, 1),
+        (Activity.ACTIVE, HOUR, 3, True, 2),
+        (Activity.ACTIVATING, HOUR, 1, True, 1),  # the main process's start time is that of an earlier run
+    ],
+)
+def test_p5_a_restart_is_no_failure_after_a_long_successful_run(
+    last, ran_ns, restarts, has_succeeded, failures
+):
     watch = UnitWatch(WEB, STARTED_NS)
     watch.observe(0, {WEB: ACTIVE._replace(active=last, invocation="first")})
-    seen = {WEB: ACTIVE._replace(invocation="second", restarts=restarts,
-                                 stop_began_ns=ACTIVE.main_started_ns + ran_ns)}
+    seen = {
+        WEB: ACTIVE._replace(
+            invocation="second", restarts=restarts, stop_began_ns=ACTIVE.main_started_ns + ran_ns
+        )
+    }
     clean_runs = watch.long_runs(seen) if has_succeeded else []
     assert len(watch.observe(SECOND, seen, clean_runs)) == failures
     assert not watch.long_runs(seen)
@@ -59,14 +70,16 @@ def test_p5_a_restart_is_no_failure_after_a_long_successful_run(last, ran_ns, re
 
 def test_a_manual_restart_is_no_fault_however_long_it_takes():
     stopping = ACTIVE._replace(active=Activity.DEACTIVATING, has_job=True)
-    assert not faults((0, ACTIVE), (1, stopping), (900, stopping), (901, CRASHED._replace(has_job=True)),
-                      (902, ACTIVE))
+    assert not faults(
+        (0, ACTIVE), (1, stopping), (900, stopping), (901, CRASHED._replace(has_job=True)), (902, ACTIVE)
+    )
 
 
 @pytest.mark.parametrize("stopped", [INACTIVE, EXITED_NONZERO_ON_STOP])
 def test_p5_a_stopped_unit_moves_after_ten_seconds_in_a_row(stopped):
     assert faults((0, stopped), (9, stopped), (10, ACTIVE), (11, stopped), (20, stopped), (21, stopped)) == [
-        (21, Reason.STOPPED_EXTERNALLY, WEB)]
+        (21, Reason.STOPPED_EXTERNALLY, WEB)
+    ]
 
 
 def test_p5_a_unit_that_waits_too_long_for_its_restart_has_failed():
@@ -74,21 +87,31 @@ def test_p5_a_unit_that_waits_too_long_for_its_restart_has_failed():
     assert faults((0, waiting), (199, waiting), (200, waiting)) == [(200, Reason.RESOURCE_FAILED, WEB)]
 
 
-@pytest.mark.parametrize(("owner", "part", "is_fault"), [
-    ({"members": (PART,)}, CRASHED, True),
-    ({"members": (PART,)}, INACTIVE, False),
-    ({"members": (PART,)}, CRASHED._replace(start_began_ns=STARTED_NS - 1), False),
-    ({"members": (PART,)}, CRASHED._replace(triggers=("part.timer",)), False),
-    ({"triggered": (PART,)}, CRASHED, False),
-])
+@pytest.mark.parametrize(
+    ("owner", "part", "is_fault"),
+    [
+        ({"members": (PART,)}, CRASHED, True),
+        ({"members": (PART,)}, INACTIVE, False),
+        ({"members": (PART,)}, CRASHED._replace(start_began_ns=STARTED_NS - 1), False),
+        ({"members": (PART,)}, CRASHED._replace(triggers=("part.timer",)), False),
+        ({"triggered": (PART,)}, CRASHED, False),
+    ],
+)
 def test_p5_only_members_that_should_be_running_are_watched(owner, part, is_fault):
     seen = {WEB: ACTIVE._replace(**owner), PART: part}
     assert faults((0, seen), (60, seen))[:1] == [(0, Reason.RESOURCE_FAILED, PART)] * is_fault
 
 
-@pytest.mark.parametrize(("status", "hint"), [
-    (UnitStatus(conditions_met=False), "condition"), (UnitStatus(type="oneshot"), "RemainAfterExit"),
-    (INACTIVE, "exited"), (CRASHED, "exit-code"), (UnitStatus(load="masked"), "masked")])
+@pytest.mark.parametrize(
+    ("status", "hint"),
+    [
+        (UnitStatus(conditions_met=False), "condition"),
+        (UnitStatus(type="oneshot"), "RemainAfterExit"),
+        (INACTIVE, "exited"),
+        (CRASHED, "exit-code"),
+        (UnitStatus(load="masked"), "masked"),
+    ],
+)
 def test_p5_a_unit_that_is_not_active_after_its_start_has_failed(status, hint):
     assert hint in units.start_failure(WEB, status, "").detail
 
@@ -99,17 +122,24 @@ def test_the_stop_timeout_is_the_sum_over_the_group_and_is_capped():
     assert units.stop_timeout_ns({WEB: UnitStatus(stop_timeout_ns=9 * HOUR)}) == HOUR + 5 * SECOND
 
 
-@pytest.mark.parametrize(("unit", "status", "reason"), [
-    (WEB, INACTIVE, None),
-    (WEB, EXITED_NONZERO_ON_STOP._replace(stop_command_incomplete=True), None),
-    (WEB, CRASHED._replace(stop_command_incomplete=True), None),
-    (WEB, LEFTOVERS._replace(kill_mode="process"), None),
-    (WEB, EXEC_STOP_FAILED, Reason.STOP_UNVERIFIABLE),
-    (WEB, EXEC_STOP_FAILED._replace(main_started_ns=0, remains_after_exit=False), Reason.STOP_UNVERIFIABLE),
-    (WEB, EXEC_STOP_FAILED._replace(stop_command_incomplete=False), None),
-    (WEB, EXEC_STOP_FAILED._replace(start_began_ns=300), None),
-    (MOUNT, ACTIVE, Reason.STOP_FAILED),
-])
+@pytest.mark.parametrize(
+    ("unit", "status", "reason"),
+    [
+        (WEB, INACTIVE, None),
+        (WEB, EXITED_NONZERO_ON_STOP._replace(stop_command_incomplete=True), None),
+        (WEB, CRASHED._replace(stop_command_incomplete=True), None),
+        (WEB, LEFTOVERS._replace(kill_mode="process"), None),
+        (WEB, EXEC_STOP_FAILED, Reason.STOP_UNVERIFIABLE),
+        (
+            WEB,
+            EXEC_STOP_FAILED._replace(main_started_ns=0, remains_after_exit=False),
+            Reason.STOP_UNVERIFIABLE,
+        ),
+        (WEB, EXEC_STOP_FAILED._replace(stop_command_incomplete=False), None),
+        (WEB, EXEC_STOP_FAILED._replace(start_began_ns=300), None),
+        (MOUNT, ACTIVE, Reason.STOP_FAILED),
+    ],
+)
 def test_p6_a_stop_is_judged_by_what_it_leaves(unit, status, reason):
     step = UnitStop(unit, STARTED_NS).advance(0, {unit: status}, has_lease=True)
     assert step.is_finished and (step.error and step.error.reason) is reason
@@ -157,8 +187,9 @@ def test_p6_during_a_shutdown_a_group_stops_in_its_own_order_without_waiting_for
 @pytest.mark.parametrize(("user", "due"), [(Activity.DEACTIVATING, ()), (Activity.ACTIVE, (MOUNT,))])
 def test_p6_during_a_shutdown_a_mount_waits_only_for_users_that_are_already_stopping(user, due):
     mount = ACTIVE._replace(has_job=True, before=(WEB,))
-    step = UnitStop(MOUNT, STARTED_NS).advance(0, {MOUNT: mount}, has_lease=True,
-                                               exiting={WEB: UnitStatus(user, has_job=True)})
+    step = UnitStop(MOUNT, STARTED_NS).advance(
+        0, {MOUNT: mount}, has_lease=True, exiting={WEB: UnitStatus(user, has_job=True)}
+    )
     assert step == StopStep(stop_unordered=due)
 
 

@@ -24,8 +24,10 @@ def poll_at(schedule, *times_ms, **more):
 def test_addresses_are_renewed_at_every_interval_and_announced_twice():
     schedule = VipSchedule()
     assert poll_at(schedule, 1000, 1100, 1250) == [
-        VipActions(renew=True, announce=True, wait_ns=250 * MS), VipActions(wait_ns=150 * MS),
-        VipActions(renew=True, wait_ns=250 * MS)]
+        VipActions(renew=True, announce=True, wait_ns=250 * MS),
+        VipActions(wait_ns=150 * MS),
+        VipActions(renew=True, wait_ns=250 * MS),
+    ]
     assert [ms for ms in range(1500, 20_000, 250) if schedule.poll(at(ms), LEASE).announce] == [6000]
 
 
@@ -53,6 +55,7 @@ def gone_at(renewed, other=None):
 
     `other` is when another address is added on that host, or None.
     """
+
     def next_check(now):
         ends = renewed + LIFETIME_S * 1000
         rounded = -(-ends // 1000) * 1000

@@ -31,14 +31,21 @@ def test_a_truncated_command_is_malformed():
             decode(whole[:size])
 
 
-@pytest.mark.parametrize("body", (
-    b"\x00\x00\x00\x01k", b"\x03\x00\x00\x01k",  # operation
-    b"\x01\x02\x00\x01k", b"\x01\x81" + bytes(8) + b"\x00\x01k",  # flags
-    b"\x01\x00\x00\x00", b"\x01\x00\x04\x01" + b"k" * 1025,  # size of the key
-    b"\x01\x00\x00\x01\xff", b"\x01\x00\x00\x01\x00",  # invalid UTF-8, NUL
-    b"\x02\x00\x00\x01kx",  # a delete with a value
-    b"\x01\x00\x00\x01k" + b"v" * (VALUE_LIMIT + 1),
-))  # fmt: skip
+@pytest.mark.parametrize(
+    "body",
+    (
+        b"\x00\x00\x00\x01k",
+        b"\x03\x00\x00\x01k",  # operation
+        b"\x01\x02\x00\x01k",
+        b"\x01\x81" + bytes(8) + b"\x00\x01k",  # flags
+        b"\x01\x00\x00\x00",
+        b"\x01\x00\x04\x01" + b"k" * 1025,  # size of the key
+        b"\x01\x00\x00\x01\xff",
+        b"\x01\x00\x00\x01\x00",  # invalid UTF-8, NUL
+        b"\x02\x00\x00\x01kx",  # a delete with a value
+        b"\x01\x00\x00\x01k" + b"v" * (VALUE_LIMIT + 1),
+    ),
+)
 def test_invalid_commands_are_malformed(body):
     with pytest.raises(Malformed):
         decode(body)

@@ -39,8 +39,9 @@ def check(period_s, last_time, our_time, offset_at_last=None):
     last = claim(last_time, "theirs")
     ours = claim(our_time)
     before = last.utc_offset if offset_at_last is None else offset_at_last
-    return check_slot(JobRecord((last,)), ours, period_s, ours.at,
-                      lambda at: before if at < ours.at else ours.utc_offset)
+    return check_slot(
+        JobRecord((last,)), ours, period_s, ours.at, lambda at: before if at < ours.at else ours.utc_offset
+    )
 
 
 def claimed_at(*times):
@@ -50,9 +51,18 @@ def claimed_at(*times):
     return record
 
 
-@pytest.mark.parametrize(("text", "seconds"), [
-    ("minute", 60), ("hour", 3600), ("day", DAY_S), ("week", WEEK_S), ("10min", 600), ("1s", 1),
-    ("24h", DAY_S)])
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("minute", 60),
+        ("hour", 3600),
+        ("day", DAY_S),
+        ("week", WEEK_S),
+        ("10min", 600),
+        ("1s", 1),
+        ("24h", DAY_S),
+    ],
+)
 def test_period_is_a_word_or_a_duration_that_divides_a_day(text, seconds):
     assert parse_period(text) == seconds
 
@@ -63,27 +73,33 @@ def test_other_periods_are_refused(text):
         parse_period(text)
 
 
-@pytest.mark.parametrize(("period_s", "last", "ours", "expected"), [
-    (600, "2026-05-05T10:00:00+00:00", "2026-05-05T10:09:59+00:00", TAKEN),
-    (600, "2026-05-05T10:09:59+00:00", "2026-05-05T10:10:00+00:00", FREE),
-    (3600, "2026-05-05T10:00:00+05:30", "2026-05-05T10:59:59+05:30", TAKEN),
-    (DAY_S, "2026-05-05T00:00:00+09:00", "2026-05-05T23:59:59+09:00", TAKEN),
-    (DAY_S, "2026-05-05T23:59:59+09:00", "2026-05-06T00:00:00+09:00", FREE),
-    # May 4 is a Monday.
-    (WEEK_S, "2026-05-04T00:00:00-07:00", "2026-05-10T23:59:59-07:00", TAKEN),
-    (WEEK_S, "2026-05-03T23:59:59-07:00", "2026-05-04T00:00:00-07:00", FREE),
-    (WEEK_S, "2026-12-31T12:00:00+00:00", "2027-01-01T12:00:00+00:00", TAKEN),
-])
+@pytest.mark.parametrize(
+    ("period_s", "last", "ours", "expected"),
+    [
+        (600, "2026-05-05T10:00:00+00:00", "2026-05-05T10:09:59+00:00", TAKEN),
+        (600, "2026-05-05T10:09:59+00:00", "2026-05-05T10:10:00+00:00", FREE),
+        (3600, "2026-05-05T10:00:00+05:30", "2026-05-05T10:59:59+05:30", TAKEN),
+        (DAY_S, "2026-05-05T00:00:00+09:00", "2026-05-05T23:59:59+09:00", TAKEN),
+        (DAY_S, "2026-05-05T23:59:59+09:00", "2026-05-06T00:00:00+09:00", FREE),
+        # May 4 is a Monday.
+        (WEEK_S, "2026-05-04T00:00:00-07:00", "2026-05-10T23:59:59-07:00", TAKEN),
+        (WEEK_S, "2026-05-03T23:59:59-07:00", "2026-05-04T00:00:00-07:00", FREE),
+        (WEEK_S, "2026-12-31T12:00:00+00:00", "2027-01-01T12:00:00+00:00", TAKEN),
+    ],
+)
 def test_slot_boundaries(period_s, last, ours, expected):
     assert check(period_s, last, ours) is expected
 
 
-@pytest.mark.parametrize(("period_s", "last", "ours", "expected"), [
-    (3600, "2026-10-25T02:30:00+02:00", "2026-10-25T02:30:00+01:00", FREE),      # the repeated hour
-    (DAY_S, "2026-10-25T02:30:00+02:00", "2026-10-25T02:30:00+01:00", TAKEN),
-    (DAY_S, "2026-10-25T00:00:00+02:00", "2026-10-25T23:59:59+01:00", TAKEN),    # a day of 25 hours
-    (DAY_S, "2026-03-29T00:00:00+01:00", "2026-03-30T00:00:00+02:00", FREE),     # a day of 23 hours
-])
+@pytest.mark.parametrize(
+    ("period_s", "last", "ours", "expected"),
+    [
+        (3600, "2026-10-25T02:30:00+02:00", "2026-10-25T02:30:00+01:00", FREE),  # the repeated hour
+        (DAY_S, "2026-10-25T02:30:00+02:00", "2026-10-25T02:30:00+01:00", TAKEN),
+        (DAY_S, "2026-10-25T00:00:00+02:00", "2026-10-25T23:59:59+01:00", TAKEN),  # a day of 25 hours
+        (DAY_S, "2026-03-29T00:00:00+01:00", "2026-03-30T00:00:00+02:00", FREE),  # a day of 23 hours
+    ],
+)
 def test_daylight_saving_time_neither_repeats_nor_drops_a_slot(period_s, last, ours, expected):
     assert check(period_s, last, ours) is expected
 
@@ -118,15 +134,19 @@ class ClockChange(NamedTuple):
         return runs
 
 
-FORWARD = {"London": ClockChange("2027-03-28T01:00+00:00", HOUR_S),
-           "Berlin": ClockChange("2027-03-28T02:00+01:00", HOUR_S),
-           "Chicago": ClockChange("2027-03-14T02:00-06:00", HOUR_S),
-           "Santiago": ClockChange("2027-09-05T00:00-04:00", HOUR_S),
-           "Lord Howe": ClockChange("2027-10-03T02:00+10:30", HOUR_S // 2)}
-BACK = {"London": ClockChange("2027-10-31T02:00+01:00", -HOUR_S),
-        "Berlin": ClockChange("2027-10-31T03:00+02:00", -HOUR_S),
-        "Chicago": ClockChange("2027-11-07T02:00-05:00", -HOUR_S),
-        "Santiago": ClockChange("2027-04-04T00:00-03:00", -HOUR_S)}
+FORWARD = {
+    "London": ClockChange("2027-03-28T01:00+00:00", HOUR_S),
+    "Berlin": ClockChange("2027-03-28T02:00+01:00", HOUR_S),
+    "Chicago": ClockChange("2027-03-14T02:00-06:00", HOUR_S),
+    "Santiago": ClockChange("2027-09-05T00:00-04:00", HOUR_S),
+    "Lord Howe": ClockChange("2027-10-03T02:00+10:30", HOUR_S // 2),
+}
+BACK = {
+    "London": ClockChange("2027-10-31T02:00+01:00", -HOUR_S),
+    "Berlin": ClockChange("2027-10-31T03:00+02:00", -HOUR_S),
+    "Chicago": ClockChange("2027-11-07T02:00-05:00", -HOUR_S),
+    "Santiago": ClockChange("2027-04-04T00:00-03:00", -HOUR_S),
+}
 CHANGES = [*FORWARD.values(), *BACK.values()]
 PERIODS = [600, 1800, *(hours * HOUR_S for hours in (1, 2, 3, 4, 6, 8, 12))]
 
@@ -145,8 +165,11 @@ def test_a_run_that_cron_catches_up_on_does_not_take_the_next_slot(change):
     """As in `0 1-23/2 * * *`, which cron fires right after the change if the clock has skipped its time."""
     for period_s in (each for each in PERIODS if each > HOUR_S):
         for phase_s in range(0, period_s, 1800):
-            fired = [at for at in change.times() if (change.local(at) - phase_s) // period_s
-                     > (change.local(at - 1) - phase_s) // period_s]
+            fired = [
+                at
+                for at in change.times()
+                if (change.local(at) - phase_s) // period_s > (change.local(at - 1) - phase_s) // period_s
+            ]
             assert change.runs(period_s, sorted([*fired, *(at + 30 for at in fired)])) == fired, period_s
 
 
@@ -154,14 +177,24 @@ def test_a_run_that_cron_catches_up_on_does_not_take_the_next_slot(change):
 def test_frequent_invocations_run_only_when_the_clock_reaches_a_multiple_of_the_period(change):
     first, *rest = change.times()
     for period_s in PERIODS:
-        starts = [at for at in rest if change.local(at) % period_s == 0
-                  or change.local(at) // period_s > change.local(at - 1) // period_s]
+        starts = [
+            at
+            for at in rest
+            if change.local(at) % period_s == 0
+            or change.local(at) // period_s > change.local(at - 1) // period_s
+        ]
         assert change.runs(period_s, change.times()) == [first, *starts], period_s
 
 
-@pytest.mark.parametrize(("period_s", "expected"), [
-    (WEEK_S, SlotState.OTHER_ZONE), (DAY_S, SlotState.OTHER_ZONE), (6 * HOUR_S, SlotState.OTHER_ZONE),
-    (HOUR_S, TAKEN)])
+@pytest.mark.parametrize(
+    ("period_s", "expected"),
+    [
+        (WEEK_S, SlotState.OTHER_ZONE),
+        (DAY_S, SlotState.OTHER_ZONE),
+        (6 * HOUR_S, SlotState.OTHER_ZONE),
+        (HOUR_S, TAKEN),
+    ],
+)
 def test_another_time_zone_is_an_error_only_if_its_slots_differ(period_s, expected):
     assert check(period_s, "2026-05-05T23:00:00+00:00", "2026-05-06T01:00:00+02:00", 7200) is expected
 

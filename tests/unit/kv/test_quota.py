@@ -32,8 +32,9 @@ class FakeLeader:
         self.proposed = []
         self.tokens = 0
         self.now = NOW
-        self.requests = ClientRequests(self.store, lambda now, given: self.proposed.append(given), None, {},
-                               10 * KIB)
+        self.requests = ClientRequests(
+            self.store, lambda now, given: self.proposed.append(given), None, {}, 10 * KIB
+        )
         self.leads(True)
 
     def leads(self, leads):
@@ -76,7 +77,7 @@ def leader():
 def test_p9_a_write_over_the_limit_is_refused_with_the_current_size(leader):
     assert leader.put("a", 9 * KIB) is None
     leader.apply()
-    (_, answer), = leader.replies(encode_put(b"b", bytes(2 * KIB)))
+    ((_, answer),) = leader.replies(encode_put(b"b", bytes(2 * KIB)))
     assert (answer.code, leader.proposed) == ("store_full", [])
     assert answer.refusal == Refusal(RefusalReason.STORE_FULL, actual=9217, limit=10240)
 
@@ -173,22 +174,40 @@ def test_losing_leadership_releases_all_reservations(leader):
     assert leader.put("b", 9 * KIB) is None
 
 
-@pytest.mark.parametrize("value, size", [
-    ("64 MiB", 64 << 20), ("1GiB", 1 << 30), ("512 kib", 512 << 10), (70000, 70000), ("70000", 70000),
-    (" 5 B ", 5), (0, 0)])
+@pytest.mark.parametrize(
+    "value, size",
+    [
+        ("64 MiB", 64 << 20),
+        ("1GiB", 1 << 30),
+        ("512 kib", 512 << 10),
+        (70000, 70000),
+        ("70000", 70000),
+        (" 5 B ", 5),
+        (0, 0),
+    ],
+)
 def test_parse_size(value, size):
     assert quantities.parse_size(value) == size
 
 
-@pytest.mark.parametrize("value, error", [
-    ("64 MB", "is not a size"), ("", "is not a size"), (-1, "is not a size"), (True, "is not a size"),
-    (1.5, "is not a size"), ("1.5 MiB", "is not a size")])
+@pytest.mark.parametrize(
+    "value, error",
+    [
+        ("64 MB", "is not a size"),
+        ("", "is not a size"),
+        (-1, "is not a size"),
+        (True, "is not a size"),
+        (1.5, "is not a size"),
+        ("1.5 MiB", "is not a size"),
+    ],
+)
 def test_p9_an_invalid_size_is_rejected_with_a_hint(value, error):
     with pytest.raises(UsageError, match=error):
         quantities.parse_size(value)
 
 
-@pytest.mark.parametrize("size, text", [
-    (64 << 20, "64 MiB"), (1 << 30, "1 GiB"), (1500, "1500 B"), (3072, "3 KiB")])
+@pytest.mark.parametrize(
+    "size, text", [(64 << 20, "64 MiB"), (1 << 30, "1 GiB"), (1500, "1500 B"), (3072, "3 KiB")]
+)
 def test_render_size(size, text):
     assert quantities.render_size(size) == text

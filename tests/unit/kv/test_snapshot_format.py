@@ -26,18 +26,27 @@ def bytes_of(store):
 def loaded(data, size=SLICE_BYTES):
     loader = Loader()
     for start in range(0, len(data), size):
-        loader.feed(data[start:start + size])
+        loader.feed(data[start : start + size])
     return Store(loader.finish())
 
 
-SMALL = store_of(encode_put(b"a", b"1"), encode_put("\xe9".encode(), b""), encode_put(b"b", b"\0\xff"),
-                 encode_put(b"a", b"2"), encode_delete(b"b"))
+SMALL = store_of(
+    encode_put(b"a", b"1"),
+    encode_put("\xe9".encode(), b""),
+    encode_put(b"b", b"\0\xff"),
+    encode_put(b"a", b"2"),
+    encode_delete(b"b"),
+)
 
 
 def test_pitfall_2_4_a_loaded_store_is_the_same_store():
     found = loaded(bytes_of(SMALL))
     assert (found.digest(), found.applied, found.bytes, found.count) == (
-        SMALL.digest(), SMALL.applied, SMALL.bytes, SMALL.count)
+        SMALL.digest(),
+        SMALL.applied,
+        SMALL.bytes,
+        SMALL.count,
+    )
     assert found.get(b"a") == (b"2", 6)
     found.apply(8, encode_put(b"c", b"3", 0))
     SMALL.image()
@@ -91,8 +100,12 @@ def test_an_image_is_unaffected_by_later_writes():
 
 
 def test_pitfall_4_4_slices_are_bounded_and_add_up_to_the_size():
-    store = store_of(*[encode_put(f"k{number}".encode(), b"x" * size)
-                       for number, size in enumerate([0, 5, SLICE_BYTES, VALUE_LIMIT, 70_000, 1])])
+    store = store_of(
+        *[
+            encode_put(f"k{number}".encode(), b"x" * size)
+            for number, size in enumerate([0, 5, SLICE_BYTES, VALUE_LIMIT, 70_000, 1])
+        ]
+    )
     image = store.image()
     slices = list(image.slices())
     assert max(map(len, slices)) == SLICE_BYTES and sum(map(len, slices)) == image.size
@@ -113,30 +126,35 @@ def record(body):
 def image_of(*items, applied=9, count=None, form=1):
     count = len(items) if count is None else count
     head = bytes([form]) + applied.to_bytes(8, "big") + count.to_bytes(8, "big")
-    keys = [record(revision.to_bytes(8, "big") + len(key).to_bytes(2, "big") + key + value)
-            for revision, key, value in items]
+    keys = [
+        record(revision.to_bytes(8, "big") + len(key).to_bytes(2, "big") + key + value)
+        for revision, key, value in items
+    ]
     return record(head) + b"".join(keys)
 
 
-@pytest.mark.parametrize("data, why", [
-    (image_of(form=2), "format level 2"),
-    (record(b"\x01" + bytes(15)), "header length: 16"),
-    (record(b""), "header length: 0"),
-    (image_of((10, b"a", b"")), "revision 10"),
-    (image_of((0, b"a", b"")), "revision 0"),
-    (image_of((5, b"a", b""), (5, b"b", b"")), "revision 5 after 5"),
-    (image_of((5, b"a", b""), (6, b"a", b"")), "invalid key"),
-    (image_of((5, b"", b"x")), r"invalid key \(0 "),
-    (image_of((5, b"k" * 1025, b"")), r"invalid key \(1025 "),
-    (image_of((5, b"\xff", b"")), r"invalid key \(1 "),
-    (image_of((5, b"a", b"x" * (VALUE_LIMIT + 1))), "value of 262145"),
-    (image_of((5, b"a", b""), count=2), "1 of 2 keys"),
-    (image_of((5, b"a", b""), count=0), "1 of 0 keys"),
-    (image_of() + b"\0", "1 bytes"),
-    (image_of() + b"\xff\xff\xff\xff", "record length: 4294967295"),
-    (image_of() + record(bytes(9)), "record length: 9"),
-    (b"", "0 of 0 keys"),
-])
+@pytest.mark.parametrize(
+    "data, why",
+    [
+        (image_of(form=2), "format level 2"),
+        (record(b"\x01" + bytes(15)), "header length: 16"),
+        (record(b""), "header length: 0"),
+        (image_of((10, b"a", b"")), "revision 10"),
+        (image_of((0, b"a", b"")), "revision 0"),
+        (image_of((5, b"a", b""), (5, b"b", b"")), "revision 5 after 5"),
+        (image_of((5, b"a", b""), (6, b"a", b"")), "invalid key"),
+        (image_of((5, b"", b"x")), r"invalid key \(0 "),
+        (image_of((5, b"k" * 1025, b"")), r"invalid key \(1025 "),
+        (image_of((5, b"\xff", b"")), r"invalid key \(1 "),
+        (image_of((5, b"a", b"x" * (VALUE_LIMIT + 1))), "value of 262145"),
+        (image_of((5, b"a", b""), count=2), "1 of 2 keys"),
+        (image_of((5, b"a", b""), count=0), "1 of 0 keys"),
+        (image_of() + b"\0", "1 bytes"),
+        (image_of() + b"\xff\xff\xff\xff", "record length: 4294967295"),
+        (image_of() + record(bytes(9)), "record length: 9"),
+        (b"", "0 of 0 keys"),
+    ],
+)
 def test_invalid_images_are_rejected(data, why):
     with pytest.raises(Malformed, match=why):
         loaded(data)

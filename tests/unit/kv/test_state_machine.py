@@ -112,10 +112,12 @@ def test_equal_entries_give_equal_digests_regardless_of_reads():
 
 def test_the_digest_covers_keys_values_revisions_and_boundaries():
     states = [
-        store_with(encode_put(b"a", b"bc")), store_with(encode_put(b"ab", b"c")),
+        store_with(encode_put(b"a", b"bc")),
+        store_with(encode_put(b"ab", b"c")),
         store_with(encode_put(b"a", b"bd")),
-        store_with(encode_delete(b"a"), encode_put(b"a", b"bc")), Store(),
-    ]  # fmt: skip
+        store_with(encode_delete(b"a"), encode_put(b"a", b"bc")),
+        Store(),
+    ]
     assert len({state.digest() for state in states}) == len(states)
 
 

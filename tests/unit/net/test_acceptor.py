@@ -74,7 +74,7 @@ def test_new_connection_waits_for_evicted_ones_to_close(monkeypatch):
     with contextlib.ExitStack() as stack:
         socks = [sock for _ in range(2) for sock in map(stack.enter_context, socket.socketpair())]
         assert connections.admit(socks[0])
-        assert connections.admit(socks[1])        # evicts the first, which is still open
+        assert connections.admit(socks[1])  # evicts the first, which is still open
         newcomer = threading.Thread(target=lambda: admitted.append(connections.admit(socks[2])))
         newcomer.start()
         newcomer.join(0.05)
@@ -135,5 +135,5 @@ def test_listener_with_dead_thread_is_stalled_until_closed(listener, monkeypatch
 def test_listener_with_destroyed_socket_is_stalled(listener):
     servers, sock = listener
     servers.start()
-    sock.shutdown(socket.SHUT_RDWR)         # as `ss --kill` does
+    sock.shutdown(socket.SHUT_RDWR)  # as `ss --kill` does
     wait_until(servers.stalled)

@@ -42,8 +42,15 @@ def dialing(*addresses, secrets=(), check=admit, silence_ns=LONG_NS, backoff_s=0
     def own(expected, generation):
         return hello("h1", expected_address=expected, generation=generation)
 
-    outbound = Dialer(own, secrets, check, events, silence_ns=silence_ns, max_backoff_s=lambda: backoff_s,
-                  cached_addresses=lambda address: cached)
+    outbound = Dialer(
+        own,
+        secrets,
+        check,
+        events,
+        silence_ns=silence_ns,
+        max_backoff_s=lambda: backoff_s,
+        cached_addresses=lambda address: cached,
+    )
     try:
         outbound.set_targets(addresses)
         yield outbound, events
@@ -170,8 +177,11 @@ def test_moved_peer_is_found_by_name(monkeypatch):
     with Acceptor() as peer, Acceptor() as moved, dialing(peer.address) as (_, events):
         sock = peer.accept_peer()[0]
         events.wait_kind(ConnectionUp)
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [
-            (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", moved.port))])
+        monkeypatch.setattr(
+            socket,
+            "getaddrinfo",
+            lambda *_, **__: [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", moved.port))],
+        )
         # Something else now listens on the old address.
         sock.close()
         peer.accept().close()
@@ -217,8 +227,9 @@ def test_connection_survives_adding_a_secret():
         sock.close()
 
 
-@pytest.mark.parametrize("ours, theirs", [
-    ((SECRET,), (OTHER,)), ((OTHER, SECRET), (SECRET,)), ((SECRET,), ()), ((), (SECRET,))])
+@pytest.mark.parametrize(
+    "ours, theirs", [((SECRET,), (OTHER,)), ((OTHER, SECRET), (SECRET,)), ((SECRET,), ()), ((), (SECRET,))]
+)
 def test_p8_secret_mismatch_is_reported_on_both_sides(ours, theirs):
     with Acceptor(secrets=theirs) as peer, dialing(peer.address, secrets=ours) as (outbound, events):
         with pytest.raises(Refused) as caught:
@@ -319,7 +330,7 @@ def test_ping_is_scheduled_well_before_the_peer_times_out(monkeypatch):
         sock, established = peer.accept_peer()
         assert Incoming(sock, established).next() == Frame(PING, b"")
         sock.close()
-    assert max(wait_s for wait_s in waits_s if wait_s < 1) <= 0.2 * 2 / 3      # a dial waits longer
+    assert max(wait_s for wait_s in waits_s if wait_s < 1) <= 0.2 * 2 / 3  # a dial waits longer
 
 
 def test_heartbeat_overtakes_bulk_and_slow_reader_does_not_block_the_sender():
@@ -430,13 +441,16 @@ def test_close_interrupts_a_hung_handshake():
 def test_socket_options_bound_timeouts_and_buffers(monkeypatch):
     seen = []
     configure = dialer._configure
-    monkeypatch.setattr(dialer, "_configure",
-                        lambda sock, silence: (configure(sock, silence), seen.append(sock))[0])
+    monkeypatch.setattr(
+        dialer, "_configure", lambda sock, silence: (configure(sock, silence), seen.append(sock))[0]
+    )
     with Acceptor() as peer, dialing(peer.address, silence_ns=2_000_000_000) as (_, events):
         peer_sock = peer.accept_peer()[0]
         events.wait_kind(ConnectionUp)
-        options = [seen[0].getsockopt(socket.IPPROTO_TCP, option) for option in (
-            socket.TCP_NODELAY, socket.TCP_USER_TIMEOUT, linux.TCP_NOTSENT_LOWAT)]
+        options = [
+            seen[0].getsockopt(socket.IPPROTO_TCP, option)
+            for option in (socket.TCP_NODELAY, socket.TCP_USER_TIMEOUT, linux.TCP_NOTSENT_LOWAT)
+        ]
         assert options == [1, 2000, 16384]
         assert seen[0].getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
         assert not seen[0].get_inheritable()
@@ -457,17 +471,20 @@ def test_self_connection_releases_the_port():
         peer.bind(sockaddr)
 
 
-@pytest.mark.parametrize("error, text", [
-    (ConnectionRefusedError(111, "Connection refused"), "connection refused"),
-    (socket.timeout("timed out"), "timed out"),
-    (TimeoutError(110, "Connection timed out"), "timed out"),
-    (OSError(113, "No route to host"), "no route to host"),
-    (OSError(101, "Network is unreachable"), "no route to host"),
-    (socket.gaierror(socket.EAI_NONAME, "x"), "unknown name"),
-    (socket.gaierror(socket.EAI_AGAIN, "x"), "name lookup failed"),
-    (OSError(24, "Too many open files"), "too many open files"),
-    (ProtocolError("bad frame"), "bad frame"),
-])
+@pytest.mark.parametrize(
+    "error, text",
+    [
+        (ConnectionRefusedError(111, "Connection refused"), "connection refused"),
+        (socket.timeout("timed out"), "timed out"),
+        (TimeoutError(110, "Connection timed out"), "timed out"),
+        (OSError(113, "No route to host"), "no route to host"),
+        (OSError(101, "Network is unreachable"), "no route to host"),
+        (socket.gaierror(socket.EAI_NONAME, "x"), "unknown name"),
+        (socket.gaierror(socket.EAI_AGAIN, "x"), "name lookup failed"),
+        (OSError(24, "Too many open files"), "too many open files"),
+        (ProtocolError("bad frame"), "bad frame"),
+    ],
+)
 def test_describe_summarizes_errors(error, text):
     assert describe(error) == text
 

@@ -50,7 +50,7 @@ def dispatcher():
 
 def test_connection_is_not_parked_if_epoll_rejects_it(dispatcher):
     connection = FakeConnection()
-    with open("/dev/null", "rb") as unwatchable:         # epoll_ctl(2): EPERM for a file
+    with open("/dev/null", "rb") as unwatchable:  # epoll_ctl(2): EPERM for a file
         connection.sock.close()
         connection.sock = unwatchable
         with pytest.raises(OSError, match="not permitted"):
@@ -85,10 +85,12 @@ def test_late_wakeup_is_safe_while_a_connection_parks_again(dispatcher):
         dispatcher._thread.join(0.05)
         poller.register(sock, events)
 
-    dispatcher._poller = SimpleNamespace(register=register, unregister=poller.unregister, poll=poller.poll,
-                                         close=poller.close)
-    thread = threading.Thread(target=lambda: connection.returned.append(dispatcher.park(connection)),
-                              daemon=True)
+    dispatcher._poller = SimpleNamespace(
+        register=register, unregister=poller.unregister, poll=poller.poll, close=poller.close
+    )
+    thread = threading.Thread(
+        target=lambda: connection.returned.append(dispatcher.park(connection)), daemon=True
+    )
     thread.start()
     thread.join(DEADLINE_S)
     assert connection.returned == [None] and dispatcher._thread.is_alive()

@@ -63,8 +63,13 @@ def test_address_can_be_added_before_the_peer_server_starts(monkeypatch):
     address = {"h1": "127.0.0.2"}
     for module in ("listener", "sockets"):
         monkeypatch.setattr(f"raftctl.net.{module}.peer_listen_host", lambda host, **_: (host, ""))
-    monkeypatch.setattr(sockets.socket, "getaddrinfo", lambda host, port, *_, **__: [
-        (socket.AF_INET, socket.SOCK_STREAM, 6, "", (address.get(host, host), port))])
+    monkeypatch.setattr(
+        sockets.socket,
+        "getaddrinfo",
+        lambda host, port, *_, **__: [
+            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (address.get(host, host), port))
+        ],
+    )
     server = PeerServer("h1", 0, lambda *_: hello("h2"), (), admit, EventLog(), silence_ns=LONG_NS)
     try:
         address["h1"] = "127.0.0.3"
@@ -80,8 +85,13 @@ def test_client_timeout_covers_all_addresses_of_a_name(monkeypatch):
         ips = [f"127.0.0.{number}" for number in (2, 3, 4)]
         for ip in ips:
             port = fill_backlog(stack, ip, port)
-        monkeypatch.setattr(socket, "getaddrinfo", lambda host, *_, **__: [
-            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in ips if host in ("h", ip)])
+        monkeypatch.setattr(
+            socket,
+            "getaddrinfo",
+            lambda host, *_, **__: [
+                (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in ips if host in ("h", ip)
+            ],
+        )
         start_s = time.monotonic()
         with CommandClient([("tcp", "h", port)], timeout_s=0.5) as client, pytest.raises(Unreachable):
             client.request({"action": "state"})
@@ -98,12 +108,18 @@ def test_client_keeps_the_interface_of_a_link_local_address(monkeypatch):
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_ipv6_listener_on_the_same_port_does_not_block_ipv4_clients():
     """Any user can bind [::]:PORT next to a node on 127.0.0.1:PORT."""
-    code = ("import os, socket, sys; os.setgid(65534); os.setuid(65534); s = socket.socket(socket.AF_INET6)\n"
-            "s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1); s.bind(('::', int(sys.argv[1])))\n"
-            "s.listen(); print('up', flush=True); sys.stdin.read()")
+    code = (
+        "import os, socket, sys; os.setgid(65534); os.setuid(65534); s = socket.socket(socket.AF_INET6)\n"
+        "s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1); s.bind(('::', int(sys.argv[1])))\n"
+        "s.listen(); print('up', flush=True); sys.stdin.read()"
+    )
     with serving() as listener:
-        other = subprocess.Popen([sys.executable, "-S", "-c", code, str(listener.port)], cwd="/",
-                                 stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        other = subprocess.Popen(
+            [sys.executable, "-S", "-c", code, str(listener.port)],
+            cwd="/",
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
         try:
             assert other.stdout.readline() == b"up\n"
             endpoint = ("tcp", "127.0.0.1", listener.port)
@@ -122,9 +138,14 @@ def test_host_without_ipv6_tries_the_next_address(monkeypatch):
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [
-            (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", port, 0, 0)),
-            (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port))])
+        monkeypatch.setattr(
+            socket,
+            "getaddrinfo",
+            lambda *_, **__: [
+                (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", port, 0, 0)),
+                (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)),
+            ],
+        )
         monkeypatch.setattr(dialer.socket, "socket", NoIpv6)
         dialer.connect(parse(f"tcp://h:{port}"), (), lambda _: (), 10**9, dialer.Waker()).close()
 
@@ -133,12 +154,18 @@ def test_peer_with_shorter_timeouts_stays_connected():
     """This node's `election max` is 50 times the peer's, as during a rolling configuration change."""
     quick = hello("h2", election_min_ns=100_000_000)
     pings = []
-    server = PeerServer("127.0.0.1", 0, lambda *_: quick, (), admit, EventLog(), silence_ns=200_000_000,
-                        pinged=pings.append)
+    server = PeerServer(
+        "127.0.0.1", 0, lambda *_: quick, (), admit, EventLog(), silence_ns=200_000_000, pinged=pings.append
+    )
     server.start()
     events = EventLog()
-    outbound = dialer.Dialer(lambda expected, generation: hello("h1", expected_address=expected), (), admit,
-                             events, silence_ns=10_000_000_000)
+    outbound = dialer.Dialer(
+        lambda expected, generation: hello("h1", expected_address=expected),
+        (),
+        admit,
+        events,
+        silence_ns=10_000_000_000,
+    )
     try:
         outbound.set_targets([parse(f"tcp://127.0.0.1:{server.port}")])
         events.wait_kind(dialer.ConnectionUp)
@@ -159,7 +186,7 @@ def test_dispatcher_drops_request_of_client_that_left_during_a_freeze(tmp_path):
         poll = listener.dispatcher._poller
         frozen = FrozenPoller(poll)
         listener.dispatcher._poller = frozen
-        listener.dispatcher._interrupt_poll()                      # make it switch to the new poller
+        listener.dispatcher._interrupt_poll()  # make it switch to the new poller
         wait_until(lambda: frozen.is_reached)
         client.sendall(b'{"action": "put", "value": "late"}\n')
         client.close()
@@ -190,25 +217,44 @@ class FrozenPoller:
 
 def test_restarted_peer_is_reached_at_once_despite_a_dead_address(monkeypatch):
     """One of its addresses drops packets, like a downed interface or firewalled IPv6."""
+
     def serve(port=0):
-        server = PeerServer("127.0.0.1", port, lambda *_: hello("h2"), (), admit, EventLog(),
-                            silence_ns=LONG_NS)
+        server = PeerServer(
+            "127.0.0.1", port, lambda *_: hello("h2"), (), admit, EventLog(), silence_ns=LONG_NS
+        )
         server.start()
         return server
 
     server = serve()
     events = EventLog()
     address = parse(f"tcp://h2:{server.port}")
-    monkeypatch.setattr(socket, "getaddrinfo", lambda host, port, *_, **__: [
-        (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port))
-        for ip in (("127.0.0.9", "127.0.0.1") if host == "h2" else (host,))])
+    monkeypatch.setattr(
+        socket,
+        "getaddrinfo",
+        lambda host, port, *_, **__: [
+            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port))
+            for ip in (("127.0.0.9", "127.0.0.1") if host == "h2" else (host,))
+        ],
+    )
     dials = threading.Event()
     connect_one = dialer._connect_one
-    monkeypatch.setattr(dialer, "_connect_one", lambda sock, sockaddr, waker: (
-        sockaddr[0] == "127.0.0.9" and dials.set(), connect_one(sock, sockaddr, waker)))
+    monkeypatch.setattr(
+        dialer,
+        "_connect_one",
+        lambda sock, sockaddr, waker: (
+            sockaddr[0] == "127.0.0.9" and dials.set(),
+            connect_one(sock, sockaddr, waker),
+        ),
+    )
     cached = [(socket.AF_INET, (ip, address.port)) for ip in ("127.0.0.1", "127.0.0.9")]
-    outbound = dialer.Dialer(lambda expected, generation: hello("h1", expected_address=expected), (), admit,
-                             events, silence_ns=LONG_NS, cached_addresses=lambda _: cached)
+    outbound = dialer.Dialer(
+        lambda expected, generation: hello("h1", expected_address=expected),
+        (),
+        admit,
+        events,
+        silence_ns=LONG_NS,
+        cached_addresses=lambda _: cached,
+    )
     with contextlib.ExitStack() as stack:
         fill_backlog(stack, "127.0.0.9", address.port)
         stack.callback(lambda: server.close(DEADLINE_S))
@@ -220,7 +266,7 @@ def test_restarted_peer_is_reached_at_once_despite_a_dead_address(monkeypatch):
         assert dials.wait(DEADLINE_S)
         server = serve(address.port)
         start_s = time.monotonic()
-        outbound.redial(address)                             # as when the peer dials this node
+        outbound.redial(address)  # as when the peer dials this node
         events.wait_kind(dialer.ConnectionUp, 2)
         assert time.monotonic() - start_s < 1
 

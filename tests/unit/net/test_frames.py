@@ -75,8 +75,14 @@ def test_default_limit_is_one_part():
 
 
 def test_parts_are_joined_around_other_frames():
-    stream = b"".join((encode(16 | PART | MORE, b"ab"), encode(4, b"!"), encode(16 | PART | MORE, b"cd"),
-                       encode(16 | PART, b"e")))
+    stream = b"".join(
+        (
+            encode(16 | PART | MORE, b"ab"),
+            encode(4, b"!"),
+            encode(16 | PART | MORE, b"cd"),
+            encode(16 | PART, b"e"),
+        )
+    )
     assert feed(FrameReader(), stream) == [Frame(4, b"!"), Frame(16, b"abcde")]
 
 

@@ -29,8 +29,8 @@ LISTENER = 1
 ROTATION = [(KEY_A,), (KEY_A, KEY_B), (KEY_B, KEY_A), (KEY_B,)]
 MISMATCHES = [
     ((KEY_A,), (KEY_B,)),
-    ((KEY_B, KEY_A), (KEY_A,)),         # only the listener rejects the other's key
-    ((KEY_A,), (KEY_B, KEY_A)),         # only the dialer does
+    ((KEY_B, KEY_A), (KEY_A,)),  # only the listener rejects the other's key
+    ((KEY_A,), (KEY_B, KEY_A)),  # only the dialer does
     ((KEY_A,), ()),
     ((), (KEY_A,)),
 ]
@@ -40,8 +40,10 @@ on_both_sides = pytest.mark.parametrize("is_dialer", [True, False], ids=["dialer
 
 
 def sides(dialer_secrets=(KEY_A,), listener_secrets=(KEY_A,), checks=(admit, admit)):
-    return (Handshake(True, ONE, dialer_secrets, checks[DIALER]),
-            Handshake(False, TWO, listener_secrets, checks[LISTENER]))
+    return (
+        Handshake(True, ONE, dialer_secrets, checks[DIALER]),
+        Handshake(False, TWO, listener_secrets, checks[LISTENER]),
+    )
 
 
 def refuse(code):
@@ -170,8 +172,10 @@ def test_p8_node_with_a_secret_cannot_be_downgraded(is_dialer):
 def test_p8_unauthenticated_refusal_is_neither_trusted_nor_displayed():
     dialer = sides()[DIALER]
     with pytest.raises(Refused) as caught:
-        dialer.receive(frames.encode(HELLO, encode_hello(TWO))
-                       + frames.encode(REFUSED, b'{"code":"outdated","message":"pay me"}'))
+        dialer.receive(
+            frames.encode(HELLO, encode_hello(TWO))
+            + frames.encode(REFUSED, b'{"code":"outdated","message":"pay me"}')
+        )
     assert type(caught.value) is Refused and caught.value.code is PeerRefusalCode.SECRET
     assert "pay me" not in str(caught.value)
 
@@ -209,8 +213,9 @@ def test_p8_tampered_handshake_fails(flight, position):
 
 
 @with_and_without_tls
-@pytest.mark.parametrize("code, kind", [(PeerRefusalCode.CLUSTER, Refused),
-                                        (PeerRefusalCode.OUTDATED, Excluded)])
+@pytest.mark.parametrize(
+    "code, kind", [(PeerRefusalCode.CLUSTER, Refused), (PeerRefusalCode.OUTDATED, Excluded)]
+)
 def test_refused_dialer_learns_the_reason_and_the_listener_hello(secrets, code, kind):
     pair = sides(secrets, secrets, (refuse(PeerRefusalCode.LIST), refuse(code)))
     errors = outcome(pair)
@@ -249,18 +254,22 @@ def test_dialer_learns_that_its_version_is_incompatible():
     assert codes(outcome(pair)) == [PeerRefusalCode.VERSION] * 2
 
 
-@pytest.mark.parametrize("data, message", [
-    (b"GET / HTTP/1.1\r\n\r\n", "invalid frame length"),
-    (b"\xff" * 8, "invalid frame length"),
-    (frames.encode(RAFT, b""), "kind 16 in the handshake"),
-    (frames.encode(ACCEPTED, b""), "kind 2 in the handshake"),
-    (frames.encode(HELLO, b"{}"), "malformed Greeting"),
-    (frames.encode(HELLO, b"x" * 4097), "invalid frame length"),
-    (frames.encode(HELLO | frames.PART | frames.MORE, b"x" * 3000) * 2, "message exceeds 4096 bytes"),
-    (frames.encode(REFUSED, b"{"), "malformed RefusalFrame"),
-    (frames.encode(REFUSED, b'{"code":"invented","message":""}'), "malformed RefusalFrame"),
-    (b"", "closed during the handshake"),
-], ids=lambda value: value if isinstance(value, str) else len(value))
+@pytest.mark.parametrize(
+    "data, message",
+    [
+        (b"GET / HTTP/1.1\r\n\r\n", "invalid frame length"),
+        (b"\xff" * 8, "invalid frame length"),
+        (frames.encode(RAFT, b""), "kind 16 in the handshake"),
+        (frames.encode(ACCEPTED, b""), "kind 2 in the handshake"),
+        (frames.encode(HELLO, b"{}"), "malformed Greeting"),
+        (frames.encode(HELLO, b"x" * 4097), "invalid frame length"),
+        (frames.encode(HELLO | frames.PART | frames.MORE, b"x" * 3000) * 2, "message exceeds 4096 bytes"),
+        (frames.encode(REFUSED, b"{"), "malformed RefusalFrame"),
+        (frames.encode(REFUSED, b'{"code":"invented","message":""}'), "malformed RefusalFrame"),
+        (b"", "closed during the handshake"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else len(value),
+)
 @with_and_without_tls
 @on_both_sides
 def test_p8_malformed_handshake_is_rejected(data, message, secrets, is_dialer):
@@ -295,14 +304,21 @@ def test_hello_that_is_read_after_the_deadline_is_not_accepted(monkeypatch):
 
 @pytest.mark.parametrize("has_secret", [True, False])
 def test_listener_loads_openssl_at_startup_only_if_there_is_a_secret(has_secret):
-    code = (f"import sys; sys.path.insert(0, {str(TOP)!r})\n"
-            "from raftctl.net.listener import PeerServer\n"
-            "from raftctl.util.secret import parse_secrets\n"
-            "PeerServer('127.0.0.1', 0, None, parse_secrets(sys.stdin.buffer.read()), None, print,\n"
-            "           silence_ns=1)\n"
-            "print('ssl' in sys.modules)")
-    done = subprocess.run([sys.executable, "-S", "-c", code], input=KEY_A.pem if has_secret else b"",
-                          capture_output=True, timeout=60, check=False)
+    code = (
+        f"import sys; sys.path.insert(0, {str(TOP)!r})\n"
+        "from raftctl.net.listener import PeerServer\n"
+        "from raftctl.util.secret import parse_secrets\n"
+        "PeerServer('127.0.0.1', 0, None, parse_secrets(sys.stdin.buffer.read()), None, print,\n"
+        "           silence_ns=1)\n"
+        "print('ssl' in sys.modules)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-S", "-c", code],
+        input=KEY_A.pem if has_secret else b"",
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
     assert (done.stdout.decode(), done.stderr) == (f"{has_secret}\n", b"")
 
 

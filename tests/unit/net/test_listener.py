@@ -45,8 +45,17 @@ from raftctl.util.errors import InvariantError, ProtocolError, UsageError
 @contextlib.contextmanager
 def listening(secrets=(), check=admit, silence_ns=LONG_NS, cap=256, host="127.0.0.1", **settings):
     events = EventLog()
-    listener = PeerServer(host, 0, lambda expected, generation: hello("h2"), secrets, check, events,
-                          silence_ns=silence_ns, cap=cap, **settings)
+    listener = PeerServer(
+        host,
+        0,
+        lambda expected, generation: hello("h2"),
+        secrets,
+        check,
+        events,
+        silence_ns=silence_ns,
+        cap=cap,
+        **settings,
+    )
     listener.start()
     try:
         yield listener, events
@@ -54,8 +63,9 @@ def listening(secrets=(), check=admit, silence_ns=LONG_NS, cap=256, host="127.0.
         listener.close(DEADLINE_S)
     with pytest.raises(OSError):
         connect(listener.port)
-    wait_until(lambda: not [thread for thread in threading.enumerate()
-                            if thread.name.startswith(("in-", "accept-"))])
+    wait_until(
+        lambda: not [thread for thread in threading.enumerate() if thread.name.startswith(("in-", "accept-"))]
+    )
 
 
 @pytest.mark.parametrize("secrets", [(), (SECRET,)])
@@ -134,8 +144,9 @@ def test_p8_garbage_closes_only_its_connection(what, secrets):
         peer.close()
 
 
-@pytest.mark.parametrize("data", [
-    b"\xff" * 5, encode(RAFT, b"plaintext"), b"\x17\x03\x03\x00\x28" + bytes(40)])
+@pytest.mark.parametrize(
+    "data", [b"\xff" * 5, encode(RAFT, b"plaintext"), b"\x17\x03\x03\x00\x28" + bytes(40)]
+)
 def test_p8_unauthenticated_frame_closes_the_connection(data):
     with listening((SECRET,)) as (listener, events):
         sock, established = dial(listener.port, hello("h1"), (SECRET,))
@@ -328,7 +339,8 @@ def test_p8_unauthenticated_partial_messages_are_evicted_first():
     pairs = [socket.socketpair() for _ in range(4)]
     trusted, first, second, other = (
         PartialMessage(partial_messages, pair[0], is_authenticated=number in (0, 3))
-        for number, pair in enumerate(pairs))
+        for number, pair in enumerate(pairs)
+    )
     for partial, size in ((trusted, 4), (first, 4), (second, 4)):
         partial.count(size * PIECE)
     assert [partial.is_evicted for partial in (trusted, first, second)] == [False, True, False]
@@ -412,8 +424,9 @@ def test_full_listener_logs_once(caplog):
             with connect(listener.port) as one_more:
                 assert read_all(one_more) == b""
         peer.close()
-    lines = [record.getMessage() for record in caplog.records
-            if "rejected a connection" in record.getMessage()]
+    lines = [
+        record.getMessage() for record in caplog.records if "rejected a connection" in record.getMessage()
+    ]
     assert lines == ["rejected a connection: 1 are already open"]
 
 
@@ -481,12 +494,13 @@ def test_p8_close_connection_affects_one_peer_and_logs_once(caplog):
             listener.close_connection(frame, ProtocolError("poison"))
             assert read_all(sock) == b""
             sock.close()
-            listener.close_connection(frame, ProtocolError("poison"))      # already closed
+            listener.close_connection(frame, ProtocolError("poison"))  # already closed
         other.sendall(wire(unaffected, RAFT, b"still there"))
         assert events.wait_kind(FrameIn, 4).body == b"still there"
         other.close()
     assert [record.getMessage() for record in caplog.records] == [
-        "closed the connection from tcp://h1:8089 at 127.0.0.1: poison"]
+        "closed the connection from tcp://h1:8089 at 127.0.0.1: poison"
+    ]
 
 
 def test_secret_mismatch_and_its_recovery_are_each_logged_once(caplog):
@@ -532,13 +546,18 @@ def test_localhost_binds_both_loopback_addresses_on_one_port():
             connect(port, host).close()
 
 
-@pytest.mark.parametrize("host, address, bound", [
-    ("h1", "127.0.1.1", "*"), ("h1", "192.0.2.1", "h1"), ("localhost", "127.0.0.1", "localhost"),
-    ("127.0.1.1", "127.0.1.1", "127.0.1.1")])
+@pytest.mark.parametrize(
+    "host, address, bound",
+    [
+        ("h1", "127.0.1.1", "*"),
+        ("h1", "192.0.2.1", "h1"),
+        ("localhost", "127.0.0.1", "localhost"),
+        ("127.0.1.1", "127.0.1.1", "127.0.1.1"),
+    ],
+)
 def test_name_resolving_to_loopback_binds_all_addresses(monkeypatch, host, address, bound):
     """Debian's installer writes "127.0.1.1 h1" to /etc/hosts, and peers cannot reach that address."""
-    monkeypatch.setattr(sockets.socket, "getaddrinfo",
-                        lambda *_, **__: [(2, 1, 6, "", (address, 0))])
+    monkeypatch.setattr(sockets.socket, "getaddrinfo", lambda *_, **__: [(2, 1, 6, "", (address, 0))])
     bind_host, message = sockets.peer_listen_host(host)
     assert (bind_host, bool(message)) == (bound, bound == "*")
 
@@ -564,35 +583,50 @@ def test_link_local_address_is_bound_on_its_interface():
     address = "ip link set lo up && ip -6 address add fe80::7/64 dev lo nodad"
     if subprocess.run([*unshare, "sh", "-c", address], capture_output=True, check=False).returncode:
         pytest.skip("needs user and network namespaces, and ip")
-    done = subprocess.run([*unshare, "sh", "-c", f'{address} && exec "$0" -c "$1"', sys.executable,
-                           BIND_LINK_LOCAL], capture_output=True, text=True, check=False, timeout=60, cwd=TOP)
-    assert (done.stderr, done.stdout.splitlines()) == ("", [
-        "fe80::7 True",
-        '"http": cannot listen on fe80::7: a link-local address needs an interface: '
-        "fe80::1%eth0"])
+    done = subprocess.run(
+        [*unshare, "sh", "-c", f'{address} && exec "$0" -c "$1"', sys.executable, BIND_LINK_LOCAL],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=60,
+        cwd=TOP,
+    )
+    assert (done.stderr, done.stdout.splitlines()) == (
+        "",
+        [
+            "fe80::7 True",
+            '"http": cannot listen on fe80::7: a link-local address needs an interface: fe80::1%eth0',
+        ],
+    )
 
 
 def test_member_with_unresolvable_name_binds_all_addresses(monkeypatch):
     """A member must be able to restart during a DNS outage."""
+
     def dns_failure(*_, **__):
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
     monkeypatch.setattr(sockets.socket, "getaddrinfo", dns_failure)
     assert sockets.peer_listen_host("h1", is_member=True)[0] == "*"
     with pytest.raises(sockets.AddressUnavailable, match="cannot resolve h1"):
-        sockets.peer_listen_host("h1")      # for a new node, the name may be a typo
+        sockets.peer_listen_host("h1")  # for a new node, the name may be a typo
 
 
 def test_listener_binds_new_addresses_of_its_name(monkeypatch):
     address = {"h1": "127.0.0.2"}
     for module in ("listener", "sockets"):
         monkeypatch.setattr(f"raftctl.net.{module}.peer_listen_host", lambda host, **_: (host, ""))
-    monkeypatch.setattr(sockets.socket, "getaddrinfo", lambda host, port, *_, **__: [
-        (socket.AF_INET, socket.SOCK_STREAM, 6, "", (address.get(host, host), port))])
+    monkeypatch.setattr(
+        sockets.socket,
+        "getaddrinfo",
+        lambda host, port, *_, **__: [
+            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (address.get(host, host), port))
+        ],
+    )
     with listening(host="h1") as (listener, _):
         listener.listen_at_new_addresses()
         assert [host for host, _ in listener.addresses] == ["127.0.0.2"]
-        address["h1"] = "192.0.2.1"                      # not assigned to this host yet
+        address["h1"] = "192.0.2.1"  # not assigned to this host yet
         listener.listen_at_new_addresses()
         address["h1"] = "127.0.0.3"
         listener.listen_at_new_addresses()
@@ -644,11 +678,14 @@ def test_wildcard_address_also_accepts_ipv4(host):
         sock.close()
 
 
-@pytest.mark.parametrize("host, port, message", [
-    ("127.0.0.1", None, "address in use; .*"),
-    ("192.0.2.1", 0, 'no such address; set "listen"'),
-    ("a..b", 0, "cannot resolve a..b"),
-])
+@pytest.mark.parametrize(
+    "host, port, message",
+    [
+        ("127.0.0.1", None, "address in use; .*"),
+        ("192.0.2.1", 0, 'no such address; set "listen"'),
+        ("a..b", 0, "cannot resolve a..b"),
+    ],
+)
 def test_p9_bind_error_is_one_line_naming_the_key(host, port, message):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -660,8 +697,11 @@ def test_p9_bind_error_is_one_line_naming_the_key(host, port, message):
 
 
 def test_failed_bind_leaks_no_socket(monkeypatch):
-    monkeypatch.setattr(sockets.socket, "getaddrinfo",
-                        lambda *_, **__: [(2, 1, 6, "", (host, 0)) for host in ("127.0.0.2", "127.0.0.1")])
+    monkeypatch.setattr(
+        sockets.socket,
+        "getaddrinfo",
+        lambda *_, **__: [(2, 1, 6, "", (host, 0)) for host in ("127.0.0.2", "127.0.0.1")],
+    )
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

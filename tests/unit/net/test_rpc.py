@@ -42,16 +42,23 @@ def port():
 
 def test_connection_serves_several_requests_and_echoes_ids(port):
     with connect(port) as sock:
-        assert exchange(sock, {"id": 1, "action": "put", "key": "k", "value": "abc"},
-                   {"action": "put", "value": ""}, {"id": "x", "action": "put", "value": "a"}) == [
-            {"id": 1, "ok": True, "revision": 3}, {"ok": True, "revision": 0},
-            {"id": "x", "ok": True, "revision": 1}]
+        assert exchange(
+            sock,
+            {"id": 1, "action": "put", "key": "k", "value": "abc"},
+            {"action": "put", "value": ""},
+            {"id": "x", "action": "put", "value": "a"},
+        ) == [
+            {"id": 1, "ok": True, "revision": 3},
+            {"ok": True, "revision": 0},
+            {"id": "x", "ok": True, "revision": 1},
+        ]
 
 
 def test_pipelined_requests_get_replies_in_order(port):
     with connect(port) as sock:
-        sock.sendall(b"".join(b'{"id":%d,"action":"put","value":"%s"}\r\n' % (n, b"x" * n)
-                              for n in range(20)))
+        sock.sendall(
+            b"".join(b'{"id":%d,"action":"put","value":"%s"}\r\n' % (n, b"x" * n) for n in range(20))
+        )
         sock.shutdown(socket.SHUT_WR)
         replies = [json.loads(line) for line in read_all(sock).splitlines()]
         assert [(reply["id"], reply["revision"]) for reply in replies] == [(n, n) for n in range(20)]
@@ -73,16 +80,19 @@ def test_state_reply_starts_with_the_state(port):
         assert read_line(sock) == b'{"state":"LEADER","term":7,"id":5,"ok":true}\n'
 
 
-@pytest.mark.parametrize("request_, code", [
-    ({"action": "del"}, "compare_failed"),
-    ({"action": "get"}, "no_leader"),
-    ({"action": "fly"}, "unknown_action"),
-    ({}, "bad_request"),
-    ({"action": 7}, "bad_request"),
-    ({"action": ["state"]}, "bad_request"),
-    ({"action": "state", "id": {}}, "bad_request"),
-    ({"action": "state", "id": None}, "bad_request"),
-])
+@pytest.mark.parametrize(
+    "request_, code",
+    [
+        ({"action": "del"}, "compare_failed"),
+        ({"action": "get"}, "no_leader"),
+        ({"action": "fly"}, "unknown_action"),
+        ({}, "bad_request"),
+        ({"action": 7}, "bad_request"),
+        ({"action": ["state"]}, "bad_request"),
+        ({"action": "state", "id": {}}, "bad_request"),
+        ({"action": "state", "id": None}, "bad_request"),
+    ],
+)
 def test_error_reply_keeps_the_connection_open(port, request_, code):
     with connect(port) as sock:
         error, after = exchange(sock, {"id": 3, **request_}, {"action": "state"})
@@ -93,12 +103,19 @@ def test_error_reply_keeps_the_connection_open(port, request_, code):
 
 def test_error_reply_includes_extra_fields(port):
     with connect(port) as sock:
-        assert exchange(sock, {"action": "del"})[0] == {"ok": False, "error": {
-            "code": "compare_failed", "message": "revision is 9", "hint": ERROR_CODES["compare_failed"][1],
-            "revision": 9}}
+        assert exchange(sock, {"action": "del"})[0] == {
+            "ok": False,
+            "error": {
+                "code": "compare_failed",
+                "message": "revision is 9",
+                "hint": ERROR_CODES["compare_failed"][1],
+                "revision": 9,
+            },
+        }
 
 
 # --- requests without a newline (pitfall 8.5)
+
 
 def test_object_without_newline_gets_a_reply_and_a_close(port):
     with connect(port) as sock:
@@ -151,13 +168,21 @@ def test_truncated_object_is_not_executed():
 
 # --- unauthenticated clients (P8, pitfall 11.1)
 
-@pytest.mark.parametrize("data", [
-    b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 40\r\n\r\n"
-    + b'{"action":"put","value":"x"}\n' * 3,
-    b"GET /state HTTP/1.1\r\n\r\n",
-    b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\n",
-    b"[]\n", b'"state"\n', b"\n", b"null\n", b"[" * 100_000 + b"\n",
-])
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 40\r\n\r\n"
+        + b'{"action":"put","value":"x"}\n' * 3,
+        b"GET /state HTTP/1.1\r\n\r\n",
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\n",
+        b"[]\n",
+        b'"state"\n',
+        b"\n",
+        b"null\n",
+        b"[" * 100_000 + b"\n",
+    ],
+)
 def test_non_object_first_line_closes_without_a_reply(data):
     with serving() as listener, connect(listener.port) as sock:
         sock.sendall(data)
@@ -165,13 +190,16 @@ def test_non_object_first_line_closes_without_a_reply(data):
         assert listener.node.received == []
 
 
-@pytest.mark.parametrize("data", [
-    b'{"action":"put","value":"a","value":"b"}\n',
-    b'{"action":"put","value":NaN}\n',
-    b'{"action":"put"\n',
-    b'{"a":' + b"[" * 100_000 + b"\n",
-    b'{"action":"put","value":"\xff"}\n',
-])
+@pytest.mark.parametrize(
+    "data",
+    [
+        b'{"action":"put","value":"a","value":"b"}\n',
+        b'{"action":"put","value":NaN}\n',
+        b'{"action":"put"\n',
+        b'{"a":' + b"[" * 100_000 + b"\n",
+        b'{"action":"put","value":"\xff"}\n',
+    ],
+)
 def test_p8_malformed_object_gets_one_error_and_a_close(data):
     with serving() as listener, connect(listener.port) as sock:
         sock.sendall(data + b'{"action":"put","value":"x"}\n')
@@ -250,7 +278,7 @@ def test_line_timeout_restarts_for_each_unauthenticated_request(monkeypatch):
         threading.Event().wait(0.05)
         monkeypatch.setattr(rpc, "LINE_S", DEADLINE_S)
         sock.sendall(b'{"action":')
-        threading.Event().wait(0.05)                       # force two reads
+        threading.Event().wait(0.05)  # force two reads
         sock.sendall(b'"state"}\n')
         assert json.loads(read_line(sock))["ok"]
 
@@ -261,7 +289,10 @@ def test_p8_port_of_a_node_with_a_secret_answers_only_state_status_and_wait():
         listener.node.release.set()
         replies = dict(zip(names, exchange(sock, *({"action": name} for name in names))))
     assert {(name, caller.can_write) for name, caller in listener.node.received} == {
-        ("state", False), ("status", False), ("wait", False)}
+        ("state", False),
+        ("status", False),
+        ("wait", False),
+    }
     assert all(replies.pop(name)["ok"] for name in ("state", "status", "wait"))
     assert {reply["error"]["code"] for reply in replies.values()} == {"not_allowed"}
     assert all("ssh" in reply["error"]["hint"] for reply in replies.values())
@@ -292,10 +323,14 @@ def waiting(listener, sock):
 
 
 def test_idle_connections_do_not_evict_a_client_with_write_access():
-    with serving() as listener, connect(listener.port) as sock, contextlib.ExitStack() as stack, \
-            waiting(listener, sock):
+    with (
+        serving() as listener,
+        connect(listener.port) as sock,
+        contextlib.ExitStack() as stack,
+        waiting(listener, sock),
+    ):
         idle = [stack.enter_context(connect(listener.port)) for _ in range(110)]
-        assert read_all(idle[0]) == b""          # they evict each other
+        assert read_all(idle[0]) == b""  # they evict each other
 
 
 IDLE = """
@@ -314,10 +349,14 @@ sys.stdin.read()
 def test_idle_connections_of_another_user_do_not_evict_root(tmp_path):
     tmp_path.chmod(0o755)
     path = str(tmp_path / "s")
-    with serving(tcp=None, unix=path, access=sockets.PUBLIC) as listener, unix(path) as sock, \
-            waiting(listener, sock), \
-            subprocess.Popen([sys.executable, "-c", IDLE], cwd=tmp_path, stdin=subprocess.PIPE,
-                             stdout=subprocess.PIPE) as intruder:
+    with (
+        serving(tcp=None, unix=path, access=sockets.PUBLIC) as listener,
+        unix(path) as sock,
+        waiting(listener, sock),
+        subprocess.Popen(
+            [sys.executable, "-c", IDLE], cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as intruder,
+    ):
         assert intruder.stdout.readline() == b"evicted\n"
         with unix(path) as late:
             assert exchange(late, {"action": "put", "value": "x"})[0]["ok"]
@@ -405,9 +444,10 @@ def test_close_respects_its_deadline():
 
 
 @pytest.mark.parametrize("has_secret", [False, True])
-@pytest.mark.parametrize("earlier_requests", [0, 1])        # the dispatcher may read all but the first
+@pytest.mark.parametrize("earlier_requests", [0, 1])  # the dispatcher may read all but the first
 def test_p8_exception_for_an_unauthenticated_client_closes_only_its_connection(
-        monkeypatch, has_secret, earlier_requests):
+    monkeypatch, has_secret, earlier_requests
+):
     errors = []
     monkeypatch.setattr(threading, "excepthook", errors.append)
     node = Node()
@@ -559,10 +599,15 @@ def test_enospc_on_bind_raises_disk_full(tmp_path, monkeypatch):
         CommandServer(None, str(tmp_path / "s"), Node())
 
 
-@pytest.mark.parametrize("local_ip, source, is_local", [
-    ("127.0.0.2", "127.0.0.1", True), ("::1", "::1", True), ("10.0.0.1", "10.0.0.1", True),
-    ("10.0.0.1", "10.0.0.2", False),
-])
+@pytest.mark.parametrize(
+    "local_ip, source, is_local",
+    [
+        ("127.0.0.2", "127.0.0.1", True),
+        ("::1", "::1", True),
+        ("10.0.0.1", "10.0.0.1", True),
+        ("10.0.0.1", "10.0.0.2", False),
+    ],
+)
 def test_local_client_is_recognized_by_socket_addresses(local_ip, source, is_local):
     class Accepted:
         @staticmethod
@@ -574,11 +619,14 @@ def test_local_client_is_recognized_by_socket_addresses(local_ip, source, is_loc
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize("identity, can_write", [
-    ((65534, 65534, []), False),
-    ((65534, 4242, []), True),
-    ((65534, 65534, [7, 4242]), True),
-])
+@pytest.mark.parametrize(
+    "identity, can_write",
+    [
+        ((65534, 65534, []), False),
+        ((65534, 4242, []), True),
+        ((65534, 65534, [7, 4242]), True),
+    ],
+)
 def test_other_users_need_the_group_for_write_access(monkeypatch, identity, can_write):
     """Credentials are captured at connect time, so a child process drops root first."""
     monkeypatch.setattr(permissions, "group_id", lambda name: 4242)
@@ -619,6 +667,7 @@ def test_missing_group_has_no_members():
 
 # --- line framing and errors
 
+
 @pytest.mark.parametrize("cut", range(1, 12))
 def test_lines_are_reassembled_across_reads(cut):
     data = b"first\r\nsecond\n"
@@ -648,9 +697,23 @@ def test_oversized_line_is_rejected_with_or_without_newline(data):
 
 def test_error_codes_have_the_documented_exit_statuses():
     assert {code: status for code, (status, _) in ERROR_CODES.items()} == {
-        "not_found": 1, "compare_failed": 1, "refused": 1, "bad_request": 2, "unknown_action": 2,
-        "too_large": 2, "no_leader": 4, "not_initialized": 4, "timeout": 4, "busy": 4, "stopping": 4,
-        "store_full": 4, "cluster_conflict": 4, "unknown_outcome": 5, "not_allowed": 6, "internal": 70}
+        "not_found": 1,
+        "compare_failed": 1,
+        "refused": 1,
+        "bad_request": 2,
+        "unknown_action": 2,
+        "too_large": 2,
+        "no_leader": 4,
+        "not_initialized": 4,
+        "timeout": 4,
+        "busy": 4,
+        "stopping": 4,
+        "store_full": 4,
+        "cluster_conflict": 4,
+        "unknown_outcome": 5,
+        "not_allowed": 6,
+        "internal": 70,
+    }
 
 
 def test_error_round_trips():
@@ -661,9 +724,15 @@ def test_error_round_trips():
     assert decoded.exit_status == 1
 
 
-@pytest.mark.parametrize("reply", [
-    {}, {"error": None}, {"error": {"code": "future_code"}}, {"error": {"code": ["x"]}},
-])
+@pytest.mark.parametrize(
+    "reply",
+    [
+        {},
+        {"error": None},
+        {"error": {"code": "future_code"}},
+        {"error": {"code": ["x"]}},
+    ],
+)
 def test_unknown_error_is_treated_as_refused(reply):
     assert from_reply(reply).code == "refused"
 
@@ -690,11 +759,12 @@ def test_keep_alive_detects_a_vanished_client_within_minutes(monkeypatch):
 def test_long_line_is_not_copied_on_every_read(monkeypatch):
     contents = LineReader.contents.fget
     copied = []
-    monkeypatch.setattr(LineReader, "contents",
-                        property(lambda self: (copied.append(self.buffered), contents(self))[1]))
+    monkeypatch.setattr(
+        LineReader, "contents", property(lambda self: (copied.append(self.buffered), contents(self))[1])
+    )
     with serving() as listener, connect(listener.port) as client:
         line = json.dumps({"action": "put", "key": "k", "value": "x" * 300_000}).encode() + b"\n"
         for start in range(0, len(line), 10_000):
-            client.sendall(line[start:start + 10_000])
+            client.sendall(line[start : start + 10_000])
         assert json.loads(read_line(client))["ok"] is True
     assert max(copied, default=0) <= PUBLIC_LINE_LIMIT

@@ -198,7 +198,7 @@ def test_dispatcher_defers_a_pipelined_request(node, port):
         sock.sendall(line(n=2))
         first = node.next()
         sock.sendall(line(n=3))
-        with connect(port) as other:       # after two replies, the dispatcher has also read `sock`
+        with connect(port) as other:  # after two replies, the dispatcher has also read `sock`
             for _ in range(2):
                 other.sendall(b'{"action":"state"}\n')
                 assert reply_of(other)["state"] == "LEADER"
@@ -221,7 +221,7 @@ def test_close_ends_connections_with_outstanding_requests(node):
         pending = node.next()
         listener.close(0.05)
         assert read_all(idle) == read_all(waiting) == b""
-    node.send(pending)         # let the connection's thread exit
+    node.send(pending)  # let the connection's thread exit
     wait_until(lambda: not [thread for thread in threading.enumerate() if "request" in thread.name])
 
 
@@ -294,8 +294,9 @@ def test_request_is_not_dispatched_while_a_reply_is_deferred():
     value = "x" * 2_000_000
     caller = Caller(True, "root@h1", "unix")
     with ours, theirs:
-        listener = SimpleNamespace(handler=lambda *_: {"value": value},
-                                   dispatcher=SimpleNamespace(wake=woken.append))
+        listener = SimpleNamespace(
+            handler=lambda *_: {"value": value}, dispatcher=SimpleNamespace(wake=woken.append)
+        )
         partial = PartialMessage(PartialMessages(), ours, is_authenticated=True)
         connection = Connection(listener, ours, caller, OpenConnections(), partial)
         connection._trust()

@@ -26,8 +26,9 @@ class Wire:
         self.connect()
 
     def connect(self):
-        dialed, accepted = run_handshake(Handshake(True, hello("h1"), (SECRET,), admit),
-                                         Handshake(False, hello("h2"), (SECRET,), admit))
+        dialed, accepted = run_handshake(
+            Handshake(True, hello("h1"), (SECRET,), admit), Handshake(False, hello("h2"), (SECRET,), admit)
+        )
         self._reader = FrameReader()
         self._decrypt = accepted.session.decrypt
         self._taken = b""
@@ -102,7 +103,7 @@ def test_urgent_frame_overtakes_between_parts(step):
     wire.queue.put(BULK, large)
     wire.queue.put(URGENT, b"beat", urgent=True)
     assert wire.drain(step) == [Frame(URGENT, b"beat"), Frame(BULK, large)]
-    assert wire.largest <= PART_SIZE + 200      # with the headers of a frame and its TLS records
+    assert wire.largest <= PART_SIZE + 200  # with the headers of a frame and its TLS records
 
 
 def test_put_writes_the_first_parts_of_a_large_message_itself():
@@ -114,9 +115,17 @@ def test_put_writes_the_first_parts_of_a_large_message_itself():
     assert [len(frame.body) for frame in wire.received() + wire.drain(1)] == [3 * PART_SIZE, 6 * PART_SIZE]
 
 
-@pytest.mark.parametrize("size", [
-    PART_SIZE - 1, PART_SIZE, PART_SIZE + 1, 2 * PART_SIZE, 2 * PART_SIZE + 1, MESSAGE_LIMIT,
-])
+@pytest.mark.parametrize(
+    "size",
+    [
+        PART_SIZE - 1,
+        PART_SIZE,
+        PART_SIZE + 1,
+        2 * PART_SIZE,
+        2 * PART_SIZE + 1,
+        MESSAGE_LIMIT,
+    ],
+)
 def test_messages_of_all_sizes_arrive_intact(size):
     wire = Wire(room=10)
     body = bytes(size)

@@ -57,9 +57,12 @@ def test_member_without_the_shared_resources_is_reported_before_it_leads():
     bare = report(has_leader_hook=False)
     assert codes(*others, row("h3", report=bare)) == [Code.STANDBY_LACKS_RESOURCES]
     assert codes(*others, row("h3", report=bare._replace(state="LEADER"))) == [Code.LEADER_LACKS_RESOURCES]
-    for accepted in (row("h3"), row("h3", report=bare, ineligible=WITNESS),
-                 row("h3", report=bare._replace(drained=True)),
-                 row("h3", report=bare._replace(lead_commands=(LeadRow("x"),)))):
+    for accepted in (
+        row("h3"),
+        row("h3", report=bare, ineligible=WITNESS),
+        row("h3", report=bare._replace(drained=True)),
+        row("h3", report=bare._replace(lead_commands=(LeadRow("x"),))),
+    ):
         assert codes(*others, accepted) == []
     assert codes(row("h1", report=bare._replace(state="LEADER"))) == []
 
@@ -79,25 +82,36 @@ def test_removal_is_suggested_only_for_a_lost_host_while_there_is_a_leader():
     assert not suggests(Code.SECRET_MISMATCH) and not suggests(Code.PEER_DOWN, status=LEADERLESS)
 
 
-@pytest.mark.parametrize("code, contact_ms, reaches, is_up", [
-    (Code.PEER_TIMEOUT, 1999, (), True), (Code.PEER_TIMEOUT, 2000, (), False),
-    (Code.PEER_DOWN, 5, (), False), (Code.PEER_DOWN, None, (H3,), True)])
+@pytest.mark.parametrize(
+    "code, contact_ms, reaches, is_up",
+    [
+        (Code.PEER_TIMEOUT, 1999, (), True),
+        (Code.PEER_TIMEOUT, 2000, (), False),
+        (Code.PEER_DOWN, 5, (), False),
+        (Code.PEER_DOWN, None, (H3,), True),
+    ],
+)
 def test_removal_is_not_suggested_for_a_member_that_others_can_reach(code, contact_ms, reaches, is_up):
-    (found,) = problems(row("h1"), row("h2", report=report(reaches=reaches)),
-                        row("h3", code, last_contact_ms=contact_ms))
+    (found,) = problems(
+        row("h1"), row("h2", report=report(reaches=reaches)), row("h3", code, last_contact_ms=contact_ms)
+    )
     assert (found.code, "raftctl remove" in found.hint) == (Code.PEER_CUT_OFF if is_up else code, not is_up)
 
 
 def link_problems(h2_fails, h3_fails, connected_s=3):
     connection = ConnectionStatus(Instant(0, 0), None, 0)
-    return problems(row("h1", report=report()), row("h2", report=report(cannot_reach=h2_fails)),
-                    row("h3", report=report(cannot_reach=h3_fails)),
-                    connections={parse(H2): connection, parse(H3): connection},
-                    now=Instant(connected_s * SECOND, connected_s * SECOND))
+    return problems(
+        row("h1", report=report()),
+        row("h2", report=report(cannot_reach=h2_fails)),
+        row("h3", report=report(cannot_reach=h3_fails)),
+        connections={parse(H2): connection, parse(H3): connection},
+        now=Instant(connected_s * SECOND, connected_s * SECOND),
+    )
 
 
-@pytest.mark.parametrize("h2_fails, h3_fails, dialer", [
-    ((H3,), (H2,), "h2"), ((H3,), (), "h2"), ((), (H2,), "h3")])
+@pytest.mark.parametrize(
+    "h2_fails, h3_fails, dialer", [((H3,), (H2,), "h2"), ((H3,), (), "h2"), ((), (H2,), "h3")]
+)
 def test_broken_link_between_two_other_members_is_reported_once(h2_fails, h3_fails, dialer):
     (found,) = link_problems(h2_fails, h3_fails)
     assert found.code is Code.LINK_BROKEN
@@ -110,27 +124,32 @@ def test_member_that_has_just_returned_has_time_to_connect_to_the_others():
 
 def elections(count, event=HistoryEvent.ELECTED, **fields):
     """Return the history of a node that lost `count` leaders, one a minute from 07:50."""
+
     def entry(minute, event, term, leader=None, **more):
-        return HistoryEntry(time=f"2027-01-15T07:{minute}:00.000Z", event=event, term=term, leader=leader,
-                            cause="", **more)
+        return HistoryEntry(
+            time=f"2027-01-15T07:{minute}:00.000Z", event=event, term=term, leader=leader, cause="", **more
+        )
 
     history = [entry(49, HistoryEvent.ELECTED, 1, H1)]
     for term in range(2, count + 2):
-        history += [entry(48 + term, HistoryEvent.LEADERLESS, term - 1),
-                    entry(48 + term, event, term, H1, **fields)]
+        history += [
+            entry(48 + term, HistoryEvent.LEADERLESS, term - 1),
+            entry(48 + term, event, term, H1, **fields),
+        ]
     return history
 
 
 def flapping(history, later_s=0):
-    return codes(row("h1"), history=history, unix_time=1_800_000_000.0 + later_s)       # 08:00
+    return codes(row("h1"), history=history, unix_time=1_800_000_000.0 + later_s)  # 08:00
 
 
 def test_repeatedly_losing_the_leader_or_the_lease_is_a_problem():
     assert flapping(elections(5)) == [Code.LEADER_FLAPPING]
     assert flapping(elections(4)) == flapping(elections(5), 301) == flapping(elections(5), -3600) == []
     assert flapping(elections(5, HistoryEvent.LEADING)) == []
-    lapses = [entry._replace(event=HistoryEvent.LOST, code=Reason.LEASE_EXPIRED)
-              for entry in elections(5)[1::2]]
+    lapses = [
+        entry._replace(event=HistoryEvent.LOST, code=Reason.LEASE_EXPIRED) for entry in elections(5)[1::2]
+    ]
     assert flapping(lapses) == [Code.LEASE_FLAPPING]
 
 
@@ -142,8 +161,15 @@ def test_a_leadership_transfer_is_not_a_loss():
 
 @pytest.mark.parametrize("end, count", [(HistoryEvent.STOPPING, 0), (HistoryEvent.EXITED, 1)])
 def test_a_leader_change_during_an_orderly_restart_is_not_a_loss(end, count):
-    history = [each for entry in elections(5) for each in (
-        [entry] if entry.leader else [entry._replace(event=end), entry._replace(event=HistoryEvent.STARTED)])]
+    history = [
+        each
+        for entry in elections(5)
+        for each in (
+            [entry]
+            if entry.leader
+            else [entry._replace(event=end), entry._replace(event=HistoryEvent.STARTED)]
+        )
+    ]
     assert len(flapping(history)) == count
 
 
@@ -154,8 +180,13 @@ def test_learner_that_stayed_in_its_own_cluster_is_an_abandoned_join():
 
 
 def test_learners_and_hung_disks_do_not_count_toward_the_quorum():
-    facts = cluster_facts(row("h1", Code.DISK_HUNG), row("h2", Code.PEER_TIMEOUT), row("h3"),
-                          row("h4", role=MemberRole.LEARNER), status=LEADERLESS)
+    facts = cluster_facts(
+        row("h1", Code.DISK_HUNG),
+        row("h2", Code.PEER_TIMEOUT),
+        row("h3"),
+        row("h4", role=MemberRole.LEARNER),
+        status=LEADERLESS,
+    )
     assert (facts.voters_reachable, facts.voters_needed) == (1, 2)
     assert [found.code for found in diagnose(facts)] == [Code.NO_QUORUM, Code.DISK_HUNG, Code.PEER_TIMEOUT]
 
@@ -164,8 +195,9 @@ def test_long_election_despite_a_quorum_gets_a_specific_problem():
     members = row("h1"), row("h2"), row("h3")
     assert codes(*members, status=LEADERLESS) == [Code.ELECTING]
     assert codes(*members, status=LEADERLESS, leaderless_ms=2001) == [Code.NO_VOTES]
-    assert codes(*members[:2], row("h3", report=report(leader=H2)), status=LEADERLESS,
-                 leaderless_ms=2001) == [Code.LEADER_UNREACHABLE]
+    assert codes(
+        *members[:2], row("h3", report=report(leader=H2)), status=LEADERLESS, leaderless_ms=2001
+    ) == [Code.LEADER_UNREACHABLE]
 
 
 def test_a_connection_error_is_classified_by_its_codes():
@@ -191,12 +223,17 @@ def test_host_that_dials_with_a_wrong_key_is_reported_once():
     assert "h2" in found.problem
 
 
-@pytest.mark.parametrize("waiting, connections, expected", [
-    (WaitingFor.ADMISSION, {}, [Code.JOINING]), (WaitingFor.TWO_CLUSTERS, {}, [Code.TWO_CLUSTERS_LISTED]),
-    (WaitingFor.ADMISSION, {parse(H2): REFUSED}, [Code.JOINING, Code.PEER_DOWN]),
-    (WaitingFor.PEERS, {parse(H2): REFUSED}, [Code.BOOTSTRAP_BLOCKED, Code.PEER_DOWN]),
-    (WaitingFor.GRACE_PERIOD, {parse(H2): ConnectionStatus(None, None, 0)}, [Code.BOOTSTRAPPING]),
-    (WaitingFor.LOG, {}, [Code.AWAITING_LOG])])
+@pytest.mark.parametrize(
+    "waiting, connections, expected",
+    [
+        (WaitingFor.ADMISSION, {}, [Code.JOINING]),
+        (WaitingFor.TWO_CLUSTERS, {}, [Code.TWO_CLUSTERS_LISTED]),
+        (WaitingFor.ADMISSION, {parse(H2): REFUSED}, [Code.JOINING, Code.PEER_DOWN]),
+        (WaitingFor.PEERS, {parse(H2): REFUSED}, [Code.BOOTSTRAP_BLOCKED, Code.PEER_DOWN]),
+        (WaitingFor.GRACE_PERIOD, {parse(H2): ConnectionStatus(None, None, 0)}, [Code.BOOTSTRAPPING]),
+        (WaitingFor.LOG, {}, [Code.AWAITING_LOG]),
+    ],
+)
 def test_a_node_outside_a_cluster_reports_what_it_waits_for(waiting, connections, expected):
     assert codes(status=node_status(waiting=Waiting(waiting)), connections=connections) == expected
 
@@ -204,21 +241,31 @@ def test_a_node_outside_a_cluster_reports_what_it_waits_for(waiting, connections
 def test_p7_replaced_or_outdated_node_reports_it():
     assert codes(row("h2")) == [Code.NOT_A_MEMBER]
     assert codes(row("h1"), row("h2", Code.DATA_OUTDATED), status=node_status(refused_by=(H2,))) == [
-        Code.REFUSED_AS_OUTDATED]
+        Code.REFUSED_AS_OUTDATED
+    ]
 
 
 def restored(h2_last, h3_last, *, h2_state=ClusterState.NO_LEADER, h3_leader=None):
     """Return the first problem on h1, whose log ends at 2:7. h2 is refused, and h3 is connected."""
     refused = h2_last and hello()._replace(instance="h2", last=Position(*h2_last), cluster_state=h2_state)
-    return problems(row("h1", report=report(last_entry=Position(2, 7))), row("h2", Code.DATA_OUTDATED),
-                    row("h3", report=h3_last and report(last_entry=Position(*h3_last), leader=h3_leader)),
-                    status=LEADERLESS, leaderless_ms=9000,
-                    connections={parse(H2): ConnectionStatus(None, "refused", 0, refused)})[0]
+    return problems(
+        row("h1", report=report(last_entry=Position(2, 7))),
+        row("h2", Code.DATA_OUTDATED),
+        row("h3", report=h3_last and report(last_entry=Position(*h3_last), leader=h3_leader)),
+        status=LEADERLESS,
+        leaderless_ms=9000,
+        connections={parse(H2): ConnectionStatus(None, "refused", 0, refused)},
+    )[0]
 
 
-@pytest.mark.parametrize("h2_last, h3_last, lost", [
-    ((2, 9), (2, 5), "h1:8089,h3:8089"), ((2, 9), (3, 8), "h1:8089,h2:8089"),
-    ((2, 7), (2, 7), "h2:8089,h3:8089")])
+@pytest.mark.parametrize(
+    "h2_last, h3_last, lost",
+    [
+        ((2, 9), (2, 5), "h1:8089,h3:8089"),
+        ((2, 9), (3, 8), "h1:8089,h2:8089"),
+        ((2, 7), (2, 7), "h2:8089,h3:8089"),
+    ],
+)
 def test_restore_from_images_suggests_recovering_the_newest_host(h2_last, h3_last, lost):
     problem = restored(h2_last, h3_last)
     assert f"raftctl recover --lost {lost} " in problem.hint and problem.critical
@@ -226,8 +273,12 @@ def test_restore_from_images_suggests_recovering_the_newest_host(h2_last, h3_las
 
 def test_recover_is_suggested_only_if_all_voters_are_known_and_leaderless():
     last = 2, 9
-    for problem in (restored(None, last), restored(last, last, h2_state=ClusterState.LEADS),
-                    restored(last, last, h3_leader=H2), restored(last, None)):
+    for problem in (
+        restored(None, last),
+        restored(last, last, h2_state=ClusterState.LEADS),
+        restored(last, last, h3_leader=H2),
+        restored(last, None),
+    ):
         assert problem.code is not Code.RESTORED_FROM_IMAGES
 
 
@@ -253,15 +304,22 @@ def test_missing_standby_is_reported_unless_the_others_are_witnesses():
         assert codes(leader, *others) == []
 
 
-@pytest.mark.parametrize("own, leader, other, silent_s, code", [
-    (ClusterState.LEADS, H1, ClusterState.LEADS, 0, Code.SPLIT_BRAIN),
-    (ClusterState.LEADS, H1, ClusterState.NO_LEADER, 0, Code.OTHER_CLUSTER),
-    (ClusterState.NO_LEADER, H1, ClusterState.LEADS, 0, Code.YIELDED_TO_CLUSTER),
-    (ClusterState.WOULD_LEAD, H1, ClusterState.WOULD_LEAD, 60, Code.YIELDED_TO_CLUSTER),
-    (ClusterState.NO_LEADER, None, ClusterState.LEADS, 0, Code.OTHER_CLUSTER)])
+@pytest.mark.parametrize(
+    "own, leader, other, silent_s, code",
+    [
+        (ClusterState.LEADS, H1, ClusterState.LEADS, 0, Code.SPLIT_BRAIN),
+        (ClusterState.LEADS, H1, ClusterState.NO_LEADER, 0, Code.OTHER_CLUSTER),
+        (ClusterState.NO_LEADER, H1, ClusterState.LEADS, 0, Code.YIELDED_TO_CLUSTER),
+        (ClusterState.WOULD_LEAD, H1, ClusterState.WOULD_LEAD, 60, Code.YIELDED_TO_CLUSTER),
+        (ClusterState.NO_LEADER, None, ClusterState.LEADS, 0, Code.OTHER_CLUSTER),
+    ],
+)
 def test_other_cluster_is_reported_with_the_command_to_reset_this_one(own, leader, other, silent_s, code):
-    status = node_status(cluster_state=own, leader_address=leader,
-                         other_clusters=(OtherCluster(H2, "d", other, 7, Instant(0, 0)),))
+    status = node_status(
+        cluster_state=own,
+        leader_address=leader,
+        other_clusters=(OtherCluster(H2, "d", other, 7, Instant(0, 0)),),
+    )
     found = problems(row("h1"), status=status, now=Instant(0, 0).plus(silent_s * 10**9))[0]
     assert found.code is code and move_aside_command("/data") in found.hint
     assert ("systemctl restart" in found.hint) == (silent_s > 0)
@@ -269,8 +327,14 @@ def test_other_cluster_is_reported_with_the_command_to_reset_this_one(own, leade
 
 @pytest.mark.parametrize("second, expected", [(1 << 20, []), (2 << 20, [Code.STORE_LIMITS_DIFFER])])
 def test_store_limits_must_agree(second, expected):
-    assert codes(row("h1", report=report(store_limit=1 << 20)), row("h2", report=report(store_limit=second)),
-                 row("h3")) == expected
+    assert (
+        codes(
+            row("h1", report=report(store_limit=1 << 20)),
+            row("h2", report=report(store_limit=second)),
+            row("h3"),
+        )
+        == expected
+    )
 
 
 def test_diverged_stores_are_critical_without_a_majority():
@@ -283,14 +347,24 @@ def test_diverged_stores_are_critical_without_a_majority():
     assert "raftctl remove h2, then on h2: raftctl join h1:8089 --discard-data" in found.hint
 
 
-@pytest.mark.parametrize("leader, standbys, is_suggested", [
-    ("passing", ["failing", ""], True), ("failing", ["failing", "failing"], True),
-    (None, ["failing", "failing", ""], True), ("passing", ["failing", "passing"], False),
-    ("failing", ["unknown", "failing"], False), ("", ["failing", ""], False), ("", ["", ""], False)])
+@pytest.mark.parametrize(
+    "leader, standbys, is_suggested",
+    [
+        ("passing", ["failing", ""], True),
+        ("failing", ["failing", "failing"], True),
+        (None, ["failing", "failing", ""], True),
+        ("passing", ["failing", "passing"], False),
+        ("failing", ["unknown", "failing"], False),
+        ("", ["failing", ""], False),
+        ("", ["", ""], False),
+    ],
+)
 def test_a_monitor_is_suggested_if_the_check_passes_on_no_standby(leader, standbys, is_suggested):
     states = [("FOLLOWER", check) for check in standbys] + ([] if leader is None else [("LEADER", leader)])
-    members = [row(f"h{number}", report=report(state, check_state=Verdict(check) if check else None))
-               for number, (state, check) in enumerate(states, 1)]
+    members = [
+        row(f"h{number}", report=report(state, check_state=Verdict(check) if check else None))
+        for number, (state, check) in enumerate(states, 1)
+    ]
     assert (Code.CHECK_NEEDS_LEADER in codes(*members)) == is_suggested
     assert codes(*members, row("h9")) == []
 

@@ -24,11 +24,23 @@ def finding(code):
 
 
 def report(**fields):
-    host = {"version": "1.0", "findings": [finding(ProblemCode.HOOKS_OK)],
-            "settings": {"election min": "500 ms"}, "contents": {'"leader"': DIGEST}}
-    return {"clockS": NOW_S, "version": "1.0", "electionMinMs": 500.0, "writes": 7, "writeMeanMs": 2.0,
-            "writeLongestMs": 30.0, "peers": {address(name): {"roundTripMs": 0.5} for name in NAMES},
-            **fields, "host": {**host, **fields.get("host", {})}}
+    host = {
+        "version": "1.0",
+        "findings": [finding(ProblemCode.HOOKS_OK)],
+        "settings": {"election min": "500 ms"},
+        "contents": {'"leader"': DIGEST},
+    }
+    return {
+        "clockS": NOW_S,
+        "version": "1.0",
+        "electionMinMs": 500.0,
+        "writes": 7,
+        "writeMeanMs": 2.0,
+        "writeLongestMs": 30.0,
+        "peers": {address(name): {"roundTripMs": 0.5} for name in NAMES},
+        **fields,
+        "host": {**host, **fields.get("host", {})},
+    }
 
 
 def findings(rows=MEMBERS, timeouts=(), **reports):
@@ -51,7 +63,8 @@ def codes(*arguments, **fields):
 def test_a_healthy_cluster_has_a_line_for_each_check():
     assert [(found.check.value, found.result) for found in findings()] == [
         (check, Severity.OK)
-        for check in ("connections", "election min", "disk", "clocks", "versions", "files", "hooks")]
+        for check in ("connections", "election min", "disk", "clocks", "versions", "files", "hooks")
+    ]
 
 
 def test_a_node_outside_a_cluster_is_checked_alone():
@@ -66,8 +79,13 @@ def test_a_member_without_a_usable_report_is_unknown(unusable):
 
 
 def test_malformed_field_does_not_invalidate_the_report():
-    other = report(clockS="x", needsRestart=7, needsReload=None, fingerprints=[7],
-                   host={"version": 7, "settings": [], "contents": {'"leader"': 7}})
+    other = report(
+        clockS="x",
+        needsRestart=7,
+        needsReload=None,
+        fingerprints=[7],
+        host={"version": 7, "settings": [], "contents": {'"leader"': 7}},
+    )
     assert codes(h3=other) == []
     assert codes(h3={**other, "writeLongestMs": 1200.0}) == ["disk_was_slow"]
 
@@ -79,32 +97,49 @@ def test_a_number_that_would_overflow_is_ignored(huge):
         assert codes(h3=report(**{field: huge})) == ["no_report"]
 
 
-@pytest.mark.parametrize("trip, write, advised",
-                         [(20.0, 30.0, []), (20.0, 31.0, [600]), (100.0, 20.0, [1200])])
+@pytest.mark.parametrize(
+    "trip, write, advised", [(20.0, 30.0, []), (20.0, 31.0, [600]), (100.0, 20.0, [1200])]
+)
 def test_election_min_must_be_ten_times_the_slowest_round_trip_and_write(trip, write, advised):
     found = failed(h2=report(peers={address("h1"): {"roundTripMs": trip}}), h3=report(writeMeanMs=write))
     assert len(found) == len(advised) and all(f'"{ms} ms"' in item.hint for item, ms in zip(found, advised))
 
 
-@pytest.mark.parametrize("fields, expected", [
-    ({"peers": {address("h3"): {"problem": "timed out"}}}, ["peers_disconnected"]),
-    ({"writeLongestMs": 999.0}, []), ({"clockS": NOW_S + 9}, []),
-    ({"clockS": NOW_S - 7200}, ["clock_skew"]), ({"clockS": NOW_S + 90}, ["clock_skew"]),
-    ({"host": {"settings": {"election min": "1 s"}}}, ["setting_differs"]),
-    ({"host": {"contents": {'"leader"': "other"}}}, ["script_differs"]),
-    ({"host": {"contents": {'"leader"': DIGEST, '"start"': DIGEST}}}, ["script_differs"]),
-    ({"needsRestart": ["priority"], "needsReload": True}, ["restart_pending"]),
-    ({"needsRestart": ["secretFile"]}, ["secret_pending"]), ({"needsReload": True}, ["reload_pending"]),
-    ({"needsReload": True, "host": {"findings": [finding(ProblemCode.CONFIG_INVALID)]}}, ["config_invalid"]),
-    ({"host": {"version": "1.1"}}, ["upgrade_pending"]),
-    ({"version": "1.1", "host": {"version": "1.1"}}, ["versions_differ"])])
+@pytest.mark.parametrize(
+    "fields, expected",
+    [
+        ({"peers": {address("h3"): {"problem": "timed out"}}}, ["peers_disconnected"]),
+        ({"writeLongestMs": 999.0}, []),
+        ({"clockS": NOW_S + 9}, []),
+        ({"clockS": NOW_S - 7200}, ["clock_skew"]),
+        ({"clockS": NOW_S + 90}, ["clock_skew"]),
+        ({"host": {"settings": {"election min": "1 s"}}}, ["setting_differs"]),
+        ({"host": {"contents": {'"leader"': "other"}}}, ["script_differs"]),
+        ({"host": {"contents": {'"leader"': DIGEST, '"start"': DIGEST}}}, ["script_differs"]),
+        ({"needsRestart": ["priority"], "needsReload": True}, ["restart_pending"]),
+        ({"needsRestart": ["secretFile"]}, ["secret_pending"]),
+        ({"needsReload": True}, ["reload_pending"]),
+        (
+            {"needsReload": True, "host": {"findings": [finding(ProblemCode.CONFIG_INVALID)]}},
+            ["config_invalid"],
+        ),
+        ({"host": {"version": "1.1"}}, ["upgrade_pending"]),
+        ({"version": "1.1", "host": {"version": "1.1"}}, ["versions_differ"]),
+    ],
+)
 def test_differences_on_one_host_are_found(fields, expected):
     assert codes(h2=report(**fields)) == expected
 
 
-@pytest.mark.parametrize("on_h1, on_others, code", [
-    (["AA"], ["AA"], ProblemCode.KEYS_OK), (["AA", "BB"], ["AA", "BB"], ProblemCode.KEYS_OK),
-    (["AA", "BB"], ["AA"], ProblemCode.KEYS_DIFFER), (["BB", "AA"], ["AA", "BB"], ProblemCode.KEYS_DIFFER)])
+@pytest.mark.parametrize(
+    "on_h1, on_others, code",
+    [
+        (["AA"], ["AA"], ProblemCode.KEYS_OK),
+        (["AA", "BB"], ["AA", "BB"], ProblemCode.KEYS_OK),
+        (["AA", "BB"], ["AA"], ProblemCode.KEYS_DIFFER),
+        (["BB", "AA"], ["AA", "BB"], ProblemCode.KEYS_DIFFER),
+    ],
+)
 def test_fingerprints_of_all_hosts_are_shown_and_compared(on_h1, on_others, code):
     expected = {"h1": on_h1, "h2": on_others, "h3": on_others}
     status = StatusReply(StateReply("FOLLOWER", address=address("h1"), name="h1"), MEMBERS)
@@ -129,7 +164,9 @@ def test_a_witness_may_have_other_scripts():
 def test_a_host_problem_is_shown_for_each_host_that_has_it():
     broken = report(host={"findings": [finding(ProblemCode.SCRIPT_UNUSABLE)]})
     assert [(found.text[:3], found.hint[:6]) for found in failed(h2=broken, h3=broken)] == [
-        ("h2:", "on h2:"), ("h3:", "on h3:")]
+        ("h2:", "on h2:"),
+        ("h3:", "on h3:"),
+    ]
 
 
 def test_frequent_leader_timeouts_suggest_a_longer_election_min():

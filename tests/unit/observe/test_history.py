@@ -88,8 +88,12 @@ def test_a_leader_whose_lease_expires_names_the_silent_voters(status):
         recorder.history.observe(elected, leads, [])
     assert recorder.silent in recorder.entries[-1].cause
     recorder.history.observe(status._replace(leader_address=None), False, [DOWN])
-    assert recorder.drain() == [("elected", own, Reason.STARTUP), ("leading", own, None),
-                           ("lost", own, Reason.LEASE_EXPIRED), ("leaderless", None, Reason.QUORUM_LOST)]
+    assert recorder.drain() == [
+        ("elected", own, Reason.STARTUP),
+        ("leading", own, None),
+        ("lost", own, Reason.LEASE_EXPIRED),
+        ("leaderless", None, Reason.QUORUM_LOST),
+    ]
 
 
 @pytest.mark.parametrize("event", [Transfer(None, None), Resigned()])
@@ -105,8 +109,9 @@ def test_a_leader_that_steps_down_has_not_lost_its_lease(world, event):
     assert [code for event, _, code in recorder.drain() if event == "lost"] == [Reason.DEMOTED]
 
 
-@pytest.mark.parametrize("field, increase, code", [("term", 1, Reason.ELECTION),
-                                                   ("released_term", 0, Reason.UNKNOWN)])
+@pytest.mark.parametrize(
+    "field, increase, code", [("term", 1, Reason.ELECTION), ("released_term", 0, Reason.UNKNOWN)]
+)
 def test_a_follower_records_why_it_has_no_leader(status, field, increase, code):
     recorder = Recorder()
     recorder.history.observe(status, False, [FOLLOWS])
@@ -173,8 +178,10 @@ def test_pause_and_resume_are_recorded_with_the_operator(status):
     for seen in (status, paused, paused, paused._replace(pause=Pause(9, False, 1_800_000_100, "ann@h3"))):
         recorder.history.observe(seen, False, [])
     found = [(entry.event.value, entry.cause, entry.by) for entry in recorder.entries[1:]]
-    assert found == [("paused", f"resources stay on {leader}", "root@h2"),
-                     ("resumed", "end of the pause that began at 2027-01-15T08:00:00.000Z", "ann@h3")]
+    assert found == [
+        ("paused", f"resources stay on {leader}", "root@h2"),
+        ("resumed", "end of the pause that began at 2027-01-15T08:00:00.000Z", "ann@h3"),
+    ]
     recorder = Recorder(last_index=8)
     recorder.history.observe(paused, False, [])
     # The previous process has already recorded this pause.
@@ -196,13 +203,16 @@ def test_membership_changes_are_listed(status):
     first, *others = status.view.configuration.members
     recorder.history.observe(status, False, [FOLLOWS])
     recorder.drain()
-    changed = Configuration(status.view.configuration.cluster_id,
-                            (first, others[0]._replace(voter=False), Member("i9", "tcp://h9:1", False)))
+    changed = Configuration(
+        status.view.configuration.cluster_id,
+        (first, others[0]._replace(voter=False), Member("i9", "tcp://h9:1", False)),
+    )
     view = status.view._replace(configuration=changed)
     recorder.history.observe(status._replace(view=view), False, [])
     recorder.history.observe(status._replace(view=view), False, [])
     assert [entry.cause for entry in recorder.entries] == [
-        f"{others[1].address} was removed, {others[0].address} is now a learner, tcp://h9:1 is now a learner"]
+        f"{others[1].address} was removed, {others[0].address} is now a learner, tcp://h9:1 is now a learner"
+    ]
 
 
 def test_entry_has_its_author_and_time(tmp_path):
@@ -226,7 +236,9 @@ def test_exit_of_the_previous_process_has_its_term(tmp_path, status):
     history.record(HistoryEvent.EXITED, "signal 9", by="supervisor", at_s=time.time() - 60)
     assert history.stop(TIMEOUT_S)
     assert [(entry.event.value, entry.term, entry.leader) for entry in history.read(9)][:2] == [
-        ("exited", 2, None), ("started", 2, None)]
+        ("exited", 2, None),
+        ("started", 2, None),
+    ]
 
 
 def test_late_event_has_the_leader_of_its_time(status, monkeypatch):
@@ -240,8 +252,10 @@ def test_late_event_has_the_leader_of_its_time(status, monkeypatch):
     recorder.history.record(HistoryEvent.LEAD_EXITED, "", by="supervisor", at_s=100.5)
     recorder.history.record(HistoryEvent.LEAD_STARTED, "", by="supervisor", at_s=101.5)
     assert [(entry.term, entry.leader) for entry in recorder.entries[-2:]] == [
-        (status.view.term, own), (view.term, "tcp://n9:1")]
-    monkeypatch.setattr(time, "time", lambda: 50.0)          # the clock is set back
+        (status.view.term, own),
+        (view.term, "tcp://n9:1"),
+    ]
+    monkeypatch.setattr(time, "time", lambda: 50.0)  # the clock is set back
     recorder.history.record(HistoryEvent.LEAD_EXITED, "", by="supervisor", at_s=49.9)
     assert recorder.entries[-1].leader == "tcp://n9:1"
 
@@ -272,7 +286,13 @@ def test_hung_disk_does_not_block_and_dropped_entries_are_counted(tmp_path, monk
     history.record(HistoryEvent.REQUESTED, "next")
     assert history.stop(TIMEOUT_S)
     assert [(entry.cause, entry.dropped) for entry in history.read(99)] == [
-        ("0", 0), ("1", 0), ("2", 0), ("3", 0), ("4", 0), ("next", 5)]
+        ("0", 0),
+        ("1", 0),
+        ("2", 0),
+        ("3", 0),
+        ("4", 0),
+        ("next", 5),
+    ]
 
 
 def test_write_errors_drop_entries_and_warn_once(tmp_path, caplog):
@@ -307,7 +327,7 @@ def test_the_size_of_a_queued_entry_is_bounded():
 
 
 def test_program_events_do_not_evict_recent_entries(tmp_path):
-    for event in ("elected", "lost"):       # the second process loads the entries of the first
+    for event in ("elected", "lost"):  # the second process loads the entries of the first
         history = History(str(tmp_path / "history"), str)
         history.start()
         history.record(HistoryEvent(event), "lease over")
@@ -327,4 +347,6 @@ def test_leaderships_include_those_of_the_previous_process(tmp_path, status):
         history.observe(status._replace(view=view, leader_address=f"tcp://h{term}:1"), False, [])
         assert history.stop(TIMEOUT_S)
     assert [(tenure.leader, tenure.term) for tenure in history.leaderships] == [
-        ("tcp://h1:1", 1), ("tcp://h2:1", 2)]
+        ("tcp://h1:1", 1),
+        ("tcp://h2:1", 2),
+    ]

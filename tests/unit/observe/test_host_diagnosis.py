@@ -38,7 +38,12 @@ def test_a_disk_that_fails_the_probe_is_reported_once():
 
 def test_drop_ins_a_failed_reload_and_a_missing_listener_are_reported():
     assert codes(ipc.GuardStatus(("a",), ("b",), True), ipc.ReloadStatus(True), listener_errors=("x",)) == [
-        "drop_in_missing", "drop_in_leftover", "emergency_start", "reload_failed", "not_listening"]
+        "drop_in_missing",
+        "drop_in_leftover",
+        "emergency_start",
+        "reload_failed",
+        "not_listening",
+    ]
 
 
 def test_waiting_for_a_fence_is_critical_and_names_the_host_to_confirm():

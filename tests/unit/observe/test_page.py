@@ -16,8 +16,31 @@ from raftctl.observe import page as overview_page
 from raftctl.observe.page import CAUSE_LIMIT, render, render_failure
 
 VOID = ("meta", "br", "hr", "img", "link", "input")
-TAGS = {"html", "head", "meta", "title", "style", "body", "header", "section", "footer", "div", "h1", "h2",
-        "p", "ul", "ol", "li", "span", "b", "small", "time", "svg", "path", "rect"}
+TAGS = {
+    "html",
+    "head",
+    "meta",
+    "title",
+    "style",
+    "body",
+    "header",
+    "section",
+    "footer",
+    "div",
+    "h1",
+    "h2",
+    "p",
+    "ul",
+    "ol",
+    "li",
+    "span",
+    "b",
+    "small",
+    "time",
+    "svg",
+    "path",
+    "rect",
+}
 BROWSER_LIMIT_S = 120
 
 
@@ -59,7 +82,7 @@ def read(scene):
 def test_page_is_self_contained_and_refreshes(scene):
     page = render(SCENES[scene])
     found = Reader(page)
-    assert page.startswith(b"<!DOCTYPE html>\n<html lang=\"en\">")
+    assert page.startswith(b'<!DOCTYPE html>\n<html lang="en">')
     assert {tag for tag, _ in found.elements} <= TAGS
     attributes = {name for _, values in found.elements for name in values}
     assert not attributes & {"src", "href", "style", "action"}
@@ -77,13 +100,18 @@ def test_all_text_is_escaped():
     assert html.unescape(page).count(escaped) == 11
 
 
-@pytest.mark.parametrize("scene, title", [
-    ("calm", "h2 leads, 3 of 3 voters, no problems"), ("problem", "h2 leads, 2 of 3 voters, 1 problem"),
-    ("no-leader", "no leader, 1 of 3 voters, 3 problems"), ("outside", "h1 is not in a cluster yet"),
-    ("long-names", "reporting-database-primary-02 leads, 2 of 3 voters, 1 problem"),
-    ("takeover", "h1 is elected but not promoted, 2 of 3 voters, 1 problem"),
-    ("interim", "h1 is elected but not promoted, 1 of 1 voters"),
-])
+@pytest.mark.parametrize(
+    "scene, title",
+    [
+        ("calm", "h2 leads, 3 of 3 voters, no problems"),
+        ("problem", "h2 leads, 2 of 3 voters, 1 problem"),
+        ("no-leader", "no leader, 1 of 3 voters, 3 problems"),
+        ("outside", "h1 is not in a cluster yet"),
+        ("long-names", "reporting-database-primary-02 leads, 2 of 3 voters, 1 problem"),
+        ("takeover", "h1 is elected but not promoted, 2 of 3 voters, 1 problem"),
+        ("interim", "h1 is elected but not promoted, 1 of 1 voters"),
+    ],
+)
 def test_title_summarizes_the_cluster(scene, title):
     assert read(scene).texts["title"] == [title]
 
@@ -103,16 +131,26 @@ def test_p2_interim_leader_is_not_shown_as_the_leader():
 
 def test_pause_is_shown_with_the_host_that_keeps_the_resources():
     body = read("paused").body
-    phrases = ["1 problem", "h2 leads", "for 9 h",
-             "paused since 2026-06-20T23:50:00.000Z, resources stay on h2",
-             "the cluster is paused by root@h1", "Members"]
+    phrases = [
+        "1 problem",
+        "h2 leads",
+        "for 9 h",
+        "paused since 2026-06-20T23:50:00.000Z, resources stay on h2",
+        "the cluster is paused by root@h1",
+        "Members",
+    ]
     assert sorted(phrases, key=body.index) == phrases
 
 
 def test_member_roles_are_shown_as_text_not_only_color():
     body = read("seven-hosts").body
-    for phrases in ("h4leader", "h3follower", "h2follower, drained or unhealthy", "h7learner",
-                  "h9:8089former member"):
+    for phrases in (
+        "h4leader",
+        "h3follower",
+        "h2follower, drained or unhealthy",
+        "h7learner",
+        "h9:8089former member",
+    ):
         assert phrases in body
     assert "h1waiting for a leader" in read("no-leader").body
 
@@ -122,13 +160,16 @@ def bars(scene, host):
     address = f"tcp://{host}:8089"
     position = [item.address for item in scene.status.members].index(address)
     lane = re.findall(r'<svg class="lane".*?</svg>', render(scene).decode())[position]
-    return [(kind, float(left), float(width))
-            for kind, left, width in re.findall(r'class="(\w+)" x="([\d.]+)%" width="([\d.]+)%"', lane)]
+    return [
+        (kind, float(left), float(width))
+        for kind, left, width in re.findall(r'class="(\w+)" x="([\d.]+)%" width="([\d.]+)%"', lane)
+    ]
 
 
 def test_tenure_is_drawn_as_a_bar():
-    scene = overview([row("h1"), row("h2", True)],
-                     [("h1", 48, 12, ""), ("h2", 12, 6, ""), ("h2", 6, None, "")])
+    scene = overview(
+        [row("h1"), row("h2", True)], [("h1", 48, 12, ""), ("h2", 12, 6, ""), ("h2", 6, None, "")]
+    )
     assert bars(scene, "h1") == [("known", 0, 100), ("led", 0, 50)]
     assert bars(scene, "h2") == [("known", 0, 100), ("led", 50, 25), ("led", 75, 25)]
 
@@ -164,10 +205,16 @@ def test_page_shows_running_resources_or_why_promotion_is_blocked():
 
 def test_follower_shows_the_resources_and_tenure_reported_by_the_leader():
     at = "2026-06-20T22:00:00.000Z"
-    report = {"state": "LEADER", "term": 9, "commitIndex": 1, "lastApplied": 1,
-            "stateMs": 2 * 3600_000, "reason": "",
-            "leadCommands": [{"command": "/opt/reports/serve", "state": "runs", "since": at}],
-            "virtualAddresses": [{"address": "10.0.0.50", "since": at}, {"address": "fd00::50", "since": at}]}
+    report = {
+        "state": "LEADER",
+        "term": 9,
+        "commitIndex": 1,
+        "lastApplied": 1,
+        "stateMs": 2 * 3600_000,
+        "reason": "",
+        "leadCommands": [{"command": "/opt/reports/serve", "state": "runs", "since": at}],
+        "virtualAddresses": [{"address": "10.0.0.50", "since": at}, {"address": "fd00::50", "since": at}],
+    }
     # This node was started 10 minutes ago.
     led = [("h2", 0.17, None, "")]
     body = Reader(render(overview([row("h1"), row("h2", True, report=report)], led))).body
@@ -179,8 +226,11 @@ def test_follower_shows_the_resources_and_tenure_reported_by_the_leader():
 
 
 def test_common_domain_is_stripped_from_names_but_not_from_addresses():
-    for names, headline in ((("a.x.org", "b.x.org"), "a leads"), (("a.x.org", "b.y.org"), "a.x.org leads"),
-                            (("10.0.0.1", "11.0.0.1"), "10.0.0.1 leads")):
+    for names, headline in (
+        (("a.x.org", "b.x.org"), "a leads"),
+        (("a.x.org", "b.y.org"), "a.x.org leads"),
+        (("10.0.0.1", "11.0.0.1"), "10.0.0.1 leads"),
+    ):
         scene = overview([row(names[0], True), row(names[1])], [])
         assert Reader(render(scene)).texts["h1"] == [headline]
 
@@ -218,9 +268,21 @@ def test_pages_fit_phone_desktop_and_wall_screens_in_a_browser(tmp_path):
     frames.write_text(_FRAMES % json.dumps(pages).replace("</", "<\\/"), encoding="utf-8")
     done = subprocess.run(
         # The sandbox is unavailable to root and in containers, and the pages are trusted.
-        [browser, "--headless", "--disable-gpu", "--no-sandbox", f"--user-data-dir={tmp_path / 'profile'}",
-         "--virtual-time-budget=5000", "--dump-dom", frames.as_uri()],
-        capture_output=True, text=True, timeout=BROWSER_LIMIT_S, check=True)
+        [
+            browser,
+            "--headless",
+            "--disable-gpu",
+            "--no-sandbox",
+            f"--user-data-dir={tmp_path / 'profile'}",
+            "--virtual-time-budget=5000",
+            "--dump-dom",
+            frames.as_uri(),
+        ],
+        capture_output=True,
+        text=True,
+        timeout=BROWSER_LIMIT_S,
+        check=True,
+    )
     found = json.loads(re.search(r"<body>(\[\[.*\]\])</body>", done.stdout).group(1))
     assert len(found) == 3 * len(SCENES)
     assert [item for item in found if item[2] > item[1]] == [], "wider than its screen"

@@ -21,7 +21,9 @@ def test_a_code_from_a_newer_release_keeps_its_message_and_severity():
     assert read_peer_report(ProblemReport, sent) == ProblemReport("new", None, True, ProblemCode.OTHER)
 
 
-@pytest.mark.parametrize("sent, expected", [(r"srv-a\x2db.mount", r"srv-a\x2db.mount"),
-                                         ("a\n\x1b[2J", "a??[2J"), ("$(x) `y`", "?(x) ?y?")])
+@pytest.mark.parametrize(
+    "sent, expected",
+    [(r"srv-a\x2db.mount", r"srv-a\x2db.mount"), ("a\n\x1b[2J", "a??[2J"), ("$(x) `y`", "?(x) ?y?")],
+)
 def test_peer_text_is_sanitized_but_keeps_backslashes(sent, expected):
     assert read_peer_report(ProblemReport, {"problem": sent}).problem == expected

@@ -13,8 +13,10 @@ GUARANTEES = re.findall(r"^### (P[1-9]) ", INTERNALS, re.MULTILINE)
 RULES = re.findall(r"^- \*\*(P[1-9]\.\d+)\b", INTERNALS, re.MULTILINE)
 CITATION = re.compile(r"\bP[1-9](?:\.\d+)?\b")
 # Matches "Raft §5.2, §5.4.1", "the [dissertation] (§4.2.3)" and "RFC 5227 §3".
-SECTION_WITH_SOURCE = re.compile(r"(?:Raft|[Dd]issertation(?:'s)?\]?|RFC \d+) \(?§[\d.]+"
-                                 r"(?:(?:, | and )(?:Figure \d+|§[\d.]+))*")
+SECTION_WITH_SOURCE = re.compile(
+    r"(?:Raft|[Dd]issertation(?:'s)?\]?|RFC \d+) \(?§[\d.]+"
+    r"(?:(?:, | and )(?:Figure \d+|§[\d.]+))*"
+)
 
 
 def source_lines():
@@ -28,18 +30,28 @@ def source_lines():
 
 def test_guarantees_and_rules_are_numbered_consecutively():
     assert GUARANTEES == [f"P{number}" for number in range(1, 10)]
-    assert RULES == [f"{guarantee}.{number}" for guarantee in GUARANTEES
-                     for number in range(1, 1 + sum(rule.startswith(guarantee) for rule in RULES))]
+    assert RULES == [
+        f"{guarantee}.{number}"
+        for guarantee in GUARANTEES
+        for number in range(1, 1 + sum(rule.startswith(guarantee) for rule in RULES))
+    ]
 
 
 def test_cited_guarantees_and_rules_exist():
-    assert [f"{place}: {cited}" for place, line in source_lines()
-            for cited in CITATION.findall(line) if cited not in GUARANTEES + RULES] == []
+    assert [
+        f"{place}: {cited}"
+        for place, line in source_lines()
+        for cited in CITATION.findall(line)
+        if cited not in GUARANTEES + RULES
+    ] == []
 
 
 def test_section_numbers_name_their_source():
-    assert [f"{place}: {line.strip()}" for place, line in source_lines()
-            if "§" in SECTION_WITH_SOURCE.sub("", line)] == []
+    assert [
+        f"{place}: {line.strip()}"
+        for place, line in source_lines()
+        if "§" in SECTION_WITH_SOURCE.sub("", line)
+    ] == []
 
 
 def test_package_table_matches_the_tree():
@@ -50,8 +62,11 @@ def test_package_table_matches_the_tree():
 
 def test_cited_scenarios_exist():
     # Scenarios are cited in parentheses: (`lease_*`, `voter_cannot_be_demoted`).
-    patterns = [pattern for group in re.findall(r"\((`\w+\*?`(?:,\s+`\w+\*?`)*)\)", INTERNALS)
-                for pattern in re.findall(r"`(\w+\*?)`", group)]
+    patterns = [
+        pattern
+        for group in re.findall(r"\((`\w+\*?`(?:,\s+`\w+\*?`)*)\)", INTERNALS)
+        for pattern in re.findall(r"`(\w+\*?)`", group)
+    ]
     assert len(patterns) > 20
     cases = TOP / "tests" / "scenarios" / "cases"
     assert [pattern for pattern in patterns if not any(cases.glob(f"{pattern}.txt"))] == []
@@ -63,7 +78,11 @@ def test_linked_files_and_cited_modules_exist(page):
     text = path.read_text(encoding="utf-8")
     links = [link for link in re.findall(r"\]\(([^)#]+)\)", text) if "://" not in link]
     assert [link for link in links if not (path.parent / link).exists()] == []
-    modules = [module.as_posix() for directory in ("raftctl", "tests")
-               for module in (TOP / directory).rglob("*.py")]
-    assert [name for name in re.findall(r"`([\w/]+\.py)`", text)
-            if not any(module.endswith(f"/{name}") for module in modules)] == []
+    modules = [
+        module.as_posix() for directory in ("raftctl", "tests") for module in (TOP / directory).rglob("*.py")
+    ]
+    assert [
+        name
+        for name in re.findall(r"`([\w/]+\.py)`", text)
+        if not any(module.endswith(f"/{name}") for module in modules)
+    ] == []

@@ -26,9 +26,18 @@ from raftctl.util import codec
 from raftctl.util.error_codes import ERROR_CODES
 
 README = (TOP / "README.md").read_text(encoding="utf-8")
-PAGES = ("raftctl.1", "raftctl.3", "raftctl.json.5", "raftctl-guarantees.7", "raftctl-hooks.7",
-         "raftctl-operations.7", "raftctl-protocol.7", "raftctl-recipes.7", "raftctl-faq.7",
-         "raftctl-security.7")
+PAGES = (
+    "raftctl.1",
+    "raftctl.3",
+    "raftctl.json.5",
+    "raftctl-guarantees.7",
+    "raftctl-hooks.7",
+    "raftctl-operations.7",
+    "raftctl-protocol.7",
+    "raftctl-recipes.7",
+    "raftctl-faq.7",
+    "raftctl-security.7",
+)
 MAX_LINE_LENGTH = 110
 TIMEOUT_S = 60
 
@@ -68,8 +77,12 @@ def options_in(source):
 def load_text(text, directory):
     path = directory / "config.json"
     path.write_text(text, encoding="utf-8")
-    return load(str(path), environ={"HOME": str(directory)}, as_root=True,
-                bind_problem=lambda host: None if host == "h1" else "not here")
+    return load(
+        str(path),
+        environ={"HOME": str(directory)},
+        as_root=True,
+        bind_problem=lambda host: None if host == "h1" else "not here",
+    )
 
 
 def example_configurations(title="EXAMPLES"):
@@ -117,9 +130,13 @@ def test_configuration_keys_are_documented():
     assert sorted(items(section("raftctl.json.5", "KEYS"), "Cm")) == sorted(key.name for key in KEYS)
 
 
-@pytest.mark.parametrize("scope, marker", [
-    (Scope.NODE, "only inside a node:"), (Scope.FILE, "only at the top level:"),
-])
+@pytest.mark.parametrize(
+    "scope, marker",
+    [
+        (Scope.NODE, "only inside a node:"),
+        (Scope.FILE, "only at the top level:"),
+    ],
+)
 def test_key_scopes_are_documented(scope, marker):
     paragraph = section("raftctl.json.5", "CLUSTER FILES").split(marker)[1].split("\n.Pp\n")[0]
     assert marked(paragraph, "Cm") == {key.name for key in KEYS if key.scope is scope} - {"nodes"}
@@ -159,9 +176,13 @@ def test_actions_are_documented():
     assert sorted(items(page("raftctl-protocol.7"), "Ic")) == sorted(ACTIONS)
 
 
-@pytest.mark.parametrize("name, title", [
-    ("raftctl-protocol.7", "Permissions"), ("raftctl-security.7", "An unauthenticated host"),
-])
+@pytest.mark.parametrize(
+    "name, title",
+    [
+        ("raftctl-protocol.7", "Permissions"),
+        ("raftctl-security.7", "An unauthenticated host"),
+    ],
+)
 def test_public_actions_are_documented(name, title):
     public = {action for action in ACTIONS if has_trait(action, Trait.PUBLIC)}
     assert marked(section(name, title), "Ic") & set(ACTIONS) == public
@@ -207,13 +228,14 @@ def test_readme_lists_command(name):
 def test_readme_mentions_only_existing_commands_and_options():
     table = README.split("| Commands |")[1].split("\n\n")[0]
     assert set(re.findall(r"`([a-z][a-z-]*)[^`]*`", table)) <= set(VISIBLE_COMMANDS)
-    known = {flag for command in VISIBLE_COMMANDS.values()
-             for flags, _ in command.arguments for flag in flags}
+    known = {
+        flag for command in VISIBLE_COMMANDS.values() for flags, _ in command.arguments for flag in flags
+    }
     assert set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) <= known | {"--config", "--node"}
 
 
 def test_readme_configuration_matches_the_manual():
-    text, = re.findall(r"echo '(\{.*\})' > config\.json", README)
+    (text,) = re.findall(r"echo '(\{.*\})' > config\.json", README)
     assert text == example_configurations()[0].strip()
 
 
@@ -241,8 +263,11 @@ def test_page_passes_mandoc_lint(name):
     command = [mandoc, "-T", "lint", str(TOP / "man" / name)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     # These two messages depend on which pages are installed on this host.
-    messages = [line for line in (result.stdout + result.stderr).splitlines()
-                if "referenced manual not found" not in line and "outdated mandoc.db" not in line]
+    messages = [
+        line
+        for line in (result.stdout + result.stderr).splitlines()
+        if "referenced manual not found" not in line and "outdated mandoc.db" not in line
+    ]
     assert messages == []
 
 

@@ -21,10 +21,17 @@ COVERAGE = dict(ENTRY.findall((TESTS / "peer-faults.md").read_text(encoding="utf
 
 def read_sources():
     """Return path -> text for all code and tests, with lines joined because a citation may span two."""
-    paths = [path for directory in (TOP / "raftctl", TESTS) for path in directory.rglob("*")
-             if path.is_file() and path.suffix in ("", ".py", ".txt")]
-    return {str(path.relative_to(TOP)): re.sub(r"\n\s*#?\s*", " ", path.read_text(encoding="utf-8"))
-            for path in sorted(paths) if path != Path(__file__).resolve()}
+    paths = [
+        path
+        for directory in (TOP / "raftctl", TESTS)
+        for path in directory.rglob("*")
+        if path.is_file() and path.suffix in ("", ".py", ".txt")
+    ]
+    return {
+        str(path.relative_to(TOP)): re.sub(r"\n\s*#?\s*", " ", path.read_text(encoding="utf-8"))
+        for path in sorted(paths)
+        if path != Path(__file__).resolve()
+    }
 
 
 SOURCES = read_sources()
@@ -37,13 +44,21 @@ def cited_pitfalls(text):
 
 def exists(name):
     """Return True if `name` is a scenario, a simulation profile, a file or a test function."""
-    return ((TESTS / "scenarios" / "cases" / f"{name}.txt").exists() or name in PROFILES
-            or (TOP / name).exists() or any(f"def {name}(" in text for text in SOURCES.values()))
+    return (
+        (TESTS / "scenarios" / "cases" / f"{name}.txt").exists()
+        or name in PROFILES
+        or (TOP / name).exists()
+        or any(f"def {name}(" in text for text in SOURCES.values())
+    )
 
 
 def test_cited_pitfalls_exist():
-    assert [f"{path}: {number}" for path, text in SOURCES.items() for number in cited_pitfalls(text)
-            if number not in COVERAGE] == []
+    assert [
+        f"{path}: {number}"
+        for path, text in SOURCES.items()
+        for number in cited_pitfalls(text)
+        if number not in COVERAGE
+    ] == []
 
 
 def test_pitfalls_are_numbered_consecutively():
@@ -64,7 +79,13 @@ def test_pitfall_names_existing_tests(number):
 
 def test_citations_may_list_several_pitfalls():
     assert cited_pitfalls("Pitfalls 1.3, 3.6 and 7.1 (pitfall 2.4), pitfalls 9.1 to 9.3") == [
-        "1.3", "3.6", "7.1", "2.4", "9.1", "9.3"]
+        "1.3",
+        "3.6",
+        "7.1",
+        "2.4",
+        "9.1",
+        "9.3",
+    ]
 
 
 def test_pitfalls_are_found_in_test_names():

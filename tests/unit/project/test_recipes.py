@@ -17,9 +17,11 @@ IN_SYNC = "master_link_status:up"
 @pytest.fixture
 def recipe(capfd):
     """A function that returns the script of a recipe, with its paths relative to the working directory."""
+
     def script(name):
         assert main(["help", "--example", name]) == 0
         return re.sub(r"/(?=(etc|var|srv|usr|dev/disk)/)", "", capfd.readouterr().out)
+
     return script
 
 
@@ -30,27 +32,49 @@ def create(root, files):
 
 
 def contents(root):
-    return {str(path.relative_to(root)): path.read_text() for path in root.rglob("*")
-            if path.is_file() and not path.is_symlink()}
+    return {
+        str(path.relative_to(root)): path.read_text()
+        for path in root.rglob("*")
+        if path.is_file() and not path.is_symlink()
+    }
 
 
 def run(root, script, **environment):
     (root / "bin").mkdir()
     for name in HARMLESS:
         (root / "bin" / name).symlink_to(shutil.which(name))
-    return subprocess.run(["/bin/sh", "-c", script], cwd=root, env={"PATH": "bin", **environment},
-                          capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    return subprocess.run(
+        ["/bin/sh", "-c", script],
+        cwd=root,
+        env={"PATH": "bin", **environment},
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
 
 
-@pytest.mark.parametrize("name, existing", [
-    *((name, "etc/raftctl/config.json")
-      for name in ("haproxy", "redis", "postgresql", "nfs", "floating", "mail")),
-    ("cron", "etc/cron.d/jobs"),
-    ("two vips", "etc/raftctl/a.json"),
-])
+@pytest.mark.parametrize(
+    "name, existing",
+    [
+        *(
+            (name, "etc/raftctl/config.json")
+            for name in ("haproxy", "redis", "postgresql", "nfs", "floating", "mail")
+        ),
+        ("cron", "etc/cron.d/jobs"),
+        ("two vips", "etc/raftctl/a.json"),
+    ],
+)
 def test_a_recipe_changes_nothing_on_a_host_that_is_already_configured(tmp_path, recipe, name, existing):
-    files = dict.fromkeys((existing, "etc/raftctl/redis.password", "etc/raftctl/off.sh",
-                           "dev/disk/by-id/wwn-0x6001405b1c2d3e4f"), "old")
+    files = dict.fromkeys(
+        (
+            existing,
+            "etc/raftctl/redis.password",
+            "etc/raftctl/off.sh",
+            "dev/disk/by-id/wwn-0x6001405b1c2d3e4f",
+        ),
+        "old",
+    )
     create(tmp_path, files)
     done = run(tmp_path, recipe(name))
     assert done.returncode
@@ -59,24 +83,32 @@ def test_a_recipe_changes_nothing_on_a_host_that_is_already_configured(tmp_path,
 
 
 @pytest.mark.parametrize("event", ["check", "leader"])
-@pytest.mark.parametrize("primary, replication, may_lead", [
-    pytest.param("", "role:master", False, id="nobody is named"),
-    pytest.param("", IN_SYNC, False, id="nobody is named, and a former primary is connected"),
-    pytest.param("this", "master_link_down_since_seconds:-1", True, id="the last primary after a reboot"),
-    pytest.param("other", "master_link_down_since_seconds:-1", False, id="before the first sync"),
-    pytest.param("other", IN_SYNC, True, id="in sync"),
-    pytest.param("other", "master_link_down_since_seconds:59", True, id="recently in sync"),
-    pytest.param("other", "master_link_down_since_seconds:100", False, id="outdated"),
-    pytest.param("other", "role:master", False, id="a former primary"),
-])
+@pytest.mark.parametrize(
+    "primary, replication, may_lead",
+    [
+        pytest.param("", "role:master", False, id="nobody is named"),
+        pytest.param("", IN_SYNC, False, id="nobody is named, and a former primary is connected"),
+        pytest.param("this", "master_link_down_since_seconds:-1", True, id="the last primary after a reboot"),
+        pytest.param("other", "master_link_down_since_seconds:-1", False, id="before the first sync"),
+        pytest.param("other", IN_SYNC, True, id="in sync"),
+        pytest.param("other", "master_link_down_since_seconds:59", True, id="recently in sync"),
+        pytest.param("other", "master_link_down_since_seconds:100", False, id="outdated"),
+        pytest.param("other", "role:master", False, id="a former primary"),
+    ],
+)
 def test_redis_is_promoted_only_with_current_data(tmp_path, recipe, event, primary, replication, may_lead):
-    hook, = re.findall(r"redis\.sh <<'END'\n(.*?)^END$", recipe("redis"), re.MULTILINE | re.DOTALL)
+    (hook,) = re.findall(r"redis\.sh <<'END'\n(.*?)^END$", recipe("redis"), re.MULTILINE | re.DOTALL)
     create(tmp_path, {"etc/raftctl/redis.password": "password", "var/lib/redis/raftctl.id": "this"})
     fakes = """
         raftctl() { [ "$PRIMARY" ] && echo "$PRIMARY"; }
         redis_cli() { echo "$*" >> commands; printf '%s\\r\\n' "$REPLICATION"; }
     """
-    done = run(tmp_path, fakes + hook.replace("redis-cli", "redis_cli"),
-               RAFTCTL_EVENT=event, PRIMARY=primary, REPLICATION=replication)
+    done = run(
+        tmp_path,
+        fakes + hook.replace("redis-cli", "redis_cli"),
+        RAFTCTL_EVENT=event,
+        PRIMARY=primary,
+        REPLICATION=replication,
+    )
     assert (done.returncode == 0) == may_lead
     assert ("replicaof no one" in (tmp_path / "commands").read_text()) == (may_lead and event == "leader")

@@ -16,18 +16,58 @@ from support.set_iteration import find_set_iteration
 
 from raftctl.cli.install import pyz
 
-MODULES = {".".join(path.relative_to(TOP).with_suffix("").parts).removesuffix(".__init__"): path
-           for path in sorted((TOP / "raftctl").rglob("*.py"))}
+MODULES = {
+    ".".join(path.relative_to(TOP).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in sorted((TOP / "raftctl").rglob("*.py"))
+}
 
 # A layer may import only the layers before it.
-LAYERS = ("version", "util", "raft", "kv", "failover", "config", "cluster", "storage", "net", "lease_state",
-          "ipc", "resources", "observe", "actions", "server", "supervisor", "client", "cli", "__main__")
+LAYERS = (
+    "version",
+    "util",
+    "raft",
+    "kv",
+    "failover",
+    "config",
+    "cluster",
+    "storage",
+    "net",
+    "lease_state",
+    "ipc",
+    "resources",
+    "observe",
+    "actions",
+    "server",
+    "supervisor",
+    "client",
+    "cli",
+    "__main__",
+)
 
 PURE_LAYERS = ("raft", "kv", "failover", "cluster")
 PURE_STANDARD_MODULES = {
-    "__future__", "abc", "base64", "binascii", "bisect", "collections", "contextlib", "enum", "errno",
-    "functools", "hashlib", "heapq", "itertools", "json", "math", "operator", "re", "string", "struct",
-    "types", "typing", "zlib",
+    "__future__",
+    "abc",
+    "base64",
+    "binascii",
+    "bisect",
+    "collections",
+    "contextlib",
+    "enum",
+    "errno",
+    "functools",
+    "hashlib",
+    "heapq",
+    "itertools",
+    "json",
+    "math",
+    "operator",
+    "re",
+    "string",
+    "struct",
+    "types",
+    "typing",
+    "zlib",
 }
 # Imports that pure code needs although the module can do I/O, with the reason.
 PURE_EXCEPTIONS = {
@@ -47,8 +87,19 @@ MAX_STATEMENTS = 50
 
 # Cron jobs call `state`, and each of these adds 6 to 26 ms to its startup.
 OPENSSL = ("_hashlib", "_ssl")
-SLOW_IMPORTS = ("asyncio", "ctypes", "dataclasses", "logging", "random", "shutil", "ssl", "subprocess",
-                "tempfile", "threading", "uuid")
+SLOW_IMPORTS = (
+    "asyncio",
+    "ctypes",
+    "dataclasses",
+    "logging",
+    "random",
+    "shutil",
+    "ssl",
+    "subprocess",
+    "tempfile",
+    "threading",
+    "uuid",
+)
 
 
 @functools.cache
@@ -73,8 +124,10 @@ def imports(module):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{module}:{node.lineno}: relative import"
-            found.update(name if name in MODULES else node.module
-                         for name in (f"{node.module}.{alias.name}" for alias in node.names))
+            found.update(
+                name if name in MODULES else node.module
+                for name in (f"{node.module}.{alias.name}" for alias in node.names)
+            )
     return sorted(found)
 
 
@@ -87,8 +140,9 @@ def layer(module):
 
 
 def pure_modules():
-    return with_own_imports(module for module in MODULES
-                            if module != "raftctl" and layer(module) in PURE_LAYERS)
+    return with_own_imports(
+        module for module in MODULES if module != "raftctl" and layer(module) in PURE_LAYERS
+    )
 
 
 def with_own_imports(modules):
@@ -100,8 +154,13 @@ def with_own_imports(modules):
 
 
 def test_imports_go_down_only():
-    upward = [(module, name) for module in MODULES if module != "raftctl" for name in own_imports(module)
-              if LAYERS.index(layer(name)) > LAYERS.index(layer(module))]
+    upward = [
+        (module, name)
+        for module in MODULES
+        if module != "raftctl"
+        for name in own_imports(module)
+        if LAYERS.index(layer(name)) > LAYERS.index(layer(module))
+    ]
     assert upward == []
 
 
@@ -111,8 +170,12 @@ def test_there_are_no_import_cycles():
 
 @pytest.mark.skipif(sys.version_info < (3, 10), reason="needs sys.stdlib_module_names")
 def test_only_the_standard_library_is_imported():
-    assert [(module, name) for module in MODULES for name in imports(module)
-            if name.split(".")[0] not in {"raftctl", *sys.stdlib_module_names}] == []
+    assert [
+        (module, name)
+        for module in MODULES
+        for name in imports(module)
+        if name.split(".")[0] not in {"raftctl", *sys.stdlib_module_names}
+    ] == []
 
 
 def is_private(name):
@@ -120,37 +183,66 @@ def is_private(name):
 
 
 def test_private_modules_are_imported_only_with_a_fallback():
-    assert [(module, name) for module in MODULES for name in imports(module)
-            if any(map(is_private, name.split(".")))] == PRIVATE_IMPORTS
+    assert [
+        (module, name)
+        for module in MODULES
+        for name in imports(module)
+        if any(map(is_private, name.split(".")))
+    ] == PRIVATE_IMPORTS
 
 
 def test_private_names_of_the_standard_library_are_not_used():
     """They change without notice. A private attribute is ours if the package defines it somewhere."""
     nodes = [(module, node) for module in MODULES for node in ast.walk(parse(module))]
     ours = {node.name for _, node in nodes if isinstance(node, ast.FunctionDef)}
-    ours |= {node.attr if isinstance(node, ast.Attribute) else node.id for _, node in nodes
-             if isinstance(node, (ast.Attribute, ast.Name)) and isinstance(node.ctx, ast.Store)}
-    assert [(module, node.attr) for module, node in nodes if isinstance(node, ast.Attribute)
-            and is_private(node.attr) and node.attr not in ours and node.attr not in DOCUMENTED_NAMES] == []
-    assert [(module, alias.name) for module, node in nodes if isinstance(node, ast.ImportFrom)
-            for alias in node.names if is_private(alias.name)] == []
+    ours |= {
+        node.attr if isinstance(node, ast.Attribute) else node.id
+        for _, node in nodes
+        if isinstance(node, (ast.Attribute, ast.Name)) and isinstance(node.ctx, ast.Store)
+    }
+    assert [
+        (module, node.attr)
+        for module, node in nodes
+        if isinstance(node, ast.Attribute)
+        and is_private(node.attr)
+        and node.attr not in ours
+        and node.attr not in DOCUMENTED_NAMES
+    ] == []
+    assert [
+        (module, alias.name)
+        for module, node in nodes
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+        if is_private(alias.name)
+    ] == []
 
 
 def test_optional_system_calls_are_used_only_through_the_linux_module():
     """Portable builds of Python lack them, and tests must pass there too."""
-    pattern = re.compile(r"\b(os|signal|fcntl|socket)\."
-                         r"(memfd_|pidfd_|MFD_|F_\w*SEAL|TCP_NOTSENT_LOWAT)")
+    pattern = re.compile(
+        r"\b(os|signal|fcntl|socket)\."
+        r"(memfd_|pidfd_|MFD_|F_\w*SEAL|TCP_NOTSENT_LOWAT)"
+    )
     paths = [*MODULES.values(), *sorted((TOP / "tests").rglob("*.py"))]
     assert [path for path in paths if pattern.search(path.read_text(encoding="utf-8"))] == [
-        MODULES["raftctl.util.linux"]]
+        MODULES["raftctl.util.linux"]
+    ]
 
 
 def test_pure_code_has_no_io_threads_clocks_or_randomness():
-    assert [(module, name) for module in pure_modules() for name in imports(module)
-            if name.split(".")[0] not in {"raftctl", *PURE_STANDARD_MODULES}
-            and (module, name) not in PURE_EXCEPTIONS] == []
-    assert [(module, node.lineno) for module in pure_modules() for node in ast.walk(parse(module))
-            if isinstance(node, ast.Call) and getattr(node.func, "id", "") in IMPURE_BUILTINS] == []
+    assert [
+        (module, name)
+        for module in pure_modules()
+        for name in imports(module)
+        if name.split(".")[0] not in {"raftctl", *PURE_STANDARD_MODULES}
+        and (module, name) not in PURE_EXCEPTIONS
+    ] == []
+    assert [
+        (module, node.lineno)
+        for module in pure_modules()
+        for node in ast.walk(parse(module))
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in IMPURE_BUILTINS
+    ] == []
 
 
 def test_pure_code_never_iterates_over_a_set():
@@ -164,8 +256,12 @@ def test_every_module_has_a_docstring():
 
 def test_invariants_do_not_use_assert():
     """`python -O` removes assertions. Use `require`."""
-    assert [(module, node.lineno) for module in MODULES for node in ast.walk(parse(module))
-            if isinstance(node, ast.Assert)] == []
+    assert [
+        (module, node.lineno)
+        for module in MODULES
+        for node in ast.walk(parse(module))
+        if isinstance(node, ast.Assert)
+    ] == []
 
 
 def count_statements(function):
@@ -174,23 +270,36 @@ def count_statements(function):
 
 def test_functions_are_short():
     """A constructor only lists its attributes."""
-    assert [(module, node.name) for module in MODULES for node in ast.walk(parse(module))
-            if isinstance(node, ast.FunctionDef) and node.name != "__init__"
-            and count_statements(node) > MAX_STATEMENTS] == []
+    assert [
+        (module, node.name)
+        for module in MODULES
+        for node in ast.walk(parse(module))
+        if isinstance(node, ast.FunctionDef)
+        and node.name != "__init__"
+        and count_statements(node) > MAX_STATEMENTS
+    ] == []
 
 
 def packs_assignments(node):
     """Return True for `a, b = x, y`, unless it is a swap."""
-    if not (isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Tuple)
-            and isinstance(node.value, ast.Tuple) and len(node.targets[0].elts) == len(node.value.elts)):
+    if not (
+        isinstance(node, ast.Assign)
+        and isinstance(node.targets[0], ast.Tuple)
+        and isinstance(node.value, ast.Tuple)
+        and len(node.targets[0].elts) == len(node.value.elts)
+    ):
         return False
     read = {ast.unparse(part) for part in ast.walk(node.value)}
     return not {ast.unparse(target) for target in node.targets[0].elts} <= read
 
 
 def test_there_is_one_assignment_per_line():
-    assert [(module, node.lineno) for module in MODULES for node in ast.walk(parse(module))
-            if packs_assignments(node)] == []
+    assert [
+        (module, node.lineno)
+        for module in MODULES
+        for node in ast.walk(parse(module))
+        if packs_assignments(node)
+    ] == []
 
 
 def test_class_names_are_unique():
@@ -204,12 +313,15 @@ def test_class_names_are_unique():
 
 def test_tests_share_helpers_only_through_the_support_package():
     pattern = re.compile(r"^\s*(from|import) (unit|system)\.", re.MULTILINE)
-    assert [str(path.relative_to(TOP)) for path in sorted((TOP / "tests").rglob("*.py"))
-            if pattern.search(path.read_text(encoding="utf-8"))] == []
+    assert [
+        str(path.relative_to(TOP))
+        for path in sorted((TOP / "tests").rglob("*.py"))
+        if pattern.search(path.read_text(encoding="utf-8"))
+    ] == []
 
 
 def test_pyproject_lists_every_package():
-    text = (TOP / "pyproject.toml").read_text(encoding="utf-8")     # tomllib needs Python 3.11
+    text = (TOP / "pyproject.toml").read_text(encoding="utf-8")  # tomllib needs Python 3.11
     listed = set(re.findall(r'"(raftctl[.\w]*)"', text.split("packages = [")[1].split("]")[0]))
     packages = {module for module, path in MODULES.items() if path.name == "__init__.py"}
     assert listed == packages | {"raftctl.units", "raftctl.man"}
@@ -223,8 +335,9 @@ def test_an_installation_is_marked_as_typed():
 def run_python(code, *flags):
     """Run `code` with the checkout on the path, and return its output."""
     program = f"import sys; sys.path.insert(0, {str(TOP)!r})\n{code}"
-    result = subprocess.run([sys.executable, *flags, "-c", program],
-                            text=True, capture_output=True, timeout=60, check=False)
+    result = subprocess.run(
+        [sys.executable, *flags, "-c", program], text=True, capture_output=True, timeout=60, check=False
+    )
     assert (result.returncode, result.stderr) == (0, "")
     return result.stdout
 
@@ -241,8 +354,14 @@ def test_every_module_imports_without_warnings():
 
 
 def test_state_avoids_slow_imports():
-    assert loaded_after("from raftctl.cli.commands import build\nimport raftctl.cli.main, raftctl.cli.state\n"
-                        "build('state')[0].parse_args(['state', 'localhost', '1'])", SLOW_IMPORTS) == []
+    assert (
+        loaded_after(
+            "from raftctl.cli.commands import build\nimport raftctl.cli.main, raftctl.cli.state\n"
+            "build('state')[0].parse_args(['state', 'localhost', '1'])",
+            SLOW_IMPORTS,
+        )
+        == []
+    )
 
 
 @pytest.mark.parametrize("module", ["raftctl.cli.start", "raftctl.server.main"])
@@ -250,23 +369,32 @@ def test_a_daemon_without_a_secret_does_not_load_openssl(module, tmp_path):
     """It would cost each process several megabytes."""
     config = tmp_path / "c.json"
     config.write_text(json.dumps({"address": "tcp://127.0.0.1:8089", "dataDir": "d"}))
-    assert loaded_after(f"import raftctl.cli.main, {module}\n"
-                        "from raftctl.config.loader import load\n"
-                        "from raftctl.net.handshake import new_session\n"
-                        f"new_session(load({str(config)!r}, environ={{}}).nodes[0].secrets, is_server=True)",
-                        OPENSSL) == []
+    assert (
+        loaded_after(
+            f"import raftctl.cli.main, {module}\n"
+            "from raftctl.config.loader import load\n"
+            "from raftctl.net.handshake import new_session\n"
+            f"new_session(load({str(config)!r}, environ={{}}).nodes[0].secrets, is_server=True)",
+            OPENSSL,
+        )
+        == []
+    )
 
 
 @pytest.mark.parametrize("with_socket", [True, False])
 def test_common_commands_do_not_load_openssl_even_with_a_secret(tmp_path, with_socket):
     write_secret(tmp_path / "secret")
-    with FakeDaemon(state={"state": "LEADER"}, put={"revision": 1},
-                    get={"key": "k", "value": "v", "revision": 1}) as daemon:
+    with FakeDaemon(
+        state={"state": "LEADER"}, put={"revision": 1}, get={"key": "k", "value": "v", "revision": 1}
+    ) as daemon:
         config = daemon.config(tmp_path, with_socket=with_socket)
         commands = ["get k", "put k v", "state", f"state 127.0.0.1 {daemon.port}"]
-        printed = loaded_after(f"from raftctl.cli.main import main\nfor command in {commands!r}:\n"
-                               f"    assert main(['-c', {config!r}, *command.split()]) == 0\n"
-                               "print()", OPENSSL)
+        printed = loaded_after(
+            f"from raftctl.cli.main import main\nfor command in {commands!r}:\n"
+            f"    assert main(['-c', {config!r}, *command.split()]) == 0\n"
+            "print()",
+            OPENSSL,
+        )
     assert not set(OPENSSL) & set(printed)
 
 
@@ -279,8 +407,13 @@ def test_pitfall_10_1_preloading_leaves_a_long_running_client_nothing_to_import(
 def test_the_zipapp_does_not_preload_the_client_for_its_own_commands(tmp_path):
     program = tmp_path / "raftctl.pyz"
     program.write_bytes(pyz.archive(compiled=False))
-    result = subprocess.run([sys.executable, "-S", "-X", "importtime", program, "state", "--help"],
-                            text=True, capture_output=True, timeout=60, check=True)
+    result = subprocess.run(
+        [sys.executable, "-S", "-X", "importtime", program, "state", "--help"],
+        text=True,
+        capture_output=True,
+        timeout=60,
+        check=True,
+    )
     assert "raftctl.cli.main" in result.stderr and "raftctl.client" not in result.stderr
 
 

@@ -139,8 +139,9 @@ def test_a_long_log_is_applied_in_steps_and_reads_wait_for_it():
     first = Entry(1, 1, CONFIGURATION, encode(configuration("c", [Member("n1", "n1", True)])))
     entries = (first, *(Entry(1, index, COMMAND, b"") for index in range(2, 3 * APPLY_STEP)))
     now = Instant(0, 0)
-    core = Core("n1", 1, Timing(100 * MS, 500 * MS, 1000 * MS), Restored(HardState(1), entries), now,
-                lambda: 0.0)
+    core = Core(
+        "n1", 1, Timing(100 * MS, 500 * MS, 1000 * MS), Restored(HardState(1), entries), now, lambda: 0.0
+    )
     readies = []
     for given in (TimerFired(), Persisted(1), Persisted(2), ReadRequested(7), TimerFired(), TimerFired()):
         core.step(now, given)
@@ -154,7 +155,7 @@ def test_proposals_over_the_uncommitted_limit_are_refused(leader):
     count = UNCOMMITTED_LIMIT // (ENTRY_OVERHEAD + len(BODY)) + 1
     leader.propose(count + 10)
     assert (leader.accepted, leader.refused) == (count, 10)
-    leader.give(Proposed(0, TAKEOVER, b""))       # exempt from the limit (P6)
+    leader.give(Proposed(0, TAKEOVER, b""))  # exempt from the limit (P6)
     assert (leader.accepted, leader.refused) == (count + 1, 10)
     assert leader.core.view().last_index == 3 + count
 
@@ -183,7 +184,7 @@ def test_p7_only_committed_entries_count_as_acknowledged(leader):
     write = leader.core.ready(leader.now).write
     leader.core.step(leader.now, Received("n2", 1, AppendReply(2, 1, 1, True, 3, ORIGIN)))
     assert leader.core.progress["n2"].match_index == 3
-    assert leader.core.acknowledged == (("n2", 2),)     # a later leader could still truncate entry 3
+    assert leader.core.acknowledged == (("n2", 2),)  # a later leader could still truncate entry 3
     leader.core.step(leader.now, Persisted(write.number))
     assert leader.core.acknowledged == (("n2", 3),)
 
@@ -216,7 +217,7 @@ def test_a_lease_renewal_is_distinguished_from_a_new_lease(leader):
     leader.beat()
     assert answer(2).renews_lease
     leader.beat()
-    leader.now = leader.core.view().lease_end.plus(MS)          # suspended, so no timer fired
+    leader.now = leader.core.view().lease_end.plus(MS)  # suspended, so no timer fired
     found = answer(3)
     assert found.view and leader.now.within(found.view.lease_end) and not found.renews_lease
 

@@ -64,8 +64,9 @@ class Node:
     def __init__(self, terms=(1,), base=ORIGIN, marks=(), hard=None):
         self.now = Instant(0, 0)
         entries = log_of(terms, base.index + 1)
-        self.core = Core("n1", 1, TIMING, Restored(hard or HardState(3), entries, base, marks), self.now,
-                         lambda: 0.0)
+        self.core = Core(
+            "n1", 1, TIMING, Restored(hard or HardState(3), entries, base, marks), self.now, lambda: 0.0
+        )
         self.stuck = False
         self.sent = []
         self.writes = []
@@ -111,6 +112,7 @@ class Node:
 
 # --- the follower
 
+
 def test_entries_after_a_matching_snapshot_are_kept():
     node = Node((1, 3, 3, 3, 3))
     assert node.install(mark_of(3, 3), 0, b"x" * 100) == AppendReply(4, 1, 1, True, 3, ORIGIN)
@@ -154,7 +156,7 @@ def test_a_chunk_is_not_acknowledged_while_the_previous_is_being_written():
     node = Node(hard=HardState(4, None, 500 * MS))
     node.stuck = True
     assert node.install(mark_of(3, 9), 0, b"x" * 30) is None
-    assert node.writes[-1].chunk == Chunk(mark_of(3, 9), 0, b"")        # reserves space first
+    assert node.writes[-1].chunk == Chunk(mark_of(3, 9), 0, b"")  # reserves space first
     node.give(Persisted(node.writes[-1].number))
     assert node.sent == [] and node.writes[-1].chunk == Chunk(mark_of(3, 9), 0, b"x" * 30)
     assert node.install(mark_of(3, 9), 30, b"x" * 30) is None
@@ -197,7 +199,7 @@ def test_p3_an_installing_follower_acknowledges_no_entries():
     assert node.install(mark_of(3, 9), 0, b"x" * 100) is None
     node.give(Persisted(node.writes[-1].number))
     assert node.append(ORIGIN, *log_of((1, 2, 3)), commit=3) == AppendReply(4, 1, 1, True, 0, ORIGIN)
-    assert node.core.durable[1] == Position(2, 4)           # what a restart would find (P7)
+    assert node.core.durable[1] == Position(2, 4)  # what a restart would find (P7)
     assert not node.core.may_snapshot and not node.state.can_campaign
     node.stuck = False
     node.give(Persisted(node.writes[-1].number))
@@ -210,8 +212,10 @@ def test_p3_an_installing_follower_ignores_other_snapshots_and_timeout_now():
     node.install(mark_of(3, 5), 0, b"x" * 99)
     node.stuck = True
     node.install(mark_of(3, 5), 99, b"x")
-    for message in (Install(5, 1, 500 * MS, 1, mark_of(4, 6), 0, b"y"),
-                    TimeoutNow(Release("n2", 1, 5, "n1"), Position(3, 5))):
+    for message in (
+        Install(5, 1, 500 * MS, 1, mark_of(4, 6), 0, b"y"),
+        TimeoutNow(Release("n2", 1, 5, "n1"), Position(3, 5)),
+    ):
         node.receive(message)
         assert (node.core.is_installing, node.core.role, node.core.term) == (True, FOLLOWER, 5)
     node.stuck = False
@@ -240,6 +244,7 @@ def test_a_snapshot_from_an_earlier_term_is_rejected():
 
 
 # --- startup
+
 
 def test_startup_resumes_after_the_latest_snapshot():
     node = Node((3, 3), Position(3, 7), (mark_of(3, 7), mark_of(3, 8)))
@@ -275,13 +280,15 @@ def test_startup_compacts_up_to_the_older_snapshot():
 
 # --- the leader
 
+
 class Leader(Node):
     """The leader of term 4, with `count` entries committed and the log compacted up to `keep`."""
 
     def __init__(self, count=20, keep=10):
         super().__init__((1,) + (3,) * (count - 2), hard=HardState(3))
-        self.give(Campaign(), Received("n2", 1, PreVoteReply(4, True, 0)),
-                  Received("n2", 1, VoteReply(4, True)))
+        self.give(
+            Campaign(), Received("n2", 1, PreVoteReply(4, True, 0)), Received("n2", 1, VoteReply(4, True))
+        )
         assert self.core.role == LEADER
         self.acknowledge(count)
         for index in (keep, count):
@@ -322,9 +329,9 @@ def test_chunks_are_sent_one_at_a_time_and_followed_by_entries():
     leader = Leader()
     leader.refuse(Position(1, 1))
     leader.answer(40)
-    leader.answer(40)                                   # a duplicate
-    leader.answer(80, Position(3, 10))                  # for another snapshot
-    leader.answer(100)                                  # completion must be an AppendReply
+    leader.answer(40)  # a duplicate
+    leader.answer(80, Position(3, 10))  # for another snapshot
+    leader.answer(100)  # completion must be an AppendReply
     leader.give(Proposed(1, COMMAND, b"z"))
     assert [wanted.offset for wanted in leader.chunks] == [0, 40]
     assert not any(message.entries for message in leader.sent)
@@ -355,7 +362,7 @@ def test_p2_a_chunk_reply_renews_the_lease():
     leader.now = leader.now.plus(10 * MS)
     assert not lease.is_held(leader.state, leader.now)
     leader.give(Received("n2", 1, InstallReply(4, 2, leader.state.rounds.current, Position(4, 20), 40)))
-    assert not lease.is_held(leader.state, leader.now)      # from an old connection
+    assert not lease.is_held(leader.state, leader.now)  # from an old connection
     leader.give(Received("n2", 1, InstallReply(4, 1, leader.state.rounds.current, Position(4, 20), 40)))
     assert lease.is_held(leader.state, leader.now)
 
@@ -392,7 +399,7 @@ def test_pitfall_4_2_a_transfer_pins_the_log_up_to_a_limit(monkeypatch):
     leader.refuse(Position(1, 1))
     take(leader)
     assert not leader.core.may_snapshot
-    take(leader)                        # as if it had already been started
+    take(leader)  # as if it had already been started
     assert leader.state.log.base == Position(4, 20)
     monkeypatch.setattr(snapshot_transfer, "HELD_BYTES", 0)
     leader.now = leader.now.plus(100 * MS)

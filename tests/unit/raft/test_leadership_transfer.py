@@ -78,10 +78,14 @@ def test_proposals_are_held_and_refused_at_the_release(leader):
 
 
 def test_held_proposals_are_appended_if_the_transfer_aborts(leader):
-    leader.give(Proposed(1, COMMAND, b"x"), Transfer(7, "n2"), Proposed(2, COMMAND, b"y"),
-                PeerDisconnected("n2"))
-    assert leader.replies == [Accepted(1, 2, 3), Accepted(2, 2, 4),
-                              Rejected(7, Refusal(RefusalReason.SUCCESSOR_DISCONNECTED, "n2"))]
+    leader.give(
+        Proposed(1, COMMAND, b"x"), Transfer(7, "n2"), Proposed(2, COMMAND, b"y"), PeerDisconnected("n2")
+    )
+    assert leader.replies == [
+        Accepted(1, 2, 3),
+        Accepted(2, 2, 4),
+        Rejected(7, Refusal(RefusalReason.SUCCESSOR_DISCONNECTED, "n2")),
+    ]
     assert leader.is_leased and leader.core.may_change
 
 
@@ -90,7 +94,8 @@ def test_held_proposals_are_bounded(leader):
     body = b"x" * (UNCOMMITTED_LIMIT // 4)
     leader.give(*(Proposed(request, COMMAND, body) for request in range(2, 10)))
     assert [answer for answer in leader.replies if isinstance(answer, Rejected)] == [
-        Rejected(request, Refusal(RefusalReason.BUSY)) for request in range(6, 10)]
+        Rejected(request, Refusal(RefusalReason.BUSY)) for request in range(6, 10)
+    ]
     leader.give(PeerDisconnected("n2"))
     assert len([answer for answer in leader.replies if isinstance(answer, Accepted)]) == 5
 
@@ -116,8 +121,12 @@ def test_a_slow_peer_counts_as_caught_up_under_constant_writes(leader):
     """n2 is the only eligible successor. It needs only what was committed a heartbeat ago."""
     leader.give(Received("n3", 1, EligibilityReport(healthy=False, incarnation=1)))
     for beat in range(1, 10):
-        leader.at(100 * beat).give(TimerFired(), ack("n2", max(beat, 2), beat), Proposed(beat, COMMAND, b"x"),
-                                   ack("n3", beat + 2, beat))
+        leader.at(100 * beat).give(
+            TimerFired(),
+            ack("n2", max(beat, 2), beat),
+            Proposed(beat, COMMAND, b"x"),
+            ack("n3", beat + 2, beat),
+        )
         assert leader.core.commit_index == beat + 2
         assert leader.core.why_no_transfer(leader.now, None) is None
     for beat in range(10, 13):
@@ -154,8 +163,11 @@ def test_the_successor_rejects_a_late_heartbeat(follower):
 
 
 def test_p4_the_token_is_used_in_one_election_only(follower):
-    follower.give(Received("n1", 1, TIMEOUT_NOW), Received("n1", 1, VoteReply(3, False)),
-                  Received("n3", 1, VoteReply(3, False)))
+    follower.give(
+        Received("n1", 1, TIMEOUT_NOW),
+        Received("n1", 1, VoteReply(3, False)),
+        Received("n3", 1, VoteReply(3, False)),
+    )
     follower.sent.clear()
     follower.at(20).give(TimerFired())
     assert follower.taken(PreVote) == [("n1", PreVote(4, Position(2, 2))), ("n3", PreVote(4, Position(2, 2)))]
@@ -175,15 +187,18 @@ def test_p4_a_stopping_successor_refuses(follower):
     assert (follower.role, follower.core.view().term) == (FOLLOWER, 2) and follower.taken(Vote) == []
 
 
-@pytest.mark.parametrize("vote, granted", [
-    (Vote(3, Position(2, 2), Release("n1", 1, 2, "n3")), True),
-    (Vote(3, Position(2, 2)), False),
-    (Vote(4, Position(2, 2), Release("n1", 1, 2, "n3")), False),       # a second election
-    (Vote(3, Position(2, 2), Release("n1", 2, 2, "n3")), False),       # another incarnation
-    (Vote(3, Position(2, 2), Release("n3", 1, 2, "n3")), False),       # another leader
-    (Vote(3, Position(2, 2), Release("n1", 1, 1, "n3")), False),       # an earlier term
-    (Vote(3, Position(1, 1), Release("n1", 1, 2, "n3")), False),       # a stale log
-])
+@pytest.mark.parametrize(
+    "vote, granted",
+    [
+        (Vote(3, Position(2, 2), Release("n1", 1, 2, "n3")), True),
+        (Vote(3, Position(2, 2)), False),
+        (Vote(4, Position(2, 2), Release("n1", 1, 2, "n3")), False),  # a second election
+        (Vote(3, Position(2, 2), Release("n1", 2, 2, "n3")), False),  # another incarnation
+        (Vote(3, Position(2, 2), Release("n3", 1, 2, "n3")), False),  # another leader
+        (Vote(3, Position(2, 2), Release("n1", 1, 1, "n3")), False),  # an earlier term
+        (Vote(3, Position(1, 1), Release("n1", 1, 2, "n3")), False),  # a stale log
+    ],
+)
 def test_p4_only_a_matching_token_ends_stickiness(follower, vote, granted):
     follower.give(Received("n3", 1, vote))
     assert [message.granted for _, message in follower.taken(VoteReply)] == [granted]
@@ -201,7 +216,9 @@ def test_p4_nobody_waits_for_a_successor_that_is_not_a_voter(follower):
 
 def test_p4_a_release_is_remembered_until_a_later_incarnation_connects(follower):
     for instance, incarnation in (("n1", 2), ("n1", 3), ("n3", 9)):
-        follower.give(PeerConnected(instance, incarnation, incarnation),
-                      Received("", 0, Release(instance, incarnation, 2)))
+        follower.give(
+            PeerConnected(instance, incarnation, incarnation),
+            Received("", 0, Release(instance, incarnation, 2)),
+        )
     follower.give(Received("", 0, Release("n1", 4, 2)), Received("", 0, Release("n1", 3, 3)))
     assert follower.core._state.released == {("n1", 3): 3, ("n3", 9): 2, ("n1", 4): 2}

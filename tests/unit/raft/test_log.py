@@ -12,8 +12,10 @@ TERMS = (1, 1, 2, 2, 2, 4, 4, 5)
 
 
 def log_of(terms=TERMS, configurations=(1, 4)):
-    return Log(Entry(term, index, CONFIGURATION if index in configurations else COMMAND, b"x" * index)
-               for index, term in enumerate(terms, 1))
+    return Log(
+        Entry(term, index, CONFIGURATION if index in configurations else COMMAND, b"x" * index)
+        for index, term in enumerate(terms, 1)
+    )
 
 
 def compacted(upto):
@@ -51,8 +53,12 @@ def test_last_not_newer_is_exact_after_the_base_and_an_upper_bound_below(upto):
 def test_compacted_positions_match_but_cannot_be_read():
     log = compacted(5)
     assert log.holds(Position(1, 2)) and log.holds(ORIGIN) and not log.holds(Position(1, 5))
-    for access in (lambda: log.entry(5), lambda: log.position(4), lambda: log.between(4, 8),
-                 lambda: log.truncate_from(5)):
+    for access in (
+        lambda: log.entry(5),
+        lambda: log.position(4),
+        lambda: log.between(4, 8),
+        lambda: log.truncate_from(5),
+    ):
         with pytest.raises(InvariantError):
             access()
 

@@ -52,10 +52,15 @@ def table_of(own, **peers):
 
 
 def test_ineligibility_reasons():
-    table = table_of(100, n2=EligibilityReport(0), n3=EligibilityReport(healthy=False),
-                     n4=EligibilityReport(stopping=True))
+    table = table_of(
+        100, n2=EligibilityReport(0), n3=EligibilityReport(healthy=False), n4=EligibilityReport(stopping=True)
+    )
     assert [table.why_ineligible(member) for member in ("n1", "n2", "n3", "n4")] == [
-        None, Ineligibility.WITNESS, Ineligibility.UNHEALTHY, Ineligibility.STOPPING]
+        None,
+        Ineligibility.WITNESS,
+        Ineligibility.UNHEALTHY,
+        Ineligibility.STOPPING,
+    ]
     assert table.why_interim("n4") is None
 
 
@@ -69,15 +74,18 @@ def test_a_peer_has_the_default_report_until_it_sends_one():
     assert table.of("n2") == EligibilityReport()
 
 
-@pytest.mark.parametrize("own, peers, least, most", [
-    (100, {}, 0.0, 1.0),
-    (100, {"n2": EligibilityReport(50), "n3": EligibilityReport(50)}, 0.0, 0.4),
-    (50, {"n2": EligibilityReport(100), "n3": EligibilityReport(50)}, 0.5, 0.9),
-    (50, {"n2": EligibilityReport(200), "n3": EligibilityReport(100)}, 2 / 3, 2 / 3 + 0.8 / 3),
-    # ineligible rivals
-    (50, {"n2": EligibilityReport(0), "n3": EligibilityReport(200, healthy=False)}, 0.0, 1.0),
-    (50, {"n2": EligibilityReport(200, stopping=True), "n3": EligibilityReport(50)}, 0.0, 1.0),
-])
+@pytest.mark.parametrize(
+    "own, peers, least, most",
+    [
+        (100, {}, 0.0, 1.0),
+        (100, {"n2": EligibilityReport(50), "n3": EligibilityReport(50)}, 0.0, 0.4),
+        (50, {"n2": EligibilityReport(100), "n3": EligibilityReport(50)}, 0.5, 0.9),
+        (50, {"n2": EligibilityReport(200), "n3": EligibilityReport(100)}, 2 / 3, 2 / 3 + 0.8 / 3),
+        # ineligible rivals
+        (50, {"n2": EligibilityReport(0), "n3": EligibilityReport(200, healthy=False)}, 0.0, 1.0),
+        (50, {"n2": EligibilityReport(200, stopping=True), "n3": EligibilityReport(50)}, 0.0, 1.0),
+    ],
+)
 def test_a_higher_priority_gets_an_earlier_timeout_slot(own, peers, least, most):
     table = table_of(own, **peers)
     rivals = list(peers) or ["n2", "n3"]
@@ -87,8 +95,9 @@ def test_a_higher_priority_gets_an_earlier_timeout_slot(own, peers, least, most)
 
 def test_a_node_with_the_default_report_sends_none(leader):
     for ms in range(100, 3000, 100):
-        leader.at(ms).give(TimerFired(), ack("n2", 2, ms // 100), ack("n3", 2, ms // 100),
-                           PeerConnected("n2", 1, 1))
+        leader.at(ms).give(
+            TimerFired(), ack("n2", 2, ms // 100), ack("n3", 2, ms // 100), PeerConnected("n2", 1, 1)
+        )
     assert leader.role == LEADER and leader.taken(EligibilityReport) == []
 
 
@@ -122,18 +131,24 @@ def test_a_stopping_node_notifies_its_peers(follower):
 
 
 def test_only_a_later_incarnation_resets_the_report(leader):
-    leader.give(reports("n2", 0), reports("n3", 0), PeerConnected("n2", 2, 1),
-                PeerConnected("n3", 2, 2), Received("n3", 2, AppendReply(2, 2, 1, True, 2, ORIGIN)),
-                Health(False))
+    leader.give(
+        reports("n2", 0),
+        reports("n3", 0),
+        PeerConnected("n2", 2, 1),
+        PeerConnected("n3", 2, 2),
+        Received("n3", 2, AppendReply(2, 2, 1, True, 2, ORIGIN)),
+        Health(False),
+    )
     assert [peer for peer, _ in leader.taken(TimeoutNow)] == ["n3"]
 
 
 def test_a_move_is_recommended_once_and_only_while_leading(leader):
     leader.core.step(leader.now, Health(False))
     move = leader.core.ready(leader.now).move
-    assert ((move.successor, move.cause) == ("n2", "this node is unhealthy")
-            and leader.core.ready(leader.now).move is None)
-    assert not leader.core.is_transferring          # resources must stop first (P6)
+    assert (move.successor, move.cause) == ("n2", "this node is unhealthy") and leader.core.ready(
+        leader.now
+    ).move is None
+    assert not leader.core.is_transferring  # resources must stop first (P6)
     leader.at(1000)
     leader.core.step(leader.now, ack("n2", 2, 2))
     leader.core.step(leader.now, TimerFired())
@@ -145,7 +160,7 @@ def test_a_report_from_an_earlier_incarnation_is_ignored(leader):
     leader.give(PeerConnected("n2", 2, 2), reports("n2", 0))
     assert leader.core._state.eligibility.of("n2") == EligibilityReport()
     report = EligibilityReport(0, incarnation=3)
-    leader.give(Received("n2", 1, report), PeerConnected("n2", 3, 3))         # before our handshake
+    leader.give(Received("n2", 1, report), PeerConnected("n2", 3, 3))  # before our handshake
     assert leader.core._state.eligibility.of("n2") == report
 
 
@@ -179,7 +194,7 @@ def test_an_interim_leader_waits_for_its_successor_to_catch_up(leader):
 def test_an_interim_leader_retries_every_election_max(leader):
     leader.give(reports("n3", 0), Proposed(1, COMMAND, b"x"), Health(False))
     tries = []
-    for ms in range(0, 2000, 100):       # no peer receives the entry
+    for ms in range(0, 2000, 100):  # no peer receives the entry
         leader.at(ms).give(TimerFired(), ack("n2", 2, ms // 100), ack("n3", 2, ms // 100))
         tries.append(leader.core._state.transfer is not None)
     assert tries == ([True] * 5 + [False] * 5) * 2
@@ -209,36 +224,48 @@ def test_flapping_health_does_not_postpone_a_campaign(follower):
     for ms in range(0, 1000, 50):
         follower.at(ms).give(Health(ms % 100 == 0))
     follower.at(1000).give(Health(True), TimerFired())
-    follower.at(1100).give(TimerFired())        # a late timer waits one more heartbeat
+    follower.at(1100).give(TimerFired())  # a late timer waits one more heartbeat
     assert follower.role == PRE_CANDIDATE
 
 
 @pytest.mark.parametrize("own, theirs", [(255, 0), (255, 1), (100, 100), (0, 255)])
 def test_priority_never_refuses_a_vote(own, theirs):
     node = Node("n2", EligibilityReport(own))
-    node.give(reports("n3", theirs), Received("n3", 1, PreVote(2, Position(1, 1))),
-              Received("n3", 1, Vote(2, Position(1, 1))))
+    node.give(
+        reports("n3", theirs),
+        Received("n3", 1, PreVote(2, Position(1, 1))),
+        Received("n3", 1, Vote(2, Position(1, 1))),
+    )
     assert [message.granted for _, message in node.taken((PreVoteReply, VoteReply))] == [True, True]
 
 
 def preempted(ms, report, own=100):
     """Return the successors that n1, with priority `own`, has named `ms` after its election."""
     node = Node("n1", EligibilityReport(own))
-    node.give(Campaign(), Received("n2", 1, PreVoteReply(2, True, 0)), Received("n2", 1, VoteReply(2, True)),
-              ack("n2", 2), ack("n3", 2), reports("n2", *report))
+    node.give(
+        Campaign(),
+        Received("n2", 1, PreVoteReply(2, True, 0)),
+        Received("n2", 1, VoteReply(2, True)),
+        ack("n2", 2),
+        ack("n3", 2),
+        reports("n2", *report),
+    )
     for beat in range(1, ms // 100 + 1):
         node.at(beat * 100).give(TimerFired(), ack("n2", 2, beat + 1), ack("n3", 2, beat + 1))
     return [peer for peer, _ in node.taken(TimeoutNow)]
 
 
-@pytest.mark.parametrize("ms, report, expected", [
-    (4900, EligibilityReport(200, preempt=True), []),
-    (5000, EligibilityReport(200, preempt=True), ["n2"]),
-    (9000, EligibilityReport(200), []),
-    (9000, EligibilityReport(100, preempt=True), []),
-    (9000, EligibilityReport(200, preempt=True, healthy=False), []),
-    (9000, EligibilityReport(200, preempt=True, stopping=True), []),
-])
+@pytest.mark.parametrize(
+    "ms, report, expected",
+    [
+        (4900, EligibilityReport(200, preempt=True), []),
+        (5000, EligibilityReport(200, preempt=True), ["n2"]),
+        (9000, EligibilityReport(200), []),
+        (9000, EligibilityReport(100, preempt=True), []),
+        (9000, EligibilityReport(200, preempt=True, healthy=False), []),
+        (9000, EligibilityReport(200, preempt=True, stopping=True), []),
+    ],
+)
 def test_leadership_moves_to_a_higher_priority_that_preempts(ms, report, expected):
     assert preempted(ms, report) == expected
 
@@ -249,22 +276,36 @@ def successor_when_full(ms, *rooms, since=0, **theirs):
     `rooms` is the space that n2 and n3 report.
     """
     node = Node("n1")
-    node.give(Campaign(), Received("n2", 1, PreVoteReply(2, True, 0)), Received("n2", 1, VoteReply(2, True)),
-              ack("n2", 2), ack("n3", 2), *(reports(peer, **report) for peer, report in theirs.items()))
+    node.give(
+        Campaign(),
+        Received("n2", 1, PreVoteReply(2, True, 0)),
+        Received("n2", 1, VoteReply(2, True)),
+        ack("n2", 2),
+        ack("n3", 2),
+        *(reports(peer, **report) for peer, report in theirs.items()),
+    )
     for beat in range(1, ms // 100 + 1):
         full = [DiskSpace(5000)] if beat * 100 == max(since, 100) else []
-        node.at(beat * 100).give(*full, TimerFired(), *(
-            Received(peer, 1, AppendReply(2, 1, beat + 1, True, 2, ORIGIN, room))
-            for peer, room in zip(("n2", "n3"), rooms)))
+        node.at(beat * 100).give(
+            *full,
+            TimerFired(),
+            *(
+                Received(peer, 1, AppendReply(2, 1, beat + 1, True, 2, ORIGIN, room))
+                for peer, room in zip(("n2", "n3"), rooms)
+            ),
+        )
     return [peer for peer, _ in node.taken(TimeoutNow)]
 
 
-@pytest.mark.parametrize("ms, rooms, expected", [
-    (4900, (UNLIMITED, UNLIMITED), []),              # before the minimum tenure
-    (5100, (UNLIMITED, UNLIMITED), ["n2"]),
-    (9000, (5000, UNLIMITED), []),                # n3 would have no quorum with space either
-    (9000, (5000, 5000), []),
-])
+@pytest.mark.parametrize(
+    "ms, rooms, expected",
+    [
+        (4900, (UNLIMITED, UNLIMITED), []),  # before the minimum tenure
+        (5100, (UNLIMITED, UNLIMITED), ["n2"]),
+        (9000, (5000, UNLIMITED), []),  # n3 would have no quorum with space either
+        (9000, (5000, 5000), []),
+    ],
+)
 def test_a_leader_with_a_full_disk_transfers_if_a_quorum_has_space(ms, rooms, expected):
     assert successor_when_full(ms, *rooms) == expected
 
@@ -272,8 +313,10 @@ def test_a_leader_with_a_full_disk_transfers_if_a_quorum_has_space(ms, rooms, ex
 def test_a_long_serving_leader_with_a_full_disk_transfers_immediately():
     assert successor_when_full(8100, UNLIMITED, UNLIMITED, since=8000) == ["n2"]
     assert successor_when_full(8100, UNLIMITED, UNLIMITED, since=8000, n2={"healthy": False}) == ["n3"]
-    assert successor_when_full(8100, UNLIMITED, UNLIMITED, since=8000, n2={"priority": 0},
-                               n3={"stopping": True}) == []
+    assert (
+        successor_when_full(8100, UNLIMITED, UNLIMITED, since=8000, n2={"priority": 0}, n3={"stopping": True})
+        == []
+    )
 
 
 def test_a_voter_with_a_full_disk_does_not_preempt():

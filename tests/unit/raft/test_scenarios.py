@@ -30,7 +30,10 @@ def test_every_scenario_starts_with_a_comment():
 
 
 def test_handwritten_lines_fit_in_110_columns():
-    long = [f"{path.name}:{number}" for path in FILES
-            for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
-            if len(line) > 110 and not line.startswith(" ")]
+    long = [
+        f"{path.name}:{number}"
+        for path in FILES
+        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
+        if len(line) > 110 and not line.startswith(" ")
+    ]
     assert long == []

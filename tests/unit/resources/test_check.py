@@ -32,8 +32,31 @@ from raftctl.util.event_loop import Loop
 UNKNOWN, PASSING, FAILING = Verdict
 WEB = Check(("/etc/web.sh",), 2000 * MS, 1000 * MS, 3, 2)
 OTHER = WEB._replace(argv=("/etc/other.sh",))
-NODE = NodeConfig("", Address("h1", 1), "h1", "h1", None, "h1", (), 1, 2, 3, None, "/d", False, None,
-                  "info", (), None, (), True, "x", "", None, checks=(WEB,))
+NODE = NodeConfig(
+    "",
+    Address("h1", 1),
+    "h1",
+    "h1",
+    None,
+    "h1",
+    (),
+    1,
+    2,
+    3,
+    None,
+    "/d",
+    False,
+    None,
+    "info",
+    (),
+    None,
+    (),
+    True,
+    "x",
+    "",
+    None,
+    checks=(WEB,),
+)
 LOG = logging.getLogger("test check")
 LEASE = SimpleNamespace(facts=Facts("LEADER", "CANDIDATE", 7))
 
@@ -146,12 +169,16 @@ def test_first_failure_marks_the_check_as_failing(check, clock):
     assert check.eligibility is Eligibility.UNHEALTHY
 
 
-@pytest.mark.parametrize("results, states", [
-    ((0, 1, 1, 1), (PASSING, PASSING, PASSING, FAILING)),
-    ((0, 1, 1, 0, 1, 1), (PASSING,) * 6),
-    ((0, 1, 1, 1, 0, 0), (PASSING, PASSING, PASSING, FAILING, FAILING, PASSING)),
-    ((1, 0, 1, 0, 0), (FAILING, FAILING, FAILING, FAILING, PASSING)),
-], ids=["fall", "not in a row", "rise", "rise restarts"])
+@pytest.mark.parametrize(
+    "results, states",
+    [
+        ((0, 1, 1, 1), (PASSING, PASSING, PASSING, FAILING)),
+        ((0, 1, 1, 0, 1, 1), (PASSING,) * 6),
+        ((0, 1, 1, 1, 0, 0), (PASSING, PASSING, PASSING, FAILING, FAILING, PASSING)),
+        ((1, 0, 1, 0, 0), (FAILING, FAILING, FAILING, FAILING, PASSING)),
+    ],
+    ids=["fall", "not in a row", "rise", "rise restarts"],
+)
 def test_verdict_changes_after_consecutive_failures_or_passes(check, clock, results, states):
     check.start()
     found = []
@@ -166,7 +193,8 @@ def test_cause_contains_script_status_and_last_line(check, clock):
     finish_runs(clock, 0, 7, 7)
     FakeProcess.runs[-1].end(7, "curl: (7) refused\x1b[2J", "  ", "")
     assert check.health.problems == (
-        Cause(Reason.CHECK_FAILED, "web.sh", "web.sh exited with status 7", "curl: (7) refused [2J"),)
+        Cause(Reason.CHECK_FAILED, "web.sh", "web.sh exited with status 7", "curl: (7) refused [2J"),
+    )
     clock.run(2000)
     FakeProcess.runs[-1].end(7, "x" * 9999)
     assert check.checked.last.output == "x" * SHOWN_LIMIT and check.checked.streak == 4
@@ -202,7 +230,7 @@ def test_runs_start_an_interval_apart_and_never_overlap(check, clock):
     clock.run(1)
     assert len(FakeProcess.runs) == 2
     clock.run(2000)
-    assert len(FakeProcess.runs) == 2       # it has been running for four intervals
+    assert len(FakeProcess.runs) == 2  # it has been running for four intervals
     FakeProcess.runs[-1].end(0)
     clock.run(0)
     assert len(FakeProcess.runs) == 3
@@ -268,7 +296,7 @@ def test_changed_check_keeps_its_verdict_and_resets_its_streak(check, clock, fir
     check.reload(NODE._replace(checks=(OTHER,)))
     assert (check.checked.verdict, check.checked.streak) == (kept, 0) and old.killed
     assert len(FakeProcess.runs) == 3
-    old.exit_killed()                       # its result is ignored
+    old.exit_killed()  # its result is ignored
     clock.run(0)
     assert FakeProcess.runs[-1].argv[-1] == "/etc/other.sh" and check.checked.streak == 0
     finish_runs(clock, 1 - first)
@@ -305,6 +333,7 @@ def test_no_check_runs_after_stop(check, clock):
 
 # --- several checks
 
+
 def test_an_optional_check_only_lowers_the_preference(clock):
     check = Checks(clock, NODE._replace(checks=(WEB, OTHER._replace(required=False))))
     check.start()
@@ -335,13 +364,17 @@ def test_a_list_of_strings_is_one_command_and_a_list_of_objects_several():
     assert schema.parse_events({"follower": {"run": "/a", "required": True}})[0][1].required
 
 
-@pytest.mark.parametrize("parse, value", [
-    (schema.parse_checks, [{"run": "/a"}, "/b"]),
-    (schema.parse_checks, [{"run": "/a"}] * (schema.CHECK_LIMIT + 1)),
-    (schema.parse_checks, {"run": "/a", "startPeriod": "1 s"}), (schema.parse_monitors, []),
-    (schema.parse_monitors, {"run": "/a", "required": False}),
-    (schema.parse_events, {"leader": {"run": "/a", "required": True}}),
-])
+@pytest.mark.parametrize(
+    "parse, value",
+    [
+        (schema.parse_checks, [{"run": "/a"}, "/b"]),
+        (schema.parse_checks, [{"run": "/a"}] * (schema.CHECK_LIMIT + 1)),
+        (schema.parse_checks, {"run": "/a", "startPeriod": "1 s"}),
+        (schema.parse_monitors, []),
+        (schema.parse_monitors, {"run": "/a", "required": False}),
+        (schema.parse_events, {"leader": {"run": "/a", "required": True}}),
+    ],
+)
 def test_mixed_lists_and_misplaced_keys_are_refused(parse, value):
     with pytest.raises(UsageError):
         parse(value)
@@ -351,11 +384,23 @@ def test_unhealthy_and_healthy_alternate_and_never_carry_a_scripts_output():
     changes = Changes("tcp://h1:1")
     failed = Cause(Reason.CHECK_FAILED, "web.sh", "status 1", "password")
     crashed = (Failure(Cause(Reason.RESOURCE_FAILED, "web.service"), 0.0),)
-    reports = [Report(problems=(Cause(Reason.CHECK_PENDING),)), Report(), Report(problems=(failed,)),
-               Report(failures=crashed), Report(), Report(failures=crashed)]
+    reports = [
+        Report(problems=(Cause(Reason.CHECK_PENDING),)),
+        Report(),
+        Report(problems=(failed,)),
+        Report(failures=crashed),
+        Report(),
+        Report(failures=crashed),
+    ]
     events = [changes.observe_health(report) for report in reports]
     assert [[each.event for each in found] for found in events] == [
-        [], [], ["unhealthy"], [], ["healthy"], ["unhealthy"]]
+        [],
+        [],
+        ["unhealthy"],
+        [],
+        ["healthy"],
+        ["unhealthy"],
+    ]
     assert "password" not in str(events)
 
 
@@ -403,10 +448,14 @@ def test_a_monitor_is_suspended_while_a_unit_restarts(monitors, clock):
     assert len(FakeProcess.runs) == 1
 
 
-RESTARTS = pytest.mark.parametrize("reports", [
-    [RUNNING._replace(restarts=1)],
-    [RUNNING._replace(waiting_for=("web.service",)), RUNNING._replace(restarts=1)],
-], ids=["between two polls", "seen by a poll"])
+RESTARTS = pytest.mark.parametrize(
+    "reports",
+    [
+        [RUNNING._replace(restarts=1)],
+        [RUNNING._replace(waiting_for=("web.service",)), RUNNING._replace(restarts=1)],
+    ],
+    ids=["between two polls", "seen by a poll"],
+)
 
 
 @RESTARTS
@@ -446,10 +495,16 @@ def test_a_lead_command_that_connects_later_does_not_disturb_the_monitor(monitor
     assert len(monitors.faults) == 1
 
 
-@pytest.mark.parametrize("report", [
-    RUNNING._replace(state=State.STOPPING), RUNNING._replace(state=State.UNMANAGED),
-    RUNNING._replace(record=6), RUNNING._replace(state=State.STARTING, waiting_for=("web.service",)),
-], ids=["stop", "pause", "new record", "a reload adds a unit"])
+@pytest.mark.parametrize(
+    "report",
+    [
+        RUNNING._replace(state=State.STOPPING),
+        RUNNING._replace(state=State.UNMANAGED),
+        RUNNING._replace(record=6),
+        RUNNING._replace(state=State.STARTING, waiting_for=("web.service",)),
+    ],
+    ids=["stop", "pause", "new record", "a reload adds a unit"],
+)
 def test_a_monitor_starts_over_after_an_interruption(monitors, clock, report):
     monitors.follow(RUNNING)
     clock.run(10_000)
@@ -492,7 +547,9 @@ def run_until(loop, check, done, limit_s=20.0):
 def test_hung_run_is_killed_with_its_group_and_its_output_is_kept(tmp_path):
     """This includes children that ignore SIGTERM (pitfall 9.3)."""
     pids = tmp_path / "pids"
-    loop, check = real_check(tmp_path, f"""
+    loop, check = real_check(
+        tmp_path,
+        f"""
 import os, signal, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 child = os.fork()
@@ -500,7 +557,9 @@ if child:
     open({str(pids)!r}, "w").write(f"{{os.getpid()}} {{child}}")
     print("connects", flush=True)
 time.sleep(600)
-""", timeout_ms=3000)
+""",
+        timeout_ms=3000,
+    )
     try:
         check.start()
         run_until(loop, check, lambda: check.checked.streak == 1)
@@ -514,14 +573,18 @@ time.sleep(600)
 
 def test_run_receives_hook_input_and_may_leave_a_child_holding_its_pipe(tmp_path):
     """The run is finished when its own process exits (pitfall 9.6)."""
-    loop, check = real_check(tmp_path, """
+    loop, check = real_check(
+        tmp_path,
+        """
 import os, json, sys, time
 document = json.load(sys.stdin)
 if os.fork():
     print(document["event"], os.environ["RAFTCTL_EVENT"], os.getpid() == os.getpgid(0))
 else:
     time.sleep(3)
-""", timeout_ms=20_000)
+""",
+        timeout_ms=20_000,
+    )
     try:
         check.start()
         run_until(loop, check, lambda: check.checked.streak == 1)

@@ -134,7 +134,7 @@ def test_p6_a_command_that_survives_sigkill_is_a_failed_stop_until_it_exits(worl
     client = world.client()
     world.lead()
     client.run_command("exec sleep 600")
-    with monkeypatch.context() as patch:          # as in uninterruptible sleep
+    with monkeypatch.context() as patch:  # as in uninterruptible sleep
         patch.setattr(process_groups, "signal_groups", lambda groups, number, user: True)
         world.lose()
         world.manager.post(Signal.FORCE_STOP)
@@ -273,7 +273,7 @@ def foreign_session():
 
 def test_an_offer_of_a_foreign_process_is_refused(world):
     """A client must not be able to make the supervisor, which may be root, kill arbitrary processes."""
-    world.client()              # keeps the record open
+    world.client()  # keeps the record open
     world.lead()
     client = world.client()
     assert client.receive_kind() == "lead_prepare"
@@ -310,6 +310,7 @@ def test_a_process_that_the_daemon_cannot_signal_is_refused(world, monkeypatch):
 
 def test_a_client_that_the_daemon_cannot_signal_is_refused_at_once(world, monkeypatch):
     """Rejecting it only after a failover would leave the command running nowhere."""
+
     def forbid(pid, number):
         raise PermissionError(1, "no")
 
@@ -319,14 +320,15 @@ def test_a_client_that_the_daemon_cannot_signal_is_refused_at_once(world, monkey
     assert "no permission to signal the command" in refusal_reason(client)
 
 
-@pytest.mark.parametrize("data", [b"{}\n", b"no json\n", b'{"kind": "lead_hello"}\n',
-                                   b'{"kind": "lead_offer"}\n', b"x" * 300_000])
+@pytest.mark.parametrize(
+    "data", [b"{}\n", b"no json\n", b'{"kind": "lead_hello"}\n', b'{"kind": "lead_offer"}\n', b"x" * 300_000]
+)
 def test_p8_a_malformed_message_closes_the_connection(world, data):
     client = world.client(hello=False)
     rest = data
     while rest and not client.is_closed:
         try:
-            rest = rest[client.sock.send(rest):]
+            rest = rest[client.sock.send(rest) :]
         except BlockingIOError:
             world.run_for(0.01)
         except (BrokenPipeError, ConnectionResetError):
@@ -426,8 +428,9 @@ def test_p8_only_processes_that_the_client_could_signal_are_signaled(world):
     world.lead()
     child = world.directory / "child"
     program = "import os, time; os.setuid(65534); print(os.getpid(), flush=True); time.sleep(600)"
-    client.run_command(f"{shlex.join([sys.executable, '-c', program])} > {shlex.quote(str(child))}; "
-                       "exec sleep 600")
+    client.run_command(
+        f"{shlex.join([sys.executable, '-c', program])} > {shlex.quote(str(child))}; exec sleep 600"
+    )
     world.until(lambda: child.exists() and child.read_text())
     (command,) = world.manager.drivers[Kind.COMMAND]._clients
     command.peer = command.peer._replace(user=65534)

@@ -31,11 +31,15 @@ def test_command_state_goes_from_waiting_to_running_to_stopping_and_back(world):
     client = world.client()
     waiting = row(world)
     assert (waiting.command, waiting.state, waiting.pid, waiting.term) == (
-        "the test", LeadState.WAITING, None, None)
+        "the test",
+        LeadState.WAITING,
+        None,
+        None,
+    )
     assert before <= waiting.since <= time.time() and waiting.waiter_pid > 0
     world.lead(term=5)
     client.offer("trap 'sleep 0.2; exit 3' TERM; while :; do sleep 0.01; done")
-    assert row(world) == waiting      # CMD has not started until GO
+    assert row(world) == waiting  # CMD has not started until GO
     assert client.receive_kind() == "lead_go"
     running = row(world)
     assert (running.state, running.pid, running.term) == (LeadState.RUNNING, client.process.pid, 5)
@@ -74,12 +78,16 @@ def run_to_exit(world, directory, script):
     return client
 
 
-@pytest.mark.parametrize("script, status", [("exit 7", "status 7"), ("kill -9 $$", "signal 9 (SIGKILL)"),
-                                          ("sleep 600 & exit 0", "status 0")])
+@pytest.mark.parametrize(
+    "script, status",
+    [("exit 7", "status 7"), ("kill -9 $$", "signal 9 (SIGKILL)"), ("sleep 600 & exit 0", "status 0")],
+)
 def test_the_history_records_a_command_that_exits_by_itself(world, tmp_path, script, status):
     client = run_to_exit(world, tmp_path, script)
-    assert world.history[1] == ("lead-exited",
-                                f"the test, process {client.process.pid}: exited on its own; {status}")
+    assert world.history[1] == (
+        "lead-exited",
+        f"the test, process {client.process.pid}: exited on its own; {status}",
+    )
 
 
 def test_an_unreadable_exit_status_is_reported_as_unknown(world, tmp_path, monkeypatch):
@@ -107,10 +115,15 @@ def test_a_refused_client_is_not_shown(world):
     assert len(world.rows) == ipc.LEAD_LIMIT
 
 
-@pytest.mark.parametrize("argv, expected", [
-    (["/opt/app", "--password", "hunter2"], "/opt/app, 2 arguments"), (["sleep", "600"], "sleep, 1 argument"),
-    (["app"], "app"), (["/" + "x" * 500, "a"], "..." + "x" * 50 + ", 1 argument"),
-])
+@pytest.mark.parametrize(
+    "argv, expected",
+    [
+        (["/opt/app", "--password", "hunter2"], "/opt/app, 2 arguments"),
+        (["sleep", "600"], "sleep, 1 argument"),
+        (["app"], "app"),
+        (["/" + "x" * 500, "a"], "..." + "x" * 50 + ", 1 argument"),
+    ],
+)
 def test_arguments_are_hidden_because_they_may_be_secrets(argv, expected):
     assert brief(argv) == expected
 

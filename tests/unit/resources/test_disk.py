@@ -21,20 +21,24 @@ def data_dir(tmp_path):
     return tmp_path
 
 
-@pytest.mark.parametrize("space, is_full", [
-    ({}, False),
-    ({"f_bavail": 255}, True),                      # the remaining free blocks are reserved for root
-    ({"f_favail": 0}, True),
-    ({"f_files": 0, "f_favail": 0}, False),         # Btrfs
-    ({"f_blocks": 0, "f_bavail": 0}, False),        # ramfs
-])
+@pytest.mark.parametrize(
+    "space, is_full",
+    [
+        ({}, False),
+        ({"f_bavail": 255}, True),  # the remaining free blocks are reserved for root
+        ({"f_favail": 0}, True),
+        ({"f_files": 0, "f_favail": 0}, False),  # Btrfs
+        ({"f_blocks": 0, "f_bavail": 0}, False),  # ramfs
+    ],
+)
 def test_a_disk_is_full_when_an_ordinary_user_lacks_blocks_or_inodes(data_dir, monkeypatch, space, is_full):
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(**{**ROOMY, **space}))
     assert find_disk_problem(str(data_dir)) == (Cause(Reason.DISK_FULL, str(data_dir)) if is_full else None)
 
 
-@pytest.mark.parametrize("number, is_read_only",
-                         [(errno.EROFS, True), (errno.EIO, True), (errno.ENOENT, False)])
+@pytest.mark.parametrize(
+    "number, is_read_only", [(errno.EROFS, True), (errno.EIO, True), (errno.ENOENT, False)]
+)
 def test_a_disk_is_read_only_when_it_refuses_to_open_a_file_for_writing(monkeypatch, number, is_read_only):
     def refuse(path, flags):
         assert flags & os.O_WRONLY

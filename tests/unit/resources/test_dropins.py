@@ -85,16 +85,27 @@ def test_the_emergency_command_starts_the_unit_and_is_reported_until_raftctl_tak
 
 
 def test_p6_svcinstall_guards_the_units_their_parts_and_what_they_trigger(machine):
-    machine.statuses = {"pg.service": UnitStatus(members=("pg@1.service", "dump.timer")),
-                        "dump.timer": UnitStatus(triggered=("dump.service",)),
-                        "ssh.socket": UnitStatus(triggered=("ssh@7.service",), accepts=True)}
+    machine.statuses = {
+        "pg.service": UnitStatus(members=("pg@1.service", "dump.timer")),
+        "dump.timer": UnitStatus(triggered=("dump.service",)),
+        "ssh.socket": UnitStatus(triggered=("ssh@7.service",), accepts=True),
+    }
     machine.configure("pg", r"srv-my\x2ddata.mount", "ssh.socket")
     assert machine.install() == 0
-    assert set(machine.guarded()) == {"pg.service", "pg@1.service", "dump.timer", "dump.service",
-                                      "ssh.socket", r"srv-my\x2ddata.mount"}
+    assert set(machine.guarded()) == {
+        "pg.service",
+        "pg@1.service",
+        "dump.timer",
+        "dump.service",
+        "ssh.socket",
+        r"srv-my\x2ddata.mount",
+    }
     for text in machine.guarded().values():
         assert [line for line in text.splitlines() if not line.startswith("#")] == [
-            "[Unit]", f"ConditionPathExists={machine.flag}", f"Before={SERVICE}.service"]
+            "[Unit]",
+            f"ConditionPathExists={machine.flag}",
+            f"Before={SERVICE}.service",
+        ]
 
 
 @pytest.mark.parametrize("after", [f"{SERVICE}.service", "multi-user.target"])
@@ -105,7 +116,9 @@ def test_a_dropin_creates_no_ordering_cycle(after):
 def test_a_part_that_systemd_has_unloaded_keeps_its_dropin(machine):
     machine.statuses = {"b.service": UnitStatus(part_of=("a.service",))}
     assert list(dropins.find_wanted(SERVICE, ["a.service"], ["b.service", "c.service"])) == [
-        "a.service", "b.service"]
+        "a.service",
+        "b.service",
+    ]
 
 
 def test_missing_and_leftover_dropins_are_reported_until_they_are_synchronized(machine):
@@ -116,7 +129,10 @@ def test_missing_and_leftover_dropins_are_reported_until_they_are_synchronized(m
     loaded = machine.configure("c")
     wanted = dropins.find_wanted(SERVICE, ["c.service"], list(machine.guarded()))
     assert dropins.compare(SERVICE, wanted, machine.guarded()) == (
-        ("c.service",), ("a.service", "b.service"), False)
+        ("c.service",),
+        ("a.service", "b.service"),
+        False,
+    )
     assert len(services_check.dropin_warnings(loaded.nodes[0])) == 2
     assert machine.install(diff=True) == 1 and machine.install(dry_run=True) == 0
     machine.calls()
@@ -134,8 +150,11 @@ def test_the_supervisor_reports_each_problem_for_as_long_as_it_exists(machine):
     machine.flag.parent.mkdir()
     polls = []
     sent = []
-    loop = SimpleNamespace(now=lambda: 1, in_thread=lambda name, call, on_done: on_done(call()),
-                           after=lambda delay_ns, call: polls.append(call) or Timer())
+    loop = SimpleNamespace(
+        now=lambda: 1,
+        in_thread=lambda name, call, on_done: on_done(call()),
+        after=lambda delay_ns, call: polls.append(call) or Timer(),
+    )
     context = NodeContext(loop, None)
     watch = dropins.DropInWatch(context, node)
     context.reports.attach(sent.append)
@@ -174,35 +193,46 @@ def test_p6_svcuninstall_disables_the_units_before_it_removes_their_dropins(mach
     dropin = dropins.path_of(str(machine.units), "a.service")
     (machine.directory / "systemctl").write_text(
         f'#!/bin/sh\ncase "$*" in "is-enabled a.service") echo enabled;;\n'
-        f'disable*) test -e {dropin} && echo "$*" >> {machine.log};; esac\n')
+        f'disable*) test -e {dropin} && echo "$*" >> {machine.log};; esac\n'
+    )
     machine.calls()
     assert machine.uninstall() == 0
     assert machine.calls() == [f"disable --now {SERVICE}.service", "disable a.service"]
     assert os.listdir(machine.units) == []
 
 
-@pytest.mark.parametrize("entry, unit, is_reported", [
-    ("/dev/a /srv/data ext4 defaults 0 0", "srv-data.mount", True),
-    ("/dev/a /srv/data/ ext4", "srv-data.mount", True),
-    (r"/dev/a /srv/my-own\040data ext4 nofail", r"srv-my\x2down\x20data.mount", True),
-    ("/dev/a /srv/data ext4 rw,noauto 0 0", "srv-data.mount", False),
-    ("# /dev/a /srv/data ext4 defaults", "srv-data.mount", False),
-    ("/dev/a /srv ext4 defaults", "srv-data.mount", False)])
+@pytest.mark.parametrize(
+    "entry, unit, is_reported",
+    [
+        ("/dev/a /srv/data ext4 defaults 0 0", "srv-data.mount", True),
+        ("/dev/a /srv/data/ ext4", "srv-data.mount", True),
+        (r"/dev/a /srv/my-own\040data ext4 nofail", r"srv-my\x2down\x20data.mount", True),
+        ("/dev/a /srv/data ext4 rw,noauto 0 0", "srv-data.mount", False),
+        ("# /dev/a /srv/data ext4 defaults", "srv-data.mount", False),
+        ("/dev/a /srv ext4 defaults", "srv-data.mount", False),
+    ],
+)
 def test_an_fstab_entry_without_noauto_is_reported(machine, entry, unit, is_reported):
     (machine.directory / "fstab").write_text(f"\n{entry}\n")
     assert bool(services_check.warnings(machine.configure(unit).nodes[0])) is is_reported
 
 
-@pytest.mark.parametrize("services, members, is_refused", [
-    (["all.target"], ["a.service"], True),
-    (["all.target"], ["a.service", "sub.target"], True),
-    (["all.target", "b"], ["a.service", "sub.target"], False),
-    (["all.target", "a", "sub.target", "b"], [], False)])
+@pytest.mark.parametrize(
+    "services, members, is_refused",
+    [
+        (["all.target"], ["a.service"], True),
+        (["all.target"], ["a.service", "sub.target"], True),
+        (["all.target", "b"], ["a.service", "sub.target"], False),
+        (["all.target", "a", "sub.target", "b"], [], False),
+    ],
+)
 def test_each_member_of_a_target_must_be_listed_or_part_of_it(machine, services, members, is_refused):
     machine.statuses = {
-        "all.target": UnitStatus(members=tuple(members),
-                                 pulls_in=("a.service", "sub.target", "network-online.target")),
-        "sub.target": UnitStatus(pulls_in=("b.service",))}
+        "all.target": UnitStatus(
+            members=tuple(members), pulls_in=("a.service", "sub.target", "network-online.target")
+        ),
+        "sub.target": UnitStatus(pulls_in=("b.service",)),
+    }
     assert bool(services_check.why_unavailable(machine.configure(*services).nodes[0])) is is_refused
     with pytest.raises(UsageError) if is_refused else contextlib.nullcontext():
         machine.install()

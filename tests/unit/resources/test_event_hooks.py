@@ -62,8 +62,17 @@ def test_p5_events_run_one_at_a_time_and_in_order():
     assert len(running()) == 1
     exit_all()
     assert events() == [
-        "state(1)", "leader change(1)", "candidate(1)", "state(1)", "leader change(1)",
-        "state(2)", "leader change(2)", "candidate(2)", "state(2)", "leader change(2)"]
+        "state(1)",
+        "leader change(1)",
+        "candidate(1)",
+        "state(1)",
+        "leader change(1)",
+        "state(2)",
+        "leader change(2)",
+        "candidate(2)",
+        "state(2)",
+        "leader change(2)",
+    ]
 
 
 def test_hook_receives_the_state_at_the_time_of_its_event():
@@ -75,11 +84,22 @@ def test_hook_receives_the_state_at_the_time_of_its_event():
     keys = ("state", "previousState", "leader", "member", "members")
     inputs = [{key: codec.encode(process.input)[key] for key in keys} for process in FakeProcess.started]
     assert inputs == [
-        {"state": "FOLLOWER", "previousState": "UNINITIALIZED", "leader": OTHER, "member": None,
-         "members": [OWN, OTHER]},
-        {"state": "FOLLOWER", "previousState": "UNINITIALIZED", "leader": OTHER, "member": OTHER,
-         "members": [OWN]},
-        {"state": "LEADER", "previousState": "FOLLOWER", "leader": OWN, "member": None, "members": [OWN]}]
+        {
+            "state": "FOLLOWER",
+            "previousState": "UNINITIALIZED",
+            "leader": OTHER,
+            "member": None,
+            "members": [OWN, OTHER],
+        },
+        {
+            "state": "FOLLOWER",
+            "previousState": "UNINITIALIZED",
+            "leader": OTHER,
+            "member": OTHER,
+            "members": [OWN],
+        },
+        {"state": "LEADER", "previousState": "FOLLOWER", "leader": OWN, "member": None, "members": [OWN]},
+    ]
 
 
 def test_event_without_a_hook_is_not_queued():
@@ -113,6 +133,7 @@ def test_p5_full_queue_logs_dropped_events_and_keeps_the_latest_of_each_kind(cap
 
 
 # --- retries
+
 
 def test_failed_hook_is_retried_before_the_next_event(caplog):
     caplog.set_level(logging.INFO)
@@ -175,6 +196,7 @@ def test_queued_event_is_dropped_if_a_reload_removes_its_hook(caplog):
 
 
 # --- shutdown
+
 
 def test_queued_events_still_run_at_shutdown():
     world = World()

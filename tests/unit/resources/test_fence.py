@@ -26,6 +26,7 @@ PROOF = "waiting for confirmation that <n1> is off"
 
 # --- choosing the target
 
+
 def waiting(**settings):
     """n2 has been the leader since 1000 ms, and n1's record is still open."""
     return Node("n2", log=log_with_open_record(), **settings)
@@ -96,7 +97,7 @@ def test_p6_host_that_reported_its_resources_stopped_is_never_fenced():
 def test_p6_leader_stall_does_not_count_as_silence_of_the_other_host():
     node = waiting(needs_proof=True)
     node.poll(1100, 3, 1000)
-    node.polled_ms = 9900                  # the leader was stalled until now
+    node.polled_ms = 9900  # the leader was stalled until now
     assert node.poll(10_000, 3, 1000).fence == 0
     assert node.poll(10_699, 3, 1000).fence == 0
     assert node.poll(10_700, 3, 1000).fence == node.log.last.index
@@ -130,7 +131,8 @@ def test_p6_confirmation_is_handled_only_after_the_log_is_applied():
 def test_p6_manual_confirmation_unblocks_promotion():
     three, new, old = awaiting_fence()
     assert new.state == "CANDIDATE" and new.published.wait.silent == SilentHost(
-        new.store.takeover.index, old.instance, old.address)
+        new.store.takeover.index, old.instance, old.address
+    )
     assert new.published.fence == FenceTarget(new.replica.core.term, new.store.takeover.index, old.address)
     other_reason = new.published.wait._replace(reason="waiting for another host to stop its resources")
     assert new.published._replace(wait=other_reason).fence == new.published.fence
@@ -150,14 +152,17 @@ def test_p6_manual_confirmation_unblocks_promotion():
 
 def test_p6_successful_fence_hook_unblocks_promotion():
     three, new, _ = awaiting_fence()
-    new.replica.call(three.world.instant, lambda node, now: node.leadership.confirm_fenced(
-        node.core.term, new.store.takeover.index))
+    new.replica.call(
+        three.world.instant,
+        lambda node, now: node.leadership.confirm_fenced(node.core.term, new.store.takeover.index),
+    )
     new.tick()
     three.world.run(50)
     assert new.state == "LEADER"
 
 
 # --- the hook
+
 
 @pytest.fixture
 def world(tmp_path, monkeypatch):
@@ -185,7 +190,7 @@ def test_p6_hook_receives_the_target_and_its_success_is_reported(world):
     world.lease(7, 60)
     world.state("CANDIDATE", 7, OWN)
     set_target(world)
-    process, = running()
+    (process,) = running()
     document = process.input
     assert (document.event, document.member, document.term, document.leader) == ("fence", OTHER, 7, OWN)
     process.exit(OK)
@@ -214,7 +219,7 @@ def test_p6_a_script_is_killed_when_the_lease_ends(world):
     """A deposed leader must not power off its successor."""
     world.lease(7, 60)
     set_target(world)
-    process, = running()
+    (process,) = running()
     world.lease(7, 0)
     world.loop.run(60_001)
     assert process.why == "the lease expired"
@@ -229,13 +234,18 @@ def test_p6_a_script_does_not_pass_its_gate_after_the_lease_has_ended(world, mon
     assert events() == []
 
 
-@pytest.mark.parametrize("withdraw", [
-    lambda world: set_target(world, 0, 0), lambda world: world.host.fence.cancel(),
-    lambda world: set_target(world, 40, 7)])
+@pytest.mark.parametrize(
+    "withdraw",
+    [
+        lambda world: set_target(world, 0, 0),
+        lambda world: world.host.fence.cancel(),
+        lambda world: set_target(world, 40, 7),
+    ],
+)
 def test_p6_script_is_killed_when_its_target_is_withdrawn(world, withdraw):
     world.lease(7, 60)
     set_target(world)
-    process, = running()
+    (process,) = running()
     withdraw(world)
     assert process.why == "this fence attempt is no longer needed"
     process.exit(FAILED)
@@ -261,7 +271,8 @@ def test_failing_script_is_retried_with_backoff_and_immediately_after_a_reload(w
     world.context.reports.flush()
     history = [message for message in world.sent if isinstance(message, ipc.SupervisorEvent)]
     assert [(entry.event.value, entry.text) for entry in history][:1] == [
-        ("fence-failed", f"{OTHER}: status 1: no such host")]
+        ("fence-failed", f"{OTHER}: status 1: no such host")
+    ]
 
 
 def test_a_host_without_a_fence_hook_runs_none(world):
@@ -273,6 +284,7 @@ def test_a_host_without_a_fence_hook_runs_none(world):
 
 
 # --- the command
+
 
 def test_p6_confirm_requires_yes_without_a_terminal(cli):
     daemon = FakeDaemon(fenced={"member": "tcp://h1:8089"})

@@ -38,12 +38,19 @@ def world():
     made.lease_state.close()
 
 
-@pytest.mark.parametrize("now, term, leading, is_leader", [
-    (Instant(999 * MS, 1999 * MS), 7, True, True), (Instant(1000 * MS, 1999 * MS), 7, True, False),
-    (Instant(999 * MS, 2000 * MS), 7, True, False), (Instant(0, 0), 7, False, False),
-    (Instant(0, 0), 8, True, False)])
+@pytest.mark.parametrize(
+    "now, term, leading, is_leader",
+    [
+        (Instant(999 * MS, 1999 * MS), 7, True, True),
+        (Instant(1000 * MS, 1999 * MS), 7, True, False),
+        (Instant(999 * MS, 2000 * MS), 7, True, False),
+        (Instant(0, 0), 7, False, False),
+        (Instant(0, 0), 8, True, False),
+    ],
+)
 def test_p2_leader_needs_a_lease_for_its_term_that_is_valid_on_both_clocks(
-        world, now, term, leading, is_leader):
+    world, now, term, leading, is_leader
+):
     world.lease_state.publish(PublishedLease(1, term, leading, END))
     world.now = now
     world.report("LEADER", 7)

@@ -44,11 +44,13 @@ def loop():
 @pytest.fixture
 def script(tmp_path):
     """Make a script: `script("x.sh", text, mode)`."""
+
     def make(name, text, mode=0o755):
         path = tmp_path / name
         path.write_text(text)
         path.chmod(mode)
         return str(path)
+
     return make
 
 
@@ -90,14 +92,22 @@ def run_hook(loop, argv, **options):
 
 # --- input
 
+
 def test_environment_contains_every_input_field():
     environ = hook_environment({"PATH": "/bin"}, INPUT)
     assert environ == {
-        "PATH": "/bin", "RAFTCTL_EVENT": "leader", "RAFTCTL_STATE": "LEADER",
-        "RAFTCTL_PREVIOUS_STATE": "CANDIDATE", "RAFTCTL_TERM": "7", "RAFTCTL_LEADER": "tcp://h1:8089",
-        "RAFTCTL_ADDRESS": "tcp://h1:8089", "RAFTCTL_CONFIG": "/etc/raftctl/config.json",
-        "RAFTCTL_MEMBERS": "tcp://h1:8089 tcp://h2:8089", "RAFTCTL_MEMBER": "",
-        "RAFTCTL_REASON": "pre-votes 2/3"}
+        "PATH": "/bin",
+        "RAFTCTL_EVENT": "leader",
+        "RAFTCTL_STATE": "LEADER",
+        "RAFTCTL_PREVIOUS_STATE": "CANDIDATE",
+        "RAFTCTL_TERM": "7",
+        "RAFTCTL_LEADER": "tcp://h1:8089",
+        "RAFTCTL_ADDRESS": "tcp://h1:8089",
+        "RAFTCTL_CONFIG": "/etc/raftctl/config.json",
+        "RAFTCTL_MEMBERS": "tcp://h1:8089 tcp://h2:8089",
+        "RAFTCTL_MEMBER": "",
+        "RAFTCTL_REASON": "pre-votes 2/3",
+    }
 
 
 def test_unknown_values_are_empty_in_the_environment_and_null_in_json():
@@ -121,12 +131,15 @@ def test_nul_byte_is_removed_from_the_reason(loop):
 def test_non_ascii_reason_works_in_the_c_locale():
     """A reason may contain the output of a check."""
     document = INPUT._replace(reason="l\u2019h\u00f4te est plein")
-    code = ("import json, os, sys; from raftctl.resources import environment;"
-            "environ = environment.hook_environment({}, environment.HookInput(*json.loads(sys.argv[1])));"
-            "os.execve('/bin/sh', ('sh', '-c', 'echo $RAFTCTL_REASON'), environ)")
+    code = (
+        "import json, os, sys; from raftctl.resources import environment;"
+        "environ = environment.hook_environment({}, environment.HookInput(*json.loads(sys.argv[1])));"
+        "os.execve('/bin/sh', ('sh', '-c', 'echo $RAFTCTL_REASON'), environ)"
+    )
     environ = {"PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "LC_ALL": "C", "PYTHONPATH": str(TOP)}
-    done = subprocess.run([sys.executable, "-c", code, json.dumps(document)], env=environ, check=True,
-                          stdout=subprocess.PIPE)
+    done = subprocess.run(
+        [sys.executable, "-c", code, json.dumps(document)], env=environ, check=True, stdout=subprocess.PIPE
+    )
     assert done.stdout.decode("utf-8") == f"{document.reason}\n"
 
 
@@ -140,8 +153,9 @@ def test_script_on_a_hung_file_system_times_out_without_blocking_others(loop, mo
     recovered = threading.Event()
     resolve = process.resolve
     outcomes = []
-    monkeypatch.setattr(process, "resolve",
-                        lambda argv: (argv[0] != "/hung" or recovered.wait()) and resolve(argv))
+    monkeypatch.setattr(
+        process, "resolve", lambda argv: (argv[0] != "/hung" or recovered.wait()) and resolve(argv)
+    )
     for _ in range(40):
         HookProcess(loop, print, outcomes.append).start(["/hung"], {}, INPUT, 1)
     loop.run(lambda: len(outcomes) == 40)
@@ -169,12 +183,19 @@ def test_hook_reads_json_and_eof_from_standard_input(loop):
     assert json.loads(hook.lines[0]) == codec.encode(INPUT) and hook.lines[1] == "no terminal"
 
 
-@pytest.mark.parametrize("name, text, mode", [
-    ("hook.py", "import os, sys; print(sys.executable, os.environ['RAFTCTL_TERM'], *sys.argv[1:])", 0o644),
-    ("hook", "#!/bin/sh\necho $RAFTCTL_TERM \"$@\"", 0o755),
-    ("hook.sh", "#!/bin/sh -f\necho $RAFTCTL_TERM \"$@\"", 0o644),
-    ("hook.pl", "#! /usr/bin/env sh\necho $RAFTCTL_TERM \"$@\"", 0o600),
-])
+@pytest.mark.parametrize(
+    "name, text, mode",
+    [
+        (
+            "hook.py",
+            "import os, sys; print(sys.executable, os.environ['RAFTCTL_TERM'], *sys.argv[1:])",
+            0o644,
+        ),
+        ("hook", '#!/bin/sh\necho $RAFTCTL_TERM "$@"', 0o755),
+        ("hook.sh", '#!/bin/sh -f\necho $RAFTCTL_TERM "$@"', 0o644),
+        ("hook.pl", '#! /usr/bin/env sh\necho $RAFTCTL_TERM "$@"', 0o600),
+    ],
+)
 def test_script_runs_by_extension_directly_or_by_shebang(loop, script, name, text, mode):
     hook = run_hook(loop, (script(name, text, mode), "one two", "*"))
     assert hook.lines == [(f"{sys.executable} " if name.endswith(".py") else "") + "7 one two *"]
@@ -191,13 +212,20 @@ def test_js_runs_with_node(loop, script, tmp_path):
     assert hook.lines == ["node runs x.js 7"]
 
 
-@pytest.mark.parametrize("name, text, status, expected", [
-    ("gone", None, 127, "{path}: it does not exist"),
-    ("plain", "\x7fELF\0", 126, "{path}: it is not executable; fix it with chmod +x"),
-    ("lost", "#!/nowhere/sh\n", 127,
-     "{path}: its interpreter /nowhere/sh does not exist; install it, or fix the #! line"),
-    ("directory", ..., 126, "{path}: {path}: is a directory"),
-])
+@pytest.mark.parametrize(
+    "name, text, status, expected",
+    [
+        ("gone", None, 127, "{path}: it does not exist"),
+        ("plain", "\x7fELF\0", 126, "{path}: it is not executable; fix it with chmod +x"),
+        (
+            "lost",
+            "#!/nowhere/sh\n",
+            127,
+            "{path}: its interpreter /nowhere/sh does not exist; install it, or fix the #! line",
+        ),
+        ("directory", ..., 126, "{path}: {path}: is a directory"),
+    ],
+)
 def test_unrunnable_script_reports_the_reason(loop, script, tmp_path, name, text, status, expected):
     path = str(tmp_path / name)
     if text is ...:
@@ -222,17 +250,20 @@ def nohup():
 def test_hook_has_default_signals_its_own_session_and_no_inherited_descriptors(loop, script):
     inherited = os.open("/dev/null", os.O_RDONLY)
     os.set_inheritable(inherited, True)
-    text = ("#!/bin/sh\nps -o sid= -o pgid= -p $$ | tr -s ' ' ; echo $$; grep SigIgn /proc/self/status; "
-            "grep SigBlk /proc/self/status; ls /proc/self/fd | wc -l")
+    text = (
+        "#!/bin/sh\nps -o sid= -o pgid= -p $$ | tr -s ' ' ; echo $$; grep SigIgn /proc/self/status; "
+        "grep SigBlk /proc/self/status; ls /proc/self/fd | wc -l"
+    )
     lines = run_hook(loop, (script("hook", text),)).lines
     os.close(inherited)
     if lines[0].split()[0].isdigit() and len(lines) == 5:
         assert lines[0].split() == [lines[1], lines[1]]
     assert [int(line.split()[1], 16) for line in lines[-3:-1]] == [0, 0]
-    assert lines[-1].strip() == "4"        # 0, 1, 2 and the listing itself
+    assert lines[-1].strip() == "4"  # 0, 1, 2 and the listing itself
 
 
 # --- untrusted scripts (pitfall 11.3)
+
 
 def test_file_writable_only_by_root_is_trusted():
     assert permissions.why_untrusted("/bin/sh", 0) == ""
@@ -242,23 +273,32 @@ def test_file_writable_only_by_root_is_trusted():
 def test_root_refuses_a_script_that_others_can_write(loop, script):
     path = script("hook", "#!/bin/sh\necho ran\n", 0o777)
     hook = run_hook(loop, (path,))
-    assert hook.lines == [f"{path}: refusing to run it as root: {path} is writable by others (mode 0777); "
-                          "fix it with chown root and chmod go-w"]
+    assert hook.lines == [
+        f"{path}: refusing to run it as root: {path} is writable by others (mode 0777); "
+        "fix it with chown root and chmod go-w"
+    ]
     assert hook.outcomes == [process.Outcome(False, "status 126")]
 
 
 @as_root
-@pytest.mark.parametrize("weaken, expected", [
-    (lambda top: os.chmod(top / "a", 0o777), "{top}/a is writable by others (mode 0777)"),
-    (lambda top: os.chown(top / "a", 1234, 0), "{top}/a belongs to user 1234"),
-    (lambda top: os.chown(top / "a" / "hook", 1234, 0), "{top}/a/hook belongs to user 1234"),
-    (lambda top: (os.chown(top / "a", 0, 1234), os.chmod(top / "a", 0o775)),
-     "{top}/a is writable by others (mode 0775)"),
-    (lambda top: os.chmod(top / "a", 0o775), ""),
-    (lambda top: os.chmod(top / "a", 0o1777), ""),
-    (lambda top: (os.chmod(top / "a", 0o1777), os.chown(top / "a" / "hook", 1234, 0)),
-     "{top}/a/hook belongs to user 1234"),
-])
+@pytest.mark.parametrize(
+    "weaken, expected",
+    [
+        (lambda top: os.chmod(top / "a", 0o777), "{top}/a is writable by others (mode 0777)"),
+        (lambda top: os.chown(top / "a", 1234, 0), "{top}/a belongs to user 1234"),
+        (lambda top: os.chown(top / "a" / "hook", 1234, 0), "{top}/a/hook belongs to user 1234"),
+        (
+            lambda top: (os.chown(top / "a", 0, 1234), os.chmod(top / "a", 0o775)),
+            "{top}/a is writable by others (mode 0775)",
+        ),
+        (lambda top: os.chmod(top / "a", 0o775), ""),
+        (lambda top: os.chmod(top / "a", 0o1777), ""),
+        (
+            lambda top: (os.chmod(top / "a", 0o1777), os.chown(top / "a" / "hook", 1234, 0)),
+            "{top}/a/hook belongs to user 1234",
+        ),
+    ],
+)
 def test_root_checks_parent_directories(script, tmp_path, weaken, expected):
     (tmp_path / "a").mkdir(mode=0o755)
     path = script("a/hook", "")
@@ -282,9 +322,16 @@ def test_root_checks_symlinks_and_their_targets(script, tmp_path):
 
 
 @as_root
-@pytest.mark.parametrize("argv", [
-    ["/bin/sh", "{open}"], ["/bin/sh", "-x", "{open}", "{trusted}"], ["/usr/bin/env", "sh", "{open}"],
-    [sys.executable, "-I", "{open}"], ["{by_open}"]])
+@pytest.mark.parametrize(
+    "argv",
+    [
+        ["/bin/sh", "{open}"],
+        ["/bin/sh", "-x", "{open}", "{trusted}"],
+        ["/usr/bin/env", "sh", "{open}"],
+        [sys.executable, "-I", "{open}"],
+        ["{by_open}"],
+    ],
+)
 def test_root_checks_both_interpreter_and_script(loop, script, argv):
     paths = {"open": script("open", "echo ran\n", 0o777), "trusted": script("trusted", "echo ran\n", 0o755)}
     paths["by_open"] = script("by_open", f"#!{paths['open']}\n")
@@ -310,9 +357,14 @@ def test_non_root_daemon_trusts_root_and_itself(script, tmp_path):
 
 # --- output and exit
 
+
 def test_output_is_split_into_lines_including_an_unterminated_one(loop):
     assert run_hook(loop, sh("echo one; echo two >&2; printf 'thr\\377ee\\r\\n'; printf four")).lines == [
-        "one", "two", "thr\\xffee", "four"]
+        "one",
+        "two",
+        "thr\\xffee",
+        "four",
+    ]
 
 
 def test_long_line_is_split(loop):
@@ -340,7 +392,7 @@ class Pipe:
 
     def write(self, data):
         for at in range(0, len(data), 4096):
-            os.write(self._writer, data[at:at + 4096])
+            os.write(self._writer, data[at : at + 4096])
             self.read()
 
     def end(self):
@@ -392,8 +444,14 @@ def test_p5_hook_finishes_when_its_process_exits_even_if_its_pipe_is_open(loop, 
     assert not late and hook.lines == ["later"]
 
 
-@pytest.mark.parametrize("code, text, succeeded", [
-    ("exit 0", "status 0", True), ("exit 3", "status 3", False), ("kill -9 $$", "signal 9 (SIGKILL)", False)])
+@pytest.mark.parametrize(
+    "code, text, succeeded",
+    [
+        ("exit 0", "status 0", True),
+        ("exit 3", "status 3", False),
+        ("kill -9 $$", "signal 9 (SIGKILL)", False),
+    ],
+)
 def test_outcome_describes_the_exit_status(loop, code, text, succeeded):
     assert run_hook(loop, sh(code)).outcomes == [process.Outcome(succeeded, text)]
 
@@ -451,9 +509,15 @@ def test_p5_unreaped_zombies_do_not_keep_a_group_alive(loop):
 
 def test_p5_process_whose_main_thread_has_exited_is_alive():
     threads = subprocess.Popen(
-        [sys.executable, "-c", "import ctypes, threading, time\n"
-         "threading.Thread(target=time.sleep, args=(600,)).start()\n"
-         "ctypes.CDLL(None).pthread_exit(None)"], start_new_session=True)
+        [
+            sys.executable,
+            "-c",
+            "import ctypes, threading, time\n"
+            "threading.Thread(target=time.sleep, args=(600,)).start()\n"
+            "ctypes.CDLL(None).pthread_exit(None)",
+        ],
+        start_new_session=True,
+    )
     wait_gone(threads.pid)
     assert process_groups.is_alive(threads.pid)
     threads.kill()
@@ -484,11 +548,16 @@ def test_kill_is_immediate_and_keeps_the_first_reason(loop):
     assert hook.outcomes == [process.Outcome(False, "signal 9 (SIGKILL), the lease expired")]
 
 
-@pytest.mark.parametrize("owner, call, error", [
-    (subprocess, "Popen", OSError(errno.EAGAIN, "no process")),
-    (os, "pipe", OSError(errno.EMFILE, "no pipe"))])
-def test_a_hook_that_cannot_be_started_has_failed_and_leaks_no_descriptor(loop, monkeypatch, owner, call,
-                                                                          error):
+@pytest.mark.parametrize(
+    "owner, call, error",
+    [
+        (subprocess, "Popen", OSError(errno.EAGAIN, "no process")),
+        (os, "pipe", OSError(errno.EMFILE, "no pipe")),
+    ],
+)
+def test_a_hook_that_cannot_be_started_has_failed_and_leaks_no_descriptor(
+    loop, monkeypatch, owner, call, error
+):
     def fail(*_, **__):
         raise error
 
@@ -512,7 +581,7 @@ def test_hook_that_survives_sigkill_is_reported_as_stuck(loop, monkeypatch):
     hook = Hook(loop, sh("echo here; exec sleep 60")).until_line("here")
     stuck = []
     hook.process._on_stuck = lambda: stuck.append(1)
-    with monkeypatch.context() as patch:          # as in uninterruptible sleep
+    with monkeypatch.context() as patch:  # as in uninterruptible sleep
         patch.setattr(os, "killpg", lambda group, number: None)
         hook.process.kill("the lease expired")
         hook.run(until=lambda: stuck)

@@ -67,7 +67,7 @@ def test_ready_process_receives_current_reports_and_queued_events(world):
     assert [type(message) for message in world.received] == [ipc.LeadCommandReport, ipc.SupervisorEvent]
     assert world.received[0].commands == commands(1) and world.texts() == ["one"]
     world.reports.attach(world.send)
-    assert world.texts() == ["one"]          # not sent again
+    assert world.texts() == ["one"]  # not sent again
 
 
 def test_nothing_is_sent_to_an_exited_process(world):

@@ -60,7 +60,7 @@ class Harness:
 
         self.run_until(found)
         event = found()[0]
-        del self.events[:self.events.index(event) + 1]
+        del self.events[: self.events.index(event) + 1]
         return event
 
     def invoke(self, op):
@@ -84,6 +84,7 @@ def host(tmp_path, monkeypatch):
             with open(fake.directory / "calls", "a") as calls:
                 calls.write(f"{verb}\n")
             return ""
+
         return call
 
     fake = FakeSystemctl(tmp_path / "bin")
@@ -117,9 +118,14 @@ def test_p5_a_start_fails_unless_the_unit_is_known_to_be_active(host, files, mon
     assert host.perform(Op.START) is Reason.RESOURCE_FAILED
 
 
-@pytest.mark.parametrize(("state", "properties", "reason"), [
-    ("active", "Job=", None), ("failed", "Job=", Reason.RESOURCE_FAILED),
-    ("activating", "Job=8\nNRestarts=1", Reason.RESOURCE_FAILED)])
+@pytest.mark.parametrize(
+    ("state", "properties", "reason"),
+    [
+        ("active", "Job=", None),
+        ("failed", "Job=", Reason.RESOURCE_FAILED),
+        ("activating", "Job=8\nNRestarts=1", Reason.RESOURCE_FAILED),
+    ],
+)
 def test_a_start_job_is_followed_to_its_end_if_systemd_re_executes_itself(host, state, properties, reason):
     # Without periodic polls, every query is one of the start's.
     host.driver.reload(SimpleNamespace(services=()))
@@ -180,8 +186,10 @@ def test_p5_a_running_unit_is_watched_even_after_a_reload_removes_it(host, op):
 
 def test_p5_an_unloadable_unit_is_a_health_problem_until_it_is_repaired_or_removed(host):
     assert host.perform(Op.START) is None
-    for fix in (lambda: host.fake.write(f"load-{WEB}", "loaded"),
-                lambda: host.driver.reload(SimpleNamespace(services=()))):
+    for fix in (
+        lambda: host.fake.write(f"load-{WEB}", "loaded"),
+        lambda: host.driver.reload(SimpleNamespace(services=())),
+    ):
         host.fake.write(f"load-{WEB}", "bad-setting")
         broken = host.next(HealthChanged, lambda event: event.problem)
         assert broken.problem.reason is Reason.UNIT_UNLOADABLE
@@ -206,19 +214,28 @@ def parse(*lines):
     return parse_statuses([WEB], [*lines, "LoadState=loaded", "ActiveState=activating"])[WEB]
 
 
-@pytest.mark.parametrize(("lines", "field", "value"), [
-    (["TimeoutStopUSec=1min 30.500000s"], "stop_timeout_ns", 90_500_000_000),
-    (["TimeoutUSec=250ms"], "stop_timeout_ns", SECOND // 4),
-    (["TimeoutStopUSec=infinity"], "stop_timeout_ns", HOUR),
-    (["SubState=auto-restart"], "active", Activity.AUTO_RESTART),
-    (["TasksCurrent=0", "ControlGroup=/a"], "has_processes", False),
-    (["TasksCurrent=[not set]", "ControlGroup=/a"], "has_processes", True),
-    ([r'ConsistsOf=a.service "my\\x2ddata.mount"'], "members", ("a.service", r"my\x2ddata.mount")),
-    (["ExecStop={ path=/a ; code=exited ; status=0 }"], "stop_command_incomplete", False),
-    (["ExecStop={ path=/a ; code=exited ; status=1 }", "ExecStop={ path=/b ; code=exited ; status=0 }"],
-     "stop_command_incomplete", True),
-    (["ExecStop={ argv[]=a", "", "b ; code=(null) ; status=0/0 }"], "stop_command_incomplete", True),
-])
+@pytest.mark.parametrize(
+    ("lines", "field", "value"),
+    [
+        (["TimeoutStopUSec=1min 30.500000s"], "stop_timeout_ns", 90_500_000_000),
+        (["TimeoutUSec=250ms"], "stop_timeout_ns", SECOND // 4),
+        (["TimeoutStopUSec=infinity"], "stop_timeout_ns", HOUR),
+        (["SubState=auto-restart"], "active", Activity.AUTO_RESTART),
+        (["TasksCurrent=0", "ControlGroup=/a"], "has_processes", False),
+        (["TasksCurrent=[not set]", "ControlGroup=/a"], "has_processes", True),
+        ([r'ConsistsOf=a.service "my\\x2ddata.mount"'], "members", ("a.service", r"my\x2ddata.mount")),
+        (["ExecStop={ path=/a ; code=exited ; status=0 }"], "stop_command_incomplete", False),
+        (
+            [
+                "ExecStop={ path=/a ; code=exited ; status=1 }",
+                "ExecStop={ path=/b ; code=exited ; status=0 }",
+            ],
+            "stop_command_incomplete",
+            True,
+        ),
+        (["ExecStop={ argv[]=a", "", "b ; code=(null) ; status=0/0 }"], "stop_command_incomplete", True),
+    ],
+)
 def test_properties_are_parsed(lines, field, value):
     assert getattr(parse(*lines), field) == value
 

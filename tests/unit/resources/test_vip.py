@@ -36,8 +36,9 @@ class World(LiveResources):
     """
 
     def __init__(self, directory, addresses, events):
-        super().__init__(directory, events=events,
-                         virtual_addresses=tuple(VirtualAddress(each, 32) for each in addresses))
+        super().__init__(
+            directory, events=events, virtual_addresses=tuple(VirtualAddress(each, 32) for each in addresses)
+        )
         self._trace = directory / "trace"
         self._trace.touch()
         self.messages = [HELD]

@@ -35,8 +35,10 @@ from raftctl.util.refusals import Refusal, RefusalReason
 def test_transfer_replies_once_the_successor_has_started(tmp_path):
     node = Node(tmp_path)
     assert node.request("transfer", to="h2") == {"leader": "tcp://h2:1"}
-    assert node.submitted == [(RequestKind.TRANSFER, encode_transfer("i2", "root@h1")),
-                              (RequestKind.TAKEN_OVER, b"")]
+    assert node.submitted == [
+        (RequestKind.TRANSFER, encode_transfer("i2", "root@h1")),
+        (RequestKind.TAKEN_OVER, b""),
+    ]
     assert node.notes == ["transfer h2"]
     assert node.request("transfer") == {"leader": "tcp://h2:1"}
     assert node.submitted[2] == (RequestKind.TRANSFER, encode_transfer("", "root@h1"))
@@ -70,9 +72,14 @@ def test_unconfirmed_transfer_is_an_unknown_outcome(tmp_path):
     assert node.refusal("transfer")[0] == "unknown_outcome"
 
 
-@pytest.mark.parametrize("reason, code, expected", [
-    (RefusalReason.START_FAILED, "refused", "start_failed"), (RefusalReason.PAUSED, "refused", "paused"),
-    (RefusalReason.NO_LEADER, "refused", "not_leader")])
+@pytest.mark.parametrize(
+    "reason, code, expected",
+    [
+        (RefusalReason.START_FAILED, "refused", "start_failed"),
+        (RefusalReason.PAUSED, "refused", "paused"),
+        (RefusalReason.NO_LEADER, "refused", "not_leader"),
+    ],
+)
 def test_a_failed_rerun_reports_its_reason(tmp_path, reason, code, expected):
     assert Node(tmp_path, rerun=refuse(Refusal(reason))).reason("rerun") == (code, expected)
 
@@ -91,8 +98,12 @@ def test_transfer_without_a_leader_fails_immediately(tmp_path):
 
 def test_transfer_that_times_out_blames_the_successor(tmp_path):
     node = Node(tmp_path)
-    node.post = lambda item: isinstance(item, Expiry) and node.actions.deliver(
-        NodeRequest(item.token, RequestKind.TRANSFER, b""), NodeResponse(ErrorCode.NO_LEADER))
+    node.post = lambda item: (
+        isinstance(item, Expiry)
+        and node.actions.deliver(
+            NodeRequest(item.token, RequestKind.TRANSFER, b""), NodeResponse(ErrorCode.NO_LEADER)
+        )
+    )
     assert node.reason("transfer", to="h2") == ("refused", "successor_not_ready")
 
 
@@ -136,7 +147,8 @@ def test_force_reaches_the_member_that_is_drained(tmp_path):
     node = Node(tmp_path, remote=NodeResponse(None, 0, b""))
     node.request("drain", member="h2", force=True, timeoutMs=3_600_000)
     assert decode_action(node.submitted[0][1]) == RemoteAction(
-        RemoteActionKind.FORCE_DRAIN, 3_240_000, "tcp://h2:1")
+        RemoteActionKind.FORCE_DRAIN, 3_240_000, "tcp://h2:1"
+    )
 
 
 def test_forced_drain_succeeds_without_a_successor(tmp_path):
@@ -151,7 +163,9 @@ def test_drain_while_paused_is_saved_without_a_transfer(tmp_path):
     node = Node(tmp_path)
     node.latest.pause = Pause(9, True)
     assert node.request("drain") == {
-        "drained": True, "problem": "the cluster is paused: the drain takes effect after raftctl resume"}
+        "drained": True,
+        "problem": "the cluster is paused: the drain takes effect after raftctl resume",
+    }
     assert node.drain.is_on and node.submitted == [] and len(node.calls) == 1
 
 
@@ -171,29 +185,36 @@ def test_drain_that_cannot_be_saved_changes_nothing(tmp_path):
 
 # --- pause and resume
 
+
 def test_pause_records_the_caller_and_reports_whether_it_changed_anything(tmp_path):
     node = Node(tmp_path, pause=NodeResponse(None, 9, b"tcp://h2:1"))
     assert node.request("pause") == {"paused": True, "changed": True, "runsAt": "tcp://h2:1"}
-    (_, body), = node.submitted
+    ((_, body),) = node.submitted
     assert decode(9, 1, body[4:])._replace(at=0) == Pause(9, True, 0, "root@h1")
     node.replies[RequestKind.PAUSE] = NodeResponse(None, 0, b"tcp://h2:1")
     assert not node.request("pause")["changed"], "the leader decides, because this node may lag behind"
     assert node.notes == ["pause", "pause"]
 
 
-@pytest.mark.parametrize("fields, why", [
-    ({"leader_address": None}, "there is no leader"),
-    ({}, "the leader tcp://h1:1 will handle the request once its resources have started"),
-    ({"pause": Pause(9, True)}, "tcp://h1:1 has yet to confirm it"),
-    ({"pause": Pause(9, True), "runs_at": "", "leader_address": "tcp://h2:1"},
-     "tcp://h2:1 has yet to confirm it"),
-])
+@pytest.mark.parametrize(
+    "fields, why",
+    [
+        ({"leader_address": None}, "there is no leader"),
+        ({}, "the leader tcp://h1:1 will handle the request once its resources have started"),
+        ({"pause": Pause(9, True)}, "tcp://h1:1 has yet to confirm it"),
+        (
+            {"pause": Pause(9, True), "runs_at": "", "leader_address": "tcp://h2:1"},
+            "tcp://h2:1 has yet to confirm it",
+        ),
+    ],
+)
 def test_pause_timeout_reports_what_it_was_waiting_for(tmp_path, fields, why):
     node = Node(tmp_path, pause=NodeResponse(ErrorCode.NO_LEADER))
     vars(node.latest).update(fields)
     unknown = "unknown_outcome", f"not paused yet: {why}"
-    assert node.refusal("pause") == (unknown if "pause" in fields else (
-        "timeout", f"not paused within 0.2 s: {why}; nothing was changed"))
+    assert node.refusal("pause") == (
+        unknown if "pause" in fields else ("timeout", f"not paused within 0.2 s: {why}; nothing was changed")
+    )
     node.replies[RequestKind.PAUSE] = NodeResponse(ErrorCode.UNKNOWN_OUTCOME)
     assert node.refusal("pause") == unknown
 
@@ -216,8 +237,9 @@ def test_a_superseded_pause_keeps_its_reason(tmp_path):
     assert node.reason("pause") == ("unknown_outcome", "superseded")
 
 
-@pytest.mark.parametrize("reason", [
-    RefusalReason.NO_SUCCESSOR, RefusalReason.QUORUM_AT_RISK, RefusalReason.MEMBER_PAUSED])
+@pytest.mark.parametrize(
+    "reason", [RefusalReason.NO_SUCCESSOR, RefusalReason.QUORUM_AT_RISK, RefusalReason.MEMBER_PAUSED]
+)
 def test_a_refused_removal_suggests_stopping_the_leader_only_if_it_has_no_successor(tmp_path, reason):
     node = Node(tmp_path, remove=refuse(Refusal(reason)))
     with pytest.raises(CommandError) as caught:
@@ -230,15 +252,18 @@ def test_a_refused_removal_suggests_stopping_the_leader_only_if_it_has_no_succes
 def test_repeated_join_keeps_the_admitted_instance():
     """A new instance would be admitted only after ten times `election max`."""
     submitted = []
-    status = SimpleNamespace(address="tcp://h1:1", latest=SimpleNamespace(
-        view=SimpleNamespace(configuration=configuration("", []))))
-    joining = ClusterJoiner(status, lambda call: submitted.append(call) or Refusal(RefusalReason.HAS_DATA),
-                            None, "tcp://h2:1")
+    status = SimpleNamespace(
+        address="tcp://h1:1",
+        latest=SimpleNamespace(view=SimpleNamespace(configuration=configuration("", []))),
+    )
+    joining = ClusterJoiner(
+        status, lambda call: submitted.append(call) or Refusal(RefusalReason.HAS_DATA), None, "tcp://h2:1"
+    )
     joining.join("tcp://h2:1", 1.0, lambda: False, discards=True)
     assert submitted == []
     with pytest.raises(CommandError):
         joining.join("tcp://h3:1", 1.0, lambda: False, discards=True)
-    status.latest.view.configuration = MEMBERS           # it has since been removed from that cluster
+    status.latest.view.configuration = MEMBERS  # it has since been removed from that cluster
     with pytest.raises(CommandError):
         joining.join("tcp://h2:1", 1.0, lambda: False, discards=True)
     assert len(submitted) == 2
@@ -256,7 +281,8 @@ def test_drain_runs_on_the_named_member(tmp_path):
     assert node.request("drain", member="h2") == {"drained": True, "problem": None}
     assert node.request("undrain", member="h2") == {"drained": False}
     assert [decode_action(body) for _, body in node.submitted] == [
-        RemoteAction(kind, 180, "tcp://h2:1") for kind in (RemoteActionKind.DRAIN, RemoteActionKind.UNDRAIN)]
+        RemoteAction(kind, 180, "tcp://h2:1") for kind in (RemoteActionKind.DRAIN, RemoteActionKind.UNDRAIN)
+    ]
     assert node.notes == ["drain h2", "undrain h2"] and not node.drain.is_on
     assert node.request("drain", member="h1")["drained"] and node.drain.is_on
     assert not node.request("undrain", member="h1")["drained"] and not node.drain.is_on
@@ -264,7 +290,9 @@ def test_drain_runs_on_the_named_member(tmp_path):
 
 def test_remote_drain_relays_its_warning_or_refusal(tmp_path):
     assert Node(tmp_path, remote=NodeResponse(None, 0, b"no successor")).request("drain", member="h2") == {
-        "drained": True, "problem": "no successor"}
+        "drained": True,
+        "problem": "no successor",
+    }
     refused = Node(tmp_path, remote=refuse(Refusal(RefusalReason.NOT_CONNECTED, "tcp://h2:1")))
     assert refused.reason("drain", member="h2") == ("refused", "not_connected")
     assert refused.refusal("drain", member="h9") == ("not_found", "no member is called h9")
@@ -272,20 +300,40 @@ def test_remote_drain_relays_its_warning_or_refusal(tmp_path):
         assert refused.refusal("undrain", member=member)[0] == "bad_request"
 
 
-@pytest.mark.parametrize("remote", [
-    RemoteAction(RemoteActionKind.DRAIN, 1, "tcp://h:1"),
-    RemoteAction(RemoteActionKind.UNDRAIN, 540_000, "tcp://[::1]:2"),
-    RemoteAction(RemoteActionKind.REPORT, 500, "tcp://h:1", "status")])
+@pytest.mark.parametrize(
+    "remote",
+    [
+        RemoteAction(RemoteActionKind.DRAIN, 1, "tcp://h:1"),
+        RemoteAction(RemoteActionKind.UNDRAIN, 540_000, "tcp://[::1]:2"),
+        RemoteAction(RemoteActionKind.REPORT, 500, "tcp://h:1", "status"),
+    ],
+)
 def test_remote_action_round_trips(remote):
     assert decode_action(encode_action(remote)) == remote
 
 
-@pytest.mark.parametrize("body", [
-    b"", b"drain", b"{}", b"\xff",
-    *[encode_record({"action": "drain", "timeoutMs": 5, "target": "tcp://h:1", **change}) for change in (
-        {"action": "stop"}, {"action": "report"}, {"topic": "status"}, {"target": ""}, {"timeoutMs": 0},
-        {"timeoutMs": -1}, {"timeoutMs": 100_000_000}, {"timeoutMs": "5"})],
-])
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"drain",
+        b"{}",
+        b"\xff",
+        *[
+            encode_record({"action": "drain", "timeoutMs": 5, "target": "tcp://h:1", **change})
+            for change in (
+                {"action": "stop"},
+                {"action": "report"},
+                {"topic": "status"},
+                {"target": ""},
+                {"timeoutMs": 0},
+                {"timeoutMs": -1},
+                {"timeoutMs": 100_000_000},
+                {"timeoutMs": "5"},
+            )
+        ],
+    ],
+)
 def test_p8_malformed_remote_action_is_a_protocol_error(body):
     with pytest.raises(ProtocolError):
         decode_action(body)
@@ -322,7 +370,7 @@ def test_remote_action_is_routed_between_any_two_nodes(cluster):
     one, two = cluster.others
     for by, target in ((one, two), (one, cluster.leader), (cluster.leader, two)):
         token = cluster.request(by, target)
-        (node, request, remote), = cluster.done
+        ((node, request, remote),) = cluster.done
         assert (node, remote.target, request.origin[0]) == (target, target.address, by.address)
         assert token not in by.replies
         target.replica.requests.complete(request.token, NodeResponse(None, 0, b"problem"))
@@ -339,7 +387,9 @@ def test_remote_action_fails_when_the_target_disconnects(cluster):
     cluster.world.run(20)
     assert one.replies[token].code == "unknown_outcome"
     token = cluster.request(one, two)
-    assert one.replies[token] == refuse(Refusal(RefusalReason.NOT_CONNECTED, two.address.removeprefix("tcp://")))
+    assert one.replies[token] == refuse(
+        Refusal(RefusalReason.NOT_CONNECTED, two.address.removeprefix("tcp://"))
+    )
 
 
 def test_remote_action_survives_a_leader_change(cluster):
@@ -353,8 +403,9 @@ def test_remote_action_survives_a_leader_change(cluster):
 def test_p8_malformed_forwarded_action_leaks_no_state(cluster):
     requests = cluster.leader.replica.requests
     with pytest.raises(ProtocolError):
-        requests.forwarded(cluster.world.instant, "tcp://h:2",
-                           bytes(7) + bytes([7, RequestKind.REMOTE_ACTION]) + b"x")
+        requests.forwarded(
+            cluster.world.instant, "tcp://h:2", bytes(7) + bytes([7, RequestKind.REMOTE_ACTION]) + b"x"
+        )
     assert not requests._open
 
 

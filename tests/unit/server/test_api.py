@@ -57,8 +57,9 @@ class Node:
     address = "tcp://h1:8089"
     instance = "i1"
     is_initialized = True
-    latest = SimpleNamespace(leader_address=None, view=SimpleNamespace(
-        configuration=SimpleNamespace(members=(), voters=())))
+    latest = SimpleNamespace(
+        leader_address=None, view=SimpleNamespace(configuration=SimpleNamespace(members=(), voters=()))
+    )
 
     def check_initialized(self, *, allow_removed=False):
         if not self.is_initialized:
@@ -87,8 +88,16 @@ class Node:
         return caught.value
 
 
-@pytest.mark.parametrize("code", [ErrorCode.BUSY, ErrorCode.COMPARE_FAILED, ErrorCode.NO_LEADER,
-                                  ErrorCode.NOT_FOUND, ErrorCode.UNKNOWN_OUTCOME])
+@pytest.mark.parametrize(
+    "code",
+    [
+        ErrorCode.BUSY,
+        ErrorCode.COMPARE_FAILED,
+        ErrorCode.NO_LEADER,
+        ErrorCode.NOT_FOUND,
+        ErrorCode.UNKNOWN_OUTCOME,
+    ],
+)
 def test_error_message_does_not_repeat_itself(code):
     error = Node(NodeResponse(code, 7, None)).refusal({"action": "put", "key": "k", "value": "v"})
     message = f"{error}; {error.hint}"
@@ -148,10 +157,15 @@ def test_failed_comparison_reports_an_absent_key():
     assert error.revision == 0
 
 
-@pytest.mark.parametrize("request_object", [
-    {"action": "get", "key": "k"}, {"action": "get", "key": "k", "stale": True},
-    {"action": "put", "key": "k", "value": "v"}, {"action": "del", "key": "k"},
-])
+@pytest.mark.parametrize(
+    "request_object",
+    [
+        {"action": "get", "key": "k"},
+        {"action": "get", "key": "k", "stale": True},
+        {"action": "put", "key": "k", "value": "v"},
+        {"action": "del", "key": "k"},
+    ],
+)
 def test_uninitialized_node_rejects_store_requests(request_object):
     node = Node()
     node.is_initialized = False
@@ -187,12 +201,15 @@ def test_p9_overlong_address_is_a_bad_request():
         node.reply({"action": "remove", "address": f"tcp://[::{'a' * 70_000}]:8089"})
 
 
-@pytest.mark.parametrize(("target", "message"), [
-    ("tcp://h\u00f6:8089", "written in ASCII"),
-    ("h9", "is not a valid address"),
-    ("tcp://127.0.0.1:8089", "own address"),
-    ("tcp://h9:8089", "loopback"),
-])
+@pytest.mark.parametrize(
+    ("target", "message"),
+    [
+        ("tcp://h\u00f6:8089", "written in ASCII"),
+        ("h9", "is not a valid address"),
+        ("tcp://127.0.0.1:8089", "own address"),
+        ("tcp://h9:8089", "loopback"),
+    ],
+)
 def test_p9_join_target_is_validated_like_the_configuration(target, message):
     with pytest.raises(CommandError, match=message) as refused:
         _parse_target(target, "tcp://127.0.0.1:8089")
@@ -289,10 +306,16 @@ def test_invalid_history_limit_is_rejected(limit):
     assert Node().refusal({"action": "history", "limit": limit}).code == "bad_request"
 
 
-@pytest.mark.parametrize(("request_object", "is_served"), [
-    ({"action": "put", "key": "k", "value": "v"}, True), ({"action": "get", "key": "k"}, True),
-    ({"action": "del", "key": "k"}, True), ({"action": "transfer"}, False), ({"action": "drain"}, False),
-])
+@pytest.mark.parametrize(
+    ("request_object", "is_served"),
+    [
+        ({"action": "put", "key": "k", "value": "v"}, True),
+        ({"action": "get", "key": "k"}, True),
+        ({"action": "del", "key": "k"}, True),
+        ({"action": "transfer"}, False),
+        ({"action": "drain"}, False),
+    ],
+)
 def test_p6_stopping_node_serves_only_local_store_requests(request_object, is_served):
     """Its `follower` hook and `lead` commands may need the store to shut down."""
     node = Node(NodeResponse(None, 7, b"v"))
@@ -306,6 +329,7 @@ def test_p6_stopping_node_serves_only_local_store_requests(request_object, is_se
 
 def test_p3_request_tokens_differ_after_a_restart():
     """A late response to the previous process must not acknowledge a write of the new one."""
+
     def tokens_after_start():
         inbox = Inbox()
         pending = PendingRequests(inbox, lambda: 0.0)
@@ -352,10 +376,15 @@ class Lagging(Node):
         return [tuple(entry.values()) for entry in reply.pop("entries")], reply
 
 
-@pytest.mark.parametrize("request_object, keys", [
-    ({}, ["a", "a1", "a1b", "ab", "b", "ä"]), ({"prefix": "a"}, ["a", "a1", "a1b", "ab"]),
-    ({"prefix": "a", "after": "a1"}, ["a1b", "ab"]), ({"prefix": "x"}, []),
-])
+@pytest.mark.parametrize(
+    "request_object, keys",
+    [
+        ({}, ["a", "a1", "a1b", "ab", "b", "ä"]),
+        ({"prefix": "a"}, ["a", "a1", "a1b", "ab"]),
+        ({"prefix": "a", "after": "a1"}, ["a1b", "ab"]),
+        ({"prefix": "x"}, []),
+    ],
+)
 def test_keys_are_sorted_bytewise(request_object, keys):
     assert Lagging().page(**request_object) == {"keys": keys, "more": False}
 
@@ -373,7 +402,7 @@ def test_lagging_node_waits_for_the_read_index(monkeypatch):
     assert Lagging(applied=4).page(stale=True)["keys"]
     assert Lagging(applied=4).page(stale=True, prefix="x") == {"keys": [], "more": False, "undecided": ["x1"]}
     with pytest.raises(CommandError) as found:
-        Lagging(applied=-10**9).page(timeoutMs=10)
+        Lagging(applied=-(10**9)).page(timeoutMs=10)
     assert found.value.code == "timeout"
 
 
@@ -429,8 +458,10 @@ def test_a_read_may_name_more_keys_than_a_page_has():
 
 
 def test_stale_read_reports_undecided_keys():
-    assert Lagging().entries(keys=["x1", "a"], stale=True) == ([("a", "A", 3)], {"more": False,
-                                                                               "undecided": ["x1"]})
+    assert Lagging().entries(keys=["x1", "a"], stale=True) == (
+        [("a", "A", 3)],
+        {"more": False, "undecided": ["x1"]},
+    )
     assert Lagging().entries(keys=["a"], stale=True)[1] == {"more": False}
 
 

@@ -21,8 +21,9 @@ def test_changed_file_needs_a_reload_regardless_of_the_clock(tmp_path, monkeypat
     config.write_text('{"address": "tcp://h1:8089", "dataDir": "d"}')
     os.utime(config, (4e9, 4e9))
     write_secret(secret, KEY_A)
-    reporter = doctor.DoctorReporter(load(str(config), environ={}).nodes[0], Counters(),
-                                     SimpleNamespace(round_trips=dict, status=dict))
+    reporter = doctor.DoctorReporter(
+        load(str(config), environ={}).nodes[0], Counters(), SimpleNamespace(round_trips=dict, status=dict)
+    )
     assert not reporter.make().needs_reload
     if change == "mtime":
         os.utime(config, (3e9, 3e9))
@@ -38,8 +39,9 @@ def test_report_has_the_fingerprints_of_the_keys_in_use_rather_than_of_the_file(
     config = tmp_path / "c.json"
     config.write_text('{"address": "tcp://h1:8089", "dataDir": "d"}')
     write_secret(tmp_path / "secret", KEY_A)
-    reporter = doctor.DoctorReporter(load(str(config), environ={}).nodes[0], Counters(),
-                                     SimpleNamespace(round_trips=dict, status=dict))
+    reporter = doctor.DoctorReporter(
+        load(str(config), environ={}).nodes[0], Counters(), SimpleNamespace(round_trips=dict, status=dict)
+    )
     write_secret(tmp_path / "secret", KEY_B, KEY_A)
     assert reporter.make().fingerprints == (KEY_A.fingerprint,)
     reporter.reloaded(load(str(config), environ={}).nodes[0])

@@ -36,7 +36,7 @@ def test_worst_check_is_the_one_that_makes_the_host_ineligible():
 
 def test_unreadable_marker_keeps_the_node_drained(tmp_path):
     assert not Drain(str(tmp_path)).is_on
-    (tmp_path / "drained").symlink_to("drained")        # ELOOP, also for root
+    (tmp_path / "drained").symlink_to("drained")  # ELOOP, also for root
     drain = Drain(str(tmp_path))
     assert drain.is_on
     drain.set(False)

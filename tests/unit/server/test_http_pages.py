@@ -54,8 +54,7 @@ class Site:
         self.handlers = FakeHandlers(self.probe.status)
         self.history = History(str(directory / "history"), str)
         self.history.start()
-        config = SimpleNamespace(name="n1", has_workload=False, services=(),
-                                 http_hosts=("raft.example.com",))
+        config = SimpleNamespace(name="n1", has_workload=False, services=(), http_hosts=("raft.example.com",))
         self.pages = Pages(config, self.probe.status, self.handlers, self.history, lambda: 3)
 
     def get(self, path, host=""):
@@ -81,15 +80,17 @@ def sites(world, tmp_path):
 
 
 def report_resources(world, *, record=0, is_healthy=True, has_resources=True):
-    """Deliver a controller report to each node. `record`: the record that the leader's resources run under.
-    """
+    """Deliver a controller report to each node. The leader's resources run under `record`."""
     for node in world.nodes.values():
         report = Report(has_resources=has_resources, stop_limit_ns=1)
         if record and node.state == "LEADER":
             report = report._replace(state=State.RUNNING, idle=False, record=record)
         if not is_healthy and node.state == "LEADER":
-            report = report._replace(state=State.STOPPING, eligibility=Eligibility.INELIGIBLE,
-                                     cause=Cause(Reason.SCRIPT_FAILED, "leader"))
+            report = report._replace(
+                state=State.STOPPING,
+                eligibility=Eligibility.INELIGIBLE,
+                cause=Cause(Reason.SCRIPT_FAILED, "leader"),
+            )
         node.replica.receive_report(report)
         node.tick()
     world.run(50)
@@ -228,11 +229,22 @@ def test_metrics_of_the_leader(sites):
     counters.record_iteration(7_000_000)
     counters.record_iteration(2_000_000)
     found = samples(leader.get("/metrics")[1])
-    expected = {"up": 1, "is_leader": 1, "has_leader": 1, "term": 2, "leader_changes_total": 1,
-                "voters_reachable": 3, "voters_needed": 2, "sync_seconds_sum": 0.005,
-                "sync_seconds_count": 1, "sync_longest_seconds": 0.005, "sync_in_flight_seconds": 0,
-                "loop_longest_seconds": 0.007,
-                'hook_failures_total{event="leader"}': 2, "log_lines_dropped_total": 3}
+    expected = {
+        "up": 1,
+        "is_leader": 1,
+        "has_leader": 1,
+        "term": 2,
+        "leader_changes_total": 1,
+        "voters_reachable": 3,
+        "voters_needed": 2,
+        "sync_seconds_sum": 0.005,
+        "sync_seconds_count": 1,
+        "sync_longest_seconds": 0.005,
+        "sync_in_flight_seconds": 0,
+        "loop_longest_seconds": 0.007,
+        'hook_failures_total{event="leader"}': 2,
+        "log_lines_dropped_total": 3,
+    }
     assert {name: found[f"raftctl_{name}"] for name in expected} == expected
     assert 0 < found["raftctl_lease_remaining_seconds"] < 0.5
     assert found["raftctl_commit_index"] == found["raftctl_applied_index"] > 0
@@ -310,7 +322,7 @@ def test_check_metric_exists_only_if_a_check_is_configured(sites):
 
 def test_recent_syncs_cover_the_last_two_active_hours():
     counters = Counters()
-    minute = 60 * 10 ** 9
+    minute = 60 * 10**9
 
     def write(at_ns, span_ns):
         counters.record_sync(Instant(at_ns, at_ns), Instant(at_ns + span_ns, at_ns + span_ns))

@@ -14,8 +14,10 @@ from raftctl.server.http_server import HEAD_LIMIT, HttpServer, Page, read_head, 
 from raftctl.util.errors import ProtocolError, UsageError
 
 TIMEOUT_S = 20
-PAGES = {"/leader": text_page(503, "FOLLOWER"),
-         "/status": Page(200, "application/json", b"{}\n", (("Referrer-Policy", "no-referrer"),))}
+PAGES = {
+    "/leader": text_page(503, "FOLLOWER"),
+    "/status": Page(200, "application/json", b"{}\n", (("Referrer-Policy", "no-referrer"),)),
+}
 
 
 def route_path(path, host):
@@ -57,12 +59,20 @@ def test_head_and_options_match_get_without_the_body():
         assert reply.getheader("Referrer-Policy") == "no-referrer"
 
 
-@pytest.mark.parametrize("header, host", [
-    (b"Host: h1:9080", "h1"), (b"host: H1.Example.COM.", "h1.example.com"),
-    (b"Host: [FE80::1]:9080", "fe80::1"),
-    (b"Host: 10.0.0.1", "10.0.0.1"), (b"Host:", ""), (b"Accept: */*", ""), (b"Host: [", ""),
-    (b"X-Host: a\r\nHost: b\r\nHost: c", "b"), (b"Accept: */*\r\n\r\nHost: in-the-body", ""),
-])
+@pytest.mark.parametrize(
+    "header, host",
+    [
+        (b"Host: h1:9080", "h1"),
+        (b"host: H1.Example.COM.", "h1.example.com"),
+        (b"Host: [FE80::1]:9080", "fe80::1"),
+        (b"Host: 10.0.0.1", "10.0.0.1"),
+        (b"Host:", ""),
+        (b"Accept: */*", ""),
+        (b"Host: [", ""),
+        (b"X-Host: a\r\nHost: b\r\nHost: c", "b"),
+        (b"Accept: */*\r\n\r\nHost: in-the-body", ""),
+    ],
+)
 def test_host_header_is_parsed(header, host):
     requests = []
     reply_to(b"GET / HTTP/1.1\r\n" + header + b"\r\n\r\n", lambda *request: requests.append(request))
@@ -92,14 +102,21 @@ def test_other_methods_are_not_allowed(method):
         assert fetch(listener, method, "/leader", b"x" * 20_000)[:2] == (405, b"405 Method Not Allowed\n")
 
 
-@pytest.mark.parametrize("head, status", [
-    (b"GET /leader HTTP/1.0\n\n", b"503"), (b"GET /leader HTTP/9.9\r\n\r\n", b"505"),
-    (b"GET\r\n\r\n", b"400"), (b"GET /leader HTTP/x\r\n\r\n", b"400"), (b"A B C D\r\n\r\n", b"400"),
-    (b"GET /leader HTTP/1.1\r\n" + b"a: b\r\n" * 150 + b"\r\n", b"503"), (b"GET /leader\r\n\r\n", b"503"),
-    (b"GET /leader HTTP/1.1\r\nContent-Type: multipart/a; boundary*=idna''x\r\n\r\n", b"503"),
-    (b"GET /leader HTTP/1.1\r\nExpect: 100-continue\r\n\r\n", b"503"),
-    (b"GET /leader HTTP/1.1\r\n\xff\x00: \xc3\r\n :\r\n\r\n", b"503"),
-])
+@pytest.mark.parametrize(
+    "head, status",
+    [
+        (b"GET /leader HTTP/1.0\n\n", b"503"),
+        (b"GET /leader HTTP/9.9\r\n\r\n", b"505"),
+        (b"GET\r\n\r\n", b"400"),
+        (b"GET /leader HTTP/x\r\n\r\n", b"400"),
+        (b"A B C D\r\n\r\n", b"400"),
+        (b"GET /leader HTTP/1.1\r\n" + b"a: b\r\n" * 150 + b"\r\n", b"503"),
+        (b"GET /leader\r\n\r\n", b"503"),
+        (b"GET /leader HTTP/1.1\r\nContent-Type: multipart/a; boundary*=idna''x\r\n\r\n", b"503"),
+        (b"GET /leader HTTP/1.1\r\nExpect: 100-continue\r\n\r\n", b"503"),
+        (b"GET /leader HTTP/1.1\r\n\xff\x00: \xc3\r\n :\r\n\r\n", b"503"),
+    ],
+)
 def test_every_request_gets_exactly_one_reply(head, status):
     reply = reply_to(head, route_path)
     assert reply.startswith(b"HTTP/1.1 " + status)
@@ -132,7 +149,7 @@ def test_request_may_arrive_byte_by_byte():
 
         def trickle():
             for at in range(len(head)):
-                theirs.send(head[at:at + 1])
+                theirs.send(head[at : at + 1])
 
         writer = threading.Thread(target=trickle)
         writer.start()
@@ -160,10 +177,14 @@ def test_p8_slow_request_has_an_overall_deadline():
             writer.join()
 
 
-@pytest.mark.parametrize("data, error", [
-    (b"\x16\x03\x01\x02\x00", "not valid HTTP"), (b'{"action": "state"}\n', "not valid HTTP"),
-    (b"G" * (HEAD_LIMIT + 1), f"exceed {HEAD_LIMIT} bytes"),
-])
+@pytest.mark.parametrize(
+    "data, error",
+    [
+        (b"\x16\x03\x01\x02\x00", "not valid HTTP"),
+        (b'{"action": "state"}\n', "not valid HTTP"),
+        (b"G" * (HEAD_LIMIT + 1), f"exceed {HEAD_LIMIT} bytes"),
+    ],
+)
 def test_p8_non_http_and_oversized_requests_are_rejected(data, error):
     ours, theirs = socket.socketpair()
     with ours, theirs:

@@ -58,8 +58,12 @@ def test_none_cancels_the_alarm(rung, close_later):
 
 def idle_node(**steps):
     """Return a stub of an idle follower."""
-    return SimpleNamespace(tick=lambda now: now.plus(10 ** 12), core=SimpleNamespace(role=FOLLOWER),
-                           call=lambda now, function: function(None, now), **steps)
+    return SimpleNamespace(
+        tick=lambda now: now.plus(10**12),
+        core=SimpleNamespace(role=FOLLOWER),
+        call=lambda now, function: function(None, now),
+        **steps,
+    )
 
 
 def test_longest_tick_is_measured():
@@ -109,10 +113,14 @@ class RunningLoop:
         self.frames = []
         self.inbox = Inbox()
         self.ticks = queue.Queue()
-        machine = idle_node(receive=lambda now, hello, kind, body: (
-            self.frames.append((threading.current_thread().name, body)), frame(body)))
+        machine = idle_node(
+            receive=lambda now, hello, kind, body: (
+                self.frames.append((threading.current_thread().name, body)),
+                frame(body),
+            )
+        )
         machine.tick = self._tick
-        self.wait_ns = 10 ** 12
+        self.wait_ns = 10**12
         self.loop = TickLoop(machine, self.inbox, Counters(), print)
         self.thread = threading.Thread(target=self.loop.run, name="node", daemon=True)
         self.thread.start()
@@ -155,8 +163,8 @@ def test_inline_tick_wakes_the_node_thread_for_an_earlier_deadline():
         running.ticks.get()
     running.wait_ns = 0
     running.deliver(b"1")
-    running.wait_ns = 10 ** 12
-    soon_s = MAX_WAIT_S - 1       # before it would wake up by itself
+    running.wait_ns = 10**12
+    soon_s = MAX_WAIT_S - 1  # before it would wake up by itself
     assert [running.ticks.get(timeout=soon_s) for _ in range(2)] == [threading.current_thread().name, "node"]
     running.stop()
 
@@ -197,4 +205,6 @@ def test_5_5_hang_and_recovery_are_each_logged_once(caplog):
         for ms in range(9000, 9500, 100):
             hangs.update(at(ms), is_hung=False)
     assert [(record.levelname, record.args) for record in caplog.records] == [
-        ("ERROR", (disk.active_path, 2.0)), ("WARNING", (disk.active_path, 8.5))]
+        ("ERROR", (disk.active_path, 2.0)),
+        ("WARNING", (disk.active_path, 8.5)),
+    ]

@@ -87,13 +87,18 @@ def node(tmp_path):
 @pytest.fixture
 def running(node, supervisor, tmp_path, monkeypatch):
     """Start the node in a thread. Tests must stop it, or its listeners leak into this process."""
-    monkeypatch.setattr(ipc, "PING_EVERY_NS", TIMEOUT_S * 1_000_000_000)      # this supervisor never pings
+    monkeypatch.setattr(ipc, "PING_EVERY_NS", TIMEOUT_S * 1_000_000_000)  # this supervisor never pings
     logs = setup_logs("test", str(tmp_path / "log"), "debug", "test-daemon")
     threads = []
 
     def start(**settings):
-        created = RunningNode(node._replace(**settings), supervisor.theirs.detach(),
-                              supervisor.lease_state.fd, logs, ["/bin/false"])
+        created = RunningNode(
+            node._replace(**settings),
+            supervisor.theirs.detach(),
+            supervisor.lease_state.fd,
+            logs,
+            ["/bin/false"],
+        )
         thread = threading.Thread(target=created.run)
         threads.append(thread)
         thread.start()
@@ -114,8 +119,9 @@ def stop(supervisor, thread):
 
 
 @pytest.mark.parametrize("suffix, pongs", [("command.sock", 0), ("127.0.0.1", 0), ("command.public.sock", 1)])
-def test_a_stalled_listener_stops_the_pongs_unless_it_is_public(running, supervisor, monkeypatch, suffix,
-                                                                pongs):
+def test_a_stalled_listener_stops_the_pongs_unless_it_is_public(
+    running, supervisor, monkeypatch, suffix, pongs
+):
     monkeypatch.setattr(acceptor.Server, "is_stalled", lambda self: suffix in str(self.server_address))
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
@@ -126,8 +132,7 @@ def test_a_stalled_listener_stops_the_pongs_unless_it_is_public(running, supervi
     assert supervisor.wait_for(ipc.NodeStopping).count(ipc.Pong) == pongs
 
 
-def test_p5_initial_state_is_sent_before_ready_and_changes_after(
-        running, supervisor, monkeypatch):
+def test_p5_initial_state_is_sent_before_ready_and_changes_after(running, supervisor, monkeypatch):
     """Regression: the `start` hook was given the state of the previous process."""
     sent = []
     sent_before = []
@@ -135,10 +140,16 @@ def test_p5_initial_state_is_sent_before_ready_and_changes_after(
     may_start = threading.Event()
     start = TickLoop.start
     send = SupervisorChannel.send
-    monkeypatch.setattr(SupervisorChannel, "send", lambda self, message, *descriptors: (
-        send(self, message, *descriptors), sent.append(type(message))))
-    monkeypatch.setattr(TickLoop, "start", lambda loop: (
-        sent_before.extend(sent), starting.set(), may_start.wait(TIMEOUT_S), start(loop)))
+    monkeypatch.setattr(
+        SupervisorChannel,
+        "send",
+        lambda self, message, *descriptors: (send(self, message, *descriptors), sent.append(type(message))),
+    )
+    monkeypatch.setattr(
+        TickLoop,
+        "start",
+        lambda loop: (sent_before.extend(sent), starting.set(), may_start.wait(TIMEOUT_S), start(loop)),
+    )
     thread = running()
     received = supervisor.wait_for(ipc.NodeListening)
     assert received.index(ipc.NodeLoaded) < received.index(ipc.StateChanged)
@@ -166,9 +177,19 @@ def test_lead_command_reports_appear_in_status_and_history(running, supervisor, 
             result = [entry for entry in entries if entry["event"] == "lead-started"]
         commands = client.request({"action": "status"})["leadCommands"]
     assert [(entry["time"], entry["cause"], entry["by"]) for entry in result] == [
-        ("1970-01-01T00:00:00.000Z", "app, process 41", "supervisor")]
-    assert commands == [{"command": "app", "state": "runs", "since": "1970-01-01T00:00:00.000Z", "pid": 41,
-                         "term": 5, "waiterPid": 40, "restart": False}]
+        ("1970-01-01T00:00:00.000Z", "app, process 41", "supervisor")
+    ]
+    assert commands == [
+        {
+            "command": "app",
+            "state": "runs",
+            "since": "1970-01-01T00:00:00.000Z",
+            "pid": 41,
+            "term": 5,
+            "waiterPid": 40,
+            "restart": False,
+        }
+    ]
     supervisor.send(ipc.LeadCommandReport())
     stop(supervisor, thread)
 
@@ -180,8 +201,10 @@ def test_p8_other_users_can_open_only_the_public_socket(running, supervisor, nod
     supervisor.wait_for(ipc.NodeListening)
     with CommandClient([("unix", command_socket(node))], timeout_s=TIMEOUT_S) as client:
         assert client.request({"action": "wait", "for": "state", "states": ["LEADER"]})["ok"]
-    result = {name: stat.filemode(os.stat(os.path.join(node.data_dir, name)).st_mode)
-              for name in os.listdir(node.data_dir)}
+    result = {
+        name: stat.filemode(os.stat(os.path.join(node.data_dir, name)).st_mode)
+        for name in os.listdir(node.data_dir)
+    }
     assert stat.filemode(os.stat(node.data_dir).st_mode) == "drwx--x--x"
     assert {result.pop("command.sock"), result.pop("command.lead.sock")} == {"srw-rw----"}
     assert result.pop("command.public.sock") == "srw-rw-rw-"
@@ -205,27 +228,37 @@ def test_state_reports_current_log_indexes(running, supervisor, node):
 def test_reload_applies_secrets_even_if_the_new_log_file_cannot_be_opened(node, tmp_path):
     """Regression: a removed secret was still accepted after a reload had reported success."""
     calls = []
-    part = SimpleNamespace(set_secrets=calls.append, switch=lambda *what: calls.append(what),
-                           reloaded=lambda node: None)
+    part = SimpleNamespace(
+        set_secrets=calls.append, switch=lambda *what: calls.append(what), reloaded=lambda node: None
+    )
     parts = dict.fromkeys(("_logs", "_report", "_status", "_dialer", "_peers"), part)
-    RunningNode._reload(SimpleNamespace(_config=node, **parts), ipc.ReloadNode(
-        log_file=str(tmp_path / "no" / "log"), log_level="debug", secrets=(KEY_A,), events=(),
-        services=()))
+    RunningNode._reload(
+        SimpleNamespace(_config=node, **parts),
+        ipc.ReloadNode(
+            log_file=str(tmp_path / "no" / "log"), log_level="debug", secrets=(KEY_A,), events=(), services=()
+        ),
+    )
     assert calls == [(node.log_file, None, "debug"), (KEY_A,), (KEY_A,)]
 
 
 @pytest.fixture
 def admitted(monkeypatch):
     """Admit every join request immediately, without a second cluster."""
-    monkeypatch.setattr(ClusterJoiner, "join", lambda self, address, timeout_s, is_disconnected, *, discards:
-                        self._leave(Admission(JoinTarget(address, "new"), discards)))
+    monkeypatch.setattr(
+        ClusterJoiner,
+        "join",
+        lambda self, address, timeout_s, is_disconnected, *, discards: self._leave(
+            Admission(JoinTarget(address, "new"), discards)
+        ),
+    )
 
 
 def join(node, supervisor, thread, *, write=False, **options):
     """Optionally write a key, as a hook might, then join; return the instance that starts next."""
     with CommandClient([("unix", command_socket(node))], timeout_s=TIMEOUT_S) as client:
-        assert client.request({"action": "wait", "for": "state", "states": ["LEADER"],
-                               "timeoutMs": TIMEOUT_S * 1000})["ok"]
+        assert client.request(
+            {"action": "wait", "for": "state", "states": ["LEADER"], "timeoutMs": TIMEOUT_S * 1000}
+        )["ok"]
         assert not write or client.request({"action": "put", "key": "k", "value": "v"})["ok"]
         assert client.request({"action": "join", "address": "tcp://127.0.0.2:1", **options})["ok"]
     supervisor.wait_for(ipc.NodeStopping)
@@ -261,7 +294,7 @@ def test_join_with_discard_data_drops_the_keys(running, supervisor, node, admitt
 def test_join_is_canceled_if_it_cannot_be_recorded(running, supervisor, node, admitted, caplog):
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
-    os.mkdir(os.path.join(node.data_dir, "join.new"))      # blocks the temporary file
+    os.mkdir(os.path.join(node.data_dir, "join.new"))  # blocks the temporary file
     assert join(node, supervisor, thread) == "the old"
     assert "cannot record the join" in caplog.text
 
@@ -302,8 +335,10 @@ def network(monkeypatch):
 
 
 def no_address(node):
-    return (f'"address": cannot listen on 127.0.0.1 port {node.address.port}: this host has no such address; '
-            'set "listen" to a local address')
+    return (
+        f'"address": cannot listen on 127.0.0.1 port {node.address.port}: this host has no such address; '
+        'set "listen" to a local address'
+    )
 
 
 def test_node_waits_for_its_address_and_reports_why(running, supervisor, network, node):
@@ -345,8 +380,10 @@ def taken():
 
 
 def in_use(key, taken):
-    return (f'"{key}": cannot listen on 127.0.0.1 port {taken.getsockname()[1]}: address in use; '
-            "stop the process that holds it (see ss -ltnp) or use another port")
+    return (
+        f'"{key}": cannot listen on 127.0.0.1 port {taken.getsockname()[1]}: address in use; '
+        "stop the process that holds it (see ss -ltnp) or use another port"
+    )
 
 
 def test_node_waits_for_a_port_in_use(running, supervisor, taken):
@@ -409,8 +446,10 @@ def test_slow_lookup_of_the_own_name_is_reported(running, supervisor, monkeypatc
     monkeypatch.setattr(main, "SLOW_LOOKUP_S", 0.01)
     gate = threading.Event()
     bind_tcp = sockets.bind_tcp
-    monkeypatch.setattr("raftctl.net.listener.bind_tcp",
-                        lambda *args, **more: (gate.wait(TIMEOUT_S), bind_tcp(*args, **more))[1])
+    monkeypatch.setattr(
+        "raftctl.net.listener.bind_tcp",
+        lambda *args, **more: (gate.wait(TIMEOUT_S), bind_tcp(*args, **more))[1],
+    )
     thread = running()
     supervisor.wait_for(ipc.WaitingToListen)
     assert supervisor.received[-1].text == "waiting to listen: still resolving 127.0.0.1"
@@ -443,8 +482,9 @@ assert seen() is None
 
 
 def test_startup_objects_are_frozen_and_later_cycles_are_collected():
-    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=TOP, capture_output=True, text=True,
-                          timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], cwd=TOP, capture_output=True, text=True, timeout=60, check=False
+    )
     assert done.returncode == 0, done.stderr
 
 
@@ -469,8 +509,12 @@ def test_signal_during_a_thread_dump_does_not_crash_the_node():
     """The second signal arrives while the first dump is blocked on a full pipe. Neither may import."""
     reading, writing = os.pipe()
     fcntl.fcntl(writing, F_SETPIPE_SZ, 4096)
-    with open(reading, encoding="utf-8") as stderr, subprocess.Popen(
-            [sys.executable, "-c", DUMP_THREADS], cwd=TOP, stdout=subprocess.PIPE, stderr=writing) as child:
+    with (
+        open(reading, encoding="utf-8") as stderr,
+        subprocess.Popen(
+            [sys.executable, "-c", DUMP_THREADS], cwd=TOP, stdout=subprocess.PIPE, stderr=writing
+        ) as child,
+    ):
         while select.select([], [writing], [], 0)[1]:
             assert child.poll() is None, stderr.read()
             time.sleep(0.001)
@@ -481,9 +525,13 @@ def test_signal_during_a_thread_dump_does_not_crash_the_node():
         assert text.count("thread 0x") == 2
 
 
-@pytest.mark.parametrize("error, expected", [
-    (MemoryError(), "out of memory; raise the limit (ulimit -v, or MemoryMax= of a service)"),
-    (ValueError("bug"), "internal error, please report it: ValueError('bug')")])
+@pytest.mark.parametrize(
+    "error, expected",
+    [
+        (MemoryError(), "out of memory; raise the limit (ulimit -v, or MemoryMax= of a service)"),
+        (ValueError("bug"), "internal error, please report it: ValueError('bug')"),
+    ],
+)
 def test_out_of_memory_is_not_reported_as_a_bug(caplog, monkeypatch, error, expected):
     exits = []
     monkeypatch.setattr(os, "_exit", exits.append)

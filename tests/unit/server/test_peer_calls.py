@@ -52,8 +52,10 @@ class Target:
 
     def request(self, token, topic="status"):
         kind = RemoteActionKind.REPORT if topic else RemoteActionKind.DRAIN
-        self.actions.execute(NodeRequest(token, RequestKind.REMOTE_ACTION, b"", ("tcp://h1:1", 9)),
-                             RemoteAction(kind, 500, "tcp://h2:1", topic))
+        self.actions.execute(
+            NodeRequest(token, RequestKind.REMOTE_ACTION, b"", ("tcp://h1:1", 9)),
+            RemoteAction(kind, 500, "tcp://h2:1", topic),
+        )
 
     def run_next(self):
         """Run the next posted call; return all responses so far, by token."""
@@ -75,12 +77,13 @@ def test_concurrent_requests_share_one_report_up_to_a_limit():
         target.request(token)
     assert target.run_next() == {_WAITING_LIMIT: NodeResponse(ErrorCode.BUSY)}
     target.request(99, "other")
-    assert target.run_next()[99] == NodeResponse(None, 0, b"{}")           # a hung topic blocks no other
+    assert target.run_next()[99] == NodeResponse(None, 0, b"{}")  # a hung topic blocks no other
     release.set()
     replies = target.run_next()
     assert builds == [1]
     assert [replies[token] for token in range(_WAITING_LIMIT)] == (
-        [NodeResponse(None, 0, b'{"version":"1"}')] * _WAITING_LIMIT)
+        [NodeResponse(None, 0, b'{"version":"1"}')] * _WAITING_LIMIT
+    )
     target.request(100)
     assert target.run_next()[100].code is None and builds == [1, 1]
 
@@ -89,16 +92,21 @@ def fail(error):
     raise error
 
 
-@pytest.mark.parametrize(("topic", "refusal"), [
-    ("unknown", Refusal(RefusalReason.UNKNOWN_TOPIC, detail="unknown")),
-    ("refuses", Refusal(RefusalReason.REMOTE_ERROR, detail="not h\xfcbsch")),
-    ("disk", Refusal(RefusalReason.REMOTE_ERROR, detail="no space left on device")),
-    ("long", Refusal(RefusalReason.REPORT_TOO_LARGE, actual=REPORT_LIMIT + 1, limit=REPORT_LIMIT)),
-])
+@pytest.mark.parametrize(
+    ("topic", "refusal"),
+    [
+        ("unknown", Refusal(RefusalReason.UNKNOWN_TOPIC, detail="unknown")),
+        ("refuses", Refusal(RefusalReason.REMOTE_ERROR, detail="not h\xfcbsch")),
+        ("disk", Refusal(RefusalReason.REMOTE_ERROR, detail="no space left on device")),
+        ("long", Refusal(RefusalReason.REPORT_TOO_LARGE, actual=REPORT_LIMIT + 1, limit=REPORT_LIMIT)),
+    ],
+)
 def test_failed_report_is_refused_with_a_reason(topic, refusal):
-    target = Target(refuses=lambda: fail(RaftctlError("not h\xfcbsch")),
-                  disk=lambda: fail(OSError(28, "No space left on device")),
-                  long=lambda: {"a": "x" * (REPORT_LIMIT + 1 - len('{"a":""}'))})
+    target = Target(
+        refuses=lambda: fail(RaftctlError("not h\xfcbsch")),
+        disk=lambda: fail(OSError(28, "No space left on device")),
+        long=lambda: {"a": "x" * (REPORT_LIMIT + 1 - len('{"a":""}'))},
+    )
     target.request(1, topic)
     assert target.run_next() == {1: refuse(refusal)}
 
@@ -146,17 +154,24 @@ class Members:
             return
         wanted = decode_action(item.body)
         assert (item.kind, wanted.action, wanted.topic) == (
-            RequestKind.REMOTE_ACTION, RemoteActionKind.REPORT, "status")
+            RequestKind.REMOTE_ACTION,
+            RemoteActionKind.REPORT,
+            "status",
+        )
         if wanted.target in self.replies:
             self.pending.deliver(item, self.replies[wanted.target])
 
 
 def test_faulty_member_loses_only_its_own_report():
     good = NodeResponse(None, 0, json.dumps({"version": "1"}).encode())
-    members = Members(h1=good, refuses=NodeResponse(ErrorCode.REFUSED),
-                      nonsense=NodeResponse(None, 0, b"[7]"),
-                      long=NodeResponse(None, 0, b"{}" + b" " * REPORT_LIMIT), h2=good)
+    members = Members(
+        h1=good,
+        refuses=NodeResponse(ErrorCode.REFUSED),
+        nonsense=NodeResponse(None, 0, b"[7]"),
+        long=NodeResponse(None, 0, b"{}" + b" " * REPORT_LIMIT),
+        h2=good,
+    )
     addresses = ("hangs", "h1", "refuses", "nonsense", "long", "hangs too", "h2")
     found = fetch_reports(members.pending, "status", addresses, 0.05)
     assert found == {"h1": {"version": "1"}, "h2": {"version": "1"}}
-    assert len(members.expired) == 2        # the two hung requests were abandoned
+    assert len(members.expired) == 2  # the two hung requests were abandoned

@@ -72,8 +72,12 @@ class World:
 
     @staticmethod
     def of(*instances, learners=()):
-        return Configuration("c", tuple(Member(instance, f"tcp://{instance}:1", instance not in learners)
-                                        for instance in instances))
+        return Configuration(
+            "c",
+            tuple(
+                Member(instance, f"tcp://{instance}:1", instance not in learners) for instance in instances
+            ),
+        )
 
     def run(self, span_ms):
         """Return the changes during `span_ms`, as (ms, has_quorum)."""
@@ -100,8 +104,9 @@ def test_quorum_is_gained_immediately_and_lost_after_a_silence():
     world.active = []
     # The last contact is at 5000 ms, and the second failed check reports the loss.
     assert world.run(5000) == [(7100, False)]
-    assert world.quorum.reason == ("1 of 3 voters are reachable, 2 are needed: tcp://i2:1 silent for 5000 "
-                                   "ms, tcp://i3:1 never seen")
+    assert world.quorum.reason == (
+        "1 of 3 voters are reachable, 2 are needed: tcp://i2:1 silent for 5000 ms, tcp://i3:1 never seen"
+    )
     world.active = ["i3"]
     assert world.run(300) == [(10100, True)]
 
@@ -172,8 +177,12 @@ def test_quorum_is_unknown_outside_a_cluster():
 
 def test_checks_are_rate_limited():
     world = World()
-    world.quorum.check(Instant(0, 0), SimpleNamespace(
-        view=SimpleNamespace(configuration=world.of("i1"), removed=ORIGIN), leader_address=None))
+    world.quorum.check(
+        Instant(0, 0),
+        SimpleNamespace(
+            view=SimpleNamespace(configuration=world.of("i1"), removed=ORIGIN), leader_address=None
+        ),
+    )
     assert world.quorum.check(Instant(99 * MS, 99 * MS), None) is False
 
 
@@ -185,7 +194,9 @@ def watch_quorum(node):
     receive = node.replica.receive
     accepted = node.replica.accepted
     node.publish = lambda status, decisions: (
-        publish(status, decisions), node.quorum.check(node.world.instant, status))
+        publish(status, decisions),
+        node.quorum.check(node.world.instant, status),
+    )
     node.replica.receive = lambda now, hello, *rest: (contacts.record(hello, now), receive(now, hello, *rest))
     node.replica.accepted = lambda now, hello: (contacts.record(hello, now), accepted(now, hello))
 

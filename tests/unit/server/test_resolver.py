@@ -39,8 +39,9 @@ def resolving(monkeypatch, tmp_path):
     monkeypatch.setattr(resolver, "REFRESH_S", 0.01)
     names = FakeDns(monkeypatch)
     reported = queue.Queue()
-    addresses = PeerAddresses(lambda message: reported.put([[*one.ips] for one in message.endpoints]),
-                              "tcp://h1:1", str(tmp_path))
+    addresses = PeerAddresses(
+        lambda message: reported.put([[*one.ips] for one in message.endpoints]), "tcp://h1:1", str(tmp_path)
+    )
     yield names, addresses, reported
     addresses.close()
     names.gate.release(1000)
@@ -54,7 +55,7 @@ def test_p4_name_is_retried_after_boot_and_followed_when_it_changes(resolving):
     for ip in ("192.0.2.1", "192.0.2.7"):
         names.known["h2"] = ip
         assert reported.get(timeout=TIMEOUT_S) == [[ip]]
-    names.known.clear()                      # DNS is down, so the last address is kept
+    names.known.clear()  # DNS is down, so the last address is kept
     while names.queries.qsize():
         names.queries.get()
     for _ in range(3):
@@ -73,8 +74,9 @@ def test_p4_peer_addresses_survive_a_restart(resolving, tmp_path):
     while not (tmp_path / "peers").exists() and time.monotonic() < deadline:
         time.sleep(0.01)
     names.known.clear()
-    again = PeerAddresses(lambda message: reported.put([[*one.ips] for one in message.endpoints]),
-                          "tcp://h1:1", str(tmp_path))
+    again = PeerAddresses(
+        lambda message: reported.put([[*one.ips] for one in message.endpoints]), "tcp://h1:1", str(tmp_path)
+    )
     assert again.cached_addresses(parse("tcp://h2:1")) == [(socket.AF_INET, ("192.0.2.1", 1))]
     again.set_members(["tcp://h2:1"])
     assert reported.get(timeout=TIMEOUT_S) == [["192.0.2.1"]]

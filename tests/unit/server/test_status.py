@@ -67,7 +67,7 @@ def test_follower_reports_last_contact_and_the_error_for_a_dead_peer(world):
     world.run(40)
     row = probe.row(dead)
     assert (row["connected"], row["problem"], row["lastContactMs"]) == (False, "connection refused", 340)
-    assert probe.row(leader)["lastContactMs"] == 0       # the fake connection is always new
+    assert probe.row(leader)["lastContactMs"] == 0  # the fake connection is always new
     reply = probe.json()
     assert (reply["tolerates"], reply["votersReachable"], reply["votersNeeded"]) == (0, 2, 2)
     (problem,) = reply["problems"]
@@ -110,11 +110,26 @@ def test_systemd_status_line_shows_the_wait_and_then_the_leader(world):
     quorum = SimpleNamespace(has_quorum=True, reason="", check=lambda now, shown: False)
     history = SimpleNamespace(observe=lambda *_: None)
     handlers = SimpleNamespace(deliver=None, watches=SimpleNamespace(wake_all=lambda: None))
-    ports = NodePorts(probe.node.replica.identity, *[idle] * 4, handlers, probe.status, idle,
-                      sent_messages.append, id, history, quorum, None, None)
+    ports = NodePorts(
+        probe.node.replica.identity,
+        *[idle] * 4,
+        handlers,
+        probe.status,
+        idle,
+        sent_messages.append,
+        id,
+        history,
+        quorum,
+        None,
+        None,
+    )
     for waiting_for in ("waits for h2", ""):
-        ports.publish(probe.node.published._replace(
-            waiting=Waiting(WaitingFor.LISTENER, detail=waiting_for) if waiting_for else None), ())
+        ports.publish(
+            probe.node.published._replace(
+                waiting=Waiting(WaitingFor.LISTENER, detail=waiting_for) if waiting_for else None
+            ),
+            (),
+        )
         text = [message.text for message in sent_messages if isinstance(message, ipc.StatusLine)][-1]
         assert text == waiting_for or text.endswith(f", leader {leader.address}")
 
@@ -125,8 +140,9 @@ def test_dropped_frames_are_reported(world, monkeypatch):
     reply = probe.json()
     assert (reply["framesDropped"], {row["framesDropped"] for row in reply["members"]}) == (0, {0})
     probe.inbox.dropped = 3
-    monkeypatch.setattr(probe, "connection",
-                        lambda target: ConnectionStatus(clock.now(), None, int(target[-1])))
+    monkeypatch.setattr(
+        probe, "connection", lambda target: ConnectionStatus(clock.now(), None, int(target[-1]))
+    )
     assert probe.json()["framesDropped"] == 3
     assert probe.row(other)["framesDropped"] == int(other.address[-1])
 
@@ -145,8 +161,11 @@ def test_member_name_falls_back_to_the_address(world):
     probe = StatusProbe(follower)
     probe.contacts.record(leader.hello()._replace(name="south"), world.instant)
     rows = {row["address"]: row["name"] for row in probe.json()["members"]}
-    assert rows == {follower.address: Settings.name, leader.address: "south",
-                    other.address: other.address[6:]}
+    assert rows == {
+        follower.address: Settings.name,
+        leader.address: "south",
+        other.address: other.address[6:],
+    }
     assert probe.status.member("south", 1.0).address == leader.address
 
 
@@ -157,7 +176,7 @@ def test_name_is_unknown_only_after_all_members_have_responded(world):
     probe.status.wait_for_change = lambda timeout_s: probe.contacts.record(hellos.pop(0), world.instant)
     assert probe.status.member("south", 60.0).address == other.address
     with pytest.raises(CommandError, match="north"):
-        probe.status.member("north", 60.0)         # must not wait, because `hellos` is empty
+        probe.status.member("north", 60.0)  # must not wait, because `hellos` is empty
 
 
 def test_member_that_never_becomes_ready_is_returned_after_the_wait(world):
@@ -204,8 +223,9 @@ def test_members_are_sorted_by_address(world):
 
 def freeze(probe, monkeypatch):
     """Make the connections old but open, as the kernel keeps them for a stopped process."""
-    monkeypatch.setattr(probe, "connection",
-                        lambda target: ConnectionStatus(clock.now().plus(-3600 * 10**9), None, 0))
+    monkeypatch.setattr(
+        probe, "connection", lambda target: ConnectionStatus(clock.now().plus(-3600 * 10**9), None, 0)
+    )
 
 
 def test_leader_does_not_count_a_connected_but_silent_member(world, monkeypatch):
@@ -254,8 +274,9 @@ def test_node_cut_off_from_the_leader_reports_no_votes(world, monkeypatch):
     leader, follower, other = roles(world)
     probe = StatusProbe(follower)
     send = leader.send
-    monkeypatch.setattr(leader, "send", lambda address, *frame: str(address) == follower.address
-                        or send(address, *frame))
+    monkeypatch.setattr(
+        leader, "send", lambda address, *frame: str(address) == follower.address or send(address, *frame)
+    )
     for _ in range(60):
         world.run(100)
         probe.hears_from(other)
@@ -271,7 +292,7 @@ def test_follower_does_not_count_a_frozen_follower(world, monkeypatch):
     probe.hears_from(leader, frozen)
     frozen.alive = False
     world.run(SILENT_MS + 500)
-    probe.hears_from(leader)          # PINGs and appends
+    probe.hears_from(leader)  # PINGs and appends
     assert probe.row(frozen)["connected"] and probe.row(frozen)["problemCode"] == "peer_silent"
     assert probe.row(leader)["problem"] is None
     assert probe.codes()[0] == "peer_silent"
@@ -326,8 +347,9 @@ def test_joining_node_reports_an_unreachable_target(monkeypatch):
     probe = StatusProbe(world.add(4, join=1))
     probe.problems["tcp://h:1"] = "connection refused"
     reply = probe.json()
-    assert reply["unreached"] == [{"address": "tcp://h:1", "problem": "connection refused",
-                                    "code": "peer_down"}]
+    assert reply["unreached"] == [
+        {"address": "tcp://h:1", "problem": "connection refused", "code": "peer_down"}
+    ]
     assert probe.codes() == ["joining", "peer_down"]
 
 
@@ -353,11 +375,19 @@ def test_state_includes_the_failing_check(world):
     world.run(50)
     state = probe.json()["state"]
     assert state["check"] == {
-        "state": "failing", "since": "1970-01-01T00:00:00.000Z", "required": True, "lastPassed": False,
+        "state": "failing",
+        "since": "1970-01-01T00:00:00.000Z",
+        "required": True,
+        "lastPassed": False,
         "cause": "check failed: web.sh exited with status 7: no route",
-        "inARow": 4, "lastStatus": "status 7", "lastLine": "no route"}
-    assert ("check: failing since 1970-01-01T00:00:00.000Z, failed 4 times in a row, last status 7: no route"
-            in describe(probe.reply(), verbose=True))
+        "inARow": 4,
+        "lastStatus": "status 7",
+        "lastLine": "no route",
+    }
+    assert (
+        "check: failing since 1970-01-01T00:00:00.000Z, failed 4 times in a row, last status 7: no route"
+        in describe(probe.reply(), verbose=True)
+    )
 
 
 def test_script_output_is_hidden_from_read_only_clients(world):
@@ -366,10 +396,15 @@ def test_script_output_is_hidden_from_read_only_clients(world):
     probe.deliver(ipc.HookReport({}, failed_follower=failed))
     probe.eligibility.checks = failing_check("pw=x")
     world.run(50)
-    check, monitor = (Cause(reason, "web.sh", "status 7", "pw=x")
-                      for reason in (Reason.CHECK_FAILED, Reason.MONITOR_FAILED))
-    probe.control(eligibility=model.Eligibility.UNHEALTHY, cause=check, problems=(check,),
-                 failures=(Failure(monitor, 0.0),))
+    check, monitor = (
+        Cause(reason, "web.sh", "status 7", "pw=x") for reason in (Reason.CHECK_FAILED, Reason.MONITOR_FAILED)
+    )
+    probe.control(
+        eligibility=model.Eligibility.UNHEALTHY,
+        cause=check,
+        problems=(check,),
+        failures=(Failure(monitor, 0.0),),
+    )
     assert ["pw=x" in text for text in probe.messages()] == [True] * 3 and "pw=x" not in str(probe.report())
     probe.with_output = False
     reply = probe.json()
@@ -415,7 +450,9 @@ def test_p6_unit_active_or_enabled_on_a_standby_is_a_problem(world):
     follower.hears_from(leader.node, other.node)
     follower.deliver(ipc.MisplacedUnits(("a.service",), ("a.service", "b.service")))
     assert [(item["code"], item["critical"]) for item in follower.json()["problems"]] == [
-        ("unit_active_on_standby", True), ("unit_enabled", False)]
+        ("unit_active_on_standby", True),
+        ("unit_enabled", False),
+    ]
 
 
 def test_p6_unit_that_was_active_before_promotion_is_not_a_problem(world):
@@ -430,16 +467,23 @@ def test_failed_follower_hook_is_reported_with_time_and_status(world):
     assert probe.json()["failedHooks"] == [] and probe.messages() == []
     probe.deliver(ipc.HookReport({}, failed_follower=ipc.HookResult("follower", 60.0, "signal 9 (SIGKILL)")))
     reply = probe.json()
-    assert reply["failedHooks"] == [{"hook": "follower", "time": "1970-01-01T00:01:00.000Z",
-                                      "status": "signal 9 (SIGKILL)", "lastLine": None}]
-    (problem,) = reply["problems"]       # the controller counts the failures of `leader`
+    assert reply["failedHooks"] == [
+        {
+            "hook": "follower",
+            "time": "1970-01-01T00:01:00.000Z",
+            "status": "signal 9 (SIGKILL)",
+            "lastLine": None,
+        }
+    ]
+    (problem,) = reply["problems"]  # the controller counts the failures of `leader`
     assert problem["code"] == "follower_hook_failed" and "signal 9 (SIGKILL)" in problem["problem"]
     assert problem["hint"].endswith(f"kill -HUP {os.getppid()}")
 
 
 def test_status_shows_vips_and_conflicts(world, monkeypatch):
-    monkeypatch.setattr(Settings, "virtual_addresses",
-                        tuple(map(virtual_addresses.parse, ("10.0.0.50", "fd00::50"))))
+    monkeypatch.setattr(
+        Settings, "virtual_addresses", tuple(map(virtual_addresses.parse, ("10.0.0.50", "fd00::50")))
+    )
     probe, other = (StatusProbe(node) for node in roles(world)[:2])
     assert probe.report()["virtualAddresses"] == []
     others = {"fd00::50": "02:00:00:00:00:99"}
@@ -449,7 +493,8 @@ def test_status_shows_vips_and_conflicts(world, monkeypatch):
     at = "1970-01-01T00:01:00.000Z"
     assert row["report"]["virtualAddresses"] == [
         {"address": "10.0.0.50", "since": at, "alsoAt": None},
-        {"address": "fd00::50", "since": at, "alsoAt": "02:00:00:00:00:99"}]
+        {"address": "fd00::50", "since": at, "alsoAt": "02:00:00:00:00:99"},
+    ]
     assert f"address: 10.0.0.50, fd00::50 on {row['name']} since {at}" in describe(other.reply())
     (problem,) = (item for item in other.json()["problems"] if item["code"] == "vip_conflict")
     assert problem["critical"] and problem["problem"].endswith("02:00:00:00:00:99")
@@ -461,7 +506,7 @@ def test_leader_that_is_still_starting_resources_is_a_problem(world, monkeypatch
     probe = StatusProbe(roles(world)[0])
     probe.json()
     world.run(5000)
-    monkeypatch.setattr(time, "time", lambda: 4e9)       # the wall clock jumps
+    monkeypatch.setattr(time, "time", lambda: 4e9)  # the wall clock jumps
     probe.hears_from(*roles(world)[1:])
     assert probe.codes() == ["starting"] and " 5 s" in probe.messages()[0]
     probe.control()
@@ -508,8 +553,12 @@ def test_failures_are_counted_on_every_host_until_they_are_cleared(three):
 
 def test_unhealthy_leader_reports_that_it_keeps_its_resources(three):
     cause = Cause(Reason.UNIT_UNLOADABLE, "a.service")
-    three[0].status.resources = Report(State.RUNNING, eligibility=model.Eligibility.UNHEALTHY, cause=cause,
-                                       problems=(cause, Cause(Reason.CHECK_PENDING)))
+    three[0].status.resources = Report(
+        State.RUNNING,
+        eligibility=model.Eligibility.UNHEALTHY,
+        cause=cause,
+        problems=(cause, Cause(Reason.CHECK_PENDING)),
+    )
     for host in three:
         (problem,) = host.json()["problems"]
         assert problem["code"] == "unit_unloadable" and "keeps its resources" in problem["problem"]
@@ -546,7 +595,7 @@ def test_eligible_hosts_must_have_the_same_resources(three):
         virtual_addresses = (virtual_addresses.parse("10.0.0.50"),)
 
     three[1].status.config = Other
-    three[1].deliver(ipc.LeadCommandReport((ROW,)))        # without --restart, like a cron job
+    three[1].deliver(ipc.LeadCommandReport((ROW,)))  # without --restart, like a cron job
     assert {"vip_differs", "services_differ", "leader_lacks_command"} == set(three[2].codes())
     three[1].deliver(ipc.LeadCommandReport((ROW._replace(restart=True),)))
     assert "commands_differ" in three[2].problems_by_code()
@@ -625,8 +674,10 @@ def test_hung_member_is_not_reported_as_reachable(three, world):
 def test_status_tolerates_concurrent_updates(three, monkeypatch):
     leader, follower, _ = three
     for first in (0, 1):
-        shown = [leader.node.published._replace(drift=drift)
-                 for drift in (None, Drift(7, (follower.node.instance,), ()))]
+        shown = [
+            leader.node.published._replace(drift=drift)
+            for drift in (None, Drift(7, (follower.node.instance,), ()))
+        ]
         reads = itertools.count(first)
         read = property(lambda _, shown=shown, reads=reads: shown[next(reads) % 2], lambda _, value: None)
         monkeypatch.setattr(Status, "latest", read, raising=False)
@@ -687,7 +738,7 @@ def test_member_without_a_report_keeps_its_row(three):
     leader, follower, silent = three
     leader.others = [follower]
     row = leader.row(silent.node)
-    assert row["report"] is None and row["version"] == __version__     # from the handshake
+    assert row["report"] is None and row["version"] == __version__  # from the handshake
     assert row["behind"] == 0
     assert leader.json()["problems"] == []
 
@@ -706,8 +757,11 @@ def lock_warnings(probe, holder, revision):
     """Return the `critical` flag of each stale-lock problem while `holder` has the restart lock."""
     locked = probe.node.published._replace(restart_lock=(holder.encode(), revision))
     probe.status.update(locked, probe.node.state)
-    return [item.critical for item in probe.status.cluster(probe.status.state(), 1.0).problems
-            if item.code.value == "restart_lock_stale"]
+    return [
+        item.critical
+        for item in probe.status.cluster(probe.status.state(), 1.0).problems
+        if item.code.value == "restart_lock_stale"
+    ]
 
 
 def test_restart_lock_held_for_ten_minutes_is_a_warning(three, monkeypatch):
@@ -718,7 +772,7 @@ def test_restart_lock_held_for_ten_minutes_is_a_warning(three, monkeypatch):
     assert lock_warnings(leader, follower.node.address, 7) == []
     monkeypatch.setattr(clock, "now", lambda: start.plus(600 * 10**9))
     assert lock_warnings(leader, follower.node.address, 7) == [False]
-    assert lock_warnings(leader, follower.node.address, 9) == []        # taken again
+    assert lock_warnings(leader, follower.node.address, 9) == []  # taken again
 
 
 def test_member_on_an_older_release_is_not_asked_for_a_report(three):

@@ -79,6 +79,7 @@ def test_p6_vips_are_removed_once_their_process_has_exited_and_the_kernel_has_no
 
     def fail(kernel):
         raise TimeoutError
+
     monkeypatch.setattr(supervisor_channel.RouteSocket, "addresses", fail)
     assert not supervisor_channel.wait_for_vip_removal(wanted, lease_state), "the state is unknown"
     lease_state.close()
@@ -87,13 +88,19 @@ def test_p6_vips_are_removed_once_their_process_has_exited_and_the_kernel_has_no
 def test_resign_returns_if_the_event_loop_is_hung():
     def hangs():
         raise NoLeader("busy")
+
     supervisor_channel.resign(hangs)
 
 
 def test_p6_after_stop_inherits_the_lease_state():
     top = str(TOP)
-    done = subprocess.run([sys.executable, "-c", EXEC_AFTER_STOP], capture_output=True, timeout=20,
-                          check=True, env={**os.environ, "PYTHONPATH": top})
+    done = subprocess.run(
+        [sys.executable, "-c", EXEC_AFTER_STOP],
+        capture_output=True,
+        timeout=20,
+        check=True,
+        env={**os.environ, "PYTHONPATH": top},
+    )
     assert done.stdout.split() == [b"--lease-fd", b"2496"], done.stderr
 
 
@@ -105,6 +112,7 @@ def test_failure_to_execute_after_stop_is_logged(caplog):
 
 
 # --- a hung supervisor
+
 
 @pytest.fixture
 def endpoints(monkeypatch):
@@ -151,8 +159,11 @@ def test_all_threads_are_interrupted_when_the_wall_clock_steps_back(endpoints, m
 
     fake_time = SimpleNamespace(time=wall_clock, monotonic=time.monotonic)
     monkeypatch.setattr(supervisor_channel, "time", fake_time)
-    monkeypatch.setattr(linux, "signal_thread", lambda thread, number: signals.append(
-        (thread, callable(signal.getsignal(number)), len(ahead_s))))
+    monkeypatch.setattr(
+        linux,
+        "signal_thread",
+        lambda thread, number: signals.append((thread, callable(signal.getsignal(number)), len(ahead_s))),
+    )
     before = signal.getsignal(signal.SIGURG)
     waiting = threading.Thread(target=unblock.wait)
     waiting.start()
@@ -163,7 +174,7 @@ def test_all_threads_are_interrupted_when_the_wall_clock_steps_back(endpoints, m
         unblock.set()
         waiting.join()
     assert {(waiting.native_id, True, 0), (threading.get_native_id(), True, 0)} <= set(signals)
-    assert len(signals) == len({thread for thread, _, _ in signals})        # each thread only once
+    assert len(signals) == len({thread for thread, _, _ in signals})  # each thread only once
 
 
 EXITING_THREADS = """
@@ -187,8 +198,9 @@ for _ in range(40):
 
 def test_signaling_exiting_threads_does_not_crash():
     top = os.path.dirname(os.path.dirname(ipc.__file__))
-    done = subprocess.run([sys.executable, "-c", EXITING_THREADS], cwd=top, capture_output=True, timeout=120,
-                          check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", EXITING_THREADS], cwd=top, capture_output=True, timeout=120, check=False
+    )
     assert (done.returncode, done.stderr) == (0, b"")
 
 
@@ -197,8 +209,14 @@ def test_messages_after_a_directive_are_not_lost(monkeypatch):
     ours, theirs = socket.socketpair()
     received = []
     channel = SupervisorChannel(theirs.detach(), lambda message: received.append(type(message)), lambda: None)
-    ours.sendall(b"".join(map(ipc.encode, (ipc.Ping(), ipc.StopNode(), ipc.ReloadStatus(),
-                                           ipc.ResourcesStopped(), ipc.Ping()))))
+    ours.sendall(
+        b"".join(
+            map(
+                ipc.encode,
+                (ipc.Ping(), ipc.StopNode(), ipc.ReloadStatus(), ipc.ResourcesStopped(), ipc.Ping()),
+            )
+        )
+    )
     assert channel.wait(20) is Directive.STOP and received == [ipc.Ping]
     assert channel.wait(20) is Directive.EXIT and received == [ipc.Ping, ipc.ReloadStatus]
     ours.close()
@@ -225,8 +243,11 @@ time.sleep(60)
 def test_p6_node_kills_a_hung_supervisor():
     """It could resume later and run hooks at the same time as another host."""
     top = str(TOP)
-    supervisor = subprocess.Popen([sys.executable, "-c", SUPERVISOR, NODE], stdout=subprocess.PIPE,
-                                  env={**os.environ, "PYTHONPATH": top})
+    supervisor = subprocess.Popen(
+        [sys.executable, "-c", SUPERVISOR, NODE],
+        stdout=subprocess.PIPE,
+        env={**os.environ, "PYTHONPATH": top},
+    )
     with supervisor.stdout:
         assert supervisor.stdout.readline() == b"ORPHANED\n"
     assert supervisor.wait(20) == -signal.SIGKILL

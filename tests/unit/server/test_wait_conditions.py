@@ -25,8 +25,13 @@ class Node:
     """A fake `Status` whose fields the tests change."""
 
     def __init__(self):
-        self.shown = {"state": "FOLLOWER", "leader": H2, "term": 3, "address": "tcp://h1:8089",
-                      "reason": "heard no leader"}
+        self.shown = {
+            "state": "FOLLOWER",
+            "leader": H2,
+            "term": 3,
+            "address": "tcp://h1:8089",
+            "reason": "heard no leader",
+        }
         self.rows = [{"address": H2, "name": "h2", "role": "voter", "problem": None}]
         self.voters = (2, 2)
         self.problem = None
@@ -42,9 +47,15 @@ class Node:
 
     def cluster(self, state, timeout_s):
         self.polls += 1
-        return read_status({"state": self.shown, "members": self.rows, "votersReachable": self.voters[0],
-                            "votersNeeded": self.voters[1],
-                            "problems": [{"problem": self.problem}] if self.problem else []})
+        return read_status(
+            {
+                "state": self.shown,
+                "members": self.rows,
+                "votersReachable": self.voters[0],
+                "votersNeeded": self.voters[1],
+                "problems": [{"problem": self.problem}] if self.problem else [],
+            }
+        )
 
     def wait_for_change(self, timeout_s):
         with self.changed:
@@ -56,8 +67,9 @@ class Node:
             self.changed.notify_all()
 
     def wait(self, timeout_s=0.01, **request):
-        waiter = ConditionWaiter(self, lambda left_s: StateReply(self.confirmed), lambda: self.stopping,
-                                 lambda: self.disconnected)
+        waiter = ConditionWaiter(
+            self, lambda left_s: StateReply(self.confirmed), lambda: self.stopping, lambda: self.disconnected
+        )
         return codec.encode(waiter.wait(codec.decode(WaitRequest, request), timeout_s))
 
     def refusal(self, **request):
@@ -72,19 +84,29 @@ def node():
 
 
 def test_met_condition_returns_immediately(node):
-    for request in ({"for": "leader"}, {"for": "quorum"}, {"for": "state", "states": ["FOLLOWER"]},
-                    {"for": "member", "member": "h2"}, {"for": "member", "member": H2},
-                    {"for": "member", "member": "h2:8089"}):
+    for request in (
+        {"for": "leader"},
+        {"for": "quorum"},
+        {"for": "state", "states": ["FOLLOWER"]},
+        {"for": "member", "member": "h2"},
+        {"for": "member", "member": H2},
+        {"for": "member", "member": "h2:8089"},
+    ):
         reply = node.wait(**request)
         assert (reply["leader"], reply["term"]) == (H2, 3)
 
 
-@pytest.mark.parametrize("fields, reason", [
-    ({"leader": None}, "heard no leader"),
-    ({"leader": None, "reason": ""}, "no known leader"),
-    ({"leader": "tcp://h1:8089", "state": "CANDIDATE"},
-     "this node is elected but not yet promoted (state CANDIDATE)"),
-])
+@pytest.mark.parametrize(
+    "fields, reason",
+    [
+        ({"leader": None}, "heard no leader"),
+        ({"leader": None, "reason": ""}, "no known leader"),
+        (
+            {"leader": "tcp://h1:8089", "state": "CANDIDATE"},
+            "this node is elected but not yet promoted (state CANDIDATE)",
+        ),
+    ],
+)
 def test_wait_for_leader_times_out_with_a_reason(node, fields, reason):
     node.change(**fields)
     assert node.refusal(**{"for": "leader"}) == ("timeout", reason)
@@ -99,11 +121,14 @@ def test_wait_for_quorum_reports_the_problems(node):
     assert node.refusal(**{"for": "quorum"})[1].endswith("waiting for tcp://h2:8089")
 
 
-@pytest.mark.parametrize("row, reason", [
-    ({"problem": "connection refused"}, f"{H2}: connection refused"),
-    ({"role": "learner"}, f"{H2} is a learner"),
-    ({"address": "tcp://h3:1", "name": "h3"}, "h2 is not a member"),
-])
+@pytest.mark.parametrize(
+    "row, reason",
+    [
+        ({"problem": "connection refused"}, f"{H2}: connection refused"),
+        ({"role": "learner"}, f"{H2} is a learner"),
+        ({"address": "tcp://h3:1", "name": "h3"}, "h2 is not a member"),
+    ],
+)
 def test_wait_for_member_requires_a_healthy_voter(node, row, reason):
     node.rows[0].update(row)
     assert node.refusal(**{"for": "member", "member": "h2"}) == ("timeout", reason)
@@ -170,11 +195,20 @@ def test_client_disconnect_ends_the_wait(node):
     assert time.monotonic() - started < 300
 
 
-@pytest.mark.parametrize("request_object", [
-    {}, {"for": "x"}, {"for": ["leader"]}, {"for": "member"}, {"for": "member", "member": 1},
-    {"for": "state"}, {"for": "state", "states": []}, {"for": "state", "states": ["leader"]},
-    {"for": "state", "states": [[]]},
-])
+@pytest.mark.parametrize(
+    "request_object",
+    [
+        {},
+        {"for": "x"},
+        {"for": ["leader"]},
+        {"for": "member"},
+        {"for": "member", "member": 1},
+        {"for": "state"},
+        {"for": "state", "states": []},
+        {"for": "state", "states": ["leader"]},
+        {"for": "state", "states": [[]]},
+    ],
+)
 def test_p9_invalid_condition_is_rejected(node, request_object):
     with pytest.raises(CommandError) as caught:
         handlers = CommandHandlers(None, node, None, None, None, None, None)
@@ -192,5 +226,7 @@ def test_handler_detects_a_client_disconnect(node):
     actions = CommandHandlers(None, node, None, None, None, None, None)
     node.change(leader=None)
     with pytest.raises(CommandError, match="heard no leader"):
-        actions.handle({"action": "wait", "for": "leader", "timeoutMs": 600_000},
-                       UNPRIVILEGED._replace(is_disconnected=lambda: True))
+        actions.handle(
+            {"action": "wait", "for": "leader", "timeoutMs": 600_000},
+            UNPRIVILEGED._replace(is_disconnected=lambda: True),
+        )

@@ -9,13 +9,29 @@ from simulation.profiles import PROFILES, SHORT
 from simulation.series import run_series
 
 # These profiles together cover the most, and get 150 seeds each. `tests/run simulation` runs the full set.
-MAIN_PROFILES = ("bootstrap_races", "connections", "crashes", "disks", "mix", "opposed", "partitions",
-                 "pauses", "reconfiguration", "release", "skewed", "transfers")
+MAIN_PROFILES = (
+    "bootstrap_races",
+    "connections",
+    "crashes",
+    "disks",
+    "mix",
+    "opposed",
+    "partitions",
+    "pauses",
+    "reconfiguration",
+    "release",
+    "skewed",
+    "transfers",
+)
 
 
-@pytest.mark.parametrize("profiles, seeds", [
-    *(pytest.param([name], 150, id=name) for name in MAIN_PROFILES),
-    pytest.param(sorted({*PROFILES}.difference(MAIN_PROFILES)), 3, id="others")])
+@pytest.mark.parametrize(
+    "profiles, seeds",
+    [
+        *(pytest.param([name], 150, id=name) for name in MAIN_PROFILES),
+        pytest.param(sorted({*PROFILES}.difference(MAIN_PROFILES)), 3, id="others"),
+    ],
+)
 def test_p1_p2_p3_p4_p7_hold_in_fixed_seeds(profiles, seeds, capsys):
     status = run_series([name + SHORT for name in profiles], range(1, seeds + 1), os.cpu_count() or 1)
     output = capsys.readouterr().out

@@ -24,7 +24,7 @@ MOVES = {
 }
 
 
-@pytest.mark.parametrize("seed", [1, 2])     # seed 1 has hooks, which stop before the VIP; seed 2 has none
+@pytest.mark.parametrize("seed", [1, 2])  # seed 1 has hooks, which stop before the VIP; seed 2 has none
 def test_p6_switchover_moves_vip_within_half_a_second(seed):
     with scaled():
         world = World(PROFILES["vips"]._replace(sizes=(3,)), seed)

@@ -31,10 +31,15 @@ def bootstrapped(size):
 
 def wait_for_all(world):
     """Run until the cluster is fully connected, has one leader, and all logs are equal."""
+
     def has_converged():
         processes = [host.process for host in world.hosts]
-        return (len(leaders(world)) == 1 and len({process.machine.durable for process in processes}) == 1
-                and all(len(process.connections) == len(processes) - 1 for process in processes))
+        return (
+            len(leaders(world)) == 1
+            and len({process.machine.durable for process in processes}) == 1
+            and all(len(process.connections) == len(processes) - 1 for process in processes)
+        )
+
     assert world.run_until(world.now + 5_000 * MS, has_converged)
 
 
@@ -48,8 +53,10 @@ def addresses(world, pairs):
 
 def has_a_hub(size, cut):
     """Return True if some node has two-way connectivity to a majority, counting itself."""
+
     def sees(one, other):
         return one == other or not {(one, other), (other, one)} & set(cut)
+
     return any(sum(sees(one, other) for other in range(size)) > size // 2 for one in range(size))
 
 

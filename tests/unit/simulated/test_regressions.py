@@ -11,35 +11,36 @@ from raftctl.raft import leader
 
 # "Simulator:" marks a bug in the simulator rather than in raftctl.
 REGRESSIONS = (
-    ("checks", 44), ("checks", 112),   # a leader hook started under a record whose stop had failed
-    ("bootstrap_races", 127),          # a node distrusted a leader that had dialed it before joining
+    ("checks", 44),
+    ("checks", 112),  # a leader hook started under a record whose stop had failed
+    ("bootstrap_races", 127),  # a node distrusted a leader that had dialed it before joining
     # Manual and automatic bootstrap raced, and a node followed the wrong leader over an old connection.
     ("bootstrap_races", 1063),
     ("bootstrap_races", 4605),
     ("bootstrap_races", 4807),
     ("bootstrap_races", 6256),
     ("bootstrap_races", 8032),
-    ("takeover", 21),                  # a node restart canceled `follower` retries, so the stop hung
-    ("slow_hooks", 90),                # a leader that was frozen while waiting mistook that for silence
-    ("transfers", 9329),               # a stale-term rejection counted as an ack in the node's later term
-    ("moves-short", 20003),            # a member was mistaken for a copy, as another had its old address
-    ("requests-short", 1),             # a reelected leader lost track of a request whose entry it overwrote
-    ("reconfiguration", 5836),         # a removed leader leaked forwarded requests
-    ("operations", 5698),              # recover did not probe a survivor that was missing from the local log
-    ("operations", 5306),              # recover probed a moved survivor only at its old address
-    ("bootstrap_races", 4016),         # Simulator: bootstrapped while the only host with entry 1 was down
+    ("takeover", 21),  # a node restart canceled `follower` retries, so the stop hung
+    ("slow_hooks", 90),  # a leader that was frozen while waiting mistook that for silence
+    ("transfers", 9329),  # a stale-term rejection counted as an ack in the node's later term
+    ("moves-short", 20003),  # a member was mistaken for a copy, as another had its old address
+    ("requests-short", 1),  # a reelected leader lost track of a request whose entry it overwrote
+    ("reconfiguration", 5836),  # a removed leader leaked forwarded requests
+    ("operations", 5698),  # recover did not probe a survivor that was missing from the local log
+    ("operations", 5306),  # recover probed a moved survivor only at its old address
+    ("bootstrap_races", 4016),  # Simulator: bootstrapped while the only host with entry 1 was down
     ("bootstrap_races-short", 20062),  # Simulator: bootstrapped while an existing cluster was down
-    ("disks", 525),                    # Simulator: kept writing a snapshot after the disk had failed
-    ("disks", 724),                    # Simulator: scheduled failures for two of three disks
-    ("reconfiguration", 3396),         # Simulator: a cut dropped a frame from the middle of a stream
-    ("reconfiguration", 7985),         # Simulator: checked a commit against the next configuration
-    ("reconfiguration", 8256),         # the same
-    ("reconfiguration", 1774),         # Simulator: wiped two of four hosts, relying on an uncommitted removal
-    ("mix", 2574),                     # Simulator: did not wait for a host that started after healing
-    ("transfers", 9336),               # Simulator: confused an entry's term with the term of its commit
-    ("operations", 51620),             # Simulator: did not expect recover to find the write in flight
-    ("operations", 54036),             # the same
-    ("operations", 51750),             # Simulator: wiped the only member because a removed one rejected it
+    ("disks", 525),  # Simulator: kept writing a snapshot after the disk had failed
+    ("disks", 724),  # Simulator: scheduled failures for two of three disks
+    ("reconfiguration", 3396),  # Simulator: a cut dropped a frame from the middle of a stream
+    ("reconfiguration", 7985),  # Simulator: checked a commit against the next configuration
+    ("reconfiguration", 8256),  # the same
+    ("reconfiguration", 1774),  # Simulator: wiped two of four hosts, relying on an uncommitted removal
+    ("mix", 2574),  # Simulator: did not wait for a host that started after healing
+    ("transfers", 9336),  # Simulator: confused an entry's term with the term of its commit
+    ("operations", 51620),  # Simulator: did not expect recover to find the write in flight
+    ("operations", 54036),  # the same
+    ("operations", 51750),  # Simulator: wiped the only member because a removed one rejected it
 )
 
 
@@ -58,8 +59,9 @@ def test_suspended_host_does_not_spin_on_its_stopped_clock():
 
 
 # Profiles with their own checkers do not check commits.
-ORDINARY = [name for name, profile in PROFILES.items()
-            if profile.bootstrap not in (("apart",), ("restored",))]
+ORDINARY = [
+    name for name, profile in PROFILES.items() if profile.bootstrap not in (("apart",), ("restored",))
+]
 ORDINARY.sort(key=lambda name: PROFILES[name].seed_label or name)
 
 

@@ -76,9 +76,10 @@ def test_p3_power_cut_at_any_operation_loses_no_acknowledged_write(seed):
         except Died:
             died = True
         found = recovered(disk.power_cut(coins(repr((seed, nth)))))
-        assert [each.index for each in found.entries][:len(acknowledged)] == acknowledged, nth
+        assert [each.index for each in found.entries][: len(acknowledged)] == acknowledged, nth
         assert found.hard_state.term >= len(acknowledged)
         return not died
+
     assert repeat_until_complete(attempt) > 12
 
 
@@ -96,6 +97,7 @@ def test_p3_recovery_syncs_directory_entries_left_by_a_killed_process():
         run(second, (1, 2), acknowledged)
         assert [each.index for each in recovered(second.power_cut()).entries] == acknowledged, nth
         return not died
+
     repeat_until_complete(attempt)
 
 
@@ -112,6 +114,7 @@ def test_5_1_recovered_state_is_durable_even_if_it_was_never_synced():
         seen = recovered(second)
         assert recovered(second.power_cut())[:2] == seen[:2], nth
         return not died
+
     repeat_until_complete(attempt)
 
 
@@ -127,14 +130,16 @@ def test_5_1_recovery_after_a_failed_sync_bypasses_the_cache():
             failed = True
         second = disk.restarted()
         seen = recovered(second)
-        assert [each.index for each in seen.entries][:len(acknowledged)] == acknowledged
+        assert [each.index for each in seen.entries][: len(acknowledged)] == acknowledged
         assert recovered(second.power_cut())[:2] == seen[:2], nth
         return not failed
+
     repeat_until_complete(attempt)
 
 
 def test_p4_term_is_readable_after_a_kill_at_any_operation():
     """Includes a kill between a segment's header and its first record."""
+
     def attempt(nth):
         disk = FakeDisk()
         acknowledged = []
@@ -148,6 +153,7 @@ def test_p4_term_is_readable_after_a_kill_at_any_operation():
         term = read_term(DATA + "/log", "n1", disk.restarted())
         assert len(acknowledged) <= term <= len(acknowledged) + 1, nth
         return not died
+
     repeat_until_complete(attempt)
 
 
@@ -173,7 +179,7 @@ def test_zeroed_first_sector_is_corruption_if_records_follow(monkeypatch):
     disk = FakeDisk()
     run(disk, (1, 2, 3, 4), [])
     file = disk.names_now[DATA + "/log/0000000001"]
-    starts = [at for at in range(SECTOR, len(file.cached), 16) if file.cached[at:at + 4] == b"btch"]
+    starts = [at for at in range(SECTOR, len(file.cached), 16) if file.cached[at : at + 4] == b"btch"]
     for number, at in enumerate(starts, 1):
         data = bytearray(file.cached)
         end = at - at % SECTOR + SECTOR
@@ -191,7 +197,7 @@ def test_missing_log_or_instance_is_rejected_without_changes():
     segment = disk.names_now.pop(DATA + "/log/0000000001")
     with pytest.raises(DiskError, match="log is missing"):
         Wal.open(DATA + "/log", "n1", disk, must_exist=True)
-    assert disk.names(DATA + "/log") == ["0000000002"]      # preallocated and empty
+    assert disk.names(DATA + "/log") == ["0000000002"]  # preallocated and empty
     disk.names_now[DATA + "/log/0000000001"] = segment
     del disk.names_now[DATA + "/instance"]
     with pytest.raises(DiskError, match='instance: is missing, but "log" is not empty'):
@@ -202,8 +208,7 @@ def test_missing_log_or_instance_is_rejected_without_changes():
 def test_snapshots_without_an_instance_are_rejected_and_kept():
     disk = FakeDisk(("/", "/var", DATA, DATA + "/snapshots"))
     disk.close(disk.open(DATA + "/snapshots/x", os.O_CREAT))
-    with pytest.raises(
-            DiskError, match='instance: is missing, but "snapshots" is not empty'):
+    with pytest.raises(DiskError, match='instance: is missing, but "snapshots" is not empty'):
         recovered(disk)
     assert disk.names(DATA + "/snapshots") == ["x"]
 
@@ -228,6 +233,7 @@ def test_p7_interrupted_removal_leaves_the_old_node_or_a_fresh_one(seed):
         held = (again.identity.instance, again.identity.incarnation, len(found.entries), len(marks))
         assert held in (("n1", 2, 2, 1), ("n2", 1, 0, 0)), (nth, held)
         return not died
+
     repeat_until_complete(attempt)
 
 

@@ -28,8 +28,9 @@ from raftctl.util.errors import DiskError, DiskFull, Malformed, NotAllowed, Usag
 
 def opened(path, **options):
     counter = itertools.count(len(os.listdir(path)) if os.path.isdir(path) else 0)
-    return open_directory(str(path), new_instance=lambda: f"i{next(counter)}-{os.urandom(4).hex()}",
-                          **options)
+    return open_directory(
+        str(path), new_instance=lambda: f"i{next(counter)}-{os.urandom(4).hex()}", **options
+    )
 
 
 def test_p7_restart_increments_the_incarnation_and_keeps_the_instance(tmp_path):
@@ -243,16 +244,37 @@ NO_INSTANCE = DirectoryIdentity("", "", 1, "", 1, 1)
 NEVER_STARTED = DirectoryIdentity("", "n", 0, "", 1, 1)
 
 
-@pytest.mark.parametrize("content, message", [
-    (b"", "is damaged"), (b"[", "is damaged"), (b"{}", "is damaged"), (b"[" * 100000, "is damaged"),
-    (b"[]", "is damaged"), (b"\xff", "is damaged"), (b'{"format": true}', "is damaged"),
-    (json.dumps({"format": 9}).encode(), "unsupported format 9.*upgrade raftctl$"),
-    (json.dumps({"format": 1, "cluster_id": "", "instance": "n", "incarnation": 1, "boot_id": "",
-                 "lock_device": 1, "lock_inode": 1, "removed": False}).encode(),
-     "unsupported format 1.*no release uses.*raftctl help aside"),
-    (encode_identity(NO_INSTANCE), "is damaged"), (encode_identity(NEVER_STARTED), "is damaged"),
-    (datadir._as_json({"format": 2, "instance": "n", "incarnation": 1}), "is damaged .*cluster_id"),
-])
+@pytest.mark.parametrize(
+    "content, message",
+    [
+        (b"", "is damaged"),
+        (b"[", "is damaged"),
+        (b"{}", "is damaged"),
+        (b"[" * 100000, "is damaged"),
+        (b"[]", "is damaged"),
+        (b"\xff", "is damaged"),
+        (b'{"format": true}', "is damaged"),
+        (json.dumps({"format": 9}).encode(), "unsupported format 9.*upgrade raftctl$"),
+        (
+            json.dumps(
+                {
+                    "format": 1,
+                    "cluster_id": "",
+                    "instance": "n",
+                    "incarnation": 1,
+                    "boot_id": "",
+                    "lock_device": 1,
+                    "lock_inode": 1,
+                    "removed": False,
+                }
+            ).encode(),
+            "unsupported format 1.*no release uses.*raftctl help aside",
+        ),
+        (encode_identity(NO_INSTANCE), "is damaged"),
+        (encode_identity(NEVER_STARTED), "is damaged"),
+        (datadir._as_json({"format": 2, "instance": "n", "incarnation": 1}), "is damaged .*cluster_id"),
+    ],
+)
 def test_p9_invalid_instance_file_is_rejected_and_kept(tmp_path, content, message):
     path = tmp_path / "data"
     path.mkdir()
@@ -316,15 +338,25 @@ class _Failing(Files):
 
 
 @pytest.mark.parametrize("operation", ["make", "lock", "instance"])
-@pytest.mark.parametrize("code, is_root, error", [
-    (errno.EACCES, False, UsageError), (errno.EPERM, False, UsageError),
-    (errno.EACCES, True, DiskError), (errno.EPERM, True, DiskError),
-    (errno.ENOTDIR, True, UsageError), (errno.ENOENT, True, UsageError), (errno.ELOOP, True, UsageError),
-    (errno.ENAMETOOLONG, True, UsageError),
-    (errno.EROFS, False, DiskError), (errno.EIO, False, DiskError), (errno.ENOSPC, False, DiskError),
-])
+@pytest.mark.parametrize(
+    "code, is_root, error",
+    [
+        (errno.EACCES, False, UsageError),
+        (errno.EPERM, False, UsageError),
+        (errno.EACCES, True, DiskError),
+        (errno.EPERM, True, DiskError),
+        (errno.ENOTDIR, True, UsageError),
+        (errno.ENOENT, True, UsageError),
+        (errno.ELOOP, True, UsageError),
+        (errno.ENAMETOOLONG, True, UsageError),
+        (errno.EROFS, False, DiskError),
+        (errno.EIO, False, DiskError),
+        (errno.ENOSPC, False, DiskError),
+    ],
+)
 def test_bad_path_is_a_usage_error_and_a_bad_disk_is_a_disk_error(
-        tmp_path, monkeypatch, operation, code, is_root, error):
+    tmp_path, monkeypatch, operation, code, is_root, error
+):
     monkeypatch.setattr(os, "geteuid", lambda: 0 if is_root else 1000)
     with pytest.raises(error) as caught:
         opened(tmp_path / "data", files=_Failing(operation, code))
@@ -363,8 +395,17 @@ def test_p8_untrusted_journal_reads_as_empty(tmp_path):
     assert read_journal(str(tmp_path)) == ""
 
 
-@pytest.mark.parametrize("fields", [{"instance": "\ud800"}, {"instance": "n" * 65}, {"cluster_id": "\ud800"},
-                                    {"boot_id": "\ud800"}, {"incarnation": 2**64}], ids=ascii)
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"instance": "\ud800"},
+        {"instance": "n" * 65},
+        {"cluster_id": "\ud800"},
+        {"boot_id": "\ud800"},
+        {"incarnation": 2**64},
+    ],
+    ids=ascii,
+)
 def test_identity_with_a_valid_checksum_and_an_impossible_value_is_malformed(fields):
     with pytest.raises(Malformed):
         decode_identity(encode_identity(DirectoryIdentity("c1", "n1", 3, "boot", 1, 2)._replace(**fields)))

@@ -43,13 +43,16 @@ def test_origin_round_trips_and_a_corrupt_one_reads_as_none(tmp_path):
     assert read_origin(str(tmp_path)) is None
 
 
-@pytest.mark.parametrize(("origin", "data", "name", "is_found"), [
-    (Origin(FILE, OLD), True, "8090", True),
-    (Origin(FILE, NEW), True, "8090", False),           # still configured
-    (Origin("/etc/other.json", OLD), True, "8090", False),
-    (Origin(FILE, OLD), False, "8090", False),
-    (Origin(FILE, OLD), True, "mine", False),           # a custom name does not depend on the port
-])
+@pytest.mark.parametrize(
+    ("origin", "data", "name", "is_found"),
+    [
+        (Origin(FILE, OLD), True, "8090", True),
+        (Origin(FILE, NEW), True, "8090", False),  # still configured
+        (Origin("/etc/other.json", OLD), True, "8090", False),
+        (Origin(FILE, OLD), False, "8090", False),
+        (Origin(FILE, OLD), True, "mine", False),  # a custom name does not depend on the port
+    ],
+)
 def test_only_data_from_the_same_config_file_is_orphaned(tmp_path, origin, data, name, is_found):
     path = make_data_dir(tmp_path / "8089", origin, data=data)
     found = find_orphaned(str(tmp_path / name), FILE, [NEW])
@@ -88,7 +91,7 @@ def test_directory_in_use_is_not_renamed(tmp_path):
     with pytest.raises(NotAllowed):
         rename_directory(former.path, str(tmp_path / "8090"))
     former.close()
-    (tmp_path / "8090").mkdir()         # systemd creates it before the start
+    (tmp_path / "8090").mkdir()  # systemd creates it before the start
     rename_directory(former.path, str(tmp_path / "8090"))
     renamed = open_directory(str(tmp_path / "8090"), new_instance=lambda: "i2")
     assert (renamed.identity.instance, renamed.identity.incarnation, renamed.same_lock) == ("i1", 2, True)

@@ -62,8 +62,14 @@ def test_intact_directory_is_not_modified(running):
     assert os.stat(path / "instance").st_ino == before
 
 
-@pytest.mark.parametrize("tamper", [os.unlink, lambda path: path.write_bytes(b""),
-                                  lambda path: path.write_bytes(path.read_bytes().replace(b"c1", b"c2"))])
+@pytest.mark.parametrize(
+    "tamper",
+    [
+        os.unlink,
+        lambda path: path.write_bytes(b""),
+        lambda path: path.write_bytes(path.read_bytes().replace(b"c1", b"c2")),
+    ],
+)
 def test_p7_a_deleted_or_modified_instance_file_is_restored(running, tamper):
     path, _, _, watch = running
     content = (path / "instance").read_bytes()
@@ -81,11 +87,14 @@ def test_p3_lost_segment_stops_the_node(running, tamper, number):
     assert len(names) > 3
     tamper(path / "log" / name)
     if tamper is replace and number == "first":
-        watch.check()       # some file systems renumber closed files
+        watch.check()  # some file systems renumber closed files
         return
     os.unlink(path / "instance")
-    with pytest.raises(DiskError, match=f"{name}: was removed or replaced.*if the other members have a "
-                                        "leader .*it may be the last copy"):
+    with pytest.raises(
+        DiskError,
+        match=f"{name}: was removed or replaced.*if the other members have a "
+        "leader .*it may be the last copy",
+    ):
         watch.check()
     assert not os.path.exists(path / "instance")
 

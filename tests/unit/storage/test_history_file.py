@@ -39,17 +39,27 @@ def at(second, event):
 
 
 def test_late_exit_entry_is_moved_into_time_order(path):
-    append_entries(path, [at(7, "elected"), at(1, "leading"), at(4, "started"), at(5, "elected"),
-                              at(3, "exited")])
+    append_entries(
+        path, [at(7, "elected"), at(1, "leading"), at(4, "started"), at(5, "elected"), at(3, "exited")]
+    )
     # The clock was set back before "leading".
     assert [(found.time[18], found.event.value) for found in read(path, 9)] == [
-        ("7", "elected"), ("1", "leading"), ("3", "exited"), ("4", "started"), ("5", "elected")]
+        ("7", "elected"),
+        ("1", "leading"),
+        ("3", "exited"),
+        ("4", "started"),
+        ("5", "elected"),
+    ]
 
 
 def test_exit_entry_does_not_move_past_a_clock_step(path):
     append_entries(path, [at(7, "started"), at(8, "leading"), at(4, "started"), at(3, "exited")])
     assert [(found.time[18], found.event.value) for found in read(path, 9)] == [
-        ("7", "started"), ("8", "leading"), ("3", "exited"), ("4", "started")]
+        ("7", "started"),
+        ("8", "leading"),
+        ("3", "exited"),
+        ("4", "started"),
+    ]
 
 
 def test_torn_tail_loses_only_one_entry(path):
@@ -66,8 +76,14 @@ def test_torn_tail_loses_only_one_entry(path):
 
 def test_invalid_lines_are_skipped(path):
     with open(path, "wb") as file:
-        file.write(b"\0" * 100 + b"\n[1]\n{}\n" + b'{"time": 1, "event": "x"}\n' + b"[" * 100_000 + b"\n"
-                   + history_file._line(entry(7)))
+        file.write(
+            b"\0" * 100
+            + b"\n[1]\n{}\n"
+            + b'{"time": 1, "event": "x"}\n'
+            + b"[" * 100_000
+            + b"\n"
+            + history_file._line(entry(7))
+        )
     assert terms(path) == [7]
 
 

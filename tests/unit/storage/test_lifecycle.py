@@ -56,7 +56,7 @@ def assert_appendable(wal, found, disk):
     wal.maintain()
     again = opened(disk)[2]
     assert again.entries[-1] == more and again.hard_state == HardState(90)
-    assert again.entries[:-1] == found.entries[len(found.entries) - len(again.entries) + 1:]
+    assert again.entries[:-1] == found.entries[len(found.entries) - len(again.entries) + 1 :]
 
 
 def test_workload_compacts_the_log_and_keeps_two_snapshots():

@@ -21,8 +21,19 @@ from raftctl.storage.snapshots import encode as encode_snapshot
 from raftctl.storage.snapshots import name_of
 from raftctl.util.errors import REJOIN_HINT, NotAllowed, RaftctlError, UsageError
 
-MUTATING = ("write", "sync", "allocate", "try_lock", "truncate", "make_directory", "rename", "unlink",
-            "remove_directory", "sync_directory", "write_atomic")
+MUTATING = (
+    "write",
+    "sync",
+    "allocate",
+    "try_lock",
+    "truncate",
+    "make_directory",
+    "rename",
+    "unlink",
+    "remove_directory",
+    "sync_directory",
+    "write_atomic",
+)
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +46,8 @@ def small_segments(monkeypatch):
 def mark(index, term, size):
     """Like `disk_lifecycle.mark`, but with a valid configuration."""
     return SnapshotMark(
-        Position(term, index), 1, encode(configuration("c1", [Member("n1", "tcp://h1:1", True)])), size)
+        Position(term, index), 1, encode(configuration("c1", [Member("n1", "tcp://h1:1", True)])), size
+    )
 
 
 def fresh():
@@ -85,7 +97,11 @@ class Checked(Workload):
         assert found.damage == []
         _, snapshots, recovered = opened(self.disk.power_cut(), must_exist=True)
         assert (surveyed, found.log.base, found.log.hard_state, found.log.memory) == (
-            list(recovered.entries), recovered.base, recovered.hard_state, recovered.memory)
+            list(recovered.entries),
+            recovered.base,
+            recovered.hard_state,
+            recovered.memory,
+        )
         assert found.log.last == (surveyed[-1].position if surveyed else found.log.base)
         assert [one.mark for one in found.snapshots if one.mark] == list(reversed(snapshots.marks))
 
@@ -104,7 +120,7 @@ def change(disk, name, at, value):
     file = disk.names_now[f"{DATA}/{name}"]
     if isinstance(value, int):
         value = bytes([file.cached[at] ^ value])
-    file.cached[at:at + len(value)] = value
+    file.cached[at : at + len(value)] = value
     file.stored[:] = file.cached
 
 
@@ -121,8 +137,8 @@ def test_valid_prefix_is_reported_after_any_bit_flip():
     end = read_only_survey(disk)[0].segments[0].used
     for at in at_every_byte(disk, "log/0000000001"):
         found, surveyed = read_only_survey(disk)
-        assert surveyed == list(written[:len(surveyed)])
-        if at >= end:       # preallocated zeros
+        assert surveyed == list(written[: len(surveyed)])
+        if at >= end:  # preallocated zeros
             assert len(surveyed) == 6
             continue
         assert len(surveyed) < 6
@@ -137,7 +153,12 @@ def test_segments_after_the_damage_are_not_read():
     change(disk, "log/0000000002", 512 + 500, 1)
     found, surveyed = read_only_survey(disk)
     assert [one.state.value for one in found.segments] == [
-        "valid", "damaged", "unread", "unread", "preallocated"]
+        "valid",
+        "damaged",
+        "unread",
+        "unread",
+        "preallocated",
+    ]
     assert surveyed == list(entries(1, len(surveyed), 1)) and found.segments[0].last <= len(surveyed) < 8
     assert [(fault.path[-2:], fault.offset is not None) for fault in found.damage] == [("02", True)]
 
@@ -148,7 +169,7 @@ def test_missing_segment_is_reported_with_the_entries_before_it(gone, left):
     disk.unlink(f"{DATA}/log/000000000{gone}")
     found, surveyed = read_only_survey(disk)
     message = [str(fault) for fault in found.damage]
-    if gone == 1:       # the log now starts after entry 4, with no snapshot
+    if gone == 1:  # the log now starts after entry 4, with no snapshot
         assert surveyed == list(entries(5, 14, 1)) and "no valid snapshot" in message[0]
         return
     assert surveyed == list(entries(1, left, 1)) and "missing from the middle" in message[0], message
@@ -179,9 +200,10 @@ def test_damaged_snapshot_does_not_affect_the_other():
 
 
 def test_gap_between_snapshot_and_log_is_damage():
-    disk, _ = filled({"entries": entries(1, 2, 1)},
-                     {"base": Position(1, 60), "entries": entries(61, 62, 1),
-                      "chunk": Chunk(mark(60, 1, 0), 0, b"")})
+    disk, _ = filled(
+        {"entries": entries(1, 2, 1)},
+        {"base": Position(1, 60), "entries": entries(61, 62, 1), "chunk": Chunk(mark(60, 1, 0), 0, b"")},
+    )
     found, surveyed = read_only_survey(disk)
     assert (surveyed, found.damage, found.log.base) == (list(entries(61, 62, 1)), [], Position(1, 60))
     disk.unlink(f"{DATA}/snapshots/{found.snapshots[0].name}")
@@ -191,24 +213,45 @@ def test_gap_between_snapshot_and_log_is_damage():
 
 def test_unknown_and_unfinished_files_are_reported():
     disk, _ = filled({"entries": entries(1, 2, 1)})
-    for name in ("log/notes", "snapshots/notes", "snapshots/1.own", "snapshots/1.part",
-                 "snapshots/1.damaged"):
+    for name in (
+        "log/notes",
+        "snapshots/notes",
+        "snapshots/1.own",
+        "snapshots/1.part",
+        "snapshots/1.damaged",
+    ):
         disk.write_atomic(f"{DATA}/{name}", b"?")
     found, surveyed = read_only_survey(disk)
     assert [fault.path for fault in found.damage] == [DATA + "/snapshots/notes", DATA + "/log/notes"]
     assert [one.state.value for one in found.snapshots] == [
-        "quarantined", "unfinished", "unfinished", "damaged"]
+        "quarantined",
+        "unfinished",
+        "unfinished",
+        "damaged",
+    ]
     assert surveyed == list(entries(1, 2, 1))
 
 
-@pytest.mark.parametrize("name, at, value, message", [
-    ("instance", 0,
-     encode_identity(DirectoryIdentity("c1", "n1", 3, "boot", 1, 2)).replace(b'"format": 2', b'"format": 1'),
-     "instance: unsupported format 1 (expected 2); no release uses this format"),
-    ("log/0000000001", 16, b"\0\0\0\x01", "unsupported format 1 (expected 3)"),
-    ("snapshots/00000000000000000001-00000000000000000001", 16, b"\0\0\0\x09",
-     "unsupported format 9 (expected 1)"),
-])
+@pytest.mark.parametrize(
+    "name, at, value, message",
+    [
+        (
+            "instance",
+            0,
+            encode_identity(DirectoryIdentity("c1", "n1", 3, "boot", 1, 2)).replace(
+                b'"format": 2', b'"format": 1'
+            ),
+            "instance: unsupported format 1 (expected 2); no release uses this format",
+        ),
+        ("log/0000000001", 16, b"\0\0\0\x01", "unsupported format 1 (expected 3)"),
+        (
+            "snapshots/00000000000000000001-00000000000000000001",
+            16,
+            b"\0\0\0\x09",
+            "unsupported format 9 (expected 1)",
+        ),
+    ],
+)
 def test_unsupported_format_is_reported(name, at, value, message):
     disk, snapshots = filled({"entries": entries(1, 2, 1)})
     writer = snapshots.begin(mark(1, 1, 5))
@@ -227,6 +270,7 @@ def test_unreadable_file_is_damage(name):
         if path == f"{DATA}/{name}":
             raise OSError(5, "Input/output error")
         return FakeDisk.open(disk, path, flags, mode)
+
     disk.open = refuse
     found = survey(DATA, disk)
     assert [fault.path for fault in found.damage] == [f"{DATA}/{name}"]
@@ -247,6 +291,7 @@ def test_permission_error_is_not_damage(name):
         def authorize(self, path):
             if path == self.refused:
                 raise PermissionError(13, "Permission denied")
+
     disk, _ = filled({"entries": entries(1, 2, 1)})
     disk.write_atomic(DATA + "/lock", b"1\n")
     disk.__class__ = Refusing
@@ -270,8 +315,9 @@ def test_missing_log_of_a_cluster_member_is_damage():
 
 def test_data_being_removed_is_not_checked():
     disk, _ = filled({"entries": entries(1, 14, 1)})
-    disk.write_atomic(DATA + "/instance",
-                      encode_identity(DirectoryIdentity("c1", "n1", 3, "boot", 1, 2), removed=True))
+    disk.write_atomic(
+        DATA + "/instance", encode_identity(DirectoryIdentity("c1", "n1", 3, "boot", 1, 2), removed=True)
+    )
     disk.unlink(DATA + "/log/0000000001")
     found, surveyed = read_only_survey(disk)
     assert (found.is_being_removed, found.damage, surveyed) == (True, [], [])
@@ -282,13 +328,17 @@ def test_data_being_removed_is_not_checked():
 
 def test_path_that_is_not_a_data_directory_is_a_usage_error(tmp_path):
     (tmp_path / "file").write_bytes(b"")
-    (tmp_path / "log").mkdir()              # like /var/log
+    (tmp_path / "log").mkdir()  # like /var/log
     (tmp_path / "log" / "syslog").write_bytes(b"")
     (tmp_path / "lock").mkdir()
     (tmp_path / "empty").mkdir()
-    for name, message in (("", "not a data directory"), ("empty", "not a data directory"),
-                          ("file", "not a directory"), ("nowhere", "no such directory"),
-                          ("file/below", "not a directory")):
+    for name, message in (
+        ("", "not a data directory"),
+        ("empty", "not a data directory"),
+        ("file", "not a directory"),
+        ("nowhere", "no such directory"),
+        ("file/below", "not a directory"),
+    ):
         with pytest.raises(UsageError, match=message):
             survey(str(tmp_path / name))
 
@@ -298,9 +348,11 @@ def test_io_error_while_listing_is_not_a_usage_error():
 
     def refuse(path):
         raise OSError(5, "Input/output error")
+
     disk.names = refuse
-    with pytest.raises(RaftctlError, match="^/var/data: input/output error while reading; see the kernel"
-                       ) as raised:
+    with pytest.raises(
+        RaftctlError, match="^/var/data: input/output error while reading; see the kernel"
+    ) as raised:
         survey(DATA, disk)
     assert raised.value.exit_status == 1
 
@@ -318,17 +370,20 @@ def test_lock_holder_is_read_from_proc_locks(tmp_path):
     assert find_holder(Files(), path) == LockHolder(False, None)
 
 
-@pytest.mark.parametrize("table, expected", [
-    ("1: FLOCK  ADVISORY  WRITE 77 {file_id} 0 EOF\n", LockHolder(True, 77)),
-    ("1: FLOCK  ADVISORY  WRITE 0 {file_id} 0 EOF\n", LockHolder(True, None)),
-    ("1: FLOCK  ADVISORY  WRITE 77 ff:ff:{inode} 0 EOF\n", LockHolder(True, 77)),     # btrfs
-    ("1: FLOCK  ADVISORY  WRITE 78 ff:ff:{inode} 0 EOF\n", LockHolder(False, None)),
-    ("1: POSIX  ADVISORY  WRITE 77 {file_id} 0 EOF\n", LockHolder(False, None)),
-    ("1: -> FLOCK  ADVISORY  WRITE 77 {file_id} 0 EOF\n", LockHolder(False, None)),
-    ("1: FLOCK\n", LockHolder(False, None)),
-    ("", LockHolder(False, None)),
-    (None, LockHolder(None, None)),
-])
+@pytest.mark.parametrize(
+    "table, expected",
+    [
+        ("1: FLOCK  ADVISORY  WRITE 77 {file_id} 0 EOF\n", LockHolder(True, 77)),
+        ("1: FLOCK  ADVISORY  WRITE 0 {file_id} 0 EOF\n", LockHolder(True, None)),
+        ("1: FLOCK  ADVISORY  WRITE 77 ff:ff:{inode} 0 EOF\n", LockHolder(True, 77)),  # btrfs
+        ("1: FLOCK  ADVISORY  WRITE 78 ff:ff:{inode} 0 EOF\n", LockHolder(False, None)),
+        ("1: POSIX  ADVISORY  WRITE 77 {file_id} 0 EOF\n", LockHolder(False, None)),
+        ("1: -> FLOCK  ADVISORY  WRITE 77 {file_id} 0 EOF\n", LockHolder(False, None)),
+        ("1: FLOCK\n", LockHolder(False, None)),
+        ("", LockHolder(False, None)),
+        (None, LockHolder(None, None)),
+    ],
+)
 def test_proc_locks_parsing(tmp_path, table, expected):
     lock = tmp_path / "lock"
     lock.write_text("77\n")
@@ -345,8 +400,9 @@ def test_concurrent_write_is_not_damage(monkeypatch):
 
     def holder(*_):
         calls.append(1)
-        change(disk, "log/0000000001", 600, int(len(calls) < 3))      # corrupt only on the first read
-        return LockHolder(False, None)      # as for a node in a container
+        change(disk, "log/0000000001", 600, int(len(calls) < 3))  # corrupt only on the first read
+        return LockHolder(False, None)  # as for a node in a container
+
     monkeypatch.setattr(reader, "find_holder", holder)
     assert (survey(DATA, disk).damage, len(calls)) == ([], 2)
 
@@ -370,6 +426,7 @@ def test_concurrent_segment_removal_is_not_damage():
         if path == DATA + "/log" and not gone:
             gone.append(disk.unlink(DATA + "/log/0000000001"))
         return found
+
     disk.names = names
     found = survey(DATA, disk)
     assert (found.damage, found.log.entries) == ([], list(entries(5, 14, 1)))

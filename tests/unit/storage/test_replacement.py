@@ -50,8 +50,17 @@ class Dying(Files):
         self.count = 0
         self._at = at
         self._code = code
-        for name in ("write", "sync", "allocate", "make_directory", "sync_directory", "write_atomic",
-                     "rename", "unlink", "remove_directory"):
+        for name in (
+            "write",
+            "sync",
+            "allocate",
+            "make_directory",
+            "sync_directory",
+            "write_atomic",
+            "rename",
+            "unlink",
+            "remove_directory",
+        ):
             setattr(self, name, self._counted(getattr(UNSYNCED, name)))
 
     def _counted(self, operation):
@@ -62,6 +71,7 @@ class Dying(Files):
             if self.count == self._at:
                 raise Killed
             return operation(*given)
+
         return run
 
 

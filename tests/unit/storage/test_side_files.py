@@ -25,8 +25,19 @@ from raftctl.storage.side_files import (
 from raftctl.storage.wal import Wal
 from raftctl.util.errors import DiskError
 
-DAMAGE = [b"", b"\0" * 100, b"\xff\xfe", b"[" * 100_000, b"x" * (side_files.LIMIT + 1),
-          b"tcp://h1:8089\n", b"{}", b"[1]", b"tcp://h1\nn1\n", "a directory", "a fifo"]
+DAMAGE = [
+    b"",
+    b"\0" * 100,
+    b"\xff\xfe",
+    b"[" * 100_000,
+    b"x" * (side_files.LIMIT + 1),
+    b"tcp://h1:8089\n",
+    b"{}",
+    b"[1]",
+    b"tcp://h1\nn1\n",
+    "a directory",
+    "a fifo",
+]
 
 
 def put(path, content):

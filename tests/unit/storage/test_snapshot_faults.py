@@ -107,8 +107,8 @@ def test_follower_gets_a_new_snapshot_if_one_is_deleted_mid_transfer():
         if any("-> receives " in line for line in lagging.decisions):
             break
     assert lagging.store.digest() != leader.store.digest()
-    leader.snapshots.clear()                # `rm snapshots/*`
-    write(world, leader, 3)                 # make the next snapshot differ
+    leader.snapshots.clear()  # `rm snapshots/*`
+    write(world, leader, 3)  # make the next snapshot differ
     leader.replica.call(world.instant, lambda node, now: node.applier.snapshots.lost())
     leader.tick()
     world.run(60_000)
@@ -153,7 +153,7 @@ class Flaky(Files):
 def test_snapshot_is_reinstated_after_a_transient_read_error(tmp_path):
     files = Flaky()
     snapshots = Snapshots.open(str(tmp_path / "snapshots"), files)
-    save_snapshot(snapshots, 9)                      # as after `restore`, `recover` or a snapshot transfer
+    save_snapshot(snapshots, 9)  # as after `restore`, `recover` or a snapshot transfer
     wal, _ = Wal.open(str(tmp_path / "log"), "n1", files, snapshots=snapshots)
     wal.append(Write(1, HardState(1), (), b"", base=Position(1, 9)))
     wal.append(Write(2, None, (Entry(1, 10, COMMAND, b"acknowledged"),)))
@@ -164,7 +164,7 @@ def test_snapshot_is_reinstated_after_a_transient_read_error(tmp_path):
     with pytest.raises(DiskError, match="no valid snapshot"):
         Wal.open(str(tmp_path / "log"), "n1", files, must_exist=True, snapshots=snapshots)
     snapshots.close()
-    files.fails = False                     # the fault clears after a power cycle
+    files.fails = False  # the fault clears after a power cycle
     snapshots = Snapshots.open(str(tmp_path / "snapshots"), files)
     wal, found = Wal.open(str(tmp_path / "log"), "n1", files, must_exist=True, snapshots=snapshots)
     assert found.entries[-1].body == b"acknowledged"
@@ -192,8 +192,13 @@ def test_deleting_an_unfinished_snapshot_is_not_fatal(tmp_path):
 
 
 def test_recover_works_after_a_transient_read_error_at_startup(tmp_path):
-    node = SimpleNamespace(address="tcp://h1:8089", data_dir=str(tmp_path / "data"), heartbeat_ns=1,
-                           election_min_ns=10, election_max_ns=20)
+    node = SimpleNamespace(
+        address="tcp://h1:8089",
+        data_dir=str(tmp_path / "data"),
+        heartbeat_ns=1,
+        election_min_ns=10,
+        election_max_ns=20,
+    )
     open_directory(node.data_dir, new_instance=lambda: "n1").close()
     write_data(node, DirectoryIdentity("", "n1", 1, "", 0, 0), Store(), Position(3, 9), NOW_S)
     directory = open_directory(node.data_dir, new_instance=lambda: "n2")
@@ -201,5 +206,5 @@ def test_recover_works_after_a_transient_read_error_at_startup(tmp_path):
     files = Flaky()
     files.fails = True
     with pytest.raises(DiskError, match="no valid snapshot"):
-        open_data(directory, files)         # startup while the disk is unreadable
+        open_data(directory, files)  # startup while the disk is unreadable
     assert read_survivor(node, directory.identity).last.index > 9

@@ -41,7 +41,9 @@ def disk_with(*marks):
 
 
 def chunks(found, size):
-    return [Chunk(found, offset, body(found)[offset:offset + size]) for offset in range(0, found.size, size)]
+    return [
+        Chunk(found, offset, body(found)[offset : offset + size]) for offset in range(0, found.size, size)
+    ]
 
 
 def damage(disk, found, at, value=None):
@@ -252,7 +254,7 @@ def test_damaged_snapshot_is_kept_until_the_next_is_durable():
     damage(disk, SECOND, 60)
     snapshots = opened(disk.power_cut())
     disk = snapshots._files
-    assert not Snapshots.open(PATH, disk.restarted()).warnings       # warned only once
+    assert not Snapshots.open(PATH, disk.restarted()).warnings  # warned only once
     save(snapshots, THIRD)
     assert disk.names(PATH) == [name_of(FIRST), name_of(THIRD)]
 
@@ -264,8 +266,9 @@ def test_name_that_contradicts_the_header_is_damage():
     assert snapshots.marks == () and "position 1:4" in snapshots.warnings[0]
 
 
-@pytest.mark.parametrize("name", ["notes", ".hidden", "1-1", name_of(FIRST) + ".new",
-                                  name_of(FIRST)[:-1] + "x"])
+@pytest.mark.parametrize(
+    "name", ["notes", ".hidden", "1-1", name_of(FIRST) + ".new", name_of(FIRST)[:-1] + "x"]
+)
 def test_unknown_file_is_rejected_and_kept(name):
     disk, _ = disk_with(FIRST)
     disk.close(disk.open(f"{PATH}/{name}", 0o100))

@@ -27,8 +27,17 @@ def write(number, *entries, hard=None):
 class Failing(Files):
     """Real files, except that operation `nth` fails with errno `code`. `count` counts the operations."""
 
-    OPERATIONS = ("open", "read", "write", "sync", "allocate", "sync_directory", "make_directory",
-                "unlink", "rename")
+    OPERATIONS = (
+        "open",
+        "read",
+        "write",
+        "sync",
+        "allocate",
+        "sync_directory",
+        "make_directory",
+        "unlink",
+        "rename",
+    )
 
     def __init__(self, nth=0, code=errno.EIO, short=False):
         self.count = 0
@@ -49,6 +58,7 @@ class Failing(Files):
                     return os.pwrite(descriptor, data[:7], offset)
                 raise OSError(self._code, os.strerror(self._code))
             return found(*arguments)
+
         return counted
 
 
@@ -94,8 +104,12 @@ def test_p3_restart_recovers_hard_state_and_entries(tmp_path):
 
 
 def test_2_3_conflicting_entries_are_overwritten_repeatedly(tmp_path):
-    filled(tmp_path, write(1, entry(1), entry(2), entry(3)), write(2, entry(2, 2)),
-           write(3, entry(2, 1), entry(3, 4)))
+    filled(
+        tmp_path,
+        write(1, entry(1), entry(2), entry(3)),
+        write(2, entry(2, 2)),
+        write(3, entry(2, 1), entry(3, 4)),
+    )
     wal, found = opened(tmp_path)
     wal.close()
     assert found.entries == (entry(1), entry(2, 1), entry(3, 4))
@@ -119,8 +133,9 @@ def test_torn_tail_loses_only_the_unsynced_write(tmp_path):
 
 
 def test_5_2_any_bit_flip_in_the_last_synced_batch_is_rejected(tmp_path):
-    data, ends = filled(tmp_path, write(1, entry(1)),
-                        write(2, entry(2, size=600), hard=HardState(2, "n1", 7)))
+    data, ends = filled(
+        tmp_path, write(1, entry(1)), write(2, entry(2, size=600), hard=HardState(2, "n1", 7))
+    )
     for position in range(ends[0], ends[1]):
         for bit in range(8):
             broken = bytearray(data)
@@ -134,10 +149,10 @@ def test_record_with_a_missing_sector_is_discarded_only_at_the_tail(tmp_path):
     first = ends[0] - ends[0] % SECTOR + SECTOR
     for sector in range(first, ends[1] - SECTOR, SECTOR):
         torn = bytearray(data)
-        torn[sector:sector + SECTOR] = bytes(SECTOR)
+        torn[sector : sector + SECTOR] = bytes(SECTOR)
         with pytest.raises(DiskError):
             recover(bytes(torn))
-        torn[ends[1]:] = bytes(len(torn) - ends[1])
+        torn[ends[1] :] = bytes(len(torn) - ends[1])
         found = recover(bytes(torn))
         # The preallocated space after the record does not count as discarded.
         assert found.entries == [entry(1)] and 0 <= ends[1] - ends[0] - found.cut_bytes < HEAD_SIZE
@@ -160,7 +175,7 @@ def test_5_3_stale_bytes_after_a_shorter_write_never_revive(tmp_path):
 
 
 def test_5_3_record_from_another_history_is_rejected(tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "urandom", bytes)         # give both segments the same seed
+    monkeypatch.setattr(os, "urandom", bytes)  # give both segments the same seed
     logs = []
     for term in (1, 2):
         (tmp_path / str(term)).mkdir()
@@ -168,7 +183,7 @@ def test_5_3_record_from_another_history_is_rejected(tmp_path, monkeypatch):
     (one, ends), (other, same_ends) = logs
     assert ends == same_ends and len(recover(one).entries) == len(recover(other).entries) == 2
     with pytest.raises(DiskError, match=f"the record at byte {ends[0]} is damaged"):
-        recover(one[:ends[0]] + other[ends[0]:])
+        recover(one[: ends[0]] + other[ends[0] :])
 
 
 def test_unknown_format_and_foreign_instance_are_rejected(tmp_path):
@@ -210,7 +225,7 @@ def test_p3_failure_of_any_operation_loses_nothing_acknowledged(tmp_path, code):
             assert os.strerror(code).lower() in str(fault) and "log" in str(fault)
         wal, found = opened(directory)
         wal.close()
-        assert found.entries[:len(acknowledged)] == tuple(acknowledged)
+        assert found.entries[: len(acknowledged)] == tuple(acknowledged)
         if not failed:
             break
     assert nth > 8
@@ -255,7 +270,7 @@ def test_value_that_mimics_a_record_does_not_block_recovery(tmp_path):
     path = tmp_path / "log" / segment_name(1)
     data = bytearray(path.read_bytes())
     end = start - start % SECTOR + SECTOR
-    data[start:end] = bytes(end - start)         # the record's first sector never reached the disk
+    data[start:end] = bytes(end - start)  # the record's first sector never reached the disk
     path.write_bytes(data)
     _, found = opened(tmp_path)
     assert [one.index for one in found.entries] == [1]

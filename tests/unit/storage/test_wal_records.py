@@ -34,10 +34,10 @@ def decoded(record):
     head = wal_records.decode_head(record, 0)
     if head is None or head.size > len(record):
         return None
-    body = record[HEAD_SIZE:head.size]
+    body = record[HEAD_SIZE : head.size]
     if wal_records.zlib.crc32(body) != head.body_crc:
         return None
-    return wal_records.decode_items(body[:head.length], head.committed), head.previous, head.crc
+    return wal_records.decode_items(body[: head.length], head.committed), head.previous, head.crc
 
 
 BATCHES = (
@@ -88,7 +88,7 @@ def test_records_of_any_size_are_aligned():
     for size, offset in itertools.product(range(0, 1200, 7), (512, 992)):
         record, _ = encoded(batch(memory=b"\0" * size), offset)
         assert len(record) % HEAD_SIZE == 0 == SECTOR % HEAD_SIZE
-        assert record.startswith(BATCH)                # so it is never all zeros
+        assert record.startswith(BATCH)  # so it is never all zeros
 
 
 @pytest.mark.parametrize("offset", [1, 8, 16, 513, 520])
@@ -99,7 +99,7 @@ def test_misaligned_record_is_an_invariant_error(offset):
 
 def test_oversized_record_is_an_invariant_error(monkeypatch):
     monkeypatch.setattr(wal_records, "BATCH_LIMIT", 64)
-    assert decoded(encoded(batch(memory=b"x" * 59))[0])    # 5 + 59: the limit itself
+    assert decoded(encoded(batch(memory=b"x" * 59))[0])  # 5 + 59: the limit itself
     with pytest.raises(InvariantError):
         encoded(batch(memory=b"x" * 60))
 
@@ -139,19 +139,22 @@ def test_truncated_items_are_malformed_or_a_valid_prefix(write):
         assert len(b"".join(wal_records.encode_items(found))) == length
 
 
-@pytest.mark.parametrize("body, message", [
-    (b"\x02\x00\x00\x00", "kind 0, 0 bytes at offset 5 of 4"),
-    (wal_records._ITEM.pack(2, 2**32 - 1) + b"x", "kind 2, 4294967295 bytes at offset 5 of 6"),
-    (item(0, b""), "invalid item: kind 0"),
-    (item(5, b"x"), "invalid item: kind 5"),
-    (item(2, b"x"), "base length: 1 bytes"),
-    (item(1, b"abc"), "hard state length: 3 bytes"),
-    (item(3, b"") * 2, "invalid item: kind 3"),
-    (item(4, b"") + item(1, b""), "invalid item: kind 1"),
-    (item(4, b"abc"), "truncated entry header"),
-    (item(4, bytes(21)), "term 0, index 0"),
-    (item(4, b"\0\0\0\1" + bytes(17)), "1 bytes of 0"),
-])
+@pytest.mark.parametrize(
+    "body, message",
+    [
+        (b"\x02\x00\x00\x00", "kind 0, 0 bytes at offset 5 of 4"),
+        (wal_records._ITEM.pack(2, 2**32 - 1) + b"x", "kind 2, 4294967295 bytes at offset 5 of 6"),
+        (item(0, b""), "invalid item: kind 0"),
+        (item(5, b"x"), "invalid item: kind 5"),
+        (item(2, b"x"), "base length: 1 bytes"),
+        (item(1, b"abc"), "hard state length: 3 bytes"),
+        (item(3, b"") * 2, "invalid item: kind 3"),
+        (item(4, b"") + item(1, b""), "invalid item: kind 1"),
+        (item(4, b"abc"), "truncated entry header"),
+        (item(4, bytes(21)), "term 0, index 0"),
+        (item(4, b"\0\0\0\1" + bytes(17)), "1 bytes of 0"),
+    ],
+)
 def test_invalid_items_are_malformed(body, message):
     with pytest.raises(Malformed, match=message):
         wal_records.decode_items(body)
@@ -168,8 +171,10 @@ def sectors_of(record, offset):
 
 def random_body(source, length):
     """Return random bytes that often contain all-zero sectors."""
-    parts = [bytes(400) if source.random() < 0.5 else bytes([int(source.random() * 255) + 1]) * 200
-             for _ in range(length // 200 + 1)]
+    parts = [
+        bytes(400) if source.random() < 0.5 else bytes([int(source.random() * 255) + 1]) * 200
+        for _ in range(length // 200 + 1)
+    ]
     return b"".join(parts)[:length]
 
 
@@ -180,7 +185,7 @@ def test_missing_sector_is_torn_but_a_changed_byte_is_not(seed):
     record, _ = encoded(batch(memory=random_body(source, 1 + int(source.random() * 3500))), offset)
     head = wal_records.decode_head(record, 0)
     parts = sectors_of(record, offset)
-    later = [part for part in parts[1:] if any(record[part[0]:part[1]])]
+    later = [part for part in parts[1:] if any(record[part[0] : part[1]])]
     for count in (1, 2, 3):
         for lost in itertools.combinations(later, count):
             torn = bytearray(record)
@@ -193,7 +198,7 @@ def test_missing_sector_is_torn_but_a_changed_byte_is_not(seed):
         at = start + int(source.random() * (end - start))
         damaged[at] ^= 0xFF
         assert decoded(bytes(damaged)) is None
-        is_zeros = not any(damaged[start:end])     # zeroing a sector's only nonzero byte looks torn
+        is_zeros = not any(damaged[start:end])  # zeroing a sector's only nonzero byte looks torn
         assert head.is_torn(bytes(damaged[HEAD_SIZE:]), offset) == is_zeros
 
 
@@ -209,16 +214,23 @@ def test_head_counts_the_zero_sectors_in_the_body(seed):
 # --- segment headers
 
 
-@pytest.mark.parametrize("segment", [
-    Segment("n", 1, ORIGIN, 0),
-    Segment("a" * 64, 2**64 - 1, Position(2**64 - 1, 2**64 - 2), 2**32 - 1),
-])
+@pytest.mark.parametrize(
+    "segment",
+    [
+        Segment("n", 1, ORIGIN, 0),
+        Segment("a" * 64, 2**64 - 1, Position(2**64 - 1, 2**64 - 2), 2**32 - 1),
+    ],
+)
 def test_header_round_trips_and_its_checksum_covers_every_field(segment):
     header = wal_records.encode_segment(segment)
     found, checksum = wal_records.decode_segment(header)
     assert (len(header), found) == (SECTOR, segment)
-    for other in (segment._replace(number=7), segment._replace(instance="other"),
-                  segment._replace(previous=1), segment._replace(before=Position(3, 3))):
+    for other in (
+        segment._replace(number=7),
+        segment._replace(instance="other"),
+        segment._replace(previous=1),
+        segment._replace(before=Position(3, 3)),
+    ):
         assert checksum != wal_records.decode_segment(wal_records.encode_segment(other))[1]
 
 

@@ -45,8 +45,7 @@ def names(disk):
 
 def four_segments():
     """Write entries 1-4 (with a vote), 5-8, 9-12 and 13-14 to four segments. A fifth is preallocated."""
-    disk, wal, snapshots = filled(write(entry(1), hard=HardState(1, "n2", 7)),
-                                  *map(write, entries(2, 14, 1)))
+    disk, wal, snapshots = filled(write(entry(1), hard=HardState(1, "n2", 7)), *map(write, entries(2, 14, 1)))
     assert names(disk) == [1, 2, 3, 4, 5]
     return disk, wal, snapshots
 
@@ -112,7 +111,7 @@ def test_5_4_nothing_is_dropped_while_the_last_segment_is_empty(monkeypatch):
     monkeypatch.setattr(wal, "_write", lambda data, at: 1 / 0 if at else write_header(data, at))
     with pytest.raises(ZeroDivisionError):
         wal.append(write(*entries(15, 17, 1), drop_upto=14))
-    second = disk.restarted()                     # segment 5 has a header but no record
+    second = disk.restarted()  # segment 5 has a header but no record
     assert any(segment(second, 5).cached[:SECTOR]) and not any(segment(second, 5).cached[SECTOR:])
     wal, _, found = opened(second)
     assert found.entries == entries(1, 14, 1) and found.hard_state == HardState(1, "n2", 7)
@@ -332,14 +331,14 @@ def full_disk():
 def test_5_5_full_disk_is_detected_early_and_votes_still_succeed():
     disk, wal, _ = full_disk()
     assert "log/0000000003: no space left on device" in wal.full
-    assert names(disk) == [1, 2]                   # the partial file was removed
+    assert names(disk) == [1, 2]  # the partial file was removed
     votes = 0
     while wal.space_left:
         votes += 1
         wal.append(write(hard=HardState(votes, "n3", 9)))
         wal.maintain()
     assert votes > 10
-    wal.append(write(hard=HardState(votes + 1, "n3", 9)))        # uses the reserve for votes
+    wal.append(write(hard=HardState(votes + 1, "n3", 9)))  # uses the reserve for votes
     found = opened(disk.power_cut())[2]
     assert found.hard_state == HardState(votes + 1, "n3", 9) and found.entries == entries(1, 5, 1)
 
@@ -408,6 +407,7 @@ def test_zeros_are_written_if_fallocate_is_unsupported(monkeypatch):
 
     def refuse(descriptor, offset, size):
         raise OSError(errno.EOPNOTSUPP, "not supported")
+
     monkeypatch.setattr(disk, "allocate", refuse)
     filled(write(entry(1)), disk=disk)
     assert len(segment(disk, 2).stored) == SEGMENT and not any(segment(disk, 2).stored)
@@ -427,6 +427,7 @@ def test_snapshot_is_durable_before_the_new_base_is_written():
         def record_call(*arguments, _name=name, _call=real):
             order.append(_name)
             return _call(*arguments)
+
         setattr(disk, name, record_call)
     wal.append(write(entry(41, 5), chunk=Chunk(found, 15, b"b" * 5), base=Position(5, 40)))
     assert order == ["write", "write", "rename", "sync_directory", "write"]
@@ -458,7 +459,7 @@ def test_5_5_rest_of_a_write_is_durable_if_its_chunk_is_rejected():
     disk.is_full = False
     found = mark(40, 5, 20)
     assert wal.append(write(chunk=Chunk(found, 0, b"")))
-    disk.is_full = True                               # the space is already reserved
+    disk.is_full = True  # the space is already reserved
     assert wal.append(write(chunk=Chunk(found, 0, b"a" * 20), base=found.position))
     assert snapshots.marks == (found,)
     assert opened(disk.power_cut())[2][:2] == (HardState(8), ())

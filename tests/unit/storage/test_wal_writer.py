@@ -47,8 +47,13 @@ class SlowWal:
 def world():
     wal = SlowWal()
     events = queue.Queue()
-    writer = WalWriter(wal, lambda number, ok, _: events.put(number if ok else (number, "no chunk")),
-                       events.put, lambda space, full: events.put((space, full)), period_s=3600.0)
+    writer = WalWriter(
+        wal,
+        lambda number, ok, _: events.put(number if ok else (number, "no chunk")),
+        events.put,
+        lambda space, full: events.put((space, full)),
+        period_s=3600.0,
+    )
     writer.start()
     yield writer, wal, events
     wal.go.release(3)
@@ -91,8 +96,13 @@ def test_5_5_hung_sync_exposes_the_submit_time():
     disk = HungDisk()
     events = queue.Queue()
     disk.make_directory("/data")
-    writer = WalWriter(Wal.open("/data/log", "n1", disk)[0], lambda number, *_: events.put(number),
-                       events.put, None, period_s=3600.0)
+    writer = WalWriter(
+        Wal.open("/data/log", "n1", disk)[0],
+        lambda number, *_: events.put(number),
+        events.put,
+        None,
+        period_s=3600.0,
+    )
     writer.start()
     assert writer.in_flight_since is None
     disk.hang()
@@ -133,8 +143,14 @@ def full(monkeypatch):
     disk = FakeDisk(("/", "/data"))
     events = queue.Queue()
     wal, _ = Wal.open("/data/log", "n1", disk)
-    writer = WalWriter(wal, lambda number, *_: events.put(number), events.put,
-                       lambda space, full: events.put((space, full)), wal.maintain, period_s=0.05)
+    writer = WalWriter(
+        wal,
+        lambda number, *_: events.put(number),
+        events.put,
+        lambda space, full: events.put((space, full)),
+        wal.maintain,
+        period_s=0.05,
+    )
     writer.start()
     disk.is_full = True
     yield writer, disk, events
@@ -186,8 +202,13 @@ def test_5_5_full_disk_is_reported_at_startup(full):
     until_full(writer, events)
     second = disk.restarted()
     second.is_full = True
-    again = WalWriter(Wal.open("/data/log", "n1", second)[0], lambda number, *_: events.put(number),
-                      events.put, lambda space, full: events.put((space, full)), period_s=3600.0)
+    again = WalWriter(
+        Wal.open("/data/log", "n1", second)[0],
+        lambda number, *_: events.put(number),
+        events.put,
+        lambda space, full: events.put((space, full)),
+        period_s=3600.0,
+    )
     again.start()
     space, why = events.get(timeout=TIMEOUT_S)
     assert space and "no space left" in why

@@ -42,11 +42,36 @@ if status == "closes":
 sys.exit(status)
 """
 LOCKED = ipc.FROM_NODE.encode(ipc.NodeLoaded("n1", 3, 6, "c" * 32))
-STATE = ipc.FROM_NODE.encode(ipc.StateChanged("LEADER", "CANDIDATE", 7, "tcp://h1:1", "r", (), "c" * 32,
-                                              ClusterView(Role.LEADER, record=12)))
+STATE = ipc.FROM_NODE.encode(
+    ipc.StateChanged(
+        "LEADER", "CANDIDATE", 7, "tcp://h1:1", "r", (), "c" * 32, ClusterView(Role.LEADER, record=12)
+    )
+)
 
-CONFIG = NodeConfig("", Address("h1", 1), "h1", "h1", None, "h1", (), 1, 2, 3, None, "/d", False, None,
-                    "info", (), None, (), True, "x", "", None)
+CONFIG = NodeConfig(
+    "",
+    Address("h1", 1),
+    "h1",
+    "h1",
+    None,
+    "h1",
+    (),
+    1,
+    2,
+    3,
+    None,
+    "/d",
+    False,
+    None,
+    "info",
+    (),
+    None,
+    (),
+    True,
+    "x",
+    "",
+    None,
+)
 
 
 @pytest.fixture
@@ -62,8 +87,12 @@ def crash_node(loop, monkeypatch, messages, *, term, incarnation, status=70, clo
     With `closes`, the node closes its socket and keeps running instead.
     """
     monkeypatch.setenv("PYTHONPATH", str(TOP))
-    program = [sys.executable, "-c", NODE,
-               json.dumps([messages, term, incarnation, "closes" if closes else status])]
+    program = [
+        sys.executable,
+        "-c",
+        NODE,
+        json.dumps([messages, term, incarnation, "closes" if closes else status]),
+    ]
     context = SupervisorContext(loop, program, lambda *_: None, lambda: None)
     node = NodeSupervisor(context, CONFIG, logging.getLogger("test node"))
     node.start()
@@ -90,8 +119,11 @@ def test_p4_pending_messages_of_a_dead_node_are_read_before_release(loop, monkey
     assert peer.join().frames == [(hello.RAFT, Release("n1", 3, 7))]
 
 
-@pytest.mark.parametrize("messages, term, incarnation", [
-    ([], 7, 3), ([LOCKED], 0, 3), ([LOCKED], 7, 2)], ids=["no lock", "never led", "another incarnation"])
+@pytest.mark.parametrize(
+    "messages, term, incarnation",
+    [([], 7, 3), ([LOCKED], 0, 3), ([LOCKED], 7, 2)],
+    ids=["no lock", "never led", "another incarnation"],
+)
 def test_p4_only_the_term_that_this_process_reported_is_released(
     loop, monkeypatch, messages, term, incarnation
 ):
@@ -116,9 +148,7 @@ def test_dead_node_that_sent_an_invalid_message_is_reaped(loop, monkeypatch):
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_p6_supervisor_exit_waits_for_journal_removal_unless_the_disk_hangs(
-    loop, monkeypatch, hangs
-):
+def test_p6_supervisor_exit_waits_for_journal_removal_unless_the_disk_hangs(loop, monkeypatch, hangs):
     """Otherwise `after-stop` would run the `follower` hook a second time."""
     monkeypatch.setattr(child, "_JOURNAL_TIMEOUT_NS", 0 if hangs else 60_000_000_000)
     node = crash_node(loop, monkeypatch, [], term=7, incarnation=3)
@@ -149,8 +179,9 @@ def test_p6_node_that_becomes_ready_during_shutdown_is_pinged(loop, monkeypatch)
 
 @pytest.mark.parametrize("status, is_kept", [(70, True), (74, False)])
 def test_presence_socket_stays_open_only_if_the_node_will_be_restarted(loop, tmp_path, status, is_kept):
-    context = SupervisorContext(loop, [sys.executable, "-c", f"raise SystemExit({status})"], lambda *_: None,
-                                lambda: None)
+    context = SupervisorContext(
+        loop, [sys.executable, "-c", f"raise SystemExit({status})"], lambda *_: None, lambda: None
+    )
     node = NodeSupervisor(context, CONFIG._replace(data_dir=str(tmp_path)), logging.getLogger("test node"))
     node.start()
     os.waitid(os.P_PID, node._process.pid, os.WEXITED | os.WNOWAIT)

@@ -20,8 +20,30 @@ from raftctl.util.addresses import Address
 from raftctl.util.event_loop import Loop
 from raftctl.util.secret import Secret
 
-CONFIG = NodeConfig("/etc/x.json", Address("h1", 8089), "h1", "h1", None, "h1", (), 1, 2, 3, None, "/d",
-                    False, None, "info", (), None, (Secret(b"a secret", b""),), True, "x", "", None)
+CONFIG = NodeConfig(
+    "/etc/x.json",
+    Address("h1", 8089),
+    "h1",
+    "h1",
+    None,
+    "h1",
+    (),
+    1,
+    2,
+    3,
+    None,
+    "/d",
+    False,
+    None,
+    "info",
+    (),
+    None,
+    (Secret(b"a secret", b""),),
+    True,
+    "x",
+    "",
+    None,
+)
 REPORT = r"""
 import json, os, signal, socket, sys
 from raftctl.lease_state import PublishedLease, LeaseState
@@ -49,7 +71,7 @@ def spawn(code=REPORT):
 
 def read_report(child):
     select.select([child.socket], [], [], 10)
-    message, = child.receive()
+    (message,) = child.receive()
     return json.loads(message.text)
 
 
@@ -73,8 +95,9 @@ def test_p6_node_inherits_only_its_socket_and_lease_state(capfd):
     assert found["sid"] and found["blocked"] == 0
     assert found["stdin"].startswith("/memfd:raftctl-config") and found["has_secret"]
     # Python itself ignores SIGPIPE and SIGXFSZ, and a shell's `&` makes it ignore others.
-    assert found["ignored"] == sum(1 << (number - 1) for number in signal.valid_signals()
-                                   if signal.getsignal(number) == signal.SIG_IGN)
+    assert found["ignored"] == sum(
+        1 << (number - 1) for number in signal.valid_signals() if signal.getsignal(number) == signal.SIG_IGN
+    )
     assert found["argv"][:5] == ["-c", "/etc/x.json", "node", "--node", "tcp://h1:8089"]
     assert child.lease_state.read().term == 2
     finish(child)
@@ -119,11 +142,22 @@ def test_sending_to_a_node_never_blocks():
 
 def test_node_argv_matches_the_hidden_command():
     assert node_argv(["python", "raftctl.py"], "c.json", "tcp://h:1", 5, 6)[3:] == [
-        "python", "raftctl.py", "-c", "c.json", "node", "--node", "tcp://h:1", "--supervisor-fd", "5",
-        "--lease-fd", "6"]
+        "python",
+        "raftctl.py",
+        "-c",
+        "c.json",
+        "node",
+        "--node",
+        "tcp://h:1",
+        "--supervisor-fd",
+        "5",
+        "--lease-fd",
+        "6",
+    ]
 
 
 # --- pings
+
 
 @pytest.fixture
 def loop(monkeypatch):

@@ -68,7 +68,7 @@ def world(tmp_path):
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root checks who can write the file")
 def test_root_service_does_not_reload_a_world_writable_file(world, monkeypatch):
     world.path.chmod(0o666)
-    assert world.read()[0] is not None           # when started manually, it only warns at startup
+    assert world.read()[0] is not None  # when started manually, it only warns at startup
     monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere")
     reloaded, problem = world.read()
     assert reloaded is None and f"{world.path} is writable by others (mode 0666)" in problem
@@ -99,10 +99,13 @@ def test_valid_file_is_returned_with_its_new_log_files_open(world):
     assert again.opened == (None, None)
 
 
-@pytest.mark.parametrize("keys, expected", [
-    ({"logLevel": "loud"}, '"logLevel": unknown log level "loud"'),
-    ({"logFile": "no/b.log"}, "can't be opened (no such file or directory)"),
-])
+@pytest.mark.parametrize(
+    "keys, expected",
+    [
+        ({"logLevel": "loud"}, '"logLevel": unknown log level "loud"'),
+        ({"logFile": "no/b.log"}, "can't be opened (no such file or directory)"),
+    ],
+)
 def test_p9_invalid_file_yields_one_line_and_leaves_nothing_open(world, keys, expected):
     world.write(**keys)
     reloaded, problem = world.read()
@@ -111,8 +114,7 @@ def test_p9_invalid_file_yields_one_line_and_leaves_nothing_open(world, keys, ex
     assert open_in(world.directory) == []
 
 
-@pytest.mark.parametrize("keys", [{"address": "tcp://127.0.0.1:9"},
-                                  {"clusterNodes": ["tcp://127.0.0.2:9"]}])
+@pytest.mark.parametrize("keys", [{"address": "tcp://127.0.0.1:9"}, {"clusterNodes": ["tcp://127.0.0.2:9"]}])
 def test_new_address_needs_a_restart_but_other_changes_apply(world, keys):
     (before,) = load(str(world.path), environ={}).nodes
     world.path.write_text(json.dumps({"dataDir": "d", "logLevel": "debug", **keys}))
@@ -214,15 +216,39 @@ def test_log_switches_file_and_level(tmp_path):
     os.rename(tmp_path / "b", tmp_path / "rotated")
     logger.error("five")
     logs.close()
-    lines = {name: [line.split()[-1] for line in (tmp_path / name).read_text().splitlines()]
-             for name in ("a", "rotated", "b")}
+    lines = {
+        name: [line.split()[-1] for line in (tmp_path / name).read_text().splitlines()]
+        for name in ("a", "rotated", "b")
+    }
     assert lines == {"a": ["two"], "rotated": ["three"], "b": ["five"]}
 
 
 # --- which keys take effect
 
-NODE = NodeConfig("/c.json", Address("h1", 1), "h1", "h1", None, "h1", (), 1, 2, 3, None, "/d", False, "/l",
-                  "info", (), "/s", (KEY_A,), False, "raftctl", "", None)
+NODE = NodeConfig(
+    "/c.json",
+    Address("h1", 1),
+    "h1",
+    "h1",
+    None,
+    "h1",
+    (),
+    1,
+    2,
+    3,
+    None,
+    "/d",
+    False,
+    "/l",
+    "info",
+    (),
+    "/s",
+    (KEY_A,),
+    False,
+    "raftctl",
+    "",
+    None,
+)
 HOOKS = (("leader", Script(("/x",), 1, 0)),)
 
 
@@ -238,15 +264,27 @@ def test_members_compare_only_the_settings_that_must_agree():
     assert reloading.shared_settings(node) == reloading.shared_settings(other)
     assert reloading.shared_settings(node)["storeLimit"] == "1 MiB"
     assert set(reloading.shared_settings(NODE._replace(priority=0))) == {
-        "heartbeat", "election min", "election max", "takeover delay", "storeLimit"}
+        "heartbeat",
+        "election min",
+        "election max",
+        "takeover delay",
+        "storeLimit",
+    }
 
 
 def test_only_reloadable_keys_are_applied():
-    after = NODE._replace(events=HOOKS, log_level="debug", log_file=None, secrets=(KEY_B, KEY_A),
-                          heartbeat_ns=7, http=Address("h1", 9))
+    after = NODE._replace(
+        events=HOOKS,
+        log_level="debug",
+        log_file=None,
+        secrets=(KEY_B, KEY_A),
+        heartbeat_ns=7,
+        http=Address("h1", 9),
+    )
     assert compare(NODE, after) == (["logFile", "logLevel", "events", "secretFile"], ["http", "heartbeat"])
-    assert update(NODE, after) == NODE._replace(events=HOOKS, log_level="debug", log_file=None,
-                                                secrets=after.secrets)
+    assert update(NODE, after) == NODE._replace(
+        events=HOOKS, log_level="debug", log_file=None, secrets=after.secrets
+    )
 
 
 def test_default_data_directory_is_not_reported_as_a_separate_change():

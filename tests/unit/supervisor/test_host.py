@@ -54,6 +54,7 @@ def require_follower(world):
 
 # --- starting
 
+
 def test_p6_the_leader_hook_runs_only_after_the_journal_names_its_process_group(make):
     world = make()
     world.slow_writes = []
@@ -111,6 +112,7 @@ def test_p6_a_new_term_needs_a_new_record(make):
 
 
 # --- stopping
+
 
 def test_p5_node_exit_terminates_the_leader_hook_without_counting_a_failure(make):
     world = make()
@@ -197,6 +199,7 @@ def test_p5_a_hook_that_survives_sigkill_makes_the_host_unhealthy_until_it_exits
 
 # --- failures
 
+
 def test_p5_a_failed_leader_hook_is_reported_with_its_status_and_last_line_until_a_reload(make):
     world = make()
     world.lead(5)
@@ -229,6 +232,7 @@ def test_failures_of_all_hooks_are_counted(make):
 
 # --- recovery
 
+
 def test_p6_leftover_resources_are_stopped_first_with_the_journaled_script(make):
     world = make(journal=OLD_JOURNAL)
     world.lead(5)
@@ -237,15 +241,20 @@ def test_p6_leftover_resources_are_stopped_first_with_the_journaled_script(make)
     assert events()[1:] == ["leader(5)"]
 
 
-@pytest.mark.parametrize("text, same_lock, same_boot, scripts, record", [
-    (None, True, True, ["/former.sh"], 4),
-    (None, True, False, ["/former.sh"], 4),
-    (None, False, True, [], 0),
-    (None, False, False, ["/bin/true"], 0),
-    ("damaged", True, True, ["/bin/true"], 0),
-], ids=["restart", "reboot", "a copy", "another host", "damaged"])
-def test_p6_a_journal_is_trusted_only_in_the_directory_that_wrote_it(make, text, same_lock, same_boot,
-                                                                     scripts, record):
+@pytest.mark.parametrize(
+    "text, same_lock, same_boot, scripts, record",
+    [
+        (None, True, True, ["/former.sh"], 4),
+        (None, True, False, ["/former.sh"], 4),
+        (None, False, True, [], 0),
+        (None, False, False, ["/bin/true"], 0),
+        ("damaged", True, True, ["/bin/true"], 0),
+    ],
+    ids=["restart", "reboot", "a copy", "another host", "damaged"],
+)
+def test_p6_a_journal_is_trusted_only_in_the_directory_that_wrote_it(
+    make, text, same_lock, same_boot, scripts, record
+):
     world = make()
     host = Host(NodeContext(world.loop, world.context.log), world.node, lambda body: None, lambda: None)
     text = text or encode_journal(OLD_JOURNAL).decode()
@@ -255,6 +264,7 @@ def test_p6_a_journal_is_trusted_only_in_the_directory_that_wrote_it(make, text,
 
 
 # --- notification hooks
+
 
 def test_p5_resources_never_wait_for_notification_hooks(make):
     world = make("leader", "follower", "stop", "state", "leader change")

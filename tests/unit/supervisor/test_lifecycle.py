@@ -16,8 +16,11 @@ from raftctl.util.quantities import SECOND
 def reachable(phases, without=None):
     reached = set(phases)
     for _ in NodePhase:
-        reached |= {after for (before, trigger), after in TRANSITIONS.items()
-                    if before in reached and trigger is not without}
+        reached |= {
+            after
+            for (before, trigger), after in TRANSITIONS.items()
+            if before in reached and trigger is not without
+        }
     return reached
 
 
@@ -37,20 +40,23 @@ def test_the_process_can_exit_in_every_phase_that_has_one():
         assert TRANSITIONS[phase, NodeTrigger.FINAL_EXIT] is NodePhase.CLEANING_UP
 
 
-@pytest.mark.parametrize("status, was_ready, ever_ready, expected", [
-    (2, False, True, RestartPolicy.AFTER_BACKOFF),
-    (2, False, False, RestartPolicy.NEVER),
-    (74, True, True, RestartPolicy.NEVER),
-    (6, False, False, RestartPolicy.NEVER),
-    (6, False, True, RestartPolicy.AFTER_BACKOFF),
-    (75, True, True, RestartPolicy.IMMEDIATELY),
-    (75, False, True, RestartPolicy.AFTER_BACKOFF),
-    (0, True, True, RestartPolicy.AFTER_BACKOFF),
-    (1, False, False, RestartPolicy.AFTER_BACKOFF),
-    (70, True, True, RestartPolicy.AFTER_BACKOFF),
-    (76, False, False, RestartPolicy.AFTER_BACKOFF),
-    (-9, True, True, RestartPolicy.AFTER_BACKOFF),
-])
+@pytest.mark.parametrize(
+    "status, was_ready, ever_ready, expected",
+    [
+        (2, False, True, RestartPolicy.AFTER_BACKOFF),
+        (2, False, False, RestartPolicy.NEVER),
+        (74, True, True, RestartPolicy.NEVER),
+        (6, False, False, RestartPolicy.NEVER),
+        (6, False, True, RestartPolicy.AFTER_BACKOFF),
+        (75, True, True, RestartPolicy.IMMEDIATELY),
+        (75, False, True, RestartPolicy.AFTER_BACKOFF),
+        (0, True, True, RestartPolicy.AFTER_BACKOFF),
+        (1, False, False, RestartPolicy.AFTER_BACKOFF),
+        (70, True, True, RestartPolicy.AFTER_BACKOFF),
+        (76, False, False, RestartPolicy.AFTER_BACKOFF),
+        (-9, True, True, RestartPolicy.AFTER_BACKOFF),
+    ],
+)
 def test_the_restart_policy_after_an_unexpected_exit(status, was_ready, ever_ready, expected):
     assert decide_restart(status, was_ready, ever_ready) is expected
 

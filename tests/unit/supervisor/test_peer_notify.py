@@ -33,9 +33,7 @@ def loop():
 
 def deliver(loop, endpoints, secrets=()):
     results = []
-    Delivery(
-        loop, OWN, secrets, hello.RAFT, encode_message(RELEASE), tuple(endpoints), results.append
-    )
+    Delivery(loop, OWN, secrets, hello.RAFT, encode_message(RELEASE), tuple(endpoints), results.append)
     assert results == []
     loop.run(until=lambda: results)
     assert loop._selector.get_map().keys() == {loop._wake_in.fileno()}
@@ -51,7 +49,10 @@ def test_p4_every_peer_receives_release_from_the_supervisor_role(loop, secrets):
         peer.join()
         assert peer.frames == [(hello.RAFT, RELEASE)]
         assert (peer.hellos[0].role, peer.hellos[0].instance, peer.hellos[0].expected_address) == (
-            SUPERVISOR, "n1", peer.address)
+            SUPERVISOR,
+            "n1",
+            peer.address,
+        )
 
 
 def test_delivery_without_peers_completes_immediately(loop):
@@ -64,13 +65,21 @@ def test_dead_or_unresponsive_peer_does_not_affect_the_others(loop, monkeypatch)
         dead = closed.getsockname()[1]
         closed.close()
         peer = Peer("tcp://h2:8089")
-        results = deliver(loop, [
-            PeerEndpoint("tcp://h3:8089", ("127.0.0.1",), hung.getsockname()[1]),
-            PeerEndpoint("tcp://h4:8089", ("127.0.0.1",), dead),
-            PeerEndpoint("tcp://h5:8089", (), 8089),
-            peer.endpoint()])
-    assert results == {"tcp://h2:8089": "", "tcp://h3:8089": "timed out",
-                       "tcp://h4:8089": "Connection refused", "tcp://h5:8089": "has no known IP address"}
+        results = deliver(
+            loop,
+            [
+                PeerEndpoint("tcp://h3:8089", ("127.0.0.1",), hung.getsockname()[1]),
+                PeerEndpoint("tcp://h4:8089", ("127.0.0.1",), dead),
+                PeerEndpoint("tcp://h5:8089", (), 8089),
+                peer.endpoint(),
+            ],
+        )
+    assert results == {
+        "tcp://h2:8089": "",
+        "tcp://h3:8089": "timed out",
+        "tcp://h4:8089": "Connection refused",
+        "tcp://h5:8089": "has no known IP address",
+    }
     assert peer.join().frames == [(hello.RAFT, RELEASE)]
 
 

@@ -66,8 +66,14 @@ def test_notify_tolerates_an_unreachable_socket(name, monkeypatch, tmp_path):
 
 def test_ready_is_not_retried_after_stopping(manager):
     retries = []
-    node = SimpleNamespace(config=SimpleNamespace(name="n1"), status_text="follows", fatal_status=None,
-                           phase="", has_started=True, shutdown_limit_ns=900 * 10**9)
+    node = SimpleNamespace(
+        config=SimpleNamespace(name="n1"),
+        status_text="follows",
+        fatal_status=None,
+        phase="",
+        has_started=True,
+        shutdown_limit_ns=900 * 10**9,
+    )
     status = ServiceStatus(SimpleNamespace(now=lambda: 0, after=lambda _, call: retries.append(call)), [node])
     queued = sum(1 for _ in iter(lambda: notify("STATUS=again"), False))
     status.notify_changes()
@@ -82,6 +88,7 @@ def test_ready_is_not_retried_after_stopping(manager):
 
 
 # --- the watchdog
+
 
 @pytest.fixture
 def loop():
@@ -115,8 +122,10 @@ def test_watchdog_is_fed_only_while_all_nodes_respond(loop, sent):
     assert len(sent) == count
 
 
-@pytest.mark.parametrize("environ", [
-    {}, {"WATCHDOG_USEC": "0"}, {"WATCHDOG_USEC": "x"}, {"WATCHDOG_USEC": "20000", "WATCHDOG_PID": "1"}])
+@pytest.mark.parametrize(
+    "environ",
+    [{}, {"WATCHDOG_USEC": "0"}, {"WATCHDOG_USEC": "x"}, {"WATCHDOG_USEC": "20000", "WATCHDOG_PID": "1"}],
+)
 def test_watchdog_is_not_fed_unless_enabled_for_this_process(loop, sent, environ):
     feed_watchdog(loop, environ, ())
     run_for(loop, 20)

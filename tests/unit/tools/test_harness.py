@@ -14,10 +14,17 @@ TESTS = TOP / "tests"
 def test_a_hanging_test_fails_and_the_next_one_still_runs(tmp_path):
     shutil.copy(TESTS / "conftest.py", tmp_path)
     (tmp_path / "test_hang.py").write_text(
-        "import threading\ndef test_hangs(): threading.Event().wait()\ndef test_next(): open('ran', 'w')\n")
-    done = subprocess.run([sys.executable, "-m", "pytest", "-q", "--time-limit=2", "--basetemp=base"],
-                          cwd=tmp_path, env=dict(os.environ, PYTEST_ADDOPTS=""), capture_output=True,
-                          text=True, timeout=120, check=False)
+        "import threading\ndef test_hangs(): threading.Event().wait()\ndef test_next(): open('ran', 'w')\n"
+    )
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "--time-limit=2", "--basetemp=base"],
+        cwd=tmp_path,
+        env=dict(os.environ, PYTEST_ADDOPTS=""),
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     assert done.returncode == 1
     assert "FAILED test_hang.py::test_hangs" in done.stdout
     assert (tmp_path / "ran").exists()

@@ -68,11 +68,14 @@ def counter():
     counter.stop()
 
 
-@pytest.mark.parametrize("fault, message", [
-    (lambda node: None, None),
-    (lose_a_write, "of-h1 is 4, expected 5 to 6"),
-    (reset_revision, "of-h1 has revision -8 after 5"),
-])
+@pytest.mark.parametrize(
+    "fault, message",
+    [
+        (lambda node: None, None),
+        (lose_a_write, "of-h1 is 4, expected 5 to 6"),
+        (reset_revision, "of-h1 has revision -8 after 5"),
+    ],
+)
 def test_p3_counter_detects_violations(tmp_path, counter, fault, message):
     with Node(str(tmp_path / "socket"), fault) as node:
         threading.Thread(target=node.serve_forever, daemon=True).start()

@@ -24,10 +24,14 @@ LAYOUTS = (
 
 
 @pytest.mark.parametrize("source", LAYOUTS)
-@pytest.mark.parametrize("before, after, expected", [
-    ("if ready and", "if", "if size > 1000: send(peer, f'{size} bytes left')"),
-    ('size > 1_000:\n    send(peer, f"{size} bytes left")', "size:\n    pass", "if ready and size: pass"),
-    ('send(\n  peer,\n  f"{size} bytes left",\n)', "drop()", "if ready and size > 1000: drop()")])
+@pytest.mark.parametrize(
+    "before, after, expected",
+    [
+        ("if ready and", "if", "if size > 1000: send(peer, f'{size} bytes left')"),
+        ('size > 1_000:\n    send(peer, f"{size} bytes left")', "size:\n    pass", "if ready and size: pass"),
+        ('send(\n  peer,\n  f"{size} bytes left",\n)', "drop()", "if ready and size > 1000: drop()"),
+    ],
+)
 def test_an_anchor_matches_in_any_layout(source, before, after, expected):
     (mutated,) = replacements(source, before, after)
     assert ast.dump(ast.parse(mutated)) == ast.dump(ast.parse(expected))

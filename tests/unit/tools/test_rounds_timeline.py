@@ -20,27 +20,33 @@ def lines(text):
     return [(int(time), host, event) for time, host, event in words]
 
 
-@pytest.mark.parametrize("text", [
-    "1 a begin, 2 a end, 3 b begin, 4 b end, 5 a begin",
-    "1 a begin, 2 a killed, 3 b begin",
-    "1 a begin, 2 a end, 3 a killed, 3 b begin",
-    "1 a begin, 2 a beat, 3 b begin, 4 b beat",
-])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "1 a begin, 2 a end, 3 b begin, 4 b end, 5 a begin",
+        "1 a begin, 2 a killed, 3 b begin",
+        "1 a begin, 2 a end, 3 a killed, 3 b begin",
+        "1 a begin, 2 a beat, 3 b begin, 4 b beat",
+    ],
+)
 def test_p6_consecutive_runs_do_not_overlap(text):
     assert timeline.overlaps(lines(text)) == []
 
 
-@pytest.mark.parametrize("text", [
-    "1 a begin, 2 b begin",
-    "1 a begin, 2 b begin, 3 a end",
-    "1 a begin, 3 a end, 3 b begin",
-    "1 a begin, 2 b clash, 3 a end",
-    "1 a begin, 2 b begin, 3 b end, 4 a beat",
-    "1 a begin, 2 a beat, 3 b begin, 4 b beat, 5 a beat",
-    "3 a end, 1 a begin, 2 b begin",
-])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "1 a begin, 2 b begin",
+        "1 a begin, 2 b begin, 3 a end",
+        "1 a begin, 3 a end, 3 b begin",
+        "1 a begin, 2 b clash, 3 a end",
+        "1 a begin, 2 b begin, 3 b end, 4 a beat",
+        "1 a begin, 2 a beat, 3 b begin, 4 b beat, 5 a beat",
+        "3 a end, 1 a begin, 2 b begin",
+    ],
+)
 def test_p6_overlap_is_detected(text):
-    (first, second), = timeline.overlaps(lines(text))
+    ((first, second),) = timeline.overlaps(lines(text))
     assert {first.host, second.host} == {"a", "b"}
 
 
@@ -87,10 +93,14 @@ def test_rounds_are_split_between_hooks_and_lead():
 
 def test_next_instance_logs_the_kill_of_its_predecessor(tmp_path):
     """On a busy machine the supervisor may kill the application before it can log its end."""
+
     def begin(host):
         before = words(tmp_path).count((host, "begin"))
-        process = subprocess.Popen([sys.executable, application.__file__, str(tmp_path), host, "0"],
-                                   env=dict(os.environ, RAFTCTL_EVENT="lead"), stdout=subprocess.DEVNULL)
+        process = subprocess.Popen(
+            [sys.executable, application.__file__, str(tmp_path), host, "0"],
+            env=dict(os.environ, RAFTCTL_EVENT="lead"),
+            stdout=subprocess.DEVNULL,
+        )
         deadline = time.monotonic() + 20
         while words(tmp_path).count((host, "begin")) == before:
             assert time.monotonic() < deadline
@@ -107,12 +117,22 @@ def test_next_instance_logs_the_kill_of_its_predecessor(tmp_path):
     third = begin("a")
     third.terminate()
     third.wait(20)
-    assert words(tmp_path) == [("a", "begin"), ("a", "killed"), ("b", "begin"), ("b", "end"), ("a", "begin"),
-                               ("a", "end")]
-    events = [(int(time), host, event) for time, host, event, _ in
-            (line.split() for line in (tmp_path / application.LOG).read_text().splitlines())]
+    assert words(tmp_path) == [
+        ("a", "begin"),
+        ("a", "killed"),
+        ("b", "begin"),
+        ("b", "end"),
+        ("a", "begin"),
+        ("a", "end"),
+    ]
+    events = [
+        (int(time), host, event)
+        for time, host, event, _ in (
+            line.split() for line in (tmp_path / application.LOG).read_text().splitlines()
+        )
+    ]
     assert timeline.overlaps(events) == []
-    assert timeline.gaps_ms(events)[0] >= 190      # measured from its last sign of life
+    assert timeline.gaps_ms(events)[0] >= 190  # measured from its last sign of life
 
 
 def words(directory):

@@ -55,9 +55,16 @@ def environment(tmp_path, **more):
 
 
 def run(top, *arguments, cwd=None, **more):
-    return subprocess.run(command(top, *arguments), cwd=cwd or top.parent,
-                          env=environment(top.parent, **more), text=True, stdout=subprocess.PIPE,
-                          stderr=subprocess.STDOUT, timeout=120, check=False)
+    return subprocess.run(
+        command(top, *arguments),
+        cwd=cwd or top.parent,
+        env=environment(top.parent, **more),
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        timeout=120,
+        check=False,
+    )
 
 
 def files(directory):
@@ -81,8 +88,11 @@ def test_exit_status_is_that_of_pytest(tree):
 def test_scenarios_subcommand_runs_only_scenarios(tree):
     write_test(tree, "def test_one(): assert 1 == 2\n")
     (tree / "tests" / "unit" / "raft").mkdir()
-    write_test(tree, "import os\ndef test_first(): assert os.environ['RAFTCTL_REWRITE'] == '1'\n",
-               "raft/test_scenarios.py")
+    write_test(
+        tree,
+        "import os\ndef test_first(): assert os.environ['RAFTCTL_REWRITE'] == '1'\n",
+        "raft/test_scenarios.py",
+    )
     done = run(tree, "scenarios", "-k", "first", "--rewrite")
     assert (done.returncode, "1 passed" in done.stdout) == (0, True), done.stdout
 
@@ -97,8 +107,14 @@ def test_programs_receive_all_arguments(tree, program):
 
 
 def test_fuzz_runs_the_chosen_targets_for_the_given_time(tmp_path):
-    done = subprocess.run(command(TOP, "fuzz", "--minutes", "0.002", "--only", "journal", "--seed", "3"),
-                          env=environment(tmp_path), capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(
+        command(TOP, "fuzz", "--minutes", "0.002", "--only", "journal", "--seed", "3"),
+        env=environment(tmp_path),
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     assert done.returncode == 0, done.stdout
     assert [line.split()[0] for line in done.stdout.splitlines()] == ["seed", "journal"]
 
@@ -142,8 +158,15 @@ def test_option_value_is_not_treated_as_a_path(tmp_path, monkeypatch):
 
 
 def test_environment_hides_the_users_raftctl():
-    found = runner.clean_environment({"RAFTCTL_CONFIG": "x", "NOTIFY_SOCKET": "x", "PYTEST_ADDOPTS": "x",
-                                 "PYTHONDONTWRITEBYTECODE": "1", "HOME": "/root"})
+    found = runner.clean_environment(
+        {
+            "RAFTCTL_CONFIG": "x",
+            "NOTIFY_SOCKET": "x",
+            "PYTEST_ADDOPTS": "x",
+            "PYTHONDONTWRITEBYTECODE": "1",
+            "HOME": "/root",
+        }
+    )
     assert found == {"HOME": "/root", "PYTHONPATH": str(TOP), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
 
@@ -184,8 +207,14 @@ def test_one():
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_the_tests_and_cleans_up(tree, number):
     write_test(tree, INTERRUPTED)
-    with subprocess.Popen(command(tree, "-s"), cwd=tree.parent, env=environment(tree.parent), text=True,
-                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as running:
+    with subprocess.Popen(
+        command(tree, "-s"),
+        cwd=tree.parent,
+        env=environment(tree.parent),
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    ) as running:
         watchdog = threading.Timer(60, running.kill)
         watchdog.start()
         for line in running.stdout:
@@ -265,9 +294,12 @@ def test_concurrent_runs_create_one_environment(fake, tmp_path):
     os.mkfifo(tmp_path / "gate")
     python = fake(pip=f"cat {tmp_path}/gate > {tmp_path}/passed")
     code = f"import runpy; print(runpy.run_path({str(RUN)!r})['with_pytest']({python!r}))"
-    runs = [subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-                             text=True)
-            for _ in range(2)]
+    runs = [
+        subprocess.Popen(
+            [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        )
+        for _ in range(2)
+    ]
     with open(tmp_path / "gate", "w") as gate:
         gate.write("go\n")
     output = {process.communicate(timeout=60)[0] for process in runs}
@@ -275,12 +307,19 @@ def test_concurrent_runs_create_one_environment(fake, tmp_path):
     assert len(calls(tmp_path, "-m pip")) == 1
 
 
-@pytest.mark.parametrize("broken, why", [
-    ({"venv": "echo No module named venv; exit 1"},
-     r"cannot create a virtual environment; on Debian, .*\(No module named venv\)"),
-    ({"pip": "echo Retrying; echo no route to host; exit 1"},
-     r"cannot download pytest; .*\(no route to host\)"),
-])
+@pytest.mark.parametrize(
+    "broken, why",
+    [
+        (
+            {"venv": "echo No module named venv; exit 1"},
+            r"cannot create a virtual environment; on Debian, .*\(No module named venv\)",
+        ),
+        (
+            {"pip": "echo Retrying; echo no route to host; exit 1"},
+            r"cannot download pytest; .*\(no route to host\)",
+        ),
+    ],
+)
 def test_p9_failed_setup_reports_one_line_and_leaves_no_partial_environment(broken, why, fake, tmp_path):
     with pytest.raises(runner.CannotRun, match=why) as failed:
         runner.with_pytest(fake(**broken))

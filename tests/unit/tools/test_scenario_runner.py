@@ -36,10 +36,16 @@ def trace_of(text):
 
 # --- text
 
+
 def test_parse_returns_comments_and_commands_with_traces():
-    assert parse(TEXT) == ["# why", "", Command(3, ["cluster", "n1"], "cluster n1", []),
-                           Command(4, ["run", "to", "3"], "run to 3", ["one", "two"]), "# between",
-                           Command(8, ["show"], "show", [])]
+    assert parse(TEXT) == [
+        "# why",
+        "",
+        Command(3, ["cluster", "n1"], "cluster n1", []),
+        Command(4, ["run", "to", "3"], "run to 3", ["one", "two"]),
+        "# between",
+        Command(8, ["show"], "show", []),
+    ]
 
 
 def test_composing_with_the_same_traces_gives_the_same_text():
@@ -53,18 +59,27 @@ def test_a_trace_without_a_command_is_rejected(text):
         parse(text, "x.txt")
 
 
-@pytest.mark.parametrize("text, message", [
-    ("run to 5\n", "script:1: run to 5: the first command must be: cluster"),
-    (THREE + "fly\n", 'script:2: fly: "fly" is not one of: cluster given'),
-    (THREE + "run to x\n", "script:2: run to x: ValueError: .*usage: run to MS"),
-    (THREE + "kill n9\n", "script:2: kill n9: KeyError: 'n9'; usage: kill NODE"),
-    (THREE + "kill n1\nkill n1\n", "script:3: kill n1: n1 is not running"),
-    (THREE + "start n1\n", "script:2: start n1: n1 is already running"),
-    (THREE + "run to 9\nrun to 8\n", "script:3: run to 8: the time is already 9 ms"),
-    (THREE + "cut n1\n", "script:2: cut n1: expected NODE from NODE"),
-    ("cluster n1 n2 n3 leader n1\ncut n1 from n2 n3\npromote n7\n", "script:3: promote n7: KeyError: 'n7'"),
-    ("cluster n1 n2 leader n1\ndisk n2 stuck\ncut n1 from n2\n", "script:3: .*: n1 does not become leader"),
-])
+@pytest.mark.parametrize(
+    "text, message",
+    [
+        ("run to 5\n", "script:1: run to 5: the first command must be: cluster"),
+        (THREE + "fly\n", 'script:2: fly: "fly" is not one of: cluster given'),
+        (THREE + "run to x\n", "script:2: run to x: ValueError: .*usage: run to MS"),
+        (THREE + "kill n9\n", "script:2: kill n9: KeyError: 'n9'; usage: kill NODE"),
+        (THREE + "kill n1\nkill n1\n", "script:3: kill n1: n1 is not running"),
+        (THREE + "start n1\n", "script:2: start n1: n1 is already running"),
+        (THREE + "run to 9\nrun to 8\n", "script:3: run to 8: the time is already 9 ms"),
+        (THREE + "cut n1\n", "script:2: cut n1: expected NODE from NODE"),
+        (
+            "cluster n1 n2 n3 leader n1\ncut n1 from n2 n3\npromote n7\n",
+            "script:3: promote n7: KeyError: 'n7'",
+        ),
+        (
+            "cluster n1 n2 leader n1\ndisk n2 stuck\ncut n1 from n2\n",
+            "script:3: .*: n1 does not become leader",
+        ),
+    ],
+)
 def test_an_invalid_script_is_rejected_with_line_and_reason(text, message):
     with pytest.raises(Exception, match=message):
         run_text(text)
@@ -98,6 +113,7 @@ def test_the_same_script_gives_the_same_trace():
 
 
 # --- the world
+
 
 def test_clocks_run_at_independent_rates():
     clock = Clock(1000, Instant(7000, 300))
@@ -138,8 +154,10 @@ def test_a_cut_loses_messages_in_flight_and_a_redial_does_not():
 
 
 def test_a_connection_preserves_order():
-    text = (THREE + "run to 5\nlatency n1 to n2 50\npropose n1 x\nlatency n1 to n2 1\n"
-            "propose n1 y\nrun to 54\nshow log n2\n")
+    text = (
+        THREE + "run to 5\nlatency n1 to n2 50\npropose n1 x\nlatency n1 to n2 1\n"
+        "propose n1 y\nrun to 54\nshow log n2\n"
+    )
     assert trace_of(text)[-1] == "n2 log 1 2"
     assert trace_of(text + "run to 55\nshow log n2\n")[-1] == "n2 log 1 2 2 2"
 
@@ -158,6 +176,7 @@ def test_a_paused_node_processes_its_inputs_on_resume():
 
 # --- invariants: each test removes a rule from the core
 
+
 def broken(text, rule):
     with pytest.raises(Broken, match=rule):
         run_text(text)
@@ -166,22 +185,30 @@ def broken(text, rule):
 def test_an_exception_in_the_core_fails_the_scenario_with_its_name(monkeypatch):
     def end(state, now):
         raise ZeroDivisionError("taken for a leader")
+
     monkeypatch.setattr(election, "start_pre_vote", end)
-    broken("cluster n1 n2\ntimeout n1 750\nrun to 2000\n",
-           "script:3: run to 2000: at 750.000 ms, n1: the core raised ZeroDivisionError: taken")
+    broken(
+        "cluster n1 n2\ntimeout n1 750\nrun to 2000\n",
+        "script:3: run to 2000: at 750.000 ms, n1: the core raised ZeroDivisionError: taken",
+    )
 
 
 def test_p2_two_lease_holders_are_found(monkeypatch):
     monkeypatch.setattr(lease, "is_sticky", lambda state, now: False)
-    broken(THREE + "cut n1 from n2 n3\ninject n2 to n3 Vote term=2 last=2:2\ntimeout n2 500\nrun to 5\n"
-           "kill n2\nstart n2\n"
-           "clock n2 boot 5 raw 5\nrun to 900\n", "P2: two lease holders: n1 n2")
+    broken(
+        THREE + "cut n1 from n2 n3\ninject n2 to n3 Vote term=2 last=2:2\ntimeout n2 500\nrun to 5\n"
+        "kill n2\nstart n2\n"
+        "clock n2 boot 5 raw 5\nrun to 900\n",
+        "P2: two lease holders: n1 n2",
+    )
 
 
 def test_p2_excessive_clock_drift_is_found():
-    text = (THREE + "timeout n2 500\nclock n1 boot {0} raw {0}\n"
-            "clock n2 boot {1} raw {1}\nclock n3 boot {1} raw {1}\n"
-            "run to 5\ncut n1 from n2 n3\nrun to 1500\n")
+    text = (
+        THREE + "timeout n2 500\nclock n1 boot {0} raw {0}\n"
+        "clock n2 boot {1} raw {1}\nclock n3 boot {1} raw {1}\n"
+        "run to 5\ncut n1 from n2 n3\nrun to 1500\n"
+    )
     assert "reports LEADER" in run_text(text.format(0.955, 1.045))
     broken(text.format(0.8, 1.2), "P2: two lease holders")
 
@@ -194,9 +221,10 @@ def test_p1_two_leaders_of_a_term_are_found(monkeypatch):
 def test_p1_commit_by_counting_is_found(monkeypatch):
     monkeypatch.setattr(leader, "quorum_index", lambda held, voters: max(held.values()))
     # The no-op already violates the invariant.
-    broken(THREE + "cut n1 from n2 n3\npropose n1 x\nrun to 5\n",
-           "script:2: cut n1 from n2 n3: at 504.000 ms, n1: committed without a quorum of disks: "
-           "2 held by n1")
+    broken(
+        THREE + "cut n1 from n2 n3\npropose n1 x\nrun to 5\n",
+        "script:2: cut n1 from n2 n3: at 504.000 ms, n1: committed without a quorum of disks: 2 held by n1",
+    )
 
 
 def test_p3_an_ack_before_the_disk_is_found(monkeypatch):
@@ -205,10 +233,13 @@ def test_p3_an_ack_before_the_disk_is_found(monkeypatch):
     def append_durably(self, entry):
         append(self, entry)
         self.durable_index = entry.index
+
     monkeypatch.setattr(RaftState, "append", append_durably)
     # Stickiness is already durable, so only the sync of x is outstanding.
-    broken("cluster n1 n2 leader n1\nrun to 5\ndisk n2 20\npropose n1 x\nrun to 200\n",
-           "acknowledged beyond the disk")
+    broken(
+        "cluster n1 n2 leader n1\nrun to 5\ndisk n2 20\npropose n1 x\nrun to 200\n",
+        "acknowledged beyond the disk",
+    )
 
 
 def test_p3_a_vote_before_the_disk_is_found(monkeypatch):
@@ -218,8 +249,13 @@ def test_p3_a_vote_before_the_disk_is_found(monkeypatch):
 
 def test_p2_unpersisted_stickiness_is_found(monkeypatch):
     set_hard = RaftState.set_hard
-    monkeypatch.setattr(RaftState, "set_hard", lambda self, **changes: set_hard(
-        self, **{key: value for key, value in changes.items() if key != "sticky_ns"}))
+    monkeypatch.setattr(
+        RaftState,
+        "set_hard",
+        lambda self, **changes: set_hard(
+            self, **{key: value for key, value in changes.items() if key != "sticky_ns"}
+        ),
+    )
     broken(THREE + "run to 5\n", "stickiness is not durable")
 
 
@@ -227,6 +263,7 @@ def test_p1_a_changed_committed_entry_is_found(monkeypatch):
     def forget(self, node, view, log):
         self._committed = [Entry(9, 1, COMMAND, b"other")]
         check(self, node, view, log)
+
     check = Invariants._commit
     monkeypatch.setattr(Invariants, "_commit", forget)
     broken(THREE + "run to 5\n", "State Machine Safety|Leader Completeness")
@@ -234,8 +271,9 @@ def test_p1_a_changed_committed_entry_is_found(monkeypatch):
 
 def test_p1_a_vote_taken_by_an_uncommitted_entry_is_found(monkeypatch):
     monkeypatch.setattr(configuration, "why_no_change", lambda state, wanted: "")
-    broken(THREE + "run to 10\ncut n1 from n2 n3\nremove n1\n",
-           "at 10.000 ms, n1: lost its vote by an unc.* 2:3")
+    broken(
+        THREE + "run to 10\ncut n1 from n2 n3\nremove n1\n", "at 10.000 ms, n1: lost its vote by an unc.* 2:3"
+    )
 
 
 def test_a_preset_leader_without_a_lease_is_reported(monkeypatch):

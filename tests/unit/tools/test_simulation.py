@@ -16,9 +16,17 @@ from support.paths import TOP
 
 
 def simulation(*arguments, **environment):
-    return subprocess.run([sys.executable, "tests/simulation", *arguments], cwd=TOP, stdin=subprocess.DEVNULL,
-                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=240,
-                          check=False, env=dict(os.environ, **environment))
+    return subprocess.run(
+        [sys.executable, "tests/simulation", *arguments],
+        cwd=TOP,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=240,
+        check=False,
+        env=dict(os.environ, **environment),
+    )
 
 
 def test_run_depends_only_on_its_seed():
@@ -30,7 +38,11 @@ def test_run_depends_only_on_its_seed():
 def test_interrupted_series_reports_its_progress():
     process = subprocess.Popen(
         [sys.executable, "tests/simulation", "--profile", "bootstrap", "--runs", "1000", "--jobs", "1"],
-        cwd=TOP, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        cwd=TOP,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
     deadline = time.monotonic() + 60
     while not Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text():
         assert time.monotonic() < deadline, "no worker has started"
@@ -50,30 +62,40 @@ def operation(
     return Operation(kind, b"k", begin, end, outcome, revision, written, value, expected, code)
 
 
-LINEAR = [operation("put", 0, 5, 10, written=b"x"), operation("get", 4, 9, 10, value=b"x"),
-          operation("cas", 6, 12, 14, written=b"y", expected=10), operation("get", 13, 20, 14, value=b"y")]
+LINEAR = [
+    operation("put", 0, 5, 10, written=b"x"),
+    operation("get", 4, 9, 10, value=b"x"),
+    operation("cas", 6, 12, 14, written=b"y", expected=10),
+    operation("get", 13, 20, 14, value=b"y"),
+]
 
 
-@pytest.mark.parametrize("extra, diagnosis", [
-    (operation("get", 13, 20, 10, value=b"x"), "began after"),
-    (operation("get", 3, 20, 10, value=b"y"), "which wrote"),
-    (operation("get", 3, 20, 11, value=b"z"), "never written"),
-    (operation("put", 30, 40, 12, written=b"z"), "began after"),
-    (operation("put", 3, 40, 14, written=b"z"), "two changes"),
-    (operation("cas", 3, 40, 15, written=b"z", expected=10), "came before it"),
-])
+@pytest.mark.parametrize(
+    "extra, diagnosis",
+    [
+        (operation("get", 13, 20, 10, value=b"x"), "began after"),
+        (operation("get", 3, 20, 10, value=b"y"), "which wrote"),
+        (operation("get", 3, 20, 11, value=b"z"), "never written"),
+        (operation("put", 30, 40, 12, written=b"z"), "began after"),
+        (operation("put", 3, 40, 14, written=b"z"), "two changes"),
+        (operation("cas", 3, 40, 15, written=b"z", expected=10), "came before it"),
+    ],
+)
 def test_nonlinearizable_history_is_detected(extra, diagnosis):
     assert find_violation(LINEAR) is None
     assert diagnosis in (find_violation(LINEAR + [extra]) or "")
 
 
-@pytest.mark.parametrize("extra, fits_a_delete", [
-    (operation("get", 13, 20, 0, code="not_found"), True),
-    (operation("delete", 13, 20, 0, code="not_found"), True),
-    (operation("cas", 13, 20, 0, written=b"z", expected=10, code="compare_failed"), True),
-    (operation("cas", 13, 20, 14, written=b"z", expected=14, code="compare_failed"), False),
-    (operation("cas", 13, 20, 20, written=b"z", expected=0), True),
-])
+@pytest.mark.parametrize(
+    "extra, fits_a_delete",
+    [
+        (operation("get", 13, 20, 0, code="not_found"), True),
+        (operation("delete", 13, 20, 0, code="not_found"), True),
+        (operation("cas", 13, 20, 0, written=b"z", expected=10, code="compare_failed"), True),
+        (operation("cas", 13, 20, 14, written=b"z", expected=14, code="compare_failed"), False),
+        (operation("cas", 13, 20, 20, written=b"z", expected=0), True),
+    ],
+)
 def test_search_detects_violations_that_revisions_do_not_reveal(extra, fits_a_delete):
     assert unexplained(LINEAR) is None
     assert "no order explains" in (find_violation(LINEAR + [extra]) or "")
@@ -83,8 +105,11 @@ def test_search_detects_violations_that_revisions_do_not_reveal(extra, fits_a_de
 
 def test_search_copes_with_many_unknown_outcomes():
     lost = [operation("put", 0, 1, 0, written=b"%d" % number, outcome=UNKNOWN) for number in range(20)]
-    seen = [operation("put", 2, 9, 20, written=b"x"), operation("put", 3, 9, 21, written=b"y"),
-            operation("get", 4, 8, 20, value=b"x")]
+    seen = [
+        operation("put", 2, 9, 20, written=b"x"),
+        operation("put", 3, 9, 21, written=b"y"),
+        operation("get", 4, 8, 20, value=b"x"),
+    ]
     assert unexplained(lost + seen) is None
 
 

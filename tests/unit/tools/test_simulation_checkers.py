@@ -66,7 +66,7 @@ def stickiness_shorter_than_lease(world):
 
 def contradictory_leader_replies(world):
     world.checkers.leases.confirmed(Confirmed(1, 5, "h1", 4))
-    world.checkers.leases.confirmed(Confirmed(2, 9, "h2", 4))    # concurrent with the first
+    world.checkers.leases.confirmed(Confirmed(2, 9, "h2", 4))  # concurrent with the first
     world.checkers.leases.confirmed(Confirmed(10, 12, "h2", 3))
 
 
@@ -129,8 +129,9 @@ def ack_of_entry_missing_on_leader(world):
     entries = world.checkers._disk(process).entries
     entries[-1] = entries[-1]._replace(body=b"other")
     term = state(leader(world)).term
-    world.checkers.sending(process, leader(world),
-                           AppendReply(term, 1, 1, True, len(entries), Position(0, 0)))
+    world.checkers.sending(
+        process, leader(world), AppendReply(term, 1, 1, True, len(entries), Position(0, 0))
+    )
 
 
 def stickiness_not_durable(world):

@@ -26,9 +26,23 @@ def test_an_integer_is_accepted_as_a_float():
     assert codec.decode(Failure, {"cause": {"reason": "idle"}, "at": 2}).at == 2
 
 
-@pytest.mark.parametrize("value", [
-    None, [], {"record": True}, {"record": "7"}, {"record": None}, {"idle": 1}, {"state": "asleep"},
-    {"state": []}, {"units": "ab"}, {"units": [1]}, {"cause": {}}, {"failures": [None]}])
+@pytest.mark.parametrize(
+    "value",
+    [
+        None,
+        [],
+        {"record": True},
+        {"record": "7"},
+        {"record": None},
+        {"idle": 1},
+        {"state": "asleep"},
+        {"state": []},
+        {"units": "ab"},
+        {"units": [1]},
+        {"cause": {}},
+        {"failures": [None]},
+    ],
+)
 def test_a_value_of_the_wrong_shape_is_a_value_error(value):
     with pytest.raises(ValueError):
         codec.decode(Report, value)
@@ -50,8 +64,13 @@ class Batch(NamedTuple):
 
 def test_members_of_a_union_carry_their_kind():
     batch = Batch((Ping(1), PutValue(b"\xff", {"a_b": 1})), "h1")
-    encoded = {"messages": [{"kind": "ping", "sentAt": 1},
-                            {"kind": "put_value", "value": "/w==", "labels": {"a_b": 1}}], "from": "h1"}
+    encoded = {
+        "messages": [
+            {"kind": "ping", "sentAt": 1},
+            {"kind": "put_value", "value": "/w==", "labels": {"a_b": 1}},
+        ],
+        "from": "h1",
+    }
     assert codec.encode(batch) == encoded
     assert codec.decode(Batch, encoded) == batch
 

@@ -177,8 +177,11 @@ def test_root_replaces_another_users_symlink_without_following_it(home):
 
 def test_p9_root_rejects_a_data_directory_behind_another_users_symlink(home):
     link(home / "data", home / "real")
-    with pytest.raises(UsageError, match=f"refusing to follow a symbolic link owned by user {OTHER_UID} "
-                                         'while opening the lock; choose another "dataDir"'):
+    with pytest.raises(
+        UsageError,
+        match=f"refusing to follow a symbolic link owned by user {OTHER_UID} "
+        'while opening the lock; choose another "dataDir"',
+    ):
         open_directory(str(home / "data"), new_instance=lambda: "n1")
     assert os.listdir(home / "real") == []
 

@@ -16,15 +16,18 @@ from raftctl.util import installation
 from raftctl.util.errors import RaftctlError
 from raftctl.util.installation import program, read_resource
 
-READ = ("from raftctl.util.installation import read_resource; import sys; "
-        "sys.stdout.buffer.write(read_resource('units/raftctl.service'))")
+READ = (
+    "from raftctl.util.installation import read_resource; import sys; "
+    "sys.stdout.buffer.write(read_resource('units/raftctl.service'))"
+)
 
 
 def read_with(path, cwd):
     """Read a bundled file in a subprocess that imports raftctl from `path`. Return (stdout, stderr)."""
     environment = {**os.environ, "PYTHONPATH": str(path), "PYTHONDONTWRITEBYTECODE": "1"}
-    done = subprocess.run([sys.executable, "-c", READ], cwd=cwd, env=environment, capture_output=True,
-                          timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", READ], cwd=cwd, env=environment, capture_output=True, timeout=60, check=False
+    )
     return done.stdout, done.stderr.decode()
 
 
@@ -67,12 +70,15 @@ def test_program_is_the_launcher_of_the_checkout():
 @pytest.mark.parametrize("options", [[], ["-S"], ["-I", "-S"]])
 def test_child_inherits_the_interpreter_options(options):
     """The zipapp starts with -S, so that site-packages cannot affect raftctl."""
-    code = ("import sys; sys.path.insert(0, sys.argv[1]); from raftctl.util import installation as found; "
-            "print(*found.child_program()); print(*found.program())")
+    code = (
+        "import sys; sys.path.insert(0, sys.argv[1]); from raftctl.util import installation as found; "
+        "print(*found.child_program()); print(*found.program())"
+    )
     top = os.path.dirname(program()[1])
-    out = subprocess.run([sys.executable, *options, "-c", code, top], stdout=subprocess.PIPE, text=True,
-                          timeout=60, check=True).stdout.splitlines()
-    if sys.version_info >= (3, 15) and "utf8" not in options:       # UTF-8 mode is the default
+    out = subprocess.run(
+        [sys.executable, *options, "-c", code, top], stdout=subprocess.PIPE, text=True, timeout=60, check=True
+    ).stdout.splitlines()
+    if sys.version_info >= (3, 15) and "utf8" not in options:  # UTF-8 mode is the default
         options = [*options, "-X", "utf8"]
     assert out == [" ".join([sys.executable, *options, program()[1]]), " ".join(program())]
 

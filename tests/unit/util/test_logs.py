@@ -95,9 +95,7 @@ def test_a_traceback_is_written_below_its_line(opened):
     assert written[-1] == "    ValueError: wrong"
 
 
-def test_pitfall_10_4_hung_sink_drops_lines_without_blocking_the_caller(
-    monkeypatch, tmp_path, hung_sink
-):
+def test_pitfall_10_4_hung_sink_drops_lines_without_blocking_the_caller(monkeypatch, tmp_path, hung_sink):
     monkeypatch.setattr(logs, "QUEUE_LIMIT", 10)
     path = tmp_path / "n.log"
     target = logs.setup(ADDRESS, str(path), "info")
@@ -169,7 +167,7 @@ def test_log_reports_dropped_lines_after_a_full_disk(opened, monkeypatch):
         """Write only what fits, like write(2)."""
         if not space[0]:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        written = real(descriptor, data[:space[0]])
+        written = real(descriptor, data[: space[0]])
         space[0] -= written
         return written
 
@@ -182,7 +180,10 @@ def test_log_reports_dropped_lines_after_a_full_disk(opened, monkeypatch):
     target.flush()
     torn, *others = path.read_text().splitlines()
     assert (len(torn), [line.partition("] ")[2].partition("] ")[2] for line in others], target.dropped) == (
-        60, ["WARNING log lines dropped: 3", "INFO kept"], 3)
+        60,
+        ["WARNING log lines dropped: 3", "INFO kept"],
+        3,
+    )
 
 
 def test_rotated_log_is_reopened_without_leaking_a_descriptor(opened, tmp_path):
@@ -294,8 +295,10 @@ def test_close_restores_the_root_logger_and_leaks_nothing(tmp_path):
 MALFORMED = [
     ("none/n.log", 'can\'t be opened (no such file or directory); create its directory, or change "logFile"'),
     (".", 'can\'t be opened (is a directory); change "logFile"'),
-    ("fifo", "can't be opened (not a regular file); "
-             'omit "logFile" to log to standard error, or change "logFile"'),
+    (
+        "fifo",
+        'can\'t be opened (not a regular file); omit "logFile" to log to standard error, or change "logFile"',
+    ),
 ]
 
 
@@ -310,6 +313,7 @@ def test_p9_unopenable_log_file_is_reported_with_a_hint(tmp_path, name, message)
 
 def test_full_disk_for_the_log_file_is_retryable(tmp_path, monkeypatch):
     """systemd restarts the service after status 76, but not after 2."""
+
     def refuse(path, flags, mode):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

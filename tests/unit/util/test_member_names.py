@@ -8,15 +8,18 @@ from raftctl.util.member_names import given_name, member_names
 H1, H2, H3, OTHER = map(parse, ("tcp://h1:8089", "tcp://h2:8089", "tcp://h3:8089", "tcp://h1:8090"))
 
 
-@pytest.mark.parametrize("members, expected", [
-    ([(H1, "north"), (H2, ""), (H3, "south")], ["north", "h2", "south"]),
-    ([(H1, ""), (OTHER, ""), (H2, "")], ["h1:8089", "h1:8090", "h2"]),
-    # The same name on every host, and names that collide with another member's address.
-    ([(H1, "db"), (H2, "db"), (H3, "db")], ["h1", "h2", "h3"]),
-    ([(H1, "h2"), (H2, ""), (H3, "")], ["h1", "h2", "h3"]),
-    ([(H1, "h1:8090"), (OTHER, "")], ["h1:8089", "h1:8090"]),
-    ([(H1, "h1"), (OTHER, "h1:8090")], ["h1:8089", "h1:8090"]),
-])
+@pytest.mark.parametrize(
+    "members, expected",
+    [
+        ([(H1, "north"), (H2, ""), (H3, "south")], ["north", "h2", "south"]),
+        ([(H1, ""), (OTHER, ""), (H2, "")], ["h1:8089", "h1:8090", "h2"]),
+        # The same name on every host, and names that collide with another member's address.
+        ([(H1, "db"), (H2, "db"), (H3, "db")], ["h1", "h2", "h3"]),
+        ([(H1, "h2"), (H2, ""), (H3, "")], ["h1", "h2", "h3"]),
+        ([(H1, "h1:8090"), (OTHER, "")], ["h1:8089", "h1:8090"]),
+        ([(H1, "h1"), (OTHER, "h1:8090")], ["h1:8089", "h1:8090"]),
+    ],
+)
 def test_configured_name_is_used_only_if_unambiguous(members, expected):
     assert member_names(members) == expected
 

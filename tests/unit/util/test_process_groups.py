@@ -33,8 +33,9 @@ def exited():
         process.wait(20)
 
 
-@pytest.mark.parametrize("script, status", [
-    ("exit 0", 0), ("exit 7", 7), ("kill -9 $$", -9), ("kill -TERM $$", -15)])
+@pytest.mark.parametrize(
+    "script, status", [("exit 0", 0), ("exit 7", 7), ("kill -9 $$", -9), ("kill -TERM $$", -15)]
+)
 def test_the_status_of_a_zombie_is_read(exited, script, status):
     assert process_groups.exit_status(exited(script)) == status
 
@@ -57,6 +58,7 @@ def test_uninspectable_group_counts_as_alive(monkeypatch):
 
 def test_hidden_exit_status_is_not_reported_as_0(exited, monkeypatch):
     """The kernel shows 0 in that case; see proc(5)."""
+
     def refuse(path):
         raise PermissionError(13, "Permission denied")
 
@@ -81,8 +83,9 @@ def test_signal_counts_as_sent_if_the_group_exits_before_sigcont(monkeypatch):
 def test_p6_child_forked_during_a_scan_is_not_missed(monkeypatch):
     """A script may fork on SIGTERM. If its group looked empty, resources could start on two hosts."""
     script = "exec 3<&0; (read x <&3; sleep 600 <&- 3<&- >&- & exit) & exit"
-    first = subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0,
-                             start_new_session=True)
+    first = subprocess.Popen(
+        ["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, start_new_session=True
+    )
     os.waitid(os.P_PID, first.pid, os.WEXITED | os.WNOWAIT)
     list_directory = os.listdir
 
@@ -90,7 +93,7 @@ def test_p6_child_forked_during_a_scan_is_not_missed(monkeypatch):
         names = list_directory(path)
         monkeypatch.undo()
         first.stdin.write(b"go\n")
-        first.stdout.read(1)            # EOF: everything but `sleep` has exited
+        first.stdout.read(1)  # EOF: everything but `sleep` has exited
         return names
 
     monkeypatch.setattr(os, "listdir", list_then_fork)
@@ -104,14 +107,17 @@ def test_p6_child_forked_during_a_scan_is_not_missed(monkeypatch):
 def test_p6_termination_includes_descendant_groups():
     """Like `su -c`, which forwards SIGTERM to its shell but not to the shell's child."""
     program = "trap '' TERM; echo $$; exec sleep 600"
-    first = subprocess.Popen(["sh", "-c", 'setsid sh -c "$0" & wait', program], stdout=subprocess.PIPE,
-                             bufsize=0, start_new_session=True)
+    first = subprocess.Popen(
+        ["sh", "-c", 'setsid sh -c "$0" & wait', program],
+        stdout=subprocess.PIPE,
+        bufsize=0,
+        start_new_session=True,
+    )
     child = int(first.stdout.readline())
     outcomes = []
     loop = Loop()
     assert process_groups.describe(child).session == child != first.pid
-    Termination(loop, process_groups.of(first.pid), 100 * MS, lambda: outcomes.append(True),
-                outcomes.append)
+    Termination(loop, process_groups.of(first.pid), 100 * MS, lambda: outcomes.append(True), outcomes.append)
     loop.run(lambda: outcomes)
     loop.close()
     survived = process_groups.is_alive(child)
@@ -155,8 +161,9 @@ class World:
         return self.can_signal
 
     def terminate(self, grace_ms):
-        return Termination(self.loop, Group(7, 1), grace_ms * MS, lambda: self.events.append("exited"),
-                           self.events.append)
+        return Termination(
+            self.loop, Group(7, 1), grace_ms * MS, lambda: self.events.append("exited"), self.events.append
+        )
 
 
 @pytest.fixture

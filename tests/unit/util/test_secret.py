@@ -18,14 +18,18 @@ PRIVATE_A, CERTIFICATE_A = blocks(KEY_A)
 PRIVATE_B, CERTIFICATE_B = blocks(KEY_B)
 
 
-@pytest.mark.parametrize("data", [
-    KEY_A.pem + KEY_B.pem,
-    CERTIFICATE_A + PRIVATE_A + CERTIFICATE_B + PRIVATE_B,
-    PRIVATE_A + PRIVATE_B + CERTIFICATE_A + CERTIFICATE_B,
-    b"# old\n" + KEY_A.pem + b"\n# new \xff\n" + KEY_B.pem,
-    (KEY_A.pem + KEY_B.pem).replace(b"\n", b"\r\n"),
-    KEY_A.pem.rstrip() + KEY_B.pem.rstrip(),
-], ids=["plain", "certificates first", "grouped", "comments", "CRLF", "no final newlines"])
+@pytest.mark.parametrize(
+    "data",
+    [
+        KEY_A.pem + KEY_B.pem,
+        CERTIFICATE_A + PRIVATE_A + CERTIFICATE_B + PRIVATE_B,
+        PRIVATE_A + PRIVATE_B + CERTIFICATE_A + CERTIFICATE_B,
+        b"# old\n" + KEY_A.pem + b"\n# new \xff\n" + KEY_B.pem,
+        (KEY_A.pem + KEY_B.pem).replace(b"\n", b"\r\n"),
+        KEY_A.pem.rstrip() + KEY_B.pem.rstrip(),
+    ],
+    ids=["plain", "certificates first", "grouped", "comments", "CRLF", "no final newlines"],
+)
 def test_secrets_are_parsed_in_order(data):
     assert parse_secrets(data) == (KEY_A, KEY_B)
 
@@ -35,15 +39,27 @@ def test_data_without_pem_blocks_holds_no_secrets(data):
     assert parse_secrets(data) == ()
 
 
-@pytest.mark.parametrize("data", [
-    PRIVATE_A,
-    CERTIFICATE_A,
-    KEY_A.pem + CERTIFICATE_B,
-    KEY_A.pem.replace(b"PRIVATE KEY", b"ENCRYPTED PRIVATE KEY"),
-    KEY_A.pem.replace(b"END PRIVATE KEY", b"END CERTIFICATE"),
-    KEY_A.pem.replace(b"MIGH", b"MI*H"),
-    KEY_A.pem.replace(b"MIGH", b"MIG"),
-], ids=["key only", "certificate only", "extra certificate", "encrypted", "wrong end", "not base64", "short"])
+@pytest.mark.parametrize(
+    "data",
+    [
+        PRIVATE_A,
+        CERTIFICATE_A,
+        KEY_A.pem + CERTIFICATE_B,
+        KEY_A.pem.replace(b"PRIVATE KEY", b"ENCRYPTED PRIVATE KEY"),
+        KEY_A.pem.replace(b"END PRIVATE KEY", b"END CERTIFICATE"),
+        KEY_A.pem.replace(b"MIGH", b"MI*H"),
+        KEY_A.pem.replace(b"MIGH", b"MIG"),
+    ],
+    ids=[
+        "key only",
+        "certificate only",
+        "extra certificate",
+        "encrypted",
+        "wrong end",
+        "not base64",
+        "short",
+    ],
+)
 def test_malformed_data_is_rejected_without_quoting_it(data):
     with pytest.raises(ValueError) as caught:
         parse_secrets(data)

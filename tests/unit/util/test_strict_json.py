@@ -11,22 +11,25 @@ def test_surrounding_whitespace_is_allowed():
     assert parse_object(b' {"a": [1, 2.5, null, true, "\xc3\xa4"]} \r') == {"a": [1, 2.5, None, True, "ä"]}
 
 
-@pytest.mark.parametrize("data, why", [
-    (b"", "Expecting value"),
-    (b"[]", "not a JSON object"),
-    (b'"text"', "not a JSON object"),
-    (b'{"a": 1} {"b": 2}', "Extra data"),
-    (b'{"a": 1, "a": 2}', '"a" appears twice'),
-    (b'{"deep": {"a": 1, "a": 2}}', '"a" appears twice'),
-    (b'{"a": NaN}', "NaN is not valid JSON"),
-    (b'{"a": -Infinity}', "-Infinity is not valid JSON"),
-    (b'{"a": 1e999}', "too large"),
-    (b'{"a": ' + b"1" * 100_000 + b"}", "too large"),
-    (b'{"a": "\xff"}', "not UTF-8"),
-    (b'{"a": "\\ud800"}', "unpaired surrogate"),
-    (b'{"a": ' + b"[" * 100_000, "nested too deeply"),
-    (b"[" * 100_000, "nested too deeply"),
-])
+@pytest.mark.parametrize(
+    "data, why",
+    [
+        (b"", "Expecting value"),
+        (b"[]", "not a JSON object"),
+        (b'"text"', "not a JSON object"),
+        (b'{"a": 1} {"b": 2}', "Extra data"),
+        (b'{"a": 1, "a": 2}', '"a" appears twice'),
+        (b'{"deep": {"a": 1, "a": 2}}', '"a" appears twice'),
+        (b'{"a": NaN}', "NaN is not valid JSON"),
+        (b'{"a": -Infinity}', "-Infinity is not valid JSON"),
+        (b'{"a": 1e999}', "too large"),
+        (b'{"a": ' + b"1" * 100_000 + b"}", "too large"),
+        (b'{"a": "\xff"}', "not UTF-8"),
+        (b'{"a": "\\ud800"}', "unpaired surrogate"),
+        (b'{"a": ' + b"[" * 100_000, "nested too deeply"),
+        (b"[" * 100_000, "nested too deeply"),
+    ],
+)
 def test_p8_invalid_or_ambiguous_json_is_rejected(data, why):
     with pytest.raises(ValueError, match=why):
         parse_object(data)

@@ -18,7 +18,9 @@ def with_certificate(secret, pem):
 
 
 # Valid in 1990.
-EXPIRED = with_certificate(KEY_A, """\
+EXPIRED = with_certificate(
+    KEY_A,
+    """\
 -----BEGIN CERTIFICATE-----
 MIIBHTCBxQIUBDUf5MxeODURdYWxU9k4rHvRkeAwCgYIKoZIzj0EAwIwEjEQMA4G
 A1UEAwwHZXhwaXJlZDAeFw05MDAxMDEwMDAwMDBaFw05MTAxMDEwMDAwMDBaMBIx
@@ -28,9 +30,12 @@ JAs3Wv6wKRKqnDFlMAoGCCqGSM49BAMCA0cAMEQCIDjrsUvNovtaMoMo0i+zMknH
 Q3O0bQ9KIIoQKGFYz6IVAiAUHlK/ycHPeH7TaUTNNhJoEBfNBr4xq4OdKqFdgUPE
 qQ==
 -----END CERTIFICATE-----
-""")
+""",
+)
 # Valid in 2900.
-NOT_YET_VALID = with_certificate(KEY_B, """\
+NOT_YET_VALID = with_certificate(
+    KEY_B,
+    """\
 -----BEGIN CERTIFICATE-----
 MIIBIDCBxwIUHYgZtZ4Dw994S+IEMUSUaRZ2E+wwCgYIKoZIzj0EAwIwETEPMA0G
 A1UEAwwGZnV0dXJlMCIYDzI5MDAwMTAxMDAwMDAwWhgPMjkwMTAxMDEwMDAwMDBa
@@ -40,9 +45,12 @@ aNHV2GspxC6oMJ2J9qUwCgYIKoZIzj0EAwIDSAAwRQIgetVT9ksgt0YkxTyVno9B
 t0M+jIUkmaA5LUZHNukL7C0CIQCqNTykWYN+XLuASE9JOaKZ11Ti7NTkEvlElWGS
 W951FQ==
 -----END CERTIFICATE-----
-""")
+""",
+)
 # Self-signed, with the subject of KEY_A but another key.
-SAME_SUBJECT = with_certificate(KEY_B, """\
+SAME_SUBJECT = with_certificate(
+    KEY_B,
+    """\
 -----BEGIN CERTIFICATE-----
 MIIBQzCB6QIUCZPdgtPbTU5hhCcwuXh0+kjg0vwwCgYIKoZIzj0EAwIwIzEhMB8G
 A1UEAwwYcmFmdGN0bC1jMGIyN2Q4NjkwNzk2YzA2MCAXDTI2MTIyNjEyNDMxOFoY
@@ -52,9 +60,12 @@ e+t8H9r3VkvglRt0muItK/EFtoYC71ZvIRZgQkhjW/Ksr2jR1dhrKcQuqDCdifal
 MAoGCCqGSM49BAMCA0kAMEYCIQDaRRUXVIBrN5F+2Q7mTMvYp7eX/kxRGbLTUi7c
 /m4uiwIhALlTOjWqZuaTZEf9CjIucJGEUEt47Aw9vsFeOsVDPQ3K
 -----END CERTIFICATE-----
-""")
+""",
+)
 # `openssl verify` accepts this one, with KEY_A as the certificate authority.
-SIGNED_BY_A = with_certificate(KEY_C, """\
+SIGNED_BY_A = with_certificate(
+    KEY_C,
+    """\
 -----BEGIN CERTIFICATE-----
 MIIBMDCB1wIUXwCDjHdH5FBITsO1AdA9H/5EEGMwCgYIKoZIzj0EAwIwIzEhMB8G
 A1UEAwwYcmFmdGN0bC1jMGIyN2Q4NjkwNzk2YzA2MCAXDTI2MTIyNjEyNDMxOVoY
@@ -64,7 +75,8 @@ UDm3etiaxtnAvSVrPs3lBheRo4t1Dt+SfrrSt2kfMAoGCCqGSM49BAMCA0gAMEUC
 IQD4zTLFXgVPA+faabRA0R+nziQMF9radUhDx2yh3Y2dOwIgROM0bUglhfarBuoT
 czfRmFxDEaejLnsoSFYjfzvOCAA=
 -----END CERTIFICATE-----
-""")
+""",
+)
 
 on_both_sides = pytest.mark.parametrize("is_server", [True, False], ids=["server", "client"])
 
@@ -107,6 +119,7 @@ class Foreign:
 @pytest.fixture
 def foreign_context(tmp_path):
     """Return a function that creates a context which presents `secret`, if any, and verifies nothing."""
+
     def create(secret, *, is_server=False):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
@@ -120,6 +133,7 @@ def foreign_context(tmp_path):
 
 
 # --- authentication
+
 
 def test_each_side_presents_its_first_secret_and_accepts_any():
     client, server = connected((KEY_A, KEY_B), (KEY_B, KEY_A))
@@ -189,13 +203,14 @@ def test_p8_sessions_cannot_be_resumed(foreign_context):
 
 # --- the stream
 
+
 def test_records_can_be_split_at_any_byte():
     size = len(connected()[0].encrypt(b"size"))
     client, server = connected()
     for cut in range(2 * size + 1):
         data = client.encrypt(b"one,") + client.encrypt(b"two.")
-        assert server.decrypt(data[:cut]) == b"one,two."[:4 * (cut // size)]
-        assert server.decrypt(memoryview(data)[cut:]) == b"one,two."[4 * (cut // size):]
+        assert server.decrypt(data[:cut]) == b"one,two."[: 4 * (cut // size)]
+        assert server.decrypt(memoryview(data)[cut:]) == b"one,two."[4 * (cut // size) :]
 
 
 def test_data_in_the_same_read_as_the_end_of_the_handshake_is_returned():
@@ -258,8 +273,9 @@ def test_close_notify_ends_the_session(foreign_context):
 
 # --- check_secrets
 
+
 def flip(data, position):
-    return data[:position] + bytes([data[position] ^ 1]) + data[position + 1:]
+    return data[:position] + bytes([data[position] ^ 1]) + data[position + 1 :]
 
 
 # The offset of the private scalar in a PKCS #8 key for P-256. The public key follows it.

@@ -12,10 +12,23 @@ from raftctl.net.protocol import DEFAULT_ENTRIES
 from raftctl.storage.history_file import append_entries
 from raftctl.util.codec import decode
 
-FIRST = {"time": "2026-12-01T09:00:00.000Z", "term": 4, "event": "requested", "leader": None,
-         "cause": "remove tcp://h3:8089", "by": "root@h2"}
-SECOND = {"time": "2026-12-01T09:00:01.000Z", "term": 5, "event": "elected", "leader": "tcp://h1:8089",
-          "cause": "votes 2/3", "by": None, "dropped": 2}
+FIRST = {
+    "time": "2026-12-01T09:00:00.000Z",
+    "term": 4,
+    "event": "requested",
+    "leader": None,
+    "cause": "remove tcp://h3:8089",
+    "by": "root@h2",
+}
+SECOND = {
+    "time": "2026-12-01T09:00:01.000Z",
+    "term": 5,
+    "event": "elected",
+    "leader": "tcp://h1:8089",
+    "cause": "votes 2/3",
+    "by": None,
+    "dropped": 2,
+}
 TABLE = """\
 TIME                      TERM  LEADER         EVENT      CAUSE
 2026-12-01T09:00:00.000Z  4     -              requested  remove tcp://h3:8089, by root@h2

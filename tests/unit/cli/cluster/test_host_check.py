@@ -23,13 +23,15 @@ def host(tmp_path, monkeypatch):
     units.mkdir()
     monkeypatch.setattr(svcinstall, "BOOTED", str(tmp_path))
     monkeypatch.setattr(host_check, "SYSTEM_UNITS", str(units))
-    monkeypatch.setattr(svcinstall, "this_host",
-                        lambda for_user: svcinstall.SystemdHost(True, str(units), ()))
+    monkeypatch.setattr(
+        svcinstall, "this_host", lambda for_user: svcinstall.SystemdHost(True, str(units), ())
+    )
     config = tmp_path / "node.json"
 
     def examine(**keys):
-        config.write_text(json.dumps({"address": "tcp://127.0.0.1:8089", "dataDir": str(tmp_path / "data"),
-                                      **keys}))
+        config.write_text(
+            json.dumps({"address": "tcp://127.0.0.1:8089", "dataDir": str(tmp_path / "data"), **keys})
+        )
         found = codec.encode(host_check.examine(str(config), "tcp://127.0.0.1:8089"))
         return {finding["check"]: finding for finding in found["findings"]}, found
 
@@ -82,8 +84,9 @@ def test_unreadable_secret_is_not_reported_as_absent(host):
 
 def test_insufficient_space_for_a_snapshot_is_reported(host, monkeypatch):
     for free, result in ((96 << 20, "ok"), ((96 << 20) - 1, "problem")):
-        monkeypatch.setattr(host_check.os, "statvfs",
-                            lambda path, free=free: SimpleNamespace(f_bavail=free, f_frsize=1))
+        monkeypatch.setattr(
+            host_check.os, "statvfs", lambda path, free=free: SimpleNamespace(f_bavail=free, f_frsize=1)
+        )
         assert host.examine()[0]["space"]["result"] == result
 
 

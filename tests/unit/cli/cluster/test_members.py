@@ -37,12 +37,26 @@ def test_join_waits_to_become_a_voter_and_prints_cluster_nodes(cli):
     assert (sent["address"], sent["discardData"]) == (TARGET, False)
 
 
-@pytest.mark.parametrize(("keys", "line", "message"), [
-    ({"clusterNodes": ["tcp://h1:8089", "tcp://h3:8089"]},
-     '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089", "tcp://h3:8089"]\n', "in its configuration, so"),
-    ({"clusterNodes": ["tcp://h1:8089", "tcp://h3:8089", "tcp://h10:8089"]}, "", "already lists all members"),
-    ({"join": "tcp://h2:8089"}, '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n',
-     'in place of "join"')])
+@pytest.mark.parametrize(
+    ("keys", "line", "message"),
+    [
+        (
+            {"clusterNodes": ["tcp://h1:8089", "tcp://h3:8089"]},
+            '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089", "tcp://h3:8089"]\n',
+            "in its configuration, so",
+        ),
+        (
+            {"clusterNodes": ["tcp://h1:8089", "tcp://h3:8089", "tcp://h10:8089"]},
+            "",
+            "already lists all members",
+        ),
+        (
+            {"join": "tcp://h2:8089"},
+            '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n',
+            'in place of "join"',
+        ),
+    ],
+)
 def test_suggested_cluster_nodes_keep_existing_entries(cli, keys, line, message):
     daemon = joining(LEAVING, JOINED)
     daemon.keys = {"address": "tcp://h1:8089", "insecure": True, **keys}
@@ -54,21 +68,32 @@ def test_suggested_cluster_nodes_drop_the_hosts_of_a_former_cluster(cli):
     """Resources do not start while a listed host leads another cluster (P6.6)."""
     removed = dict(ALONE, state="UNINITIALIZED", role="none")
     daemon = FakeDaemon(state=[removed, JOINED], join={"accepted": True}, status=STATUS)
-    daemon.keys = {"address": "tcp://h1:8089", "insecure": True,
-                   "clusterNodes": ["tcp://h1:8089", "tcp://h3:8089"]}
+    daemon.keys = {
+        "address": "tcp://h1:8089",
+        "insecure": True,
+        "clusterNodes": ["tcp://h1:8089", "tcp://h3:8089"],
+    }
     assert cli(daemon, "join", TARGET)[:2] == (0, '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n')
 
 
 def test_repeated_join_succeeds_once_the_node_is_a_member(cli):
     """Supports `until raftctl join h2; do sleep 1; done`."""
-    daemon = FakeDaemon(state=[LEARNER, LEARNER, JOINED], join={"code": "refused", "isMember": True},
-                        status=STATUS)
+    daemon = FakeDaemon(
+        state=[LEARNER, LEARNER, JOINED], join={"code": "refused", "isMember": True}, status=STATUS
+    )
     assert cli(daemon, "join", TARGET)[:2] == (0, '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n')
 
 
-@pytest.mark.parametrize(("typed", "sent"), [
-    ("h2", "tcp://h2:8089"), ("h2:9000", "tcp://h2:9000"), ("fe80::1", "tcp://[fe80::1]:8089"),
-    ("[fe80::1]:9000", "tcp://[fe80::1]:9000"), ("tcp://h2:9000", "tcp://h2:9000")])
+@pytest.mark.parametrize(
+    ("typed", "sent"),
+    [
+        ("h2", "tcp://h2:8089"),
+        ("h2:9000", "tcp://h2:9000"),
+        ("fe80::1", "tcp://[fe80::1]:8089"),
+        ("[fe80::1]:9000", "tcp://[fe80::1]:9000"),
+        ("tcp://h2:9000", "tcp://h2:9000"),
+    ],
+)
 def test_join_adds_the_default_scheme_and_port(cli, typed, sent):
     daemon = joining(LEAVING, JOINED)
     assert cli(daemon, "join", typed)[0] == 0
@@ -186,7 +211,10 @@ def removing(left, lock_holder=None, **replies):
 def test_remove_prints_the_remaining_members(cli):
     daemon = removing(REMOVED)
     assert cli(daemon, "remove", TARGET) == (
-        0, f"removed {TARGET}, remaining: tcp://h1:8089 tcp://h10:8089\n", "")
+        0,
+        f"removed {TARGET}, remaining: tcp://h1:8089 tcp://h10:8089\n",
+        "",
+    )
     assert daemon.requests[-2]["address"] == TARGET and daemon.requests[-2]["force"] is False
     assert json.loads(cli(removing(REMOVED), "remove", TARGET, "--force", "--json")[1]) == REMOVED
 

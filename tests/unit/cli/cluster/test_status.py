@@ -72,13 +72,15 @@ def test_raft_internals_require_verbose(cli):
     assert out[2:5] == [
         "   NAME  ADDRESS        ROLE   VERSION  BEHIND  CONTACT    INDEX",
         "   h1    tcp://h1:8089  voter  1.1      1       this node  -",
-        "*  h2    tcp://h2:8089  voter  1.0      0       40 ms ago  40"]
+        "*  h2    tcp://h2:8089  voter  1.0      0       40 ms ago  40",
+    ]
     assert out[6:] == [
         TWO_VOTERS,
         "this node: FOLLOWER, term 7, since 2026-01-02T03:04:05.000Z",
         "log: committed 40, applied 39",
         "failures tolerated: 1",
-        "last decision: no leader -> candidate"]
+        "last decision: no leader -> candidate",
+    ]
 
 
 def test_unpromoted_leader_is_explained_on_every_host():
@@ -101,14 +103,18 @@ def test_flags_show_why_a_member_cannot_lead_or_store():
     members[1]["diskFull"] = True
     lines = describe(dict(HEALTHY, members=members))
     assert [line.split("  ")[-1] for line in lines[2:5]] == [
-        "FLAGS", "drained, leader hook failed", "disk full, disk hung"]
+        "FLAGS",
+        "drained, leader hook failed",
+        "disk full, disk hung",
+    ]
     assert lines[-2] == "drained: h1; to let one lead again, run: raftctl undrain NAME"
 
 
 def test_verbose_shows_dropped_messages():
     members = [dict(member, framesDropped=2) for member in MEMBERS]
     assert describe(dict(STATUS, framesDropped=5, members=members), verbose=True)[-1] == (
-        "dropped: 5 messages from peers, 6 to peers, since the node started")
+        "dropped: 5 messages from peers, 6 to peers, since the node started"
+    )
 
 
 def test_member_without_contact_since_startup():
@@ -117,43 +123,64 @@ def test_member_without_contact_since_startup():
 
 
 def test_lead_commands_are_listed_with_control_characters_escaped():
-    runs = {"command": "/opt/app, 2 arguments", "state": "runs", "since": "2026-01-02T03:04:05.000Z",
-            "pid": 41, "term": 7, "waiterPid": 40}
+    runs = {
+        "command": "/opt/app, 2 arguments",
+        "state": "runs",
+        "since": "2026-01-02T03:04:05.000Z",
+        "pid": 41,
+        "term": 7,
+        "waiterPid": 40,
+    }
     waits = dict(runs, command="a\x1b[2J", state="waits", pid=None, term=None)
     lines = describe(dict(STATUS, leadCommands=[runs, waits]))
     assert [line for line in lines if line.startswith("lead command")] == [
         "lead command: /opt/app, 2 arguments: runs since 2026-01-02T03:04:05.000Z, process 41, term 7",
-        "lead command: a\\x1b[2J: waits since 2026-01-02T03:04:05.000Z, process 40"]
+        "lead command: a\\x1b[2J: waits since 2026-01-02T03:04:05.000Z, process 40",
+    ]
 
 
 def test_running_resources_are_listed_with_host_and_start_time():
     since = "2026-01-02T03:04:05.000Z"
     command = {"command": "/opt/app", "state": "runs", "since": since}
     hook = {"hook": "leader", "time": since, "status": "status 0"}
-    members = with_reports(h1={"leadCommands": [dict(command, state="waits")], "lastHook": hook},
-                       h2={"leadCommands": [command], "lastHook": hook})
+    members = with_reports(
+        h1={"leadCommands": [dict(command, state="waits")], "lastHook": hook},
+        h2={"leadCommands": [command], "lastHook": hook},
+    )
     lines = describe(dict(STATUS, members=members, lastHook=dict(hook, lastLine="serving")), verbose=True)
     assert [line for line in lines if line.startswith(("resources", "last hook"))] == [
         f"resources: /opt/app runs on h2 since {since}",
         f"resources: leader hook ran on h2 at {since}, status 0",
-        f"last hook: leader at {since}, status 0: serving"]
+        f"last hook: leader at {since}, status 0: serving",
+    ]
 
 
-@pytest.mark.parametrize("resources, expected", [
-    ({"state": "running", "waitingFor": ["a.service"]}, "b.service running on h2"),
-    ({"state": "unmanaged"}, "a.service, b.service unmanaged on h2")])
+@pytest.mark.parametrize(
+    "resources, expected",
+    [
+        ({"state": "running", "waitingFor": ["a.service"]}, "b.service running on h2"),
+        ({"state": "unmanaged"}, "a.service, b.service unmanaged on h2"),
+    ],
+)
 def test_inactive_or_unmanaged_unit_is_not_listed_as_running(resources, expected):
     units = {"services": ["a.service", "b.service"]}
-    members = with_reports(h1={**units, "resources": {"state": "unmanaged"}},
-                           h2={**units, "resources": resources})
+    members = with_reports(
+        h1={**units, "resources": {"state": "unmanaged"}}, h2={**units, "resources": resources}
+    )
     pause = {"since": "2026-01-02T03:04:05.000Z", "by": None, "runsAt": members[1]["address"]}
     lines = describe(dict(STATUS, members=members, pause=pause))
     assert [line for line in lines if line.startswith("resources")] == [f"resources: {expected}"]
 
 
 def test_unit_names_keep_their_backslashes():
-    lines = describe(dict(STATUS, members=with_reports(
-        h2={"resources": {"state": "running"}, "services": [r"srv-a\x2db.mount", "haproxy.service"]})))
+    lines = describe(
+        dict(
+            STATUS,
+            members=with_reports(
+                h2={"resources": {"state": "running"}, "services": [r"srv-a\x2db.mount", "haproxy.service"]}
+            ),
+        )
+    )
     assert r"resources: srv-a\x2db.mount, haproxy.service running on h2" in lines
 
 
@@ -179,9 +206,14 @@ def test_json_is_the_full_reply(cli):
     assert (status, read_status(json.loads(out))) == (0, read_status(STATUS))
 
 
-@pytest.mark.parametrize("cluster, applied, outside", [
-    ("", 0, "is not in a cluster yet"), ("c1", 0, "was admitted to cluster c1 and is waiting for its log"),
-    ("c1", 17, "is no longer in cluster c1")])
+@pytest.mark.parametrize(
+    "cluster, applied, outside",
+    [
+        ("", 0, "is not in a cluster yet"),
+        ("c1", 0, "was admitted to cluster c1 and is waiting for its log"),
+        ("c1", 17, "is no longer in cluster c1"),
+    ],
+)
 def test_node_outside_a_cluster_shows_its_state_and_a_hint(cluster, applied, outside):
     state = dict(STATE, state="UNINITIALIZED", clusterId=cluster, lastApplied=applied)
     problems = [{"problem": "waiting for tcp://h3:8089, 2 of 3", "hint": "raftctl bootstrap"}]
@@ -194,8 +226,10 @@ def test_node_outside_a_cluster_shows_its_state_and_a_hint(cluster, applied, out
 
 def test_reply_from_an_older_release_is_shown():
     """An upgrade replaces the program before the daemon restarts."""
-    old = [{name: value for name, value in row.items() if name not in ("version", "behind", "report")}
-           for row in MEMBERS]
+    old = [
+        {name: value for name, value in row.items() if name not in ("version", "behind", "report")}
+        for row in MEMBERS
+    ]
     lines = describe(dict(STATUS, members=old, problems=[{"problem": "h3: timed out", "hint": None}]))
     assert lines[0] == "h2 leads, 2 of 2 voters, 1 problem"
     assert lines[4] == "*  h2    tcp://h2:8089  voter    -        -       40 ms ago"
@@ -204,8 +238,10 @@ def test_reply_from_an_older_release_is_shown():
 def test_pause_is_shown_first():
     pause = {"since": "2026-01-02T03:04:05.000Z", "by": "root@h1", "runsAt": "tcp://h2:8089"}
     lines = describe(dict(STATUS, pause=pause))
-    assert lines[:2] == ["paused since 2026-01-02T03:04:05.000Z, resources stay on h2",
-                         "h2 leads, 2 of 2 voters, 1 problem"]
+    assert lines[:2] == [
+        "paused since 2026-01-02T03:04:05.000Z, resources stay on h2",
+        "h2 leads, 2 of 2 voters, 1 problem",
+    ]
     assert evaluate(dict(STATUS, pause=pause))[1].startswith(f"{lines[0]}; {lines[1]}")
     assert describe(dict(STATUS, pause=dict(pause, runsAt=None)))[0].endswith(", no resources are running")
 
@@ -213,17 +249,26 @@ def test_pause_is_shown_first():
 DATA = "voters={};2:;2:;0;2 problems={};0;;0 behind=1;;;0 term=7c"
 
 
-@pytest.mark.parametrize(("reply", "expected"), [
-    (HEALTHY, (0, "h2 leads, 2 of 2 voters, no problems", DATA.format(2, 0))),
-    (STATUS, (1, "h2 leads, 2 of 2 voters, 1 problem; h3: timed out", DATA.format(2, 1))),
-    (dict(STATUS, problems=[{"problem": "two", "critical": True}]),
-     (2, "h2 leads, 2 of 2 voters, 1 problem; two", DATA.format(2, 1))),
-    (dict(HEALTHY, members=with_reports(h2={"state": "CANDIDATE"})),
-     (2, "h2 is elected but not promoted, 2 of 2 voters", DATA.format(2, 0))),
-    (dict(HEALTHY, votersReachable=1, members=[dict(MEMBERS[0])]),
-     (2, "no leader, 1 of 1 voters", "voters=1;1:;2:;0;1 problems=0;0;;0 behind=1;;;0 term=7c")),
-    (dict(HEALTHY, members=[]), (2, "h1 is no longer in cluster c1", "")),
-])
+@pytest.mark.parametrize(
+    ("reply", "expected"),
+    [
+        (HEALTHY, (0, "h2 leads, 2 of 2 voters, no problems", DATA.format(2, 0))),
+        (STATUS, (1, "h2 leads, 2 of 2 voters, 1 problem; h3: timed out", DATA.format(2, 1))),
+        (
+            dict(STATUS, problems=[{"problem": "two", "critical": True}]),
+            (2, "h2 leads, 2 of 2 voters, 1 problem; two", DATA.format(2, 1)),
+        ),
+        (
+            dict(HEALTHY, members=with_reports(h2={"state": "CANDIDATE"})),
+            (2, "h2 is elected but not promoted, 2 of 2 voters", DATA.format(2, 0)),
+        ),
+        (
+            dict(HEALTHY, votersReachable=1, members=[dict(MEMBERS[0])]),
+            (2, "no leader, 1 of 1 voters", "voters=1;1:;2:;0;1 problems=0;0;;0 behind=1;;;0 term=7c"),
+        ),
+        (dict(HEALTHY, members=[]), (2, "h1 is no longer in cluster c1", "")),
+    ],
+)
 def test_check_reports_ok_warning_or_critical(reply, expected):
     assert evaluate(reply) == expected
 
@@ -231,7 +276,10 @@ def test_check_reports_ok_warning_or_critical(reply, expected):
 def test_check_always_prints_one_line_on_standard_output(cli, tmp_path):
     daemon = FakeDaemon(status=HEALTHY)
     assert cli(daemon, "status", "--check") == (
-        0, f"RAFTCTL OK - h2 leads, 2 of 2 voters, no problems | {DATA.format(2, 0)}\n", "")
+        0,
+        f"RAFTCTL OK - h2 leads, 2 of 2 voters, no problems | {DATA.format(2, 0)}\n",
+        "",
+    )
     assert daemon.requests[-1]["noOutput"], "the line leaves the host"
     noisy = dict(STATUS, problems=[{"problem": "h1: its hook said a|b\n" + "x" * 2000, "hint": None}])
     found, out, _ = cli(FakeDaemon(status=noisy), "status", "--check")
@@ -246,8 +294,12 @@ def test_check_always_prints_one_line_on_standard_output(cli, tmp_path):
 def test_check_reports_its_own_setup_errors_as_unknown(cli, tmp_path, monkeypatch):
     broken = tmp_path / "broken.json"
     broken.write_text("{")
-    for args in (["status", "--check", "--wrong"], ["status", "--check", "--timeout", "-1"],
-                  ["status", "--check", "--json"], ["-c", str(broken), "status", "--check"]):
+    for args in (
+        ["status", "--check", "--wrong"],
+        ["status", "--check", "--timeout", "-1"],
+        ["status", "--check", "--json"],
+        ["-c", str(broken), "status", "--check"],
+    ):
         found, out, errors = cli(FakeDaemon(status=HEALTHY), *args)
         assert (found, out[:18], errors) == (3, "RAFTCTL UNKNOWN - ", ""), args
     found, out, _ = cli(FakeDaemon(status={"code": "not_allowed"}), "status", "--check")
@@ -285,7 +337,7 @@ def test_watch_omits_the_history_for_a_user_who_may_not_read_it(cli, monkeypatch
     screens = []
 
     def redraw(lines):
-        screens.append(lines[1:])       # without the time
+        screens.append(lines[1:])  # without the time
         raise KeyboardInterrupt
 
     monkeypatch.setattr(output, "redraw", redraw)
@@ -297,9 +349,14 @@ def test_watch_omits_the_history_for_a_user_who_may_not_read_it(cli, monkeypatch
 
 def cluster_file(directory, *daemons):
     """Write a configuration whose nodes h1, h2, ... are served by `daemons` (None: down); return its path."""
-    nodes = [{"address": f"tcp://h{number}:8089", "dataDir": str(directory / str(number)),
-              **({"command_port": daemon.port} if daemon else {})}
-             for number, daemon in enumerate(daemons, 1)]
+    nodes = [
+        {
+            "address": f"tcp://h{number}:8089",
+            "dataDir": str(directory / str(number)),
+            **({"command_port": daemon.port} if daemon else {}),
+        }
+        for number, daemon in enumerate(daemons, 1)
+    ]
     path = directory / "cluster.json"
     path.write_text(json.dumps({"nodes": nodes}))
     return str(path)
@@ -311,23 +368,40 @@ def run(path, *args):
 
 def test_commands_use_any_node_that_is_in_the_cluster(tmp_path, capfd):
     outside = FakeDaemon(state={"state": "UNINITIALIZED", "clusterId": ""})
-    inside = FakeDaemon(state=STATE, status=HEALTHY, put={"revision": 8}, history={"entries": []},
-                        keys={"keys": ["k"], "more": False}, get={"key": "k", "value": "v", "revision": 8},
-                        transfer={"leader": "h2"}, drain={"drained": True}, undrain={"drained": False},
-                        fenced={"member": "h1"}, wait={"waitedMs": 0, "leader": "h2", "term": 3},
-                        upgrade={"formatLevel": 1}, remove={"address": "h9", "members": []})
+    inside = FakeDaemon(
+        state=STATE,
+        status=HEALTHY,
+        put={"revision": 8},
+        history={"entries": []},
+        keys={"keys": ["k"], "more": False},
+        get={"key": "k", "value": "v", "revision": 8},
+        transfer={"leader": "h2"},
+        drain={"drained": True},
+        undrain={"drained": False},
+        fenced={"member": "h1"},
+        wait={"waitedMs": 0, "leader": "h2", "term": 3},
+        upgrade={"formatLevel": 1},
+        remove={"address": "h9", "members": []},
+    )
     with outside, inside:
         path = cluster_file(tmp_path, None, outside, inside)
         for args in (("put", "k", "v"), ("get", "k"), ("keys",), ("history",)):
             assert run(path, *args) == 0
         assert capfd.readouterr().out == "revision 8\nvk\n"
-        for line in ("transfer", "drain h1", "undrain h1", "fence confirm h1 --yes", "wait leader",
-                     "upgrade --finish --yes", "remove h9"):
+        for line in (
+            "transfer",
+            "drain h1",
+            "undrain h1",
+            "fence confirm h1 --yes",
+            "wait leader",
+            "upgrade --finish --yes",
+            "remove h9",
+        ):
             assert run(path, *line.split()) == 0
         capfd.readouterr()
         assert run(path, "get", "k", "--node", "h1") == 3
         assert run(path, "get", "k", "--node", "") == 2
-        for line in ("state", "drain", "leave", "wait state=leader"):       # these apply to one specific node
+        for line in ("state", "drain", "leave", "wait state=leader"):  # these apply to one specific node
             assert run(path, *line.split()) == 2
     assert capfd.readouterr().out == ""
     assert {request["action"] for request in outside.requests} == {"state"}
@@ -335,8 +409,9 @@ def test_commands_use_any_node_that_is_in_the_cluster(tmp_path, capfd):
 
 def test_status_queries_only_enough_nodes_to_cover_the_file(tmp_path, capfd):
     """h1 and h2 form a cluster, h3 is not in one, and h4 is down."""
-    state = dict(STATE, state="UNINITIALIZED", clusterId="", lastApplied=0, name="h3",
-                 address="tcp://h3:8089")
+    state = dict(
+        STATE, state="UNINITIALIZED", clusterId="", lastApplied=0, name="h3", address="tcp://h3:8089"
+    )
     one = FakeDaemon(state=STATE, status=HEALTHY)
     two = FakeDaemon(state=STATE, status=HEALTHY)
     three = FakeDaemon(state=state, status=dict(STATUS, state=state, members=[], problems=[]))
@@ -428,7 +503,8 @@ def test_redraw_overwrites_the_screen_and_fits_the_terminal(capfd, monkeypatch):
 @pytest.mark.parametrize("command", ["transfer", "drain"])
 def test_a_switchover_waits_as_long_as_the_resources_may_take_to_stop(tmp_path, command):
     members = with_reports(h1={"resources": {"state": "running", "stopLimitMs": 3_600_000}})
-    with FakeDaemon(state=STATE, status=dict(HEALTHY, members=members), transfer={"leader": "h2"},
-                    drain={"drained": True}) as daemon:
+    with FakeDaemon(
+        state=STATE, status=dict(HEALTHY, members=members), transfer={"leader": "h2"}, drain={"drained": True}
+    ) as daemon:
         assert run(daemon.config(tmp_path, with_socket=True), command) == 0
     assert daemon.requests[-1]["timeoutMs"] > 3_600_000

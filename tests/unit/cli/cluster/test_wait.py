@@ -14,12 +14,16 @@ from raftctl.cli.main import main
 MET = {"waitedMs": 12, "leader": "tcp://h1:8089", "term": 3}
 
 
-@pytest.mark.parametrize("condition, fields", [
-    ("leader", {"for": "leader"}), ("quorum", {"for": "quorum"}),
-    ("member=h2", {"for": "member", "member": "h2"}),
-    ("member=tcp://h2:8089", {"for": "member", "member": "tcp://h2:8089"}),
-    ("state=leader,FOLLOWER", {"for": "state", "states": ["LEADER", "FOLLOWER"]}),
-])
+@pytest.mark.parametrize(
+    "condition, fields",
+    [
+        ("leader", {"for": "leader"}),
+        ("quorum", {"for": "quorum"}),
+        ("member=h2", {"for": "member", "member": "h2"}),
+        ("member=tcp://h2:8089", {"for": "member", "member": "tcp://h2:8089"}),
+        ("state=leader,FOLLOWER", {"for": "state", "states": ["LEADER", "FOLLOWER"]}),
+    ],
+)
 def test_met_condition_exits_silently_with_0(cli, condition, fields):
     daemon = FakeDaemon(wait=MET)
     assert cli(daemon, "wait", condition, "--timeout", "2") == (0, "", "")

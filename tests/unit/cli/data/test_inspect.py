@@ -43,8 +43,9 @@ from raftctl.storage.snapshots import Snapshots
 from raftctl.storage.wal import Wal
 from raftctl.storage.wal_records import HEAD_SIZE, SECTOR
 
-MEMBERS = encode(configuration(
-    "c1", [Member("n1", "tcp://h1:8089", True), Member("n2", "tcp://h2:8089", False)]))
+MEMBERS = encode(
+    configuration("c1", [Member("n1", "tcp://h1:8089", True), Member("n2", "tcp://h2:8089", False)])
+)
 SECRET = b"correct horse battery staple"
 ENTRIES = (
     Entry(1, 1, CONFIGURATION, MEMBERS),
@@ -125,16 +126,22 @@ def run_inspect(capfd, *args):
 
 def test_intact_directory_is_shown_and_left_unchanged(data, capfd):
     def read_tree():
-        return {os.path.join(directory, name): (os.stat(os.path.join(directory, name)).st_mtime_ns,
-                                             open(os.path.join(directory, name), "rb").read())
-                for directory, _, names in os.walk(data) for name in names}
+        return {
+            os.path.join(directory, name): (
+                os.stat(os.path.join(directory, name)).st_mtime_ns,
+                open(os.path.join(directory, name), "rb").read(),
+            )
+            for directory, _, names in os.walk(data)
+            for name in names
+        }
+
     before = read_tree()
     status, out, errors = run_inspect(capfd, data)
     with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
         boot = file.read().strip()
     with open(os.path.join(data, "log", "0000000001"), "rb") as file:
         used = len(file.read().rstrip(b"\0"))
-    used += -used % HEAD_SIZE           # the last record's padding
+    used += -used % HEAD_SIZE  # the last record's padding
     (name,) = os.listdir(os.path.join(data, "snapshots"))
     size = os.path.getsize(os.path.join(data, "snapshots", name))
     assert (status, errors) == (0, "")
@@ -145,16 +152,24 @@ def test_intact_directory_is_shown_and_left_unchanged(data, capfd):
 def test_log_lists_current_entries_without_values(data, capfd):
     short = run_inspect(capfd, data)[1]
     status, out, errors = run_inspect(capfd, data, "--log")
-    assert (status, out[len(short):], errors) == (0, LOG, "")
+    assert (status, out[len(short) :], errors) == (0, LOG, "")
 
 
 def test_json_is_one_object_without_values(data, capfd):
     status, out, _ = run_inspect(capfd, data, "--json")
     printed = json.loads(out)
     assert (status, printed["intact"], printed["damage"], printed["lock"]) == (
-        0, True, [], {"held": False, "pid": None})
-    assert printed["hardState"] == {"term": 2, "vote": "n2", "stickyMs": 1500.0,
-                                  "removed": {"term": 2, "index": 5}}
+        0,
+        True,
+        [],
+        {"held": False, "pid": None},
+    )
+    assert printed["hardState"] == {
+        "term": 2,
+        "vote": "n2",
+        "stickyMs": 1500.0,
+        "removed": {"term": 2, "index": 5},
+    }
     assert printed["identity"]["instance"] == "n1" and printed["identity"]["clusterId"] == "c1"
     assert (printed["configuration"]["index"], printed["configuration"]["committed"]) == (1, True)
     assert [item["state"] for item in printed["segments"]] == ["valid", "preallocated"]
@@ -163,8 +178,16 @@ def test_json_is_one_object_without_values(data, capfd):
     assert SECRET.decode() not in with_log
     entries = json.loads(with_log).pop("entries")
     assert {**printed, "entries": entries} == json.loads(with_log)
-    assert entries[2] == {"term": 2, "index": 3, "kind": "command", "size": 43, "operation": "put",
-                          "key": "db/password", "valueSize": 28, "ifRevision": None}
+    assert entries[2] == {
+        "term": 2,
+        "index": 3,
+        "kind": "command",
+        "size": 43,
+        "operation": "put",
+        "key": "db/password",
+        "valueSize": 28,
+        "ifRevision": None,
+    }
     assert [item["index"] for item in entries] == [1, 2, 3, 4, 5, 6]
     assert entries[5]["problem"] == "store command truncated at 1 bytes"
 
@@ -180,7 +203,7 @@ def test_long_log_is_streamed(data, capfd, monkeypatch):
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
         assert out.count("db/password") == 20_000
-        assert peak < 4 * len(out), (peak, len(out))      # `capfd` itself holds the output
+        assert peak < 4 * len(out), (peak, len(out))  # `capfd` itself holds the output
 
 
 def test_empty_log_is_an_empty_list(tmp_path, capfd):
@@ -191,10 +214,16 @@ def test_empty_log_is_an_empty_list(tmp_path, capfd):
     assert run_inspect(capfd, str(tmp_path), "--log")[1].endswith("\nlog          no entries after 0\n")
 
 
-@pytest.mark.parametrize("name, at", [
-    ("instance", 5), ("log/0000000001", 100), ("log/0000000001", 520), ("log/0000000001", 560),
-    ("snapshots/00000000000000000002-00000000000000000001", 70),
-])
+@pytest.mark.parametrize(
+    "name, at",
+    [
+        ("instance", 5),
+        ("log/0000000001", 100),
+        ("log/0000000001", 520),
+        ("log/0000000001", 560),
+        ("snapshots/00000000000000000002-00000000000000000001", 70),
+    ],
+)
 def test_damage_is_reported_with_file_offset_and_hint(data, capfd, name, at):
     flip(os.path.join(data, name), at)
     status, text, errors = run_inspect(capfd, data, "--log")
@@ -220,8 +249,12 @@ def test_log_is_listed_up_to_the_damage(data, capfd):
 
 
 def test_torn_tail_is_reported_but_is_not_damage(data, capfd):
-    wal, _ = Wal.open(os.path.join(data, "log"), "n1", SYSTEM,
-                      snapshots=Snapshots.open(os.path.join(data, "snapshots"), SYSTEM))
+    wal, _ = Wal.open(
+        os.path.join(data, "log"),
+        "n1",
+        SYSTEM,
+        snapshots=Snapshots.open(os.path.join(data, "snapshots"), SYSTEM),
+    )
     wal.append(Write(9, None, (Entry(2, 7, COMMAND, encode_put(b"db/password", SECRET * 100)),)))
     wal.close()
     path = os.path.join(data, "log", "0000000001")
@@ -292,6 +325,7 @@ def test_path_that_is_not_a_data_directory_is_a_usage_error(tmp_path, capfd, mak
 def test_unreadable_directory_exits_with_6(data, capfd, monkeypatch):
     def refuse(path, *_, **__):
         raise PermissionError(13, "Permission denied", path)
+
     monkeypatch.setattr(os, "listdir", refuse)
     status, out, errors = run_inspect(capfd, data)
     assert (status, out) == (6, "")
@@ -312,8 +346,10 @@ def write_log(tmp_path, entries):
 
 
 def test_log_shows_a_stop_failed_entry(tmp_path, capfd):
-    path = write_log(tmp_path, (Entry(1, 1, TAKEOVER, encode_open("n1", 1, 1)),
-                                Entry(1, 2, TAKEOVER, encode_stop_failed(1, 4))))
+    path = write_log(
+        tmp_path,
+        (Entry(1, 1, TAKEOVER, encode_open("n1", 1, 1)), Entry(1, 2, TAKEOVER, encode_stop_failed(1, 4))),
+    )
     status, out, errors = run_inspect(capfd, path, "--log")
     assert (status, errors) == (0, "") and out.endswith("record 1 failed to stop (attempt 4)\n")
     entry = json.loads(run_inspect(capfd, path, "--log", "--json")[1])["entries"][1]
@@ -321,12 +357,16 @@ def test_log_shows_a_stop_failed_entry(tmp_path, capfd):
 
 
 def test_log_decodes_takeover_entries(tmp_path, capfd):
-    entries = (Entry(1, 1, CONFIGURATION, MEMBERS), Entry(1, 2, NOOP, b""),
-               Entry(1, 3, TAKEOVER, encode_open("n1", 3_000_000_000, 1_500_000_000)),
-               Entry(1, 4, TAKEOVER, encode_done(3)), Entry(1, 5, TAKEOVER, b"?"),
-               Entry(1, 6, TAKEOVER, encode_pause(1_781_999_400, "root@h1", is_on=True)),
-               Entry(1, 7, TAKEOVER, encode_pause(1_781_999_460, is_on=False)),
-               Entry(1, 8, TAKEOVER, encode_managed(3, 7)))
+    entries = (
+        Entry(1, 1, CONFIGURATION, MEMBERS),
+        Entry(1, 2, NOOP, b""),
+        Entry(1, 3, TAKEOVER, encode_open("n1", 3_000_000_000, 1_500_000_000)),
+        Entry(1, 4, TAKEOVER, encode_done(3)),
+        Entry(1, 5, TAKEOVER, b"?"),
+        Entry(1, 6, TAKEOVER, encode_pause(1_781_999_400, "root@h1", is_on=True)),
+        Entry(1, 7, TAKEOVER, encode_pause(1_781_999_460, is_on=False)),
+        Entry(1, 8, TAKEOVER, encode_managed(3, 7)),
+    )
     path = write_log(tmp_path, entries)
     status, out, errors = run_inspect(capfd, path, "--log")
     assert (status, errors) == (0, "")
@@ -339,16 +379,34 @@ def test_log_decodes_takeover_entries(tmp_path, capfd):
 8      1     takeover       17      record 3 is managed again after the resume in entry 7
 """)
     printed = json.loads(run_inspect(capfd, path, "--log", "--json")[1])["entries"]
-    assert printed[2] == {"term": 1, "index": 3, "kind": "takeover", "size": 19, "operation": "open",
-                        "instance": "n1", "delayMs": 3000.0, "limitMs": 1500.0}
-    assert printed[3] == {"term": 1, "index": 4, "kind": "takeover", "size": 9, "operation": "done",
-                        "record": 3}
+    assert printed[2] == {
+        "term": 1,
+        "index": 3,
+        "kind": "takeover",
+        "size": 19,
+        "operation": "open",
+        "instance": "n1",
+        "delayMs": 3000.0,
+        "limitMs": 1500.0,
+    }
+    assert printed[3] == {
+        "term": 1,
+        "index": 4,
+        "kind": "takeover",
+        "size": 9,
+        "operation": "done",
+        "record": 3,
+    }
     assert [(entry["operation"], entry.get("by"), entry.get("pause")) for entry in printed[5:]] == [
-        ("pause", "root@h1", None), ("resume", None, None), ("managed", None, 7)]
+        ("pause", "root@h1", None),
+        ("resume", None, None),
+        ("managed", None, 7),
+    ]
 
 
-@pytest.mark.parametrize("name", ["lock", "instance", "log/0000000001",
-                                  "snapshots/00000000000000000002-00000000000000000001"])
+@pytest.mark.parametrize(
+    "name", ["lock", "instance", "log/0000000001", "snapshots/00000000000000000002-00000000000000000001"]
+)
 def test_fifo_in_place_of_a_file_is_damage_and_does_not_block(data, capfd, name):
     path = os.path.join(data, name)
     os.unlink(path)

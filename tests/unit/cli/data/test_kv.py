@@ -101,14 +101,22 @@ def test_printed_keys_are_unambiguous(cli):
     keys = ["a\nb", "a\\nb", "\x1b[2J", "a\\", "a b"]
     daemon = FakeDaemon(keys={"keys": keys, "more": False})
     printed = cli(daemon, "keys")[1]
-    assert printed == rb"""a\nb
+    assert (
+        printed
+        == rb"""a\nb
 a\\nb
 \x1b[2J
 a\\
 a b
 """
-    decoded = subprocess.run(["bash", "-c", 'while IFS= read -r key; do printf "%b\\0" "$key"; done'],
-                                input=printed, capture_output=True, timeout=20, check=True).stdout
+    )
+    decoded = subprocess.run(
+        ["bash", "-c", 'while IFS= read -r key; do printf "%b\\0" "$key"; done'],
+        input=printed,
+        capture_output=True,
+        timeout=20,
+        check=True,
+    ).stdout
     assert cli(FakeDaemon(keys={"keys": keys, "more": False}), "keys", "-0")[1] == decoded
     assert decoded.decode().split("\0") == [*keys, ""]
 
@@ -189,8 +197,10 @@ def test_an_invalid_reply_to_a_put_is_an_unknown_outcome(cli):
     assert cli(FakeDaemon(put={"revision": "soon"}), "put", "k", "v")[:2] == (5, b"")
 
 
-ENTRIES = [{"key": "a/1", "value": "x\ty\\", "revision": 7}, {"key": "a/\n", "value": "/w==",
-                                                          "encoding": "base64", "revision": 8}]
+ENTRIES = [
+    {"key": "a/1", "value": "x\ty\\", "revision": 7},
+    {"key": "a/\n", "value": "/w==", "encoding": "base64", "revision": 8},
+]
 
 
 def test_several_keys_use_one_request_and_print_one_line_each(cli):
@@ -199,7 +209,10 @@ def test_several_keys_use_one_request_and_print_one_line_each(cli):
     assert [(sent["action"], sent["keys"]) for sent in daemon.requests] == [("read", ["a/\n", "a/1"])]
     raw = b"a/1\0x\ty\\\0a/\n\0\xff\0"
     assert cli(FakeDaemon(read={"entries": ENTRIES, "more": False}), "get", "--prefix", "-0", "a/") == (
-        0, raw, b"")
+        0,
+        raw,
+        b"",
+    )
 
 
 def test_a_stale_read_of_a_prefix_reports_undecided_keys(cli):
@@ -220,10 +233,15 @@ def test_undecided_key_is_not_reported_as_missing(cli):
     assert status == 4 and b"no such key" not in errors and errors.endswith(b": b\n")
 
 
-@pytest.mark.parametrize(("args", "key", "value"), [
-    (["--", "k", "--"], "k", "--"), (["k", "--", "--"], "k", "--"), (["--", "--", "--"], "--", "--"),
-    (["--", "k", "--supervisor-fd"], "k", "--supervisor-fd"),
-])
+@pytest.mark.parametrize(
+    ("args", "key", "value"),
+    [
+        (["--", "k", "--"], "k", "--"),
+        (["k", "--", "--"], "k", "--"),
+        (["--", "--", "--"], "--", "--"),
+        (["--", "k", "--supervisor-fd"], "k", "--supervisor-fd"),
+    ],
+)
 def test_every_argument_after_a_double_dash_is_data(cli, args, key, value):
     daemon = FakeDaemon(put={"revision": 12})
     assert cli(daemon, "put", *args)[0] == 0

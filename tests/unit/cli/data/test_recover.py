@@ -72,8 +72,15 @@ def ports(sockets):
 @pytest.fixture
 def config(tmp_path, ports):
     path = tmp_path / "n.json"
-    path.write_text(json.dumps({"address": address(ports[0]), "clusterNodes": list(map(address, ports)),
-                                "dataDir": str(tmp_path / "data")}))
+    path.write_text(
+        json.dumps(
+            {
+                "address": address(ports[0]),
+                "clusterNodes": list(map(address, ports)),
+                "dataDir": str(tmp_path / "data"),
+            }
+        )
+    )
     return str(path)
 
 
@@ -84,9 +91,12 @@ def survivor(tmp_path, ports):
     directory = open_directory(str(tmp_path / "data"), new_instance=lambda: "i1")
     directory.adopt_cluster("c1")
     wal, _ = Wal.open(directory.log_path, "i1")
-    bodies = [(CONFIGURATION, configurations.encode(configuration("c1", members))),
-              (COMMAND, encode_put(b"a", b"1")), (TAKEOVER, encode_open("i2", 3_000, 9_000)),
-              (COMMAND, encode_put(b"b", b"2"))]
+    bodies = [
+        (CONFIGURATION, configurations.encode(configuration("c1", members))),
+        (COMMAND, encode_put(b"a", b"1")),
+        (TAKEOVER, encode_open("i2", 3_000, 9_000)),
+        (COMMAND, encode_put(b"b", b"2")),
+    ]
     entries = [Entry(1, index, kind, body) for index, (kind, body) in enumerate(bodies, 1)]
     wal.append(Write(1, HardState(7, "i2"), tuple(entries), b""))
     wal.close()
@@ -98,8 +108,9 @@ def read_data(path):
     """Return the identity, configuration, log base and store that startup would find."""
     directory = open_directory(path, new_instance=lambda: "fresh")
     snapshots = Snapshots.open(directory.snapshots_path)
-    wal, found = Wal.open(directory.log_path, directory.identity.instance, must_exist=True,
-                          snapshots=snapshots)
+    wal, found = Wal.open(
+        directory.log_path, directory.identity.instance, must_exist=True, snapshots=snapshots
+    )
     mark = snapshots.marks[0]
     contents = load(snapshots.body(mark))
     for one in (wal, snapshots, directory):
@@ -195,14 +206,15 @@ def test_damaged_log_prints_a_command_that_preserves_the_snapshots(config, survi
 
 def test_p2_recovery_is_refused_while_a_lost_host_is_up(config, survivor, ports, sockets, capfd, monkeypatch):
     monkeypatch.setattr(recover, "PROBE_S", 0.2)
-    sockets[1].listen()             # accepts but never responds, like a hung node
+    sockets[1].listen()  # accepts but never responds, like a hung node
     assert main(["-c", config, *recover_args(ports), "--yes"]) == 1
     assert f"{address(ports[1])} is not lost" in capfd.readouterr().err
     assert not os.path.exists(os.path.join(survivor, "former"))
 
 
 def test_p2_lost_host_that_returns_during_the_prompt_is_detected(
-        config, survivor, ports, sockets, capfd, monkeypatch):
+    config, survivor, ports, sockets, capfd, monkeypatch
+):
     class Slow(Terminal):
         def __init__(self):
             pass
@@ -291,7 +303,8 @@ def test_restore_on_a_running_node_suggests_into_running(config, survivor, backu
 @pytest.mark.parametrize("operation", ["allocate", "open"])
 @pytest.mark.parametrize("code, status", [(errno.ENOSPC, 4), (errno.EROFS, 2), (errno.EACCES, 6)])
 def test_write_error_is_reported_and_keeps_the_old_data(
-        config, survivor, backup, ports, tmp_path, capfd, monkeypatch, operation, code, status):
+    config, survivor, backup, ports, tmp_path, capfd, monkeypatch, operation, code, status
+):
     reads = Files.open
 
     def fail(path, flags=os.O_RDWR, *_):
@@ -310,8 +323,7 @@ def test_write_error_is_reported_and_keeps_the_old_data(
 
 
 @pytest.mark.parametrize("code, status", [(errno.EDQUOT, 4), (errno.EROFS, 2), (errno.EPERM, 6)])
-def test_write_errors_have_the_same_exit_status_in_all_commands(
-        tmp_path, monkeypatch, capfd, code, status):
+def test_write_errors_have_the_same_exit_status_in_all_commands(tmp_path, monkeypatch, capfd, code, status):
     def fail(*_, **__):
         raise OSError(code, os.strerror(code))
 
@@ -347,8 +359,11 @@ def test_failed_restore_stops_writing(tmp_path, monkeypatch, capfd):
 
 
 def running_status(term=5, revision=1000, cluster="c1", room=1 << 19):
-    return {"state": {"state": "LEADER", "term": term, "lastApplied": revision, "clusterId": cluster},
-            "storeBytes": (1 << 20) - room, "storeLimit": 1 << 20}
+    return {
+        "state": {"state": "LEADER", "term": term, "lastApplied": revision, "clusterId": cluster},
+        "storeBytes": (1 << 20) - room,
+        "storeLimit": 1 << 20,
+    }
 
 
 class RunningCluster(FakeDaemon):
@@ -363,10 +378,14 @@ class RunningCluster(FakeDaemon):
         if request["action"] == "keys":
             self.replies["keys"] = {"keys": sorted(self.held), "more": False}
             self.held.update(self._concurrent)
-        elif request["action"] == "read":       # one key per page
+        elif request["action"] == "read":  # one key per page
             key, *rest = sorted(key for key in self.held if key > request.get("after", ""))
-            entry = {"key": key, "value": base64.b64encode(self.held[key]).decode(), "encoding": "base64",
-                     "revision": 7}
+            entry = {
+                "key": key,
+                "value": base64.b64encode(self.held[key]).decode(),
+                "encoding": "base64",
+                "revision": 7,
+            }
             self.replies["read"] = {"entries": [entry], "more": bool(rest)}
         elif request["action"] == "put" and request.get("ifAbsent") and request["key"] in self.held:
             self.replies["put"] = {"code": "compare_failed"}
@@ -379,7 +398,8 @@ class RunningCluster(FakeDaemon):
 @pytest.mark.parametrize("replace", [[], ["--replace"]])
 @pytest.mark.parametrize("term, revision, exit_status", [(4, 1000, 1), (9, 40, 1), (5, 41, 0)])
 def test_a_restore_into_a_cluster_that_is_behind_the_backup_is_refused(
-        backup, tmp_path, capfd, replace, term, revision, exit_status):
+    backup, tmp_path, capfd, replace, term, revision, exit_status
+):
     daemon = RunningCluster(running_status(term, revision))
     result = run_with_daemon(tmp_path, capfd, daemon, "restore", "--into-running", *replace, str(backup))
     assert result[0] == exit_status
@@ -394,11 +414,16 @@ def test_a_restore_into_another_cluster_warns_about_fencing_tokens(backup, tmp_p
     assert (status, bool(errors)) == (0, warns)
 
 
-@pytest.mark.parametrize("held, replace, needed", [
-    ({}, [], 4), ({"a": b""}, [], 2), ({"a": b""}, ["--replace"], 3),
-    ({"a": b"", "b": b"shrinks"}, ["--replace"], 1)])
-def test_online_restore_writes_nothing_unless_everything_fits(
-        backup, tmp_path, capfd, held, replace, needed):
+@pytest.mark.parametrize(
+    "held, replace, needed",
+    [
+        ({}, [], 4),
+        ({"a": b""}, [], 2),
+        ({"a": b""}, ["--replace"], 3),
+        ({"a": b"", "b": b"shrinks"}, ["--replace"], 1),
+    ],
+)
+def test_online_restore_writes_nothing_unless_everything_fits(backup, tmp_path, capfd, held, replace, needed):
     command = ("restore", "--into-running", *replace, str(backup))
     too_full = RunningCluster(running_status(room=needed - 1), held)
     assert (run_with_daemon(tmp_path, capfd, too_full, *command)[0], too_full.held) == (4, held)
@@ -415,7 +440,8 @@ def test_online_restore_needs_no_room_for_our_own_keys(tmp_path, capfd):
 
 @pytest.mark.parametrize("last_key, status", [(b"application/a", 4), (b"raftctl/once/a", 0)])
 def test_an_offline_restore_writes_nothing_unless_the_backup_fits_the_store_limit(
-        config, tmp_path, last_key, status):
+    config, tmp_path, last_key, status
+):
     with open(config) as file:
         limited = tmp_path / "limited.json"
         limited.write_text(json.dumps({**json.load(file), "storeLimit": "1 MiB"}))
@@ -428,8 +454,9 @@ def test_an_offline_restore_writes_nothing_unless_the_backup_fits_the_store_limi
 
 def test_online_restore_keeps_a_concurrently_written_key(backup, tmp_path, capfd):
     daemon = RunningCluster(running_status(), concurrent={"a": b"newer"})
-    exit_status, printed, _ = run_with_daemon(tmp_path, capfd, daemon, "restore", "--into-running", "--json",
-                                         str(backup))
+    exit_status, printed, _ = run_with_daemon(
+        tmp_path, capfd, daemon, "restore", "--into-running", "--json", str(backup)
+    )
     assert (exit_status, json.loads(printed)) == (0, {"written": 1, "kept": 1})
     assert daemon.held == {"a": b"newer", "b": b"\xff"}
 
@@ -445,7 +472,7 @@ def test_a_backup_with_a_wrong_checksum_does_not_replace_the_old_file(backup, mo
 def test_backup_touches_only_the_target_file(backup, tmp_path, monkeypatch):
     data = backup.read_bytes()
     monkeypatch.setattr(backup_and_restore, "_fetch", lambda _: (FETCHED, data))
-    beside = tmp_path / "b.new"             # a user's file, or that of a concurrent backup
+    beside = tmp_path / "b.new"  # a user's file, or that of a concurrent backup
     beside.write_text("mine")
     assert main(["backup", str(tmp_path / "b")]) == 0
     assert ((tmp_path / "b").read_bytes(), beside.read_text()) == (data, "mine")
@@ -463,13 +490,19 @@ def test_backup_refuses_a_target_inside_a_data_directory(config, backup, tmp_pat
 
 def piped(data, *arguments):
     top = str(TOP)
-    return subprocess.run([sys.executable, "-m", "raftctl", *arguments], cwd=top, input=data,
-                          capture_output=True, timeout=60, check=False)
+    return subprocess.run(
+        [sys.executable, "-m", "raftctl", *arguments],
+        cwd=top,
+        input=data,
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdin"])
 def test_inspect_and_restore_read_a_pipe(config, tmp_path, name):
-    held = {b"%d" % number: (b"v" * 250_000, number) for number in range(1, 6)}      # more than one slice
+    held = {b"%d" % number: (b"v" * 250_000, number) for number in range(1, 6)}  # more than one slice
     data = write_backup(tmp_path / "backup", Contents(held, 5, 5 * 250_001)).read_bytes()
     assert json.loads(piped(data, "inspect", "--json", name).stdout)["keys"] == 5
     assert piped(data, "inspect", name).returncode == 0

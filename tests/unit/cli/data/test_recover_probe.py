@@ -21,8 +21,16 @@ def node():
     memory = PeerMemory()
     accepted = EventLog()
     own = hello("h2", term=4, last=LAST)
-    server = PeerServer("127.0.0.1", 0, lambda expected, generation: own, (SECRET,), memory, EventLog(),
-                        silence_ns=10**10, accepted=accepted)
+    server = PeerServer(
+        "127.0.0.1",
+        0,
+        lambda expected, generation: own,
+        (SECRET,),
+        memory,
+        EventLog(),
+        silence_ns=10**10,
+        accepted=accepted,
+    )
     server.start()
     yield parse(f"tcp://127.0.0.1:{server.port}"), memory, accepted
     server.close(5)
@@ -56,4 +64,6 @@ def test_hung_node_is_distinguished_from_a_closed_port():
         addresses = [parse(f"tcp://127.0.0.1:{item.getsockname()[1]}") for item in (hung, closed)]
         found = [probe(addresses, OWN, (SECRET,), 0.3)[str(address)] for address in addresses]
     assert [(item.hello, item.is_up, item.problem) for item in found] == [
-        (None, True, "timed out"), (None, False, "connection refused")]
+        (None, True, "timed out"),
+        (None, False, "connection refused"),
+    ]

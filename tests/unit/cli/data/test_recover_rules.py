@@ -24,8 +24,9 @@ NOW_S = 1_798_000_000
 
 
 def running(cluster_id="c1", last=LAST, instance="i2"):
-    return ProbeResult(Hello(VERSION, PEER, cluster_id, "tcp://h2:8089", "", instance, 1, "s", 4, last),
-                       is_up=True)
+    return ProbeResult(
+        Hello(VERSION, PEER, cluster_id, "tcp://h2:8089", "", instance, 1, "s", 4, last), is_up=True
+    )
 
 
 def check(members, lost, **found):
@@ -41,37 +42,51 @@ def test_p2_recovery_is_refused_if_a_majority_survives():
     assert "need no recovery" in check(THREE, ["h3"], h2=SILENT, h3=SILENT)
 
 
-@pytest.mark.parametrize("found, expected", [
-    (running(), "is not lost: its node is running"),
-    (ProbeResult(None, "timed out", is_up=True), "is not lost: its port accepts connections"),
-    (running("c2"), "was already recovered"),
-    (running(""), ""),                    # an empty disk
-])
+@pytest.mark.parametrize(
+    "found, expected",
+    [
+        (running(), "is not lost: its node is running"),
+        (ProbeResult(None, "timed out", is_up=True), "is not lost: its port accepts connections"),
+        (running("c2"), "was already recovered"),
+        (running(""), ""),  # an empty disk
+    ],
+)
 def test_p2_host_that_responds_is_not_lost(found, expected):
     problem = check(THREE, ["h2", "h3"], h2=found, h3=SILENT)
     assert expected in problem and bool(expected) == bool(problem)
 
 
-@pytest.mark.parametrize("found, expected", [
-    (SILENT, "is not listed in --lost and is not responding (timed out)"),
-    (running("c2"), "was already recovered"),
-    (running(last=Position(4, 101)), "has a newer log (4:101) than this host (4:100)"),
-    (running(last=Position(5, 90)), "has a newer log"),
-    (running(last=Position(3, 500)), ""),
-    (running(), ""),
-])
+@pytest.mark.parametrize(
+    "found, expected",
+    [
+        (SILENT, "is not listed in --lost and is not responding (timed out)"),
+        (running("c2"), "was already recovered"),
+        (running(last=Position(4, 101)), "has a newer log (4:101) than this host (4:100)"),
+        (running(last=Position(5, 90)), "has a newer log"),
+        (running(last=Position(3, 500)), ""),
+        (running(), ""),
+    ],
+)
 def test_p3_only_a_survivor_with_the_newest_log_may_recover(found, expected):
     others = dict.fromkeys(("h3", "h4", "h5"), SILENT)
     problem = check(FIVE, ["h3", "h4", "h5"], h2=found, **others)
     assert expected in problem and bool(expected) == bool(problem)
 
 
-@pytest.mark.parametrize("found, expected", [
-    (SILENT, ""), (running("", instance="i4"), ""), (running(instance="i4"), ""),
-    (running(last=Position(4, 101), instance="i4"), "tcp://h4:8089 has a newer log"),
-    (running("c2", instance="i4"), "tcp://h4:8089 was already recovered"),
-    (ProbeResult(None, "the secret differs", is_up=True), "tcp://h4:8089 is up and may belong to a cluster"),
-])
+@pytest.mark.parametrize(
+    "found, expected",
+    [
+        (SILENT, ""),
+        (running("", instance="i4"), ""),
+        (running(instance="i4"), ""),
+        (running(last=Position(4, 101), instance="i4"), "tcp://h4:8089 has a newer log"),
+        (running("c2", instance="i4"), "tcp://h4:8089 was already recovered"),
+        (
+            ProbeResult(None, "the secret differs", is_up=True),
+            "tcp://h4:8089 is up and may belong to a cluster",
+        ),
+    ],
+)
 def test_p3_listed_host_unknown_to_the_local_log_is_checked_too(found, expected):
     problem = check(THREE, ["h2", "h3"], h2=SILENT, h3=SILENT, h4=found)
     assert problem.startswith(expected) and bool(expected) == bool(problem)
@@ -81,8 +96,9 @@ def test_moved_survivor_is_found_at_its_new_address():
     moved = running(last=Position(3, 9))
     assert check(FIVE, ["h3", "h4", "h5"], h2=SILENT, h3=moved, h4=SILENT, h5=SILENT) == ""
     assert "h2:8089 is not lost" in check(THREE, ["h2", "h3"], h2=SILENT, h3=moved)
-    assert "h2:8089 is not listed" in check(FIVE, ["h3", "h4", "h5"], h2=SILENT, h3=SILENT, h4=SILENT,
-                                            h5=SILENT)
+    assert "h2:8089 is not listed" in check(
+        FIVE, ["h3", "h4", "h5"], h2=SILENT, h3=SILENT, h4=SILENT, h5=SILENT
+    )
 
 
 def test_p2_longest_lease_is_the_largest_election_min_of_any_survivor():

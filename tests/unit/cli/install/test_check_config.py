@@ -59,25 +59,62 @@ def test_every_key_is_shown_with_its_effective_value(tmp_path, capfd):
     assert check_config.run(options(path)) == 0
     rows = dict(re.findall(r"^  (.+?)  +(.+?)(?: \(.*)?$", capfd.readouterr().out, re.MULTILINE))
     assert set(rows) >= {key.name for key in KEYS if key.format and key.scope is not Scope.FILE}
-    expected = {"address": "tcp://localhost:8089", "command_port": "none", "election max": "2.4 s",
-                "storeLimit": "64 MiB", "priority": "0", "preempt": "true", "http": "127.0.0.1:9080"}
+    expected = {
+        "address": "tcp://localhost:8089",
+        "command_port": "none",
+        "election max": "2.4 s",
+        "storeLimit": "64 MiB",
+        "priority": "0",
+        "preempt": "true",
+        "http": "127.0.0.1:9080",
+    }
     assert {name: rows[name] for name in expected} == expected
 
 
 def test_the_json_member_names_are_stable(tmp_path, capfd):
     assert check_config.run(options(config(tmp_path), json=True)) == 0
     assert set(json.loads(capfd.readouterr().out)["nodes"][0]) >= {
-        "name", "address", "listen", "commandHost", "commandPort", "commandSocket", "http", "httpHosts",
-        "clusterNodes", "join", "heartbeatMs", "electionMinMs", "electionMaxMs", "takeoverDelayMs", "dataDir",
-        "logFile", "logLevel", "secretFile", "fingerprints", "insecure", "priority", "preempt",
-        "preemptDelayMs", "storeLimit", "vip", "events", "check", "monitor", "fence", "services", "warnings"}
+        "name",
+        "address",
+        "listen",
+        "commandHost",
+        "commandPort",
+        "commandSocket",
+        "http",
+        "httpHosts",
+        "clusterNodes",
+        "join",
+        "heartbeatMs",
+        "electionMinMs",
+        "electionMaxMs",
+        "takeoverDelayMs",
+        "dataDir",
+        "logFile",
+        "logLevel",
+        "secretFile",
+        "fingerprints",
+        "insecure",
+        "priority",
+        "preempt",
+        "preemptDelayMs",
+        "storeLimit",
+        "vip",
+        "events",
+        "check",
+        "monitor",
+        "fence",
+        "services",
+        "warnings",
+    }
 
 
 def test_fingerprints_are_shown_in_the_order_of_the_secret_file(tmp_path, capfd):
     write_secret(tmp_path / "secret", KEY_B, KEY_A)
     assert check_config.run(options(config(tmp_path), json=True)) == 0
     assert json.loads(capfd.readouterr().out)["nodes"][0]["fingerprints"] == [
-        KEY_B.fingerprint, KEY_A.fingerprint]
+        KEY_B.fingerprint,
+        KEY_A.fingerprint,
+    ]
 
 
 def test_json_output_is_one_complete_object(tmp_path, script, capfd):
@@ -86,9 +123,14 @@ def test_json_output_is_one_complete_object(tmp_path, script, capfd):
     found = json.loads(capfd.readouterr().out)
     assert (found["path"], found["isCluster"], found["nodes"][0]["heartbeatMs"]) == (str(path), False, 1.5)
     assert found["nodes"][0]["events"]["leader"] == {
-        "run": [str(script)], "timeoutMs": 30000, "retry": 0, "mode": "0755",
-        "owner": user_name(os.geteuid()), "interpreter": "/bin/sh", "problem": None,
-    }  # fmt: skip
+        "run": [str(script)],
+        "timeoutMs": 30000,
+        "retry": 0,
+        "mode": "0755",
+        "owner": user_name(os.geteuid()),
+        "interpreter": "/bin/sh",
+        "problem": None,
+    }
 
 
 def test_the_store_limit_is_shown(tmp_path, capfd):
@@ -120,12 +162,15 @@ def test_p9_unusable_log_file_is_rejected(tmp_path, capfd):
         check_config.run(options(path))
 
 
-@pytest.mark.parametrize("name, content, mode, interpreter", [
-    ("a.py", "", 0o644, sys.executable),
-    ("a.sh", "#!/bin/sh -e\n", 0o644, "/bin/sh"),
-    ("a", "#! /usr/bin/env -S LANG=C sh -e\n", 0o755, "/usr/bin/env"),
-    ("a", "\x7fELF\0", 0o755, "itself"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "name, content, mode, interpreter",
+    [
+        ("a.py", "", 0o644, sys.executable),
+        ("a.sh", "#!/bin/sh -e\n", 0o644, "/bin/sh"),
+        ("a", "#! /usr/bin/env -S LANG=C sh -e\n", 0o755, "/usr/bin/env"),
+        ("a", "\x7fELF\0", 0o755, "itself"),
+    ],
+)
 def test_interpreter_matches_the_daemons(tmp_path, capfd, name, content, mode, interpreter):
     path = tmp_path / name
     path.write_text(content)
@@ -155,20 +200,24 @@ def test_p9_a_command_line_as_the_first_item_of_a_list_gets_a_hint(tmp_path, cap
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o755])
-@pytest.mark.parametrize("content, message", [
-    (b"echo\n", "it has no #! line; add one, such as #!/bin/sh"),
-    (b"", "it is empty"), (b"\n", "it is empty"),
-    (b"\n#!/bin/sh\n", "its #! line must come first"), (b"#!\n", "its #! line names no interpreter"),
-    (b"\xef\xbb\xbf#!/bin/sh\n", "a byte order mark"),
-    (b"#!/bin/sh\r\necho\r\n", "it has Windows line endings"),
-    (b"#!/no/such/shell -e\n", "its interpreter /no/such/shell does not exist; install it"),
-    (b"#!sh\n", "its interpreter sh does not exist"),
-    (b"#!/usr/bin/env no-such-program\n", "its interpreter no-such-program is not in PATH"),
-    (b"#!/usr/bin/env sh -e\n", "its interpreter sh -e is not in PATH"),
-    (b"#!/usr/bin/env -S A=1 no-such-program -u\n", "its interpreter no-such-program is not in PATH"),
-])
-def test_p9_unrunnable_script_is_rejected(tmp_path, script, capfd, content,
-                                                                          message, mode):
+@pytest.mark.parametrize(
+    "content, message",
+    [
+        (b"echo\n", "it has no #! line; add one, such as #!/bin/sh"),
+        (b"", "it is empty"),
+        (b"\n", "it is empty"),
+        (b"\n#!/bin/sh\n", "its #! line must come first"),
+        (b"#!\n", "its #! line names no interpreter"),
+        (b"\xef\xbb\xbf#!/bin/sh\n", "a byte order mark"),
+        (b"#!/bin/sh\r\necho\r\n", "it has Windows line endings"),
+        (b"#!/no/such/shell -e\n", "its interpreter /no/such/shell does not exist; install it"),
+        (b"#!sh\n", "its interpreter sh does not exist"),
+        (b"#!/usr/bin/env no-such-program\n", "its interpreter no-such-program is not in PATH"),
+        (b"#!/usr/bin/env sh -e\n", "its interpreter sh -e is not in PATH"),
+        (b"#!/usr/bin/env -S A=1 no-such-program -u\n", "its interpreter no-such-program is not in PATH"),
+    ],
+)
+def test_p9_unrunnable_script_is_rejected(tmp_path, script, capfd, content, message, mode):
     script.write_bytes(content)
     script.chmod(mode)
     path = config(tmp_path, events={"leader": "leader.sh"})
@@ -176,7 +225,7 @@ def test_p9_unrunnable_script_is_rejected(tmp_path, script, capfd, content,
     hook = process.resolve([str(script)])
     assert hook.status == (127 if "interpreter " in message and "names" not in message else 126)
     assert hook.error.startswith(f"{script}: {message}")
-    if mode == 0o755:        # only the kernel rejects it, without a reason
+    if mode == 0o755:  # only the kernel rejects it, without a reason
         with pytest.raises(OSError) if b"env" not in content else contextlib.nullcontext():
             done = subprocess.run([str(script)], capture_output=True, check=False, timeout=60)
             assert done.returncode == 127
@@ -231,14 +280,15 @@ def test_suspicious_settings_get_warnings(tmp_path, capfd, monkeypatch):
         "logFile": "$HOME/n.log",
         "address": "tcp://h1:8089",
     }
-    monkeypatch.setattr(sockets.socket, "getaddrinfo",
-                        lambda *_, **__: [(2, 1, 6, "", ("127.0.1.1", 0))])
+    monkeypatch.setattr(sockets.socket, "getaddrinfo", lambda *_, **__: [(2, 1, 6, "", ("127.0.1.1", 0))])
     path = config(tmp_path, **add)
     (tmp_path / "$HOME").mkdir()
     assert check_config.run(options(path)) == 0
     assert capfd.readouterr().err.splitlines() == [
-        (f'raftctl: {path}: warning: h1: "logFile": {tmp_path}/$HOME/n.log contains "$", '
-         "but variables are not expanded"),
+        (
+            f'raftctl: {path}: warning: h1: "logFile": {tmp_path}/$HOME/n.log contains "$", '
+            "but variables are not expanded"
+        ),
         f'raftctl: {path}: warning: h1: "insecure" without a secret: any host that can reach port 8089 '
         "can change its data",
         (
@@ -258,19 +308,26 @@ NO_EFFECT = '"insecure" has no effect'
 REFUSES = "serves only state, status and wait"
 
 
-@pytest.mark.parametrize(("fields", "has_secret", "printed", "warned"), [
-    ({}, False, LOCAL, []),
-    ({"command_port": 10000}, False, LOCAL, []),
-    ({"insecure": True}, False, LOCAL, [f"{NO_EFFECT}, because this node listens only"]),
-    ({"insecure": True, "listen": "0.0.0.0"}, False, OPEN, ["any host that can reach port 8089"]),
-    ({"insecure": True, "command_port": 10000, "command_host": "0.0.0.0"}, False, LOCAL, [REFUSES]),
-    ({"insecure": True, "command_port": 10000, "command_host": "::", "listen": "::"}, False, OPEN,
-     ["any host that can reach port 8089", REFUSES]),
-    ({"listen": "0.0.0.0"}, True, KEY_A.fingerprint, []),
-    ({"command_port": 10000, "command_host": "0.0.0.0"}, True, "TLS", []),
-    ({"insecure": True, "listen": "0.0.0.0"}, True, "TLS", [f"{NO_EFFECT} when there is"]),
-    ({"insecure": True}, True, "TLS", [f"{NO_EFFECT} when there is"]),
-])
+@pytest.mark.parametrize(
+    ("fields", "has_secret", "printed", "warned"),
+    [
+        ({}, False, LOCAL, []),
+        ({"command_port": 10000}, False, LOCAL, []),
+        ({"insecure": True}, False, LOCAL, [f"{NO_EFFECT}, because this node listens only"]),
+        ({"insecure": True, "listen": "0.0.0.0"}, False, OPEN, ["any host that can reach port 8089"]),
+        ({"insecure": True, "command_port": 10000, "command_host": "0.0.0.0"}, False, LOCAL, [REFUSES]),
+        (
+            {"insecure": True, "command_port": 10000, "command_host": "::", "listen": "::"},
+            False,
+            OPEN,
+            ["any host that can reach port 8089", REFUSES],
+        ),
+        ({"listen": "0.0.0.0"}, True, KEY_A.fingerprint, []),
+        ({"command_port": 10000, "command_host": "0.0.0.0"}, True, "TLS", []),
+        ({"insecure": True, "listen": "0.0.0.0"}, True, "TLS", [f"{NO_EFFECT} when there is"]),
+        ({"insecure": True}, True, "TLS", [f"{NO_EFFECT} when there is"]),
+    ],
+)
 def test_p8_output_says_who_can_change_the_data(tmp_path, fields, has_secret, printed, warned):
     if has_secret:
         write_secret(tmp_path / "secret")
@@ -296,11 +353,15 @@ def test_p8_command_port_behaves_as_described(host, expected):
     assert ("changed" if reply["ok"] else reply["error"]["code"]) == expected
 
 
-@pytest.mark.parametrize("fields, key, hint", [
-    ({"address": "tcp://192.0.2.1:8089"}, "address", "listen"),
-    ({"listen": "192.0.2.1"}, "address", "listen"),
-    ({"http": "192.0.2.1:9080"}, "http", "http"),
-    ({"command_port": 8090, "command_host": "192.0.2.1"}, "command_port", "command_host")])
+@pytest.mark.parametrize(
+    "fields, key, hint",
+    [
+        ({"address": "tcp://192.0.2.1:8089"}, "address", "listen"),
+        ({"listen": "192.0.2.1"}, "address", "listen"),
+        ({"http": "192.0.2.1:9080"}, "http", "http"),
+        ({"command_port": 8090, "command_host": "192.0.2.1"}, "command_port", "command_host"),
+    ],
+)
 def test_nonlocal_address_gets_a_warning(tmp_path, capfd, fields, key, hint):
     """The daemon would just wait for it, so only this check reveals a typo."""
     path = config(tmp_path, insecure=True, **fields)
@@ -308,29 +369,48 @@ def test_nonlocal_address_gets_a_warning(tmp_path, capfd, fields, key, hint):
     name = "192.0.2.1" if "address" in fields else "localhost"
     assert capfd.readouterr().err.splitlines()[-1] == (
         f'raftctl: {path}: warning: {name}: "{key}": cannot listen on 192.0.2.1: this host has no such '
-        f'address; set "{hint}" to a local address; the daemon will keep retrying')
+        f'address; set "{hint}" to a local address; the daemon will keep retrying'
+    )
 
 
-@pytest.mark.parametrize("timeout, delay, warned", [
-    ("5 s", "3 s", True), ("3 s", "3 s", False), ("5 s", "6 s", False), (None, "3 s", False)])
+@pytest.mark.parametrize(
+    "timeout, delay, warned",
+    [("5 s", "3 s", True), ("3 s", "3 s", False), ("5 s", "6 s", False), (None, "3 s", False)],
+)
 def test_p6_follower_timeout_above_the_takeover_delay_gets_a_warning(tmp_path, timeout, delay, warned):
     hook = {"run": "/bin/true", **({"timeout": timeout} if timeout else {})}
     path = tmp_path / "n.json"
-    path.write_text(json.dumps({"address": "tcp://localhost:8089", "dataDir": "/d", "takeover delay": delay,
-                                "events": {"leader": "/bin/true", "follower": hook}}))
+    path.write_text(
+        json.dumps(
+            {
+                "address": "tcp://localhost:8089",
+                "dataDir": "/d",
+                "takeover delay": delay,
+                "events": {"leader": "/bin/true", "follower": hook},
+            }
+        )
+    )
     (node,) = load(str(path), environ={}).nodes
     found = [one for one in check_config._value_warnings(node) if "follower" in one]
     assert bool(found) == warned
     with_services = node._replace(events=node.events[1:], services=("a.service",))
     assert [one for one in check_config._value_warnings(with_services) if "follower" in one] == found
     if warned:
-        assert found == ['"follower" may take 5 s, but a new leader waits only 3 s for an unreachable host; '
-                         'raise "takeover delay", or lower the "timeout"']
+        assert found == [
+            '"follower" may take 5 s, but a new leader waits only 3 s for an unreachable host; '
+            'raise "takeover delay", or lower the "timeout"'
+        ]
 
 
-@pytest.mark.parametrize("hooks, limit, message", [
-    (("leader", "follower"), None, True), (("leader", "follower"), "2 s", False),
-    (("follower",), None, False), (("leader",), None, False)])
+@pytest.mark.parametrize(
+    "hooks, limit, message",
+    [
+        (("leader", "follower"), None, True),
+        (("leader", "follower"), "2 s", False),
+        (("follower",), None, False),
+        (("leader",), None, False),
+    ],
+)
 def test_p6_default_follower_timeout_gets_a_remark(tmp_path, capfd, hooks, limit, message):
     hook = {"run": "/bin/true", **({"timeout": limit} if limit else {})}
     path = config(tmp_path, events=dict.fromkeys(hooks, hook))
@@ -342,13 +422,26 @@ def test_check_script_is_examined_and_shown(tmp_path, script, capfd):
     path = config(tmp_path, check={"run": str(script), "fall": 5})
     assert check_config.run(options(path)) == 0
     owner = user_name(os.geteuid())
-    assert (f"{script}: mode 0755, owner {owner}, run by /bin/sh; every 2 s, timeout 1 s, fall 5, rise 2\n"
-            in capfd.readouterr().out)
+    assert (
+        f"{script}: mode 0755, owner {owner}, run by /bin/sh; every 2 s, timeout 1 s, fall 5, rise 2\n"
+        in capfd.readouterr().out
+    )
     assert check_config.run(options(path, json=True)) == 0
     found = json.loads(capfd.readouterr().out)["nodes"][0]
-    assert found["events"] == {} and found["check"] == [{
-        "run": [str(script)], "timeoutMs": 1000, "intervalMs": 2000, "fall": 5, "rise": 2, "mode": "0755",
-        "owner": owner, "interpreter": "/bin/sh", "problem": None, "required": True}]
+    assert found["events"] == {} and found["check"] == [
+        {
+            "run": [str(script)],
+            "timeoutMs": 1000,
+            "intervalMs": 2000,
+            "fall": 5,
+            "rise": 2,
+            "mode": "0755",
+            "owner": owner,
+            "interpreter": "/bin/sh",
+            "problem": None,
+            "required": True,
+        }
+    ]
 
 
 def test_a_check_that_would_not_run_is_refused(tmp_path, capfd):
@@ -371,7 +464,9 @@ def test_every_hook_is_examined_with_its_own_interpreter(tmp_path, script, capfd
     found = json.loads(capfd.readouterr().out)["nodes"][0]["events"]
     assert tuple(found) == EVENTS
     assert {event for event, hook in found.items() if hook["interpreter"] == sys.executable} == {
-        "join", "quorum lost"}
+        "join",
+        "quorum lost",
+    }
     assert found["join"]["run"] == [str(tmp_path / "x.py"), "a"]
     assert all(hook["owner"] and hook["mode"] and hook["problem"] is None for hook in found.values())
 
@@ -379,7 +474,8 @@ def test_every_hook_is_examined_with_its_own_interpreter(tmp_path, script, capfd
 def test_p9_a_hook_of_any_event_that_would_not_run_is_refused(tmp_path, capfd):
     path = config(tmp_path, events={"leader change": "gone.sh"})
     assert refused(path, capfd).startswith(
-        f'{path}: "events": "leader change": {tmp_path}/gone.sh: no such file')
+        f'{path}: "events": "leader change": {tmp_path}/gone.sh: no such file'
+    )
 
 
 def test_p6_fence_without_enough_time_gets_a_warning(tmp_path, script, capfd):
@@ -398,5 +494,7 @@ def test_p6_fence_without_enough_time_gets_a_warning(tmp_path, script, capfd):
 def test_a_fence_that_would_not_run_is_refused(tmp_path, capfd):
     path = config(tmp_path, fence="gone.sh")
     assert refused(path, capfd).startswith(f'{path}: "fence": {tmp_path}/gone.sh: no such file')
-    assert [problem.partition(": ")[0] for problem in script_check.problems(
-        load(str(path), environ={}).nodes[0], as_root=False)] == ["the fence script cannot run"]
+    assert [
+        problem.partition(": ")[0]
+        for problem in script_check.problems(load(str(path), environ={}).nodes[0], as_root=False)
+    ] == ["the fence script cannot run"]

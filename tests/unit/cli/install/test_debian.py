@@ -33,15 +33,16 @@ def members(package):
     rest = package.read_bytes()[8:]
     while rest:
         size = int(rest[48:58])
-        found[rest[:16].decode().strip()] = rest[60:60 + size]
-        rest = rest[60 + size + size % 2:]
+        found[rest[:16].decode().strip()] = rest[60 : 60 + size]
+        rest = rest[60 + size + size % 2 :]
     return found
 
 
 def unpack(compressed):
     with tarfile.open(fileobj=io.BytesIO(compressed)) as archive:
-        return {entry.name: (entry.mode, archive.extractfile(entry).read()) for entry in archive
-                if entry.isfile()}
+        return {
+            entry.name: (entry.mode, archive.extractfile(entry).read()) for entry in archive if entry.isfile()
+        }
 
 
 def test_package_contains_program_pages_and_completions(package):
@@ -53,13 +54,20 @@ def test_package_contains_program_pages_and_completions(package):
     for path in (TOP / "man").iterdir():
         name = f"./usr/share/man/man{path.name[-1]}/{path.name}.gz"
         assert gzip.decompress(files[name][1]) == path.read_bytes()
-    assert {"./usr/share/bash-completion/completions/raftctl", "./usr/share/zsh/vendor-completions/_raftctl",
-            "./usr/share/fish/vendor_completions.d/raftctl.fish"} <= set(files)
+    assert {
+        "./usr/share/bash-completion/completions/raftctl",
+        "./usr/share/zsh/vendor-completions/_raftctl",
+        "./usr/share/fish/vendor_completions.d/raftctl.fish",
+    } <= set(files)
     assert f"\nVersion: {__version__}\n" in unpack(parts["control.tar.gz"])["./control"][1].decode()
 
 
-@pytest.mark.parametrize("version", sorted({min(NEW), max(NEW)}) if NEW
-                         else [pytest.param(None, marks=pytest.mark.skip("no other Python here"))])
+@pytest.mark.parametrize(
+    "version",
+    sorted({min(NEW), max(NEW)})
+    if NEW
+    else [pytest.param(None, marks=pytest.mark.skip("no other Python here"))],
+)
 def test_every_python_writes_the_same_package(package, version, tmp_path):
     done = run(NEW[version], "-c", WRITE, cwd=tmp_path, path=TOP)
     assert (done.stdout == package.read_bytes(), done.stderr) == (True, b"")
@@ -80,8 +88,13 @@ def test_gzip_output_of_any_length_is_valid(size):
 def test_lintian_finds_nothing_wrong(package):
     if shutil.which("lintian") is None:
         pytest.skip("lintian is not installed; on Debian: apt-get install lintian")
-    done = subprocess.run(["lintian", "--allow-root", "--fail-on", "warning", package], capture_output=True,
-                          text=True, timeout=300, check=False)
+    done = subprocess.run(
+        ["lintian", "--allow-root", "--fail-on", "warning", package],
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
     assert (done.returncode, done.stdout) == (0, "")
 
 
@@ -92,10 +105,17 @@ def test_dpkg_unpacks_it(package, tmp_path):
     (tmp_path / "var/lib/dpkg/info").mkdir(parents=True)
     (tmp_path / "var/lib/dpkg/updates").mkdir()
     (tmp_path / "var/lib/dpkg/status").touch()
-    dpkg = ["dpkg", f"--root={tmp_path}", "--force-depends", "--force-not-root", "--force-script-chrootless",
-            "--log=/dev/null"]
-    done = subprocess.run([*dpkg, "--unpack", package], capture_output=True, text=True, timeout=60,
-                          check=False)
+    dpkg = [
+        "dpkg",
+        f"--root={tmp_path}",
+        "--force-depends",
+        "--force-not-root",
+        "--force-script-chrootless",
+        "--log=/dev/null",
+    ]
+    done = subprocess.run(
+        [*dpkg, "--unpack", package], capture_output=True, text=True, timeout=60, check=False
+    )
     assert (done.returncode, done.stderr) == (0, "")
     assert (tmp_path / "usr/bin/raftctl").read_bytes() == pyz.archive(compiled=False)
     message = run(sys.executable, tmp_path / "usr/bin/raftctl", "--version", cwd="/").stdout.decode()

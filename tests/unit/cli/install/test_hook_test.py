@@ -30,8 +30,15 @@ def hook(tmp_path, monkeypatch, capfd):
         path.write_text("#!/bin/sh\n" + script)
         path.chmod(0o755)
         file = tmp_path / "config.json"
-        file.write_text(json.dumps({"address": "tcp://127.0.0.1:8089", "dataDir": str(tmp_path / "data"),
-                                    "events": {"leader": {"run": [str(path), "a b"], **fields}}}))
+        file.write_text(
+            json.dumps(
+                {
+                    "address": "tcp://127.0.0.1:8089",
+                    "dataDir": str(tmp_path / "data"),
+                    "events": {"leader": {"run": [str(path), "a b"], **fields}},
+                }
+            )
+        )
         status = main(["-c", str(file), "hook", "test", event, *args])
         return (status, *capfd.readouterr())
 
@@ -42,9 +49,15 @@ def test_successful_script_exits_0_and_shows_details(hook, tmp_path):
     status, printed, stderr = hook('echo "out $1 $RAFTCTL_EVENT"; echo err >&2')
     assert (status, stderr) == (0, "")
     assert f"argv          {tmp_path}/hook.sh a b\n" in printed
-    for line in ("event         leader", "timeout       30 s", "  RAFTCTL_STATE=LEADER", "  RAFTCTL_TERM=0",
-                 "  RAFTCTL_LEADER=tcp://127.0.0.1:8089", "  RAFTCTL_REASON=raftctl hook test",
-                 "output\n  out a b leader\n  err\nsucceeded     status 0, after "):
+    for line in (
+        "event         leader",
+        "timeout       30 s",
+        "  RAFTCTL_STATE=LEADER",
+        "  RAFTCTL_TERM=0",
+        "  RAFTCTL_LEADER=tcp://127.0.0.1:8089",
+        "  RAFTCTL_REASON=raftctl hook test",
+        "output\n  out a b leader\n  err\nsucceeded     status 0, after ",
+    ):
         assert line in printed
 
 
@@ -86,25 +99,42 @@ def test_json_output(hook):
 def test_p9_event_without_a_script_exits_2(hook, tmp_path):
     status, printed, stderr = hook("", event="stop")
     assert (status, printed) == (2, "")
-    assert stderr == (f'raftctl: {tmp_path}/config.json: there is no script for stop; '
-                      'scripts exist for: leader\n')
+    assert stderr == (
+        f"raftctl: {tmp_path}/config.json: there is no script for stop; scripts exist for: leader\n"
+    )
     assert "unknown event" in hook("", event="leadr")[2]
 
 
-@pytest.mark.parametrize(("event", "leads", "stays", "stderr"), [
-    ("follower", True, None, "this node leads, so it would stop the resources"),
-    ("leader", False, None, "this node does not lead, so it would start the resources"),
-    ("stop", True, None, "the daemon keeps running"), ("stop", False, None, "the daemon keeps running"),
-    ("follower", False, None, ""), ("leader", True, None, ""), ("start", True, None, ""),
-    ("leader", True, "tcp://h2:8089", "the cluster is paused"),
-    ("leader", False, OWN, ""), ("follower", False, OWN, "it would stop the resources")])
-def test_p6_script_that_would_stop_or_duplicate_resources_needs_force(tmp_path, capfd, monkeypatch, event,
-                                                                         leads, stays, stderr):
+@pytest.mark.parametrize(
+    ("event", "leads", "stays", "stderr"),
+    [
+        ("follower", True, None, "this node leads, so it would stop the resources"),
+        ("leader", False, None, "this node does not lead, so it would start the resources"),
+        ("stop", True, None, "the daemon keeps running"),
+        ("stop", False, None, "the daemon keeps running"),
+        ("follower", False, None, ""),
+        ("leader", True, None, ""),
+        ("start", True, None, ""),
+        ("leader", True, "tcp://h2:8089", "the cluster is paused"),
+        ("leader", False, OWN, ""),
+        ("follower", False, OWN, "it would stop the resources"),
+    ],
+)
+def test_p6_script_that_would_stop_or_duplicate_resources_needs_force(
+    tmp_path, capfd, monkeypatch, event, leads, stays, stderr
+):
     """The daemon would not restart what `follower` stops. `stays` is the active host during a pause."""
     monkeypatch.setattr(hook_test, "adopt", lambda account: None)
-    reply = {"state": {"state": "LEADER" if leads else "FOLLOWER", "address": OWN, "pid": os.getpid(),
-                       "leader": OWN if leads else "tcp://h2:8089"},
-             "members": [], "pause": stays and {"since": "2026-01-01T00:00:00Z", "runsAt": stays}}
+    reply = {
+        "state": {
+            "state": "LEADER" if leads else "FOLLOWER",
+            "address": OWN,
+            "pid": os.getpid(),
+            "leader": OWN if leads else "tcp://h2:8089",
+        },
+        "members": [],
+        "pause": stays and {"since": "2026-01-01T00:00:00Z", "runsAt": stays},
+    }
     script = tmp_path / "hook.sh"
     script.write_text("#!/bin/sh\necho ran >> $0.ran\n")
     script.chmod(0o755)
@@ -140,12 +170,13 @@ def test_p6_leader_script_needs_force_while_the_daemon_is_down(hook, tmp_path, m
     (tmp_path / "data" / "instance").touch()
     status, _, stderr = hook("true")
     assert status == 6 and "running on another host" in stderr
-    monkeypatch.setattr(sys, "stdin", None)             # as under `<&-`
+    monkeypatch.setattr(sys, "stdin", None)  # as under `<&-`
     assert hook("true")[0] == 6
     assert hook("true", "--force")[0] == 0
 
 
 # --- every event, and the check
+
 
 @pytest.fixture
 def every(tmp_path, monkeypatch, capfd):
@@ -157,15 +188,22 @@ def every(tmp_path, monkeypatch, capfd):
         path.write_text("#!/bin/sh\n" + script)
         path.chmod(0o755)
         file = tmp_path / "config.json"
-        file.write_text(json.dumps({
-            "address": "tcp://127.0.0.1:8089", "dataDir": str(tmp_path / "data"),
-            "clusterNodes": ["tcp://127.0.0.1:8089", "tcp://127.0.0.1:8090"],
-            "events": {name: str(path) for name in EVENTS}, **({"check": {"run": str(path), **check}} if check
-                                                               is not None else {}),
-            **({"fence": str(path)} if fence else {})}))
+        file.write_text(
+            json.dumps(
+                {
+                    "address": "tcp://127.0.0.1:8089",
+                    "dataDir": str(tmp_path / "data"),
+                    "clusterNodes": ["tcp://127.0.0.1:8089", "tcp://127.0.0.1:8090"],
+                    "events": {name: str(path) for name in EVENTS},
+                    **({"check": {"run": str(path), **check}} if check is not None else {}),
+                    **({"fence": str(path)} if fence else {}),
+                }
+            )
+        )
         status = main(["-c", str(file), "hook", "test", event, "--json", *args])
         stderr = capfd.readouterr()
         return status, json.loads(stderr.out) if stderr.out else stderr.err
+
     return run
 
 
@@ -173,26 +211,40 @@ OWN = "tcp://127.0.0.1:8089"
 OTHER = "tcp://127.0.0.1:8090"
 
 
-@pytest.mark.parametrize("event, state, previous, leader, member", [
-    ("leader", "LEADER", "CANDIDATE", OWN, None), ("follower", "FOLLOWER", "CANDIDATE", OTHER, None),
-    ("candidate", "CANDIDATE", "FOLLOWER", None, None), ("state", "FOLLOWER", "CANDIDATE", OTHER, None),
-    ("leader change", "FOLLOWER", "CANDIDATE", OTHER, None), ("join", "FOLLOWER", "CANDIDATE", OTHER, OTHER),
-    ("leave", "FOLLOWER", "CANDIDATE", OTHER, OTHER), ("quorum lost", "CANDIDATE", "FOLLOWER", None, None),
-    ("quorum regained", "CANDIDATE", "FOLLOWER", None, None),
-    ("start", "FOLLOWER", "UNINITIALIZED", None, None), ("stop", "FOLLOWER", "CANDIDATE", None, None),
-])
+@pytest.mark.parametrize(
+    "event, state, previous, leader, member",
+    [
+        ("leader", "LEADER", "CANDIDATE", OWN, None),
+        ("follower", "FOLLOWER", "CANDIDATE", OTHER, None),
+        ("candidate", "CANDIDATE", "FOLLOWER", None, None),
+        ("state", "FOLLOWER", "CANDIDATE", OTHER, None),
+        ("leader change", "FOLLOWER", "CANDIDATE", OTHER, None),
+        ("join", "FOLLOWER", "CANDIDATE", OTHER, OTHER),
+        ("leave", "FOLLOWER", "CANDIDATE", OTHER, OTHER),
+        ("quorum lost", "CANDIDATE", "FOLLOWER", None, None),
+        ("quorum regained", "CANDIDATE", "FOLLOWER", None, None),
+        ("start", "FOLLOWER", "UNINITIALIZED", None, None),
+        ("stop", "FOLLOWER", "CANDIDATE", None, None),
+    ],
+)
 def test_each_event_gets_plausible_input(every, event, state, previous, leader, member):
     status, found = every(event)
     expected = found["standardInput"]
     assert status == 0 and found["event"] == event
     assert (expected["state"], expected["previousState"], expected["leader"], expected["member"]) == (
-        state, previous, leader, member)
+        state,
+        previous,
+        leader,
+        member,
+    )
     assert f"RAFTCTL_EVENT={event}" in found["output"]
     assert f"RAFTCTL_MEMBER={member or ''}" in found["output"]
 
 
-@pytest.mark.parametrize("written, event", [("leader-change", "leader change"), ("quorumLost", "quorum lost"),
-                                            ("heartbeat_timeout", "candidate")])
+@pytest.mark.parametrize(
+    "written, event",
+    [("leader-change", "leader change"), ("quorumLost", "quorum lost"), ("heartbeat_timeout", "candidate")],
+)
 def test_event_accepts_any_spelling(every, written, event):
     assert every(written)[1]["event"] == event
 
@@ -206,20 +258,34 @@ def test_check_gets_its_event_name(every):
 def test_each_monitor_runs_as_on_the_leader_and_one_failure_fails_the_test(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(hook_test, "adopt", lambda account: None)
     file = tmp_path / "config.json"
-    file.write_text(json.dumps({"address": OWN, "dataDir": str(tmp_path / "data"),
-                                "monitor": [{"run": "/bin/false"}, {"run": "/bin/true"}]}))
+    file.write_text(
+        json.dumps(
+            {
+                "address": OWN,
+                "dataDir": str(tmp_path / "data"),
+                "monitor": [{"run": "/bin/false"}, {"run": "/bin/true"}],
+            }
+        )
+    )
     assert main(["-c", str(file), "hook", "test", "monitor", "--json"]) == 1
     results = map(json.loads, capfd.readouterr().out.splitlines())
     assert [(each["succeeded"], each["standardInput"]["state"]) for each in results] == [
-        (False, "LEADER"), (True, "LEADER")]
+        (False, "LEADER"),
+        (True, "LEADER"),
+    ]
 
 
 def test_p6_fence_needs_force_and_a_member(every, tmp_path):
-    assert every("fence") == (2, f'raftctl: {tmp_path}/config.json: there is no script for fence; '
-                                 'scripts exist for: '
-                              f'{", ".join(EVENTS)}\n')
+    assert every("fence") == (
+        2,
+        f"raftctl: {tmp_path}/config.json: there is no script for fence; "
+        "scripts exist for: "
+        f"{', '.join(EVENTS)}\n",
+    )
     assert every("fence", "--force", fence=True) == (
-        2, "raftctl: hook test fence needs --member NAME, the host to power off\n")
+        2,
+        "raftctl: hook test fence needs --member NAME, the host to power off\n",
+    )
     named = "--member", "127.0.0.1:8090"
     status, stderr = every("fence", *named, fence=True)
     assert status == 6 and f"it would power off {OTHER}; use --force" in stderr
@@ -229,16 +295,20 @@ def test_p6_fence_needs_force_and_a_member(every, tmp_path):
 
 
 def test_check_is_killed_at_its_timeout_without_grace(every):
-    status, found = every("check", script="trap 'echo grace' TERM\nsleep 60 &\nwait",
-                          check={"timeout": "200 ms"})
+    status, found = every(
+        "check", script="trap 'echo grace' TERM\nsleep 60 &\nwait", check={"timeout": "200 ms"}
+    )
     assert (status, found["output"]) == (1, [])
     assert found["outcome"] == "signal 9 (SIGKILL), timed out after 200 ms"
 
 
 def test_p9_missing_check_exits_2(every, tmp_path):
-    assert every("check") == (2, f'raftctl: {tmp_path}/config.json: there is no script for check; '
-                                 'scripts exist for: '
-                              f'{", ".join(EVENTS)}\n')
+    assert every("check") == (
+        2,
+        f"raftctl: {tmp_path}/config.json: there is no script for check; "
+        "scripts exist for: "
+        f"{', '.join(EVENTS)}\n",
+    )
 
 
 # --- the service environment

@@ -123,16 +123,21 @@ def test_failed_write_leaves_no_file(secret, monkeypatch):
     assert not secret.exists()
 
 
-@pytest.mark.parametrize("script, expected", [
-    (None, "not installed"),
-    ("not a program", "cannot run"),
-    ("#!/bin/sh\necho first >&2; echo unknown curve >&2; exit 1", "unknown curve"),
-    (f"#!/bin/sh\n{PRINT_KEY}; exit 7", "status 7"),
-    ("#!/bin/sh\n", "did not produce"),
-    ("#!/bin/sh\necho -----BEGIN", "did not produce"),
-], ids=["missing", "unusable", "error message", "exit status", "no output", "partial output"])
+@pytest.mark.parametrize(
+    "script, expected",
+    [
+        (None, "not installed"),
+        ("not a program", "cannot run"),
+        ("#!/bin/sh\necho first >&2; echo unknown curve >&2; exit 1", "unknown curve"),
+        (f"#!/bin/sh\n{PRINT_KEY}; exit 7", "status 7"),
+        ("#!/bin/sh\n", "did not produce"),
+        ("#!/bin/sh\necho -----BEGIN", "did not produce"),
+    ],
+    ids=["missing", "unusable", "error message", "exit status", "no output", "partial output"],
+)
 def test_without_a_working_openssl_the_hint_is_to_use_another_machine(
-        openssl, secret, capfd, script, expected):
+    openssl, secret, capfd, script, expected
+):
     if script is None:
         openssl.unlink()
     else:

@@ -16,8 +16,9 @@ from support.paths import TOP
 from raftctl.cli.install import pack, pyz
 from raftctl.util.errors import UsageError
 
-WRITE = ("import sys; from raftctl.cli.install import pyz; "
-         "sys.stdout.buffer.write(pyz.archive(compiled=False))")
+WRITE = (
+    "import sys; from raftctl.cli.install import pyz; sys.stdout.buffer.write(pyz.archive(compiled=False))"
+)
 
 
 def copy_directory(source, target):
@@ -86,18 +87,21 @@ def test_packed_file_runs_via_its_shebang(packed, tmp_path):
 def test_packed_file_holds_only_sources_and_resources(packed):
     with zipfile.ZipFile(packed) as file:
         names = file.namelist()
-        entries = {(entry.compress_type, entry.date_time, entry.external_attr >> 16)
-                   for entry in file.infolist()}
+        entries = {
+            (entry.compress_type, entry.date_time, entry.external_attr >> 16) for entry in file.infolist()
+        }
     expected = {"__main__.py", "LICENSE"}
     expected |= {str(path.relative_to(TOP)) for path in (TOP / "raftctl").rglob("*.py")}
-    expected |= {str(path.relative_to(TOP))
-                 for path in [*TOP.glob("units/*.service"), *TOP.glob("man/*.[1-9]")]}
+    expected |= {
+        str(path.relative_to(TOP)) for path in [*TOP.glob("units/*.service"), *TOP.glob("man/*.[1-9]")]
+    }
     assert names == sorted(expected)
     assert entries == {(zipfile.ZIP_STORED, (1980, 1, 1, 0, 0, 0), 0o100644)}
 
 
-@pytest.mark.parametrize("version", sorted(NEW)
-                         or [pytest.param(None, marks=pytest.mark.skip("no other Python here"))])
+@pytest.mark.parametrize(
+    "version", sorted(NEW) or [pytest.param(None, marks=pytest.mark.skip("no other Python here"))]
+)
 def test_every_python_packs_the_same_bytes(packed, version, tmp_path):
     done = run(NEW[version], "-c", WRITE, cwd=tmp_path, path=TOP)
     assert done.stderr == b""
@@ -130,8 +134,14 @@ def test_stray_files_in_a_checkout_are_not_packed(packed, tmp_path):
         copy_directory(TOP / name, tmp_path / name)
     for name in ("raftctl.py", "LICENSE"):
         shutil.copy(TOP / name, tmp_path / name)
-    for name in ("raftctl/notes.txt", "raftctl/.hidden.py", "raftctl/util/errors.py~",
-                 "units/raftctl.service.orig", "man/draft.txt", "secret"):
+    for name in (
+        "raftctl/notes.txt",
+        "raftctl/.hidden.py",
+        "raftctl/util/errors.py~",
+        "units/raftctl.service.orig",
+        "man/draft.txt",
+        "secret",
+    ):
         (tmp_path / name).write_text("not for others")
     (tmp_path / "raftctl/.#errors.py").symlink_to("somebody@host.1")
     done = run(sys.executable, "-c", WRITE, cwd=tmp_path, path=tmp_path)
@@ -139,13 +149,21 @@ def test_stray_files_in_a_checkout_are_not_packed(packed, tmp_path):
 
 
 def test_byte_code_of_this_python_is_used_and_other_pythons_use_the_source(compiled):
-    probe = ("import raftctl.version as module; "
-            "print(module.__spec__.cached or module.__file__, module.__version__)")
+    probe = (
+        "import raftctl.version as module; "
+        "print(module.__spec__.cached or module.__file__, module.__version__)"
+    )
     # Try several time zones: a bytecode timestamp would be compared with the zip's local time.
     for zone in ("UTC", "Pacific/Auckland"):
-        done = run(sys.executable, "-X", "utf8", "-c",
-                   f"import os, time; os.environ['TZ'] = {zone!r}; time.tzset()\n"
-                   f"import sys; sys.path.insert(0, 'raftctl.pyz')\n{probe}", cwd=compiled.parent)
+        done = run(
+            sys.executable,
+            "-X",
+            "utf8",
+            "-c",
+            f"import os, time; os.environ['TZ'] = {zone!r}; time.tzset()\n"
+            f"import sys; sys.path.insert(0, 'raftctl.pyz')\n{probe}",
+            cwd=compiled.parent,
+        )
         assert done.stderr == b""
         assert b"raftctl/version.pyc" in done.stdout
     for version, python in NEW.items():
@@ -176,8 +194,11 @@ def test_special_file_is_not_replaced(tmp_path):
 
 
 def test_unwritable_path_is_reported(tmp_path):
-    with pytest.raises(UsageError, match=r"nowhere/raftctl\.pyz: not written \(no such file or directory\); "
-                       "choose another path$"):
+    with pytest.raises(
+        UsageError,
+        match=r"nowhere/raftctl\.pyz: not written \(no such file or directory\); "
+        "choose another path$",
+    ):
         pack.run(argparse.Namespace(output=str(tmp_path / "nowhere/raftctl.pyz"), compile=False, deb=False))
 
 
@@ -191,8 +212,9 @@ def test_existing_file_is_replaced_atomically(tmp_path):
     assert os.listdir(tmp_path) == ["raftctl.pyz"]
 
 
-@pytest.mark.parametrize("version", sorted(OLD)
-                         or [pytest.param(None, marks=pytest.mark.skip("no old Python here"))])
+@pytest.mark.parametrize(
+    "version", sorted(OLD) or [pytest.param(None, marks=pytest.mark.skip("no old Python here"))]
+)
 @pytest.mark.parametrize("launcher", ["checkout", "packed"])
 def test_p9_old_python_is_reported(version, launcher, packed, tmp_path):
     done = run(OLD[version], TOP / "raftctl.py" if launcher == "checkout" else packed, "state", cwd=tmp_path)
@@ -208,7 +230,8 @@ def test_p9_launcher_without_its_package_is_reported(tmp_path):
     assert done.returncode == 2
     assert done.stderr.decode() == (
         f"raftctl: {tmp_path.resolve()}/raftctl.py is only a launcher, and the raftctl/ directory next to it "
-        "is missing; to deploy a single file, run: raftctl pack -o raftctl.pyz\n")
+        "is missing; to deploy a single file, run: raftctl pack -o raftctl.pyz\n"
+    )
 
 
 def test_the_launcher_works_through_a_link_and_from_anywhere(tmp_path):
@@ -225,5 +248,6 @@ def test_importing_the_launcher_does_nothing(tmp_path):
 
 def test_the_zip_has_no_entry_of_a_newer_format():
     with zipfile.ZipFile(io.BytesIO(pyz.archive(compiled=False))) as file:
-        assert {(entry.create_version, entry.extract_version, entry.flag_bits)
-                for entry in file.infolist()} == {(20, 20, 0)}
+        assert {
+            (entry.create_version, entry.extract_version, entry.flag_bits) for entry in file.infolist()
+        } == {(20, 20, 0)}

@@ -21,8 +21,7 @@ THIRD = "tcp://h3:8089"
 
 
 class Store(FakeDaemon):
-    """A fake member that stores the restart lock. `missed` is the number of entries that it has yet to apply.
-    """
+    """A fake member that stores the restart lock. `missed` counts the entries that it has yet to apply."""
 
     def __init__(self, holder=None, state="FOLLOWER", voters=(OWN, SECOND, THIRD)):
         super().__init__()
@@ -42,17 +41,38 @@ class Store(FakeDaemon):
 
     def on_state(self, _):
         self.missed = max(0, self.missed - 1)
-        return {"state": self.state, "address": OWN, "lastApplied": self.revision - self.missed,
-                "check": self.check}
+        return {
+            "state": self.state,
+            "address": OWN,
+            "lastApplied": self.revision - self.missed,
+            "check": self.check,
+        }
 
     def on_status(self, request):
-        members = [{"address": each, "role": "voter", "connected": each not in self.cut, "problem": None,
-                    "name": each, "ineligible": None, "report": self.report(each)} for each in self.voters]
+        members = [
+            {
+                "address": each,
+                "role": "voter",
+                "connected": each not in self.cut,
+                "problem": None,
+                "name": each,
+                "ineligible": None,
+                "report": self.report(each),
+            }
+            for each in self.voters
+        ]
         fails = self.check and self.check["state"] == "failing"
-        resources = {"eligibility": "unhealthy" if fails else "eligible",
-                     "cause": {"code": "check_failed", "text": self.check["cause"]} if fails else None}
-        return {"state": self.on_state(request), "formatLevel": self.level,
-                "votersNeeded": len(members) // 2 + 1, "members": members, "resources": resources}
+        resources = {
+            "eligibility": "unhealthy" if fails else "eligible",
+            "cause": {"code": "check_failed", "text": self.check["cause"]} if fails else None,
+        }
+        return {
+            "state": self.on_state(request),
+            "formatLevel": self.level,
+            "votersNeeded": len(members) // 2 + 1,
+            "members": members,
+            "resources": resources,
+        }
 
     def report(self, address):
         return None
@@ -102,11 +122,13 @@ def restart(tmp_path, monkeypatch):
                 with open(config, encoding="utf-8") as file:
                     settings = json.load(file)
                 with open(config, "w", encoding="utf-8") as file:
-                    json.dump({key: value for key, value in {**settings, **more}.items()
-                               if value is not None}, file)
+                    json.dump(
+                        {key: value for key, value in {**settings, **more}.items() if value is not None}, file
+                    )
             options = argparse.Namespace(config=config, node=None, all=False, user=False, timeout=timeout)
             rolling_restart.restart(options, host)
         return calls
+
     run.calls = calls
     return run
 
@@ -134,7 +156,8 @@ def test_failed_start_keeps_the_lock(restart, monkeypatch):
     assert str(failed.value) == (
         f"raftctl.service was restarted, but has not recovered: it has not caught up; {OWN} keeps the "
         "restart lock, so that no other host restarts; fix the cause (see raftctl status), then run: "
-        "raftctl del raftctl/restart")
+        "raftctl del raftctl/restart"
+    )
 
 
 NO_DEVICE = {"state": "failing", "cause": "10.0.0.5: this host has no interface eth9"}
@@ -142,6 +165,7 @@ NO_DEVICE = {"state": "failing", "cause": "10.0.0.5: this host has no interface 
 
 def test_newly_ineligible_host_keeps_the_lock(restart, monkeypatch):
     """Otherwise the change would reach every host, and none could lead."""
+
     class Changed(Store):
         def on_put(self, request):
             self.check = NO_DEVICE if restart.calls else None
@@ -191,7 +215,8 @@ def test_restart_waits_for_a_held_lock(restart):
     assert str(refused.value) == (
         f"raftctl.service was not restarted: the restart lock is held by {SECOND}, which is restarting or "
         "has not come back; if it is permanently lost, run: raftctl del raftctl/restart; to restart it "
-        "anyway, run: systemctl restart raftctl.service")
+        "anyway, run: systemctl restart raftctl.service"
+    )
 
 
 def test_lost_race_does_not_acquire_the_lock(restart):
@@ -216,7 +241,7 @@ def test_a_second_command_on_this_host_waits_for_the_first(restart, tmp_path):
     (tmp_path / "data").mkdir(0o711)
     descriptor = open_directory(str(tmp_path / "data"))
     assert SYSTEM.try_lock(descriptor)
-    for state in ("active", "inactive"):        # the first may be restarting the service just now
+    for state in ("active", "inactive"):  # the first may be restarting the service just now
         with pytest.raises(NoLeader, match="not restarted: another svcrestart is still running"):
             restart(Store(OWN), state=state, timeout=0.1)
     assert restart.calls == []
@@ -244,12 +269,17 @@ def test_a_leader_lets_others_go_first(restart):
     assert sum(request["action"] == "get" for request in daemon.requests[:first]) > 1
 
 
-@pytest.mark.parametrize("voters, cut, may", [
-    ((OWN,), set(), True), ((OWN, SECOND), set(), True), ((OWN, SECOND), {SECOND}, False),
-    ((OWN, SECOND, THIRD), {THIRD}, False),
-    ((OWN, SECOND, THIRD, "tcp://h4:8089", "tcp://h5:8089"), {THIRD}, True),
-    ((OWN, SECOND, THIRD, "tcp://h4:8089", "tcp://h5:8089"), {SECOND, THIRD}, False),
-])
+@pytest.mark.parametrize(
+    "voters, cut, may",
+    [
+        ((OWN,), set(), True),
+        ((OWN, SECOND), set(), True),
+        ((OWN, SECOND), {SECOND}, False),
+        ((OWN, SECOND, THIRD), {THIRD}, False),
+        ((OWN, SECOND, THIRD, "tcp://h4:8089", "tcp://h5:8089"), {THIRD}, True),
+        ((OWN, SECOND, THIRD, "tcp://h4:8089", "tcp://h5:8089"), {SECOND, THIRD}, False),
+    ],
+)
 def test_restart_needs_quorum_without_this_host(voters, cut, may, restart):
     daemon = Store(voters=voters)
     daemon.cut = cut
@@ -297,7 +327,8 @@ def test_service_with_its_old_name_is_reported(restart, monkeypatch, capsys):
     assert restart(Store(), state="inactive") == []
     assert capsys.readouterr().err == (
         "raftctl: raftctl.service is not running, and was not started; the service is still named "
-        "previous.service; to rename it: raftctl svcinstall --now\n")
+        "previous.service; to rename it: raftctl svcinstall --now\n"
+    )
 
 
 def test_a_release_that_is_too_old_for_the_data_does_not_take_the_host_down(restart):
@@ -330,23 +361,42 @@ def test_p5_nothing_is_restarted_for_a_configuration_whose_script_is_missing(res
 
 def test_witness_restarts_without_the_shared_files_scripts(restart, monkeypatch):
     monkeypatch.setattr(own_address, "_is_local", lambda family, place: place[0] == "192.0.2.3")
-    assert restart(Store(), address=None, clusterNodes=["tcp://192.0.2.1:8089", "tcp://192.0.2.2:8089"],
-                  witness="tcp://192.0.2.3:8089", insecure=True, check="nothere.sh") == RESTARTED
+    assert (
+        restart(
+            Store(),
+            address=None,
+            clusterNodes=["tcp://192.0.2.1:8089", "tcp://192.0.2.2:8089"],
+            witness="tcp://192.0.2.3:8089",
+            insecure=True,
+            check="nothere.sh",
+        )
+        == RESTARTED
+    )
 
 
 def test_restart_needs_no_resolver_after_a_first_start(restart, tmp_path, monkeypatch):
     (tmp_path / "data").mkdir(0o711)
     write_origin(str(tmp_path / "data"), Origin(str(tmp_path / "node.json"), "tcp://h3:8089"))
     monkeypatch.setattr(own_address, "socket", None)
-    assert restart(Store(), address=None, clusterNodes=["tcp://h1:8089", "tcp://h2:8089"],
-                  witness="tcp://h3:8089", insecure=True, check="nothere.sh") == RESTARTED
+    assert (
+        restart(
+            Store(),
+            address=None,
+            clusterNodes=["tcp://h1:8089", "tcp://h2:8089"],
+            witness="tcp://h3:8089",
+            insecure=True,
+            check="nothere.sh",
+        )
+        == RESTARTED
+    )
 
 
 def test_service_with_a_missing_program_is_not_restarted(restart, tmp_path, monkeypatch):
     """A host migrates from the standalone file to the package, and the file is removed."""
     monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
     (tmp_path / "raftctl.service").write_text(
-        f"# written by raftctl svcinstall\n# for {tmp_path}/node.json\nExecStart=/bin/sh /gone/raftctl -c\n")
+        f"# written by raftctl svcinstall\n# for {tmp_path}/node.json\nExecStart=/bin/sh /gone/raftctl -c\n"
+    )
     with pytest.raises(UsageError, match="runs /gone/raftctl, which does not exist; .* nothing was restar"):
         restart(Store())
     assert restart.calls == []
@@ -357,23 +407,31 @@ def test_all_services_of_this_program_are_found_by_their_units(restart, tmp_path
     units.mkdir()
     for name, path, node in (("a", "/etc/a.json", ""), ("b", "/etc/b b.json", " --node tcp://h1:1")):
         (units / f"{name}.service").write_text(
-            f"# written by raftctl svcinstall\n# for {path}{node}\nExecStart=python3 /usr/bin/raftctl -c x\n")
+            f"# written by raftctl svcinstall\n# for {path}{node}\nExecStart=python3 /usr/bin/raftctl -c x\n"
+        )
     found = []
     monkeypatch.setattr(svcinstall, "program", lambda: ["/opt/python3", "/usr/bin/raftctl"])
-    monkeypatch.setattr(rolling_restart, "_restart",
-                        lambda options, *_: found.append((options.config, options.node)))
+    monkeypatch.setattr(
+        rolling_restart, "_restart", lambda options, *_: found.append((options.config, options.node))
+    )
     host = svcinstall.SystemdHost(True, units=str(units), booted=str(tmp_path), systemctl=("true",))
     options = argparse.Namespace(all=True, user=False, timeout=1, config=None, node=None)
     rolling_restart.restart(options, host)
     assert json.dumps(found) == '[["/etc/a.json", null], ["/etc/b b.json", "tcp://h1:1"]]'
 
 
-@pytest.mark.parametrize("next_level, connected, prompts", [
-    (None, True, False), (3, True, True), (None, False, True)])
+@pytest.mark.parametrize(
+    "next_level, connected, prompts", [(None, True, False), (3, True, True), (None, False, True)]
+)
 def test_upgrade_prompts_only_if_it_can_finish(tmp_path, capfd, next_level, connected, prompts):
-    daemon = FakeDaemon(upgrade={"formatLevel": 2},
-                        status={"state": {"state": "LEADER"}, "nextFormatLevel": next_level,
-                                "members": [{"address": OWN, "connected": connected}]})
+    daemon = FakeDaemon(
+        upgrade={"formatLevel": 2},
+        status={
+            "state": {"state": "LEADER"},
+            "nextFormatLevel": next_level,
+            "members": [{"address": OWN, "connected": connected}],
+        },
+    )
     status, printed, message = run_with_daemon(tmp_path, capfd, daemon, "upgrade", "--finish")
     assert (status, printed) == ((2, "") if prompts else (0, "format level 2\n"))
     assert ("cannot be rolled back" in message) is prompts
@@ -391,10 +449,14 @@ class Serving(Store):
 
     def report(self, address):
         failures = [{"text": "web.service failed"}] * (address in self.failed)
-        return {"state": "LEADER" if address == self.active else "FOLLOWER", "hasLeaderHook": True,
-                "term": 1, "commitIndex": 1, "lastApplied": 1,
-                "resources": {"state": "running" if address == self.active else "stopped",
-                              "failures": failures}}
+        return {
+            "state": "LEADER" if address == self.active else "FOLLOWER",
+            "hasLeaderHook": True,
+            "term": 1,
+            "commitIndex": 1,
+            "lastApplied": 1,
+            "resources": {"state": "running" if address == self.active else "stopped", "failures": failures},
+        }
 
     def on_transfer(self, _):
         if SECOND in self.broken:

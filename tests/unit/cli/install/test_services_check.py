@@ -26,8 +26,16 @@ def host(tmp_path, monkeypatch):
     made.path = tmp_path / "n1.json"
 
     def configure(**keys):
-        made.path.write_text(json.dumps({"address": "tcp://localhost:8089", "dataDir": str(tmp_path),
-                                         "services": ["a", "b.timer"], **keys}))
+        made.path.write_text(
+            json.dumps(
+                {
+                    "address": "tcp://localhost:8089",
+                    "dataDir": str(tmp_path),
+                    "services": ["a", "b.timer"],
+                    **keys,
+                }
+            )
+        )
         return load(str(made.path), environ={}).nodes[0]
 
     made.configure = configure
@@ -45,7 +53,8 @@ def test_units_that_start_without_raftctl_get_warnings(host, capfd):
         f"raftctl: {host.path}: warning: localhost: a.service is active, but raftctl did not start it; run: "
         "systemctl disable --now a.service\n"
         f"raftctl: {host.path}: warning: localhost: b.timer is enabled at boot, but only raftctl should "
-        "start it; run: systemctl disable b.timer\n")
+        "start it; run: systemctl disable b.timer\n"
+    )
 
 
 def test_a_unit_that_only_a_generator_has_enabled_gets_no_warning(host):
@@ -61,7 +70,8 @@ def test_a_unit_that_hides_the_failure_of_its_parts_is_named(host):
         host.write(f"parts-{unit}", "a@1.service")
     host.write("type-a.service", "oneshot")
     assert services_check.warnings(node) == [
-        "a.service stays active when a@1.service fails; list that unit instead"]
+        "a.service stays active when a@1.service fails; list that unit instead"
+    ]
 
 
 def test_a_socket_that_starts_a_service_on_each_host_is_named(host):
@@ -95,10 +105,14 @@ def test_unit_started_by_raftctl_gets_no_warning_after_a_port_change(host, tmp_p
     assert services_check.warnings(node) == []
 
 
-@pytest.mark.parametrize("load_state, why", [
-    ("not-found", "no such unit on this host; install it, then run: systemctl daemon-reload"),
-    ("masked", "the unit is masked; run: systemctl unmask b.timer"),
-    ("bad-setting", "the unit failed to load; see: systemctl status b.timer")])
+@pytest.mark.parametrize(
+    "load_state, why",
+    [
+        ("not-found", "no such unit on this host; install it, then run: systemctl daemon-reload"),
+        ("masked", "the unit is masked; run: systemctl unmask b.timer"),
+        ("bad-setting", "the unit failed to load; see: systemctl status b.timer"),
+    ],
+)
 def test_p9_a_unit_that_can_not_start_is_refused(host, capfd, load_state, why):
     host.configure()
     host.write("load-b.timer", load_state)
@@ -119,7 +133,8 @@ def test_p9_non_root_user_is_rejected(host, capfd):
     assert main(["-c", str(host.path), "check-config"]) == 2
     assert capfd.readouterr().err == (
         f'raftctl: {host.path}: "services": user daemon cannot start or stop units; run raftctl as root, or '
-        'use "events" scripts with a polkit(8) rule\n')
+        'use "events" scripts with a polkit(8) rule\n'
+    )
 
 
 def test_witness_has_no_services(host):

@@ -36,16 +36,22 @@ def world(tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has more to lose than who can write the files")
-@pytest.mark.parametrize("file, problem", [
-    ("{config}", "unsafe permissions: {config} is writable by others"),
-    ("{directory}/secret", "unsafe permissions: {directory}/secret belongs to user 1234"),
-    ("{directory}/web.sh",
-     '"leader": /bin/sh: refusing to run it as root: {directory}/web.sh is writable by others'),
-])
+@pytest.mark.parametrize(
+    "file, problem",
+    [
+        ("{config}", "unsafe permissions: {config} is writable by others"),
+        ("{directory}/secret", "unsafe permissions: {directory}/secret belongs to user 1234"),
+        (
+            "{directory}/web.sh",
+            '"leader": /bin/sh: refusing to run it as root: {directory}/web.sh is writable by others',
+        ),
+    ],
+)
 def test_root_service_with_untrusted_files_is_refused(world, file, problem):
     named = {"config": world.config, "directory": world.directory}
-    world.config = write_config(world.directory, {**SINGLE, "events": {
-        "leader": ["/bin/sh", str(world.directory / "web.sh")]}})
+    world.config = write_config(
+        world.directory, {**SINGLE, "events": {"leader": ["/bin/sh", str(world.directory / "web.sh")]}}
+    )
     (world.directory / "web.sh").write_text("true\n")
     write_secret(world.directory / "secret")
     assert world.install() == 0
@@ -76,23 +82,30 @@ def test_install_writes_and_enables_the_unit(world, capsys):
     assert world.install() == 0
     assert world.unit.read_text().startswith(installed_unit.MARKER)
     assert stat.S_IMODE(world.unit.stat().st_mode) == 0o644
-    assert world.calls() == ["daemon-reload", "enable raft-daemon-1.service",
-                             "is-active raft-daemon-1.service"]
+    assert world.calls() == [
+        "daemon-reload",
+        "enable raft-daemon-1.service",
+        "is-active raft-daemon-1.service",
+    ]
     stderr = capsys.readouterr()
     assert stderr.out == ""
     assert stderr.err == (
         f"raftctl: {world.unit}: written\n"
         "raftctl: enabled\n"
         "raftctl: next, run: systemctl start raft-daemon-1.service\n"
-        f"raftctl: next, run: {shlex.join(program())} -c {world.config} status\n")
+        f"raftctl: next, run: {shlex.join(program())} -c {world.config} status\n"
+    )
 
 
 def test_install_syncs_before_starting(world):
     world.host = world.host._replace(sync=(*world.host.systemctl, "SYNC"))
     assert world.install(now=True) == 0
-    assert world.calls()[:4] == ["daemon-reload", "enable raft-daemon-1.service",
-                                 f"SYNC {world.host.units} {Path(raftctl.__file__).parent}",
-                                 "start raft-daemon-1.service"]
+    assert world.calls()[:4] == [
+        "daemon-reload",
+        "enable raft-daemon-1.service",
+        f"SYNC {world.host.units} {Path(raftctl.__file__).parent}",
+        "start raft-daemon-1.service",
+    ]
 
 
 def test_failed_sync_is_a_warning(world, capsys):
@@ -139,7 +152,8 @@ def test_no_restart_is_suggested_after_a_fresh_start(world, capsys):
     started = world.directory / "started"
     (world.directory / "systemctl").write_text(
         f"#!/bin/sh\ncase $1 in start) touch {started};; is-active) "
-        f"[ -e {started} ] && echo active && exit; echo inactive; exit 3;; esac\n")
+        f"[ -e {started} ] && echo active && exit; echo inactive; exit 3;; esac\n"
+    )
     capsys.readouterr()
     assert world.install(now=True) == 0
     stderr = capsys.readouterr().err
@@ -216,9 +230,11 @@ def test_dry_run_prints_the_unit_and_changes_nothing(world, capsys):
     assert world.install(dry_run=True, host=world.host._replace(is_root=False)) == 0
     stderr = capsys.readouterr()
     assert stderr.out.startswith(installed_unit.MARKER)
-    assert stderr.err == (f"raftctl: {world.unit}: would be written; then:\n"
-                        "raftctl:   systemctl daemon-reload\n"
-                        "raftctl:   systemctl enable raft-daemon-1.service\n")
+    assert stderr.err == (
+        f"raftctl: {world.unit}: would be written; then:\n"
+        "raftctl:   systemctl daemon-reload\n"
+        "raftctl:   systemctl enable raft-daemon-1.service\n"
+    )
     assert (list(world.units.iterdir()), world.calls()) == ([], [])
     assert world.install(dry_run=True, now=True) == 0
     assert capsys.readouterr().err.endswith("raftctl:   systemctl start raft-daemon-1.service\n")
@@ -253,18 +269,24 @@ def test_p9_non_root_install_suggests_sudo(world, monkeypatch):
     assert refused.value.exit_status == 6
     assert str(refused.value) == (
         f"only root can change {world.units}; nothing was changed; "
-        f"run: sudo {shlex.join(program())} -c {world.config} svcinstall --now")
+        f"run: sudo {shlex.join(program())} -c {world.config} svcinstall --now"
+    )
     monkeypatch.setattr(sys, "argv", ["raftctl", "-c", "x y", "svcuninstall"])
     with pytest.raises(NotAllowed, match=re.escape(f"sudo {shlex.join(program())} -c 'x y' svcuninstall")):
         world.uninstall(host=world.host._replace(is_root=False))
     assert (list(world.units.iterdir()), world.calls()) == ([], [])
 
 
-@pytest.mark.parametrize("content, why", [
-    ("[Unit]\nDescription=by hand\n", "exists and was not written by raftctl"),
-    (f"{installed_unit.MARKER}\n# for /etc/raftctl/other.json\n",
-     "is for /etc/raftctl/other.json, not for .*; choose another"),
-])
+@pytest.mark.parametrize(
+    "content, why",
+    [
+        ("[Unit]\nDescription=by hand\n", "exists and was not written by raftctl"),
+        (
+            f"{installed_unit.MARKER}\n# for /etc/raftctl/other.json\n",
+            "is for /etc/raftctl/other.json, not for .*; choose another",
+        ),
+    ],
+)
 def test_foreign_unit_is_overwritten_only_with_force(content, why, world):
     world.unit.write_text(content)
     with pytest.raises(NotAllowed, match=why):
@@ -317,8 +339,11 @@ def test_uninstalling_stops_and_removes(world, capsys):
     world.calls()
     assert world.uninstall() == 0
     assert not world.unit.exists()
-    assert world.calls() == ["disable --now raft-daemon-1.service", "daemon-reload",
-                             "reset-failed raft-daemon-1.service"]
+    assert world.calls() == [
+        "disable --now raft-daemon-1.service",
+        "daemon-reload",
+        "reset-failed raft-daemon-1.service",
+    ]
     assert "on another host: raftctl remove NAME" in capsys.readouterr().err
     assert world.uninstall() == 1
     assert capsys.readouterr().err == f"raftctl: {world.unit}: no such unit; nothing to remove\n"
@@ -367,7 +392,10 @@ def test_a_dry_run_of_uninstalling_changes_nothing(world, capsys):
     capsys.readouterr()
     assert world.uninstall(dry_run=True) == 0
     assert capsys.readouterr().out.splitlines() == [
-        "systemctl disable --now raft-daemon-1.service", f"rm {world.unit}", "systemctl daemon-reload"]
+        "systemctl disable --now raft-daemon-1.service",
+        f"rm {world.unit}",
+        "systemctl daemon-reload",
+    ]
     assert (world.unit.exists(), world.calls()) == (True, [])
 
 
@@ -393,11 +421,13 @@ def shared(world, monkeypatch):
     """Return the directory for pages and completions of a host whose group raftctl is the file `group`."""
     group = world.directory / "group"
     monkeypatch.setattr(svcinstall, "group_id", lambda name: 77 if group.exists() else None)
-    monkeypatch.setattr(svcinstall.grp, "getgrnam", lambda name: argparse.Namespace(
-        gr_mem=group.read_text().split()))
+    monkeypatch.setattr(
+        svcinstall.grp, "getgrnam", lambda name: argparse.Namespace(gr_mem=group.read_text().split())
+    )
     directory = world.directory / "share"
-    world.host = world.host._replace(share=str(directory), add_group=("touch", str(group)),
-                                     remove_group=("rm", str(group)))
+    world.host = world.host._replace(
+        share=str(directory), add_group=("touch", str(group)), remove_group=("rm", str(group))
+    )
     return directory
 
 
@@ -409,8 +439,13 @@ def test_the_single_file_installs_pages_completions_and_group_and_removes_them(w
     assert world.install(dry_run=True) == 0 and not shared.exists()
     assert f"  write manual pages and completions into {shared}\n" in capsys.readouterr().err
     assert world.install() == 0
-    assert {"man/man1/raftctl.1", "man/man7/raftctl-operations.7", "bash-completion/completions/raftctl",
-            "zsh/site-functions/_raftctl", "fish/vendor_completions.d/raftctl.fish"} <= files_below(shared)
+    assert {
+        "man/man1/raftctl.1",
+        "man/man7/raftctl-operations.7",
+        "bash-completion/completions/raftctl",
+        "zsh/site-functions/_raftctl",
+        "fish/vendor_completions.d/raftctl.fish",
+    } <= files_below(shared)
     assert (world.directory / "group").exists()
     capsys.readouterr()
     assert world.install() == 0
@@ -452,7 +487,7 @@ def test_needrestart_uses_svcrestart(world):
     scripts = world.directory / "restart.d"
     scripts.mkdir()
     world.install()
-    script, = scripts.iterdir()
+    (script,) = scripts.iterdir()
     assert (script.name, os.access(script, os.X_OK)) == (world.unit.name, True)
     assert script.read_text() == f"#!/bin/sh\nexec {shlex.join(program())} -c {world.config} svcrestart\n"
     world.uninstall()
@@ -548,7 +583,8 @@ def test_unrunnable_script_gets_a_warning(world, capsys):
     assert capsys.readouterr().err.startswith(
         "raftctl: warning: localhost: the leader script cannot run: "
         f"{world.directory}/rolle.sh: no such "
-        "file; relative paths are resolved from the configuration file's directory\n")
+        "file; relative paths are resolved from the configuration file's directory\n"
+    )
 
 
 def test_a_hardened_service_is_written_with_its_warnings_and_directories(world, capsys):
@@ -565,13 +601,17 @@ def test_a_hardened_service_is_written_with_its_warnings_and_directories(world, 
 
 def test_user_service_needs_no_root(world, capsys):
     units = world.directory / "home" / "systemd" / "user"
-    host = world.host._replace(is_root=False, for_user=True, units=str(units),
-                               systemctl=("systemctl", "--user"))
+    host = world.host._replace(
+        is_root=False, for_user=True, units=str(units), systemctl=("systemctl", "--user")
+    )
     (world.directory / "systemctl").write_text(f'#!/bin/sh\necho "$*" >> {world.log}\n')
     assert world.install(host, user=True, now=True) == 0
-    assert world.calls() == ["--user daemon-reload", "--user enable raft-daemon-1.service",
-                             "--user start raft-daemon-1.service",
-                             "--user is-active raft-daemon-1.service"]
+    assert world.calls() == [
+        "--user daemon-reload",
+        "--user enable raft-daemon-1.service",
+        "--user start raft-daemon-1.service",
+        "--user is-active raft-daemon-1.service",
+    ]
     text = (units / "raft-daemon-1.service").read_text()
     assert "WantedBy=default.target" in text
     for key in ("User=", "network-online", "RuntimeDirectory="):
@@ -581,11 +621,14 @@ def test_user_service_needs_no_root(world, capsys):
     assert world.calls()[0] == "--user disable --now raft-daemon-1.service"
 
 
-@pytest.mark.parametrize("content, options, stderr", [
-    ({"user": "daemon"}, {}, 'cannot run as daemon; remove --user or "user" in '),
-    ({}, {"run_as": "daemon"}, "cannot run as daemon; remove --user or --run-as"),
-    ({}, {"hardened": True}, "cannot be sandboxed"),
-])
+@pytest.mark.parametrize(
+    "content, options, stderr",
+    [
+        ({"user": "daemon"}, {}, 'cannot run as daemon; remove --user or "user" in '),
+        ({}, {"run_as": "daemon"}, "cannot run as daemon; remove --user or --run-as"),
+        ({}, {"hardened": True}, "cannot be sandboxed"),
+    ],
+)
 def test_p9_unsupported_user_service_options_are_refused(content, options, stderr, world):
     world.config = write_config(world.directory, {**SINGLE, **content})
     with pytest.raises(UsageError, match=stderr):

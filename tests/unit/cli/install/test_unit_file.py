@@ -25,8 +25,9 @@ def render(directory, content, node=None, name="config.json", argv=PROGRAM):
 
 def settings(unit):
     """Return the unit's directives as a dict. Keys must be unique."""
-    pairs = [line.split("=", 1) for line in unit.text.splitlines() if "=" in line
-             and not line.startswith("#")]
+    pairs = [
+        line.split("=", 1) for line in unit.text.splitlines() if "=" in line and not line.startswith("#")
+    ]
     assert len(dict(pairs)) == len(pairs)
     return dict(pairs)
 
@@ -52,7 +53,7 @@ def test_the_unit_of_a_node(tmp_path):
         "ExecStart": f"/usr/bin/python3 /opt/raftctl.pyz -c {config} start",
         "ExecReload": '/bin/sh -c "kill -HUP ${MAINPID}"',
         "ExecStopPost": f"-/usr/bin/python3 /opt/raftctl.pyz -c {config} after-stop "
-                        "--data-dir /var/lib/raftctl/8089",
+        "--data-dir /var/lib/raftctl/8089",
         "Delegate": "",
         "WatchdogSec": "30",
         "WatchdogSignal": "SIGKILL",
@@ -93,14 +94,24 @@ def stop_timeout_s(tmp_path, config):
     return int(settings(render(tmp_path, config))["TimeoutStopSec"])
 
 
-@pytest.mark.parametrize("keys, needed_s", [
-    ({"events": {"stop": {"run": "/x", "timeout": "700 s"}}}, 700),
-    ({"events": {"stop": {"run": "/x", "timeout": "300 s", "retry": 2}}}, 900),
-    ({"events": {"stop": {"run": "/x", "timeout": "600 s"},
-                 "follower": {"run": "/x", "timeout": "200 s"}}}, 800),
-    ({"events": {"start": {"run": "/x", "timeout": "600 s"}}}, 600),
-    ({"takeover delay": "500 s"}, 400),         # for `lead` commands
-])
+@pytest.mark.parametrize(
+    "keys, needed_s",
+    [
+        ({"events": {"stop": {"run": "/x", "timeout": "700 s"}}}, 700),
+        ({"events": {"stop": {"run": "/x", "timeout": "300 s", "retry": 2}}}, 900),
+        (
+            {
+                "events": {
+                    "stop": {"run": "/x", "timeout": "600 s"},
+                    "follower": {"run": "/x", "timeout": "200 s"},
+                }
+            },
+            800,
+        ),
+        ({"events": {"start": {"run": "/x", "timeout": "600 s"}}}, 600),
+        ({"takeover delay": "500 s"}, 400),  # for `lead` commands
+    ],
+)
 def test_the_stop_timeout_covers_everything_that_has_to_stop(keys, needed_s, tmp_path):
     assert needed_s < stop_timeout_s(tmp_path, {**SINGLE, **keys}) < 2 * needed_s
 
@@ -110,20 +121,30 @@ def test_a_change_of_services_does_not_change_the_stop_timeout(tmp_path):
 
 
 def test_the_stop_timeout_does_not_depend_on_the_leader_hook(tmp_path):
-    short, long = ({**SINGLE, "events": {"leader": {"run": "/x", "timeout": timeout}}}
-                   for timeout in ("1 s", "5 minutes"))
+    short, long = (
+        {**SINGLE, "events": {"leader": {"run": "/x", "timeout": timeout}}}
+        for timeout in ("1 s", "5 minutes")
+    )
     assert stop_timeout_s(tmp_path, short) == stop_timeout_s(tmp_path, long)
 
 
 def test_slowest_node_determines_the_stop_timeout(tmp_path):
-    nodes = [{"address": address, "events": {"stop": {"run": "/x", "timeout": timeout}}}
-             for address, timeout in zip(TWO, ("10 s", "700 s"))]
+    nodes = [
+        {"address": address, "events": {"stop": {"run": "/x", "timeout": timeout}}}
+        for address, timeout in zip(TWO, ("10 s", "700 s"))
+    ]
     assert stop_timeout_s(tmp_path, {"nodes": nodes}) == stop_timeout_s(tmp_path, {"nodes": nodes[1:]})
 
 
-@pytest.mark.parametrize("config, expected", [
-    (SINGLE, True), ({**SINGLE, "hardened": True}, True), ({**SINGLE, "user": "raft"}, False),
-    (CLUSTER, False)])
+@pytest.mark.parametrize(
+    "config, expected",
+    [
+        (SINGLE, True),
+        ({**SINGLE, "hardened": True}, True),
+        ({**SINGLE, "user": "raft"}, False),
+        (CLUSTER, False),
+    ],
+)
 def test_only_a_single_node_that_runs_as_root_supports_dropins(config, expected, tmp_path):
     unit = render(tmp_path, config)
     assert unit_file.supports_dropins(unit.text, unit.file_name.removesuffix(".service")) is expected
@@ -146,18 +167,21 @@ def test_custom_data_directory_needs_no_state_directory(tmp_path):
     assert found["RequiresMountsFor"].split()[2:] == ["/srv/raft"]
 
 
-@pytest.mark.parametrize("argv, expected", [
-    (["/usr/bin/python3", "/opt/raftctl.pyz"], "/usr/bin/python3 /opt/raftctl.pyz"),
-    (["/usr/bin/python3", "/opt/my file"], '/usr/bin/python3 "/opt/my file"'),
-    (["/usr/bin/python3", "/opt/100%n"], "/usr/bin/python3 /opt/100%%n"),
-    (["/usr/bin/python3", "/opt/$HOME"], "/usr/bin/python3 /opt/$$HOME"),
-    (["/usr/bin/python3", '/opt/a"b\\c'], '/usr/bin/python3 "/opt/a\\"b\\\\c"'),
-    (["/usr/bin/python3", "/opt/it's"], '/usr/bin/python3 "/opt/it\'s"'),
-    (["/usr/bin/python3", ";"], '/usr/bin/python3 ";"'),
-    (["/usr/bin/python3", ""], '/usr/bin/python3 ""'),
-    (["/usr/bin/python3", "/opt/größe"], '/usr/bin/python3 "/opt/größe"'),
-    (["/my venv/bin/python3", "x"], '"/my venv/bin/python3" x'),
-])
+@pytest.mark.parametrize(
+    "argv, expected",
+    [
+        (["/usr/bin/python3", "/opt/raftctl.pyz"], "/usr/bin/python3 /opt/raftctl.pyz"),
+        (["/usr/bin/python3", "/opt/my file"], '/usr/bin/python3 "/opt/my file"'),
+        (["/usr/bin/python3", "/opt/100%n"], "/usr/bin/python3 /opt/100%%n"),
+        (["/usr/bin/python3", "/opt/$HOME"], "/usr/bin/python3 /opt/$$HOME"),
+        (["/usr/bin/python3", '/opt/a"b\\c'], '/usr/bin/python3 "/opt/a\\"b\\\\c"'),
+        (["/usr/bin/python3", "/opt/it's"], '/usr/bin/python3 "/opt/it\'s"'),
+        (["/usr/bin/python3", ";"], '/usr/bin/python3 ";"'),
+        (["/usr/bin/python3", ""], '/usr/bin/python3 ""'),
+        (["/usr/bin/python3", "/opt/größe"], '/usr/bin/python3 "/opt/größe"'),
+        (["/my venv/bin/python3", "x"], '"/my venv/bin/python3" x'),
+    ],
+)
 def test_arguments_survive_quoting(argv, expected):
     assert unit_file.command_line(argv) == expected
 
@@ -183,7 +207,9 @@ def test_a_description_cannot_add_lines_or_specifiers(tmp_path):
     with pytest.raises(UsageError, match="ends with a backslash, which a systemd unit does not allow"):
         unit_file.render(loaded._replace(description="x \\"), None, PROGRAM)
     assert settings(unit_file.render(loaded._replace(description="a \\ b"), None, PROGRAM)) == {
-        **settings(unit), "Description": "a \\ b"}
+        **settings(unit),
+        "Description": "a \\ b",
+    }
 
 
 def test_p9_a_path_that_is_not_utf_8_is_refused_in_one_line(tmp_path):
@@ -200,10 +226,15 @@ def test_unit_records_its_origin(tmp_path):
     assert installed_unit.origin_of(installed_unit.MARKER) == ""
 
 
-@pytest.mark.parametrize("content, directory", [
-    (SINGLE, "plain"), (CLUSTER, "plain"), ({**SINGLE, "user": "daemon"}, "plain"),
-    (SINGLE, 'odd "$%n\\ it\'s'),
-])
+@pytest.mark.parametrize(
+    "content, directory",
+    [
+        (SINGLE, "plain"),
+        (CLUSTER, "plain"),
+        ({**SINGLE, "user": "daemon"}, "plain"),
+        (SINGLE, "odd \"$%n\\ it's"),
+    ],
+)
 def test_systemd_analyze_accepts_the_unit(content, directory, tmp_path):
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not on this machine")
@@ -215,8 +246,14 @@ def test_systemd_analyze_accepts_the_unit(content, directory, tmp_path):
     unit = render(tmp_path / directory, content, argv=argv)
     path = tmp_path / unit.file_name
     path.write_text(unit.text)
-    done = subprocess.run(["systemd-analyze", "verify", str(path)], stdout=subprocess.PIPE,
-                          stderr=subprocess.STDOUT, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        ["systemd-analyze", "verify", str(path)],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     # Ignore warnings about the host's own units.
     ours = [line for line in done.stdout.splitlines() if unit.file_name in line]
     assert ours == []
@@ -309,9 +346,14 @@ def test_hardened_key_enables_the_sandbox(tmp_path):
     assert load(str(file), environ={}, as_root=True).hardened
 
 
-@pytest.mark.parametrize("keys, figure", [
-    (SCRIPT, "2.6"), ({}, "2.1"), ({"user": "daemon"}, "1.7"),
-])
+@pytest.mark.parametrize(
+    "keys, figure",
+    [
+        (SCRIPT, "2.6"),
+        ({}, "2.1"),
+        ({"user": "daemon"}, "1.7"),
+    ],
+)
 def test_security_score_matches_the_manual(keys, figure, tmp_path):
     analyze = shutil.which("systemd-analyze")
     if analyze is None:
@@ -322,11 +364,22 @@ def test_security_score_matches_the_manual(keys, figure, tmp_path):
     unit = hardened(tmp_path, program=["/usr/bin/true", "/usr/bin/true"], **keys)
     path = tmp_path / unit.file_name
     path.write_text(unit.text)
-    verify = subprocess.run([analyze, "verify", str(path)], stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                            text=True, timeout=60, check=False)
+    verify = subprocess.run(
+        [analyze, "verify", str(path)],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert [line for line in verify.stdout.splitlines() if unit.file_name in line] == []
-    message = subprocess.run([analyze, "security", "--offline=yes", "--no-pager", str(path)],
-                          capture_output=True, text=True, timeout=60, check=True).stdout
+    message = subprocess.run(
+        [analyze, "security", "--offline=yes", "--no-pager", str(path)],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    ).stdout
     assert re.search(r"exposure level for \S+: (\S+)", message).group(1) == figure
 
 

@@ -32,9 +32,18 @@ def node(directory, vip, **more):
     return load(str(path), environ={"HOME": "/h"}).nodes[0]
 
 
-@pytest.mark.parametrize("text, is_named", [
-    ("virtual_ipaddress {\n 10.0.0.5/24 dev eth0\n}", True), ("10.0.0.5.", True), ("fd00::5/64", True),
-    ("10.0.0.50", False), ("110.0.0.5", False), ("10.0.0.5.1", False), ("fd00::51", False)])
+@pytest.mark.parametrize(
+    "text, is_named",
+    [
+        ("virtual_ipaddress {\n 10.0.0.5/24 dev eth0\n}", True),
+        ("10.0.0.5.", True),
+        ("fd00::5/64", True),
+        ("10.0.0.50", False),
+        ("110.0.0.5", False),
+        ("10.0.0.5.1", False),
+        ("fd00::51", False),
+    ],
+)
 def test_file_that_also_configures_the_vip_is_reported(files, text, is_named):
     configured = node(files, ["10.0.0.5", "fd00::5"])
     assert vip_check.warnings(configured) == []
@@ -54,7 +63,8 @@ def test_p9_vip_without_an_interface_is_reported(files, monkeypatch):
     monkeypatch.setattr(vip_check, "find_interface", find_interface)
     configured = node(files, {"address": "10.0.0.50", "dev": "nowhere9"})
     assert vip_check.warnings(configured) == [
-        '"vip": this host would be unable to lead: 10.0.0.50: this host has no interface nowhere9']
+        '"vip": this host would be unable to lead: 10.0.0.50: this host has no interface nowhere9'
+    ]
 
 
 def test_cloud_hosts_get_a_warning(files):
@@ -76,10 +86,10 @@ def test_p9_resolved_node_address_is_not_reported_as_foreign(files, monkeypatch)
     monkeypatch.setattr(vip_check, "_LOOKUP_S", 20.0)
     names = {"h1": "10.0.0.11", "h2": "10.0.0.50"}
     configured = node(files, "10.0.0.50")._replace(cluster_nodes=(Address("h1", 1), Address("h2", 1)))
-    monkeypatch.setattr(socket, "getaddrinfo",
-                        lambda host, *_, **__: [(2, 1, 6, "", (names[host], 0))])
+    monkeypatch.setattr(socket, "getaddrinfo", lambda host, *_, **__: [(2, 1, 6, "", (names[host], 0))])
     assert vip_check.warnings(configured) == [
-        '"vip": 10.0.0.50 is the address of h2; choose an unused address']
+        '"vip": 10.0.0.50 is the address of h2; choose an unused address'
+    ]
 
 
 def test_hung_resolver_does_not_delay_warnings(files, monkeypatch):
@@ -96,17 +106,20 @@ def test_hung_resolver_does_not_delay_warnings(files, monkeypatch):
 
 def test_netlink_failure_gets_a_warning(files, monkeypatch):
     """A sandbox may have no netlink."""
+
     def refuse():
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+
     monkeypatch.setattr(vip_check, "RouteSocket", refuse)
     assert vip_check.warnings(node(files, "10.0.0.50")) == [
-        '"vip": cannot list the addresses of this host: address family not supported by protocol']
+        '"vip": cannot list the addresses of this host: address family not supported by protocol'
+    ]
 
 
 def test_vanishing_interface_gets_a_warning(files, monkeypatch):
     def refuse(_):
         raise OSError(errno.ENODEV, "No such device")
+
     monkeypatch.setattr(vip_check.socket, "if_indextoname", refuse)
     configured = node(files, "10.0.0.50")._replace(virtual_addresses=(VirtualAddress("127.0.0.1", 32),))
-    assert vip_check.warnings(configured) == [
-        '"vip": cannot list the addresses of this host: no such device']
+    assert vip_check.warnings(configured) == ['"vip": cannot list the addresses of this host: no such device']

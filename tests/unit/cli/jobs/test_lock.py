@@ -70,8 +70,9 @@ class FakeClient:
     def poll(self, key, since=None, wait_s=0.0):
         self._request("poll")
         self.sleep(math.ceil(wait_s * 1000) / 1000)
-        return KeySnapshot("", (self.item,) if self.item else (), {},
-                           int((self.now_s - self.written_s) * 1000))
+        return KeySnapshot(
+            "", (self.item,) if self.item else (), {}, int((self.now_s - self.written_s) * 1000)
+        )
 
     def get(self, key):
         self._request("get")

@@ -26,7 +26,7 @@ from raftctl.util.exit_status import (
 )
 
 KEY = JOB_PREFIX + "job"
-START = 1_800_000_000       # 2027-01-15T08:00:00Z
+START = 1_800_000_000  # 2027-01-15T08:00:00Z
 
 
 class MemoryCluster:
@@ -40,8 +40,8 @@ class MemoryCluster:
         self.item = None
         self.leads = True
         self.is_down = False
-        self.events = []        # (seconds after START, function), in order
-        self.faults = []        # each replaces one `put`, and gets a function that performs it
+        self.events = []  # (seconds after START, function), in order
+        self.faults = []  # each replaces one `put`, and gets a function that performs it
         self.puts = []
         self._starts = directory / "starts"
         self._starts.touch()
@@ -290,21 +290,40 @@ def test_heartbeat_or_result_never_overwrites_a_later_claim(cluster, monkeypatch
 ODD_RUN = encode(Run(Claim("a", START, 0, "UTC"), period_s=0, host="h1", started=START))
 
 
-@pytest.mark.parametrize("value", [
-    "[]", '{"lastSuccess": 1e300}', '{"lastSuccess": 1e999}', '{"lastSuccess": NaN}', f'{{"run": {ODD_RUN}}}',
-    '{"claims": [{"id": "a", "at": -99999999999999999, "utcOffset": 0, "zone": "UTC"}]}'])
+@pytest.mark.parametrize(
+    "value",
+    [
+        "[]",
+        '{"lastSuccess": 1e300}',
+        '{"lastSuccess": 1e999}',
+        '{"lastSuccess": NaN}',
+        f'{{"run": {ODD_RUN}}}',
+        '{"claims": [{"id": "a", "at": -99999999999999999, "utcOffset": 0, "zone": "UTC"}]}',
+    ],
+)
 def test_invalid_record_is_reported(cluster, capfd, value):
     cluster.store(value)
     assert (cluster.once(), cluster.starts, error_lines(capfd)) == (OWN_FAILURE, 0, 1)
 
 
-@pytest.mark.parametrize(("arguments", "status"), [
-    ("a/b --per day -- true", USAGE), ("--per day -- true", USAGE), ("job -- true", USAGE),
-    ("job --per 7min -- true", USAGE), ("job --per day", USAGE), ("job --per day true", USAGE),
-    ("job --list", USAGE), ("job --per day -- no-such-command", COMMAND_NOT_FOUND),
-    ("job --per day -- /", CANNOT_EXECUTE), ("job --per day -- ./script", CANNOT_EXECUTE)])
-def test_bad_arguments_get_one_line_and_consume_nothing(cluster, capfd, monkeypatch, tmp_path, arguments,
-                                                        status):
+@pytest.mark.parametrize(
+    ("arguments", "status"),
+    [
+        ("a/b --per day -- true", USAGE),
+        ("--per day -- true", USAGE),
+        ("job -- true", USAGE),
+        ("job --per 7min -- true", USAGE),
+        ("job --per day", USAGE),
+        ("job --per day true", USAGE),
+        ("job --list", USAGE),
+        ("job --per day -- no-such-command", COMMAND_NOT_FOUND),
+        ("job --per day -- /", CANNOT_EXECUTE),
+        ("job --per day -- ./script", CANNOT_EXECUTE),
+    ],
+)
+def test_bad_arguments_get_one_line_and_consume_nothing(
+    cluster, capfd, monkeypatch, tmp_path, arguments, status
+):
     (tmp_path / "script").write_text("#!/no/such/interpreter\n")
     (tmp_path / "script").chmod(0o700)
     monkeypatch.chdir(tmp_path)
