@@ -17,8 +17,10 @@ from raftctl.config.loader import load
 from raftctl.config.schema import KEYS, Scope
 from raftctl.failover import event_names
 from raftctl.failover.causes import Reason
+from raftctl.failover.controller import TRANSITIONS, Trigger
 from raftctl.failover.events import Facts
 from raftctl.failover.history_entry import HistoryEvent
+from raftctl.failover.model import State
 from raftctl.net import protocol
 from raftctl.observe.problems import ProblemCode
 from raftctl.resources import environment
@@ -293,3 +295,13 @@ def test_every_page_refers_to_all_others():
 def test_lines_are_not_too_long(name):
     lines = (TOP / name).read_text(encoding="utf-8").splitlines()
     assert [number for number, text in enumerate(lines, 1) if len(text) > MAX_LINE_LENGTH] == []
+
+
+def test_the_state_diagram_shows_exactly_the_transitions_of_the_controller():
+    guide = (TOP / "raftctl" / "README.md").read_text(encoding="utf-8")
+    drawn = {}
+    state = None
+    for source, trigger, target in re.findall(r"^(\w*) +--(\w+)-+> (\w+)", guide, re.MULTILINE):
+        state = State[source] if source else state
+        drawn[state, Trigger(trigger)] = State[target]
+    assert drawn == TRANSITIONS
