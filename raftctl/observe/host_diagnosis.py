@@ -119,7 +119,7 @@ def _health(host: HostFacts) -> Iterator[Problem]:
 
 def _health_effect(host: HostFacts) -> str:
     if host.resources.eligibility is Eligibility.DEGRADED:
-        return "; a healthy host is preferred"
+        return "; it leads only if no healthy host can"
     if host.resources.eligibility is not Eligibility.UNHEALTHY or host.resources.state is State.UNMANAGED:
         return ""
     if host.is_leader:

@@ -63,8 +63,8 @@ ERROR_CODES = {
     ),
     ErrorCode.NOT_ALLOWED: ErrorDefaults(
         NOT_ALLOWED,
-        "use sudo, or join the group and log in again: sudo groupadd -f --system raftctl && "
-        "sudo usermod -aG raftctl $USER",
+        "use sudo; or, to administer the whole cluster as this user, join the group and log in again: "
+        "sudo groupadd -f --system raftctl && sudo usermod -aG raftctl $USER",
     ),
     ErrorCode.INTERNAL: ErrorDefaults(FAULT, "this is a bug in raftctl; see the node's log"),
 }

@@ -27,7 +27,7 @@ from raftctl.util.instants import LONG_AGO
 
 _RETRY_S = 0.1
 _MIN_TTL_S = 1.0
-_DAEMON_HINT = "to start a daemon outside the lock, use setsid"
+_DAEMON_HINT = "use kill to end the wait, or setsid to start a daemon outside the lock"
 
 
 def run(options: argparse.Namespace) -> int:
