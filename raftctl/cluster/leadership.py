@@ -171,7 +171,7 @@ class LeaderRole:
         )
         # After a resume, delay any switchover until the operator has the response.
         self._is_pinned = self._takeover.is_own(last) and (
-            self._pauses.covers(self._pause) or (self._is_pinned and self._pauses.is_busy)
+            self._pauses.is_on_or_proposed(self._pause) or (self._is_pinned and self._pauses.is_busy)
         )
         if self._is_pinned:
             health = Health(True, "the cluster is paused, so the resources stay here")
@@ -184,7 +184,7 @@ class LeaderRole:
         host = self._takeover.host
         if (
             self._core.role != LEADER
-            or self._pauses.covers(self._pause)
+            or self._pauses.is_on_or_proposed(self._pause)
             or not (host and host.cause)
             or host.eligibility not in (Eligibility.DEGRADED, Eligibility.UNHEALTHY)
         ):
@@ -292,7 +292,7 @@ class LeaderRole:
                 self._resign_by = None
                 self.has_resigned = True
                 self._core.step(now, Resigned("its supervisor is gone") if self._is_orphaned else Resigned())
-        pause = self._pause._replace(is_on=self._pauses.covers(self._pause))
+        pause = self._pause._replace(is_on=self._pauses.is_on_or_proposed(self._pause))
         for rejected in self._switchovers.advance(now, self._core, self._takeover, self._last, pause):
             self._requests.reject(rejected)
         due = self._take_over(now, yield_reason, stops=stops)

@@ -115,7 +115,7 @@ class Pauses(NodeRequestHandler):
         """Whether a request is pending."""
         return bool(self._queue)
 
-    def covers(self, pause: Pause) -> bool:
+    def is_on_or_proposed(self, pause: Pause) -> bool:
         """Return True if `pause` is on, or if this leader has proposed a pause that is not applied yet."""
         return pause.is_on or self._has_proposed(is_on=True)
 

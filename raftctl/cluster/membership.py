@@ -180,7 +180,7 @@ class _Joiner(NamedTuple):
     is_successor: bool
 
 
-class Admissions:
+class Additions:
     """Admits joining nodes as learners, and promotes learners to voters. Call only within a tick."""
 
     def __init__(self, heartbeat_ns: int, election_max_ns: int) -> None:
@@ -394,7 +394,7 @@ class MemberChanges:
     def __init__(
         self,
         core: Core,
-        admissions: Admissions,
+        additions: Additions,
         removals: Removals,
         switchovers: Switchovers,
         requests: ClientRequests,
@@ -404,7 +404,7 @@ class MemberChanges:
         """`reached` holds the established connections by address. `own` has this node's current address."""
         self._own = own
         self._core = core
-        self._admissions = admissions
+        self._additions = additions
         self._removals = removals
         self._switchovers = switchovers
         self._requests = requests
@@ -415,7 +415,7 @@ class MemberChanges:
     def is_busy(self) -> bool:
         """Whether a membership change is waiting to be proposed."""
         return (
-            self._admissions.is_busy(self._core.configuration)
+            self._additions.is_busy(self._core.configuration)
             or self._removals.is_busy
             or self._core.role == LEADER
             and self._relocated() is not None
@@ -430,7 +430,7 @@ class MemberChanges:
         return {**places, self._own.instance: self._own.address}
 
     def connected(self) -> None:
-        """Handle a new connection: the peer may be due a WELCOME or a removal notice."""
+        """Handle a new connection: the peer may need a WELCOME or a removal notice."""
         self._must_notify = True
 
     def advance(
@@ -441,7 +441,7 @@ class MemberChanges:
         `initial` is the bootstrap configuration, or None if this node no longer has entry 1.
         """
         if self._core.role != LEADER:
-            self._admissions.forget()
+            self._additions.forget()
             self._must_notify = True  # the next leader may admit a node that is already connected here
             for token in self._removals.forget():
                 self._requests.reject(Rejected(token))
@@ -449,7 +449,7 @@ class MemberChanges:
         moved = self._relocated() if self._core.may_change else None
         if moved:
             self._core.step(now, ChangeRequested(0, moved))
-        wanted, replies = self._admissions.advance(now, self._core, self._reached, self._peer_addresses())
+        wanted, replies = self._additions.advance(now, self._core, self._reached, self._peer_addresses())
         frames = [(address, JOIN_REPLY, encode_join_reply(reply)) for address, reply in replies]
         if wanted is not None:
             self._core.step(now, ChangeRequested(0, wanted))

@@ -8,7 +8,7 @@ inputs and then calls `Node.tick`. The parts are:
     applier       the key-value store
     leadership    promotion, demotion and takeover
     peers         connections, and which peers to trust and dial
-    affiliation   bootstrapping or joining a cluster
+    formation     bootstrapping or joining a cluster
     upkeep        snapshots, consistency checks and replication lag
 """
 
@@ -16,14 +16,14 @@ from __future__ import annotations
 
 from typing import Callable, TypeVar
 
-from raftctl.cluster import affiliation
+from raftctl.cluster import formation
 from raftctl.cluster.admission import Memory, PeerRefusalCode
-from raftctl.cluster.affiliation import Affiliation
 from raftctl.cluster.apply import Applier
 from raftctl.cluster.bootstrap import Bootstrap, Reconnect
 from raftctl.cluster.bootstrap_status import BootstrapRefusal
 from raftctl.cluster.consistency import Digest
 from raftctl.cluster.format_upgrade import Upgrades
+from raftctl.cluster.formation import ClusterFormation
 from raftctl.cluster.hello import (
     CLUSTER_ID,
     FORWARD,
@@ -41,7 +41,7 @@ from raftctl.cluster.hello import (
 from raftctl.cluster.leader_changes import LeaderChanges, decode_change
 from raftctl.cluster.leadership import FenceConfirmations, LeaderRole
 from raftctl.cluster.maintenance import Pauses
-from raftctl.cluster.membership import Admissions, MemberChanges, Outbound, Removals, decode_join
+from raftctl.cluster.membership import Additions, MemberChanges, Outbound, Removals, decode_join
 from raftctl.cluster.merge import Applicant, check_join
 from raftctl.cluster.peers import Peers
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
@@ -126,10 +126,10 @@ class Node:
             },
             settings.store_limit,
         )
-        self._admissions = Admissions(timing.heartbeat, timing.election_max)
+        self._additions = Additions(timing.heartbeat, timing.election_max)
         self._member_changes = MemberChanges(
             core,
-            self._admissions,
+            self._additions,
             removals,
             switchovers,
             self.requests,
@@ -157,7 +157,7 @@ class Node:
             lambda: self.leadership.step_down_cause(stops=self._stopping),
         )
         self.upkeep = Upkeep(own, core, self.applier, self.peers, ports, settings.compare_every_ns)
-        self.affiliation = Affiliation(identity, cluster_id, bootstrap, core, self.peers, ports)
+        self.formation = ClusterFormation(identity, cluster_id, bootstrap, core, self.peers, ports)
 
         self.durable = core.durable  # what a hello may report (P7); other threads read it
         self._stopping = False
@@ -174,13 +174,13 @@ class Node:
         """Handle a new outgoing connection."""
         peer = str(address)
         self._must_reconcile = True
-        if self.affiliation.applicant:
-            self.affiliation.applicant.connected(now.boot, peer, hello)
+        if self.formation.applicant:
+            self.formation.applicant.connected(now.boot, peer, hello)
             return
         self._decisions += self.peers.connected(now, peer, Outbound(generation, hello))
-        self.peers.announce_cluster(self.affiliation.cluster_id, peer)
-        if self.affiliation.protocol:
-            self.affiliation.protocol.connected(now.boot, peer, hello)
+        self.peers.announce_cluster(self.formation.cluster_id, peer)
+        if self.formation.protocol:
+            self.formation.protocol.connected(now.boot, peer, hello)
         self._member_changes.connected()
         if digest := self.upkeep.comparison.own_frame:
             self.peers.transport.to(peer, *digest, urgent=False)
@@ -203,15 +203,15 @@ class Node:
         """Handle a closed connection or a failed dial. The arguments are those of `ConnectionDown`."""
         peer = str(address)
         self._must_reconcile = True
-        if self.affiliation.applicant:
-            self.affiliation.applicant.disconnected(peer, reason)
+        if self.formation.applicant:
+            self.formation.applicant.disconnected(peer, reason)
             return
         was_connected = peer in self.peers.reached
         self._decisions += self.peers.disconnected(now, peer, generation, exclusion)
         if was_connected:
             self.requests.disconnected(peer)
-        if self.affiliation.protocol:
-            self.affiliation.protocol.disconnected(peer, reason, is_up=is_up)
+        if self.formation.protocol:
+            self.formation.protocol.disconnected(peer, reason, is_up=is_up)
 
     def found_other_cluster(self, now: Instant, address: Address, hello: Hello) -> None:
         """Handle a dial that was refused because the node at `address` belongs to another cluster."""
@@ -221,20 +221,20 @@ class Node:
     def accepted(self, now: Instant, hello: Hello) -> None:
         """Handle a new incoming connection."""
         self._must_reconcile = True
-        if self.affiliation.applicant:
-            self.affiliation.applicant.accepted(now.boot, hello)
+        if self.formation.applicant:
+            self.formation.applicant.accepted(now.boot, hello)
             return
         self.peers.accepted(hello)
         self.requests.may_have_lost_replies(now, hello.address)
-        if self.affiliation.protocol:
-            self.affiliation.protocol.accepted(now.boot, hello.address, hello)
+        if self.formation.protocol:
+            self.formation.protocol.accepted(now.boot, hello.address, hello)
 
     def _reconnect(self, now: Instant, applicant: Applicant | None) -> None:
         """Reconnect to all peers with a new hello: that of `applicant`, or else the node's own."""
-        self.affiliation.applicant = None
+        self.formation.applicant = None
         for address, reached in list(self.peers.reached.items()):
             self.disconnected(now, parse(address), reached.generation, "")
-        self.affiliation.applicant = applicant
+        self.formation.applicant = applicant
         self.ports.publish(self.status(), ())  # hellos are built from the published status
         self.peers.disconnect_all()
 
@@ -242,7 +242,7 @@ class Node:
 
     def receive(self, now: Instant, hello: Hello, kind: int, body: bytes) -> None:
         """Handle a frame from an incoming connection; raise `ProtocolError` if it is malformed."""
-        applicant = self.affiliation.applicant
+        applicant = self.formation.applicant
         if kind == RAFT and not applicant:
             self._receive_raft(now, hello, body)
             return
@@ -264,7 +264,7 @@ class Node:
     def _receive_raft(self, now: Instant, hello: Hello, body: bytes) -> None:
         message = read_raft_message(hello, body)
         peers = self.peers
-        if not self.affiliation.cluster_id or peers.own_refusals.by or not self._is_of_this_cluster(hello):
+        if not self.formation.cluster_id or peers.own_refusals.by or not self._is_of_this_cluster(hello):
             return
         check_against(self.core, self.identity.instance, message)
         configuration = self.core.configuration
@@ -284,8 +284,8 @@ class Node:
 
     def _receive_control(self, now: Instant, hello: Hello, kind: int, body: bytes) -> None:
         """Handle an infrequent frame. Unknown kinds are ignored, because a newer release may send them."""
-        if kind in affiliation.FRAME_KINDS:
-            self._decisions += self.affiliation.receive(now, hello, kind, body)
+        if kind in formation.FRAME_KINDS:
+            self._decisions += self.formation.receive(now, hello, kind, body)
         elif kind == JOIN:
             self._receive_join(now, hello, body)
         elif kind == REFUSED:
@@ -306,14 +306,14 @@ class Node:
         request = decode_join(body)
         view = self.core.view()
         if view.role == LEADER:
-            self._admissions.submit(now, request)
+            self._additions.submit(now, request)
             return
         leader = self.peers.transport.leader_address(view) if view.leader else None
         if leader and hello.address == request.address:  # forward at most once
             self.peers.transport.to(leader, JOIN, body, urgent=False)
 
     def _is_of_this_cluster(self, hello: Hello) -> bool:
-        cluster_id = self.affiliation.cluster_id
+        cluster_id = self.formation.cluster_id
         return hello.cluster_id == cluster_id or self.peers.clusters.is_ours(hello, cluster_id)
 
     # --- local inputs
@@ -322,9 +322,9 @@ class Node:
         """Handle the completion of `Ports.submit`."""
         self.core.step(now, inputs.Persisted(number, has_room))
         self.durable = self.core.durable
-        if self.affiliation.is_adopting:
+        if self.formation.is_adopting:
             self._must_reconcile = True
-            self.affiliation.first_entry_persisted()
+            self.formation.first_entry_persisted()
 
     def digested(self, digest: Digest) -> None:
         """Handle the result of `Ports.digest`."""
@@ -344,7 +344,7 @@ class Node:
     def bootstrap(self, now: Instant) -> BootstrapRefusal | None:
         """Start a cluster with the listed nodes that are reachable, or return why that is refused."""
         self._must_reconcile = True
-        return self.affiliation.force_bootstrap(now)
+        return self.formation.force_bootstrap(now)
 
     def request_join(
         self, now: Instant, target: str, instance: Instance, *, discards: bool
@@ -353,7 +353,7 @@ class Node:
 
         `NodeStatus.joining` reports the progress. `discards` allows the loss of this node's keys.
         """
-        is_busy = bool(self.affiliation.is_adopting or self.affiliation.applicant or self._stopping)
+        is_busy = bool(self.formation.is_adopting or self.formation.applicant or self._stopping)
         refusal = check_join(
             self.core.view(),
             target,
@@ -370,7 +370,7 @@ class Node:
 
     def withdraw(self, now: Instant) -> bool:
         """Cancel `request_join`. Return True if it is too late, because the node was admitted."""
-        applicant = self.affiliation.applicant
+        applicant = self.formation.applicant
         is_admitted = applicant is not None and applicant.progress.is_admitted
         if applicant and not is_admitted:
             self._must_reconcile = True
@@ -501,7 +501,7 @@ class Node:
                 None,
                 (
                     leadership_due,
-                    self.affiliation.due(now),
+                    self.formation.due(now),
                     peers.dial_targets.due,
                     peers.other_clusters.due,
                     now.plus(RECONCILE_INTERVAL_NS),
@@ -510,12 +510,12 @@ class Node:
         )
 
     def _advance_membership(self, now: Instant) -> None:
-        for effect in self.affiliation.poll(now):
+        for effect in self.formation.poll(now):
             if not isinstance(effect, Reconnect):
-                self.affiliation.execute(now, effect)
-            elif not self.affiliation.applicant:
+                self.formation.execute(now, effect)
+            elif not self.formation.applicant:
                 self._reconnect(now, None)
-        for frame in self._member_changes.advance(now, self.cluster_id, self.affiliation.first_configuration):
+        for frame in self._member_changes.advance(now, self.cluster_id, self.formation.first_configuration):
             self.peers.transport.to(*frame)
 
     def _advance_leadership(self, now: Instant) -> Instant | None:
@@ -531,16 +531,16 @@ class Node:
         return due
 
     def _update_peers(self, now: Instant) -> None:
-        self.affiliation.hold_first_entry()
-        applicant = self.affiliation.applicant
-        needed = self.affiliation.targets + self._admissions.targets + self.requests.callers
+        self.formation.hold_first_entry()
+        applicant = self.formation.applicant
+        needed = self.formation.targets + self._additions.targets + self.requests.callers
         self.peers.reconcile(now, needed + self.identity.listed, applicant.targets if applicant else None)
 
     # --- queries
 
     @property
     def cluster_id(self) -> str:
-        return self.affiliation.cluster_id
+        return self.formation.cluster_id
 
     @property
     def has_resigned(self) -> bool:
@@ -561,8 +561,8 @@ class Node:
         store = self.applier.store
         peers = self.peers
         leadership = self.leadership
-        protocol = self.affiliation.protocol
-        applicant = self.affiliation.applicant
+        protocol = self.formation.protocol
+        applicant = self.formation.applicant
         refusal = protocol.refusal if protocol else None
         return NodeStatus(
             view=view,
@@ -572,9 +572,9 @@ class Node:
             leader_address=peers.transport.leader_address(view),
             leader_change=self._leader_changes.current(view),
             cluster_id=self.cluster_id,
-            waiting=self.affiliation.waiting(view),
-            fresh=self.affiliation.is_fresh,
-            bootstrap_list=self.affiliation.bootstrap_list,
+            waiting=self.formation.waiting(view),
+            fresh=self.formation.is_fresh,
+            bootstrap_list=self.formation.bootstrap_list,
             join_refusal=refusal.describe() if refusal else "",
             joining=applicant.progress if applicant else None,
             wait=leadership.wait,

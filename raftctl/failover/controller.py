@@ -18,7 +18,7 @@ from typing import Any, Callable
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.eligibility import HostHealth
+from raftctl.failover.health import HealthTracker
 from raftctl.failover.journal import JournalSync
 from raftctl.failover.model import (
     Call,
@@ -168,7 +168,7 @@ class Controller:
         self._settings = settings
         self._now = Now(0)
         self._actions: list[model.Action] = []
-        self._health = HostHealth()
+        self._health = HealthTracker()
         self._journal = JournalSync()
         self._run = _Activation(Journal())
         self._instance = ""

@@ -233,7 +233,7 @@ class Handshake:
 
 
 def advance(sock: socket.socket, handshake: Handshake) -> Established | None:
-    """Process what has arrived on the non-blocking `sock`, and send what is due. Never blocks.
+    """Process what has arrived on the non-blocking `sock`, and send any reply. Never blocks.
 
     Returns None if it must be called again once `sock` is readable. Raises `OSError` or `ProtocolError`.
     """

@@ -14,7 +14,7 @@ from raftctl import ipc
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason, describe
-from raftctl.failover.eligibility import FAILURE_WINDOW_NS
+from raftctl.failover.health import FAILURE_WINDOW_NS
 from raftctl.failover.model import Eligibility, Failure, Report, State
 from raftctl.failover.units import STOPPED_GRACE_NS
 from raftctl.observe.problems import SLOW_WRITE_MS, WRITES_REFUSED, Problem, ProblemCode

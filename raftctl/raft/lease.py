@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 def renew(state: RaftState, now: Instant, *, before_commit: bool = False) -> None:
     """Extend the lease from the latest round that a quorum has acknowledged, and confirm its reads.
 
-    With `before_commit`, extend it even if the no-op is not yet committed. This keeps a leader in office
+    With `before_commit`, extend it even if the no-op is not yet committed. This lets a leader keep its role
     while its disk is writing the no-op or a peer is catching up, since a new leader would have to start over.
     It does not report LEADER until the commit.
     """

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from raftctl import ipc
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.eligibility import backoff_ns
 from raftctl.failover.events import FenceTarget
+from raftctl.failover.health import backoff_ns
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Script
 from raftctl.resources.context import NodeContext

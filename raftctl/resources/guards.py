@@ -35,7 +35,7 @@ def is_in_use(service_name: str) -> bool:
 
 
 def allow(service_name: str, unit: str) -> str:
-    """Let systemd start the managed units, because `unit` is due. Return an error message, or ""."""
+    """Let systemd start the managed units, before `unit` is started. Return an error message, or ""."""
     if not is_in_use(service_name):
         return ""
     path = flag_path(service_name)

@@ -253,7 +253,7 @@ def _name(value: str | None, field: str) -> str:
     return value or ""
 
 
-class Admission(NamedTuple):
+class AcceptedJoin(NamedTuple):
     """This node's admission to another cluster. `discards` permits the loss of its current keys."""
 
     target: JoinTarget
@@ -280,7 +280,7 @@ class ClusterJoiner:
         self,
         status: Status,
         call: Callable[[Callable[[Node, Instant], Any]], Any],
-        leave: Callable[[Admission], None],
+        leave: Callable[[AcceptedJoin], None],
         pending_target: str | None,
     ) -> None:
         """`call` runs a function of `(node, now)` on the node thread and returns its result.
@@ -325,7 +325,7 @@ class ClusterJoiner:
                 hint="nothing was changed on this node; if the other cluster lists it in "
                 "raftctl status, remove it there",
             )
-        self._leave(Admission(target, discards))
+        self._leave(AcceptedJoin(target, discards))
 
 
 def _is_decided(found: JoinProgress | None) -> bool:

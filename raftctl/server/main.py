@@ -48,7 +48,7 @@ from raftctl.raft.inputs import Persisted, Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.resources.process import exit_text
 from raftctl.server import supervisor_channel
-from raftctl.server.admin import Admission, ClusterJoiner
+from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.api import CommandHandlers
 from raftctl.server.doctor import DOCTOR, DoctorReporter
 from raftctl.server.eligibility import Drain, EligibilityState
@@ -217,7 +217,7 @@ class RunningNode:
         self._inbox = Inbox()
         self._contacts = Contacts()
         self._log_limiter = LogLimiter(_log)
-        self._admission: Admission | None = None
+        self._accepted_join: AcceptedJoin | None = None
         opened = self._directory = open_directory(config.data_dir, new_instance=random_id)
         self._notify(
             ipc.DirectoryOpened(opened.identity.instance, opened.journal, opened.same_lock, opened.same_boot)
@@ -595,8 +595,8 @@ class RunningNode:
         self._history.record(
             HistoryEvent.STOPPING,
             "shutdown requested"
-            if self._admission is None
-            else f"leaving for the cluster of {self._admission.target.address}",
+            if self._accepted_join is None
+            else f"leaving for the cluster of {self._accepted_join.target.address}",
         )
         self._on_node_thread(lambda node, now: node.stop(now))
         self._notify(ipc.NodeStopping())
@@ -626,28 +626,28 @@ class RunningNode:
         self._history.stop(CLOSE_S)
 
     def _finish(self) -> int:
-        if self._admission:
-            self._save_join_target(self._admission)
+        if self._accepted_join:
+            self._save_join_target(self._accepted_join)
         self._directory.close()
-        return exit_status.AGAIN if self._admission else exit_status.DONE
+        return exit_status.AGAIN if self._accepted_join else exit_status.DONE
 
-    def _save_join_target(self, admission: Admission) -> None:
+    def _save_join_target(self, join: AcceptedJoin) -> None:
         """Make the next start use the instance that another cluster admitted, unless keys would be lost."""
         count = self._node.applier.store.count
-        if count and not admission.discards:
+        if count and not join.discards:
             # Hooks can write keys until they exit.
             _log.error(
                 "not joining %s: the store now holds %d key(s); repeat join with --discard-data",
-                admission.target.address,
+                join.target.address,
                 count,
             )
             return
         try:
-            write_join_target(self._directory.path, admission.target)
+            write_join_target(self._directory.path, join.target)
         except OSError as error:
             _log.error(
                 "not joining %s: cannot record the join in the data directory: %s",
-                admission.target.address,
+                join.target.address,
                 error,
             )
 
@@ -738,7 +738,7 @@ class RunningNode:
             remove_join_target(self._config.data_dir)  # the node is admitted, and its log lists the members
         self._peer_addresses.set_members(members)
 
-    def _leave_for(self, admission: Admission) -> None:
+    def _leave_for(self, join: AcceptedJoin) -> None:
         """Shut down after being admitted by another cluster. The node restarts as a member of it."""
-        self._admission = admission
+        self._accepted_join = join
         self._stop_leading()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Callable, NamedTuple
 
 from raftctl.failover.controller import STOP_RETRY_NS
-from raftctl.failover.eligibility import backoff_ns
+from raftctl.failover.health import backoff_ns
 from raftctl.raft.inputs import LEADER
 from raftctl.util.errors import InvariantError
 from simulation import elections, faults, history, joins, restores

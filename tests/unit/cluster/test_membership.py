@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftctl.cluster.membership import REPLACED_AFTER_ELECTIONS, Admissions, JoinRequest
+from raftctl.cluster.membership import REPLACED_AFTER_ELECTIONS, Additions, JoinRequest
 from raftctl.raft.configuration import Member, configuration
 from raftctl.raft.leader import PeerProgress
 from raftctl.util.instants import Instant
@@ -33,7 +33,7 @@ def promoted(match_index=7, ack_age=0, *, may_change=True, has_acked=True):
         progress={"n2": progress},
         caught_up_index=7,
     )
-    wanted, _ = Admissions(HEARTBEAT, ELECTION_MAX).advance(NOW, core, {}, {})
+    wanted, _ = Additions(HEARTBEAT, ELECTION_MAX).advance(NOW, core, {}, {})
     return wanted is not None and wanted.is_voter("n2")
 
 
@@ -74,11 +74,11 @@ def admits(address, *, count=3, ack_ms=None, led_ms=60_000, reached="new"):
         progress={member.instance: progress for member in members},
         led_since=NOW.plus(-led_ms * MS),
     )
-    admissions = Admissions(HEARTBEAT, ELECTION_MAX)
+    additions = Additions(HEARTBEAT, ELECTION_MAX)
     there = {address: SimpleNamespace(hello=SimpleNamespace(instance=reached))}
-    admissions.submit(NOW, JoinRequest(address, "new"))
-    wanted, replies = admissions.advance(NOW, core, there, {})
-    assert admissions.advance(NOW, core, there, {}) == (wanted, []), "answered once"
+    additions.submit(NOW, JoinRequest(address, "new"))
+    wanted, replies = additions.advance(NOW, core, there, {})
+    assert additions.advance(NOW, core, there, {}) == (wanted, []), "answered once"
     if wanted is None:
         return [reply.refusal.reason for _, reply in replies]
     return [(member.instance, member.voter) for member in wanted.members if member.address == address]
@@ -105,10 +105,10 @@ def test_p7_only_a_current_leader_declares_a_successor_uninvited(is_settled, lea
         is_settled=is_settled,
         view=lambda: SimpleNamespace(lease_end=NOW.plus(lease_ms * MS)),
     )
-    admissions = Admissions(HEARTBEAT, ELECTION_MAX)
+    additions = Additions(HEARTBEAT, ELECTION_MAX)
     there = {"tcp://h:9": SimpleNamespace(hello=SimpleNamespace(instance="new"))}
-    admissions.submit(NOW, JoinRequest("tcp://h:9", "new", is_successor=True))
-    wanted, ((_, reply),) = admissions.advance(NOW, core, there, {})
+    additions.submit(NOW, JoinRequest("tcp://h:9", "new", is_successor=True))
+    wanted, ((_, reply),) = additions.advance(NOW, core, there, {})
     assert wanted is None
     assert (reply.is_uninvited, reply.is_final) == (is_uninvited, is_uninvited)
 

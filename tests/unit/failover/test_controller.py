@@ -7,7 +7,7 @@ import pytest
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.controller import Controller
-from raftctl.failover.eligibility import backoff_ns
+from raftctl.failover.health import backoff_ns
 from raftctl.failover.journal import encode_journal, parse_journal
 from raftctl.failover.model import ClusterView, Eligibility, Kind, Notice, Op, Resource, Role, Script, State
 from raftctl.util.process_id import Group

@@ -16,8 +16,8 @@ from raftctl.config import schema
 from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.checks import CheckReport, Result, Verdict
-from raftctl.failover.eligibility import HostHealth
 from raftctl.failover.events import Changes, Facts
+from raftctl.failover.health import HealthTracker
 from raftctl.failover.model import COMMANDS, Eligibility, Failure, Fault, Report, State
 from raftctl.lease_state import LeaseState
 from raftctl.resources.check import HealthChecks, Monitors, Probe
@@ -113,7 +113,7 @@ class Checks(HealthChecks):
 
     def __init__(self, loop, node):
         self.context = NodeContext(loop, LOG)
-        self.health = HostHealth()
+        self.health = HealthTracker()
         self.sent = []
         super().__init__(self.context, node, LEASE, self.health.update)
         self.context.reports.attach(self.sent.append)

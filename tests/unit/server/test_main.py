@@ -28,7 +28,7 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.lease_state import LeaseState
 from raftctl.net import acceptor, sockets
 from raftctl.server import listeners, main
-from raftctl.server.admin import Admission, ClusterJoiner
+from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.loop import TickLoop
 from raftctl.server.main import CALL_TIMEOUT_S, RunningNode
 from raftctl.server.supervisor_channel import Directive, SupervisorChannel
@@ -248,7 +248,7 @@ def admitted(monkeypatch):
         ClusterJoiner,
         "join",
         lambda self, address, timeout_s, is_disconnected, *, discards: self._leave(
-            Admission(JoinTarget(address, "new"), discards)
+            AcceptedJoin(JoinTarget(address, "new"), discards)
         ),
     )
 

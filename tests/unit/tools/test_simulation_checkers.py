@@ -224,7 +224,7 @@ def recovery_of_the_older_log(world):
 
 def vote_in_another_cluster(world):
     world.checkers.restored_from(ORIGIN, "c9", ABOVE_ALL, Store())
-    leader(world).machine.affiliation.cluster_id = "c9"
+    leader(world).machine.formation.cluster_id = "c9"
     world.checkers.sending(follower(world), leader(world), VoteReply(99, True))
 
 

@@ -23,7 +23,7 @@ from raftctl.util.instants import Instant
 FRAME_KINDS = (BOOTSTRAP, BOOTSTRAP_ACK, WELCOME, JOIN_REPLY)
 
 
-class Affiliation:
+class ClusterFormation:
     """Tracks this node's cluster ID and drives the bootstrap or join. Use only in a tick."""
 
     def __init__(

@@ -20,7 +20,7 @@ def backoff_ns(failures: int) -> int:
     return min(_FIRST_BACKOFF_NS << min(max(failures - 1, 0), 16), _LONGEST_BACKOFF_NS)
 
 
-class HostHealth:
+class HealthTracker:
     """The health problems and the unexpired failures of this host."""
 
     def __init__(self) -> None:
