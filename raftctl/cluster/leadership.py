@@ -99,15 +99,15 @@ class LeaderRole:
 
     def receive_report(self, report: Report) -> None:
         """Store the latest report from this host's resource controller."""
-        self._takeover.host = report
+        self._takeover.local_report = report
 
     def set_drained(self, drained: bool) -> None:
         self._candidacy.drained = drained
 
     def receive_notice(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a stop notice from `instance` or its supervisor; may raise `ProtocolError`."""
-        # A former member's frame counts too if the last takeover record names it.
-        if self._core.configuration.find(instance) or self._last.instance == instance:
+        # A former member's frame counts too if the latest takeover record names it.
+        if self._core.configuration.find(instance) or self._record.instance == instance:
             self._takeover.receive_notice(now, instance, body)
 
     def confirm_fenced(self, term: int, index: int) -> None:
@@ -132,11 +132,13 @@ class LeaderRole:
             self._respond(request.token, self._confirm_fence(request) if is_leader else None)
 
     def _confirm_fence(self, request: NodeRequest) -> NodeResponse:
-        last = self._last
+        record = self._record
         name = request.body.decode("utf-8", "replace")
-        is_blocking = self._takeover.awaits(last, self._core.term) or (last.stop_failures and not last.done)
-        if is_blocking and self._host_of(last).name == name:
-            self._takeover.confirm_fenced(self._core.term, last.index)
+        is_blocking = self._takeover.awaits(record, self._core.term) or (
+            record.stop_failures and not record.done
+        )
+        if is_blocking and self._host_of(record).name == name:
+            self._takeover.confirm_fenced(self._core.term, record.index)
             return NodeResponse(None)
         return refuse(Refusal(RefusalReason.FENCE_NOT_NEEDED, name))
 
@@ -147,14 +149,14 @@ class LeaderRole:
     @property
     def has_only_vips(self) -> bool:
         """Whether this host has an open record that covers only VIPs."""
-        return self._takeover.is_own(self._last) and not self._last.allows_processes
+        return self._takeover.is_own(self._record) and not self._record.allows_processes
 
     def orphaned(self, now: Instant, *, has_stopped: bool = False) -> None:
         """Notify all peers of the resources that a dead supervisor left, and release the term at once (P6).
 
         Unless `has_stopped`, the next leader waits for them to stop, for at most `ORPHANED_TTL_NS`.
         """
-        index = self._takeover.orphaned_record(self._last)
+        index = self._takeover.orphaned_record(self._record)
         if index:
             self._report(None, encode_notice(Notice.STOPPED if has_stopped else Notice.ORPHANED, index))
         self._resign_by = now
@@ -162,15 +164,18 @@ class LeaderRole:
 
     def _update_health(self, now: Instant) -> None:
         core = self._core
-        last = self._last
+        record = self._record
         is_incumbent = self._led_term > 0 and (
-            last.instance == self._own or (core.role == LEADER and core.term == self._led_term)
+            record.instance == self._own or (core.role == LEADER and core.term == self._led_term)
         )
         health = self._candidacy.health(
-            now, self._takeover.host, is_incumbent=is_incumbent, has_leader=core.view().leader is not None
+            now,
+            self._takeover.local_report,
+            is_incumbent=is_incumbent,
+            has_leader=core.view().leader is not None,
         )
         # After a resume, delay any switchover until the operator has the response.
-        self._is_pinned = self._takeover.is_own(last) and (
+        self._is_pinned = self._takeover.is_own(record) and (
             self._pauses.is_on_or_proposed(self._pause) or (self._is_pinned and self._pauses.is_busy)
         )
         if self._is_pinned:
@@ -181,26 +186,26 @@ class LeaderRole:
 
     def _switch_to_healthier_host(self, now: Instant) -> Instant | None:
         """Start a switchover if this leader is unhealthy and a better host exists. Return the next poll."""
-        host = self._takeover.host
+        report = self._takeover.local_report
         if (
             self._core.role != LEADER
             or self._pauses.is_on_or_proposed(self._pause)
-            or not (host and host.cause)
-            or host.eligibility not in (Eligibility.DEGRADED, Eligibility.UNHEALTHY)
+            or not (report and report.cause)
+            or report.eligibility not in (Eligibility.DEGRADED, Eligibility.UNHEALTHY)
         ):
             return None
         is_due = self._switchover_at is None or now.reached(self._switchover_at)
         successor = self._core.better_successor(now) if is_due and self._is_current else None
         if successor and not self._switchovers.is_busy:
             self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
-            self._switchovers.request(0, successor, describe(host.cause), host.cause)
+            self._switchovers.request(0, successor, describe(report.cause), report.cause)
         return now.plus(_SUCCESSOR_POLL_NS)
 
     @property
     def failure(self) -> str:
         """Why this host's resources failed, while that keeps it from leading; otherwise ""."""
-        host = self._takeover.host
-        cause = host.cause if host and host.eligibility is Eligibility.INELIGIBLE else None
+        report = self._takeover.local_report
+        cause = report.cause if report and report.eligibility is Eligibility.INELIGIBLE else None
         return describe(cause) if cause else ""
 
     def _advance_pauses(self, now: Instant) -> None:
@@ -211,9 +216,9 @@ class LeaderRole:
             and (self.has_started or bool(self.failure))
         )
         context = PauseContext(
-            self._last,
+            self._record,
             self._pause,
-            self._takeover.host,
+            self._takeover.local_report,
             self.runs_at,
             is_current=self._is_authoritative(now),
             has_settled=has_settled,
@@ -242,7 +247,7 @@ class LeaderRole:
         return self._is_current and now.within(self._core.view().holds_until)
 
     @property
-    def _last(self) -> Record:
+    def _record(self) -> Record:
         return self._applier.store.takeover or NO_RECORD
 
     @property
@@ -259,14 +264,14 @@ class LeaderRole:
     def _move_cause(self) -> Cause | None:
         """Return why the core wants another leader; None if this node is only an interim leader."""
         core = self._core
-        host = self._takeover.host
+        report = self._takeover.local_report
         if not core.why_ineligible(self._own):
             return Cause(Reason.DISK_FULL if core.is_full else Reason.PREEMPTED)
         if self._led_term != core.term:
             return None
         if self._candidacy.drained:
             return Cause(Reason.DRAINED)
-        return host.cause if host and host.cause else Cause(Reason.UNKNOWN)
+        return report.cause if report and report.cause else Cause(Reason.UNKNOWN)
 
     def step_down_cause(self, *, stops: bool) -> Cause | None:
         """Return why this node has just released its term; None if it was only an interim leader."""
@@ -287,13 +292,13 @@ class LeaderRole:
         self._update_health(now)
         poll_at = self._switch_to_healthier_host(now)
         if self._resign_by:
-            settled = self._core.role != LEADER or self._takeover.is_settled(self._last, self._core.term)
+            settled = self._core.role != LEADER or self._takeover.is_settled(self._record, self._core.term)
             if settled or now.reached(self._resign_by):
                 self._resign_by = None
                 self.has_resigned = True
                 self._core.step(now, Resigned("its supervisor is gone") if self._is_orphaned else Resigned())
         pause = self._pause._replace(is_on=self._pauses.is_on_or_proposed(self._pause))
-        for rejected in self._switchovers.advance(now, self._core, self._takeover, self._last, pause):
+        for rejected in self._switchovers.advance(now, self._core, self._takeover, self._record, pause):
             self._requests.reject(rejected)
         due = self._take_over(now, yield_reason, stops=stops)
         return min(filter(None, (due, poll_at, self._candidacy.due)), default=None)
@@ -314,10 +319,10 @@ class LeaderRole:
                 self._switchovers.reason or yield_reason,
                 self._pause,
             )
-        plan = self._takeover.decide(now, self._last, leadership)
+        plan = self._takeover.decide(now, self._record, leadership)
         self.index = plan.record
         self.allows_processes = plan.allows_processes
-        silent = self._host_of(self._last) if plan.fence else None
+        silent = self._host_of(self._record) if plan.fence else None
         self.wait = (
             Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent) if plan.blocker else None
         )
@@ -337,11 +342,13 @@ class LeaderRole:
 
     def _runs_under(self, record: int) -> bool:
         """Return True if this host's resources have started under `record`, or if it has none."""
-        host = self._takeover.host
-        if host is None or not host.has_resources:
-            return host is not None
-        is_running = host.state is State.RUNNING or (host.state is State.UNMANAGED and not host.interrupted)
-        return is_running and 0 < record == host.record
+        report = self._takeover.local_report
+        if report is None or not report.has_resources:
+            return report is not None
+        is_running = report.state is State.RUNNING or (
+            report.state is State.UNMANAGED and not report.interrupted
+        )
+        return is_running and 0 < record == report.record
 
     def _name(self, instance: Instance) -> str:
         member = self._core.configuration.find(instance)
@@ -350,17 +357,17 @@ class LeaderRole:
     @property
     def runs_at(self) -> str:
         """The name of the host whose resources may be running (see `SilentHost.name`), or ""."""
-        return "" if self._last.done else self._host_of(self._last).name
+        return "" if self._record.done else self._host_of(self._record).name
 
     @property
     def awaited(self) -> Instance:
         """The host that this leader is waiting for; "" if there is none or the no-op is not applied yet."""
-        is_awaited = self._is_current and self._takeover.awaits(self._last, self._core.term)
-        return self._last.instance if is_awaited else ""
+        is_awaited = self._is_current and self._takeover.awaits(self._record, self._core.term)
+        return self._record.instance if is_awaited else ""
 
-    def _host_of(self, last: Record) -> SilentHost:
-        member = self._core.configuration.find(last.instance)
-        return SilentHost(last.index, last.instance, member.address if member else "")
+    def _host_of(self, record: Record) -> SilentHost:
+        member = self._core.configuration.find(record.instance)
+        return SilentHost(record.index, record.instance, member.address if member else "")
 
     def decisions(self, before: Wait | None) -> list[Decision]:
         """Return log lines for a wait that began or ended since `before`, except a wait for the no-op."""

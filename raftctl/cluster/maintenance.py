@@ -69,15 +69,15 @@ class _Proposal(NamedTuple):
 class PauseContext(NamedTuple):
     """The leader's view of the resources.
 
-    `last` and `pause` are the applied state, and `host` is the local supervisor's report. `runs_at` is the
+    `record` and `pause` are the applied state, and `report` is from the local supervisor. `runs_at` is the
     name of the active host, or "". `is_current`: this node holds the lease and has applied everything that
     earlier leaders committed, so no node has newer state. `has_settled`: no takeover or switchover is in
     progress, and this leader's resources have started or failed.
     """
 
-    last: Record
+    record: Record
     pause: Pause
-    host: Report | None
+    report: Report | None
     runs_at: str
     is_current: bool
     has_settled: bool
@@ -125,8 +125,8 @@ class Pauses(NodeRequestHandler):
         A response of None passes the request on to the next leader. A response's `revision` is the index of
         the entry that the request wrote, or 0 if it changed nothing.
         """
-        last = context.last
-        elsewhere = last.instance if not last.done and last.instance != self._own else None
+        record = context.record
+        elsewhere = record.instance if not record.done and record.instance != self._own else None
         if self._core.role != LEADER:
             return self._abandon()
         if context.pause.is_on and elsewhere:
@@ -223,15 +223,15 @@ class Pauses(NodeRequestHandler):
 
     def _has_taken_effect(self, context: PauseContext) -> bool:
         """Return True if the active host has applied the latest pause or resume."""
-        last = context.last
-        host = context.host
-        if last.done:
+        record = context.record
+        report = context.report
+        if record.done:
             return True
-        if last.instance == self._own:
+        if record.instance == self._own:
             return (
-                host is not None
-                and host.pause_index == context.pause.index
-                and last.is_managed != context.pause.is_on
+                report is not None
+                and report.pause_index == context.pause.index
+                and record.is_managed != context.pause.is_on
             )
         # During a pause the active host soon leads again and responds itself, unless it is a witness.
-        return not context.pause.is_on or self._core.why_ineligible(last.instance) is Ineligibility.WITNESS
+        return not context.pause.is_on or self._core.why_ineligible(record.instance) is Ineligibility.WITNESS

@@ -123,10 +123,10 @@ class OtherClusters:
             state = ClusterState.LEADS if since is None or now.since(since) < self._leaderless else state
         self._others[address] = OtherCluster(address, hello.cluster_id, state, hello.key_count, now, since)
 
-    def check(self, now: Instant, view: View, last: Record | None) -> str:
+    def check(self, now: Instant, view: View, record: Record | None) -> str:
         """Return why the leader of `view` must not be promoted yet, or "".
 
-        `last` is the latest takeover record that this node has applied.
+        `record` is the latest takeover record that this node has applied.
         """
         self._checked = now
         self.due = None
@@ -141,7 +141,7 @@ class OtherClusters:
         # A restarted node learns that its cluster leads from a member, or from a takeover record of this
         # term.
         already_leads = (self._leads_reported is not None and now.since(self._leads_reported) < PROBE_NS) or (
-            view.role != LEADER and last is not None and last.term == view.term
+            view.role != LEADER and record is not None and record.term == view.term
         )
         blocker = "" if self._may_lead or already_leads else self._find_blocker(now)
         self._may_lead = not blocker

@@ -138,7 +138,7 @@ class Switchovers(NodeRequestHandler):
         return self._current.why if self._current else ""
 
     def advance(
-        self, now: Instant, core: Core, takeover: Takeover, last: Record, pause: Pause
+        self, now: Instant, core: Core, takeover: Takeover, record: Record, pause: Pause
     ) -> list[Rejected]:
         """Continue the current switchover or start the next one, and return the rejected requests."""
         if not (self._current or self._queue or self._waiting or self._watchers):
@@ -147,10 +147,10 @@ class Switchovers(NodeRequestHandler):
         self._waiting = []
         refused = self._reject_if_deposed(core.role == LEADER, core.term)
         for queued in self._queue:
-            refusal = self._check(now, core, queued.to, last, pause)
+            refusal = self._check(now, core, queued.to, record, pause)
             until = queued.until or now.plus(self._wait_ns)
             if refusal is None:
-                limit = takeover.host.stop_limit_ns if takeover.host else 0
+                limit = takeover.local_report.stop_limit_ns if takeover.local_report else 0
                 self._current = _Current(
                     queued.token, queued.to, core.term, now.plus(limit + SLACK_NS), queued.why
                 )
@@ -165,14 +165,14 @@ class Switchovers(NodeRequestHandler):
             else:
                 refused.append(Rejected(queued.token, refusal))
         self._queue.clear()
-        return refused + self._continue(now, core, takeover, last)
+        return refused + self._continue(now, core, takeover, record)
 
     def _check(
-        self, now: Instant, core: Core, to: Instance | None, last: Record, pause: Pause
+        self, now: Instant, core: Core, to: Instance | None, record: Record, pause: Pause
     ) -> Refusal | None:
         """Return why a switchover to `to` cannot start now, or None if it can."""
         # During a pause, leadership may only return to the active host, and a rerun is refused.
-        if pause.is_on and (last.done or to != last.instance or to == self._own):
+        if pause.is_on and (record.done or to != record.instance or to == self._own):
             return Refusal(RefusalReason.PAUSED)
         if self._current:
             return Refusal(RefusalReason.TRANSFER_IN_PROGRESS)
@@ -191,12 +191,12 @@ class Switchovers(NodeRequestHandler):
             self._watchers.clear()
         return refused
 
-    def _continue(self, now: Instant, core: Core, takeover: Takeover, last: Record) -> list[Rejected]:
+    def _continue(self, now: Instant, core: Core, takeover: Takeover, record: Record) -> list[Rejected]:
         current = self._current
         if current and not current.is_transferring:
-            is_clear = takeover.is_clear(last, current.term)
+            is_clear = takeover.is_clear(record, current.term)
             reason = None
-            if takeover.has_failed(last):
+            if takeover.has_failed(record):
                 reason = RefusalReason.STOP_FAILED
             elif now.reached(current.deadline):
                 reason = RefusalReason.STOP_TIMEOUT

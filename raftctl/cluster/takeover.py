@@ -1,6 +1,6 @@
 """Takeover: a new leader waits for the previous host's resources to stop before it is promoted (P6).
 
-Pure. The last takeover record (`kv/takeover_record.py`) names the host whose resources may be running.
+Pure. The latest takeover record (`kv/takeover_record.py`) names the host whose resources may be running.
 `Takeover` waits for that host, and decides which record to propose and under which record the local resources
 may start. Elections, reads and writes never wait for any of this. The supervisor tracks what runs on this
 host (`failover/controller.py`), and planned moves are in `switchover.py`.
@@ -57,7 +57,7 @@ NEXT_PROCESS_NS = 30_000_000
 _POLL_INTERVAL_NS = 100_000_000
 STALL_NS = 250_000_000
 STALL_GRACE_NS = 700_000_000
-# A placeholder for the last record in a cluster that has never started any resources.
+# A placeholder for the latest record in a cluster that has never started any resources.
 NO_RECORD = Record(0, 0, "", 0, 0, done=True)
 
 
@@ -124,7 +124,7 @@ class Takeover:
         self._name = name
         self._needs_proof = needs_proof
         self._last_ack = last_ack
-        self.host: Report | None = None
+        self.local_report: Report | None = None  # the latest from this host's supervisor
         self._authorized = 0  # the last record under which the supervisor was told to start
         self._granted = 0  # the term in which the wait ended
         self._proposed: tuple[int, int, int, bytes | None] = (0, 0, 0, None)
@@ -170,190 +170,194 @@ class Takeover:
         if instance in self._remote and self._remote[instance].record <= index:
             del self._remote[instance]
 
-    def has_failed(self, last: Record) -> bool:
+    def has_failed(self, record: Record) -> bool:
         """Return True if this host failed to stop its resources, and any later leader will know that."""
-        if self.is_own(last):
-            return last.stop_failures > 0 and not self._has_stopped(last)
-        return self.host is not None and self.host.stop_failures > 0
+        if self.is_own(record):
+            return record.stop_failures > 0 and not self._has_stopped(record)
+        return self.local_report is not None and self.local_report.stop_failures > 0
 
-    def orphaned_record(self, last: Record) -> int:
+    def orphaned_record(self, record: Record) -> int:
         """Return the record whose resources a dead supervisor has left running on this host, or 0.
 
         A supervisor reports a record before it starts anything under it, so `idle` means that nothing is
         running.
         """
-        host = self.host
-        if host is not None and host.idle:
+        report = self.local_report
+        if report is not None and report.idle:
             return 0
-        if self.is_own(last):
-            return last.index
-        return host.record if host else 0
+        if self.is_own(record):
+            return record.index
+        return report.record if report else 0
 
-    def decide(self, now: Instant, last: Record, leadership: LeaderView | None) -> TakeoverPlan:
-        """Decide whether to wait, fence or start, given the last applied takeover record.
+    def decide(self, now: Instant, record: Record, leadership: LeaderView | None) -> TakeoverPlan:
+        """Decide whether to wait, fence or start, given the latest applied takeover record.
 
         `leadership` is None on a follower.
         """
         self._term = leadership.term if leadership else 0
-        if last.done:
-            self._forget(last.instance, last.index)
+        if record.done:
+            self._forget(record.instance, record.index)
         if leadership is None:
-            return self._follow(now, last)
+            return self._follow(now, record)
         if not leadership.is_ready:
             return TakeoverPlan("waiting for its first log entry to be applied")
         is_active = leadership.is_eligible and not leadership.yield_reason
-        if is_active and last.term == leadership.term:
+        if is_active and record.term == leadership.term:
             # The record has just been opened: its resources have yet to start.
-            self._authorized = max(self._authorized, last.index)
-        done = self._stop_entry(last)
-        if self._stop_failures(last):
+            self._authorized = max(self._authorized, record.index)
+        done = self._stop_entry(record)
+        if self._stop_failures(record):
             self._granted = 0  # the failure may have been reported after the takeover delay had expired
-        end = self._wait_deadline(now, last, leadership) if self._granted != leadership.term else None
-        lacks_proof = self.awaits(last, leadership.term) and self._lacks_proof(last)
+        end = self._wait_deadline(now, record, leadership) if self._granted != leadership.term else None
+        lacks_proof = self.awaits(record, leadership.term) and self._lacks_proof(record)
         if end is not None or lacks_proof:
             may_fence = is_active and not leadership.pause.is_on
-            fence = self._to_fence(now, last, leadership, is_late=end is None) if may_fence else 0
+            fence = self._to_fence(now, record, leadership, is_late=end is None) if may_fence else 0
             poll_at = now.plus(_POLL_INTERVAL_NS)
             why = self._describe_wait(
-                now, last, is_paused=lacks_proof and leadership.pause.is_on, is_silent=fence > 0
+                now, record, is_paused=lacks_proof and leadership.pause.is_on, is_silent=fence > 0
             )
             return TakeoverPlan(
                 why,
                 None if lacks_proof else end,
-                propose=self._once(leadership, last, done),
+                propose=self._once(leadership, record, done),
                 due=poll_at if end is None else min(end, poll_at, key=now.until),
                 needs_proof=lacks_proof,
                 fence=fence,
             )
         self._granted = leadership.term
         if done or not is_active:
-            return TakeoverPlan(leadership.yield_reason, propose=self._once(leadership, last, done))
-        if self.is_own(last):
-            self._authorized = last.index
-            change = self._managed_entry(last, leadership.pause) or self._extend_entry(last)
+            return TakeoverPlan(leadership.yield_reason, propose=self._once(leadership, record, done))
+        if self.is_own(record):
+            self._authorized = record.index
+            change = self._managed_entry(record, leadership.pause) or self._extend_entry(record)
             return TakeoverPlan(
                 record=self._authorized,
-                propose=self._once(leadership, last, change),
-                allows_processes=last.allows_processes,
+                propose=self._once(leadership, record, change),
+                allows_processes=record.allows_processes,
             )
-        if leadership.pause.is_on or not self.host:
+        if leadership.pause.is_on or not self.local_report:
             return TakeoverPlan()
-        if self.host.has_resources:
-            return TakeoverPlan(propose=self._once(leadership, last, self._open_entry(self.host, 0)))
+        if self.local_report.has_resources:
+            return TakeoverPlan(
+                propose=self._once(leadership, record, self._open_entry(self.local_report, 0))
+            )
         # The other host's resources count as stopped. Close its record, because no new record replaces it and
         # a pause would keep it open.
-        close = None if last.done else encode_done(last.index)
-        return TakeoverPlan(propose=self._once(leadership, last, close))
+        close = None if record.done else encode_done(record.index)
+        return TakeoverPlan(propose=self._once(leadership, record, close))
 
-    def _stop_entry(self, last: Record) -> bytes | None:
-        """Return an entry that records the result of the stop under `last`, unless the log already has it."""
-        if self._has_stopped(last):
-            return encode_done(last.index)
-        failures = self._stop_failures(last)
-        return encode_stop_failed(last.index, failures) if failures > last.stop_failures else None
+    def _stop_entry(self, record: Record) -> bytes | None:
+        """Return an entry with the result of the stop under `record`, unless the log already has it."""
+        if self._has_stopped(record):
+            return encode_done(record.index)
+        failures = self._stop_failures(record)
+        return encode_stop_failed(record.index, failures) if failures > record.stop_failures else None
 
-    def _stop_failures(self, last: Record) -> int:
-        """Return how often the stop under the open record `last` is known to have failed."""
-        if last.done:
+    def _stop_failures(self, record: Record) -> int:
+        """Return how often the stop under the open record `record` is known to have failed."""
+        if record.done:
             return 0
-        if self.is_own(last):
-            return max(last.stop_failures, self.host.stop_failures if self.host else 0)
-        index, failures = self._failed.get(last.instance, (0, 0))
-        return max(last.stop_failures, failures if index == last.index else 0)
+        if self.is_own(record):
+            return max(record.stop_failures, self.local_report.stop_failures if self.local_report else 0)
+        index, failures = self._failed.get(record.instance, (0, 0))
+        return max(record.stop_failures, failures if index == record.index else 0)
 
-    def _open_entry(self, host: Report, delay: int) -> bytes:
-        """Return an entry that opens a record for this host, with a takeover delay of at least `delay`."""
-        own = self._delay if host.stop_limit_ns else 0
-        return encode_open(self._own, max(own, host.vip_expiry_ns, delay), host.stop_limit_ns)
+    def _open_entry(self, report: Report, min_delay_ns: int) -> bytes:
+        """Return an entry that opens a record for this host."""
+        own_ns = self._delay if takeover_record.allows_processes(report.stop_limit_ns) else 0
+        return encode_open(self._own, max(own_ns, report.vip_expiry_ns, min_delay_ns), report.stop_limit_ns)
 
-    def _extend_entry(self, last: Record) -> bytes | None:
+    def _extend_entry(self, record: Record) -> bytes | None:
         """Return an entry that extends this host's open record if its stop timeout has increased."""
-        if self.host is None or self.host.stop_limit_ns <= last.limit:
+        if self.local_report is None or self.local_report.stop_limit_ns <= record.stop_limit_ns:
             return None
-        return self._open_entry(self.host, last.delay)
+        return self._open_entry(self.local_report, record.delay_ns)
 
-    def _managed_entry(self, last: Record, pause: Pause) -> bytes | None:
+    def _managed_entry(self, record: Record, pause: Pause) -> bytes | None:
         """Return the entry that marks this host's record `is_managed` again after a pause, if that is due."""
-        host = self.host
-        if last.is_managed or pause.is_on or host is None or host.pause_index != pause.index:
+        report = self.local_report
+        if record.is_managed or pause.is_on or report is None or report.pause_index != pause.index:
             return None
-        return encode_managed(last.index, pause.index)
+        return encode_managed(record.index, pause.index)
 
-    def _follow(self, now: Instant, last: Record) -> TakeoverPlan:
+    def _follow(self, now: Instant, record: Record) -> TakeoverPlan:
         """On a follower, keep reporting the result of this host's stop until the record reflects it."""
-        if not self.is_own(last) or not self._stop_entry(last):
+        if not self.is_own(record) or not self._stop_entry(record):
             return TakeoverPlan()
         index, again = self._reported
-        if index != last.index or now.reached(again):
+        if index != record.index or now.reached(again):
             again = now.plus(NOTICE_INTERVAL_NS)
-            self._reported = last.index, again
-            notice = Notice.STOPPED if self._has_stopped(last) else failure_notice(self._stop_failures(last))
-            return TakeoverPlan(report=last.index, due=again, notice=notice)
+            self._reported = record.index, again
+            notice = (
+                Notice.STOPPED if self._has_stopped(record) else failure_notice(self._stop_failures(record))
+            )
+            return TakeoverPlan(report=record.index, due=again, notice=notice)
         return TakeoverPlan(due=again)
 
-    def is_own(self, last: Record) -> bool:
-        """Return True if `last` is open and belongs to this host."""
-        return not last.done and last.instance == self._own
+    def is_own(self, record: Record) -> bool:
+        """Return True if `record` is open and belongs to this host."""
+        return not record.done and record.instance == self._own
 
-    def awaits(self, last: Record, term: int) -> bool:
-        """Return True if the leader of `term` is waiting for another host's resources under `last`."""
-        return not last.done and last.instance != self._own and self._granted != term
+    def awaits(self, record: Record, term: int) -> bool:
+        """Return True if the leader of `term` is waiting for another host's resources under `record`."""
+        return not record.done and record.instance != self._own and self._granted != term
 
-    def _lacks_proof(self, last: Record) -> bool:
-        """Return True if the resources under `last` may keep running however long their host is silent."""
-        return self._needs_proof or not last.is_managed or self._stop_failures(last) > 0
+    def _lacks_proof(self, record: Record) -> bool:
+        """Return True if the resources under `record` may keep running however long their host is silent."""
+        return self._needs_proof or not record.is_managed or self._stop_failures(record) > 0
 
-    def _to_fence(self, now: Instant, last: Record, leadership: LeaderView, *, is_late: bool) -> int:
-        """Return the index of `last` if its host should be fenced, or 0.
+    def _to_fence(self, now: Instant, record: Record, leadership: LeaderView, *, is_late: bool) -> int:
+        """Return the index of `record` if its host should be fenced, or 0.
 
         `is_late`: the host has used up its time to stop, so signs of life no longer protect it.
         """
-        if not self.awaits(last, leadership.term) or self._has_stopped(last):
+        if not self.awaits(record, leadership.term) or self._has_stopped(record):
             return 0
-        instance = last.instance
-        index = last.index
+        instance = record.instance
+        index = record.index
         remote = self._remote.get(instance)
         ack = self._last_ack(instance)
         is_stopping = remote is not None and remote.record == index and not now.reached(remote.until)
         is_responsive = ack is not None and not now.reached(ack.plus(SILENT_NS))
         is_silent = now.reached(self._silence_start(now, leadership, SILENT_NS))
-        failures = self._stop_failures(last)
+        failures = self._stop_failures(record)
         if failures:
             is_late = failures >= FENCE_AFTER_FAILURES  # a responsive host gets one retry
         return index if is_late or (is_silent and not is_stopping and not is_responsive) else 0
 
-    def _has_stopped(self, last: Record) -> bool:
-        """Return True if the resources under the open record `last` have stopped or never started."""
-        if last.done:
+    def _has_stopped(self, record: Record) -> bool:
+        """Return True if the resources under the open record `record` have stopped or never started."""
+        if record.done:
             return False
-        if last.index == self._stopped.get(last.instance) or (self._term, last.index) == self._fenced:
+        if record.index == self._stopped.get(record.instance) or (self._term, record.index) == self._fenced:
             return True
-        if last.instance != self._own or self.host is None or not self.host.idle:
+        if record.instance != self._own or self.local_report is None or not self.local_report.idle:
             return False
         # Nothing can have started under a record that this supervisor never received.
-        return last.index <= self.host.stopped_through or self._authorized < last.index
+        return record.index <= self.local_report.stopped_through or self._authorized < record.index
 
-    def _may_have_started(self, last: Record) -> bool:
+    def _may_have_started(self, record: Record) -> bool:
         """Return True if this host's open record is in use, other than by a previous run's leftovers."""
-        host = self.host
-        return self._authorized == last.index or (
-            host is not None
-            and not host.idle
-            and host.record == last.index
-            and host.state not in (State.STOPPING, State.STOP_FAILED)
+        report = self.local_report
+        return self._authorized == record.index or (
+            report is not None
+            and not report.idle
+            and report.record == record.index
+            and report.state not in (State.STOPPING, State.STOP_FAILED)
         )
 
-    def _wait_deadline(self, now: Instant, last: Record, leadership: LeaderView) -> Instant | None:
+    def _wait_deadline(self, now: Instant, record: Record, leadership: LeaderView) -> Instant | None:
         """Return when the wait for other hosts' resources ends at the latest, or None if there is no wait."""
-        end = self._record_deadline(now, last, leadership)
-        orphaned = self._orphaned_elsewhere(now, last)
+        end = self._record_deadline(now, record, leadership)
+        orphaned = self._orphaned_elsewhere(now, record)
         deadline = leadership.since.plus(max(self._delay, ORPHANED_TTL_NS))
         if orphaned is None or now.reached(deadline):
             return end
         orphaned_end = min(orphaned[0], deadline)
         return orphaned_end if end is None else later(end, orphaned_end)
 
-    def _orphaned_elsewhere(self, now: Instant, last: Record) -> tuple[Instant, Instance] | None:
+    def _orphaned_elsewhere(self, now: Instant, record: Record) -> tuple[Instant, Instance] | None:
         """Return (until, host) for resources that may still be running under an earlier record, or None.
 
         This happens if a leader that had just started missed their notices and opened the next record.
@@ -362,24 +366,24 @@ class Takeover:
             [
                 (remote.until, instance)
                 for instance, remote in self._remote.items()
-                if instance != self._own and not now.reached(remote.until) and instance != last.instance
+                if instance != self._own and not now.reached(remote.until) and instance != record.instance
             ],
             default=None,
         )
 
-    def _record_deadline(self, now: Instant, last: Record, leadership: LeaderView) -> Instant | None:
-        """Return when the wait for the resources under `last` ends at the latest, or None."""
-        if last.done or (last.instance == self._own and self._may_have_started(last)):
+    def _record_deadline(self, now: Instant, record: Record, leadership: LeaderView) -> Instant | None:
+        """Return when the wait for the resources under `record` ends at the latest, or None."""
+        if record.done or (record.instance == self._own and self._may_have_started(record)):
             return None
-        delay = max(last.delay, self._delay) if last.allows_processes else last.delay
-        deadline = leadership.since.plus(max(last.limit, delay))
+        delay = max(record.delay_ns, self._delay) if record.allows_processes else record.delay_ns
+        deadline = leadership.since.plus(max(record.stop_limit_ns, delay))
         end = min(self._silence_start(now, leadership, delay), deadline, key=now.until)
         if not now.reached(end):
             return end
-        if last.instance == self._own and self.host and not self.host.idle:
+        if record.instance == self._own and self.local_report and not self.local_report.idle:
             return None if now.reached(deadline) else deadline  # the supervisor reports them as running
-        index, until, _ = self._remote.get(last.instance, RemoteResources(0, now))
-        if index != last.index or now.reached(until) or now.reached(deadline):
+        index, until, _ = self._remote.get(record.instance, RemoteResources(0, now))
+        if index != record.index or now.reached(until) or now.reached(deadline):
             return None
         return until if now.until(until) < now.until(deadline) else deadline
 
@@ -397,40 +401,40 @@ class Takeover:
         end = leadership.since.plus(delay)
         return end if resumed_at == leadership.since else later(end, resumed_at.plus(STALL_GRACE_NS))
 
-    def _describe_wait(self, now: Instant, last: Record, *, is_paused: bool, is_silent: bool) -> str:
+    def _describe_wait(self, now: Instant, record: Record, *, is_paused: bool, is_silent: bool) -> str:
         if is_paused:
-            return f"the cluster is paused, and its resources are on {self._name(last.instance)}"
-        if self._stop_failures(last) and not self.is_own(last):
-            return f"{self._name(last.instance)} failed to stop its resources"
-        if is_silent and self._lacks_proof(last):
-            return f"waiting for confirmation that {self._name(last.instance)} is off"
-        orphaned = self._orphaned_elsewhere(now, last)
-        instance = orphaned[1] if orphaned else last.instance
+            return f"the cluster is paused, and its resources are on {self._name(record.instance)}"
+        if self._stop_failures(record) and not self.is_own(record):
+            return f"{self._name(record.instance)} failed to stop its resources"
+        if is_silent and self._lacks_proof(record):
+            return f"waiting for confirmation that {self._name(record.instance)} is off"
+        orphaned = self._orphaned_elsewhere(now, record)
+        instance = orphaned[1] if orphaned else record.instance
         if instance == self._own:
             return "waiting for this host's previous resources to stop"
         return f"waiting for {self._name(instance)} to stop its resources"
 
-    def _once(self, leadership: LeaderView, last: Record, body: bytes | None) -> bytes | None:
+    def _once(self, leadership: LeaderView, record: Record, body: bytes | None) -> bytes | None:
         """Return `body`, or None if this leader has already proposed it."""
-        key = leadership.term, leadership.pause.index, last.index, body
+        key = leadership.term, leadership.pause.index, record.index, body
         if body is None or key == self._proposed:
             return None
         self._proposed = key
         return body
 
-    def is_clear(self, last: Record, term: int) -> bool:
+    def is_clear(self, record: Record, term: int) -> bool:
         """Return True if this host is idle and has no record that is open or was proposed in `term`."""
-        is_idle = self.host is None or self.host.idle
-        return is_idle and not self.is_own(last) and not self._opens(last, term)
+        is_idle = self.local_report is None or self.local_report.idle
+        return is_idle and not self.is_own(record) and not self._opens(record, term)
 
-    def is_settled(self, last: Record, term: int) -> bool:
+    def is_settled(self, record: Record, term: int) -> bool:
         """Return True if neither the result of this host's stop nor a new record awaits commit."""
-        if self.is_own(last):
-            return self._stop_entry(last) is None
-        return not self._opens(last, term)
+        if self.is_own(record):
+            return self._stop_entry(record) is None
+        return not self._opens(record, term)
 
-    def _opens(self, last: Record, term: int) -> bool:
-        """Return True if the leader of `term` has proposed to open a record after `last`."""
+    def _opens(self, record: Record, term: int) -> bool:
+        """Return True if the leader of `term` has proposed to open a record after `record`."""
         in_term, _, after_index, body = self._proposed
         is_open = body is not None and body[0] == takeover_record.OPEN
-        return is_open and (in_term, after_index) == (term, last.index)
+        return is_open and (in_term, after_index) == (term, record.index)

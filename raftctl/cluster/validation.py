@@ -83,10 +83,10 @@ def _check_takeover(entry: Entry) -> None:
     record = takeover_record.decode(entry.index, entry.term, entry.body)
     if isinstance(record, Record) and not (
         messages.is_id(record.instance)
-        and record.delay in messages.TAKEOVER_DELAY.values
-        and record.limit in messages.WORK_LIMIT.values
+        and record.delay_ns in messages.TAKEOVER_DELAY.values
+        and record.stop_limit_ns in messages.WORK_LIMIT.values
     ):
-        raise Malformed(f"invalid takeover entry: instance {record.instance}, delay {record.delay} ns")
+        raise Malformed(f"invalid takeover entry: instance {record.instance}, delay {record.delay_ns} ns")
 
 
 def _check_first_chunk(message: Install) -> None:

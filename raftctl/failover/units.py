@@ -330,8 +330,9 @@ class UnitStop:
     def advance(
         self, now_ns: int, statuses: Statuses | None, *, has_lease: bool, exiting: Statuses | None = None
     ) -> StopStep:
-        """Decide the next step. `statuses` covers `units` and their parts, or is None if systemd is silent.
+        """Decide the next step.
 
+        `statuses` covers `units` and their parts, or is None if systemd did not respond.
         `exiting` is given while systemd is stopping raftctl or the host. Managed units are ordered before
         raftctl, so their stop jobs would wait for raftctl, which is waiting for them. It holds the statuses
         of the other units that the group is ordered before.

@@ -1,5 +1,4 @@
 """VIP timing: when the leader renews, announces and removes addresses, and when others may take them.
-them.
 
 An address has a short lifetime in the kernel and is renewed only under the lease. It therefore always
 disappears: raftctl removes it when the lease ends, and if no process is left to do that, its lifetime

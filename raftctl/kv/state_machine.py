@@ -82,7 +82,7 @@ class Store:
         """Apply a TAKEOVER entry, which may change `takeover` and `pause`. Raise like `apply`."""
         require(index > self.applied, "entry applied twice or out of order", index, self.applied)
         found = takeover_record.decode(index, term, body)
-        self.takeover, self.pause = takeover_record.after(self.takeover, self.pause, found)
+        self.takeover, self.pause = takeover_record.apply(self.takeover, self.pause, found)
         self.applied = index
 
     def apply_level(self, index: int, body: bytes) -> None:

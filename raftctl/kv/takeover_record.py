@@ -33,12 +33,20 @@ BY_LIMIT = 64
 _END_OF_TIME = 1 << 40
 
 
+def allows_processes(stop_limit_ns: int) -> bool:
+    """Return True if a record with this stop limit covers processes.
+
+    The entry has no field for that. A host that needs no time to stop can only have VIPs, which the kernel
+    removes within the record's `delay_ns`.
+    """
+    return stop_limit_ns > 0
+
+
 class Record(NamedTuple):
     """A takeover record: resources may be running on `instance`. It is identified by its log `index`.
 
-    - `delay`: how long a new leader waits if that host is unreachable, in ns.
-    - `limit`: how long the host may take to stop its resources, in ns. If 0, the host runs no processes, but
-      may have VIPs, which the kernel removes within `delay`.
+    - `delay_ns`: how long a new leader waits if that host is unreachable.
+    - `stop_limit_ns`: how long the host may take to stop its resources; see also `allows_processes`.
     - `done`: the resources have stopped.
     - `is_managed`: the resources stop when the host's lease expires. A pause clears this until the host
       confirms the resume. Until then, silence from the host proves nothing.
@@ -49,8 +57,8 @@ class Record(NamedTuple):
     index: int  # type: ignore[assignment]  # shadows tuple.index
     term: int
     instance: str
-    delay: int
-    limit: int
+    delay_ns: int
+    stop_limit_ns: int
     done: bool = False
     is_managed: bool = True
     stop_failures: int = 0
@@ -58,7 +66,7 @@ class Record(NamedTuple):
     @property
     def allows_processes(self) -> bool:
         """True if this record covers hooks and `lead` commands, and not only VIPs."""
-        return self.limit > 0
+        return allows_processes(self.stop_limit_ns)
 
 
 class Pause(NamedTuple):
@@ -74,10 +82,10 @@ class Pause(NamedTuple):
     by: str = ""
 
 
-def encode_open(instance: str, delay: int, limit: int) -> bytes:
+def encode_open(instance: str, delay_ns: int, stop_limit_ns: int) -> bytes:
     """Encode an entry that opens a record for `instance`, or updates its open record."""
     require(0 < len(instance) <= ID_LIMIT, "instance ID too long", instance)
-    return _OPEN.pack(OPEN, delay, limit) + instance.encode("ascii")
+    return _OPEN.pack(OPEN, delay_ns, stop_limit_ns) + instance.encode("ascii")
 
 
 def encode_done(index: int) -> bytes:
@@ -128,8 +136,8 @@ def decode(index: int, term: int, body: bytes) -> Content:
     kind = body[:1]
     size = len(body)
     if kind == bytes([OPEN]) and size > _OPEN.size:
-        _, delay, limit = _OPEN.unpack_from(body)
-        return Record(index, term, _text(body[_OPEN.size :]), delay, limit)
+        _, delay_ns, stop_limit_ns = _OPEN.unpack_from(body)
+        return Record(index, term, _text(body[_OPEN.size :]), delay_ns, stop_limit_ns)
     if kind == bytes([DONE]) and size == _DONE.size:
         return Done(_DONE.unpack(body)[1])
     if kind == bytes([PAUSE]) and size >= _PAUSE.size:
@@ -142,27 +150,26 @@ def decode(index: int, term: int, body: bytes) -> Content:
     raise Malformed(f"invalid takeover entry length: {size} bytes")
 
 
-def after(last: Record | None, pause: Pause, found: Content) -> tuple[Record | None, Pause]:
+def apply(record: Record | None, pause: Pause, found: Content) -> tuple[Record | None, Pause]:
     """Return the record and pause that result from applying `found`."""
     if isinstance(found, Pause):
         if found.is_on == pause.is_on:
-            return last, pause  # a repeated pause or resume changes nothing
-        return last and last._replace(is_managed=last.is_managed and not found.is_on), found
+            return record, pause  # a repeated pause or resume changes nothing
+        return record and record._replace(is_managed=record.is_managed and not found.is_on), found
     if isinstance(found, Record):
-        if last and not last.done and last.instance == found.instance:
-            # The same host is only updating its limits. Keep the index, which the host uses as the record's
-            # id.
-            return last._replace(delay=found.delay, limit=found.limit), pause
+        if record and not record.done and record.instance == found.instance:
+            # The same host is only updating its limits. Keep the index, by which it knows the record.
+            return record._replace(delay_ns=found.delay_ns, stop_limit_ns=found.stop_limit_ns), pause
         # Ignore a record that was proposed before a pause but committed after it.
-        return (last if pause.is_on else found), pause
+        return (record if pause.is_on else found), pause
     # Ignore entries about a record that has been superseded.
-    if last is None or last.index != found.record:
-        return last, pause
+    if record is None or record.index != found.record:
+        return record, pause
     if isinstance(found, Done):
-        return last._replace(done=True), pause
+        return record._replace(done=True), pause
     if isinstance(found, StopFailed):
-        return last._replace(stop_failures=max(last.stop_failures, found.failures)), pause
-    return last._replace(is_managed=last.is_managed or found.pause == pause.index), pause
+        return record._replace(stop_failures=max(record.stop_failures, found.failures)), pause
+    return record._replace(is_managed=record.is_managed or found.pause == pause.index), pause
 
 
 def encode_state(record: Record | None, pause: Pause) -> bytes:
@@ -176,8 +183,8 @@ def encode_state(record: Record | None, pause: Pause) -> bytes:
             record.is_managed,
             record.index,
             record.term,
-            record.delay,
-            record.limit,
+            record.delay_ns,
+            record.stop_limit_ns,
             record.stop_failures,
         ) + record.instance.encode("ascii")
     return data
@@ -198,8 +205,10 @@ def decode_state(data: bytes) -> tuple[Record | None, Pause]:
     pause = _pause(index, is_on, at, by)
     if not data:
         return None, pause
-    done, is_managed, index, term, delay, limit, failures = _RECORD.unpack_from(data)
-    return Record(index, term, _text(data[_RECORD.size :]), delay, limit, done, is_managed, failures), pause
+    done, is_managed, index, term, delay_ns, stop_limit_ns, failures = _RECORD.unpack_from(data)
+    return Record(
+        index, term, _text(data[_RECORD.size :]), delay_ns, stop_limit_ns, done, is_managed, failures
+    ), pause
 
 
 def _pause(index: int, is_on: bool, at: int, by: bytes) -> Pause:

@@ -7,7 +7,7 @@ Other files control its behavior:
 - `fails-UNIT`: it fails to start.
 - `reexec`: systemd re-executes itself during the next start, which leaves the unit activating.
 - `ends-UNIT`: it exits immediately.
-- `silent`: systemd does not respond until after the next `show`, or never with `silent-for-ever`.
+- `unresponsive`: systemd responds only after the next `show`, or never with `stays-unresponsive`.
 - `type-UNIT`, `parts-UNIT`, `triggers-UNIT`, `triggered-UNIT`: Type, ConsistsOf, Triggers and TriggeredBy.
 - `more-UNIT`: any other properties.
 """
@@ -17,8 +17,8 @@ from __future__ import annotations
 SCRIPT = """\
 #!/bin/sh
 cd "$(dirname "$0")/units" || exit 9
-if [ -e silent ]; then
-    [ "$1" != show ] || [ -e silent-for-ever ] || rm silent
+if [ -e unresponsive ]; then
+    [ "$1" != show ] || [ -e stays-unresponsive ] || rm unresponsive
     echo 'Failed to connect to bus' >&2
     exit 1
 fi
@@ -34,7 +34,7 @@ for unit; do
     case $verb/$unit in
     */-*) ;;
     start/*) if [ -e "fails-$unit" ]; then echo failed > "$unit"; echo "Job for $unit failed" >&2; exit 1; fi
-        if [ -e reexec ]; then mv reexec silent; echo activating > "$unit"; exit 1; fi
+        if [ -e reexec ]; then mv reexec unresponsive; echo activating > "$unit"; exit 1; fi
         [ -e "ends-$unit" ] || echo active > "$unit" ;;
     stop/*) if [ -e "hangs-$unit" ]; then echo deactivating > "$unit"
         elif [ -e "slow-$unit" ] && [ "$(read_or "$unit")" = active ]; then echo deactivating > "$unit"

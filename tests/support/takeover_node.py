@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftctl.cluster.takeover import NO_RECORD, LeaderView, Takeover
+from raftctl.kv import takeover_record
 from raftctl.kv.takeover_record import (
     Pause,
-    after,
     decode,
 )
 from raftctl.util.instants import Instant
@@ -39,7 +39,7 @@ class Node:
         self.supervisor(STOPPED)
 
     def supervisor(self, state, index=0, stopped_through=0):
-        self.takeover.host = report(state, index, stopped_through, self.has_work, self.limit)
+        self.takeover.local_report = report(state, index, stopped_through, self.has_work, self.limit)
 
     def poll(self, ms, term=None, since_ms=0, **fields):
         """Advance to `ms` as the leader of `term` (None: as a follower), and return the final plan."""
@@ -72,7 +72,7 @@ class Log:
 
 
 def next_record(last, index, term, body):
-    return after(last, Pause(), decode(index, term, body))[0]
+    return takeover_record.apply(last, Pause(), decode(index, term, body))[0]
 
 
 def log_with_open_record(delay_ms=3000, limit_ms=30_000):

@@ -202,11 +202,11 @@ def _describe_takeover(found: takeover_record.Content) -> tuple[dict[str, Any], 
         {
             "operation": "open",
             "instance": found.instance,
-            "delayMs": found.delay / quantities.MILLISECOND,
-            "limitMs": found.limit / quantities.MILLISECOND,
+            "delayMs": found.delay_ns / quantities.MILLISECOND,
+            "limitMs": found.stop_limit_ns / quantities.MILLISECOND,
         },
-        f"record for instance {found.instance}, delay {quantities.render_duration(found.delay)}, "
-        f"stop limit {quantities.render_duration(found.limit)}",
+        f"record for instance {found.instance}, delay {quantities.render_duration(found.delay_ns)}, "
+        f"stop limit {quantities.render_duration(found.stop_limit_ns)}",
     )
 
 

@@ -10,11 +10,11 @@ from support.three_nodes import ThreeNodes
 from raftctl.cluster.maintenance import encode_pause_request
 from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.cluster.takeover import NO_RECORD, LeaderView, Takeover
+from raftctl.kv import takeover_record
 from raftctl.kv.takeover_record import (
     Managed,
     Pause,
     Record,
-    after,
     decode,
     encode_managed,
     encode_open,
@@ -31,7 +31,7 @@ OPENED = Record(20, 3, "n1", 3, 40)
 
 
 def apply(last, pause, index, body):
-    return after(last, pause, decode(index, 3, body))
+    return takeover_record.apply(last, pause, decode(index, 3, body))
 
 
 def test_p6_record_stays_unmanaged_until_its_host_confirms_the_resume():
@@ -51,7 +51,7 @@ def test_p6_record_committed_after_a_pause_is_ignored_and_proposed_again():
     for last in (None, OPENED._replace(done=True)):
         assert apply(last, Pause(21, True), 22, encode_open("n1", 3, 40)) == (last, Pause(21, True))
     takeover = Takeover("n1", 3, str)
-    takeover.host = report(STOPPED, 0, 0, True, LIMIT)
+    takeover.local_report = report(STOPPED, 0, 0, True, LIMIT)
     now = Instant(0, 0)
     proposals = [
         takeover.decide(now, NO_RECORD, LeaderView(2, now, True, pause=pause)).propose
@@ -59,7 +59,9 @@ def test_p6_record_committed_after_a_pause_is_ignored_and_proposed_again():
     ]
     assert proposals == [proposals[0], None, None, proposals[0]] and proposals[0]
     kept = OPENED._replace(is_managed=False)
-    assert apply(kept, Pause(21, True), 22, encode_open("n1", 5, 50))[0] == kept._replace(delay=5, limit=50)
+    assert apply(kept, Pause(21, True), 22, encode_open("n1", 5, 50))[0] == kept._replace(
+        delay_ns=5, stop_limit_ns=50
+    )
 
 
 # --- the leader

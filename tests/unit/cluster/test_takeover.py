@@ -207,7 +207,7 @@ def test_p6_third_leader_waits_for_the_second_if_it_took_over():
 
 def use_vips(node, limit_ms=0):
     """Give the host VIPs that the kernel removes within 1.6 s."""
-    node.takeover.host = report(STOPPED, 0, 0, True, limit_ms * MS, vip_expiry_ns=1600 * MS)
+    node.takeover.local_report = report(STOPPED, 0, 0, True, limit_ms * MS, vip_expiry_ns=1600 * MS)
 
 
 def test_p6_wait_for_vips_lasts_only_until_they_expire():
@@ -375,12 +375,12 @@ def test_p6_orphaned_record_comes_from_the_report_if_none_is_applied():
 
 def test_p6_without_a_report_only_the_hosts_open_record_is_orphaned():
     node = Node("n1", log=log_with_open_record())
-    node.takeover.host = None
+    node.takeover.local_report = None
     assert node.takeover.orphaned_record(node.log.last) == 20
     for last in (NO_RECORD, node.log.last._replace(done=True)):
         assert node.takeover.orphaned_record(last) == 0
     other = Node("n2", log=node.log)
-    other.takeover.host = None
+    other.takeover.local_report = None
     assert other.takeover.orphaned_record(node.log.last) == 0
 
 
@@ -446,7 +446,7 @@ def test_p6_a_record_whose_resources_are_being_recovered_is_not_used_again():
 def test_p6_record_stays_open_until_the_supervisor_has_reported():
     log = log_with_open_record()
     node = Node("n1", log=log)
-    node.takeover.host = None
+    node.takeover.local_report = None
     assert node.poll(1000, 5, 1000).blocker
     assert not log.last.done
 

@@ -110,7 +110,7 @@ def test_p2_no_unit_starts_after_the_lease_has_ended(host):
     assert host.verbs() == ["reset-failed"]
 
 
-@pytest.mark.parametrize("files", [[f"fails-{WEB}"], [f"ends-{WEB}"], ["silent", "silent-for-ever"]])
+@pytest.mark.parametrize("files", [[f"fails-{WEB}"], [f"ends-{WEB}"], ["unresponsive", "stays-unresponsive"]])
 def test_p5_a_start_fails_unless_the_unit_is_known_to_be_active(host, files, monkeypatch):
     monkeypatch.setattr(systemd, "RESPONSE_TIMEOUT_NS", 0)
     for name in files:
@@ -161,7 +161,7 @@ def test_p6_a_unit_has_stopped_only_when_its_parts_have(host):
 
 def test_p6_stop_is_retried_if_systemd_does_not_respond(host):
     host.fake.write(WEB, "active")
-    host.fake.write("silent")
+    host.fake.write("unresponsive")
     assert host.perform(Op.STOP) is None
     assert host.fake.state(WEB) == "inactive"
 
