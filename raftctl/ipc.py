@@ -29,7 +29,6 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import ClusterView, Report
 from raftctl.util import codec
 from raftctl.util.errors import ProtocolError, require
-from raftctl.util.secret import Secret
 from raftctl.util.strict_json import parse_object
 
 # Each side also checks at this interval whether the other is silent. The pings are half the cost of an idle
@@ -38,6 +37,8 @@ PING_EVERY_NS = 1_250_000_000
 # The maximum number of `lead` commands per node. Cron starts many at once; each needs a lease state slot.
 LEAD_LIMIT = 32
 LINE_LIMIT = 256 * 1024
+# In base64 this is half of `LINE_LIMIT`, and fits a socket's default buffer, as `send_message` requires.
+RELOAD_LIMIT = 96 * 1024
 
 
 # --- from the node to the supervisor
@@ -158,13 +159,13 @@ class ResourcesStopped(NamedTuple):
 
 
 class ReloadNode(NamedTuple):
-    """The settings that can change while the node runs. `events` names those that have a hook."""
+    """The reloaded `NodeConfig`, from `config.reloading.serialize`; at most `RELOAD_LIMIT` bytes."""
 
-    log_file: Optional[str]
-    log_level: str
-    secrets: tuple[Secret, ...]
-    events: tuple[str, ...]
-    services: tuple[str, ...]
+    config: bytes = b""
+
+    def __repr__(self) -> str:
+        # Keeps the secrets out of tracebacks and logs.
+        return f"<ReloadNode of {len(self.config)} bytes>"
 
 
 class NodeExited(NamedTuple):

@@ -1,8 +1,16 @@
-"""Compares configurations: a node's before and after a reload, and those of different members."""
+"""Compares and updates a running node's configuration, and serializes it for the node process."""
 
 from __future__ import annotations
 
+import os
+import pickle
+
+from raftctl.config.loader import load_for_running
 from raftctl.config.schema import KEYS, Applies, NodeConfig, SameOn
+from raftctl.version import __version__
+
+# A pickled `NodeConfig` is read only by a program of the same release, with the same fields.
+_FORM = " ".join((__version__, *NodeConfig._fields)).encode()
 
 
 def _fields(applies: Applies) -> dict[str, str]:
@@ -52,6 +60,26 @@ def update(before: NodeConfig, after: NodeConfig) -> NodeConfig:
     if _toggles_authentication(before, after):
         del changes["secrets"]
     return before._replace(**changes)
+
+
+def reread(node: NodeConfig) -> NodeConfig:
+    """Return what the file now says about the running `node`. Blocks on the disk; raises `UsageError`."""
+    (found,) = load_for_running([node.address.host], node.path, environ=os.environ).find([node])
+    return found
+
+
+def serialize(node: NodeConfig) -> bytes:
+    """Return `node` as the supervisor passes it to the node process. The result contains the secrets.
+
+    Unlike JSON, a pickle holds a field of any type, and a path that is not valid UTF-8.
+    """
+    return _FORM + b"\n" + pickle.dumps(node)
+
+
+def deserialize(data: bytes) -> NodeConfig | None:
+    """Reverse `serialize`; return None if another release wrote `data`. Only for data from the supervisor."""
+    form, _, pickled = data.partition(b"\n")
+    return pickle.loads(pickled) if form == _FORM else None
 
 
 def _toggles_authentication(before: NodeConfig, after: NodeConfig) -> bool:

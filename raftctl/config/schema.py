@@ -37,7 +37,6 @@ from raftctl.util.limits import (
     SHORTEST_ELECTION,
 )
 from raftctl.util.secret import Secret
-from raftctl.version import __version__
 
 # Defaults for keys that a file omits.
 HEARTBEAT_NS = 100 * quantities.MILLISECOND
@@ -140,10 +139,6 @@ class NodeConfig(NamedTuple):
     def has_workload(self) -> bool:
         """Whether this node has `services` to start when it leads, or a `leader` hook."""
         return bool(self.services) or "leader" in dict(self.events)
-
-
-# A pickled `NodeConfig` is read only by a program of the same release, with the same fields.
-NODE_CONFIG_FORM = " ".join((__version__, *NodeConfig._fields)).encode()
 
 
 class Config(NamedTuple):

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from typing import Callable
 
-from raftctl.config.loader import load_for_running
-from raftctl.config.reloading import compare
+from raftctl.config.reloading import compare, reread
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Reason
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.net.dialer import Dialer
 from raftctl.net.protocol import MAX_HISTORY_ENTRIES
 from raftctl.observe import doctor
-from raftctl.observe.doctor import SECRET_KEY, DoctorReply, DoctorReport, PeerStats, check_host
+from raftctl.observe.doctor import DoctorReply, DoctorReport, PeerStats, check_host
 from raftctl.observe.history import History, entries_within
 from raftctl.observe.metrics import Counters
 from raftctl.observe.problems import Problem, ProblemCode
@@ -40,19 +38,14 @@ class DoctorReporter:
     def __init__(self, config: NodeConfig, counters: Counters, dialer: Dialer) -> None:
         self._counters = counters
         self._dialer = dialer
-        self.reloaded(config)
-
-    def reloaded(self, config: NodeConfig) -> None:
-        """Record `config`, and the current state of its file, as the running configuration. Main thread."""
-        self._config = config
-        self._file_id = self._stat_file()
+        self.config = config  # the running configuration; a reload replaces it
 
     def make(self) -> DoctorReport:
         """Return the report. This may block for a little longer than `HOST_CHECK_S`."""
-        config = self._config
+        config = self.config
         syncs = self._counters.recent_syncs
         round_trips = self._dialer.round_trips()
-        reloadable, needs_restart = self._changed_keys()
+        reloadable, needs_restart = _changed_keys(config)
         return DoctorReport(
             version=__version__,
             clock_s=time.time(),
@@ -66,30 +59,19 @@ class DoctorReporter:
             },
             needs_restart=tuple(needs_restart),
             fingerprints=tuple(secret.fingerprint for secret in config.secrets),
-            needs_reload=SECRET_KEY in reloadable or self._stat_file() not in (None, self._file_id),
+            needs_reload=bool(reloadable),
             host=check_host(["-c", config.path or "", "--node", str(config.address)], HOST_CHECK_S),
         )
 
-    def _stat_file(self) -> tuple[int, int] | None:
-        try:
-            stat = os.stat(self._config.path or "")
-        except OSError:
-            return None  # `host-check` reports the error
-        return stat.st_mtime_ns, stat.st_ino
 
-    def _changed_keys(self) -> tuple[list[str], list[str]]:
-        """Return the changed keys that need a reload, and those that need a restart.
-
-        The first list is reliable only for logging and secrets, as a reload passes little else to the node.
-        """
-        config = self._config
-        try:
-            (after,) = load_for_running([config.address.host], config.path, environ=os.environ).find([config])
-            reloadable, needs_restart = compare(config, after)
-        except UsageError:
-            return [], []  # `host-check` reports the error
-        # `start --join` sets a key that the file does not have.
-        return reloadable, [key for key in needs_restart if key != "join"]
+def _changed_keys(config: NodeConfig) -> tuple[list[str], list[str]]:
+    """Return the keys changed in the file that need a reload, and those that need a restart."""
+    try:
+        reloadable, needs_restart = compare(config, reread(config))
+    except UsageError:
+        return [], []  # `host-check` reports the error
+    # `start --join` sets a key that the file does not have.
+    return reloadable, [key for key in needs_restart if key != "join"]
 
 
 def examine_cluster(

@@ -17,7 +17,6 @@ import threading
 import time
 import traceback
 from collections.abc import Mapping, Sequence
-from pickle import loads
 from typing import Callable, TypeVar
 
 from raftctl import ipc
@@ -31,11 +30,12 @@ from raftctl.cluster.ports import Identity, NodeSettings, Ports
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.loader import load, pick
 from raftctl.config.own_address import assume
-from raftctl.config.schema import NODE_CONFIG_FORM, NodeConfig
+from raftctl.config.reloading import deserialize, reread, update
+from raftctl.config.schema import NodeConfig
 from raftctl.failover.checks import CheckReport
 from raftctl.failover.history_entry import BY_SUPERVISOR, HistoryEvent
 from raftctl.failover.journal import peek_journal
-from raftctl.failover.model import Report, Script
+from raftctl.failover.model import Report
 from raftctl.lease_state import LeaseState
 from raftctl.net.acceptor import PartialMessages
 from raftctl.net.dialer import JOINING_BACKOFF_S, MAX_BACKOFF_S, SILENT_ELECTIONS, Dialer
@@ -111,8 +111,7 @@ def main(argv: Sequence[str]) -> int:
     except (KeyError, ValueError):
         raise errors.UsageError("the `node` command is internal; see: raftctl help start") from None
     with open(_STANDARD_INPUT, "rb", closefd=False) as stdin:
-        form, _, config = stdin.read().partition(b"\n")
-    node = loads(config) if form == NODE_CONFIG_FORM else _read_file(options)
+        node = deserialize(stdin.read()) or _read_file(options)
     after_stop = [*child_program(), "-c", node.path, "--node", own, "after-stop", "--data-dir", node.data_dir]
     return run(node, supervisor_fd, lease_fd, after_stop)
 
@@ -709,29 +708,26 @@ class RunningNode:
 
     def _reload(self, message: ipc.ReloadNode) -> None:
         """Apply the settings that the supervisor has read from the configuration and checked."""
-        log_file = message.log_file
-        log_level = message.log_level
-        secrets = message.secrets
+        before = self._config
         try:
-            descriptor = None if log_file == self._config.log_file else open_target(log_file)
+            # As at startup, read the file if the supervisor runs another release.
+            config = update(before, deserialize(message.config) or reread(before))
+        except errors.UsageError as error:
+            _log.error("reload failed, this node's configuration is unchanged: %s", error)
+            return
+        try:
+            descriptor = None if config.log_file == before.log_file else open_target(config.log_file)
         except errors.UsageError as error:
             _log.error("%s; this node keeps logging to the previous destination", error)
-            log_file = self._config.log_file
+            config = config._replace(log_file=before.log_file)
             descriptor = None
-        self._logs.switch(log_file, descriptor, log_level)
-        # A node runs no hooks; it keeps their events only to report them.
-        self._config = self._config._replace(
-            log_file=log_file,
-            log_level=log_level,
-            secrets=secrets,
-            services=message.services,
-            events=tuple((event, Script((), 0, 0)) for event in message.events),
-        )
-        self._report.reloaded(self._config)
-        self._status.config = self._config
-        self._dialer.set_secrets(secrets)
+        self._logs.switch(config.log_file, descriptor, config.log_level)
+        self._config = config
+        self._report.config = config
+        self._status.config = config
+        self._dialer.set_secrets(config.secrets)
         if self._peers:
-            self._peers.set_secrets(secrets)
+            self._peers.set_secrets(config.secrets)
 
     def _members_changed(self, members: tuple[str, ...]) -> None:
         if members:

@@ -14,11 +14,11 @@ import socket
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
-from pickle import dumps
 from typing import Callable, NamedTuple, Union
 
 from raftctl import ipc
-from raftctl.config.schema import NODE_CONFIG_FORM, NodeConfig
+from raftctl.config.reloading import serialize
+from raftctl.config.schema import NodeConfig
 from raftctl.failover.events import FenceTarget
 from raftctl.ipc import MessageReader
 from raftctl.lease_state import LeaseState
@@ -130,7 +130,7 @@ class NodeProcess:
                 program, config.path, str(config.address), child_end.fileno(), self.lease_state.fd
             )
             with open(linux.memfd_create("raftctl-config"), "wb", buffering=0) as stdin:
-                stdin.write(NODE_CONFIG_FORM + b"\n" + dumps(config))
+                stdin.write(serialize(config))
                 stdin.seek(0)
                 self._process = subprocess.Popen(
                     argv,
@@ -505,14 +505,7 @@ class NodeSupervisor:
         """Return the reloaded settings, or None if the process was started with them."""
         if not self._child.has_outdated_settings:
             return None
-        config = self.config
-        return ipc.ReloadNode(
-            config.log_file,
-            config.log_level,
-            config.secrets,
-            tuple(event for event, _ in config.events),
-            config.services,
-        )
+        return ipc.ReloadNode(serialize(self.config))
 
     def _transition(self, trigger: NodeTrigger) -> bool:
         """Enter the next phase; return False if `trigger` does not apply in the current one."""

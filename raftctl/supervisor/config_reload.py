@@ -11,11 +11,13 @@ import os
 from collections.abc import Sequence
 from typing import Callable, NamedTuple
 
+from raftctl import ipc
 from raftctl.config import permissions
 from raftctl.config.loader import load_for_running
+from raftctl.config.reloading import serialize, update
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.util import logs
-from raftctl.util.errors import RaftctlError
+from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Loop, Timer
 
 DEADLINE_NS = 10_000_000_000
@@ -104,6 +106,11 @@ def read(path: str, nodes: Sequence[NodeConfig], log_files: Sequence[str | None]
     loaded = load_for_running([node.address.host for node in nodes], path, environ=os.environ)
     permissions.require_trusted(loaded)
     found = loaded.find(nodes)
+    if any(len(serialize(update(node, new))) > ipc.RELOAD_LIMIT for node, new in zip(nodes, found)):
+        raise UsageError(
+            f"{path}: a node's settings exceed {ipc.RELOAD_LIMIT // 1024} KiB, the limit for a reload; "
+            "move long commands into scripts, or restart raftctl"
+        )
     opened: list[int | None] = []
     try:
         for before, after in zip(log_files, [loaded.log_file, *(node.log_file for node in found)]):

@@ -1,7 +1,8 @@
 """The messages between the processes of a daemon, and their framing."""
 
+import socket
+
 import pytest
-from support.keys import KEY_A
 
 from raftctl import ipc
 from raftctl.failover.model import ClusterView, Report, Role
@@ -42,8 +43,18 @@ def test_messages_survive_however_the_stream_is_split():
 
 
 def test_every_report_survives_encoding():
-    sent = [*ipc.SupervisorReports(), Report(), ipc.ReloadNode(None, "info", (KEY_A,), ("leader",), ())]
+    sent = [*ipc.SupervisorReports(), Report(), ipc.ReloadNode(b"\x80\n")]
     assert receive(b"".join(map(ipc.encode, sent)), ipc.TO_NODE) == typed(sent)
+
+
+def test_the_largest_reload_is_sent_without_blocking():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        assert ipc.send_message(ours, ipc.ReloadNode(bytes(ipc.RELOAD_LIMIT)))
+
+
+def test_a_printed_reload_does_not_show_the_secrets():
+    assert "private" not in repr(ipc.ReloadNode(b"private"))
 
 
 @pytest.mark.parametrize(

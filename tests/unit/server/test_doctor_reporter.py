@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from types import SimpleNamespace
 
 import pytest
@@ -13,24 +12,23 @@ from raftctl.observe.metrics import Counters
 from raftctl.server import doctor
 
 
-@pytest.mark.parametrize("change", ["mtime", "secret"])
-def test_changed_file_needs_a_reload_regardless_of_the_clock(tmp_path, monkeypatch, change):
+@pytest.mark.parametrize("change", ["check", "secret"])
+def test_changed_setting_needs_a_reload(tmp_path, monkeypatch, change):
     monkeypatch.setattr(doctor, "check_host", lambda options, timeout_s: None)
     config = tmp_path / "c.json"
     secret = tmp_path / "secret"
     config.write_text('{"address": "tcp://h1:8089", "dataDir": "d"}')
-    os.utime(config, (4e9, 4e9))
     write_secret(secret, KEY_A)
     reporter = doctor.DoctorReporter(
         load(str(config), environ={}).nodes[0], Counters(), SimpleNamespace(round_trips=dict, status=dict)
     )
     assert not reporter.make().needs_reload
-    if change == "mtime":
-        os.utime(config, (3e9, 3e9))
+    if change == "check":
+        config.write_text('{"address": "tcp://h1:8089", "dataDir": "d", "check": "ok.sh"}')
     else:
         write_secret(secret, KEY_B, KEY_A)
     assert reporter.make().needs_reload
-    reporter.reloaded(load(str(config), environ={}).nodes[0])
+    reporter.config = load(str(config), environ={}).nodes[0]
     assert not reporter.make().needs_reload
 
 
@@ -44,5 +42,5 @@ def test_report_has_the_fingerprints_of_the_keys_in_use_rather_than_of_the_file(
     )
     write_secret(tmp_path / "secret", KEY_B, KEY_A)
     assert reporter.make().fingerprints == (KEY_A.fingerprint,)
-    reporter.reloaded(load(str(config), environ={}).nodes[0])
+    reporter.config = load(str(config), environ={}).nodes[0]
     assert reporter.make().fingerprints == (KEY_B.fingerprint, KEY_A.fingerprint)

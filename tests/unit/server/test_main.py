@@ -17,14 +17,17 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from support.keys import KEY_A
+from support.keys import KEY_A, KEY_B
 from support.paths import TOP
 
 from raftctl import ipc
 from raftctl.client import CommandClient
 from raftctl.config.loader import load
 from raftctl.config.locate import command_socket
+from raftctl.config.reloading import AT_RELOAD, serialize
+from raftctl.config.schema import Check
 from raftctl.failover.history_entry import HistoryEvent
+from raftctl.failover.model import Script
 from raftctl.lease_state import LeaseState
 from raftctl.net import acceptor, sockets
 from raftctl.server import listeners, main
@@ -225,19 +228,53 @@ def test_state_reports_current_log_indexes(running, supervisor, node):
     stop(supervisor, thread)
 
 
-def test_reload_applies_secrets_even_if_the_new_log_file_cannot_be_opened(node, tmp_path):
-    """Regression: a removed secret was still accepted after a reload had reported success."""
+def reload(node, message):
+    """Deliver `message` to a node that runs with `node`; return its configuration and its parts' calls."""
     calls = []
     part = SimpleNamespace(
-        set_secrets=calls.append, switch=lambda *what: calls.append(what), reloaded=lambda node: None
+        config=node, set_secrets=calls.append, switch=lambda *arguments: calls.append(arguments)
     )
     parts = dict.fromkeys(("_logs", "_report", "_status", "_dialer", "_peers"), part)
-    RunningNode._reload(
-        SimpleNamespace(_config=node, **parts),
-        ipc.ReloadNode(
-            log_file=str(tmp_path / "no" / "log"), log_level="debug", secrets=(KEY_A,), events=(), services=()
-        ),
-    )
+    (received,) = ipc.MessageReader(ipc.TO_NODE).receive(ipc.encode(message))
+    RunningNode._reload(SimpleNamespace(_config=node, **parts), received)
+    return part.config, calls
+
+
+# A new value for each reloadable field. The name of the script is not valid UTF-8.
+ARGV = ("/etc/\udcff.sh", "now")
+RELOADED = {
+    "log_file": None,
+    "log_level": "debug",
+    "services": ("db.service",),
+    "events": (("leader", Script(ARGV, 1)),),
+    "checks": (Check(ARGV, 1, 2, 3),),
+    "monitors": (Check(ARGV, 4, 5, 6),),
+    "fence": Script(ARGV, 7),
+    "secrets": (KEY_B, KEY_A),
+}
+
+
+@pytest.mark.parametrize("field", AT_RELOAD)
+def test_every_reloadable_key_reaches_the_node_process(node, field):
+    before = node._replace(log_file="/var/log/old", secrets=(KEY_A,))
+    after = before._replace(**{field: RELOADED[field]})
+    config, _ = reload(before, ipc.ReloadNode(serialize(after)))
+    assert config == after != before
+
+
+def test_node_reads_the_file_at_a_reload_by_a_supervisor_of_another_release(node):
+    message = ipc.ReloadNode(b"another " + serialize(node._replace(log_level="error")))
+    with open(node.path, "w", encoding="utf-8") as file:
+        json.dump({"address": "tcp://127.0.0.1:8089", "logLevel": "debug", "priority": 7}, file)
+    assert reload(node, message)[0] == node._replace(log_level="debug")
+    os.unlink(node.path)
+    assert reload(node, message) == (node, [])
+
+
+def test_reload_applies_secrets_even_if_the_new_log_file_cannot_be_opened(node, tmp_path):
+    """Regression: a removed secret was still accepted after a reload had reported success."""
+    after = node._replace(log_file=str(tmp_path / "no" / "log"), log_level="debug", secrets=(KEY_A,))
+    _, calls = reload(node._replace(secrets=(KEY_B,)), ipc.ReloadNode(serialize(after)))
     assert calls == [(node.log_file, None, "debug"), (KEY_A,), (KEY_A,)]
 
 

@@ -10,6 +10,7 @@ import threading
 import pytest
 from support.keys import KEY_A, KEY_B
 
+from raftctl import ipc
 from raftctl.cli.cluster import host_check
 from raftctl.config import reloading
 from raftctl.config.loader import load
@@ -111,6 +112,13 @@ def test_p9_invalid_file_yields_one_line_and_leaves_nothing_open(world, keys, ex
     reloaded, problem = world.read()
     assert reloaded is None and expected in problem and "\n" not in problem
     assert str(world.directory) in problem
+    assert open_in(world.directory) == []
+
+
+def test_settings_too_large_to_send_to_the_node_are_refused(world):
+    world.write(check=["/bin/true", "x" * ipc.RELOAD_LIMIT], logFile="b.log")
+    reloaded, problem = world.read()
+    assert reloaded is None and "restart raftctl" in problem
     assert open_in(world.directory) == []
 
 
