@@ -47,8 +47,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.observe.report import MemberRow
 from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import ORIGIN, sanitize_text
-from raftctl.server.eligibility import EligibilityState
-from raftctl.server.inbox import PendingRequests, RequestRefused
+from raftctl.server.inbox import Inbox, NodeCall, PendingRequests, RequestRefused
 from raftctl.server.peer_calls import STATUS, fetch_reports
 from raftctl.server.status import Status
 from raftctl.storage.side_files import JoinTarget
@@ -339,13 +338,13 @@ class DrainHandlers:
         self,
         status: Status,
         pending: PendingRequests,
-        eligibility: EligibilityState,
+        inbox: Inbox,
         switch_over: Callable[..., str],
     ) -> None:
         """`switch_over` is `AdminHandlers.switch_over`."""
         self._status = status
         self._pending = pending
-        self._eligibility = eligibility
+        self._inbox = inbox
         self._switch_over = switch_over
 
     def drain(self, request: DrainRequest, timeout_s: float, caller: Caller) -> DrainReply:
@@ -359,7 +358,7 @@ class DrainHandlers:
             action = RemoteActionKind.FORCE_DRAIN if forced else RemoteActionKind.DRAIN
             warning = self._run_remotely(action, other, timeout_s)
             return DrainReply(drained=True, problem=warning or None)
-        is_unconditional = forced or self._eligibility.drain.is_on
+        is_unconditional = forced or self._status.drain.is_on
         has_successor = None if is_unconditional else self._status.has_successor(timeout_s)
         if has_successor is False:
             raise RequestRefused(Refusal(RefusalReason.DRAIN_NO_SUCCESSOR))
@@ -380,8 +379,8 @@ class DrainHandlers:
                     if error.code is ErrorCode.REFUSED
                     else f"it is not yet known whether leadership was transferred: {why}"
                 )
-        self._eligibility.apply_drain()
-        if not self._eligibility.drain.is_on:
+        self._apply()
+        if not self._status.drain.is_on:
             raise RequestRefused(Refusal(RefusalReason.DRAIN_CANCELED))
         return DrainReply(drained=True, problem=problem)
 
@@ -391,14 +390,19 @@ class DrainHandlers:
             self._run_remotely(RemoteActionKind.UNDRAIN, other, timeout_s)
             return UndrainReply(drained=False)
         self._save(is_on=False)
-        self._eligibility.apply_drain()
+        self._apply()
         return UndrainReply(drained=False)
 
     def _save(self, *, is_on: bool) -> None:
         try:
-            self._eligibility.drain.set(is_on)
+            self._status.drain.set(is_on)
         except OSError as error:
             raise RequestRefused(Refusal(RefusalReason.DRAIN_NOT_SAVED, detail=str(error))) from error
+
+    def _apply(self) -> None:
+        """Pass the drain state to the node, after a drain's leadership transfer or after an undrain."""
+        # Read `is_on` on the node thread, because two concurrent changes may be posted out of order.
+        self._inbox.post(NodeCall(lambda node, now: node.set_drained(self._status.drain.is_on)))
 
     def _other_member(self, member: str | None, timeout_s: float) -> str:
         """Return the address of the named member, "" for this node."""

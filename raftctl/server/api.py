@@ -56,7 +56,6 @@ from raftctl.observe.history import History
 from raftctl.observe.report import StateReply, StatusReply
 from raftctl.server.admin import AdminHandlers, ClusterJoiner, DrainHandlers, PauseHandlers
 from raftctl.server.doctor import examine_cluster
-from raftctl.server.eligibility import EligibilityState
 from raftctl.server.inbox import Inbox, PendingRequests
 from raftctl.server.peer_calls import REPORT_TIMEOUT_S, STATUS, fetch_reports
 from raftctl.server.status import Status
@@ -129,7 +128,6 @@ class CommandHandlers:
         status: Status,
         joining: ClusterJoiner,
         history: History,
-        eligibility: EligibilityState,
         find: Callable[[bytes], tuple[bytes, int] | None],
         report: Callable[[], DoctorReport],
     ) -> None:
@@ -146,7 +144,7 @@ class CommandHandlers:
         self.cannot_listen = ""
         admin = AdminHandlers(status, self._pending, joining)
         pausing = PauseHandlers(status, self._pending)
-        draining = DrainHandlers(status, self._pending, eligibility, admin.switch_over)
+        draining = DrainHandlers(status, self._pending, inbox, admin.switch_over)
         self._routes = {
             route.action.name: route
             for route in (

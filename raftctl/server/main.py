@@ -51,7 +51,6 @@ from raftctl.server import supervisor_channel
 from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.api import CommandHandlers
 from raftctl.server.doctor import DOCTOR, DoctorReporter
-from raftctl.server.eligibility import Drain, EligibilityState
 from raftctl.server.inbox import DiskSpaceChanged, Inbox, NodeCall, PeerDialed, Wake
 from raftctl.server.listeners import ClientListeners
 from raftctl.server.loop import NodePorts, TickLoop
@@ -65,7 +64,7 @@ from raftctl.server.supervisor_channel import Directive, SupervisorChannel
 from raftctl.storage.datadir import open_directory, read_journal, switch_instance
 from raftctl.storage.datadir_rename import Origin, write_origin
 from raftctl.storage.datadir_watch import PERIOD_S, DiskWatch
-from raftctl.storage.side_files import read_join_target, remove_join_target, write_join_target
+from raftctl.storage.side_files import DrainMarker, read_join_target, remove_join_target, write_join_target
 from raftctl.storage.wal import WalWriter
 from raftctl.util import clock, errors, exit_status
 from raftctl.util.addresses import parse
@@ -239,11 +238,9 @@ class RunningNode:
         identity = self._identity = Identity(
             str(config.address), own.instance, own.incarnation, random_id(8), listed
         )
-        self._eligibility = EligibilityState(
-            Drain(config.data_dir), self._inbox, has_check=bool(config.checks)
-        )
+        self._drain = DrainMarker(config.data_dir)
         settings = _node_settings(config)
-        drained = self._eligibility.drain.is_on
+        drained = self._drain.is_on
         core = Core(
             own.instance,
             own.incarnation,
@@ -329,7 +326,7 @@ class RunningNode:
             self._dialer.status,
             self._contacts,
             lambda: self._writer.in_flight_since,
-            self._eligibility,
+            self._drain,
             indexes=lambda: self._node.indexes(),
             last_entry=lambda: self._node.durable[1],
             free_bytes=lambda: self._disk_watch.free_bytes,
@@ -355,7 +352,6 @@ class RunningNode:
             self._status,
             joining,
             self._history,
-            self._eligibility,
             lambda key: self._node.requests.find(key),
             self._report.make,
         )
@@ -697,7 +693,9 @@ class RunningNode:
         self._inbox.post(NodeCall(lambda node, now: node.receive_report(report)))
 
     def _on_check(self, report: CheckReport) -> None:
-        for check in self._eligibility.take(report):
+        before = self._status.checks
+        self._status.checks = report
+        for check in report.changes_since(before):
             self._history.record(HistoryEvent.CHECK, check.explain(with_output=True), by=BY_SUPERVISOR)
 
     def _on_fence_result(self, result: ipc.FenceResult) -> None:

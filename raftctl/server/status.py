@@ -22,9 +22,9 @@ from raftctl.cluster.ports import Identity
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import describe, summarize
+from raftctl.failover.checks import CheckReport, CheckStatus
 from raftctl.failover.history_entry import HistoryEntry
-from raftctl.failover.model import Eligibility as HostEligibility
-from raftctl.failover.model import Report
+from raftctl.failover.model import Eligibility, Report
 from raftctl.kv.quota import counted_bytes
 from raftctl.kv.state_machine import Store
 from raftctl.net.dialer import SILENT_ELECTIONS, ConnectionStatus
@@ -52,9 +52,9 @@ from raftctl.observe.report import (
 from raftctl.raft.configuration import Member
 from raftctl.raft.inputs import LEADER, View
 from raftctl.raft.messages import ORIGIN, Position
-from raftctl.server.eligibility import EligibilityState
 from raftctl.server.inbox import Inbox, NodeCall
 from raftctl.server.quorum_watch import Contacts
+from raftctl.storage.side_files import DrainMarker
 from raftctl.util import clock
 from raftctl.util.addresses import Address, parse
 from raftctl.util.error_codes import ErrorCode
@@ -82,7 +82,7 @@ class Status:
         connections: Callable[[], dict[Address, ConnectionStatus]],
         contacts: Contacts,
         write_since: Callable[[], Instant | None],
-        eligibility: EligibilityState,
+        drain: DrainMarker,
         *,
         indexes: Callable[[], tuple[int, int]],
         last_entry: Callable[[], Position],
@@ -96,8 +96,9 @@ class Status:
         behind. `last_entry()` returns the last durable log entry.
         """
         self.counters = Counters()
-        self._eligibility = eligibility
-        # The main thread replaces this.
+        self.drain = drain
+        # The main thread replaces these. A check has no verdict until the supervisor's first report.
+        self.checks = CheckReport((CheckStatus("", since=time.time()),) if node.checks else ())
         self.supervisor = ipc.SupervisorReports()
         # Configuration key → why the node cannot listen on that address yet.
         self.not_listening: dict[str, str] = {}
@@ -231,7 +232,7 @@ class Status:
             state=state,
             reason=reason,
             takeover_ms=takeover_ms,
-            drained=self._eligibility.drain.is_on,
+            drained=self.drain.is_on,
             check=self._check(with_output=with_output),
             join_problem=status.join_refusal or None,
             joining=status.joining.target if status.joining else None,
@@ -258,14 +259,14 @@ class Status:
             left_ms = -(-now.until(status.wait.until) // MILLISECOND)
             return f"{status.wait.reason} (at most {left_ms / 1000:.1f} s left)", left_ms
         report = self.resources
-        is_ineligible = report.eligibility is HostEligibility.INELIGIBLE or (
-            report.eligibility is HostEligibility.UNHEALTHY and not status.has_started
+        is_ineligible = report.eligibility is Eligibility.INELIGIBLE or (
+            report.eligibility is Eligibility.UNHEALTHY and not status.has_started
         )
         obstacles = ", and ".join(
             filter(
                 None,
                 (
-                    "drained by an operator" if self._eligibility.drain.is_on else "",
+                    "drained by an operator" if self.drain.is_on else "",
                     describe(report.cause) if report.cause and is_ineligible else "",
                     _DISK_HUNG if status.view.is_hung and status.view.leader != self.instance else "",
                 ),
@@ -277,7 +278,7 @@ class Status:
         return status.cause, None
 
     def _check(self, *, with_output: bool) -> CheckSummary | None:
-        check = self._eligibility.checks.worst
+        check = self.checks.worst
         if check is None:
             return None
         summary = CheckSummary(

@@ -1,18 +1,20 @@
-"""The `join` and `peers` files, and the reader shared by all small files in a data directory."""
+"""The `join`, `peers` and `drained` files, and the reader shared by all small files in a data directory."""
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import logging
 import os
+import threading
 from typing import Callable, NamedTuple, TypedDict, TypeVar
 
 from raftctl.raft.messages import is_id
 from raftctl.storage.disk_io import SYSTEM, DataFileError, Files, disk_fault, guarded, read_file
 from raftctl.util.addresses import parse
 from raftctl.util.errors import RaftctlError
-from raftctl.util.fs import reason
+from raftctl.util.fs import reason, sync_directory, write_atomic
 
 _log = logging.getLogger(__name__)
 
@@ -142,3 +144,35 @@ def _is_endpoint(item: object) -> bool:
         and isinstance(item.get("ip"), list)
         and all(type(ip) is str for ip in item["ip"])
     )
+
+
+class DrainMarker:
+    """The empty file `drained`, which makes a drain survive restarts. `is_on` mirrors it. Thread-safe."""
+
+    def __init__(self, data_dir: str) -> None:
+        self._path = os.path.join(data_dir, "drained")
+        self._lock = threading.Lock()
+        self.is_on = _may_exist(self._path)
+
+    def set(self, is_on: bool) -> None:
+        """Create or remove the file durably; raise `OSError` if the change may not have reached the disk."""
+        with self._lock:
+            if is_on:
+                write_atomic(self._path, b"")
+            elif self.is_on:
+                # An operator may have removed it by hand, which has the same effect.
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(self._path)
+                sync_directory(os.path.dirname(self._path))
+            self.is_on = is_on
+
+
+def _may_exist(path: str) -> bool:
+    """Return False only if `path` definitely does not exist, so that an error never cancels a drain."""
+    try:
+        os.stat(path)
+    except FileNotFoundError:
+        return False
+    except OSError:
+        return True
+    return True

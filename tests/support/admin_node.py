@@ -15,7 +15,7 @@ from raftctl.raft.configuration import Member, configuration
 from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import ORIGIN
 from raftctl.server.api import CommandHandlers
-from raftctl.server.eligibility import Drain, EligibilityState
+from raftctl.storage.side_files import DrainMarker
 from raftctl.util.error_codes import ErrorCode
 
 ROOT = Caller(True, "root@h1", "unix")
@@ -40,9 +40,8 @@ class Node:
             pause=Pause(),
             runs_at="tcp://h1:1",
         )
-        self.drain = Drain(str(directory))
-        eligibility = EligibilityState(self.drain, self, has_check=False)
-        self.actions = CommandHandlers(self, self, None, self, eligibility, None, None)
+        self.drain = DrainMarker(str(directory))
+        self.actions = CommandHandlers(self, self, None, self, None, None)
 
     def post(self, item):
         if not hasattr(item, "kind"):

@@ -7,7 +7,6 @@ import pytest
 from raftctl.failover.model import Report
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.raft.messages import ORIGIN
-from raftctl.server.eligibility import EligibilityState
 from raftctl.server.quorum_watch import Contacts
 from raftctl.server.status import Status
 from raftctl.util import clock, codec
@@ -38,6 +37,7 @@ class Settings:
     virtual_addresses = ()
     services = ()
     events = ()
+    checks = ()
     store_limit = 1000
 
 
@@ -50,7 +50,6 @@ class StatusProbe:
         self.problems = {}
         self.inbox = InlineInbox(node)
         self.write_since = None
-        self.eligibility = EligibilityState(self, self.inbox, has_check=False)
         self.others = ()  # the probes that reply to a request for their report
         self.status = Status(
             Settings,
@@ -60,7 +59,7 @@ class StatusProbe:
             self.connections,
             self.contacts,
             lambda: self.write_since,
-            self.eligibility,
+            self,
             indexes=lambda: (self.status.latest.view.commit_index, self.status.latest.applied),
             last_entry=lambda: ORIGIN,
             free_bytes=lambda: None,

@@ -25,8 +25,8 @@ from raftctl.net.protocol import CommandError
 from raftctl.raft.configuration import configuration
 from raftctl.raft.inputs import FOLLOWER
 from raftctl.server.admin import ClusterJoiner
-from raftctl.server.eligibility import Drain
 from raftctl.server.inbox import Expiry
+from raftctl.storage.side_files import DrainMarker
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import ProtocolError
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -123,9 +123,9 @@ def test_p6_drain_transfers_leadership_and_is_persistent(tmp_path):
     assert node.request("drain") == {"drained": True, "problem": None}
     assert node.submitted == [(RequestKind.TRANSFER, encode_transfer("", "root@h1", drains=True))]
     assert len(node.calls) == 1
-    assert Drain(str(tmp_path)).is_on
+    assert DrainMarker(str(tmp_path)).is_on
     assert node.request("undrain") == {"drained": False}
-    assert not Drain(str(tmp_path)).is_on and len(node.calls) == 2
+    assert not DrainMarker(str(tmp_path)).is_on and len(node.calls) == 2
     assert node.request("undrain") == {"drained": False}, "idempotent"
 
 
@@ -140,7 +140,7 @@ def test_a_drain_without_a_successor_is_refused_and_changes_nothing(tmp_path, su
     node = Node(tmp_path, transfer=refuse(Refusal(RefusalReason.NO_SUCCESSOR)))
     node.successor = successor
     assert node.refusal("drain")[0] == "refused"
-    assert not Drain(str(tmp_path)).is_on and node.calls == [] and len(node.submitted) == successor
+    assert not DrainMarker(str(tmp_path)).is_on and node.calls == [] and len(node.submitted) == successor
 
 
 def test_force_reaches_the_member_that_is_drained(tmp_path):

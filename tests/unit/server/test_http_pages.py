@@ -316,7 +316,7 @@ def test_leader_changes_and_losses_are_counted():
 def test_check_metric_exists_only_if_a_check_is_configured(sites):
     assert "raftctl_check_ok" not in samples(sites[0].get("/metrics")[1])
     for state, value in ((Verdict.PASSING, 1), (Verdict.FAILING, 0)):
-        sites[0].probe.eligibility.take(CheckReport((CheckStatus("web.sh", state),)))
+        sites[0].probe.status.checks = CheckReport((CheckStatus("web.sh", state),))
         assert samples(sites[0].get("/metrics")[1])["raftctl_check_ok"] == value
 
 

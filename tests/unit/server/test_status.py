@@ -371,7 +371,7 @@ def test_state_includes_the_failing_check(world):
     follower = roles(world)[1]
     probe = StatusProbe(follower)
     assert probe.json()["state"]["check"] is None
-    probe.eligibility.checks = failing_check("no route")
+    probe.status.checks = failing_check("no route")
     world.run(50)
     state = probe.json()["state"]
     assert state["check"] == {
@@ -394,7 +394,7 @@ def test_script_output_is_hidden_from_read_only_clients(world):
     probe = StatusProbe(roles(world)[1])
     failed = ipc.HookResult("follower", 0.0, "status 7", "pw=x")
     probe.deliver(ipc.HookReport({}, failed_follower=failed))
-    probe.eligibility.checks = failing_check("pw=x")
+    probe.status.checks = failing_check("pw=x")
     world.run(50)
     check, monitor = (
         Cause(reason, "web.sh", "status 7", "pw=x") for reason in (Reason.CHECK_FAILED, Reason.MONITOR_FAILED)
@@ -840,3 +840,10 @@ def test_a_follower_shows_the_store_limit_of_the_leader(world):
     assert follower.json()["storeLimit"] == 1000
     follower.others = (leader,)
     assert follower.json()["storeLimit"] == 2000
+
+
+def test_a_check_is_unknown_until_the_supervisor_reports(world, monkeypatch):
+    node = next(iter(world.nodes.values()))
+    assert StatusProbe(node).status.checks.worst is None
+    monkeypatch.setattr(Settings, "checks", ("web.sh",))
+    assert StatusProbe(node).status.checks.worst.verdict is Verdict.UNKNOWN

@@ -1,4 +1,4 @@
-"""Corruption and crash safety of the `join` and `peers` files."""
+"""Corruption and crash safety of the `join`, `peers` and `drained` files."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from raftctl.storage import side_files
 from raftctl.storage.datadir import open_directory, switch_instance
 from raftctl.storage.disk_io import Files
 from raftctl.storage.side_files import (
+    DrainMarker,
     JoinTarget,
     read_join_target,
     read_peers,
@@ -155,3 +156,12 @@ def test_join_file_with_an_instance_that_peers_would_reject_is_damaged(tmp_path)
     put(tmp_path / "join", b"tcp://h1:8089\nn\x001\n")
     with pytest.raises(DiskError):
         read_join_target(str(tmp_path))
+
+
+def test_unreadable_marker_keeps_the_node_drained(tmp_path):
+    assert not DrainMarker(str(tmp_path)).is_on
+    (tmp_path / "drained").symlink_to("drained")  # ELOOP, also for root
+    drain = DrainMarker(str(tmp_path))
+    assert drain.is_on
+    drain.set(False)
+    assert not drain.is_on and not DrainMarker(str(tmp_path)).is_on
