@@ -1,8 +1,8 @@
 """Ties Raft leadership to this host's resources (P6): takeover, switchover and resignation. Pure.
 
 `takeover.py` decides when a leader may start its resources, and `switchover.py` sequences a planned move.
-This module also passes the host's eligibility to the core (`candidacy.py`), and starts a switchover when a
-healthier host is available.
+This module also passes the host's `Eligibility` to the core, and starts a switchover when a healthier host is
+available.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import Callable
 
 from raftctl.cluster.apply import Applier
-from raftctl.cluster.candidacy import Candidacy
 from raftctl.cluster.maintenance import PauseContext, Pauses
 from raftctl.cluster.requests import ClientRequests, NodeRequest, NodeRequestHandler, NodeResponse, refuse
 from raftctl.cluster.switchover import Switchovers
@@ -21,7 +20,7 @@ from raftctl.failover.model import Eligibility, Notice, Report, State
 from raftctl.failover.notices import encode_notice
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.raft.core import Core
-from raftctl.raft.inputs import LEADER, Decision, Health, Move, Proposed, Rejected, Resigned, View
+from raftctl.raft.inputs import LEADER, Decision, EligibilityChanged, Move, Proposed, Rejected, Resigned, View
 from raftctl.raft.messages import TAKEOVER, Instance
 from raftctl.util.instants import Instant
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -33,6 +32,8 @@ RESIGN_NS = 2_000_000_000
 _SUCCESSOR_POLL_NS = 250_000_000
 # The minimum interval between such switchovers, in case one is aborted.
 _SWITCHOVER_RETRY_NS = 2_000_000_000
+
+_PENALTIES = {eligibility: penalty for penalty, eligibility in enumerate(Eligibility)}
 
 
 class FenceConfirmations(NodeRequestHandler):
@@ -49,7 +50,7 @@ class FenceConfirmations(NodeRequestHandler):
 
 
 class LeaderRole:
-    """Executes the decisions of `Takeover`, and reports this host's health to the core.
+    """Executes the decisions of `Takeover`, and reports this host's eligibility to the core.
 
     Call only within a tick. `index` and `allows_processes` are the `record` and `allows_processes` of the
     latest `TakeoverPlan`.
@@ -72,7 +73,8 @@ class LeaderRole:
     ) -> None:
         """`report` sends a stop notice to the leader of a view, or to all peers if the view is None.
 
-        See `Takeover` for `delay` and `needs_proof`, and `Candidacy` for `preempt_delay_ns`.
+        See `Takeover` for `delay` and `needs_proof`. This host may preempt a leader once it has been fully
+        eligible, in a cluster with a leader, for `preempt_delay_ns`; if that is None, it never does.
         """
         self._core = core
         self._applier = applier
@@ -84,8 +86,11 @@ class LeaderRole:
         self._takeover = Takeover(own, delay, self._name, needs_proof=needs_proof, last_ack=core.last_ack)
         self._resign_by: Instant | None = None
         self._confirmations = confirmations
-        self._candidacy = Candidacy(eligible=core.is_healthy, preempt_delay_ns=preempt_delay_ns)
-        self._health: Health | None = None  # the last value passed to the core
+        self._is_eligible_at_start = core.is_healthy  # applies until the controller's first report
+        self._is_drained = False
+        self._preempt_delay_ns = preempt_delay_ns
+        self._preempt_at: Instant | None = None
+        self._rating: EligibilityChanged | None = None  # the last value passed to the core
         self._led_term = 0  # the last term in which this process was LEADER
         self._is_pinned = False  # a pause keeps the resources here, whatever the health
         self._switchover_at: Instant | None = None
@@ -102,7 +107,7 @@ class LeaderRole:
         self._takeover.local_report = report
 
     def set_drained(self, drained: bool) -> None:
-        self._candidacy.drained = drained
+        self._is_drained = drained
 
     def receive_notice(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a stop notice from `instance` or its supervisor; may raise `ProtocolError`."""
@@ -162,27 +167,52 @@ class LeaderRole:
         self._resign_by = now
         self._is_orphaned = True
 
-    def _update_health(self, now: Instant) -> None:
-        core = self._core
-        record = self._record
-        is_incumbent = self._led_term > 0 and (
-            record.instance == self._own or (core.role == LEADER and core.term == self._led_term)
-        )
-        health = self._candidacy.health(
-            now,
-            self._takeover.local_report,
-            is_incumbent=is_incumbent,
-            has_leader=core.view().leader is not None,
-        )
+    def _update_eligibility(self, now: Instant) -> Instant | None:
+        """Tell the core whether this host may lead. Return when to call again, or None."""
+        rating = self._rate()
+        is_stable = rating.healthy and not rating.penalty and self._core.view().leader is not None
+        if not is_stable or self._preempt_delay_ns is None:
+            self._preempt_at = None
+        elif self._preempt_at is None:
+            self._preempt_at = now.plus(self._preempt_delay_ns)
+        may_preempt = self._preempt_at is not None and now.reached(self._preempt_at)
+        rating = rating._replace(preempt=may_preempt)
         # After a resume, delay any switchover until the operator has the response.
-        self._is_pinned = self._takeover.is_own(record) and (
+        self._is_pinned = self._takeover.is_own(self._record) and (
             self._pauses.is_on_or_proposed(self._pause) or (self._is_pinned and self._pauses.is_busy)
         )
         if self._is_pinned:
-            health = Health(True, "the cluster is paused, so the resources stay here")
-        if health != self._health:
-            self._health = health
-            core.step(now, health)
+            rating = EligibilityChanged(True, "the cluster is paused, so the resources stay here")
+        if rating != self._rating:
+            self._rating = rating
+            self._core.step(now, rating)
+        return None if may_preempt else self._preempt_at
+
+    def _rate(self) -> EligibilityChanged:
+        """Combine the controller's verdict with what it does not know: the drain, and who led last."""
+        report = self._takeover.local_report
+        if self._is_drained:
+            return EligibilityChanged(False, "drained by an operator")
+        if report is None:
+            return EligibilityChanged(self._is_eligible_at_start, "not checked yet")
+        eligibility = report.eligibility
+        may_lead = eligibility is not Eligibility.INELIGIBLE and (
+            self._is_incumbent or eligibility is not Eligibility.UNHEALTHY
+        )
+        return EligibilityChanged(
+            may_lead,
+            describe(report.cause) if report.cause else "eligible to lead",
+            _PENALTIES[eligibility],
+            outlook=_PENALTIES[report.outlook],
+        )
+
+    @property
+    def _is_incumbent(self) -> bool:
+        """Whether this process has been LEADER, and no other host has taken over since."""
+        core = self._core
+        return self._led_term > 0 and (
+            self._record.instance == self._own or (core.role == LEADER and core.term == self._led_term)
+        )
 
     def _switch_to_healthier_host(self, now: Instant) -> Instant | None:
         """Start a switchover if this leader is unhealthy and a better host exists. Return the next poll."""
@@ -257,8 +287,8 @@ class LeaderRole:
     def move(self, move: Move) -> None:
         """Start the switchover that the core recommends, unless one is in progress."""
         if not self._switchovers.is_busy:
-            health = self._health
-            why = health.cause if health and not health.ok else f"switchover: {move.cause}"
+            rating = self._rating
+            why = rating.cause if rating and not rating.healthy else f"switchover: {move.cause}"
             self._switchovers.request(0, move.successor, why, self._move_cause())
 
     def _move_cause(self) -> Cause | None:
@@ -269,7 +299,7 @@ class LeaderRole:
             return Cause(Reason.DISK_FULL if core.is_full else Reason.PREEMPTED)
         if self._led_term != core.term:
             return None
-        if self._candidacy.drained:
+        if self._is_drained:
             return Cause(Reason.DRAINED)
         return report.cause if report and report.cause else Cause(Reason.UNKNOWN)
 
@@ -289,7 +319,7 @@ class LeaderRole:
         if self._confirmations.queue:
             self._check_confirmations(now)
         self._advance_pauses(now)
-        self._update_health(now)
+        preempt_at = self._update_eligibility(now)
         poll_at = self._switch_to_healthier_host(now)
         if self._resign_by:
             settled = self._core.role != LEADER or self._takeover.is_settled(self._record, self._core.term)
@@ -301,7 +331,7 @@ class LeaderRole:
         for rejected in self._switchovers.advance(now, self._core, self._takeover, self._record, pause):
             self._requests.reject(rejected)
         due = self._take_over(now, yield_reason, stops=stops)
-        return min(filter(None, (due, poll_at, self._candidacy.due)), default=None)
+        return min(filter(None, (due, poll_at, preempt_at)), default=None)
 
     def _take_over(self, now: Instant, yield_reason: str, *, stops: bool) -> Instant | None:
         """Execute the current `TakeoverPlan`: update `index` and `wait`, and send any proposal or notice."""

@@ -22,7 +22,7 @@ from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.history import entries_within, was_lost
 from raftctl.observe.problems import WRITES_REFUSED, Problem, ProblemCode, ProblemReport
 from raftctl.observe.report import MemberReport, MemberRow, UnreachedPeer
-from raftctl.raft.ineligibility import Ineligibility
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import ORIGIN, Position
 from raftctl.raft.quorum import quorum_size
 from raftctl.storage.datadir_rename import move_aside_command
@@ -120,7 +120,7 @@ class ClusterFacts(NamedTuple):
         return [
             (row, report)
             for row, report in self.reports
-            if row.ineligible is not Ineligibility.WITNESS and not report.drained
+            if row.ineligible is not IneligibleReason.WITNESS and not report.drained
         ]
 
     @property
@@ -339,13 +339,13 @@ def _unreachable_leader(cluster: ClusterFacts) -> Problem | None:
 def _no_successor(cluster: ClusterFacts) -> Iterator[Problem]:
     """Yield a problem if no voter could take over, unless all the others are witnesses."""
     eligible = [row for row in cluster.voters if not row.ineligible and (row.is_leader or not row.is_down)]
-    blocked = [row for row in cluster.voters if not eligible or row.ineligible is Ineligibility.UNHEALTHY]
+    blocked = [row for row in cluster.voters if not eligible or row.ineligible is IneligibleReason.UNHEALTHY]
     if not blocked or any(not row.is_leader for row in eligible):
         return
     unhealthy = [
         row
         for row in blocked
-        if row.ineligible is Ineligibility.UNHEALTHY and (row.is_leader or not row.problem)
+        if row.ineligible is IneligibleReason.UNHEALTHY and (row.is_leader or not row.problem)
     ]
     steps = [
         *(f"raftctl undrain {row.name}" for row in unhealthy if row.report and row.report.drained),
@@ -366,7 +366,7 @@ def _no_successor(cluster: ClusterFacts) -> Iterator[Problem]:
 def _describe_ineligible(row: MemberRow) -> str:
     if row.problem and not row.is_leader:
         return "unreachable"
-    if row.ineligible is Ineligibility.WITNESS:
+    if row.ineligible is IneligibleReason.WITNESS:
         return "a witness"
     if row.report is None:
         return "drained or unhealthy"
@@ -510,7 +510,7 @@ def _unreported_stop_failure(cluster: ClusterFacts) -> Iterator[Problem]:
 def _missing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
     """Yield the hosts that lack resources. A `lead` command may start late, so only a leader needs one."""
     reports = [
-        (row, report) for row, report in cluster.reports if row.ineligible is not Ineligibility.WITNESS
+        (row, report) for row, report in cluster.reports if row.ineligible is not IneligibleReason.WITNESS
     ]
     configured = tuple(row.name for row, report in reports if report.has_leader_hook)
     waiting = tuple(row.name for row, report in reports if report.lead_commands)

@@ -17,7 +17,7 @@ from raftctl.observe import summary
 from raftctl.observe.leaderships import Tenure
 from raftctl.observe.problems import ProblemReport
 from raftctl.observe.report import MemberRow, StatusReply
-from raftctl.raft.ineligibility import Ineligibility
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util.addresses import packed, parse
 from raftctl.util.quantities import render_age
 
@@ -235,7 +235,7 @@ def _describe_member(row: MemberRow, *, has_leader: bool) -> tuple[str, str]:
         return "idle", "learner"
     label = "follower" if has_leader else "waiting for a leader"
     if row.ineligible:
-        prefix = "drained or " if row.ineligible is Ineligibility.UNHEALTHY else ""
+        prefix = "drained or " if row.ineligible is IneligibleReason.UNHEALTHY else ""
         return "idle", f"{label}, {prefix}{row.ineligible.value}"
     return "ok" if has_leader else "idle", label
 

@@ -16,7 +16,7 @@ from raftctl.failover.model import Eligibility, State
 from raftctl.ipc import LeadState
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.observe.problems import ProblemCode, ProblemReport
-from raftctl.raft.ineligibility import Ineligibility
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import Position
 from raftctl.util import codec
 from raftctl.util.addresses import parse
@@ -177,7 +177,7 @@ class MemberRow(NamedTuple):
     name: str = ""
     instance: str = ""
     role: MemberRole = MemberRole.VOTER
-    ineligible: Optional[Ineligibility] = None
+    ineligible: Optional[IneligibleReason] = None
     is_leader: bool = False
     connected: bool = False
     version: Optional[str] = None

@@ -17,7 +17,7 @@ from raftctl.raft import (
     snapshot_transfer,
 )
 from raftctl.raft.core_state import RaftState
-from raftctl.raft.ineligibility import Ineligibility
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import (
     FOLLOWER,
     LEADER,
@@ -25,7 +25,7 @@ from raftctl.raft.inputs import (
     Campaign,
     ChangeRequested,
     DiskSpace,
-    Health,
+    EligibilityChanged,
     Input,
     PeerConnected,
     PeerDisconnected,
@@ -67,7 +67,7 @@ from raftctl.raft.messages import (
     Vote,
     VoteReply,
 )
-from raftctl.raft.priority import EligibilityTable
+from raftctl.raft.priority import Ranking
 from raftctl.util.errors import require
 from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -93,8 +93,8 @@ class Core:
 
         `random` must return floats in [0, 1).
         """
-        eligibility = EligibilityTable(own, report)
-        self._state = RaftState(own, incarnation, timing, restored, now, random, eligibility)
+        ranking = Ranking(own, report)
+        self._state = RaftState(own, incarnation, timing, restored, now, random, ranking)
         self._published: tuple[object, ...] = ()  # the state at the last `Ready`, to detect changes
         self._published_lease = LONG_AGO
         if self._state.configuration.voters == (own,):
@@ -135,8 +135,8 @@ class Core:
         self._published_lease = state.lease_end
         installed = state.installed
         state.installed = None
-        move = state.eligibility.pending_move
-        state.eligibility.pending_move = None
+        move = state.ranking.pending_move
+        state.ranking.pending_move = None
         ready = Ready(
             tuple(state.messages),
             write,
@@ -279,7 +279,7 @@ class Core:
 
     def is_full_at(self, member: Instance) -> bool:
         """Return True if `member` last reported a full disk."""
-        return self._state.eligibility.of(member).full
+        return self._state.ranking.of(member).full
 
     @property
     def is_settled(self) -> bool:
@@ -317,8 +317,8 @@ class Core:
 
     @property
     def is_healthy(self) -> bool:
-        """True unless the last `Health` input reported a failure."""
-        return self._state.eligibility.own.healthy
+        """True unless the last `EligibilityChanged` input reported a failure."""
+        return self._state.ranking.own.healthy
 
     def better_successor(self, now: Instant) -> Instance | None:
         """Return the best successor that is healthier than this leader by both penalty and outlook, or None.
@@ -326,13 +326,13 @@ class Core:
         Hosts do not run their checks in step. When a shared dependency fails or recovers, their penalties
         therefore differ for a moment, but their latest runs agree (P5.6).
         """
-        own = self._state.eligibility.own
+        own = self._state.ranking.own
         return leadership_transfer.best_successor(self._state, now, below=min(own.penalty, own.outlook))
 
-    def why_ineligible(self, member: Instance) -> Ineligibility | None:
+    def why_ineligible(self, member: Instance) -> IneligibleReason | None:
         """Return why `member` could only be an interim leader, or None. Stopping members are not reported."""
         is_hung = member == self._state.own and self._state.is_hung_standby
-        return self._state.eligibility.why_interim(member) or (Ineligibility.UNHEALTHY if is_hung else None)
+        return self._state.ranking.why_interim(member) or (IneligibleReason.UNHEALTHY if is_hung else None)
 
     def why_no_transfer(self, now: Instant, to: Instance | None) -> Refusal | None:
         """Return why a transfer to `to` (None: the best voter) would be refused, or None."""
@@ -440,7 +440,7 @@ def _disk_space(state: RaftState, now: Instant, event: DiskSpace) -> None:
 def _peer_connected(state: RaftState, now: Instant, event: PeerConnected) -> None:
     known = state.incarnations.get(event.peer, 0)
     state.incarnations[event.peer] = max(known, event.incarnation)
-    state.eligibility.forget_older(event.peer, event.incarnation)
+    state.ranking.forget_older(event.peer, event.incarnation)
     leader.peer_connected(state, event.peer, event.generation, has_restarted=event.incarnation > known)
     election.peer_connected(state, now, event.peer)
     priority.peer_connected(state, now, event.peer)
@@ -499,7 +499,7 @@ _STEPS: dict[type, Callable[[RaftState, Instant, Any], object]] = {
     SnapshotGone: lambda state, now, event: snapshot_transfer.gone(state, *event),
     Bootstrapped: _bootstrapped,
     Campaign: _campaign,
-    Health: priority.set_health,
+    EligibilityChanged: priority.set_rating,
     Stopping: lambda state, now, event: priority.stop(state, now),
     Resigned: lambda state, now, event: leadership_transfer.resign(state, now, event.cause),
 }

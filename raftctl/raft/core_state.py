@@ -44,7 +44,7 @@ from raftctl.util.refusals import Refusal, RefusalReason
 
 if TYPE_CHECKING:
     from raftctl.raft.leader import PeerProgress
-    from raftctl.raft.priority import EligibilityTable
+    from raftctl.raft.priority import Ranking
     from raftctl.raft.snapshot_transfer import Partial
 
 
@@ -132,7 +132,7 @@ class RaftState:
         restored: Restored,
         now: Instant,
         random: Callable[[], float],
-        eligibility: EligibilityTable,
+        ranking: Ranking,
     ) -> None:
         self.own = own
         self.incarnation = incarnation
@@ -144,7 +144,7 @@ class RaftState:
         self.role = FOLLOWER
         self.released_term = 0
         self.leader: Instance | None = None
-        self.eligibility = eligibility
+        self.ranking = ranking
         self.connections: dict[Instance, int] = {}  # peer -> generation of our outgoing connection
         self.incarnations: dict[Instance, int] = {}  # peer -> latest incarnation seen in a handshake
         self.released: dict[tuple[Instance, int], int] = {}  # (peer, incarnation) -> released term (P4)
@@ -231,12 +231,12 @@ class RaftState:
 
     @property
     def stopping(self) -> bool:
-        return self.eligibility.own.stopping
+        return self.ranking.own.stopping
 
     @property
     def sends_reports(self) -> bool:
         """True if this node must send eligibility reports, because `DEFAULT_REPORT` may be wrong."""
-        return self.eligibility.must_report or self.hang_watch is not NO_HANG
+        return self.ranking.must_report or self.hang_watch is not NO_HANG
 
     @property
     def can_campaign(self) -> bool:

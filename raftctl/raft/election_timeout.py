@@ -32,7 +32,7 @@ def randomize(state: RaftState, now: Instant) -> None:
     low = state.timing.election_min
     high = state.timing.election_max
     rivals = [voter for voter in state.voters if voter not in (state.own, state.leader)]
-    fraction = state.eligibility.place_in_range(state.random(), rivals)
+    fraction = state.ranking.place_in_range(state.random(), rivals)
     state.election_wait = low + int(fraction * (high - low))
     state.election_drawn_at = now
     _set_deadline(state, now.plus(state.election_wait))
@@ -94,7 +94,7 @@ def campaign_by_rank(state: RaftState, now: Instant, release: Release) -> str:
         for member in state.configuration.members
         if member.voter and member.instance not in (release.instance, release.successor)
     ]
-    rank = state.eligibility.rank(survivors)
+    rank = state.ranking.rank(survivors)
     wait = rank * RANK_MS * MS + int(state.random() * 2 * MS)
     after = ""
     if state.configuration.is_voter(release.successor):
@@ -112,7 +112,7 @@ def shorten_interim_delay(state: RaftState, now: Instant) -> None:
     With two servers and a witness, only the witness can win in that case. Other voters still go first.
     """
     wait = len(state.voters) * RANK_MS * MS
-    is_waiting = state.role == FOLLOWER and state.eligibility.why_interim(state.own)
+    is_waiting = state.role == FOLLOWER and state.ranking.why_interim(state.own)
     if is_waiting and now.until(campaign_due(state)) > wait:
         _set_deadline(state, now.plus(wait - state.timing.election_max))
 
@@ -123,7 +123,7 @@ def campaign_due(state: RaftState) -> Instant:
     A node that would be an interim leader waits an extra election max, unless it is the only voter.
     """
     due = state.election_deadline
-    if state.role == FOLLOWER and state.voters != (state.own,) and state.eligibility.why_interim(state.own):
+    if state.role == FOLLOWER and state.voters != (state.own,) and state.ranking.why_interim(state.own):
         due = due.plus(state.timing.election_max)
     return later(due, state.sticky.until)
 

@@ -7,7 +7,7 @@ import enum
 from raftctl.util.refusals import RefusalReason
 
 
-class Ineligibility(str, enum.Enum):
+class IneligibleReason(str, enum.Enum):
     """Why a member should not lead. The values appear in the status report."""
 
     UNHEALTHY = "unhealthy"
@@ -19,12 +19,12 @@ class Ineligibility(str, enum.Enum):
 
     def describe(self) -> str:
         """Return a phrase that can follow the name of the member."""
-        return "is a witness" if self is Ineligibility.WITNESS else f"is {self.value}"
+        return "is a witness" if self is IneligibleReason.WITNESS else f"is {self.value}"
 
     def refusal_reason(self) -> RefusalReason:
         """Return the reason for refusing a leadership transfer to the member."""
         return {
-            Ineligibility.UNHEALTHY: RefusalReason.SUCCESSOR_INELIGIBLE,
-            Ineligibility.WITNESS: RefusalReason.SUCCESSOR_IS_WITNESS,
-            Ineligibility.STOPPING: RefusalReason.SUCCESSOR_STOPPING,
+            IneligibleReason.UNHEALTHY: RefusalReason.SUCCESSOR_INELIGIBLE,
+            IneligibleReason.WITNESS: RefusalReason.SUCCESSOR_IS_WITNESS,
+            IneligibleReason.STOPPING: RefusalReason.SUCCESSOR_STOPPING,
         }[self]

@@ -168,13 +168,13 @@ class Stopping(NamedTuple):
     """Stop reporting LEADER and stop campaigning. A leader keeps sending heartbeats until `Resigned`."""
 
 
-class Health(NamedTuple):
-    """The health of this host, from its checks or an operator. A node starts out healthy.
+class EligibilityChanged(NamedTuple):
+    """This host has a new rating as a leader, for the reason `cause`.
 
-    See `EligibilityReport` for the last three fields. If `preempt` is None, it is left unchanged.
+    The other fields replace those of its own `EligibilityReport`. If `preempt` is None, it is left unchanged.
     """
 
-    ok: bool
+    healthy: bool
     cause: str = ""
     penalty: int = 0
     preempt: bool | None = None
@@ -203,7 +203,7 @@ Input = Union[
     Bootstrapped,
     Campaign,
     Stopping,
-    Health,
+    EligibilityChanged,
     Resigned,
 ]
 

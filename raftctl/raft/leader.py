@@ -148,7 +148,7 @@ def become_leader(state: RaftState, now: Instant, votes: int) -> None:
     state.uncommitted_bytes = sum(entry.size for entry in waiting)
     # Winning proves that the previous leader's lease has expired, so a restart needs no stickiness (P2).
     state.set_hard(sticky_ns=0)
-    role = "interim leader" if state.eligibility.why_interim(state.own) else "leader"
+    role = "interim leader" if state.ranking.why_interim(state.own) else "leader"
     state.decide(
         f"votes {votes}/{total}", f"becomes {role} in term {state.term}, appends no-op {state.log.last}"
     )

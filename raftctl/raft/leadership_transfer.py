@@ -73,7 +73,7 @@ def best_successor(
     ranked = []
     min_index = state.caught_up_index if waits else state.commit_index
     for peer, progress in state.progress.items():
-        report = state.eligibility.of(peer)
+        report = state.ranking.of(peer)
         is_full = progress.room != UNLIMITED
         if (with_room and is_full) or (
             above is not None and not (report.preempt and report.priority > above)
@@ -102,7 +102,7 @@ def why_no_successor(state: RaftState, now: Instant, peer: Instance) -> Refusal 
     last_ack = progress.last_ack if progress.has_replied else None
     if last_ack is None or now.reached(last_ack.plus(state.timing.election_min)):
         return Refusal(RefusalReason.SUCCESSOR_UNRESPONSIVE, name)
-    ineligible = state.eligibility.why_ineligible(peer)
+    ineligible = state.ranking.why_ineligible(peer)
     return Refusal(ineligible.refusal_reason(), name) if ineligible else None
 
 
@@ -234,7 +234,7 @@ def _why_not_lead(state: RaftState, now: Instant, message: TimeoutNow) -> str:
         return f"is in term {state.term}"
     if not state.is_voter or state.is_removed:
         return "is not a voter"
-    ineligible = state.eligibility.why_ineligible(state.own)
+    ineligible = state.ranking.why_ineligible(state.own)
     if ineligible:
         return ineligible.describe()
     if state.is_installing:

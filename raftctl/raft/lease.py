@@ -62,7 +62,7 @@ def is_held(state: RaftState, now: Instant) -> bool:
 
 
 def may_report_leader(state: RaftState) -> bool:
-    return state.role == LEADER and not state.eligibility.why_ineligible(state.own)
+    return state.role == LEADER and not state.ranking.why_ineligible(state.own)
 
 
 def update_status(state: RaftState, now: Instant) -> None:
@@ -71,7 +71,7 @@ def update_status(state: RaftState, now: Instant) -> None:
     if reports and not state.reports_leader:
         state.decide(f"lease acquired for {now.left_within(state.lease_end) // MS} ms", "reports LEADER")
     elif state.reports_leader and not reports:
-        reason = state.eligibility.why_ineligible(state.own)
+        reason = state.ranking.why_ineligible(state.own)
         if reason:
             state.decide(f"this node {reason.describe()}", "reports CANDIDATE")
         else:

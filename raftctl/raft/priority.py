@@ -20,8 +20,8 @@ from typing import Any
 from raftctl.raft import disk_health, leadership_transfer, lease
 from raftctl.raft.configuration import Member
 from raftctl.raft.core_state import RaftState
-from raftctl.raft.ineligibility import Ineligibility
-from raftctl.raft.inputs import FOLLOWER, LEADER, Health, Move
+from raftctl.raft.ineligibility import IneligibleReason
+from raftctl.raft.inputs import FOLLOWER, LEADER, EligibilityChanged, Move
 from raftctl.raft.messages import DEFAULT_REPORT, UNLIMITED, EligibilityReport, Instance
 from raftctl.util.instants import Instant
 
@@ -30,8 +30,8 @@ from raftctl.util.instants import Instant
 MIN_TENURE = 5
 
 
-class EligibilityTable:
-    """The eligibility reports of this node and its peers.
+class Ranking:
+    """Ranks this node and its peers as leaders, by their latest `EligibilityReport`.
 
     `sent_at` is when this node last broadcast its report. `pending_move` is the value for the next
     `Ready.move`, and `next_move` is the earliest time for another one.
@@ -95,16 +95,16 @@ class EligibilityTable:
         ranked = [member.instance for member in sorted(voters, key=order)]
         return ranked.index(self.own_instance) if self.own_instance in ranked else len(ranked)
 
-    def why_ineligible(self, member: Instance) -> Ineligibility | None:
+    def why_ineligible(self, member: Instance) -> IneligibleReason | None:
         """Return why `member` should not lead, or None if it is eligible."""
-        return Ineligibility.STOPPING if self.of(member).stopping else self.why_interim(member)
+        return IneligibleReason.STOPPING if self.of(member).stopping else self.why_interim(member)
 
-    def why_interim(self, member: Instance) -> Ineligibility | None:
+    def why_interim(self, member: Instance) -> IneligibleReason | None:
         """Return why `member` could only be an interim leader, or None."""
         report = self.of(member)
         if not report.priority:
-            return Ineligibility.WITNESS
-        return None if report.healthy else Ineligibility.UNHEALTHY
+            return IneligibleReason.WITNESS
+        return None if report.healthy else IneligibleReason.UNHEALTHY
 
     def update(self, peer: Instance, report: EligibilityReport) -> bool:
         """Store the report of `peer`. Return True if it changed."""
@@ -118,19 +118,23 @@ class EligibilityTable:
             self._peers.pop(peer, None)
 
 
-def set_health(state: RaftState, now: Instant, event: Health) -> None:
-    """Record this host's health, as reported by its check or an operator."""
-    ok, cause, penalty, preempt, outlook = event
-    before = state.eligibility.own
-    if not state.eligibility.change(
-        healthy=ok, penalty=penalty, outlook=outlook, preempt=before.preempt if preempt is None else preempt
+def set_rating(state: RaftState, now: Instant, event: EligibilityChanged) -> None:
+    """Update this node's report, and broadcast it if it has changed."""
+    healthy, cause, penalty, preempt, outlook = event
+    before = state.ranking.own
+    if not state.ranking.change(
+        healthy=healthy,
+        penalty=penalty,
+        outlook=outlook,
+        preempt=before.preempt if preempt is None else preempt,
     ):
         return
-    if ok != before.healthy:
-        state.eligibility.next_move = None
+    if healthy != before.healthy:
+        state.ranking.next_move = None
         effect = "may lead, but other hosts are preferred" if penalty else "becomes eligible"
         state.decide(
-            cause or ("check passed" if ok else "check failed"), effect if ok else "becomes ineligible"
+            cause or ("check passed" if healthy else "check failed"),
+            effect if healthy else "becomes ineligible",
         )
     broadcast_report(state, now)
     if state.role == LEADER:
@@ -154,13 +158,13 @@ def disk_hangs(state: RaftState, now: Instant, cause: str) -> None:
 
 def update_disk_space(state: RaftState, now: Instant) -> None:
     """Notify all peers when the disk becomes full or has room again."""
-    if state.eligibility.change(full=state.room != UNLIMITED):
+    if state.ranking.change(full=state.room != UNLIMITED):
         broadcast_report(state, now)
 
 
 def stop(state: RaftState, now: Instant) -> None:
     """Stop reporting LEADER and stop campaigning. A leader keeps sending heartbeats until it resigns."""
-    state.eligibility.change(stopping=True)
+    state.ranking.change(stopping=True)
     broadcast_report(state, now)
     leadership_transfer.abort_for_stop(state)
     lease.update_status(state, now)
@@ -170,7 +174,7 @@ def receive_report(state: RaftState, now: Instant, peer: Instance, message: Elig
     """Store the report of `peer`, unless it is from a non-member or an earlier incarnation."""
     if state.configuration.find(peer) is None or message.incarnation < state.incarnations.get(peer, 0):
         return
-    if state.eligibility.update(peer, message) and state.role == LEADER:
+    if state.ranking.update(peer, message) and state.role == LEADER:
         recommend_transfer(state, now)
 
 
@@ -181,7 +185,7 @@ def peer_connected(state: RaftState, now: Instant, peer: Instance) -> None:
 
 
 def _send_report(state: RaftState, now: Instant, peer: Instance) -> None:
-    own = state.eligibility.own
+    own = state.ranking.own
     may_preempt = now.reached(state.hang_watch.reset_at)
     state.send_now(
         peer,
@@ -195,17 +199,17 @@ def _send_report(state: RaftState, now: Instant, peer: Instance) -> None:
 
 def broadcast_report(state: RaftState, now: Instant) -> None:
     """Send this node's report to all peers."""
-    state.eligibility.sent_at = now
+    state.ranking.sent_at = now
     for peer in state.peers:
         _send_report(state, now, peer)
 
 
 def repeat_report(state: RaftState, now: Instant) -> None:
     """Broadcast the report again every election max, in case one was lost or reordered."""
-    eligibility = state.eligibility
+    ranking = state.ranking
     if not state.sends_reports:
         return
-    if eligibility.sent_at is None or now.reached(eligibility.sent_at.plus(state.timing.election_max)):
+    if ranking.sent_at is None or now.reached(ranking.sent_at.plus(state.timing.election_max)):
         broadcast_report(state, now)
 
 
@@ -216,19 +220,19 @@ def recommend_transfer(state: RaftState, now: Instant) -> None:
     """
     if state.transfer or state.stopping or state.commit_index < state.term_start:
         return
-    eligibility = state.eligibility
-    if eligibility.next_move and not now.reached(eligibility.next_move):
+    ranking = state.ranking
+    if ranking.next_move and not now.reached(ranking.next_move):
         return
-    reason = eligibility.why_interim(state.own)
+    reason = ranking.why_interim(state.own)
     move = _move_to_eligible(state, now, reason) if reason else _move_to_preferred(state, now)
     if move is None:
         return
     backoff = 1 if reason else MIN_TENURE
-    eligibility.next_move = now.plus(backoff * state.timing.election_max)  # in case this transfer fails
-    eligibility.pending_move = move
+    ranking.next_move = now.plus(backoff * state.timing.election_max)  # in case this transfer fails
+    ranking.pending_move = move
 
 
-def _move_to_eligible(state: RaftState, now: Instant, reason: Ineligibility) -> Move | None:
+def _move_to_eligible(state: RaftState, now: Instant, reason: IneligibleReason) -> Move | None:
     successor = leadership_transfer.best_successor(state, now)
     return Move(successor, f"this node {reason.describe()}") if successor else None
 
@@ -241,11 +245,11 @@ def _move_to_preferred(state: RaftState, now: Instant) -> Move | None:
         successor = leadership_transfer.best_successor(state, now, with_room=True)
         if successor:
             return Move(successor, "disk is full")
-    if state.eligibility.has_no_reports:
+    if state.ranking.has_no_reports:
         return None
     successor = leadership_transfer.best_successor(
-        state, now, with_room=True, above=state.eligibility.own.priority
+        state, now, with_room=True, above=state.ranking.own.priority
     )
     if successor is None:
         return None
-    return Move(successor, f"{state.name(successor)} has priority {state.eligibility.of(successor).priority}")
+    return Move(successor, f"{state.name(successor)} has priority {state.ranking.of(successor).priority}")

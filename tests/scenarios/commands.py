@@ -9,7 +9,7 @@ from raftctl.raft import messages
 from raftctl.raft.configuration import Configuration, Member, encode
 from raftctl.raft.inputs import (
     ChangeRequested,
-    Health,
+    EligibilityChanged,
     Proposed,
     ReadRequested,
     Received,
@@ -291,7 +291,7 @@ def resign(world: World, args: Args) -> None:
 
 def health(world: World, args: Args) -> None:
     for name in args[1:]:
-        running(world, name).deliver(Health({"ok": True, "bad": False}[args[0]]))
+        running(world, name).deliver(EligibilityChanged({"ok": True, "bad": False}[args[0]]))
 
 
 def pause(world: World, args: Args) -> None:

@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING, Callable, TypeVar
 from raftctl.raft import snapshot_transfer
 from raftctl.raft.configuration import Configuration, decode
 from raftctl.raft.core import Core
-from raftctl.raft.inputs import Health, Input, Ready, Restored, SnapshotTaken, TimerFired, Transfer, View
+from raftctl.raft.inputs import (
+    EligibilityChanged,
+    Input,
+    Ready,
+    Restored,
+    SnapshotTaken,
+    TimerFired,
+    Transfer,
+    View,
+)
 from raftctl.raft.messages import COMMAND, NOOP, EligibilityReport, Entry, Release, SnapshotMark
 from raftctl.util.instants import Instant
 from scenarios.clock import Clock
@@ -109,8 +118,8 @@ class Node:
         for event in inputs:
             self._guarded(lambda event=event: core.step(self.now, event))
             self.world.invariants.stepped(self)
-            if isinstance(event, Health):
-                self.healthy = event.ok
+            if isinstance(event, EligibilityChanged):
+                self.healthy = event.healthy
         self._carry_out(self._guarded(lambda: core.ready(self.now)))
 
     def _guarded(self, act: Callable[[], T]) -> T:

@@ -415,7 +415,7 @@ class Process(Ports):
         """The health last reported to the core. A failing leader reports only after stopping its resources
         (P6).
         """
-        return self.machine.core._state.eligibility.own.healthy
+        return self.machine.core._state.ranking.own.healthy
 
     def _resign(self) -> None:
         self.machine.resign(self.now)

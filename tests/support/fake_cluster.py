@@ -99,6 +99,7 @@ class Host(Ports):
             TAKEOVER_DELAY_NS,
             STORE_LIMIT,
             self.world.needs_proof,
+            self.world.preempt_delay_ns,
             log_bytes=self.world.log_bytes,
             compare_every_ns=self.world.compare_every,
         )
@@ -247,11 +248,12 @@ class Host(Ports):
 
 
 class World:
-    def __init__(self, *, needs_proof: bool = False) -> None:
+    def __init__(self, *, needs_proof: bool = False, preempt_delay_ns: int | None = None) -> None:
         self.now_ms = 1000
         self.generation = 0
         self._count = 0
         self.needs_proof = needs_proof
+        self.preempt_delay_ns = preempt_delay_ns
         self.nodes: dict[str, Host] = {}
         self.unreachable: set = set()  # addresses that cannot be dialed
         self.log_bytes = LOG_BYTES

@@ -11,8 +11,8 @@ from support.reports import RUNNING, STOPPED, report
 class ThreeNodes:
     """Three nodes with an elected leader. If `hooked`, their supervisors report having resources."""
 
-    def __init__(self, *, hooked=True, needs_proof=False):
-        self.world = World(needs_proof=needs_proof)
+    def __init__(self, *, hooked=True, needs_proof=False, preempt_delay_ns=None):
+        self.world = World(needs_proof=needs_proof, preempt_delay_ns=preempt_delay_ns)
         for port in (1, 2, 3):
             self.world.add(port, (1, 2, 3))
         self.world.run(1500)

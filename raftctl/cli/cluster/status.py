@@ -19,7 +19,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.observe import summary
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.observe.report import CheckSummary, HookRow, LeadRow, MemberRow, StatusReply
-from raftctl.raft.ineligibility import Ineligibility
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util import clock, codec
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import RaftctlError, UsageError
@@ -168,7 +168,7 @@ def _table(status: StatusReply, *, verbose: bool) -> list[str]:
     rows = [["", "NAME", "ADDRESS", "ROLE", "VERSION", "BEHIND", "CONTACT", "INDEX", "FLAGS"]]
     for member in status.members:
         contact = "this node" if member.address == status.state.address else _last_contact(member)
-        is_witness = member.is_voter and member.ineligible is Ineligibility.WITNESS
+        is_witness = member.is_voter and member.ineligible is IneligibleReason.WITNESS
         role = "witness" if is_witness else member.role.value
         rows.append(
             [
@@ -200,7 +200,7 @@ def _flags(member: MemberRow) -> Iterator[str]:
     report = member.report
     if report and report.drained:
         yield "drained"
-    elif member.ineligible is Ineligibility.UNHEALTHY or (member.ineligible and not member.is_voter):
+    elif member.ineligible is IneligibleReason.UNHEALTHY or (member.ineligible and not member.is_voter):
         yield member.ineligible.value
     if member.disk_full:
         yield "disk full"

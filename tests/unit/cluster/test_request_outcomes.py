@@ -280,7 +280,7 @@ def test_transfer_fails_if_leadership_returns_to_the_same_host(tmp_path):
     former = three.leader
     world = three.world
     witness = next(node for node in world.nodes.values() if node is not former)
-    witness.replica.core._state.eligibility.change(priority=0)
+    witness.replica.core._state.ranking.change(priority=0)
     witness.tick()
     world.run(1500)
     token = three.submit(RequestKind.TRANSFER)

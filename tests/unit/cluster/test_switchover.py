@@ -364,7 +364,7 @@ def test_1_8_drained_leader_without_a_successor_is_an_interim_leader(three):
 def prefer(three, **eligibility):
     """Give a follower a higher priority and let it preempt; return it."""
     other = next(node for node in three.world.nodes.values() if node is not three.leader)
-    other.replica.core._state.eligibility.change(priority=200, preempt=True, **eligibility)
+    other.replica.core._state.ranking.change(priority=200, preempt=True, **eligibility)
     other.tick()
     return other
 

@@ -19,7 +19,7 @@ from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.diagnosis import connection_code, diagnose
 from raftctl.observe.problems import ProblemCode as Code
 from raftctl.observe.report import ConfiguredResources, LeadRow, MemberRole
-from raftctl.raft.ineligibility import Ineligibility
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import Position
 from raftctl.storage.datadir_rename import move_aside_command
 from raftctl.util.addresses import parse
@@ -28,8 +28,8 @@ from raftctl.util.quantities import SECOND
 
 H1, H2, H3 = map(address, ("h1", "h2", "h3"))
 LEADERLESS = node_status(leader_address=None)
-UNHEALTHY = Ineligibility.UNHEALTHY
-WITNESS = Ineligibility.WITNESS
+UNHEALTHY = IneligibleReason.UNHEALTHY
+WITNESS = IneligibleReason.WITNESS
 REFUSED = ConnectionStatus(None, "connection refused", 0, failure=DialFailure.CONNECTION_REFUSED)
 
 

@@ -10,7 +10,7 @@ from support.facts import address, row
 from raftctl.observe.doctor import examine, to_finding
 from raftctl.observe.problems import Problem, ProblemCode, Severity
 from raftctl.observe.report import StateReply, StatusReply
-from raftctl.raft.ineligibility import Ineligibility
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util import codec
 
 NOW_S = 1_800_000_000.0
@@ -157,7 +157,7 @@ def test_some_changes_need_svcinstall(key, needs_install):
 
 
 def test_a_witness_may_have_other_scripts():
-    rows = row("h1"), row("h2"), row("h3", ineligible=Ineligibility.WITNESS)
+    rows = row("h1"), row("h2"), row("h3", ineligible=IneligibleReason.WITNESS)
     assert codes(rows, h3=report(host={"contents": {'"leader"': "other"}})) == []
 
 

@@ -16,7 +16,15 @@ from raftctl.kv.takeover_record import Pause
 from raftctl.observe import history as history_module
 from raftctl.observe.history import History
 from raftctl.raft.configuration import Configuration, Member
-from raftctl.raft.inputs import LEADER, PRE_CANDIDATE, Decision, Health, Resigned, Stopping, Transfer
+from raftctl.raft.inputs import (
+    LEADER,
+    PRE_CANDIDATE,
+    Decision,
+    EligibilityChanged,
+    Resigned,
+    Stopping,
+    Transfer,
+)
 from raftctl.raft.messages import Release
 from raftctl.raft.wire_format import encode_message
 from raftctl.util import clock
@@ -145,7 +153,7 @@ def test_only_a_graceful_stop_without_a_successor_releases_the_term(world, sende
     leader, *others = sorted(world.nodes.values(), key=lambda node: node.state != "LEADER")
     term = leader.published.view.term
     for node in others:
-        node.replica.core.step(world.instant, Health(False, ""))
+        node.replica.core.step(world.instant, EligibilityChanged(False, ""))
         node.tick()
     world.run(50)
     if sender == PEER:

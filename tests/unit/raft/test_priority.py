@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.raft_node import MS, Node, ack, follower, leader  # noqa: F401  (fixtures)
 
-from raftctl.raft.ineligibility import Ineligibility
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import (
     CANDIDATE,
     FOLLOWER,
@@ -13,7 +13,7 @@ from raftctl.raft.inputs import (
     PRE_CANDIDATE,
     Campaign,
     DiskSpace,
-    Health,
+    EligibilityChanged,
     PeerConnected,
     Proposed,
     Received,
@@ -35,7 +35,7 @@ from raftctl.raft.messages import (
     Vote,
     VoteReply,
 )
-from raftctl.raft.priority import EligibilityTable
+from raftctl.raft.priority import Ranking
 from raftctl.util.instants import Instant
 
 
@@ -45,7 +45,7 @@ def reports(peer, *fields, **more):
 
 
 def table_of(own, **peers):
-    table = EligibilityTable("n1", EligibilityReport(own))
+    table = Ranking("n1", EligibilityReport(own))
     for peer, report in peers.items():
         table.update(peer, report)
     return table
@@ -57,9 +57,9 @@ def test_ineligibility_reasons():
     )
     assert [table.why_ineligible(member) for member in ("n1", "n2", "n3", "n4")] == [
         None,
-        Ineligibility.WITNESS,
-        Ineligibility.UNHEALTHY,
-        Ineligibility.STOPPING,
+        IneligibleReason.WITNESS,
+        IneligibleReason.UNHEALTHY,
+        IneligibleReason.STOPPING,
     ]
     assert table.why_interim("n4") is None
 
@@ -104,21 +104,21 @@ def test_a_node_with_the_default_report_sends_none(leader):
 def test_a_change_is_broadcast_immediately_and_repeated_every_election_max(follower):
     bad = EligibilityReport(healthy=False, incarnation=1)
     good = EligibilityReport(incarnation=1)
-    follower.give(Health(False), Health(False))
+    follower.give(EligibilityChanged(False), EligibilityChanged(False))
     assert follower.taken(EligibilityReport) == [("n1", bad), ("n3", bad)]
     for ms in (100, 999, 1000, 1100, 2000):
         heartbeat = Append(2, 1, 500 * MS, 2, Position(2, 2), 2, ())
         follower.at(ms).give(Received("n1", 1, heartbeat))
         expected = [("n1", bad), ("n3", bad)] if ms in (1000, 2000) else []
         assert follower.taken(EligibilityReport) == expected, ms
-    follower.give(Health(True))
+    follower.give(EligibilityChanged(True))
     assert follower.taken(EligibilityReport) == [("n1", good), ("n3", good)]
     follower.at(3100).give(Received("n1", 1, Append(2, 1, 500 * MS, 3, Position(2, 2), 2, ())))
     assert follower.taken(EligibilityReport) == [("n1", good), ("n3", good)]
 
 
 def test_a_new_connection_gets_the_report(follower):
-    follower.give(Health(False))
+    follower.give(EligibilityChanged(False))
     follower.sent.clear()
     follower.give(PeerConnected("n3", 2, 1))
     assert follower.taken(EligibilityReport) == [("n3", EligibilityReport(healthy=False, incarnation=1))]
@@ -137,13 +137,13 @@ def test_only_a_later_incarnation_resets_the_report(leader):
         PeerConnected("n2", 2, 1),
         PeerConnected("n3", 2, 2),
         Received("n3", 2, AppendReply(2, 2, 1, True, 2, ORIGIN)),
-        Health(False),
+        EligibilityChanged(False),
     )
     assert [peer for peer, _ in leader.taken(TimeoutNow)] == ["n3"]
 
 
 def test_a_move_is_recommended_once_and_only_while_leading(leader):
-    leader.core.step(leader.now, Health(False))
+    leader.core.step(leader.now, EligibilityChanged(False))
     move = leader.core.ready(leader.now).move
     assert (move.successor, move.cause) == ("n2", "this node is unhealthy") and leader.core.ready(
         leader.now
@@ -158,25 +158,25 @@ def test_a_move_is_recommended_once_and_only_while_leading(leader):
 
 def test_a_report_from_an_earlier_incarnation_is_ignored(leader):
     leader.give(PeerConnected("n2", 2, 2), reports("n2", 0))
-    assert leader.core._state.eligibility.of("n2") == EligibilityReport()
+    assert leader.core._state.ranking.of("n2") == EligibilityReport()
     report = EligibilityReport(0, incarnation=3)
     leader.give(Received("n2", 1, report), PeerConnected("n2", 3, 3))  # before our handshake
-    assert leader.core._state.eligibility.of("n2") == report
+    assert leader.core._state.ranking.of("n2") == report
 
 
 def test_a_report_from_a_non_member_is_ignored(leader):
     leader.give(reports("n9", 0))
-    assert leader.core._state.eligibility.of("n9") == EligibilityReport()
+    assert leader.core._state.ranking.of("n9") == EligibilityReport()
 
 
 def test_an_unhealthy_leader_transfers_to_a_healthy_voter(leader):
-    leader.give(reports("n2", healthy=False), Health(False))
+    leader.give(reports("n2", healthy=False), EligibilityChanged(False))
     assert not leader.is_leased and leader.role == FOLLOWER
     assert leader.taken(TimeoutNow) == [("n3", TimeoutNow(Release("n1", 1, 2, "n3"), Position(2, 2)))]
 
 
 def test_an_interim_leader_accepts_writes_until_a_voter_is_healthy(leader):
-    leader.give(reports("n2", 0), reports("n3", healthy=False), Health(False))
+    leader.give(reports("n2", 0), reports("n3", healthy=False), EligibilityChanged(False))
     assert leader.role == LEADER and not leader.is_leased
     leader.give(Proposed(1, COMMAND, b"x"), ack("n2", 3), ack("n3", 3))
     assert leader.core.view().commit_index == 3 and not leader.is_leased
@@ -185,14 +185,14 @@ def test_an_interim_leader_accepts_writes_until_a_voter_is_healthy(leader):
 
 
 def test_an_interim_leader_waits_for_its_successor_to_catch_up(leader):
-    leader.give(reports("n3", 0), Proposed(1, COMMAND, b"x"), ack("n3", 3), Health(False))
+    leader.give(reports("n3", 0), Proposed(1, COMMAND, b"x"), ack("n3", 3), EligibilityChanged(False))
     assert leader.role == LEADER and leader.taken((TimeoutNow, Release)) == []
     leader.give(ack("n2", 3)).at(100).give(TimerFired())
     assert [peer for peer, _ in leader.taken(TimeoutNow)] == ["n2"]
 
 
 def test_an_interim_leader_retries_every_election_max(leader):
-    leader.give(reports("n3", 0), Proposed(1, COMMAND, b"x"), Health(False))
+    leader.give(reports("n3", 0), Proposed(1, COMMAND, b"x"), EligibilityChanged(False))
     tries = []
     for ms in range(0, 2000, 100):  # no peer receives the entry
         leader.at(ms).give(TimerFired(), ack("n2", 2, ms // 100), ack("n3", 2, ms // 100))
@@ -201,15 +201,15 @@ def test_an_interim_leader_retries_every_election_max(leader):
 
 
 def test_a_recovered_leader_reports_leader_in_the_same_term(leader):
-    leader.give(reports("n2", 0), reports("n3", 0), Health(False))
+    leader.give(reports("n2", 0), reports("n3", 0), EligibilityChanged(False))
     assert not leader.is_leased
-    leader.give(Health(True))
+    leader.give(EligibilityChanged(True))
     assert leader.is_leased and leader.core.view().term == 2
 
 
 def test_an_unhealthy_node_campaigns_one_election_max_later(follower):
     assert follower.core.ready(follower.now).deadline == Instant(500 * MS, 500 * MS)
-    follower.give(Health(False))
+    follower.give(EligibilityChanged(False))
     follower.at(500)
     assert follower.core.ready(follower.now).deadline == Instant(1500 * MS, 1500 * MS)
     follower.at(1500).give(TimerFired())
@@ -222,8 +222,8 @@ def test_an_unhealthy_node_campaigns_one_election_max_later(follower):
 
 def test_flapping_health_does_not_postpone_a_campaign(follower):
     for ms in range(0, 1000, 50):
-        follower.at(ms).give(Health(ms % 100 == 0))
-    follower.at(1000).give(Health(True), TimerFired())
+        follower.at(ms).give(EligibilityChanged(ms % 100 == 0))
+    follower.at(1000).give(EligibilityChanged(True), TimerFired())
     follower.at(1100).give(TimerFired())  # a late timer waits one more heartbeat
     assert follower.role == PRE_CANDIDATE
 

@@ -6,11 +6,10 @@ import pytest
 from support.reports import CRASH, FAILED_CHECK, RUNNING, STOP_FAILED, STOPPED, report
 from support.three_nodes import ThreeNodes
 
-from raftctl.cluster.candidacy import Candidacy
 from raftctl.cluster.requests import RequestKind
 from raftctl.failover.model import Eligibility, Notice
 from raftctl.failover.notices import encode_notice
-from raftctl.util.instants import Instant
+from raftctl.util.quantities import MILLISECOND
 
 UNHEALTHY = {"eligibility": Eligibility.UNHEALTHY, "outlook": Eligibility.UNHEALTHY, "cause": FAILED_CHECK}
 DEGRADED = {"eligibility": Eligibility.DEGRADED, "outlook": Eligibility.DEGRADED, "cause": FAILED_CHECK}
@@ -110,15 +109,18 @@ def test_p5_a_host_that_failed_earlier_is_the_last_choice(three, better):
 
 
 def test_p5_a_preferred_host_preempts_only_after_it_has_been_healthy_for_the_delay():
-    candidacy = Candidacy(eligible=True, preempt_delay_ns=30)
+    three = ThreeNodes(preempt_delay_ns=3000 * MILLISECOND)
+    standby = three.others[0]
 
-    def preempts(ns, **rating):
-        return candidacy.health(
-            Instant(ns, ns), report(STOPPED, **rating), is_incumbent=False, has_leader=True
-        ).preempt
+    def preempts_after(ms):
+        three.world.run(ms)
+        return three.leader.replica.core._state.ranking.of(standby.instance).preempt
 
-    assert [preempts(100), preempts(129), preempts(130)] == [False, False, True]
-    assert [preempts(140, **DEGRADED), preempts(150), preempts(179), preempts(180)] == [False] * 3 + [True]
+    assert [preempts_after(0), preempts_after(3000)] == [False, True]
+    three.report(standby, STOPPED, **DEGRADED)
+    assert not preempts_after(4250)
+    three.report(standby, STOPPED)
+    assert [preempts_after(2990), preempts_after(30)] == [False, True]
 
 
 # --- a failed stop
