@@ -9,7 +9,7 @@ inputs and then calls `Node.tick`. The parts are:
     leadership    promotion, demotion and takeover
     peers         connections, and which peers to trust and dial
     formation     bootstrapping or joining a cluster
-    upkeep        snapshots, consistency checks and replication lag
+    comparison    consistency checks between the members' stores
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftctl.cluster.admission import Memory, PeerRefusalCode
 from raftctl.cluster.apply import Applier
 from raftctl.cluster.bootstrap import Bootstrap, Reconnect
 from raftctl.cluster.bootstrap_status import BootstrapRefusal
-from raftctl.cluster.consistency import Digest
+from raftctl.cluster.consistency import Digest, StoreComparison
 from raftctl.cluster.format_upgrade import Upgrades
 from raftctl.cluster.formation import ClusterFormation
 from raftctl.cluster.hello import (
@@ -46,6 +46,7 @@ from raftctl.cluster.merge import Applicant, check_join
 from raftctl.cluster.peers import Peers
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
 from raftctl.cluster.records import encode_record
+from raftctl.cluster.replication_lag import ReplicationLag
 from raftctl.cluster.requests import (
     READS_AND_WRITES,
     ClientRequests,
@@ -55,17 +56,17 @@ from raftctl.cluster.requests import (
     RequestKind,
 )
 from raftctl.cluster.switchover import Switchovers
-from raftctl.cluster.upkeep import Upkeep
 from raftctl.cluster.validation import REPLIES, check_against, read_raft_message
 from raftctl.cluster.visible_state import STARTING, NodeStatus
 from raftctl.failover.model import Report
+from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.kv.state_machine import Store
 from raftctl.raft import inputs
 from raftctl.raft.configuration import Member
 from raftctl.raft.core import Core
-from raftctl.raft.inputs import FOLLOWER, LEADER, Decision
-from raftctl.raft.messages import Instance, Release, Write
+from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
+from raftctl.raft.messages import COMPARISON, Install, Instance, Release, SnapshotMark, Write
 from raftctl.util.addresses import Address, parse
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
@@ -156,10 +157,12 @@ class Node:
             transport.announce,
             lambda: self.leadership.step_down_cause(stops=self._stopping),
         )
-        self.upkeep = Upkeep(own, core, self.applier, self.peers, ports, settings.compare_every_ns)
+        self.comparison = StoreComparison(own, transport.to_all, settings.compare_every_ns)
+        self._lag = ReplicationLag()
         self.formation = ClusterFormation(identity, cluster_id, bootstrap, core, self.peers, ports)
 
         self.durable = core.durable  # what a hello may report (P7); other threads read it
+        self._level = FIRST_LEVEL  # the highest format level that this process has recorded on disk
         self._stopping = False
         self._decisions: list[Decision] = []  # not published yet
         self._last_decision = STARTING
@@ -182,7 +185,7 @@ class Node:
         if self.formation.protocol:
             self.formation.protocol.connected(now.boot, peer, hello)
         self._member_changes.connected()
-        if digest := self.upkeep.comparison.own_frame:
+        if digest := self.comparison.own_frame:
             self.peers.transport.to(peer, *digest, urgent=False)
         change = self._leader_changes.current(self.core.view())
         if change and self.core.role == LEADER:
@@ -294,7 +297,7 @@ class Node:
             self.peers.clusters.receive(hello, body)
         elif kind == STORE_DIGEST:
             if self.cluster_id and hello.release == __version__ and self._is_of_this_cluster(hello):
-                self.upkeep.comparison.observe(hello.instance, body)
+                self.comparison.observe(hello.instance, body)
         elif kind == STEP_DOWN:
             change = decode_change(body)
             if self._is_of_this_cluster(hello):
@@ -326,10 +329,23 @@ class Node:
             self._must_reconcile = True
             self.formation.first_entry_persisted()
 
+    def snapshot_taken(self, now: Instant, mark: SnapshotMark | None) -> None:
+        """Handle the result of `Ports.take_snapshot`. `mark` is None if the disk had no room."""
+        self.applier.snapshots.end(succeeded=mark is not None)
+        if mark:
+            self.core.step(now, inputs.SnapshotTaken(mark))
+
+    def chunk_read(self, now: Instant, peer: Instance, wanted: Install, data: bytes | None) -> None:
+        """Send the result of `Ports.read_chunk`. `data` is None if the snapshot is gone."""
+        if data is None:
+            self.core.step(now, inputs.SnapshotGone(peer, wanted.mark))
+        elif (self.core.role, self.core.term) == (LEADER, wanted.term):
+            self.peers.transport.raft(peer, wanted._replace(data=data))
+
     def digested(self, digest: Digest) -> None:
         """Handle the result of `Ports.digest`."""
         self._must_reconcile = True
-        self.upkeep.comparison.digested(digest)
+        self.comparison.digested(digest)
 
     def submit(self, now: Instant, request: NodeRequest) -> None:
         """Accept a request from a local client. The response goes to `Ports.respond`."""
@@ -482,11 +498,12 @@ class Node:
             view = view._replace(role=FOLLOWER, leader=None)
         self.requests.observe_leader(now, view, peers.transport.leader_address(view))
         self._advance_membership(now)
-        level = self.applier.store.level
-        self._upgrades.advance(now, level, self.requests)
-        self.upkeep.record_level(level)
+        self._advance_format_level(now)
         leadership_due = self._advance_leadership(now)
-        self._decisions += self.upkeep.advance(now, view)
+        if snapshot := self.applier.take_snapshot(now):
+            self.ports.take_snapshot(*snapshot)
+        self._decisions += self._compare_stores(now)
+        self._measure_lag(now, view)
         self._memory_is_due = True
         self._flush(now)
         self._update_peers(now)
@@ -518,6 +535,12 @@ class Node:
         for frame in self._member_changes.advance(now, self.cluster_id, self.formation.first_configuration):
             self.peers.transport.to(*frame)
 
+    def _advance_format_level(self, now: Instant) -> None:
+        level = self.applier.store.level
+        self._upgrades.advance(now, level, self.requests)
+        if level > self._level and self.ports.adopt_level(level):
+            self._level = level
+
     def _advance_leadership(self, now: Instant) -> Instant | None:
         previous_wait = self.leadership.wait
         peers = self.peers
@@ -529,6 +552,35 @@ class Node:
         )
         self._decisions += self.leadership.decisions(previous_wait)
         return due
+
+    def _compare_stores(self, now: Instant) -> tuple[Decision, ...]:
+        """Compare the members' stores, and abort if a majority disagrees with this one (P1.6)."""
+        comparison = self.comparison
+        if comparison.is_due(now, leads=self.core.role == LEADER):
+            self.core.step(now, inputs.Proposed(0, COMPARISON, b""))
+        compared = None if comparison.is_busy else self.applier.take_compared()
+        if compared:
+            comparison.start(now)
+            self.ports.digest(*compared)
+        configuration = self.core.configuration
+        connected = [peer.hello.instance for peer in self.peers.reached.values()]
+        if not comparison.check(configuration, connected):
+            return ()
+        exit_reason = comparison.exit_reason(configuration)
+        if exit_reason:
+            self.ports.abort(exit_reason)
+        return comparison.decisions(configuration)
+
+    def _measure_lag(self, now: Instant, view: View) -> None:
+        # Both ends measure, because the slow connection that causes the lag also delays status reports.
+        if view.role == LEADER:
+            # Disconnected peers count too. Behind an MTU black hole, each connection stalls and is replaced
+            # before the time limit is reached.
+            positions = {peer: progress.match_index for peer, progress in self.core.progress.items()}
+            self._lag.update(now, self.core.commit_index, positions)
+        else:
+            positions = {self.identity.instance: self.applier.applied} if view.leader else {}
+            self._lag.update(now, self.core.leader_commit, positions)
 
     def _update_peers(self, now: Instant) -> None:
         self.formation.hold_first_entry()
@@ -593,6 +645,6 @@ class Node:
             conflict=peers.other_clusters.conflict,
             moving=peers.former_address.refusal,
             refused_by=peers.own_refusals.by,
-            drift=self.upkeep.comparison.drift,
-            lagging=self.upkeep.lag.lagging,
+            drift=self.comparison.drift,
+            lagging=self._lag.lagging,
         )

@@ -41,13 +41,13 @@ class Ports(Protocol):
         """Make `write` durable, then call `Node.persisted` with its number."""
 
     def take_snapshot(self, mark: SnapshotMark, image: Image, /) -> None:
-        """Write `image` in the background, then call `Upkeep.snapshot_taken`."""
+        """Write `image` in the background, then call `Node.snapshot_taken`."""
 
     def digest(self, index: int, image: Image, /) -> None:
         """Compute the digest of `image` in the background, then call `Node.digested`."""
 
     def read_chunk(self, peer: str, wanted: Install, /) -> None:
-        """Read `CHUNK_BYTES` of a snapshot from `wanted.offset`, then call `Upkeep.chunk_read`."""
+        """Read `CHUNK_BYTES` of a snapshot from `wanted.offset`, then call `Node.chunk_read`."""
 
     def abort(self, problem: str, /) -> None:
         """Raise a disk error that ends the process, because its data cannot be trusted."""

@@ -128,7 +128,7 @@ MUTANTS = (
     ),
     Mutant(
         "outvoted_member_keeps_running",
-        "cluster/upkeep.py",
+        "cluster/node.py",
         "        if exit_reason:\n",
         "        if False:\n",
         ("unit cluster/consistency", "simulation corruption"),
@@ -171,8 +171,8 @@ MUTANTS = (
     ),
     Mutant(
         "format_level_not_persisted",
-        "cluster/upkeep.py",
-        " and self._ports.adopt_level(level):\n",
+        "cluster/node.py",
+        " and self.ports.adopt_level(level):\n",
         ":\n",
         ("unit cluster/format_upgrade",),
     ),

@@ -358,7 +358,7 @@ def _deliver(node: Host, kind: str, payload: Any) -> None:
     elif kind == "taken":
         if node.has_room:
             node.keep(*payload)
-        node.replica.upkeep.snapshot_taken(node.world.instant, payload[0] if node.has_room else None)
+        node.replica.snapshot_taken(node.world.instant, payload[0] if node.has_room else None)
     elif kind == "digested":
         node.replica.digested(payload)
     elif kind == "lost":
@@ -367,7 +367,7 @@ def _deliver(node: Host, kind: str, payload: Any) -> None:
     elif kind == "read":
         peer, wanted = payload
         data = node.snapshots.get(wanted.mark, b"")[wanted.offset : wanted.offset + node.world.chunk_bytes]
-        node.replica.upkeep.chunk_read(node.world.instant, peer, wanted, data or None)
+        node.replica.chunk_read(node.world.instant, peer, wanted, data or None)
     else:
         node.replica.receive(node.world.instant, *payload)
     node.tick()

@@ -40,9 +40,7 @@ def compared_checksums(world):
     for _ in range(1000):
         world.run(10)
         digests = [
-            digest
-            for node in world.nodes.values()
-            for digest in node.replica.upkeep.comparison._digests.values()
+            digest for node in world.nodes.values() for digest in node.replica.comparison._digests.values()
         ]
         if len(digests) == len(world.nodes) ** 2 and len({digest.index for digest in digests}) == 1:
             return {digest.checksum for digest in digests}
@@ -120,7 +118,7 @@ def test_p1_6_no_member_exits_unless_the_majority_is_connected():
     digests = []
     wrong.digest = lambda index, image: digests.append(Digest(index, list(image.checksums())[-1]))
     world.run(EVERY_MS + 50)
-    assert len(wrong.replica.upkeep.comparison._digests) == 2, "its own digest is still being computed"
+    assert len(wrong.replica.comparison._digests) == 2, "its own digest is still being computed"
     other.kill()
     wrong.replica.digested(digests[0])
     world.run(100)
@@ -142,7 +140,7 @@ def test_p1_6_members_of_different_releases_are_not_compared():
     world.run(2500)
     corrupt(wrong)
     world.run(5000 + EVERY_MS)
-    assert len(wrong.replica.upkeep.comparison._digests) == 1
+    assert len(wrong.replica.comparison._digests) == 1
     assert (wrong.alive, wrong.published.drift) == (True, None)
 
 
