@@ -58,7 +58,7 @@ _RESET = struct.pack("ii", 1, 0)
 _FIN = struct.pack("ii", 0, 0)
 # The modules that are imported on demand, to keep short commands fast; see `preload`.
 _FOR_REQUESTS = ("raftctl.ipc", "raftctl.net.permissions", "raftctl.net.sockets", "raftctl.observe.report")
-_FOR_LOCATING = ("raftctl.config.loader", "raftctl.storage.datadir_rename")
+_FOR_LOCATING = ("raftctl.config.loader", "raftctl.storage.datadir_origin")
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1", "*": "127.0.0.1"}
 
 
@@ -314,7 +314,7 @@ def _locate(config: str | None, choice: str | None) -> Location:
 
 
 def _previous_location(location: Location) -> Location:
-    from raftctl.storage.datadir_rename import find_orphaned, has_data  # rarely needed
+    from raftctl.storage.datadir_origin import find_orphaned, has_data  # rarely needed
 
     if any(map(has_data, location.data_dirs)):
         return location
@@ -323,7 +323,7 @@ def _previous_location(location: Location) -> Location:
         previous = [
             path
             for directory in location.data_dirs
-            for path, _ in find_orphaned(directory, location.path, listed)
+            for path in find_orphaned(directory, location.path, listed)
         ]
         # The systemd unit still has the previous "dataDir".
         previous = previous or [

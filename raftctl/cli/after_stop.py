@@ -30,7 +30,7 @@ from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.manager import ResourceManager, load_journal
 from raftctl.resources.process import GRACE_NS
 from raftctl.storage.datadir import LastProcess, locked_directory, read_journal
-from raftctl.storage.datadir_rename import read_origin
+from raftctl.storage.datadir_origin import read_origin
 from raftctl.storage.side_files import read_peers
 from raftctl.storage.wal_recovery import read_term
 from raftctl.supervisor.peer_notify import PeerNotifier, Sender, usable_endpoints

@@ -68,7 +68,7 @@ def require_file(path: str) -> None:
     "-" is refused too: it means standard output, not a file. So is a path inside a data directory: a node
     does not start if it finds an unknown file among its snapshots or log segments.
     """
-    from raftctl.storage.datadir_rename import find_enclosing
+    from raftctl.storage.datadir_origin import find_enclosing
 
     if path == "-" or (os.path.lexists(path) and not stat.S_ISREG(os.lstat(path).st_mode)):
         raise UsageError(f"{path}: not a regular file")

@@ -33,7 +33,6 @@ from raftctl.config.locate import NoConfiguration
 from raftctl.config.own_address import UNKNOWN_NAME, HostNotListed, find_bind_problem
 from raftctl.config.schema import Config, NodeConfig, error_prefix, parse_events
 from raftctl.storage.datadir import require_private
-from raftctl.storage.datadir_rename import migrate_data_dir
 from raftctl.supervisor import main
 from raftctl.supervisor.child import Observer
 from raftctl.supervisor.systemd_notify import notify
@@ -77,11 +76,6 @@ def run(options: argparse.Namespace) -> int:
     for warning in permissions.require_trusted(loaded, program()):
         output.report(f"warning: {warning}")
     nodes = loaded.nodes if options.node is None else (pick(loaded, options.node),)
-    moved = migrate_data_dir(
-        loaded.path, [(node.name, str(node.address), node.data_dir) for node in loaded.nodes]
-    )
-    if moved:
-        output.report(moved)
     unit_file.refuse_orphaned_data(loaded)
     for node in nodes:
         require_private(node.data_dir, os.geteuid())

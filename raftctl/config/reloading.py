@@ -46,8 +46,6 @@ def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]
         [key for field, key in table.items() if getattr(before, field) != getattr(after, field)]
         for table in (AT_RELOAD, AT_NEXT_START)
     )
-    if before.data_dir_is_default and after.data_dir_is_default and "dataDir" in later:
-        later.remove("dataDir")  # the default depends on the port; a start moves the data
     if "secretFile" in now and _toggles_authentication(before, after):
         now.remove("secretFile")
         later.append("secretFile")

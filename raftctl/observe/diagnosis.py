@@ -25,7 +25,7 @@ from raftctl.observe.report import MemberReport, MemberRow, UnreachedPeer
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import ORIGIN, Position
 from raftctl.raft.quorum import quorum_size
-from raftctl.storage.datadir_rename import move_aside_command
+from raftctl.storage.datadir_origin import move_aside_command
 from raftctl.util.addresses import Address, parse
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import MILLISECOND, SECOND, render_size

@@ -62,7 +62,7 @@ from raftctl.server.startup import Data, open_data
 from raftctl.server.status import Status
 from raftctl.server.supervisor_channel import Directive, SupervisorChannel
 from raftctl.storage.datadir import open_directory, read_journal, switch_instance
-from raftctl.storage.datadir_rename import Origin, write_origin
+from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.storage.datadir_watch import PERIOD_S, DiskWatch
 from raftctl.storage.side_files import DrainMarker, read_join_target, remove_join_target, write_join_target
 from raftctl.storage.wal import WalWriter

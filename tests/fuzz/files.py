@@ -34,7 +34,7 @@ from raftctl.raft.messages import ORIGIN, HardState, Write
 from raftctl.server.startup import open_data
 from raftctl.storage import (
     datadir,
-    datadir_rename,
+    datadir_origin,
     history_file,
     side_files,
     snapshots,
@@ -335,7 +335,7 @@ origin_file = mutations_of(f"/etc/raftctl/config.json\n{ADDRESS}".encode())
 
 def read_origin_file(directory: Path, data: bytes) -> None:
     _write(directory / "origin", data)
-    datadir_rename.read_origin(str(directory))
+    datadir_origin.read_origin(str(directory))
 
 
 peers_file = mutations_of(as_json([{"address": ADDRESS, "ip": ["127.0.0.1", "::1"], "port": 9, "name": "h"}]))

@@ -24,6 +24,11 @@ from support.keys import KEY_A
 
 LAB = os.path.join(TOP, "tests", "lab", "lab")
 RAFTCTL = "python3 /opt/raftctl.pyz"
+# What raftctl-operations(7) prescribes for a host whose port has changed.
+MOVE_TO_NEW_PORT = (
+    f"move=$({RAFTCTL} check-config 2>&1 | grep -o 'systemctl stop [^;]*mv -T [^;]*') && "
+    f'sh -c "$move" && {RAFTCTL} svcinstall --now'
+)
 ETC = "/etc/raftctl/"
 HOSTS = ("h1", "h2", "h3")
 PORT = 8089

@@ -517,10 +517,24 @@ MUTANTS = (
     ),
     Mutant(
         "port_change_orphans_data",
-        "storage/datadir_rename.py",
+        "storage/datadir_origin.py",
         "        if origin and origin.config == config and",
         "        if False and",
-        ("unit storage/datadir_rename",),
+        ("unit storage/datadir_origin",),
+    ),
+    Mutant(
+        "start_ignores_data_of_previous_port",
+        "cli/install/unit_file.py",
+        " or changed_port_hint(loaded)",
+        "",
+        ("unit config/locate",),
+    ),
+    Mutant(
+        "restore_ignores_data_of_previous_port",
+        "cli/data/offline.py",
+        "hint = unit_file.changed_port_hint(loaded)",
+        'hint = ""',
+        ("unit storage/datadir_origin",),
     ),
     Mutant(
         "two_services_share_a_data_directory",
@@ -531,7 +545,7 @@ MUTANTS = (
     ),
     Mutant(
         "service_start_orphans_data",
-        "storage/datadir_rename.py",
+        "storage/datadir_origin.py",
         "if has_data(path) and path not in wanted]",
         "if False]",
         ("unit cli/install/svcinstall", "unit cli/start"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 
-from raftctl.storage.datadir_rename import move_aside_command
+from raftctl.storage.datadir_origin import move_aside_command
 
 
 def put(host, **values):

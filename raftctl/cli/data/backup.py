@@ -45,7 +45,7 @@ from raftctl.observe.report import StateReply
 from raftctl.raft import configuration as configurations
 from raftctl.raft.messages import SnapshotMark
 from raftctl.storage.datadir import DirectoryHasCluster, DirectoryIdentity, locked_new_directory
-from raftctl.storage.datadir_rename import move_aside_command
+from raftctl.storage.datadir_origin import move_aside_command
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.snapshots import NotASnapshot, has_valid_checksum, open_backup, read_body, read_stream
 from raftctl.util import clock, codec

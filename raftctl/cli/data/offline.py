@@ -11,13 +11,14 @@ import os
 from collections.abc import Iterator
 
 from raftctl.cli import output
+from raftctl.cli.install import unit_file
 from raftctl.config import installed_unit
 from raftctl.config.loader import load, pick
 from raftctl.config.own_address import HostNotListed, assume
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.net.permissions import find_user
 from raftctl.storage.datadir import DirectoryInUse
-from raftctl.storage.datadir_rename import read_origin
+from raftctl.storage.datadir_origin import read_origin
 from raftctl.storage.disk_io import UnusablePath
 from raftctl.util.addresses import parse
 from raftctl.util.errors import DiskError, RaftctlError, UsageError
@@ -81,8 +82,15 @@ def _was_started_as(node: NodeConfig) -> bool:
 
 
 def find_node(options: argparse.Namespace) -> NodeConfig:
-    """Return the node selected by --config and --node, even if DNS is down."""
-    return pick(load_as_started(options), options.node)
+    """Return the node selected by --config and --node, even if DNS is down.
+
+    Raises `UsageError` if the data is still in the directory of a previous port.
+    """
+    loaded = load_as_started(options)
+    hint = unit_file.changed_port_hint(loaded)
+    if hint:
+        raise UsageError(f"{loaded.path}: {hint}; then try again; {unit_file.START_EMPTY}")
+    return pick(loaded, options.node)
 
 
 @contextlib.contextmanager

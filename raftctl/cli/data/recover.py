@@ -41,7 +41,7 @@ from raftctl.raft.inputs import Restored, Timing
 from raftctl.raft.messages import ORIGIN, TERM_JUMP, HardState, Instance, Position, SnapshotMark, Write
 from raftctl.raft.quorum import is_quorum
 from raftctl.storage.datadir import DirectoryIdentity, encode_identity, format_level_problem, locked_directory
-from raftctl.storage.datadir_rename import move_aside_command
+from raftctl.storage.datadir_origin import move_aside_command
 from raftctl.storage.disk_io import SYSTEM, DataFileError, Files, guarded
 from raftctl.storage.history_file import append_entries
 from raftctl.storage.replacement import replace_data

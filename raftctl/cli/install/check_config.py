@@ -25,7 +25,7 @@ from raftctl.failover.event_names import CHECK, FOLLOWER_HOOK, MONITOR
 from raftctl.failover.model import Script
 from raftctl.net import sockets
 from raftctl.storage.datadir import require_private
-from raftctl.storage.datadir_rename import find_orphaned, read_origin
+from raftctl.storage.datadir_origin import read_origin
 from raftctl.supervisor import script_check
 from raftctl.supervisor.script_check import CheckedScript
 from raftctl.util import quantities
@@ -190,20 +190,17 @@ def _exposure_warnings(node: NodeConfig) -> list[str]:
     return found
 
 
-def _move_warnings(loaded: Config, node: NodeConfig) -> list[str]:
+def _move_warnings(node: NodeConfig) -> list[str]:
     """Return a warning if the node's address has changed since its last start."""
-    addresses = [str(one.address) for one in loaded.nodes]
     try:
         origin = read_origin(node.data_dir)
-        previous = [address for _, address in find_orphaned(node.data_dir, node.path, addresses)]
     except (OSError, RaftctlError):
         return []  # the directory belongs to another user
-    if origin and origin.config == node.path and origin.address != str(node.address):
-        previous.append(origin.address)
+    if origin is None or origin.config != node.path or origin.address == str(node.address):
+        return []
     return [
-        f"its address was {address} at the last start, and it will keep its data; if other addresses "
+        f"its address was {origin.address} at the last start, and it will keep its data; if other addresses "
         'change too, first list all new ones in "clusterNodes" on every host'
-        for address in previous
     ]
 
 
@@ -313,7 +310,7 @@ def as_json(loaded: Config, nodes: tuple[NodeConfig, ...]) -> dict[str, Any]:
         **_values_as_json(loaded, Scope.FILE),
         "logFile": loaded.log_file,
         "logLevel": loaded.log_level,
-        "nodes": [_node_json(loaded, node) for node in nodes],
+        "nodes": [_node_json(node) for node in nodes],
     }
 
 
@@ -328,7 +325,7 @@ def _values_as_json(config: Config | NodeConfig, *scopes: Scope) -> dict[str, ob
     return members
 
 
-def _node_json(loaded: Config, node: NodeConfig) -> dict[str, Any]:
+def _node_json(node: NodeConfig) -> dict[str, Any]:
     scripts = [
         (script.event, _script_json(node, script, settings)) for script, settings in _with_settings(node)
     ]
@@ -339,7 +336,7 @@ def _node_json(loaded: Config, node: NodeConfig) -> dict[str, Any]:
         "events": {event: script for event, script in scripts if event not in (CHECK, MONITOR, FENCE)},
         **{key: [script for event, script in scripts if event == key] for key in (CHECK, MONITOR)},
         "fence": dict(scripts).get(FENCE),
-        "warnings": [f"{node.name}: {one}" for one in (*all_warnings(node), *_move_warnings(loaded, node))],
+        "warnings": [f"{node.name}: {one}" for one in (*all_warnings(node), *_move_warnings(node))],
     }
 
 

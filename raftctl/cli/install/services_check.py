@@ -15,7 +15,7 @@ from raftctl.observe.host_diagnosis import drop_in_problems
 from raftctl.resources import dropins
 from raftctl.resources.systemctl import query
 from raftctl.storage.datadir import read_journal
-from raftctl.storage.datadir_rename import find_orphaned
+from raftctl.storage.datadir_origin import find_orphaned
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
 
@@ -176,8 +176,8 @@ def dropin_warnings(node: NodeConfig) -> list[str]:
 def _has_started_resources(node: NodeConfig) -> bool:
     """Return whether the journal says that raftctl has started resources on this host."""
     try:
-        # A node whose port changed in the file uses its previous data directory until its next start.
-        previous = [path for path, _ in find_orphaned(node.data_dir, node.path, ())]
+        # A node whose port changed in the file uses its previous data directory until it stops.
+        previous = find_orphaned(node.data_dir, node.path, ())
     except (OSError, RaftctlError):
         return True  # unknown: the directory belongs to another user
     return any(peek_journal(read_journal(path)).resources for path in (node.data_dir, *previous))

@@ -34,7 +34,7 @@ from raftctl.failover.journal import peek_journal
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources import dropins, guards
 from raftctl.storage.datadir import read_journal, require_private
-from raftctl.storage.datadir_rename import find_orphaned, has_data
+from raftctl.storage.datadir_origin import find_orphaned, has_data
 from raftctl.supervisor import script_check
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
@@ -140,6 +140,10 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     if not changes_nothing:
         require_host(options, host)
     loaded, unit, before = prepare(options, host, for_client=changes_nothing)
+    # Even with --force, because the service would refuse to start.
+    hint = unit_file.changed_port_hint(loaded)
+    if hint:
+        raise NotAllowed(f"{loaded.path}: {hint}; then try again; {unit_file.START_EMPTY}")
     path = os.path.join(host.units, unit.file_name)
     changes = _plan_dropins(host, loaded, unit.text)
     if options.diff:
@@ -530,8 +534,8 @@ def _refuse_while_paused(units: dict[str, str]) -> None:
     for name, text in units.items():
         config, _ = split_origin(origin_of(text))
         directories = data_dirs_of(text)
-        # A start may have moved the data to the directory of a new port since the installation.
-        moved = [path for directory in directories for path, _ in find_orphaned(directory, config, ())]
+        # The data may have been moved to the directory of a new port since the installation.
+        moved = [path for directory in directories for path in find_orphaned(directory, config, ())]
         journals = [peek_journal(read_journal(path)) for path in (*directories, *moved)]
         if any(journal.pause and journal.resources for journal in journals):
             raise NotAllowed(

@@ -21,14 +21,13 @@ from raftctl.config.installed_unit import (
     command_of,
     data_dirs_of,
     read_units,
-    service_user,
 )
 from raftctl.config.locate import SYSTEM_DATA
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.controller import Controller
 from raftctl.resources import guards
 from raftctl.resources.settings import controller_settings
-from raftctl.storage.datadir_rename import find_orphaned, find_service_orphan, move_command
+from raftctl.storage.datadir_origin import find_orphaned, find_service_orphan, move_command
 from raftctl.util.errors import UsageError
 from raftctl.util.installation import read_resource
 
@@ -43,6 +42,7 @@ STOP_MARGIN_S = 30
 USUAL_STOP_S = 100
 _SECOND_NS = 1_000_000_000
 _REINSTALL = "then reinstall the service with its original options: raftctl svcinstall --now"
+START_EMPTY = "to start with no data instead, move the old directory away"
 
 # The restrictions that `--hardened` applies to every service.
 _ALWAYS = (
@@ -188,33 +188,44 @@ def _with_flag_directory(service_name: str) -> str:
 
 
 def refuse_orphaned_data(loaded: Config) -> None:
-    """Raise `UsageError` if "dataDir" was changed since `svcinstall`, but the data was not moved.
+    """Raise `UsageError` if "dataDir" or a port was changed, but the data was not moved.
 
-    The previous directory is read from the unit, so this check misses a daemon that runs without one. Also
-    raises for a changed port, if the service's user lacks the permission to rename the data directory.
+    The previous "dataDir" is read from the unit, so its change goes unnoticed if there is no unit.
     """
     wanted = [node.data_dir for node in loaded.nodes]
-    for directory, systemctl in (
-        (locate.SYSTEM_UNITS, "systemctl"),
-        (locate.user_units(os.environ), "systemctl --user"),
-    ):
-        for name, text in read_units(directory, loaded.path).items() if directory else ():
-            advice = orphaned_data_hint(text, wanted, loaded.path, f"{systemctl} stop {name}")
-            if advice:
-                raise UsageError(
-                    f"{loaded.path}: {advice}; {_REINSTALL}; to start with no data instead, "
-                    "move the old directory away"
-                )
+    services = _services(loaded.path)
+    hints = [orphaned_data_hint(text, wanted, loaded.path, stop) for stop, text in services.items()]
+    hint = next(filter(None, hints), "") or changed_port_hint(loaded)
+    if hint:
+        then = _REINSTALL if services else "then try again"
+        raise UsageError(f"{loaded.path}: {hint}; {then}; {START_EMPTY}")
+
+
+def _services(config: str) -> dict[str, str]:
+    """Return stop command → unit text for the installed services that run the file `config`."""
+    managers = {"systemctl": locate.SYSTEM_UNITS, "systemctl --user": locate.user_units(os.environ)}
+    return {
+        f"{systemctl} stop {name}": text
+        for systemctl, directory in managers.items()
+        if directory
+        for name, text in read_units(directory, config).items()
+    }
+
+
+def changed_port_hint(loaded: Config) -> str:
+    """Explain how to move data that is still in the directory of a previous port; "" if there is none."""
     addresses = [str(node.address) for node in loaded.nodes]
     for node in loaded.nodes:
-        user = service_user(node)
-        for previous, _ in find_orphaned(node.data_dir, loaded.path, addresses):
-            if not _is_root(user) and os.stat(os.path.dirname(previous)).st_uid == 0:
-                raise UsageError(
-                    f"{loaded.path}: the data is in {previous}, which {user} cannot rename for the new "
-                    f"port; run: systemctl stop {loaded.service_name}.service && "
-                    f"{move_command(previous, node.data_dir)}; {_REINSTALL}"
-                )
+        previous = find_orphaned(node.data_dir, loaded.path, addresses)
+        if previous:
+            stops = list(_services(loaded.path))
+            advice = "move it" if stops else "stop raftctl if it is running, and move it"
+            command = " && ".join([*stops, move_command(previous[0], node.data_dir)])
+            return (
+                f"the port is now {node.address.port}, but the data is still in {' or '.join(previous)}; "
+                f"{advice}: {command}"
+            )
+    return ""
 
 
 def orphaned_data_hint(text: str, wanted: Sequence[str], config: str, stop: str) -> str:

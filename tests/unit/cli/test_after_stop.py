@@ -30,7 +30,7 @@ from raftctl.failover.notices import decode_notice
 from raftctl.lease_state import LeaseState
 from raftctl.raft.messages import HardState, Release, Write
 from raftctl.storage.datadir import decode_identity, encode_identity, open_directory
-from raftctl.storage.datadir_rename import Origin, write_origin
+from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.storage.side_files import write_peers
 from raftctl.storage.wal import Wal
 from raftctl.storage.wal_recovery import read_term

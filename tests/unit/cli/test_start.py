@@ -22,7 +22,7 @@ from raftctl.config.loader import load
 from raftctl.config.own_address import HostNotListed
 from raftctl.failover.model import ClusterView
 from raftctl.server import main as server_main
-from raftctl.storage.datadir_rename import Origin, write_origin
+from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.util.installation import child_program, program
 
 CLUSTER = {

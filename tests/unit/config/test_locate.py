@@ -13,13 +13,13 @@ from support.keys import write_secret
 
 from raftctl import client
 from raftctl.cli.data.backup import read_backup
-from raftctl.cli.install import check_config, rolling_restart, unit_file
+from raftctl.cli.install import check_config, rolling_restart
 from raftctl.cli.install.svcinstall import SystemdHost
 from raftctl.cli.install.unit_file import render
 from raftctl.config import locate as default_paths
 from raftctl.config import own_address
 from raftctl.config.loader import load, locate_node, pick
-from raftctl.storage.datadir_rename import Origin, write_origin
+from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.util.errors import NotAllowed, UsageError
 
 LOCAL = {"address": "tcp://localhost:8089"}
@@ -293,17 +293,11 @@ def test_daemon_is_found_until_its_data_is_moved(file, tmp_path, monkeypatch):
     assert client.find(options).endpoints == (("unix", str(new / "command.sock")),)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="the directory above the data belongs to root")
-@pytest.mark.parametrize("user, may", [("nobody", False), ("root", True)])
-def test_port_change_is_refused_if_the_user_cannot_rename_the_data(file, tmp_path, monkeypatch, user, may):
-    monkeypatch.setattr(default_paths, "SYSTEM_DATA", str(tmp_path))
-    config = file({"address": "tcp://localhost:8090", "user": user})
+def test_port_change_is_refused_before_a_restart(file, tmp_path):
+    config = file({"dataDir": ".", "nodes": [{"address": "tcp://localhost:8090"}]})
     (tmp_path / "8089").mkdir()
     (tmp_path / "8089" / "instance").write_text("")
     write_origin(str(tmp_path / "8089"), Origin(config, "tcp://localhost:8089"))
-    if may:
-        unit_file.refuse_orphaned_data(load(config, environ={}))
-        return
     options = argparse.Namespace(
         node=None, config=config, file=None, json=True, all=False, user=False, timeout=1.0
     )

@@ -21,7 +21,7 @@ from raftctl.observe.problems import ProblemCode as Code
 from raftctl.observe.report import ConfiguredResources, LeadRow, MemberRole
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import Position
-from raftctl.storage.datadir_rename import move_aside_command
+from raftctl.storage.datadir_origin import move_aside_command
 from raftctl.util.addresses import parse
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import SECOND

@@ -295,13 +295,6 @@ def test_only_reloadable_keys_are_applied():
     )
 
 
-def test_default_data_directory_is_not_reported_as_a_separate_change():
-    before = NODE._replace(data_dir="/var/lib/raftctl/1", data_dir_is_default=True)
-    after = before._replace(address=Address("h1", 2), data_dir="/var/lib/raftctl/2")
-    assert compare(before, after) == ([], ["address"])
-    assert compare(before, after._replace(data_dir_is_default=False)) == ([], ["address", "dataDir"])
-
-
 @pytest.mark.parametrize("before, after", [((), (KEY_B,)), ((KEY_B,), ())])
 def test_p8_enabling_or_disabling_secrets_needs_a_restart(before, after):
     before = NODE._replace(secrets=before)

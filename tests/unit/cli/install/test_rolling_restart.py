@@ -9,7 +9,7 @@ from support.fake_daemon import FakeDaemon, run_with_daemon
 
 from raftctl.cli.install import rolling_restart, svcinstall
 from raftctl.config import locate, own_address
-from raftctl.storage.datadir_rename import Origin, write_origin
+from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.util.errors import NoLeader, UsageError
 from raftctl.util.fs import open_directory

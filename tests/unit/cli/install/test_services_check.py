@@ -14,7 +14,7 @@ from raftctl.cli.main import main
 from raftctl.config.loader import load
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
-from raftctl.storage.datadir_rename import Origin, write_origin
+from raftctl.storage.datadir_origin import Origin, write_origin
 
 STARTED = encode_journal(Journal(resources=(Resource(Kind.UNIT, "a.service"),)))
 

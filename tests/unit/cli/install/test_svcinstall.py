@@ -20,7 +20,7 @@ from raftctl.cli.install import svcinstall
 from raftctl.config import installed_unit
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
-from raftctl.storage.datadir_rename import Origin, write_origin
+from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.installation import program
 
@@ -205,6 +205,25 @@ def test_data_move_is_suggested_before_removing_the_old_unit(world):
     with pytest.raises(NotAllowed, match=f"disable --now {world.unit.name} && rm -f {world.unit} "):
         world.install()
     world.unit.unlink()
+    assert world.install() == 0
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_new_port_is_refused_until_the_data_is_moved(world, monkeypatch, force):
+    monkeypatch.setattr("raftctl.config.locate.SYSTEM_UNITS", str(world.units))
+    previous = world.directory / "8089"
+    new = world.directory / "8090"
+    write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
+    assert world.install() == 0
+    world.calls()
+    previous.mkdir(0o711)
+    (previous / "instance").touch()
+    write_origin(str(previous), Origin(world.config, "tcp://localhost:8089"))
+    write_config(world.directory, {**SINGLE, "address": "tcp://localhost:8090", "dataDir": str(new)})
+    with pytest.raises(NotAllowed, match=f"stop {world.unit.name} && mv -T {previous} {new}; then try again"):
+        world.install(now=True, force=force)
+    assert world.calls() == []
+    previous.rename(new)
     assert world.install() == 0
 
 

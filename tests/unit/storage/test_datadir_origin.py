@@ -1,25 +1,26 @@
-"""A node keeps its data when its port changes, and never takes another node's data."""
+"""The data that a port change would leave behind is found, and the suggested commands move it."""
 
 from __future__ import annotations
 
+import argparse
 import errno
 import os
 import subprocess
 
 import pytest
 
+from raftctl.cli.data.offline import find_node
 from raftctl.cli.main import main
 from raftctl.storage.datadir import open_directory
-from raftctl.storage.datadir_rename import (
+from raftctl.storage.datadir_origin import (
     Origin,
     find_orphaned,
     move_aside_command,
     move_command,
     read_origin,
-    rename_directory,
     write_origin,
 )
-from raftctl.util.errors import NotAllowed
+from raftctl.util.errors import UsageError
 
 FILE = "/etc/r.json"
 OLD = "tcp://h1:8089"
@@ -56,7 +57,7 @@ def test_origin_round_trips_and_a_corrupt_one_reads_as_none(tmp_path):
 def test_only_data_from_the_same_config_file_is_orphaned(tmp_path, origin, data, name, is_found):
     path = make_data_dir(tmp_path / "8089", origin, data=data)
     found = find_orphaned(str(tmp_path / name), FILE, [NEW])
-    assert found == ([(path, OLD)] if is_found else [])
+    assert found == ([path] if is_found else [])
 
 
 def test_node_with_data_ignores_sibling_directories(tmp_path):
@@ -74,29 +75,32 @@ def test_unreadable_parent_yields_no_orphans(tmp_path, monkeypatch):
     assert find_orphaned(str(tmp_path / "8090"), FILE, [NEW]) == []
 
 
-def test_start_is_refused_if_several_orphans_match(tmp_path, capfd):
+@pytest.fixture
+def changed_port(tmp_path):
+    """Return a configuration file with port 8090, whose data is still in the directory of port 8089."""
     config = tmp_path / "c.json"
     config.write_text('{"dataDir": "data", "nodes": [{"address": "tcp://127.0.0.1:8090"}]}')
-    old = make_data_dir(tmp_path / "data" / "8088", Origin(str(config), "tcp://127.0.0.1:8088"))
     make_data_dir(tmp_path / "data" / "8089", Origin(str(config), "tcp://127.0.0.1:8089"))
-    assert main(["-c", str(config), "start"]) == 2
-    stderr = capfd.readouterr().err
-    assert "the previous address, tcp://127.0.0.1:8088," in stderr
-    assert f"mv -T {old} {tmp_path / 'data' / '8090'};" in stderr
-    assert not (tmp_path / "data" / "8090").exists()
+    return str(config)
 
 
-def test_directory_in_use_is_not_renamed(tmp_path):
-    former = open_directory(str(tmp_path / "8089"), new_instance=lambda: "i1")
-    with pytest.raises(NotAllowed):
-        rename_directory(former.path, str(tmp_path / "8090"))
-    former.close()
-    (tmp_path / "8090").mkdir()  # systemd creates it before the start
-    rename_directory(former.path, str(tmp_path / "8090"))
-    renamed = open_directory(str(tmp_path / "8090"), new_instance=lambda: "i2")
-    assert (renamed.identity.instance, renamed.identity.incarnation, renamed.same_lock) == ("i1", 2, True)
-    renamed.close()
-    assert not (tmp_path / "8089").exists()
+def test_start_names_every_directory_that_may_have_the_data(tmp_path, changed_port, capfd):
+    data = tmp_path / "data"
+    make_data_dir(data / "8088", Origin(changed_port, "tcp://127.0.0.1:8088"))
+    assert main(["-c", changed_port, "start"]) == 2
+    assert f"{data}/8088 or {data}/8089" in capfd.readouterr().err
+    assert sorted(os.listdir(data)) == ["8088", "8089"]
+
+
+def test_recover_and_restore_are_refused_until_the_data_is_moved(tmp_path, changed_port):
+    previous = tmp_path / "data" / "8089"
+    new = tmp_path / "data" / "8090"
+    options = argparse.Namespace(config=changed_port, node=None)
+    with pytest.raises(UsageError) as caught:
+        find_node(options)
+    assert move_command(str(previous), str(new)) in str(caught.value)
+    previous.rename(new)
+    assert find_node(options).data_dir == str(new)
 
 
 def test_move_command_copies_to_a_mount_point():

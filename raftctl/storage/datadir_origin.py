@@ -1,4 +1,4 @@
-"""Moves a node's data directory when its port changes.
+"""Finds the data that a changed port or "dataDir" would leave behind, and suggests commands to move it.
 
 The default data directory is named after the port, so a port change would otherwise start the node empty, and
 a rolling change would wipe the whole cluster. To detect this, each start records its configuration file and
@@ -12,11 +12,9 @@ import shlex
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from raftctl.storage.datadir import locked_directory
 from raftctl.storage.disk_io import SYSTEM, Files
 from raftctl.storage.side_files import read
-from raftctl.util.errors import DiskError, RaftctlError, UsageError
-from raftctl.util.fs import reason
+from raftctl.util.errors import DiskError
 
 
 class Origin(NamedTuple):
@@ -48,35 +46,10 @@ def _decode_origin(raw: bytes) -> Origin:
     return Origin(config, address)
 
 
-def migrate_data_dir(config: str, nodes: Sequence[tuple[str, str, str]]) -> str:
-    """Rename the data directory of a node whose port has changed. Return a message, or "" if there is none.
+def find_orphaned(data_dir: str, config: str, addresses: Collection[str]) -> list[str]:
+    """Return the directories whose data a start with an empty `data_dir` would orphan.
 
-    `nodes` holds the name, address and data directory of each node in `config`. Raises `UsageError` if the
-    rename fails or the match is ambiguous, because no node may start without its data.
-    """
-    addresses = [address for _, address, _ in nodes]
-    found = [(node, orphan) for node in nodes for orphan in find_orphaned(node[2], config, addresses)]
-    if not found:
-        return ""
-    (name, address, data_dir), (path, former) = found[0]
-    why = "several directories match"
-    if len(found) == 1:
-        try:
-            rename_directory(path, data_dir)
-            return f"{name}: address changed from {former}; moved its data from {path} to {data_dir}"
-        except (OSError, RaftctlError) as error:
-            why = reason(error) if isinstance(error, OSError) else str(error)
-    raise UsageError(
-        f'{config}: "address": {address} has no data; the data of the previous address, {former}, is in '
-        f"{path} and could not be moved ({why}); stop the node and run: "
-        f"{move_command(path, data_dir)}; or, to start empty, move it elsewhere"
-    )
-
-
-def find_orphaned(data_dir: str, config: str, addresses: Collection[str]) -> list[tuple[str, str]]:
-    """Return the (directory, address) of any data that starting with an empty `data_dir` would orphan.
-
-    That is a sibling directory named after another port, whose `origin` names `config` and an address that is
+    Each is a sibling directory named after another port, whose `origin` names `config` and an address that is
     no longer in `addresses`. Raises `DiskError`.
     """
     parent, name = os.path.split(os.path.abspath(data_dir))
@@ -91,7 +64,7 @@ def find_orphaned(data_dir: str, config: str, addresses: Collection[str]) -> lis
         path = os.path.join(parent, other)
         origin = read_origin(path) if other.isdigit() and other != name else None
         if origin and origin.config == config and origin.address not in addresses and has_data(path):
-            found.append((path, origin.address))
+            found.append(path)
     return found
 
 
@@ -99,12 +72,12 @@ def find_service_orphan(former: Sequence[str], wanted: Sequence[str], config: st
     """Return (old directory, empty replacement) if starting the service would orphan data, else None.
 
     `former` lists the data directories at install time and `wanted` those that `config` names now. Pairs that
-    differ only by port are left to `migrate_data_dir`. Raises `DiskError`.
+    differ only by port are left to `find_orphaned`. Raises `DiskError`.
     """
     orphans = [path for path in former if has_data(path) and path not in wanted]
     for path in former:
-        if not has_data(path):  # the node may have renamed the directory since
-            orphans += [other for other, _ in find_orphaned(path, config, ()) if other not in wanted]
+        if not has_data(path):  # it may have been moved for a new port, without `svcinstall`
+            orphans += [other for other in find_orphaned(path, config, ()) if other not in wanted]
     empty = [directory for directory in wanted if not has_data(directory)]
     pairs = [(old, new) for old in orphans for new in empty if not _differ_by_port(old, new)]
     return pairs[0] if pairs else None
@@ -153,14 +126,3 @@ def find_enclosing(path: str) -> str | None:
             if has_data(directory) and os.path.isdir(os.path.join(directory, "snapshots")):
                 return directory
     return None
-
-
-def rename_directory(former: str, path: str) -> None:
-    """Rename a data directory to `path`, which must be missing or empty.
-
-    Raises `NotAllowed` if a daemon is using it, and `OSError` or `DiskError` if the rename fails.
-    """
-    with locked_directory(former, deadline_s=0.0):
-        os.rename(former, path)
-        for directory in dict.fromkeys((os.path.dirname(path), os.path.dirname(former))):
-            SYSTEM.sync_directory(directory)
