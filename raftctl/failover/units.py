@@ -281,6 +281,10 @@ def _stop_command_failed(status: UnitStatus, since_ns: int) -> bool:
     )
 
 
+_STILL_MOUNTED = "it is still mounted"
+_PROCESSES_LEFT = "some of its processes are still running"
+
+
 class StopStep(NamedTuple):
     """What to do next: finish, with `error` or without; or else run these commands and poll again."""
 
@@ -290,6 +294,54 @@ class StopStep(NamedTuple):
     stop_unordered: tuple[str, ...] = ()
     """To be stopped without waiting for other jobs."""
     kill: tuple[str, ...] = ()
+
+
+class StopState(enum.Enum):
+    """How far an unfinished stop has come. `UnitStop` has one method for each state."""
+
+    STOPPING = "stopping"  # systemd is stopping the units
+    LINGERING = "lingering"  # all units are down, but some of their processes are left
+    KILLING = "killing"  # the deadline has passed
+    OVERDUE = "overdue"  # killing has not helped within `KILLED_WAIT_NS`
+
+
+class StopTrigger(enum.Enum):
+    ALL_DOWN = "all down"
+    SOME_BUSY = "some busy"
+    FORCE = "force"
+    KILL_TIMEOUT = "kill timeout"
+
+
+# In any other combination, the trigger has no effect.
+TRANSITIONS = {
+    (StopState.STOPPING, StopTrigger.ALL_DOWN): StopState.LINGERING,
+    (StopState.STOPPING, StopTrigger.FORCE): StopState.KILLING,
+    (StopState.LINGERING, StopTrigger.SOME_BUSY): StopState.STOPPING,
+    (StopState.LINGERING, StopTrigger.FORCE): StopState.KILLING,
+    (StopState.KILLING, StopTrigger.KILL_TIMEOUT): StopState.OVERDUE,
+}
+
+
+class _StopPoll(NamedTuple):
+    """What a poll has found of a group. See `UnitStop.advance` for `has_lease` and `exiting`."""
+
+    now_ns: int
+    busy: Statuses
+    """The units that are not down."""
+    leftovers: tuple[str, ...]
+    """The units that are down, but still have processes."""
+    has_lease: bool
+    exiting: Statuses | None
+
+    @property
+    def waiting(self) -> tuple[str, ...]:
+        """The busy units that have not begun to stop. A queued job may be a start, which a stop replaces."""
+        return tuple(name for name, status in self.busy.items() if status.active is not Activity.DEACTIVATING)
+
+    @property
+    def idle(self) -> tuple[str, ...]:
+        """The waiting units that have no job."""
+        return tuple(name for name in self.waiting if not self.busy[name].has_job)
 
 
 class UnitStop:
@@ -303,9 +355,9 @@ class UnitStop:
         self._since_ns = since_ns
         self._requested = {unit}
         self._parts: dict[str, None] = {}
-        self._leftovers_since_ns: dict[str, int] = {}
         self._mount_busy_since_ns: dict[str, int] = {}
-        self._killed_ns: int | None = None
+        self._state = StopState.STOPPING
+        self._entered_ns = 0  # the time of the last transition
 
     @property
     def units(self) -> tuple[str, ...]:
@@ -314,7 +366,7 @@ class UnitStop:
 
     @property
     def is_forced(self) -> bool:
-        return self._killed_ns is not None
+        return self._state in (StopState.KILLING, StopState.OVERDUE)
 
     def first_step(self) -> StopStep:
         """Return what to do without knowing any status. An inactive unit may have a start job to cancel."""
@@ -324,8 +376,7 @@ class UnitStop:
 
     def force(self, now_ns: int) -> None:
         """Kill whatever is left from now on."""
-        if self._killed_ns is None:
-            self._killed_ns = now_ns
+        self._transition(now_ns, StopTrigger.FORCE)
 
     def advance(
         self, now_ns: int, statuses: Statuses | None, *, has_lease: bool, exiting: Statuses | None = None
@@ -337,57 +388,87 @@ class UnitStop:
         raftctl, so their stop jobs would wait for raftctl, which is waiting for them. It holds the statuses
         of the other units that the group is ordered before.
         """
-        killed_for_ns = 0 if self._killed_ns is None else now_ns - self._killed_ns
-        is_overdue = killed_for_ns >= KILLED_WAIT_NS
+        if now_ns - self._entered_ns >= KILLED_WAIT_NS:
+            self._transition(now_ns, StopTrigger.KILL_TIMEOUT)
         if statuses is None:
             self._requested.clear()  # the request may have been lost too
+            is_overdue = self._state is StopState.OVERDUE
             return _failed(self._unit, "systemd is not responding") if is_overdue else self.first_step()
         group = {name: status for unit in self.units for name, status in group_of(unit, statuses).items()}
         self._parts = {name: None for name in group if name != self._unit}
         busy = {name: status for name, status in group.items() if not status.is_down}
-        leftovers = [name for name, status in group.items() if _has_leftovers(status)]
+        leftovers = tuple(name for name, status in group.items() if _has_leftovers(status))
         if not busy:
-            for name, status in group.items():
-                if _stop_command_failed(status, self._since_ns):
-                    return StopStep(True, Cause(Reason.STOP_UNVERIFIABLE, name, _result_text(status)))
-            if not leftovers:
-                return StopStep(True)
-        waited_ns = _duration_ns(self._leftovers_since_ns, self._unit, now_ns, holds=not busy)
-        # Without the lease, a failure may never reach the cluster, so leftovers are killed at the deadline.
-        has_waited = has_lease and not self.is_forced and waited_ns >= LEFTOVER_WAIT_NS
-        if leftovers and (is_overdue or has_waited):
-            return _failed(leftovers[0], "some of its processes are still running")
-        idle = [
-            name
-            for name, status in busy.items()
-            if not status.has_job and status.active is not Activity.DEACTIVATING
-        ]
-        if busy and all(_is_mount(name) and name in idle and name in self._requested for name in busy):
-            busy_for_ns = now_ns - self._mount_busy_since_ns.setdefault(idle[0], now_ns)
-            # Its users may be about to exit: the deadline kills all units at once, and a shutdown stops
-            # unmanaged ones in no particular order.
-            may_be_freed = (
-                killed_for_ns < LEFTOVER_WAIT_NS
-                if self.is_forced
-                else exiting is not None and busy_for_ns < UNMOUNT_RETRY_NS
-            )
+            error = self._stop_command_error(group)
+            if error or not leftovers:
+                return StopStep(True, error)
+        self._transition(now_ns, StopTrigger.SOME_BUSY if busy else StopTrigger.ALL_DOWN)
+        steps = {
+            StopState.STOPPING: self._stop,
+            StopState.LINGERING: self._linger,
+            StopState.KILLING: self._kill,
+            StopState.OVERDUE: self._give_up,
+        }
+        return steps[self._state](_StopPoll(now_ns, busy, leftovers, has_lease, exiting))
+
+    def _transition(self, now_ns: int, trigger: StopTrigger) -> None:
+        if (self._state, trigger) in TRANSITIONS:
+            self._state = TRANSITIONS[self._state, trigger]
+            self._entered_ns = now_ns
+
+    def _stop(self, poll: _StopPoll) -> StopStep:
+        """STOPPING: ask systemd to stop the units that are not stopping yet."""
+        if mount := self._busy_mount(poll):
+            busy_for_ns = poll.now_ns - self._mount_busy_since_ns.setdefault(mount, poll.now_ns)
+            # A shutdown stops unmanaged units in no particular order, so its users may be about to exit.
+            may_be_freed = poll.exiting is not None and busy_for_ns < UNMOUNT_RETRY_NS
             if not may_be_freed:
-                return _failed(idle[0], "it is still mounted")
-        if is_overdue:
-            return _failed(next(iter(busy)), "it is still running after SIGKILL")
-        self._requested.update(idle)
-        # A job that is not running yet may be a start job, which a stop replaces.
-        waiting = tuple(name for name, status in busy.items() if status.active is not Activity.DEACTIVATING)
-        if self.is_forced:
-            return StopStep(stop_unordered=waiting, kill=_killable((*busy, *leftovers)))
-        if exiting is None:
-            return StopStep(stop=waiting)
+                return _failed(mount, _STILL_MOUNTED)
+        self._requested.update(poll.idle)
+        if poll.exiting is None:
+            return StopStep(stop=poll.waiting)
         # Keep the order where that is safe: a job that is already running does not wait for raftctl.
-        ahead = {*busy, *(name for name, status in exiting.items() if status.active is Activity.DEACTIVATING)}
+        stopping = (name for name, status in poll.exiting.items() if status.active is Activity.DEACTIVATING)
+        ahead = {*poll.busy, *stopping}
         return StopStep(
-            stop=tuple(idle),
-            stop_unordered=tuple(name for name in waiting if ahead.isdisjoint(busy[name].before)),
+            stop=poll.idle,
+            stop_unordered=tuple(name for name in poll.waiting if ahead.isdisjoint(poll.busy[name].before)),
         )
+
+    def _linger(self, poll: _StopPoll) -> StopStep:
+        """LINGERING: give the leftover processes time to exit."""
+        # Without the lease, a failure may never reach the cluster, so leftovers are killed at the deadline.
+        if poll.has_lease and poll.now_ns - self._entered_ns >= LEFTOVER_WAIT_NS:
+            return _failed(poll.leftovers[0], _PROCESSES_LEFT)
+        return StopStep()
+
+    def _kill(self, poll: _StopPoll) -> StopStep:
+        """KILLING: kill whatever is left, in no particular order."""
+        mount = self._busy_mount(poll)
+        # All units are killed at once, so the users of a mount need a moment to exit.
+        if mount and poll.now_ns - self._entered_ns >= LEFTOVER_WAIT_NS:
+            return _failed(mount, _STILL_MOUNTED)
+        self._requested.update(poll.idle)
+        return StopStep(stop_unordered=poll.waiting, kill=_killable((*poll.busy, *poll.leftovers)))
+
+    def _give_up(self, poll: _StopPoll) -> StopStep:
+        """OVERDUE: fail, and name what is left."""
+        if poll.leftovers:
+            return _failed(poll.leftovers[0], _PROCESSES_LEFT)
+        if mount := self._busy_mount(poll):
+            return _failed(mount, _STILL_MOUNTED)
+        return _failed(next(iter(poll.busy)), "it is still running after SIGKILL")
+
+    def _busy_mount(self, poll: _StopPoll) -> str | None:
+        """Return the first busy unit if all of them are mounts that systemd has failed to unmount."""
+        failed = [name for name in poll.idle if _is_mount(name) and name in self._requested]
+        return failed[0] if failed and len(failed) == len(poll.busy) else None
+
+    def _stop_command_error(self, group: Statuses) -> Cause | None:
+        for name, status in group.items():
+            if _stop_command_failed(status, self._since_ns):
+                return Cause(Reason.STOP_UNVERIFIABLE, name, _result_text(status))
+        return None
 
 
 def _is_mount(unit: str) -> bool:

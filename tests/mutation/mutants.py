@@ -3244,14 +3244,14 @@ MUTANTS = (
     Mutant(
         "mount_unit_deadlocks_shutdown",
         "failover/units.py",
-        "if exiting is None:",
+        "if poll.exiting is None:",
         "if True:",
         ("unit failover/units",),
     ),
     Mutant(
         "busy_mount_is_not_retried_at_shutdown",
         "failover/units.py",
-        "exiting is not None and busy_for_ns < UNMOUNT_RETRY_NS",
+        "poll.exiting is not None and busy_for_ns < UNMOUNT_RETRY_NS",
         "False",
         ("unit failover/units",),
     ),
@@ -3799,7 +3799,7 @@ MUTANTS = (
     Mutant(
         "leftover_processes_count_as_stopped",
         "failover/units.py",
-        "if not leftovers:",
+        "if error or not leftovers:",
         "if True:",
         ("unit failover/units",),
     ),
