@@ -17,6 +17,7 @@ on the lease again (`Record.is_managed`).
 
 from __future__ import annotations
 
+import enum
 from typing import Callable, NamedTuple
 
 from raftctl.failover.model import (
@@ -38,6 +39,7 @@ from raftctl.kv.takeover_record import (
     encode_stop_failed,
 )
 from raftctl.raft.messages import Instance
+from raftctl.util.errors import require
 from raftctl.util.instants import LONG_AGO, Instant, later
 
 # How long a STOPPING notice stays valid: three notice intervals, so that a lost notice does no harm.
@@ -59,6 +61,35 @@ STALL_NS = 250_000_000
 STALL_GRACE_NS = 700_000_000
 # A placeholder for the latest record in a cluster that has never started any resources.
 NO_RECORD = Record(0, 0, "", 0, 0, done=True)
+
+
+class TakeoverState(enum.Enum):
+    """How far this node has come in its term. `Takeover` has one method for each state."""
+
+    FOLLOWING = "following"  # not the Raft leader
+    CATCHING_UP = "catching up"  # elected, but the latest record may not be applied yet
+    WAITING = "waiting"  # the previous resources may still be running
+    CLEARED = "cleared"  # the wait is over, so this host may have a record of its own
+
+
+class TakeoverTrigger(enum.Enum):
+    ELECTED = "elected"
+    CAUGHT_UP = "caught up"
+    WAIT_ENDED = "wait ended"
+    STOP_FAILED = "stop failed"
+    DEPOSED = "deposed"
+
+
+TRANSITIONS = {
+    (TakeoverState.FOLLOWING, TakeoverTrigger.ELECTED): TakeoverState.CATCHING_UP,
+    (TakeoverState.CATCHING_UP, TakeoverTrigger.CAUGHT_UP): TakeoverState.WAITING,
+    (TakeoverState.CATCHING_UP, TakeoverTrigger.DEPOSED): TakeoverState.FOLLOWING,
+    (TakeoverState.WAITING, TakeoverTrigger.WAIT_ENDED): TakeoverState.CLEARED,
+    (TakeoverState.WAITING, TakeoverTrigger.DEPOSED): TakeoverState.FOLLOWING,
+    # A failed stop may be reported after the takeover delay has expired.
+    (TakeoverState.CLEARED, TakeoverTrigger.STOP_FAILED): TakeoverState.WAITING,
+    (TakeoverState.CLEARED, TakeoverTrigger.DEPOSED): TakeoverState.FOLLOWING,
+}
 
 
 class RemoteResources(NamedTuple):
@@ -85,6 +116,11 @@ class LeaderView(NamedTuple):
     is_eligible: bool = True
     yield_reason: str = ""
     pause: Pause = Pause()
+
+    @property
+    def is_active(self) -> bool:
+        """True if this leader is able and willing to run the resources."""
+        return self.is_ready and self.is_eligible and not self.yield_reason
 
 
 class TakeoverPlan(NamedTuple):
@@ -125,19 +161,20 @@ class Takeover:
         self._needs_proof = needs_proof
         self._last_ack = last_ack
         self.local_report: Report | None = None  # the latest from this host's supervisor
+        self._state = TakeoverState.FOLLOWING
+        self._term = 0  # the term in which this node leads; 0 on a follower
         self._authorized = 0  # the last record under which the supervisor was told to start
-        self._granted = 0  # the term in which the wait ended
         self._proposed: tuple[int, int, int, bytes | None] = (0, 0, 0, None)
         self._remote: dict[Instance, RemoteResources] = {}
         self._stopped: dict[Instance, int] = {}
         self._failed: dict[Instance, tuple[int, int]] = {}  # (record, failed stops) as reported
-        self._term = 0  # the term in which this node leads; 0 on a follower
         # (term, record) of the last successful fence. A later leader needs new proof, because the host may
         # have come back and continued under the same record.
         self._fenced = (0, 0)
         self._reported = (0, LONG_AGO)
-        # While waiting: the term, the time of the last poll, and the end of the last stall.
-        self._polled: tuple[int, Instant, Instant] = (0, LONG_AGO, LONG_AGO)
+        # The last poll of the wait, and the end of the last stall. Both start at the election.
+        self._polled_at = LONG_AGO
+        self._resumed_at = LONG_AGO
 
     def receive_notice(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a stop notice from a member or its supervisor; may raise `ProtocolError`."""
@@ -194,58 +231,112 @@ class Takeover:
 
         `leadership` is None on a follower.
         """
-        self._term = leadership.term if leadership else 0
+        self._track_term(leadership)
         if record.done:
             self._forget(record.instance, record.index)
         if leadership is None:
             return self._follow(now, record)
-        if not leadership.is_ready:
-            return TakeoverPlan("waiting for its first log entry to be applied")
-        is_active = leadership.is_eligible and not leadership.yield_reason
-        if is_active and record.term == leadership.term:
+        if leadership.is_active and record.term == leadership.term:
             # The record has just been opened: its resources have yet to start.
             self._authorized = max(self._authorized, record.index)
-        done = self._stop_entry(record)
-        if self._stop_failures(record):
-            self._granted = 0  # the failure may have been reported after the takeover delay had expired
-        end = self._wait_deadline(now, record, leadership) if self._granted != leadership.term else None
-        lacks_proof = self.awaits(record, leadership.term) and self._lacks_proof(record)
-        if end is not None or lacks_proof:
-            may_fence = is_active and not leadership.pause.is_on
-            fence = self._to_fence(now, record, leadership, is_late=end is None) if may_fence else 0
-            poll_at = now.plus(_POLL_INTERVAL_NS)
-            why = self._describe_wait(
-                now, record, is_paused=lacks_proof and leadership.pause.is_on, is_silent=fence > 0
-            )
-            return TakeoverPlan(
-                why,
-                None if lacks_proof else end,
-                propose=self._once(leadership, record, done),
-                due=poll_at if end is None else min(end, poll_at, key=now.until),
-                needs_proof=lacks_proof,
-                fence=fence,
-            )
-        self._granted = leadership.term
-        if done or not is_active:
-            return TakeoverPlan(leadership.yield_reason, propose=self._once(leadership, record, done))
-        if self.is_own(record):
-            self._authorized = record.index
-            change = self._managed_entry(record, leadership.pause) or self._extend_entry(record)
-            return TakeoverPlan(
-                record=self._authorized,
-                propose=self._once(leadership, record, change),
-                allows_processes=record.allows_processes,
-            )
-        if leadership.pause.is_on or not self.local_report:
+        if self._state is TakeoverState.CLEARED and self._stop_failures(record):
+            self._transition(TakeoverTrigger.STOP_FAILED)
+        # Each returns its plan, or the trigger that leads to a later state.
+        steps: dict[
+            TakeoverState, Callable[[Instant, Record, LeaderView], TakeoverPlan | TakeoverTrigger]
+        ] = {
+            TakeoverState.CATCHING_UP: self._catch_up,
+            TakeoverState.WAITING: self._wait,
+            TakeoverState.CLEARED: self._lead,
+        }
+        while isinstance(result := steps[self._state](now, record, leadership), TakeoverTrigger):
+            self._transition(result)
+        return result
+
+    def _transition(self, trigger: TakeoverTrigger) -> None:
+        require((self._state, trigger) in TRANSITIONS, "invalid transition", self._state, trigger)
+        self._state = TRANSITIONS[self._state, trigger]
+
+    def _track_term(self, leadership: LeaderView | None) -> None:
+        """Start over in each term, even if this node was not seen as a follower in between."""
+        term = leadership.term if leadership else 0
+        if term == self._term:
+            return
+        self._term = term
+        if self._state is not TakeoverState.FOLLOWING:
+            self._transition(TakeoverTrigger.DEPOSED)
+        if leadership:
+            self._transition(TakeoverTrigger.ELECTED)
+            self._polled_at = leadership.since
+            self._resumed_at = leadership.since
+
+    def _follow(self, now: Instant, record: Record) -> TakeoverPlan:
+        """FOLLOWING: keep reporting the result of this host's stop until the record reflects it."""
+        if not self.is_own(record) or not self._stop_entry(record):
             return TakeoverPlan()
-        if self.local_report.has_resources:
-            return TakeoverPlan(
-                propose=self._once(leadership, record, self._open_entry(self.local_report, 0))
+        index, again = self._reported
+        if index != record.index or now.reached(again):
+            again = now.plus(NOTICE_INTERVAL_NS)
+            self._reported = record.index, again
+            notice = (
+                Notice.STOPPED if self._has_stopped(record) else failure_notice(self._stop_failures(record))
             )
-        # The other host's resources count as stopped. Close its record, because no new record replaces it and
-        # a pause would keep it open.
-        close = None if record.done else encode_done(record.index)
-        return TakeoverPlan(propose=self._once(leadership, record, close))
+            return TakeoverPlan(report=record.index, due=again, notice=notice)
+        return TakeoverPlan(due=again)
+
+    def _catch_up(
+        self, now: Instant, record: Record, leadership: LeaderView
+    ) -> TakeoverPlan | TakeoverTrigger:
+        """CATCHING_UP: do nothing until `record` is known to be the latest."""
+        if leadership.is_ready:
+            return TakeoverTrigger.CAUGHT_UP
+        return TakeoverPlan("waiting for its first log entry to be applied")
+
+    def _wait(self, now: Instant, record: Record, leadership: LeaderView) -> TakeoverPlan | TakeoverTrigger:
+        """WAITING: block promotion until the previous resources count as stopped, and fence if necessary."""
+        end = self._wait_deadline(now, record, leadership)
+        lacks_proof = self._is_remote(record) and self._lacks_proof(record)
+        if end is None and not lacks_proof:
+            return TakeoverTrigger.WAIT_ENDED
+        may_fence = leadership.is_active and not leadership.pause.is_on
+        fence = self._to_fence(now, record, leadership, is_late=end is None) if may_fence else 0
+        poll_at = now.plus(_POLL_INTERVAL_NS)
+        why = self._describe_wait(
+            now, record, is_paused=lacks_proof and leadership.pause.is_on, is_silent=fence > 0
+        )
+        return TakeoverPlan(
+            why,
+            None if lacks_proof else end,
+            propose=self._once(leadership, record, self._stop_entry(record)),
+            due=poll_at if end is None else min(end, poll_at, key=now.until),
+            needs_proof=lacks_proof,
+            fence=fence,
+        )
+
+    def _lead(self, now: Instant, record: Record, leadership: LeaderView) -> TakeoverPlan:
+        """CLEARED: commit the result of a stop, then obtain a record, then run the resources under it."""
+        stop_entry = self._stop_entry(record)
+        if stop_entry or not leadership.is_active:
+            return TakeoverPlan(leadership.yield_reason, propose=self._once(leadership, record, stop_entry))
+        if not self.is_own(record):
+            entry = self._replace_entry(record, leadership.pause)
+            return TakeoverPlan(propose=self._once(leadership, record, entry))
+        self._authorized = record.index
+        entry = self._managed_entry(record, leadership.pause) or self._extend_entry(record)
+        return TakeoverPlan(
+            record=record.index,
+            propose=self._once(leadership, record, entry),
+            allows_processes=record.allows_processes,
+        )
+
+    def _replace_entry(self, record: Record, pause: Pause) -> bytes | None:
+        """Return the entry that supersedes `record`, whose resources count as stopped, or None."""
+        if pause.is_on or not self.local_report:
+            return None
+        if self.local_report.has_resources:
+            return self._open_entry(self.local_report, 0)
+        # No new record replaces it, and a pause would keep it open.
+        return None if record.done else encode_done(record.index)
 
     def _stop_entry(self, record: Record) -> bytes | None:
         """Return an entry with the result of the stop under `record`, unless the log already has it."""
@@ -281,27 +372,17 @@ class Takeover:
             return None
         return encode_managed(record.index, pause.index)
 
-    def _follow(self, now: Instant, record: Record) -> TakeoverPlan:
-        """On a follower, keep reporting the result of this host's stop until the record reflects it."""
-        if not self.is_own(record) or not self._stop_entry(record):
-            return TakeoverPlan()
-        index, again = self._reported
-        if index != record.index or now.reached(again):
-            again = now.plus(NOTICE_INTERVAL_NS)
-            self._reported = record.index, again
-            notice = (
-                Notice.STOPPED if self._has_stopped(record) else failure_notice(self._stop_failures(record))
-            )
-            return TakeoverPlan(report=record.index, due=again, notice=notice)
-        return TakeoverPlan(due=again)
-
     def is_own(self, record: Record) -> bool:
         """Return True if `record` is open and belongs to this host."""
         return not record.done and record.instance == self._own
 
+    def _is_remote(self, record: Record) -> bool:
+        return not record.done and record.instance != self._own
+
     def awaits(self, record: Record, term: int) -> bool:
         """Return True if the leader of `term` is waiting for another host's resources under `record`."""
-        return not record.done and record.instance != self._own and self._granted != term
+        is_cleared = self._state is TakeoverState.CLEARED and term == self._term
+        return self._is_remote(record) and not is_cleared
 
     def _lacks_proof(self, record: Record) -> bool:
         """Return True if the resources under `record` may keep running however long their host is silent."""
@@ -312,7 +393,7 @@ class Takeover:
 
         `is_late`: the host has used up its time to stop, so signs of life no longer protect it.
         """
-        if not self.awaits(record, leadership.term) or self._has_stopped(record):
+        if not self._is_remote(record) or self._has_stopped(record):
             return 0
         instance = record.instance
         index = record.index
@@ -392,14 +473,12 @@ class Takeover:
 
         That is `delay` after the election, or later if this node stalled for more than `STALL_NS`.
         """
-        term, last_poll, resumed_at = self._polled
-        if term != leadership.term:
-            last_poll = resumed_at = leadership.since
-        if now.since(last_poll) > STALL_NS:
-            resumed_at = now
-        self._polled = leadership.term, now, resumed_at
+        if now.since(self._polled_at) > STALL_NS:
+            self._resumed_at = now
+        self._polled_at = now
         end = leadership.since.plus(delay)
-        return end if resumed_at == leadership.since else later(end, resumed_at.plus(STALL_GRACE_NS))
+        has_stalled = self._resumed_at != leadership.since
+        return later(end, self._resumed_at.plus(STALL_GRACE_NS)) if has_stalled else end
 
     def _describe_wait(self, now: Instant, record: Record, *, is_paused: bool, is_silent: bool) -> str:
         if is_paused:

@@ -2782,8 +2782,8 @@ MUTANTS = (
     Mutant(
         "record_opened_before_the_wait",
         "cluster/takeover.py",
-        "        if end is not None or lacks_proof:\n",
-        "        if end is not None and self._proposed[0] == leadership.term:\n",
+        "        if end is None and not lacks_proof:\n",
+        "        if end is None or self._proposed[0] != leadership.term:\n",
         ("unit cluster/takeover",),
     ),
     # --- P6.2: only a verified stop closes a record
@@ -2852,6 +2852,13 @@ MUTANTS = (
         ("unit cluster/takeover", "simulation takeover"),
     ),
     Mutant(
+        "reelected_leader_does_not_wait",
+        "cluster/takeover.py",
+        "if term == self._term:",
+        "if bool(term) == bool(self._term):",
+        ("unit cluster/takeover",),
+    ),
+    Mutant(
         "local_takeover_delay_ignored",
         "cluster/takeover.py",
         "max(record.delay_ns, self._delay) if record.allows_processes else record.delay_ns",
@@ -2896,15 +2903,15 @@ MUTANTS = (
     Mutant(
         "stall_counts_as_silence",
         "cluster/takeover.py",
-        "        if now.since(last_poll) > STALL_NS:",
+        "        if now.since(self._polled_at) > STALL_NS:",
         "        if False:",
         ("unit cluster/takeover", "simulation slow_hooks"),
     ),
     Mutant(
         "new_leader_assumes_a_stall",
         "cluster/takeover.py",
-        "        if term != leadership.term:",
-        "        if False:",
+        "self._polled_at = leadership.since",
+        "pass",
         ("unit cluster/takeover",),
     ),
     Mutant(
@@ -3337,7 +3344,7 @@ MUTANTS = (
     Mutant(
         "silence_is_proof",
         "cluster/takeover.py",
-        "        lacks_proof = self.awaits(record, leadership.term) and self._lacks_proof(record)\n",
+        "        lacks_proof = self._is_remote(record) and self._lacks_proof(record)\n",
         "        lacks_proof = False\n",
         ("unit resources/fence", "simulation fences"),
     ),
@@ -3365,15 +3372,15 @@ MUTANTS = (
     Mutant(
         "stopped_host_is_fenced",
         "cluster/takeover.py",
-        "        if not self.awaits(record, leadership.term) or self._has_stopped(record):",
-        "        if not self.awaits(record, leadership.term):",
+        "        if not self._is_remote(record) or self._has_stopped(record):",
+        "        if not self._is_remote(record):",
         ("unit resources/fence",),
     ),
     Mutant(
         "departing_leader_fences",
         "cluster/takeover.py",
-        "            may_fence = is_active and not leadership.pause.is_on\n",
-        "            may_fence = not leadership.pause.is_on\n",
+        "        may_fence = leadership.is_active and not leadership.pause.is_on\n",
+        "        may_fence = not leadership.pause.is_on\n",
         ("unit resources/fence",),
     ),
     Mutant(
@@ -3502,7 +3509,7 @@ MUTANTS = (
     Mutant(
         "resources_start_during_pause",
         "cluster/takeover.py",
-        "        if leadership.pause.is_on or not self.local_report:",
+        "        if pause.is_on or not self.local_report:",
         "        if not self.local_report:",
         ("unit cluster/maintenance",),
     ),
@@ -3771,7 +3778,7 @@ MUTANTS = (
     Mutant(
         "late_stop_failure_does_not_block",
         "cluster/takeover.py",
-        "        if self._stop_failures(record):\n",
+        "        if self._state is TakeoverState.CLEARED and self._stop_failures(record):\n",
         "        if False:\n",
         ("unit cluster/leadership_eligibility",),
     ),

@@ -122,6 +122,14 @@ def test_p6_wait_uses_the_larger_of_the_two_delays(theirs, own, wait_ms):
     assert (plan.blocker, plan.record) == ("", log.last.index) and log.last.instance == "n2"
 
 
+def test_p6_a_wait_that_ended_in_an_earlier_term_does_not_count():
+    node = Node("n2")
+    assert node.poll(0, 2).record
+    node.log.append(3, encode_open("n1", 3 * S, 30 * S))
+    assert node.takeover.awaits(node.log.last, 4)
+    assert node.poll(1000, 4, 1000).until == at(4000)
+
+
 def test_leader_without_resources_does_not_close_a_record_twice():
     log = log_with_open_record()
     log.append(2, encode_done(log.last.index))
