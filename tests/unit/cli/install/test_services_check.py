@@ -122,8 +122,8 @@ def test_p9_a_unit_that_can_not_start_is_refused(host, capfd, load_state, why):
 
 def test_p9_a_host_without_systemd_is_refused(host, capfd):
     host.configure()
-    host.write("silent")
-    host.write("silent-for-ever")
+    host.write("unresponsive")
+    host.write("stays-unresponsive")
     assert main(["check-config", str(host.path)]) == 2
     assert capfd.readouterr().err.endswith("Failed to connect to bus\n")
 
