@@ -3,7 +3,7 @@
 Both ends of a connection call `check_hello`. Fresh nodes and non-members may connect; `bootstrap.py` and
 `membership.py` decide what happens to them next.
 
-`Memory` records what each instance last reported, and `check_instance` refuses one that reports an earlier
+`SeenPeers` records what each instance last reported, and `check_instance` refuses one that reports an earlier
 state: its data directory was restored from an old copy, or two processes are using it (P7). The table is
 written to the WAL with the next batch. It has no fsync of its own, so a crash loses at most the changes since
 the last batch. Members are never evicted. The newest `MAX_NON_MEMBERS` other instances are kept in memory
@@ -228,8 +228,8 @@ def check_instance(theirs: Hello, seen: Seen | None) -> PeerRefusal | None:
     return PeerRefusal(PeerRefusalCode.OUTDATED, theirs.address, detail=detail)
 
 
-class Memory:
-    """What this node has seen of each peer. Not thread-safe; `handshake.PeerMemory` adds a lock."""
+class SeenPeers:
+    """What this node has seen of each peer. Not thread-safe; `handshake.LockedSeenPeers` adds a lock."""
 
     def __init__(self, stored: bytes = b"") -> None:
         """`stored` is the last result of `take` before this start, or empty. Raises `Malformed`."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Callable, TypeVar
 
 from raftctl.cluster import formation
-from raftctl.cluster.admission import Memory, PeerRefusalCode
+from raftctl.cluster.admission import PeerRefusalCode, SeenPeers
 from raftctl.cluster.apply import Applier
 from raftctl.cluster.bootstrap import Bootstrap, Reconnect
 from raftctl.cluster.bootstrap_status import BootstrapRefusal
@@ -89,11 +89,11 @@ class Node:
         ports: Ports,
         core: Core,
         store: Store,
-        memory: Memory,
+        seen_peers: SeenPeers,
         cluster_id: str,
         bootstrap: Bootstrap | None,
     ) -> None:
-        """`store` is as of the newest snapshot in `core`. `memory` is shared with the handshakes.
+        """`store` is as of the newest snapshot in `core`. `seen_peers` is shared with the handshakes.
 
         `bootstrap` is None if the data directory already belongs to a cluster.
         """
@@ -103,7 +103,7 @@ class Node:
         self._timing = settings.timing
         own = identity.instance
         timing = settings.timing
-        self.peers = Peers(identity, cluster_id, core, ports, memory, timing.election_max)
+        self.peers = Peers(identity, cluster_id, core, ports, seen_peers, timing.election_max)
         transport = self.peers.transport
         reached = self.peers.reached
         removals = Removals(own, lambda: self.applier.store.pinned_to, lambda: self.leadership.awaited)
@@ -166,7 +166,7 @@ class Node:
         self._stopping = False
         self._decisions: list[Decision] = []  # not published yet
         self._last_decision = STARTING
-        self._must_reconcile = self._is_busy = self._memory_is_due = False
+        self._must_reconcile = self._is_busy = self._must_save_seen_peers = False
         self._due = self._reconcile_due = Instant(0, 0)
         self._core_due: Instant | None = None
         self._publish_due: Instant | None = None
@@ -279,7 +279,7 @@ class Node:
                 peers.dial_targets.called(now, hello.address)
             else:
                 peers.dial_targets.add_leader(hello.address)
-        peers.memory.observe(hello.instance, message)
+        peers.seen_peers.observe(hello.instance, message)
         sender = "" if hello.role == SUPERVISOR else hello.instance
         if not sender and isinstance(message, Release):
             self._leader_changes.receive_crash(message.term, hello.address)
@@ -447,7 +447,7 @@ class Node:
         if ready.view:
             self.ports.publish_lease(ready.view, renews=ready.renews_lease)
             if not ready.renews_lease:  # every heartbeat renews the lease
-                self._must_reconcile = self._memory_is_due = True
+                self._must_reconcile = self._must_save_seen_peers = True
                 self._leader_changes.observe(ready.view)
         if ready.decisions:
             self._decisions += ready.decisions
@@ -457,7 +457,7 @@ class Node:
         for peer, message in ready.messages:
             self.peers.transport.raft(peer, message)
         if self.requests.leads:
-            self.peers.memory.acknowledged(self.core.acknowledged)
+            self.peers.seen_peers.acknowledged(self.core.acknowledged)
         if ready.write:
             self._write(ready.write)
         for peer, wanted in ready.chunks:
@@ -476,9 +476,9 @@ class Node:
     def _write(self, write: Write) -> None:
         if write.chunk:
             self.applier.load(write.chunk)
-        if self._memory_is_due:
-            self._memory_is_due = False
-            write = self.peers.add_memory(write)
+        if self._must_save_seen_peers:
+            self._must_save_seen_peers = False
+            write = self.peers.add_seen_peers(write)
         self.ports.submit(write)
 
     def _respond(self) -> None:
@@ -504,7 +504,7 @@ class Node:
             self.ports.take_snapshot(*snapshot)
         self._decisions += self._compare_stores(now)
         self._measure_lag(now, view)
-        self._memory_is_due = True
+        self._must_save_seen_peers = True
         self._flush(now)
         self._update_peers(now)
         self._publish_due = None

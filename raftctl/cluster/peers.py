@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftctl.cluster.admission import Memory, OwnRefusals, PeerClusters, PeerRefusalCode
+from raftctl.cluster.admission import OwnRefusals, PeerClusters, PeerRefusalCode, SeenPeers
 from raftctl.cluster.dial_targets import DialTargets
 from raftctl.cluster.hello import CLUSTER_ID, Hello
 from raftctl.cluster.membership import Outbound
@@ -27,12 +27,12 @@ class Peers:
         cluster_id: str,
         core: Core,
         ports: Ports,
-        memory: Memory,
+        seen_peers: SeenPeers,
         election_max_ns: int,
     ) -> None:
         self._core = core
         self._ports = ports
-        self.memory = memory
+        self.seen_peers = seen_peers
         self.reached: dict[str, Outbound] = {}  # the established outgoing connections, by address
         self.own_refusals = OwnRefusals()
         self.transport = Transport(identity.address, ports, self.reached, self.own_refusals)
@@ -40,7 +40,7 @@ class Peers:
         self.other_clusters = OtherClusters(
             identity.instance, identity.address, identity.listed, self.reached, election_max_ns
         )
-        self.former_address = FormerAddress(identity.instance, identity.address, core, memory)
+        self.former_address = FormerAddress(identity.instance, identity.address, core, seen_peers)
         self.dial_targets = DialTargets(identity.address, identity.listed, identity.instance)
         # A node that started with a cluster ID has sent it in every hello.
         self._must_announce = not cluster_id
@@ -84,11 +84,11 @@ class Peers:
             for address in addresses:
                 self.transport.to(address, CLUSTER_ID, cluster_id.encode("ascii"))
 
-    def add_memory(self, write: Write) -> Write:
+    def add_seen_peers(self, write: Write) -> Write:
         """Return `write` with what this node remembers about its peers, if that has changed (P7)."""
         members = tuple([member.instance for member in self._core.configuration.members])
-        memory = self.memory.take(members, committed=self._core.is_settled)
-        return write._replace(memory=memory) if memory else write
+        seen_peers = self.seen_peers.take(members, committed=self._core.is_settled)
+        return write._replace(seen_peers=seen_peers) if seen_peers else write
 
     def reconcile(self, now: Instant, needed: tuple[str, ...], only: tuple[str, ...] | None) -> None:
         """Follow the configuration, and dial its members and `needed`, or just `only` if that is given."""
@@ -96,14 +96,14 @@ class Peers:
         if view.configuration is not self._configuration:
             self._configuration = view.configuration
             self.clusters.set_members(view.configuration)
-            self.memory.set_members(view.configuration)
+            self.seen_peers.set_members(view.configuration)
         if view.configuration is not self._committed and self._core.is_settled:
             self._committed = view.configuration
             self.own_refusals.set_members(tuple(member.address for member in view.configuration.members))
         only = self.former_address.targets if only is None else only
         targets = self.dial_targets.changed(now, view, needed, only=only)
         if targets is not None:
-            self.memory.retain_dial_results(targets)
+            self.seen_peers.retain_dial_results(targets)
             self._ports.dial(tuple(map(parse, targets)))
 
     def disconnect_all(self) -> None:

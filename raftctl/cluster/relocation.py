@@ -7,7 +7,7 @@ data directory votes, and its recorded address does not change.* Three rules mai
 1. A node whose address differs from the recorded one first dials only the recorded address. If it reaches its
    own instance there, it is a copy, and stays out of the cluster until it exits (`FormerAddress`).
 2. A peer accepts such a node only if its own last dial of the recorded address failed or reached another
-   instance (`admission.Memory`). It refuses the node until that dial has a result.
+   instance (`admission.SeenPeers`). It refuses the node until that dial has a result.
 3. The leader records a new address only after dialing it and reaching the instance there (`relocated`).
 
 The entry that records addresses does not change the voters, so the quorums stay the same.
@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftctl.cluster.admission import Memory, PeerRefusal, PeerRefusalCode
+from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode, SeenPeers
 from raftctl.raft.configuration import Configuration, configuration
 from raftctl.raft.core import Core
 from raftctl.raft.inputs import Decision
@@ -30,15 +30,14 @@ from raftctl.raft.messages import ORIGIN, Instance
 class FormerAddress:
     """Probes the address that the cluster had recorded for this node at startup. Use only in a tick.
 
-    It also passes the result of every dial to `Memory`, and makes `Memory` refuse connections during the
-    probe.
+    It also passes the result of every dial to `SeenPeers`, and makes it refuse connections during the probe.
 
     `address` must be dialed before all others; it is "" if there is nothing left to check. `is_copy` means
     that this node's own instance responded there. A refusal by another member at that address only proves
     that this node has moved.
     """
 
-    def __init__(self, own_instance: Instance, own_address: str, core: Core, memory: Memory) -> None:
+    def __init__(self, own_instance: Instance, own_address: str, core: Core, seen_peers: SeenPeers) -> None:
         known = core.configuration
         member = known.find(own_instance)
         # In a single-node cluster there is no peer that a copy could mislead.
@@ -51,9 +50,9 @@ class FormerAddress:
         self.address = member.address if member and has_moved else ""
         self.is_copy = False
         self._own_address = own_address
-        self._memory = memory
-        memory.closed = self.refusal
-        memory.set_members(known)
+        self._seen_peers = seen_peers
+        seen_peers.closed = self.refusal
+        seen_peers.set_members(known)
 
     @property
     def refusal(self) -> PeerRefusal | None:
@@ -77,17 +76,17 @@ class FormerAddress:
     ) -> tuple[Decision, ...]:
         """Record a closed connection, or a failed dial if `generation` is 0."""
         if generation:
-            self._memory.disconnected(address)
+            self._seen_peers.disconnected(address)
             return ()
         return self._dialed(address, "", is_copy=exclusion is PeerRefusalCode.COPY)
 
     def _dialed(self, address: str, instance: Instance, *, is_copy: bool) -> tuple[Decision, ...]:
-        self._memory.dialed(address, instance)
+        self._seen_peers.dialed(address, instance)
         if address != self.address or self.is_copy:
             return ()
         self.is_copy = is_copy
         self.address = address if is_copy else ""
-        self._memory.closed = self.refusal
+        self._seen_peers.closed = self.refusal
         if is_copy:
             return (Decision(f"{address} is using this data directory", "is a copy, and stays inactive"),)
         return (Decision(f"{address} is not using this data directory", "has moved, and rejoins"),)

@@ -143,7 +143,7 @@ class Dialer:
 
     Connection threads call `own_hello(expected address, generation)` for each dial, and pass `ConnectionUp`,
     `ConnectionDown` and `ForeignClusterSeen` to `post`, which must not block. `check_peer` is the
-    `PeerMemory` shared with the listener.
+    `LockedSeenPeers` shared with the listener.
 
     A connection is pinged before it has been idle for `silence_ns`, and closed if TCP sees no acknowledgment
     for that long. `cached_addresses` returns a peer's cached IP addresses and triggers a refresh. Only when

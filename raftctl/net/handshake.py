@@ -21,7 +21,7 @@ import time
 from typing import TYPE_CHECKING, Callable, NamedTuple, Optional, Union
 
 from raftctl.cluster import admission, hello
-from raftctl.cluster.admission import Memory, PeerRefusal, PeerRefusalCode
+from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode, SeenPeers
 from raftctl.cluster.hello import Hello
 from raftctl.cluster.records import decode_record, encode_record
 from raftctl.net import frames
@@ -103,8 +103,8 @@ class Established(NamedTuple):
         return not all(map(secrets.__contains__, self.session.secrets))
 
 
-class PeerMemory(Memory):
-    """A thread-safe `Memory` of the latest incarnation and term seen from each instance (P7).
+class LockedSeenPeers(SeenPeers):
+    """A thread-safe `SeenPeers`: the latest incarnation and term seen from each instance (P7).
 
     The dialer and the listener check hellos against it, and the node loop updates it. They must share one
     object, or a copied data directory could connect once to each. Non-members are kept in a bounded LRU

@@ -67,8 +67,8 @@ class FrameIn(NamedTuple):
 class PeerServer:
     """Accepts peer connections. The constructor binds, or raises `UsageError`; `start` begins accepting.
 
-    `own_hello("", 0)` supplies this node's hello for each connection. `check_peer` is the `PeerMemory` shared
-    with the dialer. Connection threads call `accepted(hello)` after a handshake, `pinged(hello)` for each
+    `own_hello("", 0)` supplies this node's hello for each connection. `check_peer` is the `LockedSeenPeers`
+    of the dialer. Connection threads call `accepted(hello)` after a handshake, `pinged(hello)` for each
     PING and `post(frame)` for other frames; none of these may block for long. A connection idle for
     `silence_ns` is closed. `partial_messages` is shared by all listeners in the process. For `is_member`, see
     `peer_listen_host`.

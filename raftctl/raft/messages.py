@@ -124,7 +124,7 @@ class Write(NamedTuple):
     - `number`: increases by one per write, and is echoed in `Persisted`.
     - `hard_state`: None if unchanged.
     - `entries`: an entry whose index was written before replaces that entry and all later ones.
-    - `memory`: what this node remembers about its peers (P7), or None if unchanged. Set outside the core.
+    - `seen_peers`: what this node remembers about its peers (P7), or None if unchanged. Set outside the core.
     - `chunk`: the last chunk of a snapshot must make the snapshot durable under its final name before the
       rest of the batch is written.
     - `base`: discard the log and restart it after this position, which that snapshot covers.
@@ -135,7 +135,7 @@ class Write(NamedTuple):
     number: int
     hard_state: HardState | None
     entries: tuple[Entry, ...]
-    memory: bytes | None = None
+    seen_peers: bytes | None = None
     chunk: Chunk | None = None
     base: Position | None = None
     drop_upto: int = 0

@@ -264,7 +264,7 @@ class RunningNode:
             self._make_ports(),
             core,
             data.store,
-            data.peer_memory,
+            data.seen_peers,
             own.cluster_id,
             bootstrap,
         )
@@ -278,7 +278,7 @@ class RunningNode:
 
     def _build_network(self, data: Data) -> None:
         config = self._config
-        self._peer_memory = data.peer_memory
+        self._seen_peers = data.seen_peers
         self._partial_messages = PartialMessages()
         self._silence_ns = SILENT_ELECTIONS * config.election_max_ns
         self._peer_addresses = PeerAddresses(
@@ -290,7 +290,7 @@ class RunningNode:
         self._dialer = Dialer(
             self._hello,
             config.secrets,
-            data.peer_memory,
+            data.seen_peers,
             self._inbox.post,
             silence_ns=self._silence_ns,
             cached_addresses=self._peer_addresses.cached_addresses,
@@ -393,7 +393,7 @@ class RunningNode:
             config.address.port,
             self._hello,
             config.secrets,
-            self._peer_memory,
+            self._seen_peers,
             self._on_frame,
             silence_ns=self._silence_ns,
             insecure=config.insecure,

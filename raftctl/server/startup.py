@@ -8,7 +8,7 @@ from typing import NamedTuple
 from raftctl.kv.format_level import UnknownLevel
 from raftctl.kv.snapshot_format import load
 from raftctl.kv.state_machine import Store
-from raftctl.net.handshake import PeerMemory
+from raftctl.net.handshake import LockedSeenPeers
 from raftctl.raft.configuration import decode
 from raftctl.raft.inputs import Restored
 from raftctl.storage.datadir import Directory
@@ -27,7 +27,7 @@ class Data(NamedTuple):
     snapshots: Snapshots
     restored: Restored
     store: Store
-    peer_memory: PeerMemory
+    seen_peers: LockedSeenPeers
 
 
 def open_data(directory: Directory, files: Files = SYSTEM) -> Data:
@@ -55,11 +55,11 @@ def open_data(directory: Directory, files: Files = SYSTEM) -> Data:
         # the ID is written, so the log still starts with entry 1.
         directory.adopt_cluster(decode(log.entries[0].body).cluster_id)
     try:
-        peer_memory = PeerMemory(log.memory)
+        seen_peers = LockedSeenPeers(log.seen_peers)
     except Malformed as error:
         raise DiskError(f"{wal.path}: {error}; {REJOIN_HINT}") from error
     restored = Restored(log.hard_state, log.entries, log.base, snapshots.marks[::-1], log.committed)
-    return Data(wal, snapshots, restored, load_store(snapshots), peer_memory)
+    return Data(wal, snapshots, restored, load_store(snapshots), seen_peers)
 
 
 def load_store(snapshots: Snapshots) -> Store:

@@ -57,14 +57,14 @@ VOTES_SHARE = 16
 class Recovered(NamedTuple):
     """The contents of the log at startup. `entries` follow `base`.
 
-    `cut_bytes` is the length of a discarded torn tail. `memory` is the encoded record of the members'
+    `cut_bytes` is the length of a discarded torn tail. `seen_peers` is the encoded record of the members'
     incarnations (P7), or b"". `committed` is as in `Restored`.
     """
 
     hard_state: HardState
     entries: tuple[Entry, ...]
     cut_bytes: int
-    memory: bytes
+    seen_peers: bytes
     base: Position
     committed: int
 
@@ -85,7 +85,7 @@ class Wal:
         self._next: int | None = None
         self._number = self._end = self._previous = self._size = self._seed = 0
         self._hard_state = HardState()
-        self._memory = b""
+        self._seen_peers = b""
         self._committed = 0
         self._last = ORIGIN
         self._max_indexes: list[int] = []  # the highest needed index of each segment; see `Replay`
@@ -134,7 +134,7 @@ class Wal:
         numbers = segment_numbers(log_path, names)
         replay_segments(replay, log_path, numbers, self._read, must_exist=must_exist)
         self._hard_state = replay.hard_state
-        self._memory = replay.memory
+        self._seen_peers = replay.seen_peers
         self._last = replay.last
         self._committed = replay.committed
         self._number = replay.number
@@ -151,7 +151,7 @@ class Wal:
             replay.hard_state,
             tuple(replay.entries),
             replay.cut_bytes,
-            replay.memory,
+            replay.seen_peers,
             replay.base,
             replay.committed,
         )
@@ -190,7 +190,7 @@ class Wal:
         self._failed = True
         has_space = self._install(write.chunk) if write.chunk else True
         self._drop_upto = max(self._drop_upto, write.drop_upto)
-        if write.entries or write.hard_state or write.base or write.committed or write.memory is not None:
+        if write.entries or write.hard_state or write.base or write.committed or write.seen_peers is not None:
             self._put(write)
         self._failed = False
         return has_space
@@ -207,7 +207,7 @@ class Wal:
             if self._end == SECTOR:
                 write = write._replace(
                     hard_state=write.hard_state or self._hard_state,
-                    memory=self._memory if write.memory is None else write.memory,
+                    seen_peers=self._seen_peers if write.seen_peers is None else write.seen_peers,
                 )
             record, checksum = encode_record(write, self._end, self._previous, self._committed, self._seed)
             if self._end + len(record) <= self._size:
@@ -221,7 +221,7 @@ class Wal:
         self._end = self._end + len(record)
         self._previous = checksum
         self._hard_state = write.hard_state or self._hard_state
-        self._memory = self._memory if write.memory is None else write.memory
+        self._seen_peers = self._seen_peers if write.seen_peers is None else write.seen_peers
         if write.base:
             self._last = write.base
             self._max_indexes = [0] * len(self._max_indexes)
@@ -275,8 +275,8 @@ class Wal:
         """
         require(not self._failed, "maintenance of a failed log")
         self._failed = True
-        # Until the last segment's first record repeats the hard state and memory, an earlier segment holds
-        # the only copy.
+        # Until the last segment's first record repeats the hard state and seen peers, an earlier segment
+        # holds the only copy.
         while len(self._max_indexes) > 1 and self._max_indexes[0] <= self._drop_upto and self._end > SECTOR:
             path = self.active_path = segment_path(self._log_path, self._number - len(self._max_indexes) + 1)
             with guarded(path, "removing"):

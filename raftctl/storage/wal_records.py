@@ -8,11 +8,11 @@
     head:     "btch", size of the items u32, number of zero sectors u32, checksum of the previous record u32
               (for the first record, of the header), commit index u64, CRC-32 u32 of the body, CRC-32 u32 of
               the preceding head fields, starting from the seed: this is the record's checksum
-    items:    kind u8, size u32, bytes: hard state, base, members' memory, entries, in this order
+    items:    kind u8, size u32, bytes: hard state, base, seen peers, entries, in this order
 
 Integers are big-endian. A segment with an all-zero header is preallocated and unused. The first record of a
-segment repeats the hard state and memory, so that earlier segments can be removed. Each record includes the
-checksum of its predecessor, so stale bytes after a new record never validate (pitfall 5.3).
+segment repeats the hard state and seen peers, so that earlier segments can be removed. Each record includes
+the checksum of its predecessor, so stale bytes after a new record never validate (pitfall 5.3).
 
 Each record is synced before the next is written, so a valid record never follows a torn one, whatever order
 the disk writes sectors in. A torn record lacks whole sectors, which read as zeros. The head fits in one
@@ -46,7 +46,7 @@ _HEAD = struct.Struct("!4sIIIQI")
 _CRC = struct.Struct("!I")
 HEAD_SIZE = _HEAD.size + _CRC.size
 _ITEM = struct.Struct("!BI")
-_HARD_STATE, _BASE, _MEMORY, _ENTRIES = range(1, 5)
+_HARD_STATE, _BASE, _SEEN_PEERS, _ENTRIES = range(1, 5)
 _POSITION = struct.Struct("!QQ")
 _SEGMENT = struct.Struct("!16sIQQQIIB")
 
@@ -159,8 +159,8 @@ def encode_items(write: Write) -> list[bytes]:
         parts += (_ITEM.pack(_HARD_STATE, len(raw)), raw)
     if write.base is not None:
         parts += (_ITEM.pack(_BASE, _POSITION.size), _POSITION.pack(*write.base))
-    if write.memory is not None:
-        parts += (_ITEM.pack(_MEMORY, len(write.memory)), write.memory)
+    if write.seen_peers is not None:
+        parts += (_ITEM.pack(_SEEN_PEERS, len(write.seen_peers)), write.seen_peers)
     if write.entries:
         entries = encode_entries(write.entries)
         parts += (_ITEM.pack(_ENTRIES, sum(map(len, entries))), *entries)
@@ -187,7 +187,7 @@ def decode_items(data: bytes, committed: int = 0) -> Write:
         0,
         decode_hard_state(hard_state) if hard_state is not None else None,
         decode_entries(found.get(_ENTRIES, b"")),
-        found.get(_MEMORY),
+        found.get(_SEEN_PEERS),
         base=Position(*_POSITION.unpack(base)) if base else None,
         committed=committed,
     )

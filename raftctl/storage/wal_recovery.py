@@ -44,7 +44,7 @@ class Replay:
     def __init__(self, instance: str) -> None:
         self._instance = instance
         self.hard_state = HardState()
-        self.memory = b""
+        self.seen_peers = b""
         self.committed = 0
         self.base = self.last = ORIGIN
         self.entries: list[Entry] = []
@@ -120,7 +120,7 @@ class Replay:
             self.end = offset + head.size
 
     def _apply_record(self, path: str, offset: int, write: Write) -> None:
-        if offset == SECTOR and (write.hard_state is None or write.memory is None):
+        if offset == SECTOR and (write.hard_state is None or write.seen_peers is None):
             raise _damaged(path, offset, "the segment's first record lacks the hard state")
         if write.hard_state and is_term_exhausted(write.hard_state.term):
             raise DataFileError(
@@ -137,7 +137,7 @@ class Replay:
         for entry in write.entries:
             self._apply_entry(path, offset, entry)
         self.hard_state = write.hard_state or self.hard_state
-        self.memory = self.memory if write.memory is None else write.memory
+        self.seen_peers = self.seen_peers if write.seen_peers is None else write.seen_peers
         self.committed = write.committed
 
     def _apply_entry(self, path: str, offset: int, entry: Entry) -> None:

@@ -2116,7 +2116,7 @@ MUTANTS = (
         ("simulation rollbacks",),
     ),
     Mutant(
-        "memory_forgotten_at_each_start",
+        "seen_peers_forgotten_at_each_start",
         "cluster/admission.py",
         "        self._seen: dict[Instance, Seen] = decode(stored)",
         "        self._seen: dict[Instance, Seen] = {}",

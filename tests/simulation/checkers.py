@@ -1,6 +1,6 @@
 """Invariants checked after every tick: Raft's five safety properties (P1), durability (P3), one cluster (P7).
 
-See `leases.py` for leases and stickiness (P2), and `peer_memory.py` for rollback detection (P7).
+See `leases.py` for leases and stickiness (P2), and `seen_peers.py` for rollback detection (P7).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftctl.raft.quorum import is_quorum
 from simulation.clusters import Cluster, Clusters
 from simulation.hung_disks import HungDisks
 from simulation.leases import Leases
-from simulation.peer_memory import PeerMemoryModel
+from simulation.seen_peers import SeenPeersModel
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -75,7 +75,7 @@ class Checkers:
         self._applied: dict[str, int] = {}
         self._changed = False
         self.leases = Leases(world)
-        self.memory = PeerMemoryModel(world)
+        self.seen_peers = SeenPeersModel(world)
         self.hung_disks = HungDisks(world)
 
     @property
@@ -102,8 +102,8 @@ class Checkers:
         for entry in write.entries:
             del disk.entries[entry.index - disk.first - 1 :]
             disk.entries.append(entry)
-        if write.memory is not None:
-            self.memory.durable(process)
+        if write.seen_peers is not None:
+            self.seen_peers.durable(process)
 
     def _covered_by(self, host: Host, position: Position) -> tuple[int, list[Entry]]:
         """Return the cluster's first index and the entries in a snapshot at `position`, which must be
@@ -118,7 +118,7 @@ class Checkers:
     def recovered(self, process: Process, restored: Restored) -> None:
         """Check and record the state that a starting process recovered."""
         self.check_recovered(process.host, process.key, restored)
-        self.memory.started(process)
+        self.seen_peers.started(process)
         self._forget(process)
 
     def check_recovered(self, host: Host, key: str, restored: Restored) -> None:
@@ -177,7 +177,7 @@ class Checkers:
         self.hung_disks.sending(process, message)
         kind = type(message)
         is_vote_or_ack = kind is Vote or (kind is VoteReply and message.granted) or kind is AppendReply
-        if is_vote_or_ack and process.host.is_rolled_back and self.memory.is_old_copy(process):
+        if is_vote_or_ack and process.host.is_rolled_back and self.seen_peers.is_old_copy(process):
             self._fail(
                 "P7: vote or ack after a detected rollback",
                 f"{process.host.name} to {target.host.name}: {message}",
@@ -253,7 +253,7 @@ class Checkers:
         self._roles[process.key] = (state.role, state.term)
         self._commit(process, state)
         self._voters[process.key] = state.voters
-        self.memory.after_tick(process)
+        self.seen_peers.after_tick(process)
         self.hung_disks.after_tick(process)
 
     def died_mid_tick(self, process: Process) -> None:

@@ -115,18 +115,18 @@ class Network:
         self._generation += 1
         ours = process.hello(address, self._generation)
         theirs = other.hello("", 0)
-        memory = self._world.checkers.memory
+        seen_peers = self._world.checkers.seen_peers
         for observer, subject, own, hello in ((other, process, theirs, ours), (process, other, ours, theirs)):
-            refusal = observer.peer_memory(own, hello)
+            refusal = observer.seen_peers(own, hello)
             if refusal and refusal.code is PeerRefusalCode.CLUSTER:
                 process.post(("other_cluster", address, theirs))
             if refusal:
-                memory.refused(process, other)
+                seen_peers.refused(process, other)
                 if observer is process:
                     other.post(("frame", ours, REFUSED, refusal.code.value.encode("ascii")))
                 excludes = observer is other and refusal.code in EXCLUSION_CODES
                 return refusal.message, refusal.code if excludes else None
-            memory.on_handshake(observer, hello, subject)
+            seen_peers.on_handshake(observer, hello, subject)
         connection = Connection(process, other, ours, self._world.now)
         self._connections.append(connection)
         process.connections[address] = connection

@@ -88,7 +88,7 @@ class Process(Ports):
         identity = self._directory.identity
         self._journal = data.wal
         self.snapshots = data.snapshots
-        self.peer_memory = data.peer_memory
+        self.seen_peers = data.seen_peers
         self._snapshotter = Snapshotter(self)
         self.key = self.instance + ("/copy" if host.is_copy else "")  # one disk, one process at a time
         self.world.checkers.recovered(self, data.restored)
@@ -124,7 +124,7 @@ class Process(Ports):
         )
         own = Identity(self.address, self.instance, self.incarnation, self.start_id, host.listed)
         self.machine = Node(
-            own, settings, self, core, data.store, self.peer_memory, identity.cluster_id, bootstrap
+            own, settings, self, core, data.store, self.seen_peers, identity.cluster_id, bootstrap
         )
 
     # --- observable state
@@ -264,8 +264,8 @@ class Process(Ports):
     def submit(self, write: Any) -> None:
         self._effect()
         self.world.checkers.hung_disks.writing(self)
-        if write.memory is not None:
-            self.world.checkers.memory.writing(self)
+        if write.seen_peers is not None:
+            self.world.checkers.seen_peers.writing(self)
         if write.chunk:
             self.world.chunk_triggers.chunk(self.host)
         self.host.write(self, write)
@@ -394,20 +394,20 @@ class Process(Ports):
             return
         self.machine.receive(self.now, hello, kind, body)
         if kind == RAFT:
-            self.world.checkers.memory.observe(self, hello.instance, _decoded(body))
+            self.world.checkers.seen_peers.observe(self, hello.instance, _decoded(body))
             record_delivery(self, hello, _decoded(body))
         elif kind == NOTICE:
             record_delivery(self, hello, decode_notice(body)[0])
 
     def _on_connected(self, address: str, generation: int, hello: Hello) -> None:
-        self.world.checkers.memory.admitted(self, address)
+        self.world.checkers.seen_peers.admitted(self, address)
         self.machine.connected(self.now, parse(address), generation, hello)
 
     def _on_disconnected(
         self, address: str, generation: int, reason: str, exclusion: PeerRefusalCode | None
     ) -> None:
         if exclusion:
-            self.world.checkers.memory.excluded(self, address)
+            self.world.checkers.seen_peers.excluded(self, address)
         self.machine.disconnected(self.now, parse(address), generation, reason, exclusion)
 
     @property

@@ -42,7 +42,7 @@ class Model:
 
     def __init__(self):
         self.hard = HardState()
-        self.memory = b""
+        self.seen_peers = b""
         self.base = ORIGIN
         self.entries = []
         self.dropped = 0
@@ -55,7 +55,7 @@ class Model:
 
     def apply(self, write):
         self.hard = write.hard_state or self.hard
-        self.memory = self.memory if write.memory is None else write.memory
+        self.seen_peers = self.seen_peers if write.seen_peers is None else write.seen_peers
         self.committed = write.committed or self.committed
         if write.base:
             self.base = write.base
@@ -67,7 +67,11 @@ class Model:
 
     def matches(self, found):
         """Return True if `found` equals this state, allowing for compaction."""
-        if (found.hard_state, found.memory, found.committed) != (self.hard, self.memory, self.committed):
+        if (found.hard_state, found.seen_peers, found.committed) != (
+            self.hard,
+            self.seen_peers,
+            self.committed,
+        ):
             return False
         gone = found.base.index - self.base.index
         positions = [self.base, *(each.position for each in self.entries)]
@@ -140,12 +144,12 @@ class Workload:
 
     def run(self):
         self.begin()
-        self.write(hard=HardState(1, "n1", 5), entries=entries(1, 2, 1), memory=b"one")
+        self.write(hard=HardState(1, "n1", 5), entries=entries(1, 2, 1), seen_peers=b"one")
         self.write(entries=entries(3, 4, 1))
         self.write(hard=HardState(2, "n2", 5), committed=3)
         self.write(entries=entries(5, 7, 2))  # starts a segment
         self.take_snapshot(mark(4, 1, 1000))
-        self.write(entries=entries(6, 9, 3), memory=b"two")  # overwrites across a segment boundary
+        self.write(entries=entries(6, 9, 3), seen_peers=b"two")  # overwrites across a segment boundary
         self.take_snapshot(mark(7, 3, 900))
         self.write(entries=entries(10, 11, 3), drop_upto=4)
         self.write(entries=entries(12, 24, 3), committed=10)  # larger than two segments
@@ -156,7 +160,7 @@ class Workload:
         self.install(mark(60, 5, 1100), 500, base=Position(5, 60), entries=entries(61, 62, 5))
         self.write(entries=entries(63, 64, 5), drop_upto=19)
         self.take_snapshot(mark(63, 5, 0))
-        self.write(entries=entries(65, 66, 5), memory=b"", drop_upto=60)
+        self.write(entries=entries(65, 66, 5), seen_peers=b"", drop_upto=60)
         self.write(hard=HardState(6, "n3", 6), entries=entries(66, 70, 6))
         self.finished = True
 

@@ -104,7 +104,7 @@ class Host(Ports):
             compare_every_ns=self.world.compare_every,
         )
         self.replica = Node(
-            identity, settings, self, core, store, admission.Memory(), self.cluster_id, bootstrap
+            identity, settings, self, core, store, admission.SeenPeers(), self.cluster_id, bootstrap
         )
         self.due = self.world.instant
 

@@ -15,7 +15,7 @@ from raftctl import client
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.data import backup
-from raftctl.cluster.admission import Memory
+from raftctl.cluster.admission import SeenPeers
 from raftctl.kv import command_format, takeover_record
 from raftctl.kv.format_level import decode_level
 from raftctl.raft.configuration import decode
@@ -76,7 +76,7 @@ def _lines(found: Survey, *, with_log: bool, as_json: bool) -> Iterator[str]:
 def _check_member_records(found: Survey) -> Survey:
     """Add any damage in the node's records of other members (P7), which `storage` does not decode."""
     try:
-        Memory(found.log.memory)
+        SeenPeers(found.log.seen_peers)
     except Malformed as error:
         fault = DataFileError(os.path.join(found.path, "log"), str(error), REJOIN_HINT)
         return found._replace(damage=(*found.damage, fault))

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from support.fake_cluster import World
 
-from raftctl.cluster.admission import SUPERSEDED, Memory, OwnRefusals, PeerRefusal, PeerRefusalCode
+from raftctl.cluster.admission import SUPERSEDED, OwnRefusals, PeerRefusal, PeerRefusalCode, SeenPeers
 from raftctl.cluster.dial_targets import DialTargets
 from raftctl.cluster.hello import PEER, SUPERVISOR, Hello
 from raftctl.cluster.relocation import FormerAddress, relocated
@@ -45,7 +45,7 @@ def former(address, members=ALL, removed=ORIGIN):
         "a",
         address,
         SimpleNamespace(configuration=members, view=lambda: SimpleNamespace(removed=removed)),
-        Memory(),
+        SeenPeers(),
     )
 
 
@@ -109,26 +109,26 @@ def test_no_probe_is_needed_if_no_peer_could_be_misled(own):
     ],
 )
 def test_p7_moved_member_is_accepted_once_it_has_left_its_old_address(dial_result, code):
-    memory = Memory()
-    memory.set_members(ALL)
+    seen_peers = SeenPeers()
+    seen_peers.set_members(ALL)
     if dial_result is not None:
-        memory.dialed(B, dial_result)
-    refusal = memory.check(hello(A, "a"), hello(NEW, "b"))
+        seen_peers.dialed(B, dial_result)
+    refusal = seen_peers.check(hello(A, "a"), hello(NEW, "b"))
     assert (refusal and refusal.code) == code
-    assert memory.check(hello(A, "a"), hello(NEW, "b", SUPERVISOR)) is None
+    assert seen_peers.check(hello(A, "a"), hello(NEW, "b", SUPERVISOR)) is None
 
 
 def test_p7_copy_is_refused_while_the_original_runs_at_an_unrecorded_address():
-    memory = Memory()
-    memory.set_members(ALL)
-    memory.dialed(B, "")
-    memory.dialed(NEW, "b")
-    assert memory.check(hello(A, "a"), hello(NEW, "b")) is None
-    assert memory.check(hello(A, "a"), hello(OTHER, "b")).code in SUPERSEDED
-    assert memory.check(hello(B, "a"), hello(OTHER, "b")).code in SUPERSEDED  # a is at b's old address
-    memory.retain_dial_results((B, C))
+    seen_peers = SeenPeers()
+    seen_peers.set_members(ALL)
+    seen_peers.dialed(B, "")
+    seen_peers.dialed(NEW, "b")
+    assert seen_peers.check(hello(A, "a"), hello(NEW, "b")) is None
+    assert seen_peers.check(hello(A, "a"), hello(OTHER, "b")).code in SUPERSEDED
+    assert seen_peers.check(hello(B, "a"), hello(OTHER, "b")).code in SUPERSEDED  # a is at b's old address
+    seen_peers.retain_dial_results((B, C))
     later = hello(OTHER, "b")._replace(incarnation=2)
-    assert memory.check(hello(A, "a"), later) is None
+    assert seen_peers.check(hello(A, "a"), later) is None
 
 
 def test_p7_disconnect_does_not_prove_that_a_member_has_moved():
@@ -136,7 +136,7 @@ def test_p7_disconnect_does_not_prove_that_a_member_has_moved():
     node, peer = (world.nodes[f"tcp://h:{port}"] for port in (1, 2))
 
     def code():
-        refusal = node.replica.peers.memory.check(node.hello(), peer.hello()._replace(address=NEW))
+        refusal = node.replica.peers.seen_peers.check(node.hello(), peer.hello()._replace(address=NEW))
         return refusal and refusal.code
 
     assert code() is PeerRefusalCode.CONNECTED_ELSEWHERE
@@ -147,16 +147,16 @@ def test_p7_disconnect_does_not_prove_that_a_member_has_moved():
 
 
 def test_member_at_this_nodes_former_address_needs_no_dial():
-    memory = Memory()
-    memory.set_members(ALL)
-    assert memory.check(hello(B, "a"), hello(A, "b")) is None
+    seen_peers = SeenPeers()
+    seen_peers.set_members(ALL)
+    assert seen_peers.check(hello(B, "a"), hello(A, "b")) is None
 
 
 def test_p7_possible_copy_refuses_incoming_connections_but_still_dials():
-    memory = Memory()
-    memory.closed = PeerRefusal(PeerRefusalCode.CHECKING_MOVE)
-    assert memory.check(hello(NEW, "a"), hello(B, "b")).code == PeerRefusalCode.CHECKING_MOVE
-    assert memory.check(hello(NEW, "a", expected=B), hello(B, "b")) is None
+    seen_peers = SeenPeers()
+    seen_peers.closed = PeerRefusal(PeerRefusalCode.CHECKING_MOVE)
+    assert seen_peers.check(hello(NEW, "a"), hello(B, "b")).code == PeerRefusalCode.CHECKING_MOVE
+    assert seen_peers.check(hello(NEW, "a", expected=B), hello(B, "b")) is None
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from raftctl.cluster.admission import PeerRefusal, PeerRefusalCode
 from raftctl.cluster.hello import ACCEPTED, HELLO, RAFT, REFUSED, encode_hello
 from raftctl.net import frames
 from raftctl.net.frames import Frame, FrameReader
-from raftctl.net.handshake import Excluded, Handshake, PeerMemory, Refused, complete, read_refusal
+from raftctl.net.handshake import Excluded, Handshake, LockedSeenPeers, Refused, complete, read_refusal
 from raftctl.util.errors import ProtocolError
 from raftctl.util.tls import TlsSession
 
@@ -322,32 +322,32 @@ def test_listener_loads_openssl_at_startup_only_if_there_is_a_secret(has_secret)
     assert (done.stdout.decode(), done.stderr) == (f"{has_secret}\n", b"")
 
 
-def test_p7_peer_memory_rejects_an_outdated_incarnation():
-    peer_memory = PeerMemory()
+def test_p7_seen_peers_rejects_an_outdated_incarnation():
+    seen_peers = LockedSeenPeers()
     own = hello("h1")
-    assert peer_memory(own, hello("h2", incarnation=5, start_id="a")) is None
-    assert peer_memory(own, hello("h2", incarnation=5, start_id="a")) is None
-    assert peer_memory(own, hello("h2", incarnation=5, start_id="b")).code == PeerRefusalCode.OUTDATED
-    assert peer_memory(own, hello("h2", incarnation=4, start_id="c")).code == PeerRefusalCode.OUTDATED
-    assert peer_memory(own, hello("h2", incarnation=6, start_id="d")) is None
+    assert seen_peers(own, hello("h2", incarnation=5, start_id="a")) is None
+    assert seen_peers(own, hello("h2", incarnation=5, start_id="a")) is None
+    assert seen_peers(own, hello("h2", incarnation=5, start_id="b")).code == PeerRefusalCode.OUTDATED
+    assert seen_peers(own, hello("h2", incarnation=4, start_id="c")).code == PeerRefusalCode.OUTDATED
+    assert seen_peers(own, hello("h2", incarnation=6, start_id="d")) is None
 
 
-def test_peer_memory_ignores_refused_peers_and_supervisors():
-    peer_memory = PeerMemory()
+def test_seen_peers_ignores_refused_peers_and_supervisors():
+    seen_peers = LockedSeenPeers()
     own = hello("h1")
-    assert peer_memory(own, hello("h2", incarnation=9, cluster_id="d")).code == PeerRefusalCode.CLUSTER
-    assert peer_memory(own, hello("h2", incarnation=9, role="supervisor", start_id="")) is None
-    assert peer_memory(own, hello("h2", incarnation=5)) is None
+    assert seen_peers(own, hello("h2", incarnation=9, cluster_id="d")).code == PeerRefusalCode.CLUSTER
+    assert seen_peers(own, hello("h2", incarnation=9, role="supervisor", start_id="")) is None
+    assert seen_peers(own, hello("h2", incarnation=5)) is None
 
 
-def test_peer_memory_evicts_the_least_recently_seen(monkeypatch):
+def test_seen_peers_evicts_the_least_recently_seen(monkeypatch):
     monkeypatch.setattr(admission, "MAX_NON_MEMBERS", 3)
-    peer_memory = PeerMemory()
+    seen_peers = LockedSeenPeers()
     own = hello("h1")
     member = hello("h2", incarnation=5)
-    assert peer_memory(own, member) is None
+    assert seen_peers(own, member) is None
     for number in range(20):
-        assert peer_memory(own, hello("h3", instance=f"unknown-{number}")) is None
-        assert peer_memory(own, member) is None
-    assert len(peer_memory._seen) == 3
-    assert peer_memory(own, member._replace(incarnation=4)).code == PeerRefusalCode.OUTDATED
+        assert seen_peers(own, hello("h3", instance=f"unknown-{number}")) is None
+        assert seen_peers(own, member) is None
+    assert len(seen_peers._seen) == 3
+    assert seen_peers(own, member._replace(incarnation=4)).code == PeerRefusalCode.OUTDATED

@@ -37,7 +37,7 @@ from raftctl.cluster.hello import BOOTSTRAP, FORWARD, HELLO, JOIN, PING, RAFT, R
 from raftctl.net import acceptor, sockets
 from raftctl.net.acceptor import PartialMessage, PartialMessages
 from raftctl.net.frames import MORE, PART, PART_SIZE, encode
-from raftctl.net.handshake import Handshake, PeerMemory, Refused
+from raftctl.net.handshake import Handshake, LockedSeenPeers, Refused
 from raftctl.net.listener import FrameIn, PeerServer
 from raftctl.util.errors import InvariantError, ProtocolError, UsageError
 
@@ -239,7 +239,7 @@ def test_refusal_by_the_dialer_is_logged_and_posted(caplog):
 
 
 def test_p7_copy_with_the_same_incarnation_is_refused():
-    with listening(check=PeerMemory()) as (listener, _):
+    with listening(check=LockedSeenPeers()) as (listener, _):
         first, _ = dial(listener.port, hello("h1", start_id="a"))
         with pytest.raises(Refused) as caught:
             dial(listener.port, hello("h1", start_id="b"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.fake_cluster import World
 
-from raftctl.cluster.admission import MAX_ANNOUNCEMENTS, Memory, PeerClusters
+from raftctl.cluster.admission import MAX_ANNOUNCEMENTS, PeerClusters, SeenPeers
 from raftctl.cluster.hello import CLUSTER_ID, RAFT, SUPERVISOR, WELCOME
 from raftctl.cluster.peers import Peers
 from raftctl.raft.configuration import Configuration, Member
@@ -92,7 +92,7 @@ class FakePorts:
 def test_cluster_is_announced_only_if_earlier_hellos_lacked_it(cluster_id, expected):
     ports = FakePorts()
     machine = World().add(1).replica
-    peers = Peers(machine.identity, cluster_id, machine.core, ports, Memory(), 1)
+    peers = Peers(machine.identity, cluster_id, machine.core, ports, SeenPeers(), 1)
     peers.announce_cluster(cluster_id, "tcp://h:2")
     assert ports.frames == []
     peers.announce_cluster("c9", "tcp://h:2")

@@ -96,11 +96,11 @@ class Checked(Workload):
         found, surveyed = read_only_survey(self.disk)
         assert found.damage == []
         _, snapshots, recovered = opened(self.disk.power_cut(), must_exist=True)
-        assert (surveyed, found.log.base, found.log.hard_state, found.log.memory) == (
+        assert (surveyed, found.log.base, found.log.hard_state, found.log.seen_peers) == (
             list(recovered.entries),
             recovered.base,
             recovered.hard_state,
-            recovered.memory,
+            recovered.seen_peers,
         )
         assert found.log.last == (surveyed[-1].position if surveyed else found.log.base)
         assert [one.mark for one in found.snapshots if one.mark] == list(reversed(snapshots.marks))

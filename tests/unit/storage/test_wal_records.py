@@ -20,8 +20,8 @@ def entry(index, size=10, kind=COMMAND):
     return Entry(3, index, kind, bytes([index % 251 + 1]) * size)
 
 
-def batch(hard=None, entries=(), memory=None, base=None, committed=0):
-    return Write(0, hard, entries, memory, base=base, committed=committed)
+def batch(hard=None, entries=(), seen_peers=None, base=None, committed=0):
+    return Write(0, hard, entries, seen_peers, base=base, committed=committed)
 
 
 def encoded(write, offset=SECTOR, previous=PREVIOUS):
@@ -48,7 +48,7 @@ BATCHES = (
     batch(HardState(2**64 - 1, "n" * 64, 2**64 - 1), (entry(2**64 - 1, 2000),)),
     batch(entries=(Entry(1, 1, COMMAND, bytes(3000)),)),
     batch(HardState(7), (entry(1, 0, NOOP),), b"memory"),
-    batch(memory=b"memory"),
+    batch(seen_peers=b"memory"),
     batch(base=Position(9, 2**64 - 1)),
     batch(HardState(8), (entry(7),), b"memory", Position(9, 6)),
     batch(committed=2**64 - 1),
@@ -86,7 +86,7 @@ def test_5_3_checksum_depends_on_the_previous_record():
 
 def test_records_of_any_size_are_aligned():
     for size, offset in itertools.product(range(0, 1200, 7), (512, 992)):
-        record, _ = encoded(batch(memory=b"\0" * size), offset)
+        record, _ = encoded(batch(seen_peers=b"\0" * size), offset)
         assert len(record) % HEAD_SIZE == 0 == SECTOR % HEAD_SIZE
         assert record.startswith(BATCH)  # so it is never all zeros
 
@@ -99,9 +99,9 @@ def test_misaligned_record_is_an_invariant_error(offset):
 
 def test_oversized_record_is_an_invariant_error(monkeypatch):
     monkeypatch.setattr(wal_records, "BATCH_LIMIT", 64)
-    assert decoded(encoded(batch(memory=b"x" * 59))[0])  # 5 + 59: the limit itself
+    assert decoded(encoded(batch(seen_peers=b"x" * 59))[0])  # 5 + 59: the limit itself
     with pytest.raises(InvariantError):
-        encoded(batch(memory=b"x" * 60))
+        encoded(batch(seen_peers=b"x" * 60))
 
 
 def head(kind, length):
@@ -182,7 +182,7 @@ def random_body(source, length):
 def test_missing_sector_is_torn_but_a_changed_byte_is_not(seed):
     source = random.Random(seed)
     offset = SECTOR + HEAD_SIZE * int(source.random() * 16)
-    record, _ = encoded(batch(memory=random_body(source, 1 + int(source.random() * 3500))), offset)
+    record, _ = encoded(batch(seen_peers=random_body(source, 1 + int(source.random() * 3500))), offset)
     head = wal_records.decode_head(record, 0)
     parts = sectors_of(record, offset)
     later = [part for part in parts[1:] if any(record[part[0] : part[1]])]
@@ -206,7 +206,7 @@ def test_missing_sector_is_torn_but_a_changed_byte_is_not(seed):
 def test_head_counts_the_zero_sectors_in_the_body(seed):
     source = random.Random(100 + seed)
     offset = SECTOR + HEAD_SIZE * int(source.random() * 16)
-    record, _ = encoded(batch(memory=random_body(source, 1 + int(source.random() * 5000))), offset)
+    record, _ = encoded(batch(seen_peers=random_body(source, 1 + int(source.random() * 5000))), offset)
     expected = sum(1 for start, end in sectors_of(record, offset)[1:] if not any(record[start:end]))
     assert wal_records.decode_head(record, 0).zero_sectors == expected
 

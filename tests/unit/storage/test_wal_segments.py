@@ -73,20 +73,24 @@ def test_p3_new_segment_is_durable_before_its_first_acknowledgement():
 def test_batch_costs_one_write_and_one_sync():
     disk, wal, _ = filled()
     before = disk.count
-    wal.append(write(entry(1), entry(2), hard=HardState(1), memory=b"m"))
+    wal.append(write(entry(1), entry(2), hard=HardState(1), seen_peers=b"m"))
     assert disk.count - before == 2
     wal.maintain()
     assert disk.count - before == 2
 
 
-def test_5_4_the_first_record_of_each_segment_repeats_hard_state_and_memory():
+def test_5_4_the_first_record_of_each_segment_repeats_hard_state_and_seen_peers():
     disk, wal, snapshots = four_segments()
-    wal.append(write(hard=None, memory=b"memory", drop_upto=12))
+    wal.append(write(hard=None, seen_peers=b"memory", drop_upto=12))
     save_snapshots(snapshots, 12)
     wal.maintain()
     assert names(disk) == [4, 5]
     found = opened(disk.power_cut())[2]
-    assert (found.hard_state, found.memory, found.base) == (HardState(1, "n2", 7), b"memory", Position(1, 12))
+    assert (found.hard_state, found.seen_peers, found.base) == (
+        HardState(1, "n2", 7),
+        b"memory",
+        Position(1, 12),
+    )
     assert found.entries == entries(13, 14, 1)
 
 
@@ -156,7 +160,7 @@ def test_empty_log_keeps_its_base():
     wal.maintain()
     assert opened(disk.power_cut())[2][1:5] == ((), 0, b"", Position(5, 40))
     for number in range(4):
-        wal.append(write(hard=HardState(6 + number, "n" * 64, 1), memory=b"x" * 1100))
+        wal.append(write(hard=HardState(6 + number, "n" * 64, 1), seen_peers=b"x" * 1100))
         wal.maintain()
     found = opened(disk.power_cut())[2]
     assert (found.base, found.entries, found.hard_state.term) == (Position(5, 40), (), 9)
@@ -168,9 +172,9 @@ def test_fresh_log_starts_at_index_1():
 
 def test_oversized_batch_is_split_across_segments():
     disk, wal, _ = filled()
-    wal.append(write(*entries(1, 30, 1), hard=HardState(4), memory=b"m"))
+    wal.append(write(*entries(1, 30, 1), hard=HardState(4), seen_peers=b"m"))
     found = opened(disk.power_cut())[2]
-    assert (found.hard_state, found.entries, found.memory) == (HardState(4), entries(1, 30, 1), b"m")
+    assert (found.hard_state, found.entries, found.seen_peers) == (HardState(4), entries(1, 30, 1), b"m")
     assert len(names(disk)) > 6
 
 

@@ -176,15 +176,15 @@ def rolled_back_node_admitted(world):
     one = leader(world)
     other = follower(world)
     hello = other.hello(one.address, 9)
-    world.checkers.memory.on_handshake(one, hello._replace(term=0), other)
+    world.checkers.seen_peers.on_handshake(one, hello._replace(term=0), other)
 
 
 def rolled_back_node_votes_after_rejection(world):
     one = leader(world)
     other = follower(world)
     other.host.is_rolled_back = True
-    world.checkers.memory.excluded(other, one.address)
-    world.checkers.memory.excluded(other, one.address)
+    world.checkers.seen_peers.excluded(other, one.address)
+    world.checkers.seen_peers.excluded(other, one.address)
     world.checkers.sending(other, one, VoteReply(99, True))
 
 

@@ -12,7 +12,7 @@ import pytest
 from raftctl.cli.data import inspect
 from raftctl.cli.main import main
 from raftctl.cluster.admission import Seen
-from raftctl.cluster.admission import encode as encode_memory
+from raftctl.cluster.admission import encode as encode_seen_peers
 from raftctl.config import locate
 from raftctl.kv.command_format import encode_delete, encode_put
 from raftctl.kv.snapshot_format import Contents, Image
@@ -272,8 +272,8 @@ def test_corrupt_member_records_are_damage(data, capfd):
     directory = open_directory(data, new_instance=lambda: "n1")
     snapshots = Snapshots.open(directory.snapshots_path, SYSTEM)
     wal, _ = Wal.open(directory.log_path, "n1", SYSTEM, snapshots=snapshots)
-    for memory, expected in ((encode_memory({"n2": Seen(1, "s1", 3, 4)}), 0), (b"?", 1)):
-        wal.append(Write(3, None, (), memory))
+    for seen_peers, expected in ((encode_seen_peers({"n2": Seen(1, "s1", 3, 4)}), 0), (b"?", 1)):
+        wal.append(Write(3, None, (), seen_peers))
         assert run_inspect(capfd, data)[0] == expected
     for item in (wal, snapshots, directory):
         item.close()

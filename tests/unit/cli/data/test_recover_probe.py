@@ -6,7 +6,7 @@ import pytest
 from support.fake_network import OTHER, SECRET, EventLog, hello
 
 from raftctl.cli.data.recover import probe
-from raftctl.net.handshake import PeerMemory
+from raftctl.net.handshake import LockedSeenPeers
 from raftctl.net.listener import PeerServer
 from raftctl.raft.messages import Position
 from raftctl.util.addresses import parse
@@ -18,7 +18,7 @@ LAST = Position(4, 100)
 @pytest.fixture
 def node():
     """A running member's address, its records of peers, and its log of accepted connections."""
-    memory = PeerMemory()
+    seen_peers = LockedSeenPeers()
     accepted = EventLog()
     own = hello("h2", term=4, last=LAST)
     server = PeerServer(
@@ -26,13 +26,13 @@ def node():
         0,
         lambda expected, generation: own,
         (SECRET,),
-        memory,
+        seen_peers,
         EventLog(),
         silence_ns=10**10,
         accepted=accepted,
     )
     server.start()
-    yield parse(f"tcp://127.0.0.1:{server.port}"), memory, accepted
+    yield parse(f"tcp://127.0.0.1:{server.port}"), seen_peers, accepted
     server.close(5)
 
 
@@ -44,10 +44,10 @@ def test_running_node_reports_its_cluster_and_last_entry(node):
 
 
 def test_p7_probe_is_not_recorded_as_a_member(node):
-    address, memory, accepted = node
+    address, seen_peers, accepted = node
     for _ in range(2):
         probe([address], OWN, (SECRET,), 10)
-    assert accepted.all == [] and not memory._seen
+    assert accepted.all == [] and not seen_peers._seen
 
 
 def test_p8_node_without_the_secret_is_not_trusted(node):

@@ -28,7 +28,7 @@ class Known(NamedTuple):
     acked: int
 
 
-class PeerMemoryModel:
+class SeenPeersModel:
     def __init__(self, world: World) -> None:
         self._world = world
         self._known: dict[Instance, dict[Instance, Known]] = {}  # observer → instance → state
@@ -117,7 +117,7 @@ class PeerMemoryModel:
 
     def started(self, observer: Process) -> None:
         if observer.host.is_rolled_back:
-            self._durable.pop(observer.key, None)  # its own memory was rolled back to an unknown state
+            self._durable.pop(observer.key, None)  # its own record was rolled back to an unknown state
         self._known[observer.key] = dict(self._durable.get(observer.key, {}))
 
     # --- queries
