@@ -21,6 +21,7 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.health import HealthTracker
 from raftctl.failover.journal import JournalSync
 from raftctl.failover.model import (
+    RETRY_DELAY_NS,
     Call,
     ClusterView,
     Eligibility,
@@ -35,13 +36,12 @@ from raftctl.failover.model import (
     Settings,
     State,
 )
+from raftctl.failover.node_hooks import NodeHooks
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
 from raftctl.util.errors import require
 from raftctl.util.process_id import Group
 from raftctl.util.quantities import SECOND
 
-# The delay between the attempts of a script that has `retry`.
-RETRY_DELAY_NS = SECOND
 # The delay between attempts to repeat a failed stop.
 STOP_RETRY_NS = 5 * SECOND
 # A resource that has not stopped this long after it was killed has failed to stop.
@@ -101,11 +101,6 @@ class _Task:
     @property
     def is_done(self) -> bool:
         return self.progress is Progress.DONE
-
-
-def _retries(resource: Resource, op: Op) -> int:
-    script = {Op.START: resource.start, Op.STOP: resource.stop}.get(op)
-    return script.retry if script else 0
 
 
 def _in_start_order(resources: Iterable[Resource]) -> tuple[Resource, ...]:
@@ -169,6 +164,7 @@ class Controller:
         self._now = Now(0)
         self._actions: list[model.Action] = []
         self._health = HealthTracker()
+        self._hooks = NodeHooks()
         self._journal = JournalSync()
         self._run = _Activation(Journal())
         self._instance = ""
@@ -181,13 +177,6 @@ class Controller:
         self._kill_at_ns = self._notify_at_ns = self._retry_at_ns = 0
         # A standby stops its resources once after startup, in case something else has started them.
         self._needs_initial_stop = True
-        # The `start` and `stop` hooks: the one in progress, and those that are due.
-        self._hook: _Task | None = None
-        self._start_hook_due = self._stop_hook_due = self._has_run_start_hook = False
-        # Until the first `NodeReady`.
-        self._shutting_down = True
-        self._shutdown_pending = False
-        self._is_forced = False  # after a second stop signal, scripts are not retried
 
     def step(self, now: Now, event: model.Event) -> list[model.Action]:
         """Apply `event` and return the actions, in order. Send `report()` before performing them."""
@@ -203,9 +192,11 @@ class Controller:
         while self.state is not before:
             before = self.state
             self._wake_at(self._health.advance(now.ns, stopped=self._is_idle))
-            self._advance_hooks()
+            self._actions += self._hooks.advance(now.ns, self._settings, self.state)
+            self._wake_at(self._hooks.retry_at_ns)
             _ADVANCE[self.state](self)
-        self._advance_shutdown()
+        if self.state in (State.STOPPED, State.STOP_FAILED, State.UNMANAGED) and self._run.is_settled:
+            self._actions += self._hooks.advance_shutdown(self._settings, self.state)
         write = self._journal.next_write(now.ns, self._wanted_journal())
         if write:
             self._actions.append(write)
@@ -228,7 +219,9 @@ class Controller:
             run.record,
             self._stopped_through,
             has_resources=bool(resources),
-            stop_limit_ns=sum(self._stop_limit_ns(each) for each in resources if each.kind is not Kind.VIP),
+            stop_limit_ns=sum(
+                self._limit_ns(Op.STOP, each) for each in resources if each.kind is not Kind.VIP
+            ),
             vip_expiry_ns=TAKEOVER_DELAY_NS if _of_kind(resources, Kind.VIP) else 0,
             pause_index=self._pause_index if self._has_applied_pause() else 0,
             interrupted=self.state is State.UNMANAGED and not self._is_idle and not run.intact,
@@ -259,7 +252,9 @@ class Controller:
     def shutdown_limit_ns(self) -> int:
         """The longest time from `Shutdown` to `ShutdownComplete`, unless a hook survives SIGKILL."""
         hooks = filter(None, (self._settings.start_hook, self._settings.stop_hook))
-        return KILL_WAIT_NS + sum(self._stop_limit_ns(each) for each in (*self._expected_resources(), *hooks))
+        hooks_ns = sum(self._limit_ns(Op.START, each) for each in hooks)
+        resources_ns = sum(self._limit_ns(Op.STOP, each) for each in self._expected_resources())
+        return KILL_WAIT_NS + hooks_ns + resources_ns
 
     # --- events
 
@@ -296,9 +291,7 @@ class Controller:
             self._pause_index = 0
             self._paused = False
             self._on_view(self._view)
-        self._start_hook_due = True
-        self._stop_hook_due = False
-        self._shutting_down = self._shutdown_pending = False
+        self._hooks.on_node_ready()
 
     def _on_view(self, view: ClusterView) -> None:
         self._view = view
@@ -324,30 +317,28 @@ class Controller:
             self._finish(Trigger.CONFIRM)
 
     def _on_shutdown(self, event: model.Shutdown) -> None:
-        self._shutting_down = self._shutdown_pending = True
-        self._start_hook_due = False
-        self._stop_hook_due = event.orderly and self._has_run_start_hook
+        self._hooks.on_shutdown(orderly=event.orderly)
 
     def _on_signal(self, signal: model.Signal) -> None:
         if signal is not model.Signal.FORCE_STOP:
             return
-        self._stop_hook_due = self._has_run_start_hook = False
-        self._is_forced = True
-        for task in (*self._run.tasks.values(), *filter(None, [self._hook])):
-            if task.progress is Progress.PENDING and (task.call.op is Op.STOP or task is self._hook):
+        for task in self._run.tasks.values():
+            if task.progress is Progress.PENDING and task.call.op is Op.STOP:
                 self._actions.append(task.call._replace(op=Op.KILL))
+        self._actions += self._hooks.force_stop()
 
     def _on_completed(self, event: model.Completed) -> None:
         resource = event.resource
         error = event.error
-        task = self._hook if resource.kind is Kind.HOOK else self._run.tasks.get(resource)
+        if self._hooks.call and self._hooks.call.resource == resource:
+            self._hooks.on_completed(self._now.ns, failed=error is not None)
+            return
+        task = self._run.tasks.get(resource)
         if task is None or task.call.op is not event.op or task.is_done:
             return  # superseded by a later operation
-        if error and not self._is_forced and task.call.attempt <= _retries(resource, event.op):
+        if error and not self._hooks.is_forced and task.call.attempt <= resource.retries(event.op):
             task.progress = Progress.BACKOFF
             task.due_ns = self._now.ns + RETRY_DELAY_NS
-        elif task is self._hook:
-            self._hook = None
         elif event.op is Op.STOP:
             self._complete_stop(resource, error)
         else:
@@ -407,7 +398,7 @@ class Controller:
             self._stopped_through = max(self._stopped_through, self._offered_record)
         if self._paused:
             self._detach()
-        elif self._shutting_down or self._hook or self._journal.may_be_paused:
+        elif not self._hooks.is_node_up or self._hooks.call or self._journal.may_be_paused:
             return
         elif self._holds_lease and view.record > self._stopped_through and not self._health.is_backing_off:
             self._run = _Activation(
@@ -492,7 +483,7 @@ class Controller:
             self._finish(Trigger.CONFIRM)
         elif self._paused:
             self._detach()
-        elif run.is_worth_retrying and not self._shutting_down and self._is_due(self._retry_at_ns):
+        elif run.is_worth_retrying and self._hooks.is_node_up and self._is_due(self._retry_at_ns):
             self._stop_all(run.stop_cause or Cause(Reason.RECOVERY))
 
     def _advance_unmanaged(self) -> None:
@@ -506,7 +497,7 @@ class Controller:
             return
         if self._is_idle:
             self._fire(Trigger.RESUME)
-        elif run.intact and self._holds_lease and view.record == run.record and not self._shutting_down:
+        elif run.intact and self._holds_lease and view.record == run.record and self._hooks.is_node_up:
             run.term = view.term
             self._fire(Trigger.ADOPT)
             for resource in run.resources:
@@ -524,7 +515,7 @@ class Controller:
         """Start stopping and return True, unless the resources may run at this instant (P2, P6.1)."""
         view = self._view
         run = self._run
-        if self._shutting_down:
+        if not self._hooks.is_node_up:
             reason = Reason.SHUTDOWN
         elif view.role is not Role.LEADER:
             reason = Reason.DEMOTED
@@ -546,7 +537,7 @@ class Controller:
 
     def _start_if_allowed(self, resource: Resource) -> None:
         is_covered = resource.kind is Kind.VIP or self._view.allows_processes
-        if is_covered and self._is_journaled(resource) and not self._hook:
+        if is_covered and self._is_journaled(resource) and not self._hooks.call:
             self._call(Op.START, resource)
 
     def _open_gates(self) -> None:
@@ -590,7 +581,7 @@ class Controller:
         if resource.kind is Kind.VIP:
             # Recovery may find two sets of addresses, and the driver removes one at a time.
             return not (later if self._now.lease_ns else _of_kind(later, Kind.VIP))
-        if resource.kind is Kind.SCRIPT and self._hook:
+        if resource.kind is Kind.SCRIPT and self._hooks.call:
             return False
         return all(each.kind is Kind.COMMAND for each in later)
 
@@ -655,8 +646,9 @@ class Controller:
     def _stop_timeout_ns(self, resource: Resource) -> int:
         return self._stop_timeouts_ns.get(resource.name, resource.stop_timeout_ns)
 
-    def _stop_limit_ns(self, resource: Resource) -> int:
-        attempts = 1 + _retries(resource, Op.START if resource.kind is Kind.HOOK else Op.STOP)
+    def _limit_ns(self, op: Op, resource: Resource) -> int:
+        """Return the longest time that stopping a resource or running a hook can take, with retries."""
+        attempts = 1 + resource.retries(op)
         return attempts * (self._stop_timeout_ns(resource) + KILL_WAIT_NS + RETRY_DELAY_NS)
 
     # --- pause
@@ -670,32 +662,6 @@ class Controller:
     def _has_applied_pause(self) -> bool:
         states = (State.UNMANAGED,) if self._paused else (State.STOPPED, State.RUNNING, State.STOP_FAILED)
         return self.state in states and self._run.is_settled and self._journal.is_at(self._wanted_journal())
-
-    # --- the `start` and `stop` hooks
-
-    def _advance_hooks(self) -> None:
-        hook = self._hook
-        if hook and hook.progress is Progress.BACKOFF:
-            if self._shutting_down and hook.call.resource != self._settings.stop_hook:
-                self._hook = None
-            else:
-                self._retry_if_due(hook)
-        if self._start_hook_due and not self._hook and self.state not in (State.STARTING, State.STOPPING):
-            self._start_hook_due = False
-            self._has_run_start_hook = True
-            if self._settings.start_hook:
-                self._call(Op.START, self._settings.start_hook)
-
-    def _advance_shutdown(self) -> None:
-        is_stable = self.state in (State.STOPPED, State.STOP_FAILED, State.UNMANAGED) and self._run.is_settled
-        if not self._shutdown_pending or not is_stable or self._hook:
-            return
-        if self._stop_hook_due and self._settings.stop_hook:
-            self._stop_hook_due = self._has_run_start_hook = False
-            self._call(Op.START, self._settings.stop_hook)
-        else:
-            self._shutdown_pending = False
-            self._actions.append(model.ShutdownComplete(self.state))
 
     # --- helpers
 
@@ -756,10 +722,7 @@ class Controller:
             run.started_ns,
         )
         task = _Task(call, self._now.ns + self._stop_timeout_ns(resource))
-        if resource.kind is Kind.HOOK:
-            self._hook = task
-        else:
-            run.tasks[resource] = task
+        run.tasks[resource] = task
         if resource.kind in (Kind.UNIT, Kind.SCRIPT):
             self._needs_initial_stop = False
         if op is Op.STOP:

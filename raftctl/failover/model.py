@@ -10,6 +10,7 @@ from typing import NamedTuple, Optional, Union
 
 from raftctl.failover.causes import Cause
 from raftctl.util.process_id import Group
+from raftctl.util.quantities import SECOND
 
 
 class Kind(enum.Enum):
@@ -25,6 +26,8 @@ class Kind(enum.Enum):
 
 # The name of the one resource that stands for all `lead` commands.
 COMMANDS = "lead commands"
+# The delay between the attempts of a script that has `retry`.
+RETRY_DELAY_NS = SECOND
 
 
 class Script(NamedTuple):
@@ -49,6 +52,11 @@ class Resource(NamedTuple):
     start: Optional[Script] = None
     stop: Optional[Script] = None
     addresses: tuple[str, ...] = ()
+
+    def retries(self, op: Op) -> int:
+        """Return how often `op` is repeated after a failure."""
+        script = {Op.START: self.start, Op.STOP: self.stop}.get(op)
+        return script.retry if script else 0
 
 
 class Settings(NamedTuple):

@@ -2284,16 +2284,16 @@ MUTANTS = (
     # --- P5.1: two queues
     Mutant(
         "start_hook_runs_before_resources_stop",
-        "failover/controller.py",
-        " and self.state not in (State.STARTING, State.STOPPING):",
+        "failover/node_hooks.py",
+        " or state in (State.STARTING, State.STOPPING):",
         ":",
         ("unit failover/controller", "unit supervisor/host"),
     ),
     Mutant(
         "resources_start_during_the_start_hook",
         "failover/controller.py",
-        "self._shutting_down or self._hook or ",
-        "self._shutting_down or ",
+        "is_node_up or self._hooks.call or ",
+        "is_node_up or ",
         ("unit failover/controller", "unit supervisor/host"),
     ),
     Mutant(
@@ -2363,7 +2363,7 @@ MUTANTS = (
     ),
     Mutant(
         "script_is_not_retried",
-        "failover/controller.py",
+        "failover/model.py",
         "return script.retry if script else 0",
         "return 0",
         ("unit failover/controller",),
@@ -2414,7 +2414,7 @@ MUTANTS = (
     Mutant(
         "resources_keep_running_on_a_node_that_stops",
         "failover/controller.py",
-        "        if self._shutting_down:\n",
+        "        if not self._hooks.is_node_up:\n",
         "        if False:\n",
         ("unit failover/controller",),
     ),
@@ -2754,8 +2754,8 @@ MUTANTS = (
     Mutant(
         "next_leader_waits_only_for_first_resource",
         "failover/controller.py",
-        "self._stop_limit_ns(each) for each in resources if",
-        "self._stop_limit_ns(each) for each in resources[:1] if",
+        "self._limit_ns(Op.STOP, each) for each in resources if",
+        "self._limit_ns(Op.STOP, each) for each in resources[:1] if",
         ("unit failover/controller",),
     ),
     Mutant(
@@ -3736,7 +3736,7 @@ MUTANTS = (
     Mutant(
         "failed_stop_is_not_retried",
         "failover/controller.py",
-        "not self._shutting_down and self._is_due(self._retry_at_ns)",
+        "self._hooks.is_node_up and self._is_due(self._retry_at_ns)",
         "False",
         ("unit failover/controller",),
     ),

@@ -262,6 +262,33 @@ def test_p5_the_start_and_stop_hooks_run_in_sequence_with_the_resources():
     assert not host.is_down and host.settle() == ["start stop"] and host.is_down
 
 
+def test_a_failed_start_hook_is_retried_until_a_shutdown():
+    start = START._replace(start=START.start._replace(retry=5))
+    host = Host(start_hook=start)
+    host.complete(start, SCRIPT_ERROR)
+    assert host.wait(1) == ["start start", "start start"]
+    host.complete(start, SCRIPT_ERROR)
+    host.post(model.Shutdown(orderly=True))
+    assert host.is_down and host.wait(60) == []
+
+
+def test_the_stop_hook_runs_once_and_only_in_an_orderly_shutdown():
+    host = Host(stop_hook=STOP)
+    for orderly, calls in ((False, []), (True, ["start stop"]), (True, [])):
+        host.is_down = False
+        host.post(model.Shutdown(orderly))
+        assert host.settle() == calls and host.is_down
+
+
+def test_a_second_stop_signal_kills_the_running_hook_and_cancels_the_rest():
+    start = START._replace(start=START.start._replace(retry=5))
+    host = Host(start_hook=start, stop_hook=STOP)
+    host.post(model.Shutdown(orderly=True))
+    host.post(model.Signal.FORCE_STOP)
+    host.complete(start, SCRIPT_ERROR)
+    assert host.is_down and host.wait(60) == ["start start", "kill start"]
+
+
 def test_p6_a_reload_changes_only_the_next_activation_unless_nothing_has_to_restart():
     host = running(VIP)
     host.post(model.Reload(host.settings._replace(resources=(VIP, DB))))
