@@ -48,7 +48,6 @@ STOP_RETRY_NS = 5 * SECOND
 KILL_WAIT_NS = 10 * SECOND
 
 _ORPHANS = Resource(Kind.ORPHANS, "leftover processes", 2 * SECOND)
-_START_ORDER = list(Kind)
 
 
 class Trigger(enum.Enum):
@@ -103,19 +102,31 @@ class _Task:
         return self.progress is Progress.DONE
 
 
-def _in_start_order(resources: Iterable[Resource]) -> tuple[Resource, ...]:
-    return tuple(sorted(dict.fromkeys(resources), key=lambda resource: _START_ORDER.index(resource.kind)))
+def _expiring(resources: Iterable[Resource]) -> tuple[Resource, ...]:
+    return tuple(each for each in resources if each.traits.expires_with_lease)
 
 
-def _of_kind(resources: Iterable[Resource], *kinds: Kind) -> tuple[Resource, ...]:
-    return tuple(resource for resource in resources if resource.kind in kinds)
+def _workload(resources: Iterable[Resource]) -> tuple[Resource, ...]:
+    return tuple(each for each in resources if each.traits.is_workload)
+
+
+def _on_demand(resources: Iterable[Resource]) -> tuple[Resource, ...]:
+    return tuple(each for each in resources if each.traits.is_on_demand)
+
+
+def _with_expiring(journaled: tuple[Resource, ...], expiring: tuple[Resource, ...]) -> tuple[Resource, ...]:
+    """Add the `expiring` resources that the journal lacks, after those that it has or else at the front."""
+    missing = tuple(each for each in expiring if each not in journaled)
+    position = max((journaled.index(each) + 1 for each in _expiring(journaled)), default=0)
+    return (*journaled[:position], *missing, *journaled[position:])
 
 
 class _Activation:
     """One period during which resources may be running here: from a start or a recovery to a verified stop.
 
     It keeps the resources that it started with, because a reloaded `follower` script may not know what the
-    old `leader` script started. `tasks` has an entry for each resource that may be running.
+    old `leader` script started. They stay in start order, also in the journal. `tasks` has an entry for each
+    resource that may be running.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -220,9 +231,9 @@ class Controller:
             self._stopped_through,
             has_resources=bool(resources),
             stop_limit_ns=sum(
-                self._limit_ns(Op.STOP, each) for each in resources if each.kind is not Kind.VIP
+                self._limit_ns(Op.STOP, each) for each in resources if not each.traits.expires_with_lease
             ),
-            vip_expiry_ns=TAKEOVER_DELAY_NS if _of_kind(resources, Kind.VIP) else 0,
+            vip_expiry_ns=TAKEOVER_DELAY_NS if _expiring(resources) else 0,
             pause_index=self._pause_index if self._has_applied_pause() else 0,
             interrupted=self.state is State.UNMANAGED and not self._is_idle and not run.intact,
             eligibility=eligibility,
@@ -232,7 +243,7 @@ class Controller:
             failures=self._health.failures,
             stop_error=stop_error,
             stop_failures=run.stop_failures,
-            units=tuple(each.name for each in _of_kind(resources, Kind.UNIT)),
+            units=tuple(each.name for each in resources if each.traits.is_systemd_unit),
             waiting_for=tuple(
                 each.name
                 for each, task in run.tasks.items()
@@ -243,10 +254,9 @@ class Controller:
 
     @property
     def has_outdated_resources(self) -> bool:
-        """True if the running units or scripts differ from the configured ones, after a reload."""
-        kinds = Kind.UNIT, Kind.SCRIPT
-        running = _of_kind(self._run.resources, *kinds)
-        return bool(running) and running != _of_kind(self._settings.resources, *kinds)
+        """True if the running workload differs from the configured one, after a reload."""
+        running = _workload(self._run.resources)
+        return bool(running) and running != _workload(self._settings.resources)
 
     @property
     def shutdown_limit_ns(self) -> int:
@@ -269,17 +279,19 @@ class Controller:
                 groups=(), stop_error=None, stop_failures=0, intact=False, started_ns=0, known_stopped=True
             )
         run = self._run = _Activation(journal)
-        vip = _of_kind(self._settings.resources, Kind.VIP)
+        expiring = _expiring(self._settings.resources)
         if journal.pause:
             self._pause_index = journal.pause
             self._paused = True
-            run.intact = run.intact and _of_kind(run.resources, Kind.VIP) == vip
+            run.intact = run.intact and _expiring(run.resources) == expiring
             self._needs_initial_stop = not run.resources
             self._detach()
             return
         run.groups = list(dict.fromkeys((*run.groups, *event.orphans)))
         # The VIP does not wait for the journal, so it may be up although the journal does not name it.
-        run.resources = _in_start_order((*run.resources, *vip, *[_ORPHANS] * bool(run.groups)))
+        run.resources = _with_expiring(run.resources, expiring)
+        if run.groups and _ORPHANS not in run.resources:
+            run.resources += (_ORPHANS,)
         if run.resources or run.stop_error:
             self._stop_all(Cause(Reason.RECOVERY))
             self._notify_at_ns = self._now.ns
@@ -413,7 +425,7 @@ class Controller:
             self._fire(Trigger.START)
         elif view.role is Role.STANDBY and self._needs_initial_stop:
             self._needs_initial_stop = False
-            self._run.resources = _of_kind(self._settings.resources, Kind.UNIT, Kind.SCRIPT)
+            self._run.resources = _workload(self._settings.resources)
             if self._run.resources:
                 self._run.known_stopped = True
                 self._stop_all(Cause(Reason.STANDBY))
@@ -435,20 +447,15 @@ class Controller:
 
     def _advance_running(self) -> None:
         run = self._run
-        commands = self._settings.commands
         if self._stop_if_required():
             return
         self._open_gates()
-        # A reload may add units or scripts to an activation that has none, because nothing has to restart.
-        added = (
-            ()
-            if _of_kind(run.resources, Kind.UNIT, Kind.SCRIPT)
-            else _of_kind(self._settings.resources, Kind.UNIT, Kind.SCRIPT)
-        )
-        if self._commands and not _of_kind(run.resources, Kind.COMMAND):
-            added += (commands,)
-        if added:
-            run.resources = _in_start_order((*run.resources, *added))
+        # A reload may add a workload to an activation that has none, because nothing has to restart.
+        added = () if _workload(run.resources) else _workload(self._settings.resources)
+        commands = _on_demand(run.resources)
+        if added or (self._commands and not commands):
+            others = tuple(each for each in run.resources if each not in commands)
+            run.resources = self._with_commands((*others, *added, *commands))
             run.intact = False
             self._fire(Trigger.START)
         elif self._has_only_finished_commands and not self._commands:
@@ -462,7 +469,7 @@ class Controller:
         is_late = self._is_due(self._kill_at_ns)
         for resource in reversed(run.resources):
             task = run.tasks.get(resource)
-            is_urgent = is_late and resource.kind in (Kind.UNIT, Kind.COMMAND)
+            is_urgent = is_late and resource.traits.is_killed_at_deadline
             if task and task.call.op is not Op.STOP and (is_urgent or self._may_stop(resource)):
                 task = self._call(Op.STOP, resource)
             if task and task.call.op is Op.STOP:
@@ -531,12 +538,12 @@ class Controller:
     def _is_journaled(self, resource: Resource) -> bool:
         # The kernel expires a VIP by itself, so a VIP can start on a host whose disk is slow or full.
         saved = self._journal.saved
-        return resource.kind is Kind.VIP or (
+        return resource.traits.expires_with_lease or (
             saved is not None and saved.record == self._run.record and resource in saved.resources
         )
 
     def _start_if_allowed(self, resource: Resource) -> None:
-        is_covered = resource.kind is Kind.VIP or self._view.allows_processes
+        is_covered = resource.traits.expires_with_lease or self._view.allows_processes
         if is_covered and self._is_journaled(resource) and not self._hooks.call:
             self._call(Op.START, resource)
 
@@ -573,17 +580,17 @@ class Controller:
     def _may_stop(self, resource: Resource) -> bool:
         """Return True if `resource` is next in the stop order.
 
-        Commands stop alongside scripts and units, because all of them have to meet the same deadline. The VIP
+        Commands stop alongside the workload, because all of them have to meet the same deadline. The VIP
         goes last so that the service can disconnect its clients, but it cannot outlast the lease.
         """
         resources = self._run.resources
         later = [each for each in resources[resources.index(resource) + 1 :] if each in self._run.tasks]
-        if resource.kind is Kind.VIP:
+        if resource.traits.expires_with_lease:
             # Recovery may find two sets of addresses, and the driver removes one at a time.
-            return not (later if self._now.lease_ns else _of_kind(later, Kind.VIP))
-        if resource.kind is Kind.SCRIPT and self._hooks.call:
+            return not (later if self._now.lease_ns else _expiring(later))
+        if resource.traits.waits_for_hooks and self._hooks.call:
             return False
-        return all(each.kind is Kind.COMMAND for each in later)
+        return all(each.traits.is_on_demand for each in later)
 
     def _supervise_stop(self, task: _Task, is_urgent: bool) -> None:
         resource = task.call.resource
@@ -617,7 +624,7 @@ class Controller:
         run = self._run
         if not run.stop_failures:
             self._actions.append(model.Alert(error, stop_failed=True))
-        run.resources = _in_start_order(reversed(run.failed_to_stop))
+        run.resources = tuple(each for each in run.resources if each in run.failed_to_stop)
         run.stop_failures = min(run.stop_failures + 1, model.FENCE_AFTER_FAILURES)
         self._retry_at_ns = self._now.ns + STOP_RETRY_NS
         self._fire(Trigger.FAIL, error)
@@ -673,12 +680,14 @@ class Controller:
     @property
     def _has_only_finished_commands(self) -> bool:
         run = self._run
-        return all(each.kind is Kind.COMMAND for each in run.resources) and not (run.groups or run.stop_error)
+        return all(each.traits.is_on_demand for each in run.resources) and not (run.groups or run.stop_error)
 
     def _expected_resources(self) -> tuple[Resource, ...]:
         """Return the resources that may be running or, if there are none, that would be started."""
-        resources = self._run.resources or self._settings.resources
-        if self._commands and not _of_kind(resources, Kind.COMMAND):
+        return self._with_commands(self._run.resources or self._settings.resources)
+
+    def _with_commands(self, resources: tuple[Resource, ...]) -> tuple[Resource, ...]:
+        if self._commands and not _on_demand(resources):
             return (*resources, self._settings.commands)
         return resources
 
@@ -723,7 +732,7 @@ class Controller:
         )
         task = _Task(call, self._now.ns + self._stop_timeout_ns(resource))
         run.tasks[resource] = task
-        if resource.kind in (Kind.UNIT, Kind.SCRIPT):
+        if resource.traits.is_workload:
             self._needs_initial_stop = False
         if op is Op.STOP:
             self._wake_at(task.due_ns)

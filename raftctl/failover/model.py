@@ -14,7 +14,7 @@ from raftctl.util.quantities import SECOND
 
 
 class Kind(enum.Enum):
-    """The types of resource, in start order. Each has a driver."""
+    """The types of resource. Each has a driver, and `Traits` that tell the controller how to treat it."""
 
     VIP = "vip"
     UNIT = "unit"
@@ -23,6 +23,37 @@ class Kind(enum.Enum):
     ORPHANS = "orphans"  # process groups left by a previous run; only ever stopped
     HOOK = "hook"  # `start` or `stop`: not a resource, but run in sequence with the SCRIPT
 
+
+class Traits(NamedTuple):
+    """How the controller treats a `Kind`. The defaults give every guarantee; an exception needs a reason."""
+
+    expires_with_lease: bool = False
+    """The kernel removes it soon after the lease ends, whatever happens to raftctl. So it needs neither the
+    journal nor a record that covers processes, and without the lease it stops out of turn."""
+    is_killed_at_deadline: bool = True
+    """`Settings.kill_after_ns` after the end of the lease it is killed, even out of turn (P6.4)."""
+    is_workload: bool = True
+    """A standby stops it once after startup, and a change to it by a reload waits for the next promotion."""
+    is_on_demand: bool = False
+    """It runs only while a client asks for it. It starts last, and stops alongside the other resources."""
+    waits_for_hooks: bool = False
+    """Its stop waits for a `start` or `stop` hook that is in progress (P5.1)."""
+    is_systemd_unit: bool = False
+    """It is listed in `Report.units`."""
+
+
+# A kind that is not listed has the defaults.
+_TRAITS = {
+    # Recovery removes it at every startup, and a reload cannot change it.
+    Kind.VIP: Traits(expires_with_lease=True, is_killed_at_deadline=False, is_workload=False),
+    Kind.UNIT: Traits(is_systemd_unit=True),
+    # Killing the `follower` hook would leave running whatever it was about to stop.
+    Kind.SCRIPT: Traits(is_killed_at_deadline=False, waits_for_hooks=True),
+    Kind.COMMAND: Traits(is_workload=False, is_on_demand=True),
+    # They are stopped first, and have a short timeout of their own.
+    Kind.ORPHANS: Traits(is_killed_at_deadline=False, is_workload=False),
+}
+_DEFAULT_TRAITS = Traits()
 
 # The name of the one resource that stands for all `lead` commands.
 COMMANDS = "lead commands"
@@ -53,6 +84,10 @@ class Resource(NamedTuple):
     stop: Optional[Script] = None
     addresses: tuple[str, ...] = ()
 
+    @property
+    def traits(self) -> Traits:
+        return _TRAITS.get(self.kind, _DEFAULT_TRAITS)
+
     def retries(self, op: Op) -> int:
         """Return how often `op` is repeated after a failure."""
         script = {Op.START: self.start, Op.STOP: self.stop}.get(op)
@@ -63,7 +98,7 @@ class Settings(NamedTuple):
     """The controller's part of the configuration.
 
     `resources` is in start order. `commands` joins it while a `lead` command is connected. `kill_after_ns`:
-    how long after the end of the lease units and commands are killed (P6.4).
+    how long after the end of the lease resources are killed (P6.4).
     """
 
     resources: tuple[Resource, ...]
@@ -127,7 +162,7 @@ class Now(NamedTuple):
 
 
 class Journal(NamedTuple):
-    """What may be running on this host. It is on disk before a unit, script or command starts.
+    """What may be running on this host. It is on disk before any resource but the VIP starts.
 
     `record` is the log index of the takeover record in the cluster of `instance`. `pause` is the log index
     of the pause during which the resources are unmanaged, 0 for none. `intact`: they had all started when

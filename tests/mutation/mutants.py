@@ -2733,8 +2733,8 @@ MUTANTS = (
     Mutant(
         "hooks_run_under_a_vip_only_record",
         "failover/controller.py",
-        "Kind.VIP or self._view.allows_processes",
-        "Kind.VIP or True",
+        "expires_with_lease or self._view.allows_processes",
+        "expires_with_lease or True",
         ("unit failover/controller",),
     ),
     Mutant(
@@ -2945,16 +2945,30 @@ MUTANTS = (
     # --- P6.4: the old host stops within the delay
     Mutant(
         "units_get_full_timeout_after_lease_expiry",
+        "failover/model.py",
+        "Traits(is_systemd_unit=True)",
+        "Traits(is_systemd_unit=True, is_killed_at_deadline=False)",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "new_resource_type_outlives_the_deadline",
+        "failover/model.py",
+        "_DEFAULT_TRAITS = Traits()",
+        "_DEFAULT_TRAITS = Traits(is_killed_at_deadline=False)",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "failed_stops_are_retried_out_of_order",
         "failover/controller.py",
-        "is_late and resource.kind in (Kind.UNIT, Kind.COMMAND)",
-        "is_late and resource.kind is Kind.COMMAND",
+        "tuple(each for each in run.resources if each in run.failed_to_stop)",
+        "tuple(reversed(run.failed_to_stop))",
         ("unit failover/controller",),
     ),
     Mutant(
         "command_gets_full_timeout_after_lease_expiry",
-        "failover/controller.py",
-        "is_late and resource.kind in (Kind.UNIT, Kind.COMMAND)",
-        "is_late and resource.kind is Kind.UNIT",
+        "failover/model.py",
+        "is_on_demand=True",
+        "is_on_demand=True, is_killed_at_deadline=False",
         ("unit failover/controller", "unit resources/command"),
     ),
     Mutant(
@@ -2981,7 +2995,7 @@ MUTANTS = (
     Mutant(
         "resources_stop_all_at_once",
         "failover/controller.py",
-        "return all(each.kind is Kind.COMMAND for each in later)",
+        "return all(each.traits.is_on_demand for each in later)",
         "return True",
         ("unit failover/controller",),
     ),
@@ -3315,8 +3329,8 @@ MUTANTS = (
     Mutant(
         "leftover_vips_stay_without_a_journal",
         "failover/controller.py",
-        "*run.resources, *vip, ",
-        "*run.resources, ",
+        "_with_expiring(run.resources, expiring)",
+        "run.resources",
         ("unit failover/controller",),
     ),
     Mutant(

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import ast
+import enum
+import inspect
+
 import pytest
 
-from raftctl.failover import model
+from raftctl.failover import controller, model
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.controller import Controller
 from raftctl.failover.health import backoff_ns
@@ -23,6 +27,19 @@ GROUP = Group(42, 7)
 BUSY = Cause(Reason.STOP_FAILED, "db")
 UNVERIFIABLE = Cause(Reason.STOP_UNVERIFIABLE, "db")
 SCRIPT_ERROR = Cause(Reason.SCRIPT_FAILED, "hook")
+
+
+class FutureKind(enum.Enum):
+    """Stands for the next member of `Kind`, which sets no trait."""
+
+    FUTURE = "future"
+
+
+def read_back(journal):
+    """Return `journal` as the next run would read it. The file format has no room for a `FutureKind`."""
+    if any(isinstance(each.kind, FutureKind) for each in journal.resources):
+        return journal
+    return parse_journal(encode_journal(journal).decode())
 
 
 class Host:
@@ -66,7 +83,7 @@ class Host:
         write = self.write
         self.write = None
         if not error:
-            self.journal = write.journal and parse_journal(encode_journal(write.journal).decode())
+            self.journal = write.journal and read_back(write.journal)
         self.post(model.JournalWritten(error))
 
     def see(self, **fields):
@@ -114,6 +131,143 @@ def running(*resources, **hooks):
     return host
 
 
+# --- the guarantees, for every kind of resource
+
+
+def every_kind(*, but=()):
+    """Run a test with a `resource` of each kind that can be started. A kind is exempt only if it is named."""
+    kinds = [kind for kind in (*Kind, *FutureKind) if kind not in (Kind.ORPHANS, Kind.HOOK, *but)]
+    resources = [Resource(kind, "it", 30 * S) for kind in kinds]
+    return pytest.mark.parametrize("resource", resources, ids=[kind.value for kind in kinds])
+
+
+def test_the_controller_treats_resources_by_their_traits_and_never_by_their_kind():
+    nodes = list(ast.walk(ast.parse(inspect.getsource(controller))))
+    constructed = [
+        node.args[0]
+        for node in nodes
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "Resource" and node.args
+    ]
+    assert [
+        ast.unparse(node)
+        for node in nodes
+        if isinstance(node, ast.Attribute)
+        and (node.attr == "kind" or ast.unparse(node.value).endswith("Kind"))
+        and node not in constructed
+    ] == []
+
+
+@every_kind()
+@pytest.mark.parametrize("lease_ns, record", [(0, 10), (S, 0)])
+def test_p6_nothing_starts_without_the_lease_and_a_record(resource, lease_ns, record):
+    host = Host(resource)
+    host.settle()
+    host.lease_ns = lease_ns
+    host.see(role=Role.LEADER, term=2, record=record, allows_processes=True)
+    assert host.wait(60) == []
+    host.lead()
+    assert host.take() == ["start it"], "waiting has not used up the record"
+
+
+@every_kind(but=[Kind.VIP])
+def test_p6_a_resource_needs_a_record_that_covers_processes(resource):
+    host = Host(resource)
+    assert host.report.has_resources and host.report.stop_limit_ns >= resource.stop_timeout_ns
+    host.lease_ns = S
+    host.see(role=Role.LEADER, term=2, record=10, allows_processes=False)
+    assert host.wait(60) == []
+    host.lead()
+    assert host.take() == ["start it"]
+
+
+@every_kind(but=[Kind.VIP])
+def test_p6_a_resource_is_journaled_before_it_starts(resource):
+    host = Host(resource)
+    host.disk_is_slow = True
+    host.lead()
+    assert host.wait(60) == []
+    host.sync()
+    assert host.take() == ["start it"] and host.journal.resources == (resource,)
+
+
+@every_kind(but=[Kind.COMMAND])
+def test_p6_a_resource_keeps_its_position_in_the_order(resource):
+    host = Host(DB, resource, WEB)
+    host.settle()
+    host.lead()
+    assert host.settle() == ["start db", "start it", "start web"]
+    host.demote(lease=True)
+    for each in WEB, resource, DB:
+        assert host.take() == [f"stop {each.name}"]
+        host.complete(each)
+
+
+@every_kind(but=[Kind.COMMAND])
+def test_p6_a_resource_keeps_its_position_after_a_crash(resource):
+    host = Host(DB, resource, WEB, journal=running(DB, resource, WEB).journal)
+    assert host.settle() == ["stop web", "stop it", "stop db"]
+
+
+@every_kind(but=[Kind.VIP, Kind.COMMAND])
+def test_p6_failed_stops_are_retried_in_the_stop_order(resource):
+    host = running(DB, resource, WEB)
+    host.demote(lease=False)
+    host.wait(2)
+    host.complete(DB, BUSY)
+    host.complete(WEB, BUSY)
+    host.complete(resource, BUSY)
+    host.take()
+    assert host.wait(5) + host.settle() == ["stop web", "stop it", "stop db"]
+
+
+@every_kind(but=[Kind.VIP, Kind.SCRIPT])
+def test_p6_a_resource_is_killed_at_the_deadline_even_out_of_turn(resource):
+    host = running(resource, HOOKS)
+    host.demote(lease=False)
+    assert host.wait(1.9) == ["stop hooks"]
+    assert host.wait(0.1) == ["stop it", "kill it"]
+
+
+@every_kind()
+def test_p6_a_stop_that_hangs_is_killed_and_never_reported_as_stopped(resource):
+    host = running(resource, DB)
+    host.demote(lease=True)
+    host.complete(DB)
+    host.take()
+    assert host.wait(29) == []
+    assert host.wait(11) == ["kill it"]
+    assert (host.report.state, host.report.stopped_through) == (State.STOP_FAILED, 0)
+
+
+@every_kind(but=[Kind.COMMAND])
+def test_p6_a_standby_stops_a_resource_once_after_startup(resource):
+    host = Host(resource)
+    host.see(role=Role.STANDBY)
+    assert host.settle() == ["stop it"]
+    host.see(role=Role.STANDBY, term=3)
+    assert host.take() == []
+
+
+@every_kind(but=[Kind.VIP, Kind.COMMAND])
+def test_a_resource_that_a_reload_has_changed_keeps_running_and_is_outdated(resource):
+    host = running(resource)
+    assert not host.controller.has_outdated_resources
+    host.post(model.Reload(host.settings._replace(resources=(resource._replace(name="other"),))))
+    assert host.take() == [] and host.controller.has_outdated_resources
+    host.demote(lease=True)
+    assert host.settle() == ["stop it"]
+
+
+@every_kind()
+def test_p6_a_resource_outlives_the_lease_in_a_pause_and_is_adopted_afterwards(resource):
+    host = paused(DB, resource)
+    host.demote(lease=False)
+    assert host.wait(60) == []
+    host.lead(term=5)
+    host.see(pause_index=21, paused=False)
+    assert host.settle() == ["adopt db", "adopt it"]
+
+
 # --- start and stop
 
 
@@ -128,16 +282,6 @@ def test_p6_resources_start_in_order_and_stop_in_reverse_order():
     assert host.settle() == ["stop web", "stop db", "stop vip"]
     assert (host.report.idle, host.report.stopped_through, host.journal) == (True, 10, None)
     assert host.notices == [(Notice.STOPPED, 10)]
-
-
-@pytest.mark.parametrize("lease_ns, record, allows_processes", [(0, 10, True), (S, 0, True), (S, 10, False)])
-def test_p6_nothing_starts_without_the_lease_and_a_record_that_covers_it(lease_ns, record, allows_processes):
-    host = Host(DB)
-    host.lease_ns = lease_ns
-    host.see(role=Role.LEADER, term=2, record=record, allows_processes=allows_processes)
-    assert host.wait(60) == []
-    host.lead()
-    assert host.take() == ["start db"], "waiting has not used up the record"
 
 
 def test_p6_a_record_is_used_once():
@@ -465,6 +609,13 @@ def test_p6_recovery_ends_leftover_processes_and_then_stops_what_the_journal_nam
     host = Host(WEB, journal=journal)
     assert host.take() == ["stop leftover processes"] and host.notices == [(Notice.STOPPING, 10)]
     assert host.settle() == ["stop hooks", "stop db"] and host.report.stopped_through == 10
+
+
+def test_p6_recovery_removes_the_journaled_and_the_configured_vip_one_at_a_time():
+    other = VIP._replace(name="other")
+    host = Host(other, DB, journal=running(VIP, DB).journal)
+    assert host.take() == ["stop db", "stop other"]
+    assert host.settle() == ["stop vip"]
 
 
 def test_p6_a_journal_of_another_instance_closes_no_record():
