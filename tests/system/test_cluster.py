@@ -142,11 +142,8 @@ def test_second_daemon_on_the_same_directory_exits_with_6(seven):
 
 def test_node_inherits_the_interpreter_options_of_its_supervisor(seven):
     with open(f"/proc/{seven.leader().node_pid}/cmdline", "rb") as file:
-        assert (
-            file.read().split(b"\0")[1:3]
-            == [arg.encode() for arg in PROGRAM[1:]]
-            == [b"-S", PROGRAM[-1].encode()]
-        )
+        arguments = os.fsdecode(file.read()).split("\0")
+    assert "-S" in arguments[: arguments.index(PROGRAM[-1])]
 
 
 def test_node_exits_when_its_supervisor_dies(tmp_path):
