@@ -69,6 +69,8 @@ def _split(module: str) -> tuple[list[str], list[tuple[int, int]]]:
 def _value(word: str) -> str:
     """Return a number in one notation, and any other word as it is."""
     if word[0].isdigit():
-        with contextlib.suppress(SyntaxError, ValueError):
-            return repr(ast.literal_eval(word))
+        with contextlib.suppress(ValueError):
+            return repr(int(word, 0))
+        with contextlib.suppress(ValueError):
+            return repr(float(word))
     return word
