@@ -164,7 +164,7 @@ class SendQueue:
         return self._next_part()
 
     def _next_part(self) -> Frame:
-        (kind, body) = not_none(self._split)
+        kind, body = not_none(self._split)
         start = self._split_at
         self._split_at = end = start + PART_SIZE
         if end < len(body):

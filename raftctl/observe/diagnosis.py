@@ -426,10 +426,14 @@ def _is_settled(cluster: ClusterFacts, member: MemberRow) -> bool:
 def _not_joined(cluster: ClusterFacts) -> Iterator[Problem]:
     # These have a more specific problem: this node has moved, or that host belongs to another cluster.
     covered = {cluster.address, *(other.address for other in cluster.status.other_clusters)}
+    unlisted = [parse(row.address) for row in cluster.members if row.address not in cluster.listed]
+    ports = {address.host: address.port for address in unlisted}
     for peer in (parse(address) for address in cluster.listed_only if address not in covered):
         connection = cluster.connections.get(peer)
         if connection and connection.refusal_code is PeerRefusalCode.SECRET:
             yield Problem(ProblemCode.SECRET_MISMATCH, peer.short, detail=connection.problem or "", peer=peer)
+        elif peer.host in ports:
+            yield Problem(ProblemCode.PORT_DIFFERS, peer=peer, number=ports[peer.host])
         else:
             yield Problem(ProblemCode.NOT_JOINED, peer=peer)
 

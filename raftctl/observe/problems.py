@@ -295,6 +295,12 @@ class ProblemCode(enum.Enum):
         "first (raftctl help aside); if it was removed or has a new address, update clusterNodes on all "
         "hosts and run: raftctl svcrestart",
     )
+    PORT_DIFFERS = (
+        "port_differs",
+        _PROBLEM,
+        "{peer.short} is listed in clusterNodes, but the member on that host uses port {number}",
+        "finish changing the port on all hosts (raftctl help change port), or correct clusterNodes",
+    )
     MOVED = (
         "moved",
         _PROBLEM,
@@ -719,6 +725,13 @@ class ProblemCode(enum.Enum):
         "config_invalid",
         _PROBLEM,
         "{subject} or the secret is invalid, so raftctl would not start",
+        "{command} check-config",
+        Topic.CONFIG,
+    )
+    DATA_NOT_MOVED = (
+        "data_not_moved",
+        _PROBLEM,
+        'the port or "dataDir" has changed but the data has not been moved, so raftctl would not start',
         "{command} check-config",
         Topic.CONFIG,
     )

@@ -107,8 +107,8 @@ def move_aside_command(path: str) -> str:
 
 
 def _differ_by_port(path: str, other: str) -> bool:
-    (parent, name) = os.path.split(path)
-    (other_parent, other_name) = os.path.split(other)
+    parent, name = os.path.split(path)
+    other_parent, other_name = os.path.split(other)
     return parent == other_parent and name.isdigit() and other_name.isdigit()
 
 

@@ -136,7 +136,7 @@ def one_round(
     world: World, leader: Host, faults: tuple[Fault, Fault | None], rng: Random, label: tuple[int, str, Row]
 ) -> Host:
     """Run one round and return the new leader."""
-    (fault, second) = faults
+    fault, second = faults
     (number, name, row) = label
     before = len(world.events())
     running = [line for line in world.events() if line[2] == "begin"][-1:]

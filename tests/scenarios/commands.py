@@ -153,7 +153,7 @@ def set_timeout(world: World, args: Args) -> None:
 
 def set_timing(world: World, args: Args) -> None:
     node = down(world, args[0])
-    (least, most) = args[1].split("-")
+    least, most = args[1].split("-")
     node.timing = node.timing._replace(election_min=ns(least), election_max=ns(most))
 
 

@@ -55,12 +55,23 @@ def examine(config: str | None, choice: str | None) -> HostReport:
             ProblemCode.NO_LOCAL_ADDRESS if isinstance(error, HostNotListed) else ProblemCode.CONFIG_INVALID
         )
         return HostReport((to_finding(Problem(code, subject=path, command=_command(path))),), __version__)
-    problems = [*_configuration(node), *_scripts(node), _service(loaded, node), _space(node)]
+    configuration = _orphaned_data(loaded) or _configuration(node)
+    problems = [*configuration, *_scripts(node), _service(loaded, node), _space(node)]
     return HostReport(tuple(map(to_finding, problems)), __version__, shared_settings(node), _contents(node))
 
 
 def _command(path: str) -> str:
     return "raftctl" if path == DEFAULT_CONFIG else f"raftctl -c {shlex.quote(path)}"
+
+
+def _orphaned_data(loaded: Config) -> list[Problem]:
+    try:
+        check_config.check_data_location(loaded)
+    except UsageError:
+        return [Problem(ProblemCode.DATA_NOT_MOVED, command=_command(loaded.path))]
+    except RaftctlError as error:
+        return [Problem(ProblemCode.CONFIG_WARNING, detail=str(error))]
+    return []
 
 
 def _configuration(node: NodeConfig) -> list[Problem]:

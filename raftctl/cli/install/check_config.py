@@ -55,10 +55,15 @@ def run(options: argparse.Namespace) -> int:
     for problem in permissions.problems(loaded, program()) if as_root else ():
         output.report(f"warning: {problem}")
     check_prerequisites(loaded, nodes)
+    check_data_location(loaded)
+    return DONE
+
+
+def check_data_location(loaded: Config) -> None:
+    """Raise `UsageError` if "dataDir" or a port was changed but the data was not moved, or `DiskError`."""
     # The default data directory depends on the user, so only root sees the one that the service uses.
     if os.geteuid() == 0 or not any(node.data_dir_is_default for node in loaded.nodes):
         unit_file.refuse_orphaned_data(loaded)
-    return DONE
 
 
 def check_prerequisites(loaded: Config, nodes: tuple[NodeConfig, ...]) -> None:

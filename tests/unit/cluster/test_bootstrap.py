@@ -443,7 +443,7 @@ class World:
 
     def hello(self, address):
         running = self.nodes[address]
-        (instance, body) = self.disk[address]
+        instance, body = self.disk[address]
         return hello_of(running.is_fresh, ADDRESSES, cluster_id_in(body) if body else "", instance)
 
     def crash(self, address, wiped):

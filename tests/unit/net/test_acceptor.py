@@ -107,7 +107,7 @@ def listener(monkeypatch):
 
 
 def test_listener_is_stalled_only_while_a_connection_is_waiting(listener, monkeypatch):
-    (servers, sock) = listener
+    servers, sock = listener
     release = threading.Event()
     monkeypatch.setattr(acceptor.Server, "service_actions", lambda self: release.wait(DEADLINE_S))
     servers.start()

@@ -207,6 +207,11 @@ def test_a_connection_error_is_classified_by_its_codes():
     assert connection_code(rejected) is Code.SECRET_MISMATCH
 
 
+def test_member_on_another_port_is_not_mistaken_for_a_host_that_never_joined():
+    assert codes(row("h1"), row("h2"), listed=(H1, "tcp://h2:8090")) == [Code.PORT_DIFFERS]
+    assert codes(row("h1"), row("h2"), listed=(H1, H2, "tcp://h2:8090")) == [Code.NOT_JOINED]
+
+
 def test_listed_host_that_cannot_join_because_of_its_key_is_a_secret_mismatch():
     rejected = REFUSED._replace(failure=DialFailure.REJECTED, refusal_code=PeerRefusalCode.SECRET)
     found = problems(row("h1"), listed=(H1, H2, H3), connections={parse(H2): rejected, parse(H3): REFUSED})

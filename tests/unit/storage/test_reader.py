@@ -182,7 +182,7 @@ def test_torn_tail_is_not_damage():
     change(disk, "log/0000000001", last, bytes(512))
     found, surveyed = read_only_survey(disk)
     assert surveyed == list(entries(1, 2, 1)) and found.damage == []
-    (segment, _) = found.segments
+    segment, _ = found.segments
     assert segment.state.value == "torn" and 0 < segment.torn <= last - segment.used
 
 

@@ -13,6 +13,7 @@ from raftctl.cli.install import svcinstall
 from raftctl.cli.main import main
 from raftctl.config.loader import load
 from raftctl.observe.problems import ProblemCode
+from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.util import codec
 
 
@@ -65,6 +66,15 @@ def test_invalid_configuration_is_reported_without_its_contents(host):
     found = host.examine(priority="hunter2")[1]
     assert found["findings"][0]["result"] == "problem" and "hunter2" not in json.dumps(found)
     assert found["findings"][0]["hint"] == f"raftctl -c {host.config} check-config"
+
+
+def test_data_left_behind_by_a_port_change_is_a_problem(host):
+    previous = host.directory / "8088"
+    previous.mkdir(0o700)
+    (previous / "instance").touch()
+    write_origin(str(previous), Origin(host.config, "tcp://127.0.0.1:8088"))
+    found = host.examine(dataDir=str(host.directory / "8089"))[0]["configuration"]
+    assert (found["result"], found["code"]) == ("problem", ProblemCode.DATA_NOT_MOVED.value)
 
 
 def test_missing_local_address_is_not_a_configuration_error(host):
