@@ -40,7 +40,11 @@ def _occurrences(module: str, anchor: str) -> Iterator[tuple[int, int]]:
         starts = _boundaries(module, spans[first - 1][1] if first else 0, spans[first][0])
         limit = spans[after_last][0] if after_last < len(words) else len(module)
         ends = _boundaries(module, spans[after_last - 1][1], limit)
-        candidates = sorted(itertools.product(starts, ends), key=lambda span: module[slice(*span)] != anchor)
+        # Prefer the exact text, and then the shortest span, which keeps the spaces around the anchor.
+        candidates = sorted(
+            itertools.product(starts, ends),
+            key=lambda span: (module[slice(*span)] != anchor, span[1] - span[0]),
+        )
         yield from itertools.islice((span for span in candidates if _fits(module, anchor, *span)), 1)
 
 
