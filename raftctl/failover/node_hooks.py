@@ -71,7 +71,7 @@ class NodeHooks:
         return [self.call._replace(op=Op.KILL)] if self.call and self.retry_at_ns is None else []
 
     def on_completed(self, now_ns: int, *, failed: bool) -> None:
-        """Handle the end of `call`. A hook that has failed for good blocks nothing."""
+        """Handle the end of `call`. A hook whose last attempt has failed blocks nothing."""
         call = self.call
         if call and failed and not self.is_forced and call.attempt <= call.resource.retries(Op.START):
             self.retry_at_ns = now_ns + RETRY_DELAY_NS

@@ -216,7 +216,7 @@ class UnitWatch:
     def observe(self, now_ns: int, statuses: Statuses, clean_runs: Collection[str] = ()) -> list[Cause]:
         """Return the faults that `statuses` reveals. It must include the unit's whole group.
 
-        `clean_runs` are those of `long_runs` that are known to have succeeded. Their restart is no fault.
+        `clean_runs` are those of `long_runs` that are known to have succeeded. Restarting them is normal.
         """
         faults = []
         group = group_of(self._unit, statuses, with_triggered=False)
