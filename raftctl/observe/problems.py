@@ -54,6 +54,14 @@ class Topic(enum.Enum):
     SPACE = "space"
 
 
+class Alerting(enum.Enum):
+    """When a problem of `status` triggers the `alert` command."""
+
+    PROMPT = enum.auto()  # after 10 seconds
+    DELAYED = enum.auto()  # after 10 minutes, because it is normal while an operator is at work
+    NEVER = enum.auto()
+
+
 _OK, _WARNING, _UNKNOWN, _PROBLEM, _CRITICAL = Severity
 _RESTART_ALL = "then run on each: raftctl svcrestart"
 _UNLOCK = "run: raftctl del {subject}"
@@ -75,7 +83,7 @@ _NO_LEADER = "no leader: {number} of {total} voters are reachable, {limit} are n
 
 
 class ProblemCode(enum.Enum):
-    """One row per code: its JSON value, severity, message, hint and topic.
+    """One row per code: its JSON value, severity, message, hint, topic, and when it triggers an alert.
 
     The message and the hint are templates over the fields of `Problem`.
     """
@@ -84,6 +92,7 @@ class ProblemCode(enum.Enum):
     message: str
     hint: str
     topic: Topic
+    alerting: Alerting
 
     def __new__(  # noqa: PYI034 (no Self)
         cls,
@@ -92,6 +101,7 @@ class ProblemCode(enum.Enum):
         message: str,
         hint: str = "",
         topic: Topic = Topic.CLUSTER,
+        alerting: Alerting = Alerting.PROMPT,
     ) -> ProblemCode:
         row = object.__new__(cls)
         row._value_ = value
@@ -99,6 +109,7 @@ class ProblemCode(enum.Enum):
         row.message = message
         row.hint = hint
         row.topic = topic
+        row.alerting = alerting
         return row
 
     OTHER = "other", _PROBLEM, "{detail}"  # also stands for a code from a newer release
@@ -194,6 +205,8 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "{detail}",
         "upgrade the host that runs the older release of raftctl",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     ADDRESS_MISMATCH = (
         "address_mismatch",
@@ -294,12 +307,16 @@ class ProblemCode(enum.Enum):
         "start raftctl on {peer.short}; if it has data from before a recover or restore, move that aside "
         "first (raftctl help aside); if it was removed or has a new address, update clusterNodes on all "
         "hosts and run: raftctl svcrestart",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     PORT_DIFFERS = (
         "port_differs",
         _PROBLEM,
         "{peer.short} is listed in clusterNodes, but the member on that host uses port {number}",
         "finish changing the port on all hosts (raftctl help change port), or correct clusterNodes",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     MOVED = (
         "moved",
@@ -380,6 +397,8 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         '"storeLimit" differs between hosts: {detail}',
         "set the same value on all hosts and " + _RESTART_ALL,
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     DISK_FULL = "disk_full", _PROBLEM, "{detail}", "free up space for {subject}"
     DISK_READ_ONLY = (
@@ -495,12 +514,16 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "missing or outdated drop-in, so a standby may start: {names}",
         "raftctl svcinstall",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     DROP_IN_LEFTOVER = (
         "drop_in_leftover",
         _PROBLEM,
         'leftover drop-in blocks a unit that is not in "services": {names}',
         "raftctl svcinstall",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     EMERGENCY_START = (
         "emergency_start",
@@ -526,6 +549,8 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "may become the leader, but lacks the leader hook or services configured on {names}",
         "configure them on {host}, then run: systemctl reload raftctl",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     LEADER_LACKS_COMMAND = (
         "leader_lacks_command",
@@ -533,18 +558,29 @@ class ProblemCode(enum.Enum):
         "no resources are running: the leader lacks the raftctl lead command that is waiting on {names}",
         "start it on {host}, or run: raftctl transfer {subject}",
     )
-    VIP_DIFFERS = "vip_differs", _PROBLEM, '"vip" differs between hosts: {detail}', _SAME_RESOURCES
+    VIP_DIFFERS = (
+        "vip_differs",
+        _PROBLEM,
+        '"vip" differs between hosts: {detail}',
+        _SAME_RESOURCES,
+        Topic.CLUSTER,
+        Alerting.DELAYED,
+    )
     SERVICES_DIFFER = (
         "services_differ",
         _PROBLEM,
         '"services" differs between hosts: {detail}',
         _SAME_RESOURCES,
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     COMMANDS_DIFFER = (
         "commands_differ",
         _PROBLEM,
         "lead --restart commands differ between hosts: {detail}",
         "run the same commands on all hosts that may lead",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
 
     # --- maintenance and configuration
@@ -553,6 +589,8 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "the cluster is paused{detail}, so failover is suspended",
         "when maintenance is over, run: raftctl resume",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     PAUSED_STOPPED = (
         "paused_stopped",
