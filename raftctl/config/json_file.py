@@ -1,8 +1,8 @@
 """Reads a configuration file and parses its JSON (P9).
 
-On top of the rules in `util/strict_json.py`, `read_object` rejects two spellings of one key, control
-characters in strings, and a byte order mark. Syntax errors get our own messages, because those of `json` vary
-between Python versions.
+The file may have `//` comments. On top of the rules in `util/strict_json.py`, `read_object` rejects two
+spellings of one key, control characters in strings, and a byte order mark. Syntax errors get our own
+messages, because those of `json` vary between Python versions.
 """
 
 from __future__ import annotations
@@ -53,12 +53,12 @@ class Unreadable(UsageError):
 
 def read_object(path: str) -> dict[str, Any]:
     """Return the JSON object in the file `path`, with its keys as written. Raises `UsageError`."""
-    data = read_regular(path, SIZE_LIMIT)
-    text = _decode(path, data)
+    lines = _decode(path, read_regular(path, SIZE_LIMIT)).split("\n")
+    text = "\n".join(map(_blank_comment, lines))
     if not text.strip():
         raise UsageError(f"{path}: file is empty; a minimal configuration is {_MINIMAL_CONFIG}")
     try:
-        value = parse_object(data)
+        value = parse_object(text.encode("utf-8"))
     except ValueError as error:
         position = getattr(error, "pos", None)  # set for a syntax error
         why = str(error) if position is None else _describe_syntax_error(text, str(error), position)
@@ -75,6 +75,20 @@ def _decode(path: str, data: bytes) -> str:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise UsageError(f"{path}: line {line} (byte {error.start}) is not valid UTF-8") from None
+
+
+def _blank_comment(line: str) -> str:
+    """Replace a `//` comment with spaces, so that errors keep their positions. A string never spans lines."""
+    in_string = False
+    characters = enumerate(line)  # importing `re` would slow down `raftctl state`
+    for column, character in characters:
+        if character == '"':
+            in_string = not in_string
+        elif in_string and character == "\\":
+            next(characters, None)
+        elif not in_string and line.startswith("//", column):
+            return line[:column].ljust(len(line))
+    return line
 
 
 def _check_strings(path: str, value: Any) -> None:
@@ -127,8 +141,8 @@ def _describe_syntax_error(text: str, message: str, position: int) -> str:
     if before.endswith(",") and rest[:1] in ("}", "]"):
         position = len(before) - 1
         problem = f'trailing comma before "{rest[0]}"; remove it'
-    elif text.startswith(("//", "/*", "#"), position):
-        problem = "JSON does not allow comments"
+    elif text.startswith(("/*", "#"), position):
+        problem = 'only "//" starts a comment, which ends with the line'
     elif text.startswith("'", position):
         problem = "JSON requires double quotes, not single quotes"
     here = text[position : position + 1]

@@ -71,8 +71,22 @@ MALFORMED = [
     ("missing value", '{"name": }', 'line 1, column 10: expected a value, found "}"'),
     ("bare key", "{address: 1}", 'line 1, column 2: expected a key in double quotes, found "a"'),
     ("single quotes", "{'address': 1}", "line 1, column 2: JSON requires double quotes, not single quotes"),
-    ("comment", '{\n  // mine\n  "name": "a"}', "line 2, column 3: JSON does not allow comments"),
-    ("hash comment", '# mine\n{"name": "a"}', "line 1, column 1: JSON does not allow comments"),
+    (
+        "block comment",
+        '{\n  /* mine */\n  "name": "a"}',
+        'line 2, column 3: only "//" starts a comment, which ends with the line',
+    ),
+    (
+        "hash comment",
+        '# mine\n{"name": "a"}',
+        'line 1, column 1: only "//" starts a comment, which ends with the line',
+    ),
+    ("error after comments", '// é\n{ // "\n "name": }', 'line 3, column 10: expected a value, found "}"'),
+    (
+        "comma before a comment",
+        '{"name": "a",\n // "priority": 1\n}',
+        'line 1, column 13: trailing comma before "}"; remove it',
+    ),
     ("open text", '{"name": "a}', "line 1, column 10: unterminated string; add the closing double quote"),
     (
         "line break in text",
