@@ -406,6 +406,29 @@ class Failure(NamedTuple):
     at: float
 
 
+class ChangeAction(enum.Enum):
+    ADD = "add"
+    REMOVE = "remove"
+    RESTART = "restart"  # hooks that have changed, or a unit after a changed position in `services`
+
+
+class ChangeState(enum.Enum):
+    IN_PROGRESS = "in_progress"
+    DEFERRED = "deferred"  # until the next failover or `hook rerun`
+    PAUSED = "paused"  # until `resume`
+    FAILED = "failed"  # a reload retries it; a failed removal is also retried periodically
+    BLOCKED = "blocked"  # until an earlier change no longer fails
+
+
+class Change(NamedTuple):
+    """A difference between what runs here and the loaded configuration. `cause` is why it has FAILED."""
+
+    name: str
+    action: ChangeAction
+    state: ChangeState
+    cause: Optional[Cause] = None
+
+
 class Report(NamedTuple):
     """What the controller tells its node after every change. The defaults describe a host without resources.
 
@@ -440,8 +463,10 @@ class Report(NamedTuple):
     stop_error: Optional[Cause] = None
     stop_failures: int = 0
     units: tuple[str, ...] = ()
-    """The units that were started here, or else the configured ones."""
+    """The units that may be running here, or else the configured ones. They need their drop-ins."""
     waiting_for: tuple[str, ...] = ()
     """The resources that are starting, restarting or stopping right now."""
     restarts: int = 0
     """Changes whenever systemd or an administrator has restarted a running resource."""
+    changes: tuple[Change, ...] = ()
+    """What is left to do after a reload. A resource is listed until it has started or verifiably stopped."""

@@ -15,10 +15,10 @@ from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.health import FAILURE_WINDOW_NS
-from raftctl.failover.model import Eligibility, Failure, Report, State
+from raftctl.failover.model import ChangeAction, ChangeState, Eligibility, Failure, Report, State
 from raftctl.failover.units import STOPPED_GRACE_NS
 from raftctl.observe.problems import SLOW_WRITE_MS, WRITES_REFUSED, Problem, ProblemCode
-from raftctl.observe.report import CauseSummary, FailureSummary, ResourceSummary
+from raftctl.observe.report import CauseSummary, ChangeSummary, FailureSummary, ResourceSummary
 from raftctl.observe.summary import counted
 from raftctl.resources.guards import flag_path
 from raftctl.storage.wal import SEGMENT_SIZE
@@ -33,6 +33,12 @@ _HEALTH_CODES = {
     Reason.INTERFACE_DOWN: ProblemCode.INTERFACE_DOWN,
     Reason.DISK_FULL: ProblemCode.DISK_FULL,
     Reason.DISK_READ_ONLY: ProblemCode.DISK_READ_ONLY,
+}
+# A BLOCKED change is not a problem of its own.
+_PENDING_CODES = {
+    ChangeState.IN_PROGRESS: ProblemCode.CHANGE_IN_PROGRESS,
+    ChangeState.DEFERRED: ProblemCode.CHANGE_DEFERRED,
+    ChangeState.PAUSED: ProblemCode.CHANGE_PAUSED,
 }
 
 
@@ -143,10 +149,29 @@ def _resources(host: HostFacts) -> Iterator[Problem]:
         yield from (
             Problem(ProblemCode.UNIT_INACTIVE, subject=unit, limit=STOPPED_GRACE_NS // SECOND)
             for unit in report.waiting_for
-            if unit in report.units
+            if unit in report.units and not any(change.name == unit for change in report.changes)
         )
     if report.interrupted:
         yield Problem(ProblemCode.INTERRUPTED)
+
+
+def _changes(host: HostFacts) -> Iterator[Problem]:
+    changes = host.resources.changes
+    for state, code in _PENDING_CODES.items():
+        names = tuple(f"{change.action.value} {change.name}" for change in changes if change.state is state)
+        if names:
+            yield Problem(code, names=names)
+    for name, action, _, cause in changes:
+        if cause is None:
+            continue
+        if action is ChangeAction.ADD:
+            code = ProblemCode.ADDITION_FAILED
+        elif cause.reason is Reason.STOP_UNVERIFIABLE:
+            code = ProblemCode.REMOVAL_UNVERIFIABLE
+        else:
+            code = ProblemCode.REMOVAL_FAILED
+        command = f"systemctl reset-failed {shlex.quote(cause.subject)}"
+        yield Problem(code, subject=name, detail=host.describe(cause), command=command, reason=cause.reason)
 
 
 def _vips(host: HostFacts) -> Iterator[Problem]:
@@ -207,7 +232,18 @@ def _slow_start(host: HostFacts) -> Iterator[Problem]:
         )
 
 
-_RULES = (_disk, _failed_stop, _health, _resources, _vips, _fencing, _units, _configuration, _slow_start)
+_RULES = (
+    _disk,
+    _failed_stop,
+    _health,
+    _resources,
+    _changes,
+    _vips,
+    _fencing,
+    _units,
+    _configuration,
+    _slow_start,
+)
 
 
 def summarize_resources(report: Report) -> ResourceSummary:
@@ -226,6 +262,11 @@ def summarize_resources(report: Report) -> ResourceSummary:
         failures,
         report.waiting_for,
         report.stop_limit_ns // MILLISECOND,
+        report.units,
+        tuple(
+            ChangeSummary(each.name, each.action, each.state, _summarize(each.cause))
+            for each in report.changes
+        ),
     )
 
 

@@ -461,6 +461,42 @@ class ProblemCode(enum.Enum):
         "{subject} or one of its parts is not active",
         "wait if it is restarting; otherwise it fails over after {limit} s",
     )
+    CHANGE_IN_PROGRESS = (
+        "change_in_progress",
+        _PROBLEM,
+        "is still applying its configuration: {names}",
+        "wait, or check its log",
+    )
+    CHANGE_DEFERRED = (
+        "change_deferred",
+        _PROBLEM,
+        "changes are deferred until the next failover: {names}",
+        "to restart the resources and apply them now, run: raftctl hook rerun",
+    )
+    CHANGE_PAUSED = (
+        "change_paused",
+        _PROBLEM,
+        "changes are waiting for the end of the pause: {names}",
+        "raftctl resume",
+    )
+    ADDITION_FAILED = (
+        "addition_failed",
+        _CRITICAL,
+        "cannot add {subject}, so the next failover will fail: {detail}",
+        "fix the cause or remove it from the configuration, then run: raftctl apply",
+    )
+    REMOVAL_FAILED = (
+        "removal_failed",
+        _CRITICAL,
+        "cannot stop {subject}, which will block the next failover: {detail}",
+        "stop it manually; raftctl keeps retrying",
+    )
+    REMOVAL_UNVERIFIABLE = (
+        "removal_unverifiable",
+        _CRITICAL,
+        "{subject} may still be running, which will block the next failover: {detail}",
+        "make sure that it has stopped, then run: {command}",
+    )
     STOP_FAILED = (
         "stop_failed",
         _CRITICAL,

@@ -12,7 +12,7 @@ from typing import NamedTuple, Optional, TypeVar
 
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
-from raftctl.failover.model import Eligibility, State
+from raftctl.failover.model import ChangeAction, ChangeState, Eligibility, State
 from raftctl.ipc import LeadState
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.observe.problems import ProblemCode, ProblemReport
@@ -94,6 +94,15 @@ class FailureSummary(NamedTuple):
     time: str = ""
 
 
+class ChangeSummary(NamedTuple):
+    """A `Change` without script output."""
+
+    name: str = ""
+    action: ChangeAction = ChangeAction.RESTART
+    state: ChangeState = ChangeState.IN_PROGRESS
+    cause: Optional[CauseSummary] = None
+
+
 class ResourceSummary(NamedTuple):
     """The public part of the resource controller's report."""
 
@@ -104,6 +113,8 @@ class ResourceSummary(NamedTuple):
     failures: tuple[FailureSummary, ...] = ()
     waiting_for: tuple[str, ...] = ()
     stop_limit_ms: int = 0
+    units: tuple[str, ...] = ()
+    changes: tuple[ChangeSummary, ...] = ()
 
 
 class HookRow(NamedTuple):
