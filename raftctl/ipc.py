@@ -108,6 +108,7 @@ class PeerEndpoint(NamedTuple):
     address: str
     ips: tuple[str, ...]
     port: int
+    name: str = ""  # for the log
 
 
 class PeersResolved(NamedTuple):

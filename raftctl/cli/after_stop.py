@@ -108,9 +108,9 @@ def _node_with_journal(data_dir: str) -> NodeConfig | None:
 def _log_to(node: NodeConfig, name: str) -> Logs:
     """Log to the node's log file, or to standard error: an unusable file must not prevent cleanup (P6)."""
     try:
-        return setup(str(node.address), node.log_file, node.log_level, name)
+        return setup(node.name, node.log_file, node.log_level, name)
     except UsageError as error:
-        target = setup(str(node.address), None, node.log_level, name)
+        target = setup(node.name, None, node.log_level, name)
         logging.getLogger(name).warning("%s; logging to standard error instead", error)
         return target
 

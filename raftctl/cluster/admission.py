@@ -41,6 +41,7 @@ from raftctl.raft import messages
 from raftctl.raft.configuration import Configuration
 from raftctl.raft.inputs import Decision
 from raftctl.raft.messages import Append, AppendReply, Install, InstallReply, Instance, Vote, VoteReply
+from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import REJOIN_HINT, Malformed, ProtocolError
 from raftctl.util.limits import ID_LIMIT
 
@@ -468,8 +469,8 @@ class OwnRefusals:
             if count >= REFUSAL_THRESHOLD and address not in self._removed
         )
 
-    def refused(self, address: str) -> tuple[Decision, ...]:
-        """Record a refusal by the peer at `address`; return the decisions to log."""
+    def refused(self, address: str, name: str = "") -> tuple[Decision, ...]:
+        """Record a refusal by the peer at `address`, known as `name`; return the decisions to log."""
         known = self.by
         self._refusals[address] = self._refusals.get(address, 0) + 1
         self._update()
@@ -477,7 +478,7 @@ class OwnRefusals:
             return ()
         return (
             Decision(
-                f"{address} reports that this data directory was rolled back or copied",
+                f"{name or abbreviate(address)} reports that this data directory was rolled back or copied",
                 "stops voting, acknowledging and leading until that peer accepts it",
             ),
         )

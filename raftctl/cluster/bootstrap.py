@@ -36,7 +36,7 @@ from raftctl.cluster.hello import BOOTSTRAP, BOOTSTRAP_ACK, JOIN, Hello
 from raftctl.cluster.membership import JOIN_INTERVAL_NS, JoinAttempt, JoinReply, JoinRequest, encode_join
 from raftctl.raft.configuration import Configuration, Member, check, configuration, decode, encode
 from raftctl.raft.quorum import is_quorum
-from raftctl.util.addresses import parse
+from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import Malformed, ProtocolError, require
 from raftctl.util.quantities import MILLISECOND, SECOND
 from raftctl.util.refusals import Refusal
@@ -532,7 +532,9 @@ class Bootstrap:
     def _waiting_for_admission(self) -> Waiting:
         addresses = (self._join,) if self._join else tuple(sorted(self._clusters))
         if not self._join and len(self._cluster_ids) > 1:
-            clusters = " and ".join(f"{address} of {self._clusters[address][0]}" for address in addresses)
+            clusters = " and ".join(
+                f"{abbreviate(address)} of {self._clusters[address][0]}" for address in addresses
+            )
             return Waiting(WaitingFor.TWO_CLUSTERS, addresses, clusters)
         problem = (
             self._join_attempt.problem()

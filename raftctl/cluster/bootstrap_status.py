@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
+from raftctl.util.addresses import abbreviate
+
 
 class Obstacle(enum.Enum):
     """Why a listed node cannot take part in a bootstrap."""
@@ -83,10 +85,10 @@ class Waiting(NamedTuple):
     def message(self) -> str:
         """One line for `status`, the log and systemd."""
         missing = " and ".join(
-            f"{peer.address} ({peer.message})" if peer.message else peer.address for peer in self.missing
+            abbreviate(peer.address) + (f" ({peer.message})" if peer.message else "") for peer in self.missing
         )
         return _WAITING[self.code].format(
-            addresses=" and ".join(self.addresses),
+            addresses=" and ".join(map(abbreviate, self.addresses)),
             detail=self.detail,
             colon=": " if self.detail else "",
             missing=missing,
@@ -133,4 +135,6 @@ class BootstrapRefusal(NamedTuple):
 
     @property
     def message(self) -> str:
-        return _REFUSALS[self.code].format(addresses=" and ".join(self.addresses), detail=self.detail)
+        return _REFUSALS[self.code].format(
+            addresses=" and ".join(map(abbreviate, self.addresses)), detail=self.detail
+        )

@@ -149,26 +149,26 @@ class StoreComparison:
             self.drift = None
         return self.drift != before
 
-    def exit_reason(self, configuration: Configuration) -> str:
+    def exit_reason(self, name: Callable[[Instance], str]) -> str:
         """Return why this node must exit, or "" unless a majority of the voters agrees on another store."""
         if self.drift is None or not self.drift.agreeing or self._own in self.drift.agreeing:
             return ""
         return (
             f"this node's store differs at entry {self.drift.index} from that of the majority "
-            f"({_names(self.drift.agreeing, configuration)})"
+            f"({_names(self.drift.agreeing, name)})"
         )
 
-    def decisions(self, configuration: Configuration) -> tuple[Decision, ...]:
+    def decisions(self, name: Callable[[Instance], str]) -> tuple[Decision, ...]:
         """Return the log lines about `drift` for a node that keeps running; () if there is no drift."""
         if self.drift is None:
             return ()
         index, others, agreeing = self.drift
         effect = "keeps running: " + ("a majority agrees with it" if agreeing else "no majority agrees yet")
-        return (Decision(f"the store on {_names(others, configuration)} differs at entry {index}", effect),)
+        return (Decision(f"the store on {_names(others, name)} differs at entry {index}", effect),)
 
 
-def _names(instances: tuple[Instance, ...], configuration: Configuration) -> str:
-    return " and ".join(member.address for member in configuration.members if member.instance in instances)
+def _names(instances: tuple[Instance, ...], name: Callable[[Instance], str]) -> str:
+    return " and ".join(sorted(map(name, instances)))
 
 
 def _agreeing(checksums: dict[Instance, int], configuration: Configuration) -> tuple[Instance, ...]:

@@ -40,8 +40,9 @@ class Upgrades(NodeRequestHandler):
         known[self._own] = FORMAT_LEVEL
         members = self._core.configuration.members
         highest = max([known.get(member.instance, 0) for member in members], default=0)
-        unreachable = [member.address for member in members if member.instance not in known]
-        older = [member.address for member in members if known.get(member.instance, highest) < highest]
+        name = self._core.name
+        unreachable = [name(member.instance) for member in members if member.instance not in known]
+        older = [name(member.instance) for member in members if known.get(member.instance, highest) < highest]
         if unreachable:
             return highest, Refusal(RefusalReason.RELEASE_UNKNOWN, " and ".join(unreachable))
         if older:

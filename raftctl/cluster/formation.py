@@ -18,6 +18,7 @@ from raftctl.raft.configuration import Configuration, decode
 from raftctl.raft.core import Core
 from raftctl.raft.inputs import Decision, View
 from raftctl.raft.messages import ORIGIN
+from raftctl.util.addresses import abbreviate
 from raftctl.util.instants import Instant
 
 FRAME_KINDS = (BOOTSTRAP, BOOTSTRAP_ACK, WELCOME, JOIN_REPLY)
@@ -105,7 +106,7 @@ class ClusterFormation:
             return ()
         self.protocol = None
         self._adopt(cluster_id)
-        return (Decision(f"admitted by {hello.address}", f"joins cluster {cluster_id[:8]}"),)
+        return (Decision(f"admitted by {abbreviate(hello.address)}", f"joins cluster {cluster_id[:8]}"),)
 
     def first_entry_persisted(self) -> None:
         """Finish the bootstrap. The cluster ID must not reach the disk before entry 1."""

@@ -138,14 +138,14 @@ class LeaderRole:
 
     def _confirm_fence(self, request: NodeRequest) -> NodeResponse:
         record = self._record
-        name = request.body.decode("utf-8", "replace")
+        key = request.body.decode("utf-8", "replace")
         is_blocking = self._takeover.awaits(record, self._core.term) or (
             record.stop_failures and not record.done
         )
-        if is_blocking and self._host_of(record).name == name:
+        if is_blocking and self._host_of(record).key == key:
             self._takeover.confirm_fenced(self._core.term, record.index)
             return NodeResponse(None)
-        return refuse(Refusal(RefusalReason.FENCE_NOT_NEEDED, name))
+        return refuse(Refusal(RefusalReason.FENCE_NOT_NEEDED, self._core.name_at(key)))
 
     def resign(self, now: Instant, election_max: int) -> None:
         """Release the term once the stop of the resources is committed, or at most `RESIGN_NS` from now."""
@@ -382,12 +382,12 @@ class LeaderRole:
 
     def _name(self, instance: Instance) -> str:
         member = self._core.configuration.find(instance)
-        return member.address if member else f"a former member, {instance[:8]}"
+        return self._core.name(instance) if member else f"a former member, {instance[:8]}"
 
     @property
     def runs_at(self) -> str:
-        """The name of the host whose resources may be running (see `SilentHost.name`), or ""."""
-        return "" if self._record.done else self._host_of(self._record).name
+        """The host whose resources may be running (see `SilentHost.key`), or ""."""
+        return "" if self._record.done else self._host_of(self._record).key
 
     @property
     def awaited(self) -> Instance:

@@ -70,7 +70,7 @@ class PauseContext(NamedTuple):
     """The leader's view of the resources.
 
     `record` and `pause` are the applied state, and `report` is from the local supervisor. `runs_at` is the
-    name of the active host, or "". `is_current`: this node holds the lease and has applied everything that
+    address of the active host, or "". `is_current`: this node holds the lease and has applied everything that
     earlier leaders committed, so no node has newer state. `has_settled`: no takeover or switchover is in
     progress, and this leader's resources have started or failed.
     """
@@ -165,14 +165,14 @@ class Pauses(NodeRequestHandler):
             return NodeResponse(code, refusal=Refusal(RefusalReason.SUPERSEDED, detail=other))
         if wanted.is_on != context.pause.is_on:
             if not wanted.is_on and elsewhere and self._is_silent(now, elsewhere):
-                return refuse(Refusal(RefusalReason.ACTIVE_HOST_UNREACHABLE, context.runs_at))
+                return refuse(Refusal(RefusalReason.ACTIVE_HOST_UNREACHABLE, self._core.name(elsewhere)))
             if self._may_propose(now, wanted, elsewhere, has_settled=context.has_settled):
                 self._propose(now, token, wanted)
             return None
         if self._has_proposed(is_on=not wanted.is_on):
             return None  # an entry with the opposite effect is not applied yet
         if wanted.is_on and elsewhere and self._is_silent(now, elsewhere):
-            return refuse(Refusal(RefusalReason.PAUSE_UNCONFIRMED, context.runs_at))
+            return refuse(Refusal(RefusalReason.PAUSE_UNCONFIRMED, self._core.name(elsewhere)))
         if not self._has_taken_effect(context):
             return None
         return NodeResponse(None, context.pause.index if has_changed else 0, context.runs_at.encode("ascii"))

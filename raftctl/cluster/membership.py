@@ -42,6 +42,7 @@ from raftctl.raft.inputs import LEADER, ChangeRequested, PeerConnected, Rejected
 from raftctl.raft.messages import Instance, is_id
 from raftctl.raft.quorum import quorum_size
 from raftctl.raft.wire_format import encode_message
+from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
 from raftctl.util.limits import MEMBER_LIMIT
@@ -147,7 +148,7 @@ class JoinAttempt:
         """Return a phrase that explains why this node has not been admitted, or "" if that is unknown."""
         if self._reply:
             verb = "refused to admit this node" if self._reply.is_final else "has not admitted this node yet"
-            return f"{self._leader} {verb}: {self._reply.refusal.describe()}"
+            return f"{abbreviate(self._leader)} {verb}: {self._reply.refusal.describe()}"
         if self._first_at is None or self._now < self._first_at + _REPLY_TIMEOUT_NS:
             return ""
         if self._was_contacted:  # the node that dialed may itself have been removed
@@ -309,12 +310,19 @@ class Removals(NodeRequestHandler):
     """The removal requests that this leader has not appended yet. Call only within a tick."""
 
     def __init__(
-        self, own: str, pinned_to: Callable[[], Instance] = str, awaited: Callable[[], Instance] = str
+        self,
+        own: str,
+        pinned_to: Callable[[], Instance] = str,
+        awaited: Callable[[], Instance] = str,
+        name: Callable[[Instance], str] = str,
     ) -> None:
-        """`own` is this node's instance. See `Store.pinned_to` and `LeaderRole.awaited` for the callbacks."""
+        """`own` is this node's instance. The callbacks are `Store.pinned_to`, `LeaderRole.awaited` and
+        `Core.name`.
+        """
         self._own = own
         self._pinned_to = pinned_to
         self._awaited = awaited
+        self._name = name
         self._queue: dict[int, Removal] = {}
 
     def submit(self, request: NodeRequest) -> None:
@@ -370,13 +378,14 @@ class Removals(NodeRequestHandler):
         place = reached_at(member.instance, reached) or member.address
         if removal.address == member.address != place:
             return Refusal(RefusalReason.MEMBER_MOVED, member.address, place)
+        name = self._name(member.instance)
         if member.instance == self._pinned_to():
-            return Refusal(RefusalReason.MEMBER_PAUSED, member.address)
+            return Refusal(RefusalReason.MEMBER_PAUSED, name)
         if member.instance == self._awaited():
-            return Refusal(RefusalReason.MEMBER_MAY_BE_ACTIVE, member.address)
+            return Refusal(RefusalReason.MEMBER_MAY_BE_ACTIVE, name)
         remaining = [voter for voter in configuration.voters if voter != member.instance]
         if not remaining:
-            return Refusal(RefusalReason.LAST_VOTER, member.address)
+            return Refusal(RefusalReason.LAST_VOTER, name)
         connected = sum(voter == self._own or reached_at(voter, reached) is not None for voter in remaining)
         if connected >= quorum_size(remaining) or removal.forced:
             return None

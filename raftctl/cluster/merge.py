@@ -22,6 +22,7 @@ from raftctl.cluster.membership import decode_join, decode_join_reply
 from raftctl.kv.state_machine import Store
 from raftctl.raft.inputs import LEADER, View
 from raftctl.raft.messages import ORIGIN, Instance
+from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import InvariantError
 from raftctl.util.refusals import Refusal, RefusalReason
 
@@ -71,7 +72,7 @@ def check_join(
     is_member = view.removed == ORIGIN
     has_peers = is_member and len(view.configuration.members) > 1
     if has_peers and view.configuration.at_address(target):
-        return Refusal(RefusalReason.ALREADY_MEMBER, target)
+        return Refusal(RefusalReason.ALREADY_MEMBER, abbreviate(target))
     if store.pause.is_on and is_member:  # a removed node never learns that the pause has ended
         return Refusal(RefusalReason.PAUSED)
     if has_peers:
@@ -134,7 +135,7 @@ class Applicant:
             self._is_admitted = True
         elif kind == JOIN and decode_join(body).address == self._target and self._own < self._target:
             # The two nodes are joining each other; the one with the lower address gives up.
-            self._refusal = Refusal(RefusalReason.MUTUAL_JOIN, self._target)
+            self._refusal = Refusal(RefusalReason.MUTUAL_JOIN, abbreviate(self._target))
 
     def deadline(self) -> int | None:
         """Return when `poll` is due: None for never, 0 for immediately."""

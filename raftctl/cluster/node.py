@@ -106,7 +106,9 @@ class Node:
         self.peers = Peers(identity, cluster_id, core, ports, seen_peers, timing.election_max)
         transport = self.peers.transport
         reached = self.peers.reached
-        removals = Removals(own, lambda: self.applier.store.pinned_to, lambda: self.leadership.awaited)
+        removals = Removals(
+            own, lambda: self.applier.store.pinned_to, lambda: self.leadership.awaited, core.name
+        )
         switchovers = Switchovers(own, timing.election_max)
         confirmations = FenceConfirmations()
         self._upgrades = Upgrades(own, core, reached)
@@ -126,6 +128,7 @@ class Node:
                 RequestKind.PAUSE: pauses,
             },
             settings.store_limit,
+            core.name_at,
         )
         self._additions = Additions(timing.heartbeat, timing.election_max)
         self._member_changes = MemberChanges(
@@ -566,10 +569,10 @@ class Node:
         connected = [peer.hello.instance for peer in self.peers.reached.values()]
         if not comparison.check(configuration, connected):
             return ()
-        exit_reason = comparison.exit_reason(configuration)
+        exit_reason = comparison.exit_reason(self.core.name)
         if exit_reason:
             self.ports.abort(exit_reason)
-        return comparison.decisions(configuration)
+        return comparison.decisions(self.core.name)
 
     def _measure_lag(self, now: Instant, view: View) -> None:
         # Both ends measure, because the slow connection that causes the lag also delays status reports.

@@ -62,7 +62,7 @@ class Peers:
         """Record a closed connection, or a failed dial if `generation` is 0; return the decisions to log."""
         decisions = self.former_address.disconnected(address, generation, exclusion)
         if exclusion:
-            decisions += self.own_refusals.refused(address)
+            decisions += self.own_refusals.refused(address, self._core.name_at(address))
         if not generation:
             self.other_clusters.dial_failed(address)
         lost = self.transport.disconnected(address)

@@ -35,7 +35,7 @@ from raftctl.raft.inputs import (
     View,
 )
 from raftctl.raft.messages import COMMAND, CONFIGURATION, LEVEL, ORIGIN, TAKEOVER, Entry, Position
-from raftctl.util.addresses import shorten
+from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import Malformed, ProtocolError, require
 from raftctl.util.instants import Instant
@@ -136,16 +136,18 @@ class ClientRequests:
         forward: Callable[[str, bytes], bool],
         handlers: Mapping[RequestKind, NodeRequestHandler],
         store_limit: int,
+        name: Callable[[str], str] = abbreviate,
     ) -> None:
         """`step` feeds the core. `forward` sends a FORWARD body to an address and returns True on success.
 
         `handlers` process their kinds of request on the leader, and report back through `accepted`, `reject`,
-        `transferred` or `complete`. `store_limit` is in bytes.
+        `transferred` or `complete`. `store_limit` is in bytes. `name` is `Core.name_at`.
         """
         self._store = store
         self._step = step
         self._forward = forward
         self._handlers = handlers
+        self._name = name
         self._quota = Quota(store_limit)
         self._callers: dict[int, str] = {}  # token of a REMOVE → its sender
         self._switched_over: set[int] = set()  # tokens of removals that caused a switchover
@@ -241,7 +243,7 @@ class ClientRequests:
         if request.origin:
             self._handlers[request.kind].submit(request)
         elif not self._try_forward(request, target):
-            self.complete(request.token, refuse(Refusal(RefusalReason.NOT_CONNECTED, shorten(target))))
+            self.complete(request.token, refuse(Refusal(RefusalReason.NOT_CONNECTED, self._name(target))))
 
     def _handle_as_leader(self, request: NodeRequest) -> None:
         if request.kind in self._batches:
@@ -292,7 +294,8 @@ class ClientRequests:
         if request is None:
             return
         if request.kind == RequestKind.READ and token in self._forwarded:
-            self.complete(token, refuse(Refusal(RefusalReason.LEADER_TIMEOUT, self._forwarded[token][0])))
+            leader = self._name(self._forwarded[token][0])
+            self.complete(token, refuse(Refusal(RefusalReason.LEADER_TIMEOUT, leader)))
             return
         handler = self._handlers.get(request.kind)
         batch = self._batches.get(request.kind)

@@ -27,6 +27,7 @@ from raftctl.cluster.hello import ClusterState, Hello
 from raftctl.kv.takeover_record import Record
 from raftctl.raft.inputs import LEADER, View
 from raftctl.raft.messages import Instance
+from raftctl.util.addresses import abbreviate
 from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.quantities import SECOND
 
@@ -65,7 +66,7 @@ class OtherCluster(NamedTuple):
 
     @property
     def summary(self) -> str:
-        return f"{self.address} {self.verb} another cluster, {self.cluster_id}"
+        return f"{abbreviate(self.address)} {self.verb} another cluster, {self.cluster_id}"
 
 
 class OtherClusters:

@@ -38,8 +38,8 @@ class SilentHost(NamedTuple):
     address: str
 
     @property
-    def name(self) -> str:
-        """The name to pass to `raftctl fence confirm`."""
+    def key(self) -> str:
+        """What identifies the host in a fence confirmation: its address, or else an instance prefix."""
         return self.address or self.instance[:8]
 
 

@@ -78,6 +78,7 @@ class FenceTarget(NamedTuple):
     term: int = 0
     record: int = 0
     member: str = ""
+    name: str = ""  # of that member, for the history
 
 
 class HookEvent(NamedTuple):

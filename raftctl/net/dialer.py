@@ -34,7 +34,7 @@ from raftctl.net.handshake import (
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.send_queue import SendQueue
 from raftctl.util import clock, linux
-from raftctl.util.addresses import Address
+from raftctl.util.addresses import Address, abbreviate
 from raftctl.util.errors import ProtocolError, RaftctlError
 from raftctl.util.instants import Instant
 from raftctl.util.secret import Secret
@@ -148,6 +148,7 @@ class Dialer:
     A connection is pinged before it has been idle for `silence_ns`, and closed if TCP sees no acknowledgment
     for that long. `cached_addresses` returns a peer's cached IP addresses and triggers a refresh. Only when
     it has none does the connection's thread call the resolver, which can take a minute to fail.
+    `name(address)` returns a peer's name for the log.
     """
 
     def __init__(
@@ -160,6 +161,7 @@ class Dialer:
         silence_ns: int,
         max_backoff_s: Callable[[], float] = lambda: MAX_BACKOFF_S,
         cached_addresses: Callable[[Address], Sequence[SocketAddress]] = lambda address: (),
+        name: Callable[[str], str] = abbreviate,
     ) -> None:
         self.own_hello = own_hello
         self.secrets = secrets
@@ -168,6 +170,7 @@ class Dialer:
         self.silence_ns = silence_ns
         self.max_backoff_s = max_backoff_s
         self.cached_addresses = cached_addresses
+        self.name = name
         self.log_limiter = LogLimiter(_log)
         # Shared by all peers, so that a peer that is removed and added again never reuses a generation.
         self.generations = itertools.count(1)
@@ -361,7 +364,7 @@ class _Connection:
         self.sock = sock
         self._dialer.log_limiter.recovered(
             str(self._address),
-            f"connected to {self._address}, instance {established.theirs.instance}",
+            f"connected to {self._dialer.name(str(self._address))}, instance {established.theirs.instance}",
             or_new=True,
         )
         self._dialer.post(ConnectionUp(self._address, generation, established.theirs))
@@ -373,7 +376,7 @@ class _Connection:
             return
         self._error = error
         reason = describe(error)
-        line = f"no connection to {self._address}: {reason}"
+        line = f"no connection to {self._dialer.name(str(self._address))}: {reason}"
         self._dialer.log_limiter.problem(str(self._address), reason, line, level)
         exclusion = error.code if isinstance(error, Excluded) else None
         is_up = isinstance(error, Refused)

@@ -39,6 +39,7 @@ from raftctl.net.handshake import (
 )
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.sockets import bind_new, bind_tcp, local_address, peer_listen_host
+from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import ProtocolError
 from raftctl.util.secret import Secret
 
@@ -71,7 +72,7 @@ class PeerServer:
     of the dialer. Connection threads call `accepted(hello)` after a handshake, `pinged(hello)` for each
     PING and `post(frame)` for other frames; none of these may block for long. A connection idle for
     `silence_ns` is closed. `partial_messages` is shared by all listeners in the process. For `is_member`, see
-    `peer_listen_host`.
+    `peer_listen_host`. `name(address)` returns a peer's name for the log.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class PeerServer:
         insecure: bool = False,
         accepted: Callable[[Hello], None] = lambda hello: None,
         pinged: Callable[[Hello], None] = lambda hello: None,
+        name: Callable[[str], str] = abbreviate,
         cap: int = CAP,
         partial_messages: PartialMessages | None = None,
         is_member: bool = False,
@@ -106,6 +108,7 @@ class PeerServer:
         self._check_peer = check_peer
         self._post = post
         self._accepted = accepted
+        self._name = name
         self._pinged = pinged
         self._receive_timeout = struct.pack("ll", silence_ns // _SECOND_NS, silence_ns % _SECOND_NS // 1000)
         self._log_limiter = LogLimiter(_log)
@@ -160,7 +163,7 @@ class PeerServer:
         """Close the connection that delivered the invalid `frame`. Thread-safe."""
         peer = frame.hello.address
         self._log_limiter.problem(
-            peer, str(error), f"closed the connection from {peer} at {frame.host}: {error}"
+            peer, str(error), f"closed the connection from {self._name(peer)} at {frame.host}: {error}"
         )
         sock, _ = self._established.pop(id(frame.hello), (None, None))
         if sock:
@@ -176,8 +179,8 @@ class PeerServer:
             established = self._handshake(sock)
             self._handshakes.append((time.monotonic(), address[0], ""))
             hello = established.theirs
-            peer = hello.address
-            threading.current_thread().name = f"in-{peer.partition('//')[2]}"
+            threading.current_thread().name = f"in-{hello.address.partition('//')[2]}"
+            peer = self._name(hello.address)
             self._established[id(hello)] = sock, established
             try:
                 # After the line above, so that either this check or `set_secrets` sees the removal.
@@ -244,13 +247,14 @@ class PeerServer:
             try:
                 count = sock.recv_into(buffer)
             except BlockingIOError:
-                _log.info("%s timed out; closing its connection", hello.address)
+                _log.info("%s timed out; closing its connection", self._name(hello.address))
                 return
             if id(hello) not in self._established:
                 return  # `close_connection` was called, and the kernel still had data
             if established.is_revoked(self._secrets):
                 _log.info(
-                    "closing the connection from %s: its key was removed from the secret file", hello.address
+                    "closing the connection from %s: its key was removed from the secret file",
+                    self._name(hello.address),
                 )
                 return
             if not count:

@@ -26,8 +26,9 @@ from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import ORIGIN, Position
 from raftctl.raft.quorum import quorum_size
 from raftctl.storage.datadir_origin import move_aside_command
-from raftctl.util.addresses import Address, parse
+from raftctl.util.addresses import Address, abbreviate, parse
 from raftctl.util.instants import Instant
+from raftctl.util.member_names import member_name
 from raftctl.util.quantities import MILLISECOND, SECOND, render_size
 
 STORE_WARNING_PERCENT = 80
@@ -90,6 +91,10 @@ class ClusterFacts(NamedTuple):
     history: Sequence[HistoryEntry] = ()
     unix_time: float = 0.0
     wrong_keys: Sequence[tuple[str, str]] = ()  # IP address and reason, from `PeerServer.wrong_keys`
+
+    def name(self, address: str) -> str:
+        """Return the name of the host at `address`, for display."""
+        return member_name(address, {row.address: row.name for row in self.members})
 
     @property
     def own_row(self) -> MemberRow | None:
@@ -171,7 +176,7 @@ def _pause(cluster: ClusterFacts) -> Iterator[Problem]:
         code = ProblemCode.PAUSED_HOST_DOWN
     elif not runs_at and any(report.has_leader_hook or report.lead_commands for _, report in cluster.reports):
         code = ProblemCode.PAUSED_STOPPED
-    yield Problem(code, subject=host.name if host else runs_at, detail=f" by {pause.by}" if pause.by else "")
+    yield Problem(code, subject=cluster.name(runs_at), detail=f" by {pause.by}" if pause.by else "")
 
 
 def _other_clusters(cluster: ClusterFacts) -> Iterator[Problem]:
@@ -197,8 +202,8 @@ def _other_clusters(cluster: ClusterFacts) -> Iterator[Problem]:
         )
         yield Problem(
             code,
+            subject=cluster.name(other.address),
             detail=detail,
-            peer=parse(other.address),
             number=other.key_count,
             total=status.key_count,
             command=reset,
@@ -220,9 +225,8 @@ def _participation(cluster: ClusterFacts) -> Iterator[Problem]:
     elif restored := _restored_from_images(cluster):
         yield restored
     elif status.refused_by:
-        yield Problem(
-            ProblemCode.REFUSED_AS_OUTDATED, names=status.refused_by, service=cluster.config.service_name
-        )
+        names = tuple(map(cluster.name, status.refused_by))
+        yield Problem(ProblemCode.REFUSED_AS_OUTDATED, names=names, service=cluster.config.service_name)
     elif own:
         if own.address != cluster.address:
             yield Problem(ProblemCode.MOVED, subject=own.address, detail=cluster.address)
@@ -235,8 +239,8 @@ def _participation(cluster: ClusterFacts) -> Iterator[Problem]:
         yield from _waiting(cluster)
         for peer in cluster.unreached:
             if not _is_covered(cluster, peer.code):
-                address = parse(peer.address)
-                yield Problem(peer.code, address.short, detail=peer.problem, peer=address)
+                name = cluster.name(peer.address)
+                yield Problem(peer.code, name, detail=peer.problem, peer=parse(peer.address))
 
 
 def _is_covered(cluster: ClusterFacts, code: ProblemCode) -> bool:
@@ -265,7 +269,7 @@ def _join_target(cluster: ClusterFacts) -> str:
     connected = [
         peer for peer in known if peer in cluster.connections and cluster.connections[peer].connected_since
     ]
-    return next((peer.short for peer in (*connected, *known)), "ADDRESS")
+    return next((abbreviate(str(peer)) for peer in (*connected, *known)), "ADDRESS")
 
 
 def _restored_from_images(cluster: ClusterFacts) -> Problem | None:
@@ -297,7 +301,7 @@ def _restored_from_images(cluster: ClusterFacts) -> Problem | None:
         return None
     # Logs are compared as in an election. The address breaks ties, so that all hosts name the same one.
     newest = max(sorted(last_entries), key=last_entries.__getitem__)
-    others = ",".join(parse(row.address).short for row in cluster.members if row.address != newest)
+    others = ",".join(row.name for row in cluster.members if row.address != newest)
     return Problem(
         ProblemCode.RESTORED_FROM_IMAGES,
         service=cluster.config.service_name,
@@ -327,12 +331,7 @@ def _unreachable_leader(cluster: ClusterFacts) -> Problem | None:
     for leader in cluster.members:
         followers = tuple(row.name for row, report in cluster.reports if report.leader == leader.address)
         if followers:
-            return Problem(
-                ProblemCode.LEADER_UNREACHABLE,
-                subject=leader.name,
-                names=followers,
-                peer=parse(leader.address),
-            )
+            return Problem(ProblemCode.LEADER_UNREACHABLE, subject=leader.name, names=followers)
     return None
 
 
@@ -430,12 +429,13 @@ def _not_joined(cluster: ClusterFacts) -> Iterator[Problem]:
     ports = {address.host: address.port for address in unlisted}
     for peer in (parse(address) for address in cluster.listed_only if address not in covered):
         connection = cluster.connections.get(peer)
+        name = cluster.name(str(peer))
         if connection and connection.refusal_code is PeerRefusalCode.SECRET:
-            yield Problem(ProblemCode.SECRET_MISMATCH, peer.short, detail=connection.problem or "", peer=peer)
+            yield Problem(ProblemCode.SECRET_MISMATCH, name, detail=connection.problem or "")
         elif peer.host in ports:
             yield Problem(ProblemCode.PORT_DIFFERS, peer=peer, number=ports[peer.host])
         else:
-            yield Problem(ProblemCode.NOT_JOINED, peer=peer)
+            yield Problem(ProblemCode.NOT_JOINED, subject=name)
 
 
 def _wrong_keys(cluster: ClusterFacts) -> Iterator[Problem]:
@@ -491,7 +491,8 @@ def _lost_leaders(history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
 
 
 def _this_host(cluster: ClusterFacts) -> Iterator[Problem]:
-    return (problem._replace(host=cluster.config.name) for problem in cluster.host_problems)
+    name = cluster.own_row.name if cluster.own_row else cluster.config.name
+    return (problem._replace(host=name) for problem in cluster.host_problems)
 
 
 def _unreported_stop_failure(cluster: ClusterFacts) -> Iterator[Problem]:
@@ -585,7 +586,7 @@ def _divergence(cluster: ClusterFacts) -> Iterator[Problem]:
             subject=own.name,
             detail=next(iter(names), "NAME"),
             names=names,
-            peer=parse(own.address),
+            command=f"raftctl join {abbreviate(own.address)} --discard-data",
             number=drift.index,
         )
 

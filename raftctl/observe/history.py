@@ -24,6 +24,7 @@ from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
 from raftctl.raft.messages import ORIGIN
 from raftctl.storage.history_file import append_entries, read
 from raftctl.util import clock
+from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
 from raftctl.util.logs import Worker
@@ -50,7 +51,7 @@ class _KnownLeader(NamedTuple):
 
 
 def _summarize(change: LeaderChange) -> str:
-    return summarize(change.cause, change.former)
+    return summarize(change.cause, abbreviate(change.former))
 
 
 class History:
@@ -63,14 +64,17 @@ class History:
         term: int = 0,
         last_index: int = 0,
         explain: Callable[[LeaderChange], str] = _summarize,
+        name: Callable[[str], str] = abbreviate,
     ) -> None:
         """`term` and `last_index` come from the disk; the previous process recorded the events until then.
 
-        `describe_silent` lists the unresponsive voters, and `explain` describes a leader change.
+        `describe_silent` lists the unresponsive voters, `explain` describes a leader change, and
+        `name(address)` returns a host's name.
         """
         self._path = path
         self._describe_silent = describe_silent
         self._explain = explain
+        self._name = name
         self._worker = worker = Worker("history", QUEUE_LIMIT)
         # `flush` waits until all earlier entries are written.
         self.start = worker.start
@@ -103,7 +107,7 @@ class History:
         old = self._configuration
         new = view.configuration
         self._configuration = new
-        if old and old is not new and (changes := _describe_changes(old, new)):
+        if old and old is not new and (changes := _describe_changes(old, new, self._name)):
             self.record(HistoryEvent.MEMBERS, ", ".join(changes))
         self._observe_pause(status)
 
@@ -151,7 +155,8 @@ class History:
         if status.pause.index <= max(before.index, self._last_index):
             return
         if status.pause.is_on:
-            text = f"resources stay on {status.runs_at}" if status.runs_at else "no resources are running"
+            host = self._name(status.runs_at)
+            text = f"resources stay on {host}" if host else "no resources are running"
             self.record(HistoryEvent.PAUSED, text, by=status.pause.by)
         elif before.is_on:
             self.record(
@@ -279,14 +284,14 @@ def _why_leaderless(view: View, former: _KnownLeader, detail: str) -> Cause:
     return Cause(Reason.UNKNOWN) if view.role == FOLLOWER else Cause(Reason.UNREACHABLE, detail=detail)
 
 
-def _describe_changes(before: Configuration, after: Configuration) -> list[str]:
+def _describe_changes(before: Configuration, after: Configuration, name: Callable[[str], str]) -> list[str]:
     was_voter = {member.instance: member.voter for member in before.members}
     # A host with an empty disk is a new member, even at the address of the one that it replaces.
     removed = [
-        f"{member.address} was removed" for member in before.members if not after.find(member.instance)
+        f"{name(member.address)} was removed" for member in before.members if not after.find(member.instance)
     ]
     return removed + [
-        f"{member.address} is now {'a voter' if member.voter else 'a learner'}"
+        f"{name(member.address)} is now {'a voter' if member.voter else 'a learner'}"
         for member in after.members
         if was_voter.get(member.instance) != member.voter
     ]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Callable, NamedTuple
 
 from raftctl import ipc
 from raftctl.cluster.visible_state import NodeStatus
@@ -23,7 +23,7 @@ from raftctl.observe.summary import counted
 from raftctl.resources.guards import flag_path
 from raftctl.storage.wal import SEGMENT_SIZE
 from raftctl.util import clock
-from raftctl.util.addresses import parse
+from raftctl.util.addresses import abbreviate
 from raftctl.util.installation import daemon_command
 from raftctl.util.quantities import MILLISECOND, SECOND
 
@@ -55,6 +55,7 @@ class HostFacts(NamedTuple):
     free_bytes: int | None = None
     listener_errors: tuple[str, ...] = ()
     with_output: bool = False
+    name: Callable[[str], str] = abbreviate  # returns the name of the host at an address
 
     @property
     def reload_command(self) -> str:
@@ -102,7 +103,7 @@ def _failed_stop(host: HostFacts) -> Iterator[Problem]:
     if report.record and (last is None or (last.index, last.done) <= (report.record, False)):
         is_retried = error.reason is not Reason.STOP_UNVERIFIABLE
         code = ProblemCode.STOP_FAILED if is_retried else ProblemCode.STOP_UNVERIFIABLE
-        command = f"raftctl fence confirm {host.config.name}"
+        command = f"raftctl fence confirm {host.name(str(host.config.address))}"
     else:
         is_observable = error.reason is Reason.STOP_FAILED
         code = ProblemCode.STILL_RUNNING if is_observable else ProblemCode.STOP_UNCONFIRMED
@@ -192,8 +193,7 @@ def _fencing(host: HostFacts) -> Iterator[Problem]:
     if fence.hook and fence.record == wait.silent.record and not fence.is_off:
         failure = f"; the fence hook failed, {host.describe_hook(fence.hook)}"
     if failure or last is None or not last.stop_failures:  # a failed stop is a problem of its own
-        target = parse(wait.silent.address).short if wait.silent.address else wait.silent.name
-        yield Problem(ProblemCode.AWAITING_FENCE, subject=target, detail=failure)
+        yield Problem(ProblemCode.AWAITING_FENCE, subject=host.name(wait.silent.key), detail=failure)
 
 
 def _units(host: HostFacts) -> Iterator[Problem]:

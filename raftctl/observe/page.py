@@ -18,7 +18,7 @@ from raftctl.observe.leaderships import Tenure
 from raftctl.observe.problems import ProblemReport
 from raftctl.observe.report import MemberRow, StatusReply
 from raftctl.raft.ineligibility import IneligibleReason
-from raftctl.util.addresses import packed, parse
+from raftctl.util.addresses import packed
 from raftctl.util.quantities import render_age
 
 REFRESH_S = 10
@@ -173,7 +173,7 @@ def _add_members(parent: Element, overview: Overview) -> None:
         _add_member(items, overview, row.address, row.name, *_describe_member(row, has_leader=has_leader))
     members = [row.address for row in rows]
     for address in sorted({tenure.leader for tenure in overview.last_day if tenure.leader not in members}):
-        _add_member(items, overview, address, parse(address).short, "idle", "former member")
+        _add_member(items, overview, address, overview.status.name(address), "idle", "former member")
     axis = _add(section, "p", "axis")
     for label in ("24 h ago", "12 h ago", "now"):
         _add(axis, "span", "", label)
@@ -245,7 +245,7 @@ def _add_changes(parent: Element, overview: Overview) -> None:
     tenures = overview.last_day
     _add(section, "h2", "", "Leader changes (UTC)")
     items = _add(section, "ol")
-    leaders = [overview.names.get(tenure.leader) or parse(tenure.leader).short for tenure in tenures]
+    leaders = [overview.names.get(tenure.leader) or overview.status.name(tenure.leader) for tenure in tenures]
     latest = list(zip(tenures, ["", *leaders], leaders))[-CHANGES_LIMIT:]
     for tenure, former, leader in reversed(latest):
         item = _add(items, "li")

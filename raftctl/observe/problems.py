@@ -69,8 +69,8 @@ _CONFIRM_STOP = "make sure that the resources have stopped, then run: {command}"
 _DMESG = "check the kernel log (dmesg)"
 _KEEP_ONE = (
     "keep one cluster (after recover or restore, the new one). To keep this one, move the data "
-    "aside on every host of the other (raftctl help aside). To keep {peer.host}'s, do that on every "
-    "host of this one; on this host: {command}. If {peer.host} does not belong here, remove it from "
+    "aside on every host of the other (raftctl help aside). To keep {subject}'s, do that on every "
+    "host of this one; on this host: {command}. If {subject} does not belong here, remove it from "
     '"clusterNodes" and run: raftctl svcrestart'
 )
 _KEYS = "; keys there: {number}, here: {total}"
@@ -133,7 +133,7 @@ class ProblemCode(enum.Enum):
         "leader_unreachable",
         _PROBLEM,
         "{subject} is the leader according to {names}, but this node is not hearing from it",
-        "check the network between this host and {peer.host}; if the hosts were restored "
+        "check the network between this host and {subject}; if the hosts were restored "
         "from disk images, see: raftctl help images",
     )
     NO_ELIGIBLE_HOST = (
@@ -162,21 +162,21 @@ class ProblemCode(enum.Enum):
         "peer_silent",
         _PROBLEM,
         "{detail}",
-        "check whether the node at {peer.short} is hung, and whether it can reach this node",
+        "check whether {host} is hung, and whether it can reach this node",
     )
     PEER_DOWN = (
         "peer_down",
         _PROBLEM,
         "{detail}",
-        "start raftctl on {peer.host}: nothing is listening on port {peer.port}",
+        "start raftctl on {host}: nothing is listening on port {peer.port}",
     )
     PEER_TIMEOUT = (
         "peer_timeout",
         _PROBLEM,
         "unreachable ({detail})",
-        "check that {peer.host} is up and that port {peer.port} is reachable",
+        "check that {host} is up and that port {peer.port} is reachable",
     )
-    NO_ROUTE = "no_route", _PROBLEM, "{detail}", "check the network between this host and {peer.host}"
+    NO_ROUTE = "no_route", _PROBLEM, "{detail}", "check the network between this host and {host}"
     UNKNOWN_HOST = "unknown_host", _PROBLEM, "{detail}", "add {peer.host} to DNS or to /etc/hosts"
     DNS_FAILED = "dns_failed", _PROBLEM, "{detail}", "check DNS, or add {peer.host} to /etc/hosts"
     PEER_CUT_OFF = (
@@ -184,7 +184,7 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "unreachable from {subject} ({detail}), but it is up according to {names}",
         "do not remove it; allow port {peer.port} through the firewalls between "
-        "this host and {peer.host}, and check its address: getent hosts {peer.host}",
+        "this host and {host}, and check its address: getent hosts {peer.host}",
     )
     LINK_BROKEN = (
         "link_broken",
@@ -192,7 +192,7 @@ class ProblemCode(enum.Enum):
         "the link between {names} is broken, although both are up",
         "check the network and the firewalls between them; raftctl status on {subject} shows the error",
     )
-    PEER_FAILED = "peer_failed", _PROBLEM, "{detail}", "check the logs of {peer.host} and of this node"
+    PEER_FAILED = "peer_failed", _PROBLEM, "{detail}", "check the logs of {host} and of this node"
     SECRET_MISMATCH = (
         "secret_mismatch",
         _PROBLEM,
@@ -212,7 +212,7 @@ class ProblemCode(enum.Enum):
         "address_mismatch",
         _PROBLEM,
         "{detail}",
-        'set "address" on {peer.host} to the address that the other hosts use for it',
+        'set "address" on {host} to the address that the other hosts use for it',
     )
     LIST_MISMATCH = "list_mismatch", _PROBLEM, "{detail}", 'use the same "clusterNodes" on all hosts'
     CLUSTER_MISMATCH = (
@@ -303,8 +303,8 @@ class ProblemCode(enum.Enum):
     NOT_JOINED = (
         "not_joined",
         _PROBLEM,
-        "{peer.short} is listed in clusterNodes but is not a member",
-        "start raftctl on {peer.short}; if it has data from before a recover or restore, move that aside "
+        "{subject} is listed in clusterNodes but is not a member",
+        "start raftctl on {subject}; if it has data from before a recover or restore, move that aside "
         "first (raftctl help aside); if it was removed or has a new address, update clusterNodes on all "
         "hosts and run: raftctl svcrestart",
         Topic.CLUSTER,
@@ -354,20 +354,20 @@ class ProblemCode(enum.Enum):
     SPLIT_BRAIN = (
         "split_brain",
         _CRITICAL,
-        "{peer.short} leads another cluster, so resources may be running twice" + _KEYS,
+        "{subject} leads another cluster, so resources may be running twice" + _KEYS,
         _KEEP_ONE,
     )
     YIELDED_TO_CLUSTER = (
         "yielded_to_cluster",
         _CRITICAL,
         "no resources are running in this cluster because "
-        "{peer.short} belongs to another one ({detail})" + _KEYS,
+        "{subject} belongs to another one ({detail})" + _KEYS,
         _KEEP_ONE,
     )
     OTHER_CLUSTER = (
         "other_cluster",
         _PROBLEM,
-        "{peer.short} belongs to another cluster ({detail})" + _KEYS,
+        "{subject} belongs to another cluster ({detail})" + _KEYS,
         _KEEP_ONE,
     )
 
@@ -377,7 +377,7 @@ class ProblemCode(enum.Enum):
         _CRITICAL,
         "the stores on {names} and {subject} differ at entry {number}, and no majority agrees on either",
         "compare them with raftctl get --stale; if {subject} is right, run: "
-        "raftctl remove {detail}, then on {detail}: raftctl join {peer.short} --discard-data; otherwise do "
+        "raftctl remove {detail}, then on {detail}: {command}; otherwise do "
         "the reverse",
     )
     STORE_OUTVOTED = (
@@ -414,7 +414,7 @@ class ProblemCode(enum.Enum):
         "free up space for {subject}",
     )
     DISK_SLOW = "disk_slow", _PROBLEM, "disk is slow: the current write has taken {seconds:.1f} s", _DMESG
-    DISK_HUNG = "disk_hung", _PROBLEM, "{detail}", _DMESG + " on {peer.host}"
+    DISK_HUNG = "disk_hung", _PROBLEM, "{detail}", _DMESG + " on {host}"
 
     # --- resources
     STARTING = (

@@ -20,6 +20,7 @@ from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import Position
 from raftctl.util import codec
 from raftctl.util.addresses import parse
+from raftctl.util.member_names import member_name
 
 T = TypeVar("T")
 
@@ -268,6 +269,10 @@ class StatusReply(NamedTuple):
     @property
     def voters(self) -> int:
         return sum(row.is_voter for row in self.members)
+
+    def name(self, address: str) -> str:
+        """Return the name of the host at `address`, for display."""
+        return member_name(address, {row.address: row.name for row in self.members})
 
 
 def find_member(members: Sequence[MemberRow], name: str) -> MemberRow | None:

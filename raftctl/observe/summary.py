@@ -15,7 +15,7 @@ def paused(status: StatusReply) -> str | None:
     pause = status.pause
     if pause is None:
         return None
-    host = next((row.name for row in status.members if row.address == pause.runs_at), pause.runs_at)
+    host = status.name(pause.runs_at or "")
     where = f"resources stay on {host}" if host else "no resources are running"
     return f"paused since {pause.since}, {where}"
 

@@ -88,13 +88,14 @@ class Core:
         now: Instant,
         random: Callable[[], float],
         report: EligibilityReport = DEFAULT_REPORT,
+        given_name: Callable[[Instance], str] = lambda instance: "",
     ) -> None:
         """Start as a follower, with the startup stickiness that `restored` requires (P2).
 
-        `random` must return floats in [0, 1).
+        `random` must return floats in [0, 1). `given_name` returns a member's configured name, or "".
         """
         ranking = Ranking(own, report)
-        self._state = RaftState(own, incarnation, timing, restored, now, random, ranking)
+        self._state = RaftState(own, incarnation, timing, restored, now, random, ranking, given_name)
         self._published: tuple[object, ...] = ()  # the state at the last `Ready`, to detect changes
         self._published_lease = LONG_AGO
         if self._state.configuration.voters == (own,):
@@ -223,6 +224,14 @@ class Core:
     def progress(self) -> dict[Instance, PeerProgress]:
         """The replication progress of each peer, or empty unless this node leads. Do not modify."""
         return self._state.progress
+
+    def name(self, instance: Instance) -> str:
+        """Return a member's name for display, or an instance prefix if it is not a member."""
+        return self._state.name(instance)
+
+    def name_at(self, address: str) -> str:
+        """Return the name of the host at `address`, for display."""
+        return self._state.name_at(address)
 
     def last_ack(self, peer: Instance) -> Instant | None:
         """Return when `peer` last replied to this leader, or None if it never has."""

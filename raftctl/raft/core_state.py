@@ -39,6 +39,7 @@ from raftctl.raft.messages import (
 from raftctl.raft.read_index import Reads, Rounds
 from raftctl.util.errors import not_none, require
 from raftctl.util.instants import LONG_AGO, Instant
+from raftctl.util.member_names import member_name
 from raftctl.util.quantities import MILLISECOND
 from raftctl.util.refusals import Refusal, RefusalReason
 
@@ -133,11 +134,13 @@ class RaftState:
         now: Instant,
         random: Callable[[], float],
         ranking: Ranking,
+        given_name: Callable[[Instance], str],
     ) -> None:
         self.own = own
         self.incarnation = incarnation
         self.timing = timing
         self.random = random
+        self._given_name = given_name
         self._restore(restored)
         self._take_newest_configuration()
         # As in `View`.
@@ -264,11 +267,16 @@ class RaftState:
         return tuple(member.instance for member in self.configuration.members if member.instance != self.own)
 
     def name(self, instance: Instance | None) -> str:
-        """Return a member's name for the log: its address, or an instance prefix if it is unknown."""
+        """Return a member's name for display, or an instance prefix if it is unknown."""
         member = self.configuration.find(instance) if instance else None
         if member is None:
             return instance[:8] if instance else "none"
-        return member.address.replace("tcp://", "")
+        return self.name_at(member.address)
+
+    def name_at(self, address: str) -> str:
+        """Return the name of the host at `address`, for display. No decision may depend on it."""
+        members = {member.address: self._given_name(member.instance) for member in self.configuration.members}
+        return member_name(address, members)
 
     def decide(self, cause: str, effect: str) -> None:
         self.decisions.append(Decision(cause, effect))

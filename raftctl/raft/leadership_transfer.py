@@ -84,7 +84,8 @@ def best_successor(
         if progress.match_index >= min_index and not why_no_successor(state, now, peer):
             merits = (-report.priority, -progress.match_index)
             order = merits if waits else merits[::-1]
-            ranked.append((is_full, report.penalty, order, state.name(peer), peer))
+            member = state.configuration.find(peer)
+            ranked.append((is_full, report.penalty, order, member.address if member else "", peer))
     return min(ranked)[-1] if ranked else None
 
 

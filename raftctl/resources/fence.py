@@ -111,7 +111,7 @@ class Fence:
         self._running = None
         self._reports.add_to_history(
             HistoryEvent.FENCED if outcome.succeeded else HistoryEvent.FENCE_FAILED,
-            f"{target.member}: {outcome.full_text}",
+            f"{target.name or target.member}: {outcome.full_text}",
         )
         if target == self._target:
             self._last = ipc.FenceResult(

@@ -51,7 +51,7 @@ from raftctl.server.inbox import Inbox, NodeCall, PendingRequests, RequestRefuse
 from raftctl.server.peer_calls import STATUS, fetch_reports
 from raftctl.server.status import Status
 from raftctl.storage.side_files import JoinTarget
-from raftctl.util.addresses import parse
+from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.clock import random_id
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, UsageError
@@ -130,8 +130,8 @@ class AdminHandlers:
                 raise RequestRefused(Refusal(RefusalReason.NOT_MEMBER, address)) from error
             if error.refusal.reason is RefusalReason.NO_SUCCESSOR:
                 error.hint = (
-                    f"raftctl status shows why no other host can lead; or stop {address} and "
-                    "remove it from another node"
+                    "raftctl status shows why no other host can lead; or stop "
+                    f"{self._status.name(address)} and remove it from another node"
                 )
             raise
         if address == self._status.address:
@@ -154,22 +154,25 @@ class AdminHandlers:
         former = self._status.latest.leader_address
         successor = self.switch_over(wanted.instance if wanted else "", timeout_s, caller.who)
         address = self._address_of(successor)
+        name = self._status.name(address)
         try:
             left_s = max(deadline_s - time.monotonic(), 0.001)
             response = self._pending.request(RequestKind.TAKEN_OVER, b"", left_s)
         except CommandError as error:
             if isinstance(error, RequestRefused) and error.code is ErrorCode.REFUSED:
-                context = f"leadership was transferred to {address}"
+                context = f"leadership was transferred to {name}"
                 raise RequestRefused(error.refusal, context=context) from error
             raise CommandError(
                 ErrorCode.UNKNOWN_OUTCOME,
-                f"leadership was transferred to {address}, which did not confirm within "
+                f"leadership was transferred to {name}, which did not confirm within "
                 f"{timeout_s:g} s that its resources have started",
                 hint="raftctl status shows the current leader",
             ) from error
         leader = self._address_of((response.value or b"").decode("ascii"))
         if leader != address and (wanted or leader == former):
-            raise RequestRefused(Refusal(RefusalReason.SUCCESSOR_NOT_ELECTED, address, leader))
+            raise RequestRefused(
+                Refusal(RefusalReason.SUCCESSOR_NOT_ELECTED, name, self._status.name(leader))
+            )
         return LeaderReply(leader)
 
     def rerun(self, request: Empty, timeout_s: float, caller: Caller) -> LeaderReply:
@@ -316,7 +319,7 @@ class ClusterJoiner:
         ).joining
         if not self._call(lambda node, now: node.withdraw(now)):
             if found and found.refusal:
-                raise RequestRefused(found.refusal, context=f"not admitted by {target.address}")
+                raise RequestRefused(found.refusal, context=f"not admitted by {abbreviate(target.address)}")
             problem = found.waiting.message if found and found.waiting else "this node is stopping"
             raise CommandError(
                 ErrorCode.TIMEOUT,
@@ -455,14 +458,15 @@ class PauseHandlers:
             done = "paused" if is_on else "resumed"
             node = self._status.latest
             is_committed = node.pause.is_on == is_on  # committed, but not yet in effect
-            leader = node.leader_address
+            leader = node.leader_address and self._status.name(node.leader_address)
+            active = self._status.name(node.runs_at)
             why = (
                 "there is no leader"
                 if leader is None
-                else f"{node.runs_at or leader} has yet to confirm it"
+                else f"{active or leader} has yet to confirm it"
                 if is_committed
-                else f"{node.runs_at}, which runs the resources, must become the leader again first"
-                if not is_on and node.runs_at not in ("", leader)
+                else f"{active}, which runs the resources, must become the leader again first"
+                if not is_on and active not in ("", leader)
                 else f"the leader {leader} will handle the request once its resources have started"
             )
             if error.code is ErrorCode.UNKNOWN_OUTCOME or is_committed:

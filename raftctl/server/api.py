@@ -204,7 +204,8 @@ class CommandHandlers:
             raise CommandError(ErrorCode.BAD_REQUEST, str(error)) from None
         if action.is_audited:
             member = next((message[field] for field in _MEMBER_FIELDS if message.get(field)), "")
-            self._history.record(HistoryEvent.REQUESTED, f"{name} {member}".rstrip(), by=caller.who)
+            text = f"{name} {self._status.name(member)}".rstrip()
+            self._history.record(HistoryEvent.REQUESTED, text, by=caller.who)
         reply: _Reply = run(request, timeout_ms / 1000, caller)
         return codec.encode(reply) if type(reply) is action.reply_type else reply
 

@@ -374,7 +374,7 @@ class NodePorts:
             self._report_state(status, state, self._members)
         if status.fence != self._fence:
             self._fence = status.fence
-            self._notify(self._fence)
+            self._notify(self._fence._replace(name=self._status.name(self._fence.member)))
         if status.waiting_for != self._waiting:
             self._waiting = status.waiting_for
             _log.info("%s", status.waiting_for or "member of a cluster")
@@ -403,7 +403,7 @@ class NodePorts:
                 self._state or "start",
                 state,
                 view.term,
-                status.leader_address or "unknown",
+                self._leader_name(status),
             )
             self._watches.wake_all()
         change = status.leader_change if state in ("LEADER", "FOLLOWER") and not status.stopping else None
@@ -423,8 +423,10 @@ class NodePorts:
         self._report_status_line(status, state)
         self._state = state
 
+    def _leader_name(self, status: NodeStatus) -> str:
+        return self._status.name(status.leader_address) if status.leader_address else "unknown"
+
     def _report_status_line(self, status: NodeStatus, state: str) -> None:
         """Send the supervisor the text for the "Status:" line of `systemctl status`."""
-        leader = status.leader_address or "unknown"
-        text = status.waiting_for or f"{state} in term {status.view.term}, leader {leader}"
+        text = status.waiting_for or f"{state} in term {status.view.term}, leader {self._leader_name(status)}"
         self._notify(ipc.StatusLine(text))

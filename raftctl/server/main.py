@@ -67,7 +67,7 @@ from raftctl.storage.datadir_watch import PERIOD_S, DiskWatch
 from raftctl.storage.side_files import DrainMarker, read_join_target, remove_join_target, write_join_target
 from raftctl.storage.wal import WalWriter
 from raftctl.util import clock, errors, exit_status
-from raftctl.util.addresses import parse
+from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.clock import random_fraction, random_id
 from raftctl.util.installation import child_program
 from raftctl.util.instants import Instant
@@ -130,7 +130,7 @@ def run(node: NodeConfig, supervisor_fd: int, lease_fd: int, after_stop: Sequenc
     If the supervisor dies, this process execs `after_stop`.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    logs = setup(str(node.address), node.log_file, node.log_level)
+    logs = setup(node.name, node.log_file, node.log_level)
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, _dump_threads)
     # Ctrl-C reaches every process on the terminal, but stopping the node is the supervisor's job.
@@ -249,6 +249,7 @@ class RunningNode:
             clock.now(),
             random_fraction,
             EligibilityReport(config.priority, healthy=not (drained or config.checks)),
+            lambda instance: self._status.given_name(instance),
         )
         self._write_origin()
         # The parts call back into this object, but only from threads that `run` starts.
@@ -295,6 +296,7 @@ class RunningNode:
             silence_ns=self._silence_ns,
             cached_addresses=self._peer_addresses.cached_addresses,
             max_backoff_s=lambda: JOINING_BACKOFF_S if self._status.latest.fresh else MAX_BACKOFF_S,
+            name=lambda address: self._status.name(address),
         )
 
     def _build_storage(self, data: Data) -> None:
@@ -339,6 +341,7 @@ class RunningNode:
             core.term,
             core.durable[1].index,
             self._status.explain,
+            self._status.name,
         )
         joining = ClusterJoiner(
             self._status,
@@ -368,7 +371,9 @@ class RunningNode:
         remote = RemoteActions(
             self._inbox, self._handlers.handle, {STATUS: self._status.report, DOCTOR: self._report.make}
         )
-        quorum = Quorum(self._identity.instance, self._contacts, self._config.election_max_ns)
+        quorum = Quorum(
+            self._identity.instance, self._contacts, self._config.election_max_ns, self._status.name
+        )
         return NodePorts(
             self._identity,
             self._directory,
@@ -399,6 +404,7 @@ class RunningNode:
             insecure=config.insecure,
             accepted=self._accepted,
             pinged=lambda hello: self._contacts.record(hello, clock.now()),
+            name=self._status.name,
             partial_messages=self._partial_messages,
             is_member=bool(self._loaded.cluster_id),
         )
@@ -591,7 +597,7 @@ class RunningNode:
             HistoryEvent.STOPPING,
             "shutdown requested"
             if self._accepted_join is None
-            else f"leaving for the cluster of {self._accepted_join.target.address}",
+            else f"leaving for the cluster of {abbreviate(self._accepted_join.target.address)}",
         )
         self._on_node_thread(lambda node, now: node.stop(now))
         self._notify(ipc.NodeStopping())
@@ -633,7 +639,7 @@ class RunningNode:
             # Hooks can write keys until they exit.
             _log.error(
                 "not joining %s: the store now holds %d key(s); repeat join with --discard-data",
-                join.target.address,
+                abbreviate(join.target.address),
                 count,
             )
             return
@@ -642,7 +648,7 @@ class RunningNode:
         except OSError as error:
             _log.error(
                 "not joining %s: cannot record the join in the data directory: %s",
-                join.target.address,
+                abbreviate(join.target.address),
                 error,
             )
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from typing import Callable
 
 from raftctl.cluster.hello import PEER, Hello
 from raftctl.cluster.visible_state import NodeStatus
@@ -15,6 +16,7 @@ from raftctl.net.dialer import SILENT_ELECTIONS
 from raftctl.raft.configuration import Member
 from raftctl.raft.messages import ORIGIN
 from raftctl.raft.quorum import quorum_size
+from raftctl.util.addresses import abbreviate
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import MILLISECOND
 
@@ -45,11 +47,13 @@ class Contacts:
         contact = self._latest.get(instance)
         return None if contact is None else max(now.since(contact[0]), 0) // MILLISECOND
 
-    def silent(self, members: Sequence[Member], now: Instant, limit_ns: int) -> dict[str, str]:
+    def silent(
+        self, members: Sequence[Member], now: Instant, limit_ns: int, name: Callable[[str], str]
+    ) -> dict[str, str]:
         """Return address → description for the `members` that have been silent for `limit_ns`."""
         ages = {member.address: self.age_ms(member.instance, now) for member in members}
         return {
-            address: f"{address} never seen" if age_ms is None else f"{address} silent for {age_ms} ms"
+            address: name(address) + (" never seen" if age_ms is None else f" silent for {age_ms} ms")
             for address, age_ms in ages.items()
             if age_ms is None or age_ms * MILLISECOND >= limit_ns
         }
@@ -70,7 +74,10 @@ class Quorum:
     (see `raft/leader.py`).
     """
 
-    def __init__(self, own: str, contacts: Contacts, election_max_ns: int) -> None:
+    def __init__(
+        self, own: str, contacts: Contacts, election_max_ns: int, name: Callable[[str], str] = abbreviate
+    ) -> None:
+        self._name = name
         self._own = own
         self._contacts = contacts
         self._silence_ns = SILENT_ELECTIONS * election_max_ns
@@ -109,7 +116,7 @@ class Quorum:
             return None
         self._voter_since = {voter.instance: self._voter_since.get(voter.instance, now) for voter in voters}
         others = [voter for voter in voters if voter.instance != self._own]
-        silent = self._contacts.silent(others, now, self._silence_ns)
+        silent = self._contacts.silent(others, now, self._silence_ns, self._name)
         reachable = len(voters) - len(silent)
         needed = quorum_size(view.configuration.voters)
         details = f": {', '.join(silent.values())}" if silent else ""

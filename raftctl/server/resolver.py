@@ -21,6 +21,7 @@ from raftctl.net.log_limit import LogLimiter
 from raftctl.storage.side_files import PeerRecord, read_peers, write_peers
 from raftctl.util.addresses import Address, packed, parse
 from raftctl.util.errors import RaftctlError
+from raftctl.util.member_names import member_name
 
 _log = logging.getLogger(__name__)
 
@@ -92,7 +93,7 @@ class PeerAddresses:
 
     def _run(self) -> None:
         records = self._known
-        reported: list[PeerRecord] | None = None
+        reported: tuple[ipc.PeerEndpoint, ...] | None = None
         while not self._closed:
             self._changed.clear()
             others = self._others
@@ -102,22 +103,24 @@ class PeerAddresses:
             results = [self._resolve(address, records.get(address)) for address in others]
             endpoints = [endpoint for endpoint in results if endpoint]
             records = {endpoint["address"]: endpoint for endpoint in endpoints}
-            # A slow lookup must not bring back former members.
-            if endpoints != reported and others is self._others and not self._closed:
-                reported = endpoints
-                self._notify(
-                    ipc.PeersResolved(
-                        tuple(
-                            ipc.PeerEndpoint(peer["address"], tuple(peer["ip"]), peer["port"])
-                            for peer in endpoints
-                        )
-                    )
+            report = tuple(
+                ipc.PeerEndpoint(
+                    peer["address"], tuple(peer["ip"]), peer["port"], self._name(peer["address"])
                 )
-            if endpoints == reported:
+                for peer in endpoints
+            )
+            # A slow lookup must not bring back former members.
+            if report != reported and others is self._others and not self._closed:
+                reported = report
+                self._notify(ipc.PeersResolved(report))
+            if report == reported:
                 self._save([{**peer, "name": self._names.get(peer["address"], "")} for peer in endpoints])
             if not self._closed:
                 self._resolve_own()
             self._changed.wait(REFRESH_S)
+
+    def _name(self, address: str) -> str:
+        return member_name(address, {one: self._names.get(one, "") for one in (self._own, *self._others)})
 
     def _resolve(self, address: str, known: PeerRecord | None) -> PeerRecord | None:
         """Return the current IP addresses of the host in `address`, or `known` if the lookup fails."""

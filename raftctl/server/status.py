@@ -60,7 +60,7 @@ from raftctl.util.addresses import Address, parse
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader
 from raftctl.util.instants import Instant
-from raftctl.util.member_names import member_names
+from raftctl.util.member_names import member_name
 from raftctl.util.quantities import MILLISECOND
 from raftctl.version import __version__
 
@@ -176,7 +176,7 @@ class Status:
             for member in self.latest.view.configuration.members
             if member.voter and member.instance != self.instance
         ]
-        silent = self._contacts.silent(others, clock.now(), self.config.election_min_ns // 2)
+        silent = self._contacts.silent(others, clock.now(), self.config.election_min_ns // 2, self.name)
         return ", ".join(silent.values())
 
     def member_names(self) -> set[str]:
@@ -186,19 +186,23 @@ class Status:
         names = [self.config.name, *(self._contacts.name(member.instance) for member in members)]
         return {name.lower() for name in (*names, *(parse(address).host for address in addresses)) if name}
 
+    def given_name(self, instance: str) -> str:
+        """Return the name in a member's configuration, or "" if this node has not heard from it."""
+        return self.config.name if instance == self.instance else self._contacts.name(instance)
+
+    def name(self, address: str) -> str:
+        """Return the name of the host at `address`, for display."""
+        members = self._given_names(self.latest.view)
+        if address not in members:
+            members.setdefault(self.address, self.config.name)
+        return member_name(address, members)
+
+    def _given_names(self, view: View) -> dict[str, str]:
+        return {member.address: self.given_name(member.instance) for member in view.configuration.members}
+
     def explain(self, change: LeaderChange) -> str:
         """Return the cause of a change of leader, with the host's name as in `status`. Any thread."""
-        names = {
-            member.address: self.config.name
-            if member.instance == self.instance
-            else self._contacts.name(member.instance)
-            for member in self.latest.view.configuration.members
-        }
-        if not change.former:
-            return summarize(change.cause)
-        names.setdefault(change.former, "")
-        display_names = member_names([(parse(address), name) for address, name in names.items()])
-        return summarize(change.cause, dict(zip(names, display_names))[change.former])
+        return summarize(change.cause, self.name(change.former))
 
     def lease_left_s(self) -> float:
         """Return the seconds remaining on this node's lease; 0 if it has none."""
@@ -529,6 +533,7 @@ class Status:
                 free_bytes=self.free_bytes(),
                 listener_errors=tuple(self.not_listening.values()),
                 with_output=with_output,
+                name=self.name,
             )
         )
 
@@ -567,28 +572,17 @@ class Status:
         if view.removed != ORIGIN:
             return []  # the configuration predates this node's removal
         members = sorted(view.configuration.members, key=lambda member: parse(member.address))
-        names = member_names(
-            [
-                (
-                    parse(member.address),
-                    self.config.name
-                    if member.instance == self.instance
-                    else self._contacts.name(member.instance),
-                )
-                for member in members
-            ]
-        )
         rows = [
             MemberRow(
                 member.address,
-                name,
+                member_name(member.address, self._given_names(view)),
                 member.instance,
                 _role(member),
                 ineligible=node.core.why_ineligible(member.instance),
                 is_leader=member.instance == view.leader,
                 disk_full=node.core.is_full_at(member.instance),
             )
-            for member, name in zip(members, names)
+            for member in members
         ]
         return [
             row._replace(connected=True, version=__version__, match_index=node.core.durable[1].index)

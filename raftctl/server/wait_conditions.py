@@ -95,8 +95,8 @@ class ConditionWaiter:
         if row is None:
             return f"{wanted} is not a member"
         if row.problem:
-            return f"{row.address}: {row.problem}"
-        return "" if row.is_voter else f"{row.address} is a {row.role.value}"
+            return f"{row.name}: {row.problem}"
+        return "" if row.is_voter else f"{row.name} is a {row.role.value}"
 
     def _state(self, request: WaitRequest, timeout_s: float) -> str:
         wanted = request.states

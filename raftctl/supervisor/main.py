@@ -49,9 +49,7 @@ def run(
     threading.excepthook = lambda args: _die(logs, args.exc_value)
     try:
         logs.append(setup(_LABEL, loaded.log_file, loaded.log_level))
-        logs += [
-            setup(str(node.address), node.log_file, node.log_level, _logger_name(node)) for node in nodes
-        ]
+        logs += [setup(node.name, node.log_file, node.log_level, _logger_name(node)) for node in nodes]
         return Supervisor(loaded, nodes, observer or (lambda node, pid, message: None), program, logs).run()
     finally:
         close_all(logs)

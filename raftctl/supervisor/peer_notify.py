@@ -23,7 +23,7 @@ from raftctl.net import frames
 from raftctl.net.handshake import Handshake, advance, send_short
 from raftctl.raft.messages import Release
 from raftctl.raft.wire_format import encode_message
-from raftctl.util.addresses import parse
+from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import ProtocolError, RaftctlError
 from raftctl.util.event_loop import READ, WRITE, Loop
 from raftctl.util.secret import Secret
@@ -203,7 +203,10 @@ class PeerNotifier:
     ) -> None:
         def on_done(results: dict[str, str]) -> None:
             self.in_flight.remove(delivery)
-            lines = (f"{address} {problem or 'was notified'}" for address, problem in sorted(results.items()))
+            names = {peer.address: peer.name or abbreviate(peer.address) for peer in endpoints}
+            lines = (
+                f"{names[peer]} {problem or 'was notified'}" for peer, problem in sorted(results.items())
+            )
             self._log.log(level, "%s: %s", what, ", ".join(lines) or "no peers")
             self._on_end()
 

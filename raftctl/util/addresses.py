@@ -27,16 +27,21 @@ class Address(NamedTuple):
 
     @property
     def short(self) -> str:
-        """`host:port`, for display."""
-        return shorten(str(self))
+        """`host:port`, for a message about the address itself. To name a host, see member_names.py."""
+        return str(self).removeprefix("tcp://")
 
     def has_name(self, name: str) -> bool:
         """Return True if `name` is this address in full, without `tcp://`, or just its host."""
         return name.lower() in (str(self), self.short, self.host)
 
 
-def shorten(address: str) -> str:
-    """Return `tcp://host:port` as `host:port`, for display."""
+def abbreviate(address: str) -> str:
+    """Return the shortest text that `complete` expands to `address`: `h1`, or `h1:9000`.
+
+    This is the name of a host that is not a member. Text that is not an address is returned without `tcp://`.
+    """
+    if is_canonical(address) and parse(address).port == DEFAULT_PORT:
+        return parse(address).host
     return address.removeprefix("tcp://")
 
 

@@ -1,4 +1,4 @@
-"""Non-blocking logging for the daemons, in the format `[time] [address] LEVEL text`.
+"""Non-blocking logging for the daemons, in the format `[time] [name] LEVEL text`.
 
 Lines go through a bounded queue to a writer thread. When the queue is full they are dropped and counted, so a
 blocked log file never stalls the node or the supervisor.
@@ -43,13 +43,13 @@ class NoSpaceForLog(UsageError):
     exit_status = FULL
 
 
-def setup(address_text: str, log_file: str | None, level: str, logger: str = "") -> Logs:
-    """Direct a logger to `log_file` (None: standard error), labeling each line with `address_text`.
+def setup(label: str, log_file: str | None, level: str, logger: str = "") -> Logs:
+    """Direct a logger to `log_file` (None: standard error), labeling each line with `label`.
 
     `logger` defaults to the root logger. A named logger stops propagating; the supervisor has one per node.
     `level` is one of the configuration's `LOG_LEVELS`. Raises `UsageError` if the file cannot be opened.
     """
-    return Logs(_Sink(address_text, log_file), level, logging.getLogger(logger or None))
+    return Logs(_Sink(label, log_file), level, logging.getLogger(logger or None))
 
 
 class Logs:
@@ -184,8 +184,8 @@ class _Sink:
     Each line is one unbuffered write(2), so lines from different processes do not interleave.
     """
 
-    def __init__(self, address_text: str, path: str | None) -> None:
-        self._label = address_text
+    def __init__(self, label: str, path: str | None) -> None:
+        self._label = label
         self._path = path
         self._descriptor = open_target(path)
         self._is_journal = _is_journal()

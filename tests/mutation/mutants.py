@@ -3400,7 +3400,7 @@ MUTANTS = (
     Mutant(
         "fence_confirm_ignores_host_name",
         "cluster/leadership.py",
-        " and self._host_of(record).name == name:",
+        " and self._host_of(record).key == key:",
         ":",
         ("unit resources/fence",),
     ),

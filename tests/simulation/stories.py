@@ -123,7 +123,7 @@ def _status(host: Host) -> str:
     world = host.world
     parts = [process.published.state(process.now, process.instance).lower() if process else "down"]
     if process and process.published.wait:
-        parts[0] += f" ({_short(process.published.wait.reason)})"
+        parts[0] += f" ({process.published.wait.reason})"
     running = ["the VIP"] * (host in world.kernels.holders) + [
         kind for kind in world.applications.kinds if world.applications.runs_at(host, kind)
     ]
@@ -134,10 +134,6 @@ def _status(host: Host) -> str:
     if report and report.failures:
         parts.append(f"failures: {len(report.failures)}")
     return ", ".join(parts)
-
-
-def _short(text: str) -> str:
-    return re.sub(r"tcp://(h\d):8089", r"\1", text)
 
 
 def _leader(world: World) -> Host:
@@ -237,6 +233,6 @@ def run_text(text: str, name: str = "story") -> str:
                     raise BadScript("a story must start with: cluster with ...")
             except BadScript as error:
                 raise BadScript(f"{name}:{command.line}: {command.text}: {error}") from None
-            logs.append([_short(line) for line in story.log])
+            logs.append(story.log)
             story.log.clear()
     return compose(pieces, logs)

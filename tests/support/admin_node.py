@@ -16,6 +16,7 @@ from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import ORIGIN
 from raftctl.server.api import CommandHandlers
 from raftctl.storage.side_files import DrainMarker
+from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 
 ROOT = Caller(True, "root@h1", "unix")
@@ -60,6 +61,9 @@ class Node:
 
     def record(self, event, cause, by=None):
         self.notes.append(cause)
+
+    def name(self, address):
+        return abbreviate(address)
 
     def check_initialized(self, *, allow_removed=False):
         pass

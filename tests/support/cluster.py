@@ -164,6 +164,8 @@ class Host:
     ) -> None:
         self.port = port
         self.address = f"tcp://{ip}:{port}"
+        # As in `status`, unless a "name" is configured. Hosts on loopback share an IP address.
+        self.name = f"{ip}:{port}" if ip == "127.0.0.1" else ip
         self._inside = list(inside)
         # Set to run another checkout or release instead of PROGRAM.
         self.program: Sequence[str] = ()

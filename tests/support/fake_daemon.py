@@ -20,7 +20,7 @@ class FakeDaemon:
     """A context manager. `replies` maps an action to a reply, or to a list whose last reply repeats.
 
     A reply without "ok" is a success, {"code": …} is an error, and None closes the connection. The "pages" of
-    a reply are sent as further lines. `requests` records what was received.
+    a reply are sent as further lines. Other actions are refused. `requests` records what was received.
     """
 
     def __init__(self, **replies):
@@ -46,7 +46,7 @@ class FakeDaemon:
 
     def reply(self, request):
         self.requests.append(request)
-        reply = self.replies[request["action"]]
+        reply = self.replies.get(request["action"], {"code": "unknown_action"})
         if isinstance(reply, list):
             reply = reply.pop(0) if len(reply) > 1 else reply[0]
         if reply is None:

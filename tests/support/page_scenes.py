@@ -64,7 +64,7 @@ def overview(rows, leaders, problems=(), commands=(), pause=None, **state):
 
 _DAY = [
     ("h1", 60, 17.2, "votes 2/3"),
-    ("h3", 17.19, 9.4, "h1:8089 silent for 604 ms"),
+    ("h3", 17.19, 9.4, "h1 silent for 604 ms"),
     ("h2", 9.39, None, "switchover requested by an operator"),
 ]
 _SERVE = {"command": "/opt/reports/serve", "state": "runs", "since": "2026-06-20T22:00:00.000Z"}
@@ -107,8 +107,8 @@ SCENES = {
         ],
         [
             ("h1", 90, 20, ""),
-            ("h5", 20, 19.9, "lease expired: h2:8089 silent for 304 ms"),
-            ("h9", 19.8, 11, "h5:8089 silent for 702 ms"),
+            ("h5", 20, 19.9, "lease expired: h2 silent for 304 ms"),
+            ("h9", 19.8, 11, "h5 silent for 702 ms"),
             ("h4", 10.9, None, "h9:8089 timed out"),
         ],
     ),
@@ -116,12 +116,12 @@ SCENES = {
         [row(LONG), row(LONG.replace("01", "02"), True), row(LONG.replace("01", "03"), problem="timed out")],
         [
             (LONG, 40, 6, "votes 2/3"),
-            (LONG.replace("01", "02"), 5.9, None, f"{LONG}:8089 silent for 9 ms " * 40),
+            (LONG.replace("01", "02"), 5.9, None, f"{LONG} silent for 9 ms " * 40),
         ],
         [(f"{LONG}: timed out", f"check that {LONG} is up; if it is lost, run: raftctl remove {LONG}")],
     ),
     "unbreakable-text": overview(
-        [row("x" * 64, True), row("h2", problem="y" * 200)],
+        [row("x" * 63, True), row("h2", problem="y" * 200)],
         [("h3", 3, None, "z" * 500)],
         [("p" * 300, "q" * 300)],
         [{**_SERVE, "command": "/" + "c" * 79}],
@@ -133,7 +133,7 @@ SCENES = {
                 f"h{number % 3 + 1}",
                 12 - number / 10,
                 None if number == 119 else 11.9 - number / 10,
-                "lease expired: h1:8089 silent for 304 ms, h2:8089 silent for 512 ms",
+                "lease expired: h1 silent for 304 ms, h2 silent for 512 ms",
             )
             for number in range(120)
         ],
@@ -150,8 +150,8 @@ SCENES = {
     ),
     "takeover": overview(
         [row("h1", True, report=_ELECTED), row("h2", problem="silent for 2.1 s"), row("h3")],
-        [("h2", 30, 0.0005, ""), ("h1", 0.0004, None, "h2:8089 silent for 604 ms")],
-        [("h2: silent for 2.1 s", "check whether the node at h2:8089 is hung")],
+        [("h2", 30, 0.0005, ""), ("h1", 0.0004, None, "h2 silent for 604 ms")],
+        [("h2: silent for 2.1 s", "check whether h2 is hung")],
     ),
     "interim": overview(
         [row("h1", True, report={**_ELECTED, "reason": "drained"})], [("h1", 3, None, "votes 1/1")]

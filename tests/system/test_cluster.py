@@ -166,7 +166,7 @@ def test_join_to_a_full_cluster_exits_with_1_and_reports_the_reason(tmp_path, se
         lone.start().leader()
         joined = raftctl("-c", eighth.config, "join", follower.address)
         assert joined.returncode == 1, joined.stderr
-        assert follower.address in joined.stderr.decode() and "7 members" in joined.stderr.decode()
+        assert follower.name in joined.stderr.decode() and "7 members" in joined.stderr.decode()
         assert eighth.state() == "LEADER"
 
 
@@ -277,7 +277,7 @@ def test_removed_member_can_rejoin_and_leader_can_leave(tmp_path):
         assert raftctl("-c", leader.config, "put", "k", "v").returncode == 0
         result = raftctl("-c", stays.config, "remove", gone.address)
         assert result.returncode == 0, result.stderr
-        assert gone.address.encode() in result.stdout
+        assert gone.name.encode() in result.stdout
         wait_for(lambda: gone.state() == "UNINITIALIZED", "the node learns of its removal")
         status = json.loads(raftctl("-c", gone.config, "status", "--json").stdout)
         assert status["problems"][0]["code"] == "removed" and status["members"] == []

@@ -109,7 +109,7 @@ def wait_across_two_leader_changes(world):
     def waits_for_first(host):
         state = host.request("state")
         is_elected = (state.get("state"), state.get("leader")) == ("CANDIDATE", host.address)
-        return is_elected and first.address in state["reason"]
+        return is_elected and first.name in state["reason"]
 
     second = wait_for(
         lambda: next(filter(waits_for_first, world.cluster.hosts), None),
@@ -140,7 +140,7 @@ def test_p6_successor_waits_out_the_delay_if_the_old_supervisor_is_dead(applicat
             "an elected leader is waiting to take over",
         )
         assert waiting["state"] == "CANDIDATE" and 0 < waiting["takeoverMs"] <= 5000
-        assert first.address in waiting["reason"]
+        assert first.name in waiting["reason"]
         wait_for(
             lambda: any(line[2] == "clash" for line in world.lines()), "the successor starts after the delay"
         )
@@ -317,7 +317,7 @@ def fence_by_script(world, first, frozen):
                 for entry in second.request("history", limit=100)["entries"]
                 if entry["event"] == "fenced"
             ]
-            == [f"{first.address}: status 0"]
+            == [f"{first.name}: status 0"]
         ),
         "the history entry",
     )

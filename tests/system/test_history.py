@@ -51,7 +51,7 @@ def test_each_node_records_leader_changes_and_their_causes(cluster):
         host.kill()
     wait_for(
         lambda: any(
-            entry["event"] == "lost" and all(host.address in entry["cause"] for host in silent)
+            entry["event"] == "lost" and all(host.name in entry["cause"] for host in silent)
             for entry in history(now)
         ),
         lambda: f"the lost entry: {history(now)}",
@@ -66,10 +66,10 @@ def test_history_names_the_operator_and_survives_a_restart_and_a_torn_tail(clust
     result = raftctl("-c", leader.config, "remove", gone.address)
     assert result.returncode == 0, result
     requests = [entry for entry in history(leader) if entry["event"] == "requested"]
-    assert requests[-1]["cause"] == f"remove {gone.address}" and "@" in requests[-1]["by"]
+    assert requests[-1]["cause"] == f"remove {gone.name}" and "@" in requests[-1]["by"]
     wait_for(
         lambda: any(
-            entry["event"] == "members" and gone.address in entry["cause"] and "removed" in entry["cause"]
+            entry["event"] == "members" and gone.name in entry["cause"] and "removed" in entry["cause"]
             for entry in history(follower)
         ),
         "the membership change",

@@ -42,7 +42,7 @@ def test_p6_resume_is_refused_while_active_host_is_unreachable(world):
     refused = wait_for(
         lambda: b"is unreachable" in (result := other.raftctl("resume")).stderr and result, other.log_text
     )
-    assert refused.returncode == 1 and f"raftctl fence confirm {first.address}".encode() in refused.stderr
+    assert refused.returncode == 1 and f"raftctl fence confirm {first.name}".encode() in refused.stderr
     before = world.lines()
     assert before[-1][2] == "begin"
     first.start()

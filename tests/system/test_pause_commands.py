@@ -7,8 +7,6 @@ from support import application
 from support.applications import HookCluster
 from support.cluster import wait_for
 
-from raftctl.util.addresses import shorten
-
 
 @pytest.fixture
 def world(tmp_path):
@@ -33,8 +31,8 @@ def test_p6_pause_is_visible_everywhere_blocks_moves_and_defers_drain(world):
     first = world.wait_healthy()
     second, third = (host for host in world.cluster.hosts if host is not first)
     assert run(second, "resume") == (0, "the cluster was not paused\n")
-    assert run(second, "pause") == (0, f"paused: resources stay on {shorten(first.address)}\n")
-    assert run(third, "pause") == (0, f"already paused: resources stay on {shorten(first.address)}\n")
+    assert run(second, "pause") == (0, f"paused: resources stay on {first.name}\n")
+    assert run(third, "pause") == (0, f"already paused: resources stay on {first.name}\n")
     before = world.lines()
     for host in world.cluster.hosts:
         ((event, by),) = wait_for(lambda host=host: events(host), "the pause is in the history")

@@ -73,7 +73,7 @@ def test_log_file_and_level_change_in_supervisor_and_node(fresh_host, tmp_path):
 
     def is_logged(text):
         with open(other, encoding="utf-8") as file:
-            return any(f"[{fresh_host.address}]" in line and text in line for line in file)
+            return any("[127.0.0.1]" in line and text in line for line in file)
 
     wait_for(lambda: is_logged("closed the connection from"), "the node logs to the new file")
     fresh_host.kill_node()

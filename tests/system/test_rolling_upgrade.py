@@ -59,7 +59,7 @@ def test_p3_7_rollback_is_possible_until_upgrade_is_finished(tmp_path):
             replace(cluster, writer, first, newer)
             replace(cluster, writer, second, newer)
             refused = first.raftctl("upgrade", "--finish", "--yes")
-            assert refused.returncode == NO and third.address in refused.stderr.decode()
+            assert refused.returncode == NO and third.name in refused.stderr.decode()
             replace(cluster, writer, first, older)
             replace(cluster, writer, first, newer)
             replace(cluster, writer, third, newer)

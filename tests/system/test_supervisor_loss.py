@@ -214,7 +214,7 @@ def test_p6_new_leader_waits_for_after_stop_that_starts_late(tmp_path, monkeypat
         first.supervisor = None
         wait_for((directory / "blocked").exists, "after-stop is starting")
         wait_for(
-            lambda: any(f"waiting for {first.address} to stop" in host.log_text() for host in others),
+            lambda: any(f"waiting for {first.name} to stop" in host.log_text() for host in others),
             "the new leader is waiting",
         )
         end = time.monotonic() + 3.0

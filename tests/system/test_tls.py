@@ -333,7 +333,7 @@ def assert_release_is_delivered(cluster):
     leader, _ = wait_until_healthy(cluster)
     term = leader.request("state")["term"]
     leader.kill_node()
-    peers = ", ".join(f"{host.address} was notified" for host in cluster.hosts if host is not leader)
+    peers = ", ".join(f"{host.name} was notified" for host in cluster.hosts if host is not leader)
     leader.wait_for_log(f"released term {term}: {peers}")
     assert cluster.leader().request("state")["term"] > term
 

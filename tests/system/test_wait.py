@@ -43,7 +43,7 @@ def test_wait_exits_0_when_condition_holds_and_4_on_timeout(cluster):
     gone.kill()
     wait_for(lambda: leader.request("status")["votersReachable"] == 2, "the failure is detected")
     result = raftctl("-c", leader.config, "wait", f"member={gone.address}", "--timeout", "0.3")
-    assert result.returncode == 4 and gone.address.encode() in result.stderr
+    assert result.returncode == 4 and gone.name.encode() in result.stderr
 
 
 def test_pending_wait_does_not_delay_shutdown(cluster):

@@ -5,10 +5,12 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Sequence
+from typing import Callable
 
 from raftctl import actions, client
 from raftctl.actions import HistoryRequest
 from raftctl.cli import output
+from raftctl.cli.cluster import names
 from raftctl.failover.history_entry import BY_SUPERVISOR, HistoryEntry
 from raftctl.net.protocol import DEFAULT_ENTRIES
 from raftctl.storage import history_file
@@ -26,7 +28,7 @@ def run(options: argparse.Namespace) -> int:
     if options.json:
         output.show_json({"entries": codec.encode(entries)})
     elif entries:
-        output.line("\n".join(describe(entries)))
+        output.line("\n".join(describe(entries, names.look_up(client.find_any(options), options))))
     return DONE
 
 
@@ -54,16 +56,16 @@ def request(options: argparse.Namespace, limit: int) -> Sequence[HistoryEntry]:
     return client.find_any(options).call(actions.HISTORY, HistoryRequest(limit), options.timeout).entries
 
 
-def describe(entries: Sequence[HistoryEntry]) -> list[str]:
-    """Format the entries as the lines of a table."""
-    return output.columns([_HEADINGS, *map(_row, entries)])
+def describe(entries: Sequence[HistoryEntry], name: Callable[[str], str]) -> list[str]:
+    """Format the entries as the lines of a table. `name(address)` returns a host's name."""
+    return output.columns([_HEADINGS, *(_row(entry, name) for entry in entries)])
 
 
-def _row(entry: HistoryEntry) -> tuple[str, ...]:
+def _row(entry: HistoryEntry, name: Callable[[str], str]) -> tuple[str, ...]:
     cause = entry.cause
     if entry.by and entry.by != BY_SUPERVISOR:
         cause += f", by {entry.by}"
     if entry.dropped:
         cause += f" ({entry.dropped} earlier entries were dropped)"
-    cells = entry.time, entry.term, entry.leader or "-", entry.event.value, cause
+    cells = entry.time, entry.term, name(entry.leader) if entry.leader else "-", entry.event.value, cause
     return tuple(output.escape(str(cell)) for cell in cells)

@@ -20,9 +20,9 @@ from raftctl.actions import (
     UndrainRequest,
 )
 from raftctl.cli import output
+from raftctl.cli.cluster import names
 from raftctl.cli.commands import LONGEST_WAIT_S, REPLY_S
 from raftctl.observe.summary import pending_stops
-from raftctl.util.addresses import shorten
 from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import DONE
 
@@ -34,7 +34,8 @@ _PROGRESS_INTERVAL_S = 2.0
 def transfer(options: argparse.Namespace) -> int:
     """Transfer leadership to NAME, or to the best candidate, and print the new leader."""
     reply = _switch_over(options, actions.TRANSFER, TransferRequest(options.name or None), any_node=True)
-    output.show(reply, f"{shorten(reply.leader)} leads", as_json=options.json)
+    name = names.look_up(client.find_any(options), options)
+    output.show(reply, f"{name(reply.leader)} leads", as_json=options.json)
     return DONE
 
 
@@ -99,9 +100,11 @@ def showing_pending_stops(daemon: client.Daemon) -> Iterator[None]:
 
 def pause(options: argparse.Namespace) -> int:
     """Enter maintenance mode and print where the resources are running."""
-    reply = client.find_any(options).call(actions.PAUSE, Empty(), options.timeout)
+    daemon = client.find_any(options)
+    reply = daemon.call(actions.PAUSE, Empty(), options.timeout)
+    name = names.look_up(daemon, options)
     done = "paused" if reply.changed else "already paused"
-    place = f"resources stay on {shorten(reply.runs_at)}" if reply.runs_at else "no resources are running"
+    place = f"resources stay on {name(reply.runs_at)}" if reply.runs_at else "no resources are running"
     output.show(reply, f"{done}: {place}", as_json=options.json)
     return DONE
 

@@ -12,6 +12,7 @@ import time
 from raftctl import actions, client
 from raftctl.actions import Empty, GetRequest, JoinClusterRequest, RemoveRequest, StatusRequest
 from raftctl.cli import output
+from raftctl.cli.cluster import names
 from raftctl.cli.commands import LONGEST_REPLY_S
 from raftctl.cli.install.rolling_restart import LOCK_KEY
 from raftctl.config.loader import load, pick
@@ -20,7 +21,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import MemberRole, StatusReply
 from raftctl.util import exit_status
-from raftctl.util.addresses import canonical, complete, parse
+from raftctl.util.addresses import abbreviate, canonical, complete, parse
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE
 
@@ -91,8 +92,8 @@ def _await_voter(
         left = deadline - time.monotonic()
         if left <= 0:
             raise OutcomeUnknown(
-                f"this node is not a voter in the cluster of {address} after {timeout_s:g} s: {last}; "
-                "it will keep trying; see raftctl status"
+                f"this node is not a voter in the cluster of {abbreviate(address)} after {timeout_s:g} s: "
+                f"{last}; it will keep trying; see raftctl status"
             )
         try:
             reply = daemon.call(actions.STATE, Empty(), min(left, _REQUEST_TIMEOUT_S))
@@ -102,7 +103,7 @@ def _await_voter(
             last = str(error)
         else:
             if reply.join_problem:
-                raise RaftctlError(f"{address}: {reply.join_problem}; the node will keep trying")
+                raise RaftctlError(f"{abbreviate(address)}: {reply.join_problem}; the node will keep trying")
             if reply.state == "LEADER" and reply.cluster_id == former_cluster:
                 raise RaftctlError("the node stayed in its own cluster and kept its data; see its log")
             if reply.role is MemberRole.VOTER and reply.cluster_id not in ("", former_cluster):
@@ -144,10 +145,10 @@ def _show_joined(options: argparse.Namespace, reply: StatusReply, *, keep_listed
     if options.json:
         output.show_json({"address": state.address, "clusterId": state.cluster_id, "clusterNodes": addresses})
     elif set(addresses) == listed:
-        output.report(f"{state.address} is a voter; its configuration already lists all members")
+        output.report(f"{reply.name(state.address)} is a voter; its configuration already lists all members")
     else:
         output.report(
-            f"{state.address} is a voter; put this line in its configuration"
+            f"{reply.name(state.address)} is a voter; put this line in its configuration"
             + (' in place of "join"' if node and node.join else "")
             + ", so that it can rejoin the cluster if it loses its disk:"
         )
@@ -166,10 +167,11 @@ def _read_file(options: argparse.Namespace) -> NodeConfig | None:
 
 def bootstrap(options: argparse.Namespace) -> int:
     """Bootstrap the cluster from the listed nodes that are reachable now; print its id and members."""
-    reply = client.find(options).call(actions.BOOTSTRAP, Empty(), options.timeout)
-    addresses = sorted(reply.members, key=parse)
+    daemon = client.find(options)
+    reply = daemon.call(actions.BOOTSTRAP, Empty(), options.timeout)
+    members = [*map(names.look_up(daemon, options), sorted(reply.members, key=parse))]
     output.show(
-        reply, f"cluster {reply.cluster_id} of {len(addresses)}: {' '.join(addresses)}", as_json=options.json
+        reply, f"cluster {reply.cluster_id} of {len(members)}: {' '.join(members)}", as_json=options.json
     )
     return DONE
 
@@ -187,16 +189,17 @@ def leave(options: argparse.Namespace) -> int:
     address = state.address
     if state.removed:  # an earlier `leave` may have been interrupted before its reply
         output.show(
-            {"address": address, "members": []}, f"{address} was already removed", as_json=options.json
+            {"address": address, "members": []}, f"{state.name} was already removed", as_json=options.json
         )
         return DONE
     return _remove(options, daemon, address)
 
 
 def _remove(options: argparse.Namespace, daemon: client.Daemon, address: str) -> int:
+    name = names.look_up(daemon, options)  # while the host is still a member
     reply = daemon.call(actions.REMOVE, RemoveRequest(address, options.force), options.timeout)
-    remaining = " ".join(sorted(reply.members, key=parse))
-    output.show(reply, f"removed {reply.address}, remaining: {remaining}", as_json=options.json)
+    remaining = " ".join(map(name, sorted(reply.members, key=parse)))
+    output.show(reply, f"removed {name(reply.address)}, remaining: {remaining}", as_json=options.json)
     _report_restart_lock(daemon, reply.address)
     return DONE
 

@@ -70,7 +70,7 @@ def query(options: argparse.Namespace, *, with_output: bool = True) -> list[Stat
         except RaftctlError as error:
             if not replies:
                 raise  # `find_all` lists responsive daemons first, so there are none
-            problem = Problem(ProblemCode.NO_DAEMON, daemon.node, detail=str(error)).render()
+            problem = Problem(ProblemCode.NO_DAEMON, replies[0].name(daemon.node), detail=str(error)).render()
             replies[0] = replies[0]._replace(problems=(*replies[0].problems, problem))
         else:
             replies.append(status)
@@ -82,10 +82,11 @@ def _watch_screen(options: argparse.Namespace) -> list[str]:
     """Return the lines for --watch, or the error if no daemon answers, since it may be restarting."""
     lines = [clock.wall_text(time.time()), ""]
     try:
-        for status in query(options):
+        replies = query(options)
+        for status in replies:
             lines += [*describe(status, verbose=options.verbose), ""]
         changes = [entry for entry in history.request(options, _ENTRIES) if entry.event in LEADERSHIP_EVENTS]
-        return lines + history.describe(changes[-_CHANGES:])
+        return lines + history.describe(changes[-_CHANGES:], replies[0].name)
     except UsageError:
         raise
     except RaftctlError as error:

@@ -49,6 +49,7 @@ from raftctl.storage.datadir_origin import move_aside_command
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.snapshots import NotASnapshot, has_valid_checksum, open_backup, read_body, read_stream
 from raftctl.util import clock, codec
+from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import Malformed, NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE
@@ -288,14 +289,14 @@ def _require_no_cluster(node: NodeConfig) -> None:
     for address, found in sorted(probe(sorted(listed), node.address, node.secrets, PROBE_S).items()):
         if found.hello and found.hello.cluster_id:
             raise RaftctlError(
-                f"{address} is running in cluster {found.hello.cluster_id}; to restore into "
+                f"{abbreviate(address)} is running in cluster {found.hello.cluster_id}; to restore into "
                 "that cluster, add --into-running; to create a new one, first stop raftctl on "
                 "all hosts and move their data aside (raftctl help aside); nothing was "
                 "changed"
             )
         if found.is_up and not found.hello:
             raise RaftctlError(
-                f"cannot determine whether {address} belongs to a cluster ({found.problem}); "
+                f"cannot determine whether {abbreviate(address)} belongs to a cluster ({found.problem}); "
                 "stop raftctl there first; nothing was changed"
             )
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import os
 import socket
 import threading
@@ -49,10 +50,11 @@ from raftctl.storage.side_files import read_peers
 from raftctl.storage.snapshots import Snapshots
 from raftctl.storage.wal import Wal
 from raftctl.util import clock
-from raftctl.util.addresses import Address, parse
+from raftctl.util.addresses import Address, abbreviate, parse
 from raftctl.util.errors import ProtocolError, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE
 from raftctl.util.instants import Instant
+from raftctl.util.member_names import member_name
 from raftctl.util.quantities import SECOND
 from raftctl.util.secret import Secret
 
@@ -100,10 +102,12 @@ def run(options: argparse.Namespace) -> int:
             aliases = {peer["address"]: peer.get("name", "") for peer in read_peers(node.data_dir)}
         lost = find_members(survivor.configuration, left.identity.instance, names, aliases)
         found = _probe_and_check(node, left.identity, survivor, lost)
-        _warn(node, survivor, lost, found)
-        output.confirm(
-            f"{node.address.short} is about to create a new cluster", node.address.short, is_given=options.yes
-        )
+        members = {
+            member.address: aliases.get(member.address, "") for member in survivor.configuration.members
+        }
+        name = functools.partial(member_name, members={**members, str(node.address): node.name})
+        _warn(node, survivor, lost, found, name)
+        output.confirm(f"{node.name} is about to create a new cluster", node.name, is_given=options.yes)
         if not options.yes:  # during the prompt, hosts may have come up and elected a leader
             found = _probe_and_check(node, left.identity, survivor, lost)
         time.sleep(longest_lease_ns(found) / SECOND)
@@ -117,11 +121,11 @@ def run(options: argparse.Namespace) -> int:
             as_json=options.json,
         )
     if node.fence_is_required:
-        _report_fencing_needed(survivor.store, lost)
+        _report_fencing_needed(survivor.store, lost, name)
     return DONE
 
 
-def _report_fencing_needed(store: Store, lost: Sequence[Member]) -> None:
+def _report_fencing_needed(store: Store, lost: Sequence[Member], name: Callable[[str], str]) -> None:
     """Print the `fence confirm` command for a `lost` member that may still be running the resources.
 
     The command uses the instance ID, because the new cluster does not know that member's address.
@@ -130,7 +134,7 @@ def _report_fencing_needed(store: Store, lost: Sequence[Member]) -> None:
     for member in lost:
         if last and not last.done and last.instance == member.instance:
             output.report(
-                f"{parse(member.address).short} may still be running the resources; if it is "
+                f"{name(member.address)} may still be running the resources; if it is "
                 "definitely powered off, start this node and run: "
                 f"raftctl fence confirm {member.instance[:8]}"
             )
@@ -179,7 +183,7 @@ def _read(node: NodeConfig, identity: DirectoryIdentity, files: Files) -> Surviv
         store = Store(load(snapshots.body(snapshots.marks[0]))) if snapshots.marks else Store()
     if core.view().removed != ORIGIN:
         raise RaftctlError(
-            f"{node.address} was removed from its cluster and may be missing later writes; to "
+            f"{node.name} was removed from its cluster and may be missing later writes; to "
             "save its data, start it and run: raftctl backup --stale"
         )
     for entry in (*core.take_recovered(), *core.undecided()):
@@ -203,12 +207,16 @@ def _probe_and_check(
 
 
 def _warn(
-    node: NodeConfig, survivor: Survivor, lost: Sequence[Member], found: Mapping[str, ProbeResult]
+    node: NodeConfig,
+    survivor: Survivor,
+    lost: Sequence[Member],
+    found: Mapping[str, ProbeResult],
+    name: Callable[[str], str],
 ) -> None:
-    own = node.address.short
-    names = " and ".join(parse(member.address).short for member in lost)
+    own = node.name
+    names = " and ".join(name(member.address) for member in lost)
     up = [
-        parse(member.address).host
+        name(member.address)
         for member in lost
         if found[member.address].failure is DialFailure.CONNECTION_REFUSED
     ]
@@ -338,18 +346,18 @@ def check_recovery(
                 configuration.cluster_id, last, _result_for(member, configuration.cluster_id, found)
             )
             if problem:
-                return f"{member.address} {problem}"
+                return f"{abbreviate(member.address)} {problem}"
     for address, result in sorted(found.items()):
         if configuration.at_address(address) is not None:
             continue
         if result.hello is None and result.is_up:
             return (
-                f"{address} is up and may belong to a cluster ({result.problem}); fix the connection, or "
-                "stop raftctl on that host first"
+                f"{abbreviate(address)} is up and may belong to a cluster ({result.problem}); fix the "
+                "connection, or stop raftctl on that host first"
             )
         problem = _check_survivor(configuration.cluster_id, last, result) if result.hello else ""
         if problem:
-            return f"{address} {problem}"
+            return f"{abbreviate(address)} {problem}"
     return ""
 
 
@@ -441,7 +449,7 @@ def create_cluster(
             "term": first.term,
             "revision": first.index,
         },
-        f"created cluster {cluster_id} on {node.address}, keys: {store.count}; start it: "
+        f"created cluster {cluster_id} on {node.name}, keys: {store.count}; start it: "
         f"{installed_unit.start_command(node)}",
         as_json=as_json,
     )

@@ -50,6 +50,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
 from raftctl.storage.datadir import format_level_problem
 from raftctl.storage.disk_io import SYSTEM
+from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO_LEADER, UNKNOWN, UNREACHABLE
@@ -298,7 +299,7 @@ class _RestartLock:
             return True
         self._free_since = time.monotonic()
         raise NoLeader(
-            f"the restart lock is held by {holder}, which is restarting or has not come back; "
+            f"the restart lock is held by {abbreviate(holder)}, which is restarting or has not come back; "
             f"if it is permanently lost, run: raftctl del {LOCK_KEY}"
         )
 

@@ -98,7 +98,7 @@ def test_connection_to_a_wiped_instance_does_not_count_as_agreement():
 
 def test_waiting_message_lists_missing_nodes_and_their_refusals():
     bootstrap = node()
-    assert bootstrap.waiting().message == "waiting for tcp://h2:8089 and tcp://h3:8089, 1 of 3"
+    assert bootstrap.waiting().message == "waiting for h2 and h3, 1 of 3"
     bootstrap.disconnected(H3, "secret differs")
     assert f"{H3} (secret differs)" in bootstrap.waiting().message
     bootstrap.disconnected(H3)
@@ -583,7 +583,7 @@ def test_pitfall_3_2_author_killed_at_every_step(order, fate):
         elif fate == "returns wiped":
             assert survivors != {None}, "it requested to join a cluster that does not exist"
         elif survivors == {None} and not author_held:
-            assert "waiting for tcp://h1:8089" in world.nodes[H2].waiting().message
+            assert "waiting for h1" in world.nodes[H2].waiting().message
 
 
 def test_p7_node_that_knows_a_cluster_offers_no_bootstrap_list():

@@ -179,13 +179,11 @@ def test_p1_6_digests_of_other_entries_are_ignored():
 
 
 def test_p1_6_only_an_agreeing_majority_makes_a_member_exit():
-    assert compared(a=Digest(7, 5), b=Digest(7, 6)).exit_reason(THREE) == ""
+    assert compared(a=Digest(7, 5), b=Digest(7, 6)).exit_reason(str) == ""
     two_of_five = compared(voters("abcde"), a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 6))
-    assert two_of_five.exit_reason(THREE) == ""
-    assert compared(a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 8)).exit_reason(THREE) == ""
-    assert "tcp://b:1 and tcp://c:1" in compared(a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 6)).exit_reason(
-        THREE
-    )
+    assert two_of_five.exit_reason(str) == ""
+    assert compared(a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 8)).exit_reason(str) == ""
+    assert "(B and C)" in compared(a=Digest(7, 5), b=Digest(7, 6), c=Digest(7, 6)).exit_reason(str.upper)
 
 
 def test_a_difference_stands_until_an_equal_digest_disproves_it():

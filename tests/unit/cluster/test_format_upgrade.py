@@ -14,6 +14,7 @@ from raftctl.kv.format_level import encode_level
 from raftctl.kv.snapshot_format import Loader
 from raftctl.kv.state_machine import Store
 from raftctl.storage.datadir import open_directory
+from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import DiskError
 from raftctl.util.refusals import Refusal, RefusalReason
 
@@ -30,7 +31,7 @@ def test_p3_7_upgrade_finishes_when_all_members_support_the_next_level(newer):
 def test_p3_7_upgrade_is_refused_while_a_member_runs_an_older_release(newer):
     world, leader, _ = cluster(2, 2, 1)
     answer = world.call(leader, RequestKind.FINISH_UPGRADE, b"")
-    assert answer.refusal == Refusal(RefusalReason.RELEASE_TOO_OLD, "tcp://h:3", limit=2)
+    assert answer.refusal == Refusal(RefusalReason.RELEASE_TOO_OLD, "h:3", limit=2)
     assert leader.published.next_level == 0 and leader.store.level == 1
 
 
@@ -39,7 +40,7 @@ def test_p3_7_status_offers_no_level_that_a_request_would_refuse(monkeypatch):
     world, leader, _ = cluster(3, 3, 2)
     assert leader.published.next_level == 0
     answer = world.call(leader, RequestKind.FINISH_UPGRADE, b"")
-    assert answer.refusal == Refusal(RefusalReason.RELEASE_TOO_OLD, "tcp://h:3", limit=3)
+    assert answer.refusal == Refusal(RefusalReason.RELEASE_TOO_OLD, "h:3", limit=3)
 
 
 def test_p3_5_full_disk_delays_the_new_level_without_crashing(newer, monkeypatch):
@@ -81,7 +82,7 @@ def test_p3_7_upgrade_is_refused_while_a_member_is_unreachable(newer):
     follower = next(node for node in nodes if node is not leader)
     follower.kill()
     answer = world.call(leader, RequestKind.FINISH_UPGRADE, b"")
-    assert answer.refusal == Refusal(RefusalReason.RELEASE_UNKNOWN, follower.address)
+    assert answer.refusal == Refusal(RefusalReason.RELEASE_UNKNOWN, abbreviate(follower.address))
     assert leader.store.level == 1
 
 

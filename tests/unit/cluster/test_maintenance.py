@@ -20,6 +20,7 @@ from raftctl.kv.takeover_record import (
     encode_open,
     encode_pause,
 )
+from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -144,11 +145,11 @@ def test_p6_silent_active_host_blocks_failover_during_and_after_a_pause():
     old = cluster.leader
     new = cluster.lose_leader()
     assert new.state == "CANDIDATE" and new.published.wait.until is None
-    assert new.published.cause == f"the cluster is paused, and its resources are on {old.address}"
+    assert new.published.cause == f"the cluster is paused, and its resources are on {abbreviate(old.address)}"
     assert new.published.fence.record == 0, "no fencing during a pause"
     token = cluster.request_pause(new, is_on=False)
     response = new.replies[token]
-    assert response.refusal == Refusal(RefusalReason.ACTIVE_HOST_UNREACHABLE, old.address)
+    assert response.refusal == Refusal(RefusalReason.ACTIVE_HOST_UNREACHABLE, abbreviate(old.address))
     assert new.published.pause.is_on
     cluster.submit(RequestKind.FENCED, old.address, new)
     cluster.world.run(50)
@@ -207,7 +208,7 @@ def test_repeated_join_during_a_pause_reports_already_member():
     cluster.pause()
     other = next(node for node in cluster.world.nodes.values() if node is not cluster.leader)
     refusal = cluster.leader.replica.request_join(cluster.world.instant, other.address, "i9", discards=False)
-    assert refusal == Refusal(RefusalReason.ALREADY_MEMBER, other.address)
+    assert refusal == Refusal(RefusalReason.ALREADY_MEMBER, abbreviate(other.address))
 
 
 def test_p6_resume_waits_for_a_restarting_daemon_and_moves_nothing():

@@ -8,6 +8,7 @@ from support.fake_cluster import World
 from raftctl.cluster.membership import encode_removal
 from raftctl.cluster.requests import RequestKind
 from raftctl.kv import command_format
+from raftctl.util.addresses import abbreviate
 from raftctl.util.refusals import Refusal, RefusalReason
 
 
@@ -82,7 +83,7 @@ def test_p3_in_a_mutual_join_one_node_stays_and_admits_the_other():
     assert not withdraw(first)
     world.run(2000)
     assert progress(second).is_admitted
-    assert join(first, second.address) == Refusal(RefusalReason.ALREADY_MEMBER, second.address)
+    assert join(first, second.address) == Refusal(RefusalReason.ALREADY_MEMBER, abbreviate(second.address))
 
 
 def test_joining_node_admits_no_others_until_it_withdraws():

@@ -25,6 +25,7 @@ from raftctl.kv import command_format
 from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import ORIGIN, EligibilityReport
 from raftctl.raft.wire_format import encode_message
+from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import ProtocolError
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -176,7 +177,10 @@ def test_p7_a_wiped_member_is_readmitted_after_the_old_instance_was_silent():
     world.run(5000)
     assert victim.state == "UNINITIALIZED"
     leader = world.leaders()[0].address
-    assert victim.published.waiting.code is WaitingFor.ADMISSION and leader in victim.published.waiting.detail
+    assert (
+        victim.published.waiting.code is WaitingFor.ADMISSION
+        and abbreviate(leader) in victim.published.waiting.detail
+    )
     assert "less than 10 s ago" in victim.published.waiting_for
     assert victim.published.join_refusal == ""
     world.run(8000)

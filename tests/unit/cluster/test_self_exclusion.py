@@ -27,7 +27,7 @@ def test_p7_two_refusals_by_one_peer_exclude_the_node_and_are_logged_once():
     refusals.refused(H1)
     assert refusals.refused(H2) == () and not refusals.by, "one refusal from each of two peers"
     (decision,) = refusals.refused(H1)
-    assert decision.cause.startswith(H1) and refusals.by
+    assert decision.cause.startswith("h1 ") and refusals.by
     assert refusals.refused(H1) == ()
     refusals.accepted(H2)
     assert refusals.by, "another peer may know less"
@@ -93,7 +93,7 @@ def test_p7_refusals_by_a_host_that_was_never_a_member_count():
     refusals.set_members((H2,))
     refusals.refused(H1)
     (decision,) = refusals.refused(H1)
-    assert refusals.by == (H1,) and decision.cause.startswith(H1)
+    assert refusals.by == (H1,) and decision.cause.startswith("h1 ")
 
 
 def test_p7_last_member_admits_others_despite_refusals_by_a_removed_host():

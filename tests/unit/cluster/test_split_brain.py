@@ -10,6 +10,7 @@ from raftctl.kv.command_format import encode_put
 from raftctl.kv.takeover_record import Record
 from raftctl.raft.configuration import NO_MEMBERS
 from raftctl.raft.inputs import LEADER, View
+from raftctl.util.addresses import abbreviate
 from raftctl.util.instants import LONG_AGO, Instant
 
 MS = 1_000_000
@@ -56,7 +57,10 @@ def test_p6_neither_of_two_starting_clusters_leads_until_one_is_wiped():
     world.run(5000)
     assert [first.state, second.state] == ["CANDIDATE"] * 2
     assert states(first, second) == [ClusterState.WOULD_LEAD] * 2
-    assert first.published.wait.reason == f"{second.address} would lead another cluster, {second.cluster_id}"
+    assert (
+        first.published.wait.reason
+        == f"{abbreviate(second.address)} would lead another cluster, {second.cluster_id}"
+    )
     second.kill()
     world.run(5000)
     assert first.state == "CANDIDATE", "a silent host may just be partitioned"

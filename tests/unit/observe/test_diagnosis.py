@@ -266,9 +266,9 @@ def restored(h2_last, h3_last, *, h2_state=ClusterState.NO_LEADER, h3_leader=Non
 @pytest.mark.parametrize(
     "h2_last, h3_last, lost",
     [
-        ((2, 9), (2, 5), "h1:8089,h3:8089"),
-        ((2, 9), (3, 8), "h1:8089,h2:8089"),
-        ((2, 7), (2, 7), "h2:8089,h3:8089"),
+        ((2, 9), (2, 5), "h1,h3"),
+        ((2, 9), (3, 8), "h1,h2"),
+        ((2, 7), (2, 7), "h2,h3"),
     ],
 )
 def test_restore_from_images_suggests_recovering_the_newest_host(h2_last, h3_last, lost):
@@ -349,7 +349,7 @@ def test_diverged_stores_are_critical_without_a_majority():
     assert diverged(Drift(7, ("h3",), ("h1", "h2"))).code is Code.STORE_OUTVOTED
     found = diverged(Drift(7, ("h2",), ()))
     assert found.critical
-    assert "raftctl remove h2, then on h2: raftctl join h1:8089 --discard-data" in found.hint
+    assert "raftctl remove h2, then on h2: raftctl join h1 --discard-data" in found.hint
 
 
 @pytest.mark.parametrize(

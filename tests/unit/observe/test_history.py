@@ -28,6 +28,7 @@ from raftctl.raft.inputs import (
 from raftctl.raft.messages import Release
 from raftctl.raft.wire_format import encode_message
 from raftctl.util import clock
+from raftctl.util.addresses import abbreviate
 
 TIMEOUT_S = 20
 
@@ -187,7 +188,7 @@ def test_pause_and_resume_are_recorded_with_the_operator(status):
         recorder.history.observe(seen, False, [])
     found = [(entry.event.value, entry.cause, entry.by) for entry in recorder.entries[1:]]
     assert found == [
-        ("paused", f"resources stay on {leader}", "root@h2"),
+        ("paused", f"resources stay on {abbreviate(leader)}", "root@h2"),
         ("resumed", "end of the pause that began at 2027-01-15T08:00:00.000Z", "ann@h3"),
     ]
     recorder = Recorder(last_index=8)
@@ -219,7 +220,8 @@ def test_membership_changes_are_listed(status):
     recorder.history.observe(status._replace(view=view), False, [])
     recorder.history.observe(status._replace(view=view), False, [])
     assert [entry.cause for entry in recorder.entries] == [
-        f"{others[1].address} was removed, {others[0].address} is now a learner, tcp://h9:1 is now a learner"
+        f"{abbreviate(others[1].address)} was removed, {abbreviate(others[0].address)} is now a learner, "
+        "h9:1 is now a learner"
     ]
 
 
@@ -321,7 +323,7 @@ def test_status_lists_silent_voters(world):
     followers = [node for node in world.nodes.values() if node is not leader]
     seen = StatusProbe(leader)
     seen.hears_from(followers[0])
-    assert seen.status.silent_voters() == f"{followers[1].address} never seen"
+    assert seen.status.silent_voters() == f"{abbreviate(followers[1].address)} never seen"
     seen.hears_from(*followers)
     assert seen.status.silent_voters() == ""
 

@@ -56,7 +56,7 @@ def test_waiting_for_a_fence_is_critical_and_names_the_host_to_confirm():
 
     (problem,) = render(wait, failed)
     assert problem.code.value == "awaiting_fence" and problem.critical and "no route" in problem.problem
-    assert problem.hint.endswith("raftctl fence confirm h2:8089")
+    assert problem.hint.endswith("raftctl fence confirm h2")
     assert "no route" not in render(wait, failed, with_output=False)[0].problem
     assert "status 1" not in render(wait, failed._replace(record=10))[0].problem
     removed = wait._replace(silent=SilentHost(20, "0123456789ab", ""))

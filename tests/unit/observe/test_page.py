@@ -149,7 +149,7 @@ def test_member_roles_are_shown_as_text_not_only_color():
         "h3follower",
         "h2follower, drained or unhealthy",
         "h7learner",
-        "h9:8089former member",
+        "h9former member",
     ):
         assert phrases in body
     assert "h1waiting for a leader" in read("no-leader").body

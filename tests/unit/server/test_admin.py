@@ -64,7 +64,7 @@ def test_an_aborted_transfer_is_refused_with_its_reason(tmp_path, reason):
 def test_a_transfer_fails_if_the_successor_cannot_start_its_resources(tmp_path):
     node = Node(tmp_path, taken_over=refuse(Refusal(RefusalReason.START_FAILED, detail="leader hook failed")))
     assert node.reason("transfer") == ("refused", "start_failed")
-    assert "tcp://h2:1: leader hook failed" in node.refusal("transfer")[1]
+    assert "h2:1: leader hook failed" in node.refusal("transfer")[1]
 
 
 def test_unconfirmed_transfer_is_an_unknown_outcome(tmp_path):
@@ -200,11 +200,11 @@ def test_pause_records_the_caller_and_reports_whether_it_changed_anything(tmp_pa
     "fields, why",
     [
         ({"leader_address": None}, "there is no leader"),
-        ({}, "the leader tcp://h1:1 will handle the request once its resources have started"),
-        ({"pause": Pause(9, True)}, "tcp://h1:1 has yet to confirm it"),
+        ({}, "the leader h1:1 will handle the request once its resources have started"),
+        ({"pause": Pause(9, True)}, "h1:1 has yet to confirm it"),
         (
             {"pause": Pause(9, True), "runs_at": "", "leader_address": "tcp://h2:1"},
-            "tcp://h2:1 has yet to confirm it",
+            "h2:1 has yet to confirm it",
         ),
     ],
 )
@@ -223,7 +223,7 @@ def test_resume_timeout_names_the_host_that_must_lead_again(tmp_path):
     node = Node(tmp_path, pause=NodeResponse(ErrorCode.NO_LEADER))
     vars(node.latest).update(pause=Pause(9, True), runs_at="tcp://h2:1")
     code, message = node.refusal("resume")
-    assert code == "timeout" and "tcp://h2:1" in message
+    assert code == "timeout" and "h2:1" in message
 
 
 def test_refused_resume_keeps_its_reason(tmp_path):
@@ -246,7 +246,7 @@ def test_a_refused_removal_suggests_stopping_the_leader_only_if_it_has_no_succes
         node.request("remove", address="h2")
     error = caught.value.as_object()
     assert (error["code"], error["reason"]) == ("refused", reason.value)
-    assert ("stop tcp://h2:1" in error["hint"]) == (reason is RefusalReason.NO_SUCCESSOR)
+    assert ("stop h2:1" in error["hint"]) == (reason is RefusalReason.NO_SUCCESSOR)
 
 
 def test_repeated_join_keeps_the_admitted_instance():

@@ -23,6 +23,7 @@ from raftctl.server import api
 from raftctl.server.admin import _parse_target
 from raftctl.server.api import CommandHandlers
 from raftctl.server.inbox import Inbox, NodeCall, PendingRequests
+from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -60,6 +61,9 @@ class Node:
     latest = SimpleNamespace(
         leader_address=None, view=SimpleNamespace(configuration=SimpleNamespace(members=(), voters=()))
     )
+
+    def name(self, address):
+        return abbreviate(address)
 
     def check_initialized(self, *, allow_removed=False):
         if not self.is_initialized:
@@ -284,7 +288,7 @@ def test_operator_requests_are_audited_and_store_requests_are_not():
     node = Node(NodeResponse(None, 7, b"tcp://h1:8089"))
     node.actions.handle({"action": "remove", "address": "tcp://h3:8089"}, ROOT)
     node.reply({"action": "put", "key": "k", "value": "v"})
-    assert node.notes == [(HistoryEvent.REQUESTED, "remove tcp://h3:8089", "root@h1")]
+    assert node.notes == [(HistoryEvent.REQUESTED, "remove h3", "root@h1")]
 
 
 def test_leave_replies_only_after_the_node_learns_of_its_removal():

@@ -105,7 +105,7 @@ def test_quorum_is_gained_immediately_and_lost_after_a_silence():
     # The last contact is at 5000 ms, and the second failed check reports the loss.
     assert world.run(5000) == [(7100, False)]
     assert world.quorum.reason == (
-        "1 of 3 voters are reachable, 2 are needed: tcp://i2:1 silent for 5000 ms, tcp://i3:1 never seen"
+        "1 of 3 voters are reachable, 2 are needed: i2:1 silent for 5000 ms, i3:1 never seen"
     )
     world.active = ["i3"]
     assert world.run(300) == [(10100, True)]

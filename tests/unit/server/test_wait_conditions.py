@@ -124,8 +124,8 @@ def test_wait_for_quorum_reports_the_problems(node):
 @pytest.mark.parametrize(
     "row, reason",
     [
-        ({"problem": "connection refused"}, f"{H2}: connection refused"),
-        ({"role": "learner"}, f"{H2} is a learner"),
+        ({"problem": "connection refused"}, "h2: connection refused"),
+        ({"role": "learner"}, "h2 is a learner"),
         ({"address": "tcp://h3:1", "name": "h3"}, "h2 is not a member"),
     ],
 )
@@ -147,7 +147,7 @@ def test_busy_node_reports_the_reason_from_the_previous_poll(node):
     node.cluster = cluster
     node.rows[0]["problem"] = "connection refused"
     reason = node.refusal(timeout_s=WAIT_POLL_S * 1.9, **{"for": "member", "member": "h2"})
-    assert reason == ("timeout", f"{H2}: connection refused")
+    assert reason == ("timeout", "h2: connection refused")
     rows[:] = [NoLeader("too busy"), NoLeader("too busy")]
     assert node.refusal(**{"for": "member", "member": "h2"}) == ("timeout", "too busy")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftctl.util.addresses import parse
-from raftctl.util.member_names import given_name, member_names
+from raftctl.util.member_names import given_name, member_name, member_names
 
 H1, H2, H3, OTHER = map(parse, ("tcp://h1:8089", "tcp://h2:8089", "tcp://h3:8089", "tcp://h1:8090"))
 
@@ -22,6 +22,23 @@ H1, H2, H3, OTHER = map(parse, ("tcp://h1:8089", "tcp://h2:8089", "tcp://h3:8089
 )
 def test_configured_name_is_used_only_if_unambiguous(members, expected):
     assert member_names(members) == expected
+
+
+@pytest.mark.parametrize(
+    "address, expected",
+    [
+        ("tcp://h1:8089", "north"),
+        ("tcp://h2:9000", "h2"),
+        # Not members.
+        ("tcp://h3:8089", "h3"),
+        ("tcp://h3:9000", "h3:9000"),
+        ("tcp://h2:8089", "h2:8089"),
+        ("tcp://north:8089", "north:8089"),
+        ("0123abcd", "0123abcd"),
+    ],
+)
+def test_a_port_is_shown_only_where_it_is_needed(address, expected):
+    assert member_name(address, {"tcp://h1:8089": "north", "tcp://h2:9000": ""}) == expected
 
 
 def test_default_name_does_not_count_as_given():

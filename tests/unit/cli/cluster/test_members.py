@@ -32,7 +32,7 @@ def test_join_waits_to_become_a_voter_and_prints_cluster_nodes(cli):
     daemon = joining(LEAVING, WAITING, LEARNER, JOINED)
     status, out, errors = cli(daemon, "join", TARGET)
     assert (status, out) == (0, '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n')
-    assert errors.startswith("raftctl: tcp://h1:8089 is a voter")
+    assert errors.startswith("raftctl: h1 is a voter")
     sent = next(request for request in daemon.requests if request["action"] == "join")
     assert (sent["address"], sent["discardData"]) == (TARGET, False)
 
@@ -118,7 +118,7 @@ def test_join_survives_the_node_restart(cli):
 def test_join_fails_if_the_node_stays_in_its_former_cluster(cli):
     status, out, errors = cli(joining(LEAVING), "join", TARGET, "--timeout", "0.2")
     assert (status, out) == (5, "")
-    assert f"not a voter in the cluster of {TARGET}" in errors
+    assert "not a voter in the cluster of h2" in errors
     status, out, errors = cli(joining(LEAVING, ALONE), "join", TARGET)
     assert (status, out) == (1, "")
     assert "stayed in its own cluster" in errors
@@ -192,7 +192,7 @@ def test_bootstrap_prints_the_cluster_id_and_members(cli):
     reply = {"clusterId": "c7", "members": ["tcp://h2:8089", "tcp://h1:8089"]}
     assert cli(FakeDaemon(bootstrap=reply), "bootstrap") == (
         0,
-        "cluster c7 of 2: tcp://h1:8089 tcp://h2:8089\n",
+        "cluster c7 of 2: h1 h2\n",
         "",
     )
     status, out, _ = cli(FakeDaemon(bootstrap=reply), "bootstrap", "--json")
@@ -212,7 +212,7 @@ def test_remove_prints_the_remaining_members(cli):
     daemon = removing(REMOVED)
     assert cli(daemon, "remove", TARGET) == (
         0,
-        f"removed {TARGET}, remaining: tcp://h1:8089 tcp://h10:8089\n",
+        "removed h2, remaining: h1 h10\n",
         "",
     )
     assert daemon.requests[-2]["address"] == TARGET and daemon.requests[-2]["force"] is False
@@ -221,7 +221,7 @@ def test_remove_prints_the_remaining_members(cli):
 
 def test_remove_accepts_a_member_name(cli):
     daemon = removing(REMOVED)
-    assert cli(daemon, "remove", "south")[1].startswith(f"removed {TARGET},")
+    assert cli(daemon, "remove", "south")[1].startswith("removed h2,")
     assert daemon.requests[-2]["address"] == "south"
 
 
@@ -240,7 +240,7 @@ def test_leave_is_idempotent(cli):
 def test_leave_removes_an_admitted_node_that_has_no_log_yet(cli):
     daemon = removing(REMOVED, state=[dict(JOINED, state="UNINITIALIZED", role="none", removed=False)])
     assert cli(daemon, "leave")[0] == 0
-    assert [request["action"] for request in daemon.requests[:2]] == ["state", "remove"]
+    assert [request["action"] for request in daemon.requests[:3]] == ["state", "status", "remove"]
 
 
 def test_remove_reports_a_held_restart_lock_without_releasing_it(cli):

@@ -419,7 +419,7 @@ def test_status_queries_only_enough_nodes_to_cover_the_file(tmp_path, capfd):
         assert run(cluster_file(tmp_path, one, two, three, None), "status") == 0
     out = capfd.readouterr().out
     assert out.count("h2 leads") == out.count("h3 is not in a cluster yet") == 1
-    assert "problem: tcp://h4:8089: no daemon at" in out
+    assert "problem: h4: no daemon at" in out
     assert [request["action"] for request in two.requests] == ["state"]
 
 
@@ -507,4 +507,4 @@ def test_a_switchover_waits_as_long_as_the_resources_may_take_to_stop(tmp_path, 
         state=STATE, status=dict(HEALTHY, members=members), transfer={"leader": "h2"}, drain={"drained": True}
     ) as daemon:
         assert run(daemon.config(tmp_path, with_socket=True), command) == 0
-    assert daemon.requests[-1]["timeoutMs"] > 3_600_000
+    assert daemon.requests[1]["timeoutMs"] > 3_600_000

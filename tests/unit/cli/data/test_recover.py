@@ -187,7 +187,7 @@ def test_recovery_is_confirmed_by_typing_the_address(config, survivor, ports, ca
 
 def test_lost_host_that_refuses_connections_is_reported_as_up(config, survivor, ports, capfd):
     assert main(["-c", config, *recover_args(ports), "--yes"]) == 0
-    assert "127.0.0.1 is up but not running raftctl" in capfd.readouterr().err
+    assert " is up but not running raftctl" in capfd.readouterr().err
 
 
 def test_damaged_log_prints_a_command_that_preserves_the_snapshots(config, survivor, ports, capfd):
@@ -208,7 +208,7 @@ def test_p2_recovery_is_refused_while_a_lost_host_is_up(config, survivor, ports,
     monkeypatch.setattr(recover, "PROBE_S", 0.2)
     sockets[1].listen()  # accepts but never responds, like a hung node
     assert main(["-c", config, *recover_args(ports), "--yes"]) == 1
-    assert f"{address(ports[1])} is not lost" in capfd.readouterr().err
+    assert f"127.0.0.1:{ports[1]} is not lost" in capfd.readouterr().err
     assert not os.path.exists(os.path.join(survivor, "former"))
 
 
@@ -226,7 +226,7 @@ def test_p2_lost_host_that_returns_during_the_prompt_is_detected(
     monkeypatch.setattr(recover, "PROBE_S", 0.2)
     monkeypatch.setattr(sys, "stdin", Slow())
     assert main(["-c", config, *recover_args(ports)]) == 1
-    assert f"{address(ports[1])} is not lost" in capfd.readouterr().err
+    assert f"127.0.0.1:{ports[1]} is not lost" in capfd.readouterr().err
     assert not os.path.exists(os.path.join(survivor, "former"))
 
 
