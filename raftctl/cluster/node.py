@@ -38,14 +38,13 @@ from raftctl.cluster.hello import (
     SUPERVISOR,
     Hello,
 )
-from raftctl.cluster.leader_changes import LeaderChanges, decode_change
+from raftctl.cluster.leader_changes import LeaderChanges, decode_change, decode_elections, encode_elections
 from raftctl.cluster.leadership import FenceConfirmations, LeaderRole
 from raftctl.cluster.maintenance import Pauses
 from raftctl.cluster.membership import Additions, MemberChanges, Outbound, Removals, decode_join
 from raftctl.cluster.merge import Applicant, check_join
 from raftctl.cluster.peers import Peers
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
-from raftctl.cluster.records import encode_record
 from raftctl.cluster.replication_lag import ReplicationLag
 from raftctl.cluster.requests import (
     READS_AND_WRITES,
@@ -159,6 +158,7 @@ class Node:
             identity.address,
             transport.announce,
             lambda: self.leadership.step_down_cause(stops=self._stopping),
+            ports.unix_time,
         )
         self.comparison = StoreComparison(own, transport.to_all, settings.compare_every_ns)
         self._lag = ReplicationLag()
@@ -190,9 +190,9 @@ class Node:
         self._member_changes.connected()
         if digest := self.comparison.own_frame:
             self.peers.transport.to(peer, *digest, urgent=False)
-        change = self._leader_changes.current(self.core.view())
-        if change and self.core.role == LEADER:
-            self.peers.transport.to(peer, LEADER_CHANGE, encode_record(change))
+        elections = self._leader_changes.elections(self.core.view())
+        if elections and self.core.role == LEADER:
+            self.peers.transport.to(peer, LEADER_CHANGE, encode_elections(elections))
         self.core.step(now, inputs.PeerConnected(hello.instance, generation, hello.incarnation))
         self.requests.retry(now)
 
@@ -306,7 +306,7 @@ class Node:
             if self._is_of_this_cluster(hello):
                 self._leader_changes.receive_step_down(change)
         elif kind == LEADER_CHANGE:
-            self._leader_changes.receive_change(hello.instance, decode_change(body), self.core.view())
+            self._leader_changes.receive_elections(hello.instance, decode_elections(body), self.core.view())
 
     def _receive_join(self, now: Instant, hello: Hello, body: bytes) -> None:
         request = decode_join(body)
@@ -625,7 +625,8 @@ class Node:
             stopping=self._stopping,
             last_decision=self._last_decision,
             leader_address=peers.transport.leader_address(view),
-            leader_change=self._leader_changes.current(view),
+            elections=self._leader_changes.elections(view),
+            is_configuration_committed=self.core.is_settled,
             cluster_id=self.cluster_id,
             waiting=self.formation.waiting(view),
             fresh=self.formation.is_fresh,

@@ -77,6 +77,9 @@ class Ports(Protocol):
     def run_remote_action(self, request: NodeRequest, action: RemoteAction, /) -> None:
         """Run an action that an operator requested through another node, then complete `request`."""
 
+    def unix_time(self) -> float:
+        """Return the wall clock in seconds. It is only shown to operators; no decision may depend on it."""
+
     def publish_lease(self, view: View, *, renews: bool) -> None:
         """Publish the leader, term and lease. Called before any message of that term is sent (P4).
 

@@ -12,7 +12,7 @@ from raftctl.cluster.admission import PeerRefusal
 from raftctl.cluster.bootstrap_status import Waiting
 from raftctl.cluster.consistency import Drift
 from raftctl.cluster.hello import ClusterState
-from raftctl.cluster.leader_changes import LeaderChange
+from raftctl.cluster.leader_changes import Election, LeaderChange
 from raftctl.cluster.merge import JoinProgress
 from raftctl.cluster.split_brain import OtherCluster
 from raftctl.failover.causes import Cause, Reason, summarize
@@ -89,12 +89,18 @@ class NodeStatus(NamedTuple):
     conflict: OtherCluster | None = None  # the cluster that keeps this one from leading
     lagging: tuple[Instance, ...] = ()
     restart_lock: tuple[bytes, int] | None = None  # the value and revision of `RESTART_LOCK_KEY`
-    leader_change: LeaderChange | None = None  # why the current leader was elected
+    elections: tuple[Election, ...] = ()  # the latest ones, ending with the current leader's; () if unknown
+    is_configuration_committed: bool = False
 
     def renewed(self, view: View) -> NodeStatus:
         """Return a copy with `view` if that renews the current lease; otherwise return `self`."""
         is_renewal = view.term == self.view.term and self.view.lease_end != LONG_AGO
         return self._replace(view=view) if is_renewal else self
+
+    @property
+    def leader_change(self) -> LeaderChange | None:
+        """Why the current leader was elected, if that is known."""
+        return self.elections[-1].change if self.elections else None
 
     @property
     def waiting_for(self) -> str:

@@ -12,7 +12,8 @@ class HistoryEvent(enum.Enum):
     """What happened. The values appear in the output of `raftctl history`."""
 
     # Leadership.
-    ELECTED = "elected"  # a new leader or term became known
+    ELECTED = "elected"  # the time and cause come from the elected node, so they are the same on every host
+    FOLLOWING = "following"  # this node made contact with the leader
     LEADING = "leading"  # this node became LEADER
     LOST = "lost"  # this node is no longer LEADER
     LEADERLESS = "leaderless"  # this node no longer knows of a leader
@@ -40,9 +41,16 @@ class HistoryEvent(enum.Enum):
     LEAD_EXITED = "lead-exited"
 
 
-LEADERSHIP_EVENTS = (HistoryEvent.ELECTED, HistoryEvent.LEADING, HistoryEvent.LOST, HistoryEvent.LEADERLESS)
+LEADERSHIP_EVENTS = (
+    HistoryEvent.ELECTED,
+    HistoryEvent.FOLLOWING,
+    HistoryEvent.LEADING,
+    HistoryEvent.LOST,
+    HistoryEvent.LEADERLESS,
+)
 # Cron jobs may run `raftctl lead` every minute. These events must not push leader changes out of the history.
 PROGRAM_EVENTS = (HistoryEvent.LEAD_STARTED, HistoryEvent.LEAD_EXITED)
+_BACKDATED_EVENTS = (HistoryEvent.ELECTED, HistoryEvent.PAUSED, HistoryEvent.RESUMED, HistoryEvent.EXITED)
 # `HistoryEntry.by` of an event that the supervisor reported.
 BY_SUPERVISOR = "supervisor"
 
@@ -50,8 +58,7 @@ BY_SUPERVISOR = "supervisor"
 class HistoryEntry(NamedTuple):
     """An event, with the term and the leader's address at its `time` (see `clock.wall_text`).
 
-    `code` says why it happened; `cause` is for display only. LOST and LEADERLESS always have a code, and
-    ELECTED has one if the new leader has announced why it was elected.
+    `code` says why it happened; `cause` is for display only. ELECTED, LOST and LEADERLESS always have a code.
     """
 
     time: str
@@ -61,5 +68,11 @@ class HistoryEntry(NamedTuple):
     cause: str = ""
     code: Optional[Reason] = None
     by: Optional[str] = None  # the operator, or `BY_SUPERVISOR`
-    released_term: int = 0  # `View.released_term`; set for ELECTED and LOST
+    released_term: int = 0  # `View.released_term`; set for ELECTED, FOLLOWING and LOST
     dropped: int = 0  # how many entries were dropped just before this one
+    time_unknown: bool = False  # it happened before `time`, which is when this node learned of it
+
+    @property
+    def is_backdated(self) -> bool:
+        """Whether `time` comes from another process or host, and so may precede that of earlier entries."""
+        return self.by == BY_SUPERVISOR or self.event in _BACKDATED_EVENTS

@@ -480,7 +480,8 @@ def _lost_leaders(history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
             was_stopped = False
         elif entry.event in (HistoryEvent.LOST, HistoryEvent.LEADERLESS, HistoryEvent.EXITED):
             cause = entry.cause
-        if entry.event in (HistoryEvent.ELECTED, HistoryEvent.LOST) and entry.leader and entry.term != term:
+        names_leader = entry.event in (HistoryEvent.ELECTED, HistoryEvent.FOLLOWING, HistoryEvent.LOST)
+        if names_leader and entry.leader and entry.term != term:
             if term and was_lost(term, entry.term, entry.released_term):
                 losses.append(entry if entry.code else entry._replace(cause=cause))
             term = entry.term

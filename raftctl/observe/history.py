@@ -17,12 +17,11 @@ from raftctl.cluster.leader_changes import LeaderChange
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.failover.causes import Cause, Reason, describe, summarize
 from raftctl.failover.history_entry import PROGRAM_EVENTS, HistoryEntry, HistoryEvent
-from raftctl.kv.takeover_record import Pause
 from raftctl.observe.leaderships import Leaderships, Tenure
 from raftctl.raft.configuration import Configuration
 from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
 from raftctl.raft.messages import ORIGIN
-from raftctl.storage.history_file import append_entries, read
+from raftctl.storage.history_file import append_entries, read, read_as_written
 from raftctl.util import clock
 from raftctl.util.addresses import abbreviate
 from raftctl.util.errors import RaftctlError
@@ -86,8 +85,9 @@ class History:
         self._leaders: tuple[_KnownLeader, ...] = (_KnownLeader(0.0, term, None),)  # replaced atomically
         self._is_leader = self._removed = False
         self._configuration: Configuration | None = None
-        self._pause = Pause()
-        self._last_index = last_index
+        self._pause_index = last_index
+        self._elected_term = 0  # of the latest election that this process has seen
+        self._inherited_term = term  # the file already has the elections up to this term
         self._leaderships: Leaderships | None = None
         # The newest entries, including those of the previous process but no `PROGRAM_EVENTS`. Any thread may
         # read them without disk access.
@@ -99,6 +99,7 @@ class History:
         `is_leader` is True if the node's state is LEADER. `decisions` only add detail to an entry's text.
         """
         view = status.view
+        self._observe_elections(status)
         self._observe_leader(status, is_leader, decisions[-1].cause if decisions else "")
         was_removed = self._removed
         self._removed = view.removed != ORIGIN
@@ -108,8 +109,30 @@ class History:
         new = view.configuration
         self._configuration = new
         if old and old is not new and (changes := _describe_changes(old, new, self._name)):
-            self.record(HistoryEvent.MEMBERS, ", ".join(changes))
+            # The entry has no time. One that arrives already committed was appended in this node's absence.
+            is_late = view.leader is not None and status.is_configuration_committed
+            self.record(HistoryEvent.MEMBERS, ", ".join(changes), time_unknown=is_late)
         self._observe_pause(status)
+
+    def _observe_elections(self, status: NodeStatus) -> None:
+        released_here = status.view.released_term
+        for leader, at_ms, released_term, change in status.elections:
+            if change.term <= self._elected_term:
+                continue
+            self._elected_term = change.term
+            # A leader that has restarted does not remember that it stepped down.
+            released = max(released_term, released_here) if released_here < change.term else released_term
+            self._enqueue(
+                HistoryEntry(
+                    clock.wall_text(at_ms / 1000),
+                    HistoryEvent.ELECTED,
+                    change.term,
+                    leader,
+                    self._explain(change),
+                    change.cause.reason,
+                    released_term=released,
+                )
+            )
 
     def _observe_leader(self, status: NodeStatus, is_leader: bool, detail: str) -> None:
         view = status.view
@@ -131,14 +154,11 @@ class History:
             self.record(
                 HistoryEvent.LEADERLESS, ": ".join(filter(None, (text, cause.detail))), code=cause.reason
             )
-        if leader and has_changed:
-            change = status.leader_change
-            self.record(
-                HistoryEvent.ELECTED,
-                self._explain(change) if change else "elected by a majority",
-                code=change.cause.reason if change else None,
-                released_term=view.released_term,
-            )
+        if leader and has_changed and view.role != LEADER:
+            text = "in contact with the leader"
+            if not status.elections:
+                text += "; the time and cause of its election are unknown"
+            self.record(HistoryEvent.FOLLOWING, text, released_term=view.released_term)
         if is_leader and not was_leader:
             self.record(HistoryEvent.LEADING, "acknowledged by a majority")
 
@@ -150,20 +170,18 @@ class History:
         return Cause(Reason.LEASE_EXPIRED, detail=self._describe_silent())
 
     def _observe_pause(self, status: NodeStatus) -> None:
-        before = self._pause
-        self._pause = status.pause
-        if status.pause.index <= max(before.index, self._last_index):
+        pause = status.pause
+        if pause.index <= self._pause_index:
             return
-        if status.pause.is_on:
+        self._pause_index = pause.index
+        # `at` is in whole seconds. The end of that second keeps this entry after that of the request.
+        at_s = min(pause.at + 0.999, time.time())
+        if pause.is_on:
             host = self._name(status.runs_at)
             text = f"resources stay on {host}" if host else "no resources are running"
-            self.record(HistoryEvent.PAUSED, text, by=status.pause.by)
-        elif before.is_on:
-            self.record(
-                HistoryEvent.RESUMED,
-                f"end of the pause that began at {clock.wall_text(before.at)}",
-                by=status.pause.by,
-            )
+            self.record(HistoryEvent.PAUSED, text, pause.by, at_s)
+        else:
+            self.record(HistoryEvent.RESUMED, "failover is enabled again", pause.by, at_s)
 
     def record(
         self,
@@ -174,6 +192,7 @@ class History:
         *,
         code: Reason | None = None,
         released_term: int = 0,
+        time_unknown: bool = False,
     ) -> None:
         """Record an event that happened now, or at the Unix time `at_s`.
 
@@ -200,6 +219,7 @@ class History:
                 code,
                 by and by[:BY_LIMIT],
                 released_term,
+                time_unknown=time_unknown,
             )
         )
 
@@ -209,11 +229,12 @@ class History:
             self._dropped = 0 if self._worker.put(lambda: self._write(entry)) else self._dropped + 1
 
     def _write(self, entry: HistoryEntry) -> None:
+        if not self.recent:
+            self._read_recent()
+        if entry.event is HistoryEvent.ELECTED and entry.term <= self._inherited_term:
+            return
         if self._leaderships:
             self._leaderships.add(entry)
-        if not self.recent:
-            with contextlib.suppress(OSError):  # the append below fails too, and logs it
-                self.recent = tuple(read(self._path, RECENT_LIMIT, programs=False))
         if entry.event not in PROGRAM_EVENTS:
             self.recent = (*self.recent[1 - RECENT_LIMIT :], entry)
         try:
@@ -227,6 +248,14 @@ class History:
         else:
             self._failed = False
 
+    def _read_recent(self) -> None:
+        with contextlib.suppress(OSError):  # the next append fails too, and logs it
+            self.recent = tuple(read_as_written(self._path, RECENT_LIMIT, programs=False))
+        # The previous process may have voted in a term without seeing its leader. And after a join, the
+        # terms in the file are those of another cluster.
+        seen_term = next((entry.term for entry in reversed(self.recent) if entry.leader), 0)
+        self._inherited_term = min(self._inherited_term, seen_term)
+
     def track_leaderships(self) -> None:
         """Maintain `leaderships` from now on. This costs memory, and reads the whole file once."""
         self._worker.put_always(self._read_leaderships)
@@ -234,7 +263,7 @@ class History:
     def _read_leaderships(self) -> None:
         leaderships = Leaderships()
         try:
-            for entry in read(self._path, _ALL):
+            for entry in read_as_written(self._path, _ALL):
                 leaderships.add(entry)
         except OSError as error:
             _log.warning(

@@ -7,7 +7,8 @@ from typing import NamedTuple, Optional
 from raftctl.failover.history_entry import LEADERSHIP_EVENTS, HistoryEntry, HistoryEvent
 
 LEADERSHIPS_LIMIT = 200
-WHILE_DOWN = "while this node was down"
+WHILE_DOWN = "while this node was down; time and cause unknown"
+UNKNOWN = "time and cause unknown"
 
 
 class Tenure(NamedTuple):
@@ -36,7 +37,7 @@ def read_time(text: str) -> float | None:
 
 
 class Leaderships:
-    """One thread calls `add` with the entries in order. Any thread may read `tenures`."""
+    """One thread calls `add` with the entries as written. Any thread may read `tenures`."""
 
     def __init__(self) -> None:
         self.tenures: tuple[Tenure, ...] = ()  # oldest first; replaced atomically
@@ -65,13 +66,14 @@ class Leaderships:
         elif last and (last.leader, last.term) == (entry.leader, entry.term):
             # A term has one leader (P1.1), so it led throughout, even while this node did not see it.
             self._replace_last(last._replace(seen_until_s=at_s, ended_s=None))
-            if entry.event in (HistoryEvent.ELECTED, HistoryEvent.LEADING):
+            if entry.event in (HistoryEvent.ELECTED, HistoryEvent.FOLLOWING, HistoryEvent.LEADING):
                 self._cause = ""
         else:
-            self._start(entry.leader, entry.term, at_s, entry.cause)
+            cause = UNKNOWN if entry.event is HistoryEvent.FOLLOWING else entry.cause
+            self._start(entry.leader, entry.term, at_s, cause)
         if entry.event is HistoryEvent.ELECTED and entry.leader and entry.code:
-            # The cause that the leader announced takes precedence over what this node observed.
-            self._replace_last(self.tenures[-1]._replace(cause=entry.cause))
+            # What the leader announced takes precedence over what this node observed.
+            self._replace_last(self.tenures[-1]._replace(started_s=at_s, cause=entry.cause))
         if entry.event in (HistoryEvent.LOST, HistoryEvent.LEADERLESS):
             self._cause = self._cause or entry.cause
 
@@ -88,6 +90,9 @@ class Leaderships:
 
     def _start(self, leader: str, term: int, at_s: float, cause: str) -> None:
         self._end(at_s, is_seen=True)
+        last = self.tenures[-1] if self.tenures else None
+        if last and last.ended_s and at_s < last.ended_s:  # an election that this node missed
+            self._replace_last(last._replace(ended_s=at_s, seen_until_s=min(at_s, last.seen_until_s)))
         started = Tenure(leader, term, at_s, self._cause or cause, at_s)
         self.tenures = (*self.tenures[1 - LEADERSHIPS_LIMIT :], started)
         self._cause = ""

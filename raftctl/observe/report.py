@@ -233,6 +233,7 @@ class LeaderChangeSummary(NamedTuple):
     code: Reason = Reason.UNKNOWN
     subject: str = ""
     text: str = ""
+    time: str = ""
 
 
 class StatusReply(NamedTuple):

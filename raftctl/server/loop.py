@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from typing import Any, Callable
 
 from raftctl import ipc
@@ -317,6 +318,7 @@ class NodePorts:
         self.dial = dialer.set_targets
         self.run_remote_action = run_remote_action
         self.disconnect = disconnect
+        self.unix_time = time.time
         self._identity = identity
         self._data_dir = directory.path
         self._status = status

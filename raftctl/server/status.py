@@ -15,7 +15,7 @@ from typing import Callable, TypeVar
 from raftctl import ipc
 from raftctl.cluster.apply import Copy
 from raftctl.cluster.bootstrap_status import BootstrapRefusal
-from raftctl.cluster.leader_changes import LeaderChange
+from raftctl.cluster.leader_changes import Election, LeaderChange
 from raftctl.cluster.membership import reached_at
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity
@@ -433,7 +433,6 @@ class Status:
         hooks = self.supervisor.hooks
         view = status.view
         pause = status.pause
-        change = status.leader_change
         failed_hook = _hook_row(hooks.failed_follower, with_output=with_output)
         return StatusReply(
             state=state,
@@ -448,11 +447,7 @@ class Status:
             voters_reachable=facts.voters_reachable,
             voters_needed=facts.voters_needed,
             last_decision=f"{status.last_decision.cause} -> {status.last_decision.effect}",
-            leader_change=LeaderChangeSummary(
-                change.former or None, change.cause.reason, change.cause.subject, self.explain(change)
-            )
-            if change
-            else None,
+            leader_change=self._leader_change(status.elections[-1]) if status.elections else None,
             format_level=status.level,
             next_format_level=status.next_level or None,
             frames_dropped=self._inbox.dropped,
@@ -469,6 +464,16 @@ class Status:
             failed_hooks=(failed_hook,) if failed_hook else (),
             last_hook=_hook_row(hooks.last, with_output=with_output),
             resources=summarize_resources(self.resources),
+        )
+
+    def _leader_change(self, election: Election) -> LeaderChangeSummary:
+        change = election.change
+        return LeaderChangeSummary(
+            change.former or None,
+            change.cause.reason,
+            change.cause.subject,
+            self.explain(change),
+            clock.wall_text(election.at_ms / 1000),
         )
 
     def report(self, state: StateReply | None = None) -> MemberReport:

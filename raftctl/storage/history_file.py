@@ -11,7 +11,7 @@ import json
 import os
 from collections.abc import Sequence
 
-from raftctl.failover.history_entry import PROGRAM_EVENTS, HistoryEntry, HistoryEvent
+from raftctl.failover.history_entry import PROGRAM_EVENTS, HistoryEntry
 from raftctl.util import codec
 from raftctl.util.fs import open_regular, write_atomic
 from raftctl.util.strict_json import parse_object
@@ -68,6 +68,11 @@ def read(path: str, count: int, *, programs: bool = True) -> list[HistoryEntry]:
 
     `programs` includes `PROGRAM_EVENTS`. Raises `OSError`. Any thread or process may call this.
     """
+    return _in_order(read_as_written(path, count, programs=programs))
+
+
+def read_as_written(path: str, count: int, *, programs: bool = True) -> list[HistoryEntry]:
+    """Like `read`, but in the order in which this node learned of the events."""
     try:
         with open(open_regular(path, os.O_RDONLY), "rb") as file:
             size = os.fstat(file.fileno()).st_size
@@ -82,21 +87,17 @@ def read(path: str, count: int, *, programs: bool = True) -> list[HistoryEntry]:
         entry = _parse(line)
         if entry and (programs or entry.event not in PROGRAM_EVENTS):
             entries.append(entry)
-    return _in_order(entries[::-1])
+    return entries[::-1]
 
 
 def _in_order(entries: list[HistoryEntry]) -> list[HistoryEntry]:
-    """Move each EXITED entry back into time order: the next process wrote it after its own start.
-
-    Other entries are not sorted, because the host's clock may have been changed. An EXITED entry never moves
-    past a point at which the clock was set back.
-    """
-    ordered: list[HistoryEntry] = []
+    """Sort the entries by time, but not across a point at which the host's clock was set back."""
+    periods: list[list[HistoryEntry]] = [[]]
+    clock = ""
     for entry in entries:
-        index = len(ordered)
-        while entry.event is HistoryEvent.EXITED and index and ordered[index - 1].time > entry.time:
-            if index < len(ordered) and ordered[index - 1].time > ordered[index].time:
-                break
-            index -= 1
-        ordered.insert(index, entry)
-    return ordered
+        if not entry.is_backdated:
+            if entry.time < clock:
+                periods.append([])
+            clock = entry.time
+        periods[-1].append(entry)
+    return [entry for period in periods for entry in sorted(period, key=lambda entry: entry.time)]

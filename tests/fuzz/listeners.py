@@ -26,7 +26,7 @@ from fuzz.samples import ADDRESS, CLUSTER_ID, ENTRIES, INSTANCE, MARK, MEMBERS, 
 from raftctl import actions, ipc
 from raftctl.cluster import consistency, hello, membership, requests
 from raftctl.cluster.admission import PeerRefusalCode
-from raftctl.cluster.leader_changes import LeaderChange
+from raftctl.cluster.leader_changes import Election, LeaderChange, encode_elections
 from raftctl.cluster.maintenance import encode_pause_request
 from raftctl.cluster.records import encode_record
 from raftctl.cluster.requests import NodeResponse, RemoteAction, RemoteActionKind, RequestKind
@@ -153,7 +153,7 @@ _HELLO = hello.Hello(
 )
 _REFUSAL = Refusal(RefusalReason.NOT_MEMBER, ADDRESS, "detail", 1, 2)
 _RELEASE = messages.Release(INSTANCE, 1, 1, "b" * 32)
-_CHANGE = encode_record(LeaderChange(9, ADDRESS, Cause(Reason.TRANSFER, "root")))
+_CHANGE = LeaderChange(9, ADDRESS, Cause(Reason.TRANSFER, "root"))
 JOIN_REPLY = membership.encode_join_reply(membership.JoinReply(INSTANCE, _REFUSAL, True))
 DIGEST = consistency.encode_digest(consistency.Digest(1, 2))
 _RAFT = (
@@ -202,8 +202,8 @@ _FRAMES = (
     (hello.NOTICE, encode_notice(Notice.STOPPED, 1)),
     (hello.CLUSTER_ID, CLUSTER_ID.encode()),
     (hello.STORE_DIGEST, DIGEST),
-    (hello.STEP_DOWN, _CHANGE),
-    (hello.LEADER_CHANGE, _CHANGE),
+    (hello.STEP_DOWN, encode_record(_CHANGE)),
+    (hello.LEADER_CHANGE, encode_elections((Election(ADDRESS, 1_800_000_000_000, 8, _CHANGE),))),
 )
 
 

@@ -4801,6 +4801,13 @@ MUTANTS = (
         ("unit storage/history_file",),
     ),
     Mutant(
+        "restart_repeats_elections",
+        "observe/history.py",
+        "entry.term <= self._inherited_term",
+        "False",
+        ("unit observe/history",),
+    ),
+    Mutant(
         "program_events_evict_leader_changes",
         "storage/history_file.py",
         " and entry.event not in PROGRAM_EVENTS)",

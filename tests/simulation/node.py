@@ -357,6 +357,9 @@ class Process(Ports):
         }.get(request.kind, self.world.clients)
         requester.on_response(self, request.token, response)
 
+    def unix_time(self) -> float:
+        return self.now.boot / 1e9
+
     def publish_lease(self, view: View, *, renews: bool) -> None:
         self._effect()
         if renews:

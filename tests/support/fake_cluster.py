@@ -234,6 +234,9 @@ class Host(Ports):
     def run_remote_action(self, request: NodeRequest, action: Any) -> None:
         self.on_remote_action(request, action)  # set by the tests that need it
 
+    def unix_time(self) -> float:
+        return self.world.instant.boot / 1e9
+
     def publish_lease(self, view: Any, *, renews: bool) -> None:
         if renews:
             self.published = self.published.renewed(view)

@@ -65,6 +65,8 @@ def _row(entry: HistoryEntry, name: Callable[[str], str]) -> tuple[str, ...]:
     cause = entry.cause
     if entry.by and entry.by != BY_SUPERVISOR:
         cause += f", by {entry.by}"
+    if entry.time_unknown:
+        cause += " (happened earlier; the time is unknown)"
     if entry.dropped:
         cause += f" ({entry.dropped} earlier entries were dropped)"
     cells = entry.time, entry.term, name(entry.leader) if entry.leader else "-", entry.event.value, cause

@@ -1,11 +1,17 @@
-"""All hosts report the same cause for a leader change."""
+"""All hosts report the same time and cause for a leader change."""
 
 from __future__ import annotations
 
 import pytest
 from support.fake_cluster import World, bootstrapped
 
-from raftctl.cluster.leader_changes import LeaderChange, decode_change
+from raftctl.cluster.leader_changes import (
+    Election,
+    LeaderChange,
+    decode_change,
+    decode_elections,
+    encode_elections,
+)
 from raftctl.cluster.records import encode_record
 from raftctl.cluster.requests import NodeRequest, RequestKind
 from raftctl.cluster.switchover import encode_transfer
@@ -40,6 +46,26 @@ def test_vanished_leader_is_reported_as_unreachable_even_by_itself(world):
 
 def transfer(node, now, *, drains=False):
     node.submit(now, NodeRequest(1, RequestKind.TRANSFER, encode_transfer("", "root@h2", drains=drains)))
+
+
+def test_returning_host_learns_the_time_and_cause_of_each_election_that_it_missed(world):
+    (first,) = world.leaders()
+    first.kill()
+    world.run(3000)
+    (second,) = world.leaders()
+    second.replica.call(world.instant, transfer)
+    second.tick()
+    world.run(3000)
+    returned_ms = first.unix_time() * 1000
+    first.start()
+    world.run(3000)
+    (elections,) = {node.published.elections for node in world.nodes.values()}
+    assert [(each.change.former, each.change.cause.reason) for each in elections] == [
+        ("", Reason.STARTUP),
+        (first.address, Reason.UNREACHABLE),
+        (second.address, Reason.TRANSFER),
+    ]
+    assert elections[0].at_ms < elections[1].at_ms < elections[2].at_ms < returned_ms
 
 
 def report(eligibility, reason):
@@ -91,3 +117,10 @@ def test_reason_from_a_newer_release_is_unknown():
 def test_p8_malformed_frame_is_a_protocol_error(body):
     with pytest.raises(ProtocolError):
         decode_change(body)
+
+
+@pytest.mark.parametrize("leader, at_ms", [("[", 0), ("tcp://h1:8089", -1), ("tcp://h1:8089", 10**18)])
+def test_p8_election_that_cannot_be_shown_is_a_protocol_error(leader, at_ms):
+    election = Election(leader, at_ms, 0, LeaderChange(3, "", Cause(Reason.STARTUP)))
+    with pytest.raises(ProtocolError):
+        decode_elections(encode_elections((election,)))

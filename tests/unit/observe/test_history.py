@@ -10,7 +10,8 @@ from support.fake_cluster import World, bootstrapped
 from support.status_cluster import StatusProbe
 
 from raftctl.cluster.hello import PEER, RAFT, SUPERVISOR
-from raftctl.failover.causes import Reason
+from raftctl.cluster.leader_changes import Election, LeaderChange
+from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.kv.takeover_record import Pause
 from raftctl.observe import history as history_module
@@ -19,6 +20,7 @@ from raftctl.raft.configuration import Configuration, Member
 from raftctl.raft.inputs import (
     LEADER,
     PRE_CANDIDATE,
+    ChangeRequested,
     Decision,
     EligibilityChanged,
     Resigned,
@@ -74,19 +76,56 @@ def test_a_follower_records_the_election_and_the_loss_of_its_leader_once(status)
     leader = status.leader_address
     recorder.history.observe(status, False, [FOLLOWS, NOISE])
     recorder.history.observe(status, False, [NOISE])
-    assert recorder.drain() == [("elected", leader, Reason.STARTUP)]
+    assert recorder.drain() == [("elected", leader, Reason.STARTUP), ("following", leader, None)]
     timed_out = status._replace(leader_address=None, view=status.view._replace(role=PRE_CANDIDATE))
     recorder.history.observe(timed_out, False, [TIMED_OUT])
     recorder.history.observe(timed_out, False, [TIMED_OUT])
     assert recorder.drain() == [("leaderless", None, Reason.UNREACHABLE)]
 
 
+def after_election(status, leader, at_ms):
+    """Return `status` after `leader` has won the next term."""
+    term = status.view.term + 1
+    election = Election(leader, at_ms, 0, LeaderChange(term, status.leader_address, Cause(Reason.CRASHED)))
+    return status._replace(
+        view=status.view._replace(term=term), leader_address=leader, elections=(*status.elections, election)
+    )
+
+
 def test_new_term_of_the_same_leader_is_recorded(status):
     recorder = Recorder()
     recorder.history.observe(status, False, [FOLLOWS])
-    view = status.view._replace(term=status.view.term + 1)
-    recorder.history.observe(status._replace(view=view), False, [FOLLOWS])
-    assert [event for event, _, _ in recorder.drain()] == ["elected", "elected"]
+    recorder.history.observe(after_election(status, status.leader_address, 0), False, [FOLLOWS])
+    assert [event for event, _, _ in recorder.drain()] == ["elected", "following"] * 2
+
+
+def test_election_is_not_repeated_when_the_leader_reappears(status):
+    recorder = Recorder()
+    for seen in (status, status._replace(leader_address=None, elections=()), status):
+        recorder.history.observe(seen, False, [])
+    assert [event for event, _, _ in recorder.drain()] == ["elected", "following", "leaderless", "following"]
+
+
+def test_restarted_node_adds_the_elections_that_it_missed_with_their_times(tmp_path, status):
+    later = after_election(after_election(status, "tcp://h8:1", 60_000), "tcp://h9:1", 120_000)
+    # The second process starts in a term in which the first one voted, but saw no leader.
+    for term, seen in ((0, status), (status.view.term + 1, later), (later.view.term, later)):
+        history = History(str(tmp_path / "history"), str, term)
+        history.start()
+        history.observe(seen, False, [])
+        assert history.stop(TIMEOUT_S)
+    first, *missed = [entry for entry in history.read(99) if entry.event is HistoryEvent.ELECTED]
+    assert first.leader == status.leader_address
+    assert [(entry.time, entry.leader, entry.code) for entry in missed] == [
+        ("1970-01-01T00:01:00.000Z", "tcp://h8:1", Reason.CRASHED),
+        ("1970-01-01T00:02:00.000Z", "tcp://h9:1", Reason.CRASHED),
+    ]
+
+
+def test_unannounced_election_is_not_given_a_time(status):
+    recorder = Recorder()
+    recorder.history.observe(status._replace(elections=()), False, [])
+    assert recorder.drain() == [("following", status.leader_address, None)]
 
 
 def test_a_leader_whose_lease_expires_names_the_silent_voters(status):
@@ -177,26 +216,26 @@ def test_new_member_records_the_leader_once_it_knows_the_address(status):
     recorder = Recorder()
     recorder.history.observe(status._replace(leader_address=None), False, [FOLLOWS])
     recorder.history.observe(status, False, [Decision("log 0:0 has no 5:9 of n1", "refuses, hints 0:0")])
-    assert recorder.drain() == [("elected", status.leader_address, Reason.STARTUP)]
-
-
-def test_pause_and_resume_are_recorded_with_the_operator(status):
-    recorder = Recorder()
-    leader = status.leader_address
-    paused = status._replace(pause=Pause(8, True, 1_800_000_000, "root@h2"), runs_at=leader)
-    for seen in (status, paused, paused, paused._replace(pause=Pause(9, False, 1_800_000_100, "ann@h3"))):
-        recorder.history.observe(seen, False, [])
-    found = [(entry.event.value, entry.cause, entry.by) for entry in recorder.entries[1:]]
-    assert found == [
-        ("paused", f"resources stay on {abbreviate(leader)}", "root@h2"),
-        ("resumed", "end of the pause that began at 2027-01-15T08:00:00.000Z", "ann@h3"),
+    assert recorder.drain() == [
+        ("elected", status.leader_address, Reason.STARTUP),
+        ("following", status.leader_address, None),
     ]
-    recorder = Recorder(last_index=8)
-    recorder.history.observe(paused, False, [])
-    # The previous process has already recorded this pause.
-    assert [entry.event.value for entry in recorder.entries] == ["elected"]
-    recorder.history.observe(paused._replace(pause=Pause(9, False)), False, [])
-    assert recorder.entries[-1].event.value == "resumed"
+
+
+def test_pause_and_resume_are_recorded_with_their_operator_and_time(status):
+    recorder = Recorder()
+    paused = status._replace(pause=Pause(8, True, 60, "root@h2"), runs_at=status.leader_address)
+    resumed = paused._replace(pause=Pause(9, False, 120, "ann@h3"))
+    for seen in (status, paused, paused, resumed):
+        recorder.history.observe(seen, False, [])
+    assert [(entry.event.value, entry.time[11:19], entry.by) for entry in recorder.entries[2:]] == [
+        ("paused", "00:01:00", "root@h2"),
+        ("resumed", "00:02:00", "ann@h3"),
+    ]
+    recorder = Recorder(last_index=8)  # the previous process has already recorded the pause
+    for seen in (paused, resumed):
+        recorder.history.observe(seen, False, [])
+    assert [entry.event.value for entry in recorder.entries[2:]] == ["resumed"]
 
 
 def test_stopping_leader_records_the_shutdown(status):
@@ -225,6 +264,34 @@ def test_membership_changes_are_listed(status):
     ]
 
 
+def test_only_a_host_that_missed_a_membership_change_says_that_its_time_is_unknown(world):
+    (leader,) = world.leaders()
+    present, absent = (node for node in world.nodes.values() if node is not leader)
+    recorders = {node: Recorder() for node in (leader, present, absent)}
+
+    def run(duration_ms):
+        for _ in range(duration_ms):
+            world.run(1)
+            for node, recorder in recorders.items():
+                if node.published:
+                    recorder.history.observe(node.published, False, [])
+
+    run(1)
+    absent.kill()
+    configuration = leader.published.view.configuration.replaced(
+        with_member=Member("i9", "tcp://h9:1", False)
+    )
+    leader.replica.core.step(world.instant, ChangeRequested(0, configuration))
+    leader.tick()
+    run(300)
+    absent.start()
+    run(1500)
+    assert [
+        [entry.time_unknown for entry in recorder.entries if entry.event is HistoryEvent.MEMBERS]
+        for recorder in recorders.values()
+    ] == [[False], [False], [True]]
+
+
 def test_entry_has_its_author_and_time(tmp_path):
     history = History(str(tmp_path / "history"), str)
     history.start()
@@ -242,7 +309,7 @@ def test_exit_of_the_previous_process_has_its_term(tmp_path, status):
     history = History(str(tmp_path / "history"), str, term=2)
     history.start()
     history.record(HistoryEvent.STARTED, "")
-    history.observe(status, False, [FOLLOWS])
+    history.observe(status._replace(elections=()), False, [FOLLOWS])
     history.record(HistoryEvent.EXITED, "signal 9", by="supervisor", at_s=time.time() - 60)
     assert history.stop(TIMEOUT_S)
     assert [(entry.event.value, entry.term, entry.leader) for entry in history.read(9)][:2] == [
@@ -337,14 +404,14 @@ def test_the_size_of_a_queued_entry_is_bounded():
 
 
 def test_program_events_do_not_evict_recent_entries(tmp_path):
-    for event in ("elected", "lost"):  # the second process loads the entries of the first
+    for event in ("leading", "lost"):  # the second process loads the entries of the first
         history = History(str(tmp_path / "history"), str)
         history.start()
         history.record(HistoryEvent(event), "lease over")
         for _ in range(history_module.RECENT_LIMIT):
             history.record(HistoryEvent.LEAD_STARTED, "a job, process 41")
         assert history.stop(TIMEOUT_S)
-    assert [entry.event.value for entry in history.recent] == ["elected", "lost"]
+    assert [entry.event.value for entry in history.recent] == ["leading", "lost"]
 
 
 def test_leaderships_include_those_of_the_previous_process(tmp_path, status):
@@ -354,7 +421,9 @@ def test_leaderships_include_those_of_the_previous_process(tmp_path, status):
         assert history.leaderships == ()
         history.track_leaderships()
         view = status.view._replace(term=term)
-        history.observe(status._replace(view=view, leader_address=f"tcp://h{term}:1"), False, [])
+        history.observe(
+            status._replace(view=view, leader_address=f"tcp://h{term}:1", elections=()), False, []
+        )
         assert history.stop(TIMEOUT_S)
     assert [(tenure.leader, tenure.term) for tenure in history.leaderships] == [
         ("tcp://h1:1", 1),

@@ -58,6 +58,14 @@ def test_time_while_this_node_was_down_is_uncertain():
     ]
 
 
+def test_missed_election_ends_the_previous_tenure_at_its_real_time():
+    back = ((60, "started", 2, None), (20, "elected", 4, "b"), (61, "following", 4, "b"))
+    assert [(each.leader, each.started_s, each.ended_s) for each in tenures(*BOOTSTRAP, *back)] == [
+        ("a", 2, 20),
+        ("b", 20, None),
+    ]
+
+
 def test_exit_entry_shortens_the_uncertain_period_in_either_order():
     restart = (60, "started", 2, None)
     exited = (40, "exited", 2, None)

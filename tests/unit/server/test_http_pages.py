@@ -180,7 +180,7 @@ def test_status_page_matches_the_status_reply(sites):
 def test_overview_shows_the_cluster_and_its_history(sites):
     leader = sites[0]
     leader.history.record(HistoryEvent.LEADERLESS, "planned switchover")
-    leader.history.observe(leader.probe.status.latest._replace(leader_change=None), True, [])
+    leader.history.observe(leader.probe.status.latest._replace(elections=()), True, [])
     assert leader.history.flush(TIMEOUT_S)
     status, body = leader.get("/")
     assert status == 200 and "no problems" in body and "planned switchover" in body

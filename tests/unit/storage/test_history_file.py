@@ -40,16 +40,22 @@ def at(second, event):
 
 def test_late_exit_entry_is_moved_into_time_order(path):
     append_entries(
-        path, [at(7, "elected"), at(1, "leading"), at(4, "started"), at(5, "elected"), at(3, "exited")]
+        path, [at(7, "lost"), at(1, "leading"), at(4, "started"), at(5, "elected"), at(3, "exited")]
     )
     # The clock was set back before "leading".
     assert [(found.time[18], found.event.value) for found in read(path, 9)] == [
-        ("7", "elected"),
+        ("7", "lost"),
         ("1", "leading"),
         ("3", "exited"),
         ("4", "started"),
         ("5", "elected"),
     ]
+
+
+def test_entries_from_the_supervisor_and_other_hosts_are_in_time_order(path):
+    removed = at(1, "vip-removed")._replace(by="supervisor")
+    append_entries(path, [at(2, "lost"), removed, at(6, "started"), at(4, "elected"), at(3, "paused")])
+    assert [found.time[18] for found in read(path, 9)] == list("12346")
 
 
 def test_exit_entry_does_not_move_past_a_clock_step(path):

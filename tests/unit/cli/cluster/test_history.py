@@ -55,7 +55,9 @@ def test_the_limit_has_a_default(cli):
 
 def test_json_lists_the_entries(cli):
     out = cli(FakeDaemon(history={"entries": [FIRST]}), "history", "--json")[1]
-    assert json.loads(out) == {"entries": [{**FIRST, "code": None, "releasedTerm": 0, "dropped": 0}]}
+    assert json.loads(out) == {
+        "entries": [{**FIRST, "code": None, "releasedTerm": 0, "dropped": 0, "timeUnknown": False}]
+    }
 
 
 def test_an_empty_history_prints_nothing(cli):
