@@ -15,6 +15,7 @@ from raftctl.observe.problems import SLOW_WRITE_MS, Problem, ProblemCode, Severi
 from raftctl.observe.report import MemberRow, StatusReply, read_peer_report
 from raftctl.raft.disk_health import HANG_NS
 from raftctl.raft.ineligibility import IneligibleReason
+from raftctl.util import clock
 from raftctl.util.addresses import parse
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
@@ -228,7 +229,7 @@ def _timing(names: Mapping[str, str], reports: _Reports, timeouts: Sequence[str]
     if len(timeouts) >= TIMEOUTS_PER_DAY:
         yield Problem(
             ProblemCode.LEADERS_TIMED_OUT,
-            subject=timeouts[-1],
+            subject=clock.readable(timeouts[-1]),
             number=len(timeouts),
             limit=_round_up(advised_ms),
         )

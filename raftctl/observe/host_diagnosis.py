@@ -94,7 +94,7 @@ def _failed_stop(host: HostFacts) -> Iterator[Problem]:
         if hook:
             yield Problem(
                 ProblemCode.FOLLOWER_HOOK_FAILED,
-                subject=clock.wall_text(hook.at),
+                subject=clock.readable_time(hook.at),
                 detail=host.describe_hook(hook),
                 command=host.reload_command,
             )
@@ -137,7 +137,7 @@ def _health_effect(host: HostFacts) -> str:
 def _resources(host: HostFacts) -> Iterator[Problem]:
     report = host.resources
     for last, count in _count_failures(report):
-        tally = f"{counted(count, 'failure')}, last at {clock.wall_text(last.at)}"
+        tally = f"{counted(count, 'failure')}, last at {clock.readable_time(last.at)}"
         detail = f"{host.describe(last.cause)} ({tally})"
         yield Problem(
             ProblemCode.RESOURCE_FAILED,

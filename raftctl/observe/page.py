@@ -134,7 +134,7 @@ def _facts(overview: Overview) -> list[str]:
         " · ".join(filter(None, (tenure, voters))) if status.voters else "",
         summary.paused(status) or "",
         f"not promoted: {blocker}" if blocker else "",
-        *(f"address: {text}" for text in summary.vips(status.members)),
+        *(f"VIP: {text}" for text in summary.vips(status.members)),
         *(f"resources: {text}" for text in summary.running_resources(status)),
     ]
 
@@ -251,11 +251,17 @@ def _add_changes(parent: Element, overview: Overview) -> None:
         item = _add(items, "li")
         time_format = "%H:%M:%S" if tenure.started_s > overview.at_s - DAY_S else "%Y-%m-%d"
         _add(item, "time", "", time.strftime(time_format, time.gmtime(tenure.started_s)))
-        _add(item, "b", "", f"{former} → {leader}" if former else leader)
+        _add(item, "b", "", _describe_change(former, leader))
         is_long = len(tenure.cause) > CAUSE_LIMIT
         _add(item, "p", "", f"{tenure.cause[:CAUSE_LIMIT]}…" if is_long else tenure.cause)
     if len(tenures) > CHANGES_LIMIT:
         _add(section, "p", "legend", "For earlier changes, run: raftctl history")
+
+
+def _describe_change(former: str, leader: str) -> str:
+    if former == leader:
+        return f"{leader} reelected"
+    return f"{former} → {leader}" if former else leader
 
 
 # --- HTML

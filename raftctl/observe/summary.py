@@ -8,6 +8,7 @@ from raftctl.failover.event_names import LEADER_HOOK
 from raftctl.failover.model import State
 from raftctl.ipc import LeadState
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
+from raftctl.util.clock import readable
 
 
 def paused(status: StatusReply) -> str | None:
@@ -17,7 +18,7 @@ def paused(status: StatusReply) -> str | None:
         return None
     host = status.name(pause.runs_at or "")
     where = f"resources stay on {host}" if host else "no resources are running"
-    return f"paused since {pause.since}, {where}"
+    return f"paused since {readable(pause.since)}, {where}"
 
 
 def headline(status: StatusReply) -> str:
@@ -90,7 +91,7 @@ def vips(members: Sequence[MemberRow]) -> list[str]:
     """Return a line for each member that holds VIPs. A host adds all of them at the same time."""
     held = {row.name: row.report.virtual_addresses for row in members if row.report}
     return [
-        f"{', '.join(vip.address for vip in rows)} on {name} since {rows[0].since}"
+        f"{', '.join(vip.address for vip in rows)} on {name} since {readable(rows[0].since)}"
         for name, rows in held.items()
         if rows
     ]
@@ -105,7 +106,7 @@ def running_resources(status: StatusReply) -> list[str]:
         hook = report.last_hook
         resources = report.resources
         lines += [
-            f"{command.command} {command.state.value} on {name} since {command.since}"
+            f"{command.command} {command.state.value} on {name} since {readable(command.since)}"
             for command in report.lead_commands
             if command.state is not LeadState.WAITING
         ]
@@ -115,7 +116,7 @@ def running_resources(status: StatusReply) -> list[str]:
         elif units and resources.state is State.UNMANAGED and row.address == paused_at:
             lines.append(f"{units} unmanaged on {name}")
         if hook and hook.hook == LEADER_HOOK and report.state == "LEADER":
-            lines.append(f"leader hook ran on {name} at {hook.time}, {hook.status}")
+            lines.append(f"leader hook ran on {name} at {readable(hook.time)}, {hook.status}")
     return lines + pending_stops(status.members)
 
 

@@ -19,10 +19,20 @@ def now() -> Instant:
 
 
 def wall_text(seconds: float) -> str:
-    """Format a Unix time as RFC 3339 UTC with milliseconds. For display only."""
+    """Format a Unix time as RFC 3339 UTC with milliseconds, for JSON and logs."""
     whole = int(seconds)
     milliseconds = int((seconds - whole) * 1000)
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(whole)) + f".{milliseconds:03d}Z"
+
+
+def readable(timestamp: str) -> str:
+    """Return an RFC 3339 time in UTC as people read it, such as "2026-12-26 16:51:11 UTC"."""
+    return f"{timestamp[:10]} {timestamp[11:19]} UTC" if timestamp else "an unknown time"
+
+
+def readable_time(seconds: float) -> str:
+    """Format a Unix time like `readable`."""
+    return readable(wall_text(seconds))
 
 
 def random_id(size: int = 16) -> str:

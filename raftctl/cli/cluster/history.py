@@ -14,7 +14,7 @@ from raftctl.cli.cluster import names
 from raftctl.failover.history_entry import BY_SUPERVISOR, HistoryEntry
 from raftctl.net.protocol import DEFAULT_ENTRIES
 from raftctl.storage import history_file
-from raftctl.util import codec
+from raftctl.util import clock, codec
 from raftctl.util.errors import Unreachable
 from raftctl.util.exit_status import DONE
 from raftctl.util.fs import reason
@@ -69,5 +69,6 @@ def _row(entry: HistoryEntry, name: Callable[[str], str]) -> tuple[str, ...]:
         cause += " (happened earlier; the time is unknown)"
     if entry.dropped:
         cause += f" ({entry.dropped} earlier entries were dropped)"
-    cells = entry.time, entry.term, name(entry.leader) if entry.leader else "-", entry.event.value, cause
+    leader = name(entry.leader) if entry.leader else "-"
+    cells = clock.readable(entry.time), entry.term, leader, entry.event.value, cause
     return tuple(output.escape(str(cell)) for cell in cells)

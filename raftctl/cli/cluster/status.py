@@ -80,7 +80,7 @@ def query(options: argparse.Namespace, *, with_output: bool = True) -> list[Stat
 
 def _watch_screen(options: argparse.Namespace) -> list[str]:
     """Return the lines for --watch, or the error if no daemon answers, since it may be restarting."""
-    lines = [clock.wall_text(time.time()), ""]
+    lines = [clock.readable_time(time.time()), ""]
     try:
         replies = query(options)
         for status in replies:
@@ -116,12 +116,13 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
         used = status.store_bytes
         limit = status.store_limit
         yield "store", f"{used} bytes of {render_size(limit)} ({100 * used // limit}%)"
-    yield from (("address", text) for text in summary.vips(status.members))
+    yield from (("VIP", text) for text in summary.vips(status.members))
     drained = [row.name for row in status.members if row.report and row.report.drained]
     if drained:
         yield "drained", f"{', '.join(drained)}; to let one lead again, run: raftctl undrain NAME"
-    if status.leader_change and status.leader_change.former:
-        yield "last leader change", status.leader_change.text
+    change = status.leader_change
+    if change and change.former:
+        yield "last leader change", f"{change.text}, at {clock.readable(change.time)}"
     yield "not promoted", summary.why_not_promoted(status) or ""
     yield from (("resources", text) for text in summary.running_resources(status))
     if status.voters == 2:
@@ -133,7 +134,7 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
 
 def _details(status: StatusReply) -> Iterator[_Note]:
     state = status.state
-    yield "this node", f"{state.state}, term {state.term}, since {state.since}"
+    yield "this node", f"{state.state}, term {state.term}, since {clock.readable(state.since)}"
     yield "log", f"committed {state.commit_index}, applied {state.last_applied}"
     yield "failures tolerated", str(status.tolerates)
     if state.check:
@@ -148,11 +149,13 @@ def _details(status: StatusReply) -> Iterator[_Note]:
 
 
 def _describe_hook(hook: HookRow) -> str:
-    return f"{hook.hook} at {hook.time}, {hook.status}" + (f": {hook.last_line}" if hook.last_line else "")
+    return f"{hook.hook} at {clock.readable(hook.time)}, {hook.status}" + (
+        f": {hook.last_line}" if hook.last_line else ""
+    )
 
 
 def _describe_check(check: CheckSummary) -> str:
-    verdict = f"{check.state.value} since {check.since}"
+    verdict = f"{check.state.value} since {clock.readable(check.since)}"
     if not check.in_a_row:
         return f"{verdict}, no run has finished yet"
     streak = f"{'passed' if check.last_passed else 'failed'} {summary.counted(check.in_a_row, 'time')}"
@@ -162,7 +165,9 @@ def _describe_check(check: CheckSummary) -> str:
 
 def _describe_lead(command: LeadRow) -> str:
     process = f"{command.pid}, term {command.term}" if command.pid else command.waiter_pid
-    return f"{command.command}: {command.state.value} since {command.since}, process {process}"
+    return (
+        f"{command.command}: {command.state.value} since {clock.readable(command.since)}, process {process}"
+    )
 
 
 def _table(status: StatusReply, *, verbose: bool) -> list[str]:

@@ -195,7 +195,9 @@ def inspect(options: argparse.Namespace) -> int:
     written = (
         []
         if is_stream(options.dir)
-        else [f"{'written':<12} {clock.wall_text(os.stat(options.dir).st_mtime)} (file modification time)"]
+        else [
+            f"{'written':<12} {clock.readable_time(os.stat(options.dir).st_mtime)} (file modification time)"
+        ]
     )
     lines = [
         f"{options.dir}: valid backup",

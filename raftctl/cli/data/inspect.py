@@ -193,7 +193,7 @@ def _describe_takeover(found: takeover_record.Content) -> tuple[dict[str, Any], 
         )
     if isinstance(found, takeover_record.Pause):
         operation = "pause" if found.is_on else "resume"
-        at = clock.wall_text(found.at)
+        at = clock.readable_time(found.at)
         return (
             {"operation": operation, "at": at, "by": found.by or None},
             f"{operation} at {at}" + (f" by {found.by}" if found.by else ""),

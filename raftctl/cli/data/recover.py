@@ -438,7 +438,7 @@ def create_cluster(
         entry = HistoryEntry(clock.wall_text(now_s), HistoryEvent.REQUESTED, first.term, cause=command)
         append_entries(os.path.join(node.data_dir, "history"), [entry])
     output.report(
-        f"terms and revisions are derived from this host's clock ({clock.wall_text(now_s)}); "
+        f"terms and revisions are derived from this host's clock ({clock.readable_time(now_s)}); "
         "make sure it is correct before any later restore"
     )
     output.show(

@@ -214,7 +214,7 @@ def _list(cluster: Client, *, as_json: bool) -> int:
                 row.name,
                 row.host,
                 str(row.pid),
-                row.since,
+                clock.readable(row.since),
                 f"{row.ttl_ms / 1000:g} s",
                 "expired" if row.expired else "held",
             )

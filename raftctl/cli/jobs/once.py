@@ -140,8 +140,8 @@ class _Job:
         slot = jobs.check_slot(record, self._claim, self._period_s, int(time.time()), _utc_offset)
         if slot is SlotState.OURS and record.run and record.run.claim != self._claim:
             raise JobError(
-                f"{self._name} was skipped: the run that started at {_utc(record.run.started)} on "
-                f"{record.run.host} has not finished",
+                f"{self._name} was skipped: the run that started at "
+                f"{clock.readable_time(record.run.started)} on {record.run.host} has not finished",
                 INTERRUPTED_BY_CLUSTER,
             )
         if self._force and slot is not SlotState.OURS:
@@ -149,7 +149,7 @@ class _Job:
         if slot is SlotState.FUTURE_CLAIM:
             raise JobError(
                 f"{self._name} was not started: its last claim is from the future "
-                f"({_utc(last.at)}); check the clocks, then run it with --force"
+                f"({clock.readable_time(last.at)}); check the clocks, then run it with --force"
             )
         if slot is SlotState.OTHER_ZONE:
             raise JobError(
@@ -218,6 +218,9 @@ def _read(state: KeySnapshot) -> JobRecord:
     return decode(JobRecord, state.item) if state.item else JobRecord()
 
 
+_DATE_LENGTH = len("YYYY-MM-DD")
+
+
 class _RunStatus(enum.Enum):
     RUNNING = "running"
     SUCCEEDED = "succeeded"
@@ -271,12 +274,13 @@ def _cells(row: _Row) -> tuple[str, ...]:
     status = row.status.value + (f" (status {row.exit_status})" if row.exit_status else "")
     duration = "-" if row.duration_s is None else quantities.render_age(int(row.duration_s * 1000))
     skipped = ", later slot skipped" if row.skipped_slot else ""
-    return row.name, row.slot, row.host, status + skipped, duration
+    slot = clock.readable(row.slot) if len(row.slot) > _DATE_LENGTH else row.slot
+    return row.name, slot, row.host, status + skipped, duration
 
 
 def _slot_text(claim: Claim, period_s: int) -> str:
     start = _utc(claim.slot(period_s, _utc_offset))
-    return start[: len("YYYY-MM-DD")] if period_s >= jobs.DAY_S else start
+    return start[:_DATE_LENGTH] if period_s >= jobs.DAY_S else start
 
 
 def _utc_offset(unix_time: int) -> int:

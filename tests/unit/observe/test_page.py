@@ -135,7 +135,7 @@ def test_pause_is_shown_with_the_host_that_keeps_the_resources():
         "1 problem",
         "h2 leads",
         "for 9 h",
-        "paused since 2026-06-20T23:50:00.000Z, resources stay on h2",
+        "paused since 2026-06-20 23:50:00 UTC, resources stay on h2",
         "the cluster is paused by root@h1",
         "Members",
     ]
@@ -197,8 +197,13 @@ def test_long_causes_and_old_changes_are_truncated():
     assert "raftctl history" in read("flapping").body
 
 
+def test_leader_that_succeeds_itself_was_reelected():
+    page = render(overview([row("h1", True)], [("h1", 2, 1, ""), ("h1", 1, None, "")])).decode()
+    assert "h1 reelected" in page and "→" not in page
+
+
 def test_page_shows_running_resources_or_why_promotion_is_blocked():
-    assert "resources: /opt/reports/serve runs on h1 since 2026-06-20T22" in read("one-host").body
+    assert "resources: /opt/reports/serve runs on h1 since 2026-06-20 22" in read("one-host").body
     assert "not promoted: waiting for h2 to stop its resources" in read("takeover").body
     assert "resources" not in read("no-leader").body and "resources" not in read("problem").body
 
@@ -218,8 +223,10 @@ def test_follower_shows_the_resources_and_tenure_reported_by_the_leader():
     # This node was started 10 minutes ago.
     led = [("h2", 0.17, None, "")]
     body = Reader(render(overview([row("h1"), row("h2", True, report=report)], led))).body
-    assert "for 2 h" in body and f"resources: /opt/reports/serve runs on h2 since {at}" in body
-    assert f"address: 10.0.0.50, fd00::50 on h2 since {at}" in body
+    assert (
+        "for 2 h" in body and "resources: /opt/reports/serve runs on h2 since 2026-06-20 22:00:00 UTC" in body
+    )
+    assert "VIP: 10.0.0.50, fd00::50 on h2 since 2026-06-20 22:00:00 UTC" in body
     elected = {**report, "state": "CANDIDATE", "leadCommands": [], "reason": "waiting for h3"}
     body = Reader(render(overview([row("h1"), row("h2", True, report=elected)], led))).body
     assert "for 10 min" in body and "not promoted: waiting for h3" in body

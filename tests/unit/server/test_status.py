@@ -385,7 +385,7 @@ def test_state_includes_the_failing_check(world):
         "lastLine": "no route",
     }
     assert (
-        "check: failing since 1970-01-01T00:00:00.000Z, failed 4 times in a row, last status 7: no route"
+        "check: failing since 1970-01-01 00:00:00 UTC, failed 4 times in a row, last status 7: no route"
         in describe(probe.reply(), verbose=True)
     )
 
@@ -495,7 +495,9 @@ def test_status_shows_vips_and_conflicts(world, monkeypatch):
         {"address": "10.0.0.50", "since": at, "alsoAt": None},
         {"address": "fd00::50", "since": at, "alsoAt": "02:00:00:00:00:99"},
     ]
-    assert f"address: 10.0.0.50, fd00::50 on {row['name']} since {at}" in describe(other.reply())
+    assert f"VIP: 10.0.0.50, fd00::50 on {row['name']} since 1970-01-01 00:01:00 UTC" in describe(
+        other.reply()
+    )
     (problem,) = (item for item in other.json()["problems"] if item["code"] == "vip_conflict")
     assert problem["critical"] and problem["problem"].endswith("02:00:00:00:00:99")
 

@@ -30,9 +30,9 @@ SECOND = {
     "dropped": 2,
 }
 TABLE = """\
-TIME                      TERM  LEADER  EVENT      CAUSE
-2026-12-01T09:00:00.000Z  4     -       requested  remove tcp://h3:8089, by root@h2
-2026-12-01T09:00:01.000Z  5     h1      elected    votes 2/3 (2 earlier entries were dropped)
+TIME                     TERM  LEADER  EVENT      CAUSE
+2026-12-01 09:00:00 UTC  4     -       requested  remove tcp://h3:8089, by root@h2
+2026-12-01 09:00:01 UTC  5     h1      elected    votes 2/3 (2 earlier entries were dropped)
 """
 
 

@@ -76,7 +76,7 @@ def test_raft_internals_require_verbose(cli):
     ]
     assert out[6:] == [
         TWO_VOTERS,
-        "this node: FOLLOWER, term 7, since 2026-01-02T03:04:05.000Z",
+        "this node: FOLLOWER, term 7, since 2026-01-02 03:04:05 UTC",
         "log: committed 40, applied 39",
         "failures tolerated: 1",
         "last decision: no leader -> candidate",
@@ -134,8 +134,8 @@ def test_lead_commands_are_listed_with_control_characters_escaped():
     waits = dict(runs, command="a\x1b[2J", state="waits", pid=None, term=None)
     lines = describe(dict(STATUS, leadCommands=[runs, waits]))
     assert [line for line in lines if line.startswith("lead command")] == [
-        "lead command: /opt/app, 2 arguments: runs since 2026-01-02T03:04:05.000Z, process 41, term 7",
-        "lead command: a\\x1b[2J: waits since 2026-01-02T03:04:05.000Z, process 40",
+        "lead command: /opt/app, 2 arguments: runs since 2026-01-02 03:04:05 UTC, process 41, term 7",
+        "lead command: a\\x1b[2J: waits since 2026-01-02 03:04:05 UTC, process 40",
     ]
 
 
@@ -149,9 +149,9 @@ def test_running_resources_are_listed_with_host_and_start_time():
     )
     lines = describe(dict(STATUS, members=members, lastHook=dict(hook, lastLine="serving")), verbose=True)
     assert [line for line in lines if line.startswith(("resources", "last hook"))] == [
-        f"resources: /opt/app runs on h2 since {since}",
-        f"resources: leader hook ran on h2 at {since}, status 0",
-        f"last hook: leader at {since}, status 0: serving",
+        "resources: /opt/app runs on h2 since 2026-01-02 03:04:05 UTC",
+        "resources: leader hook ran on h2 at 2026-01-02 03:04:05 UTC, status 0",
+        "last hook: leader at 2026-01-02 03:04:05 UTC, status 0: serving",
     ]
 
 
@@ -239,7 +239,7 @@ def test_pause_is_shown_first():
     pause = {"since": "2026-01-02T03:04:05.000Z", "by": "root@h1", "runsAt": "tcp://h2:8089"}
     lines = describe(dict(STATUS, pause=pause))
     assert lines[:2] == [
-        "paused since 2026-01-02T03:04:05.000Z, resources stay on h2",
+        "paused since 2026-01-02 03:04:05 UTC, resources stay on h2",
         "h2 leads, 2 of 2 voters, 1 problem",
     ]
     assert evaluate(dict(STATUS, pause=pause))[1].startswith(f"{lines[0]}; {lines[1]}")
@@ -330,7 +330,7 @@ def test_watch_shows_leader_changes_and_survives_a_daemon_restart(cli, monkeypat
     assert (found, errors) == (130, "")
     assert out.count("h2 leads") == 2 and out.count("elected") == 1 and "no reply from" in out
     # Always in UTC, like the history entries.
-    assert out.count("2026-12-01T09:00:02.000Z") == 3
+    assert out.count("2026-12-01 09:00:02 UTC") == 3
 
 
 def test_watch_omits_the_history_for_a_user_who_may_not_read_it(cli, monkeypatch):

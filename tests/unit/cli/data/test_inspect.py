@@ -374,8 +374,8 @@ def test_log_decodes_takeover_entries(tmp_path, capfd):
 3      1     takeover       19      record for instance n1, delay 3 s, stop limit 1.5 s
 4      1     takeover       9       the resources of record 3 have stopped
 5      1     takeover       1       invalid takeover entry length: 1 bytes
-6      1     takeover       17      pause at 2026-06-20T23:50:00.000Z by root@h1
-7      1     takeover       10      resume at 2026-06-20T23:51:00.000Z
+6      1     takeover       17      pause at 2026-06-20 23:50:00 UTC by root@h1
+7      1     takeover       10      resume at 2026-06-20 23:51:00 UTC
 8      1     takeover       17      record 3 is managed again after the resume in entry 7
 """)
     printed = json.loads(run_inspect(capfd, path, "--log", "--json")[1])["entries"]

@@ -248,7 +248,7 @@ def test_p6_restore_drops_the_takeover_record(config, backup, ports, tmp_path, c
     monkeypatch.setattr(recover.time, "time", lambda: 1_700_000_000.0)
     assert main(["-c", config, "restore", str(backup)]) == 0
     printed = capfd.readouterr().err
-    assert "do not restore on any other host" in printed and "2023-11-14T22:13:20.000Z" in printed
+    assert "do not restore on any other host" in printed and "2023-11-14 22:13:20 UTC" in printed
     own, members, base, contents = read_data(str(tmp_path / "data"))
     assert contents.items == {b"a": (b"1", 2), b"b": (b"\xff", 40)} and contents.takeover is None
     assert members.members == (Member(own.instance, address(ports[0]), True),)
@@ -544,7 +544,7 @@ def test_inspect_shows_a_backup_without_values(backup, capfd):
     assert main(["inspect", str(backup), "--log"]) == 0
     printed = capfd.readouterr().out
     assert "2 keys" in printed and "tcp://h2:8089" in printed and printed.endswith("40        1      b\n")
-    assert "written      1970-01-02T00:00:00.000Z" in printed
+    assert "written      1970-01-02 00:00:00 UTC" in printed
 
 
 @pytest.mark.parametrize("command", [["inspect"], ["restore"]])

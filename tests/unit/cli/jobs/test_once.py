@@ -263,7 +263,7 @@ def test_result_is_recorded_after_a_lost_write(cluster, capfd):
     assert row["lastSuccess"] == "2027-01-15T08:00:00Z"
     assert main(["once", "--list"]) == 0
     cells = capfd.readouterr().out.splitlines()[1].split()
-    assert cells[:4] == ["job", row["slot"], row["host"], "succeeded"]
+    assert cells[:6] == ["job", "2027-01-15", "08:00:00", "UTC", row["host"], "succeeded"]
 
 
 @pytest.mark.parametrize("races", [False, True], ids=["before the read", "between the read and the write"])
