@@ -303,12 +303,15 @@ class LeaderRole:
             return Cause(Reason.DRAINED)
         return report.cause if report and report.cause else Cause(Reason.UNKNOWN)
 
-    def step_down_cause(self, *, stops: bool) -> Cause | None:
-        """Return why this node has just released its term; None if it was only an interim leader."""
+    def step_down_cause(self, stop_reason: Reason | None) -> Cause | None:
+        """Return why this node has just released its term; None if it was only an interim leader.
+
+        `stop_reason` is why the node is shutting down, if it is.
+        """
         if self._is_orphaned:
             return Cause(Reason.CRASHED)
-        if stops:
-            return Cause(Reason.DAEMON_STOPPED)
+        if stop_reason:
+            return Cause(stop_reason)
         return Cause(Reason.DISK_HUNG) if self._core.view().is_hung else self._switchovers.cause
 
     def advance(self, now: Instant, *, stops: bool, yield_reason: str = "") -> Instant | None:

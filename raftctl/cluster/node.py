@@ -57,6 +57,7 @@ from raftctl.cluster.requests import (
 from raftctl.cluster.switchover import Switchovers
 from raftctl.cluster.validation import REPLIES, check_against, read_raft_message
 from raftctl.cluster.visible_state import STARTING, NodeStatus
+from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Report
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.kv.rules import RESTART_LOCK_KEY
@@ -157,7 +158,7 @@ class Node:
             own,
             identity.address,
             transport.announce,
-            lambda: self.leadership.step_down_cause(stops=self._stopping),
+            self._step_down_cause,
             ports.unix_time,
         )
         self.comparison = StoreComparison(own, transport.to_all, settings.compare_every_ns)
@@ -166,7 +167,7 @@ class Node:
 
         self.durable = core.durable  # what a hello may report (P7); other threads read it
         self._level = FIRST_LEVEL  # the highest format level that this process has recorded on disk
-        self._stopping = False
+        self._stop_reason: Reason | None = None
         self._decisions: list[Decision] = []  # not published yet
         self._last_decision = STARTING
         self._must_reconcile = self._is_busy = self._must_save_seen_peers = False
@@ -407,9 +408,10 @@ class Node:
         self.leadership.receive_report(report)
         self._leader_changes.observe_problems(self.core.view(), report.problems)
 
-    def stop(self, now: Instant) -> None:
+    def stop(self, now: Instant, reason: Reason = Reason.DAEMON_STOPPED) -> None:
         """Start a graceful shutdown: demote and stop campaigning, but send heartbeats until `resign`."""
-        self._stopping = self._must_reconcile = True
+        self._stop_reason = reason
+        self._must_reconcile = True
         self.core.step(now, inputs.Stopping())
 
     def resign(self, now: Instant) -> None:
@@ -591,7 +593,22 @@ class Node:
         needed = self.formation.targets + self._additions.targets + self.requests.callers
         self.peers.reconcile(now, needed + self.identity.listed, applicant.targets if applicant else None)
 
+    def _step_down_cause(self) -> Cause | None:
+        cause = self.leadership.step_down_cause(self._stop_reason)
+        # A rolling restart transfers leadership or stops the daemon while this host holds the restart lock.
+        holder, _ = self.applier.store.get(RESTART_LOCK_KEY) or (b"", 0)
+        is_requested = cause is not None and cause.reason in (Reason.TRANSFER, Reason.DAEMON_STOPPED)
+        return (
+            Cause(Reason.PLANNED_RESTART)
+            if is_requested and holder == self.identity.address.encode()
+            else cause
+        )
+
     # --- queries
+
+    @property
+    def _stopping(self) -> bool:
+        return self._stop_reason is not None
 
     @property
     def cluster_id(self) -> str:

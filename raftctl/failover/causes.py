@@ -41,6 +41,9 @@ class Reason(enum.Enum):
     QUORUM_LOST = "quorum_lost"
     CRASHED = "crashed"
     DAEMON_STOPPED = "daemon_stopped"
+    PLANNED_RESTART = "planned_restart"
+    HOST_REBOOT = "host_reboot"
+    HOST_SHUTDOWN = "host_shutdown"
     TRANSFER = "transfer"
     DRAINED = "drained"
     REMOVED = "removed"
@@ -91,6 +94,9 @@ _TEXTS = {
     Reason.QUORUM_LOST: "{host} lost its quorum",
     Reason.CRASHED: "raftctl crashed or hung{on}",
     Reason.DAEMON_STOPPED: "raftctl stopped{on}",
+    Reason.PLANNED_RESTART: "raftctl restarted{on} by svcrestart or apply",
+    Reason.HOST_REBOOT: "reboot of {host}",
+    Reason.HOST_SHUTDOWN: "shutdown of {host}",
     Reason.TRANSFER: "transfer by {subject}",
     Reason.DRAINED: "{host} drained",
     Reason.REMOVED: "{host} removed from the cluster",

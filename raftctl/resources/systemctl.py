@@ -6,6 +6,7 @@ import re
 import subprocess
 from collections.abc import Iterable, Sequence
 
+from raftctl.failover.causes import Reason
 from raftctl.failover.units import LONGEST_STOP_NS, Activity, UnitStatus
 from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import SECOND
@@ -22,6 +23,14 @@ _PROPERTIES = (
 SHOW = ("systemctl", "show", f"--property={_PROPERTIES}", "--")
 # SD_MESSAGE_UNIT_SUCCESS in sd-messages.h: a unit has become inactive without a failure.
 _UNIT_SUCCESS = "7ad2d189f7e94e70a38c781354912448"
+# See systemd.special(7). Each has a pending job for as long as the services are being stopped.
+_SHUTDOWN_TARGETS = {
+    "reboot.target": Reason.HOST_REBOOT,
+    "kexec.target": Reason.HOST_REBOOT,
+    "soft-reboot.target": Reason.HOST_REBOOT,
+    "poweroff.target": Reason.HOST_SHUTDOWN,
+    "halt.target": Reason.HOST_SHUTDOWN,
+}
 
 _ACTIVITIES = {
     "reloading": Activity.ACTIVE,
@@ -130,8 +139,14 @@ def _timeout_ns(text: str) -> int:
     return round(sum(float(number) * _TIME_UNITS[unit] for number, unit in spans) * SECOND)
 
 
-def query(units: Sequence[str]) -> dict[str, UnitStatus]:
-    """Return the status of each of `units`. Blocks for up to 5 s; raises `RaftctlError` on failure."""
+def shutdown_reason(timeout_ns: int) -> Reason | None:
+    """Return the reboot or shutdown of this host if one is in progress. Blocks and raises like `query`."""
+    statuses = query(tuple(_SHUTDOWN_TARGETS), timeout_ns)
+    return next((reason for target, reason in _SHUTDOWN_TARGETS.items() if statuses[target].has_job), None)
+
+
+def query(units: Sequence[str], timeout_ns: int = RESPONSE_TIMEOUT_NS) -> dict[str, UnitStatus]:
+    """Return the status of each of `units`. Blocks for up to `timeout_ns`; raises `RaftctlError`."""
     if not units:
         return {}
     try:
@@ -142,7 +157,7 @@ def query(units: Sequence[str]) -> dict[str, UnitStatus]:
             check=False,
             encoding="utf-8",
             errors="replace",
-            timeout=RESPONSE_TIMEOUT_NS / SECOND,
+            timeout=timeout_ns / SECOND,
         )
     except OSError as error:
         raise RaftctlError(f"cannot run systemctl: {error.strerror}") from None

@@ -32,6 +32,7 @@ from raftctl.config.loader import load, pick
 from raftctl.config.own_address import assume
 from raftctl.config.reloading import deserialize, reread, update
 from raftctl.config.schema import NodeConfig
+from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.failover.checks import CheckReport
 from raftctl.failover.history_entry import BY_SUPERVISOR, HistoryEvent
 from raftctl.failover.journal import peek_journal
@@ -47,6 +48,7 @@ from raftctl.raft.core import Core
 from raftctl.raft.inputs import Persisted, Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.resources.process import exit_text
+from raftctl.resources.systemctl import shutdown_reason
 from raftctl.server import supervisor_channel
 from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.api import CommandHandlers
@@ -93,6 +95,8 @@ ORPHAN_S = 0.3
 CALL_TIMEOUT_S = 60.0
 # If resolving its own name takes longer than this, the node reports that it is waiting.
 SLOW_LOOKUP_S = 1.0
+# The answer only improves the history, so it must not hold up the shutdown.
+STOP_REASON_TIMEOUT_NS = 500_000_000
 _STANDARD_INPUT = 0
 
 
@@ -184,6 +188,17 @@ def _tune_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
+
+
+def _stop_reason() -> Reason:
+    """Return why the daemon is being stopped. Blocks for up to `STOP_REASON_TIMEOUT_NS`."""
+    if "INVOCATION_ID" not in os.environ:  # not a service; see systemd.exec(5)
+        return Reason.DAEMON_STOPPED
+    try:
+        return shutdown_reason(STOP_REASON_TIMEOUT_NS) or Reason.DAEMON_STOPPED
+    except errors.RaftctlError as error:
+        _log.info("cannot tell whether the host is shutting down: %s", error)
+        return Reason.DAEMON_STOPPED
 
 
 def _node_settings(config: NodeConfig) -> NodeSettings:
@@ -502,7 +517,9 @@ class RunningNode:
             self._loop.start()
             directive = self._supervisor.wait()
         if directive is Directive.STOP:
-            self._stop_leading()
+            reason = _stop_reason()
+            text = "shutdown requested" if reason is Reason.DAEMON_STOPPED else summarize(Cause(reason))
+            self._stop_leading(reason, text)
             directive = self._supervisor.wait()
         if directive is not Directive.EXIT:
             return self._exit_as_orphan()
@@ -589,17 +606,12 @@ class RunningNode:
         self._log_limiter.problem("", problem, f"waiting to listen: {problem}")
         self._notify(ipc.WaitingToListen(f"waiting to listen: {problem}"))
 
-    def _stop_leading(self) -> None:
+    def _stop_leading(self, reason: Reason, text: str) -> None:
         """Start a graceful shutdown: demote this node, and have the supervisor stop the resources."""
         self._handlers.stopping = True
         self._handlers.watches.close()
-        self._history.record(
-            HistoryEvent.STOPPING,
-            "shutdown requested"
-            if self._accepted_join is None
-            else f"leaving for the cluster of {abbreviate(self._accepted_join.target.address)}",
-        )
-        self._on_node_thread(lambda node, now: node.stop(now))
+        self._history.record(HistoryEvent.STOPPING, text)
+        self._on_node_thread(lambda node, now: node.stop(now, reason))
         self._notify(ipc.NodeStopping())
 
     def _wait_for_release(self, timeout_s: float, tick_s: float = CALL_TIMEOUT_S) -> None:
@@ -741,4 +753,4 @@ class RunningNode:
     def _leave_for(self, join: AcceptedJoin) -> None:
         """Shut down after being admitted by another cluster. The node restarts as a member of it."""
         self._accepted_join = join
-        self._stop_leading()
+        self._stop_leading(Reason.DAEMON_STOPPED, f"leaving for the cluster of {join.target.address}")

@@ -17,6 +17,8 @@ from raftctl.cluster.requests import NodeRequest, RequestKind
 from raftctl.cluster.switchover import encode_transfer
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Eligibility, Report
+from raftctl.kv.command_format import encode_put
+from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.util.errors import ProtocolError
 
 
@@ -83,6 +85,7 @@ def report(eligibility, reason):
         (report(Eligibility.UNHEALTHY, Reason.CHECK_FAILED), Cause(Reason.CHECK_FAILED, "web")),
         (report(Eligibility.INELIGIBLE, Reason.RESOURCE_FAILED), Cause(Reason.RESOURCE_FAILED, "web")),
         (lambda node, now: (node.stop(now), node.resign(now)), Cause(Reason.DAEMON_STOPPED)),
+        (lambda node, now: (node.stop(now, Reason.HOST_REBOOT), node.resign(now)), Cause(Reason.HOST_REBOOT)),
         (lambda node, now: (node.stop(now), node.leadership.orphaned(now)), Cause(Reason.CRASHED)),
     ],
 )
@@ -92,6 +95,18 @@ def test_step_down_cause_is_shared_without_script_output(world, act, cause):
     leader.tick()
     world.run(1000)
     assert agreed(world) == (leader.address, cause)
+
+
+@pytest.mark.parametrize("act", [transfer, lambda node, now: (node.stop(now), node.resign(now))])
+@pytest.mark.parametrize("is_holder", [True, False])
+def test_leader_that_holds_the_restart_lock_steps_down_for_a_planned_restart(world, act, is_holder):
+    (leader,) = world.leaders()
+    holder = leader.address if is_holder else "tcp://h9:1"
+    assert world.call(leader, RequestKind.PROPOSE, encode_put(RESTART_LOCK_KEY, holder.encode())).code is None
+    leader.replica.call(world.instant, act)
+    leader.tick()
+    world.run(1000)
+    assert (agreed(world)[1].reason is Reason.PLANNED_RESTART) == is_holder
 
 
 def test_release_by_a_followers_supervisor_is_not_a_crash(world):
