@@ -144,7 +144,7 @@ class LeadClient:
                 sock.close()
                 # An inaccessible directory, such as another user's home, may not hold a socket at all.
                 if error.errno == errno.EACCES and os.path.exists(path):
-                    raise RaftctlError(f"{path}: permission denied: {WHO_MAY_LEAD}") from None
+                    raise RaftctlError(f"{path}: permission denied; {WHO_MAY_LEAD}") from None
                 problems.append(f"{path} ({str(error.strerror or error).lower()})")
                 continue
             self._sock = sock

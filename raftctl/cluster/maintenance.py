@@ -83,6 +83,10 @@ class PauseContext(NamedTuple):
     has_settled: bool
 
 
+def _has_failed_stop(record: Record) -> bool:
+    return record.stop_failures > 0 and not record.done
+
+
 class Pauses(NodeRequestHandler):
     """Handles pause and resume requests. Call only within a tick."""
 
@@ -168,6 +172,8 @@ class Pauses(NodeRequestHandler):
                 return refuse(Refusal(RefusalReason.ACTIVE_HOST_UNREACHABLE, self._core.name(elsewhere)))
             if self._may_propose(now, wanted, elsewhere, has_settled=context.has_settled):
                 self._propose(now, token, wanted)
+            elif wanted.is_on and _has_failed_stop(context.record) and not self._has_proposed(is_on=True):
+                return refuse(Refusal(RefusalReason.PAUSE_BLOCKED, self._core.name(context.record.instance)))
             return None
         if self._has_proposed(is_on=not wanted.is_on):
             return None  # an entry with the opposite effect is not applied yet

@@ -16,7 +16,9 @@ from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
+from raftctl.failover.health import backoff_ns
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
+from raftctl.failover.model import Eligibility
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.history import entries_within, was_lost
@@ -27,6 +29,7 @@ from raftctl.raft.messages import ORIGIN, Position
 from raftctl.raft.quorum import quorum_size
 from raftctl.storage.datadir_origin import move_aside_command
 from raftctl.util.addresses import Address, abbreviate, parse
+from raftctl.util.installation import daemon_command
 from raftctl.util.instants import Instant
 from raftctl.util.member_names import member_name
 from raftctl.util.quantities import MILLISECOND, SECOND, render_size
@@ -64,6 +67,11 @@ _MAY_BE_LOST = (
     ProblemCode.NO_ROUTE,
     ProblemCode.UNKNOWN_HOST,
 )
+_UNAVAILABLE = {
+    ProblemCode.CONNECTING: "not connected yet",
+    ProblemCode.PEER_SILENT: "not responding",
+    ProblemCode.DISK_HUNG: "blocked by its disk",
+}
 _WAITING_CODES = {
     WaitingFor.ADMISSION: ProblemCode.JOINING,
     WaitingFor.LOG: ProblemCode.AWAITING_LOG,
@@ -348,6 +356,7 @@ def _no_successor(cluster: ClusterFacts) -> Iterator[Problem]:
     ]
     steps = [
         *(f"raftctl undrain {row.name}" for row in unhealthy if row.report and row.report.drained),
+        *(_describe_retry(cluster, row) for row in unhealthy if _is_backing_off(row)),
         *(f"fix the problem that makes {row.name} unhealthy" for row in unhealthy if row.report),
         *(
             f"raftctl undrain {row.name}, if it is drained; otherwise run raftctl status there"
@@ -362,14 +371,31 @@ def _no_successor(cluster: ClusterFacts) -> Iterator[Problem]:
     )
 
 
+def _is_backing_off(row: MemberRow) -> bool:
+    resources = row.resources
+    return (
+        resources.eligibility is Eligibility.INELIGIBLE
+        and bool(resources.failures)
+        and not resources.stop_error
+    )
+
+
+def _describe_retry(cluster: ClusterFacts, row: MemberRow) -> str:
+    limit_s = backoff_ns(sum(failure.count_ for failure in row.resources.failures)) // SECOND
+    reload = daemon_command("reload", cluster.config.service_name)
+    return f"{row.name} is eligible again within {limit_s} s; to retry now, fix the cause and run on {row.name}: {reload}"
+
+
 def _describe_ineligible(row: MemberRow) -> str:
-    if row.problem and not row.is_leader:
-        return "unreachable"
+    if row.problem_code and not row.is_leader:
+        return _UNAVAILABLE.get(row.problem_code, "unreachable")
     if row.ineligible is IneligibleReason.WITNESS:
         return "a witness"
     if row.report is None:
         return "drained or unhealthy"
-    return "drained" if row.report.drained else "unhealthy"
+    if row.report.drained:
+        return "drained"
+    return "backing off after a failure" if _is_backing_off(row) else "unhealthy"
 
 
 def _unreachable_members(cluster: ClusterFacts, own: MemberRow) -> Iterator[Problem]:
@@ -502,13 +528,21 @@ def _unreported_stop_failure(cluster: ClusterFacts) -> Iterator[Problem]:
     if last is None or last.done or not last.stop_failures or not cluster.members:
         return
     row = next((row for row in cluster.members if row.instance == last.instance), None)
-    if row is None or row.resources.stop_error is None:
-        name = row.name if row else last.instance[:8]
+    if row is None or (row.is_down and row.report is None):
+        # Only that host knows which unit failed, but all hosts that may lead have the same ones.
+        units = ", ".join(cluster.config.services)
+        yield Problem(
+            ProblemCode.STOP_FAILED_HOST_DOWN,
+            row.name if row else last.instance[:8],
+            detail=f" ({units})" if units else "",
+            reason=Reason.STOP_FAILED,
+        )
+    elif row.resources.stop_error is None:
         yield Problem(
             ProblemCode.STOP_FAILED,
-            name,
+            row.name,
             detail="failed to stop its resources",
-            command=f"raftctl fence confirm {name}",
+            command=f"raftctl fence confirm {row.name}",
             reason=Reason.STOP_FAILED,
         )
 

@@ -79,7 +79,7 @@ _RAISE_ELECTION = (
     "times that; " + _RESTART_ALL
 )
 _SAME_RESOURCES = "use the same value on all hosts that may lead, " + _RESTART_ALL
-_NO_LEADER = "no leader: {number} of {total} voters are reachable, {limit} are needed"
+_VOTERS = "{number} of {total} voters are reachable, {limit} are needed"
 
 
 class ProblemCode(enum.Enum):
@@ -118,14 +118,15 @@ class ProblemCode(enum.Enum):
     NO_QUORUM = (
         "no_quorum",
         _CRITICAL,
-        _NO_LEADER,
-        "if the other hosts are permanently lost, see: raftctl help majority",
+        "this node cannot reach a leader or a quorum: " + _VOTERS,
+        "run raftctl status on the other hosts, which may have a leader; if they are permanently lost, see: "
+        "raftctl help majority",
     )
-    ELECTING = "electing", _PROBLEM, _NO_LEADER + "; an election is in progress", "wait a moment"
+    ELECTING = "electing", _PROBLEM, "no leader: " + _VOTERS + "; an election is in progress", "wait a moment"
     NO_VOTES = (
         "no_votes",
         _CRITICAL,
-        _NO_LEADER + ", but they do not vote for this node: they follow a "
+        "this node cannot reach a leader: " + _VOTERS + ", but they do not vote for it: they follow a "
         "leader that it cannot reach, or have a newer log",
         "run raftctl status on one of them",
     )
@@ -228,9 +229,9 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "{detail}",
         "it was admitted but stayed in its own "
-        "cluster; repeat the join on that host, or run: raftctl remove {host}",
+        "cluster; repeat the join on {host}, or run: raftctl remove {host}",
     )
-    DATA_OUTDATED = "data_outdated", _PROBLEM, "{detail}", "stop that node; " + REJOIN_HINT
+    DATA_OUTDATED = "data_outdated", _PROBLEM, "{detail}", "stop raftctl on {host}; " + REJOIN_HINT
     DATA_IN_USE = (
         "data_in_use",
         _PROBLEM,
@@ -241,7 +242,7 @@ class ProblemCode(enum.Enum):
         "data_copied",
         _PROBLEM,
         "{detail}",
-        "move the copied data aside (raftctl help aside) and start that node, which then rejoins empty",
+        "move the copied data aside (raftctl help aside) and start {host}, which then rejoins empty",
     )
     TERM_GAP = "term_gap", _PROBLEM, "{detail}", "stop the node with the higher term; " + REJOIN_HINT
     DATA_REPLACED = (
@@ -447,7 +448,8 @@ class ProblemCode(enum.Enum):
         "check_needs_leader",
         _PROBLEM,
         "the check fails on every standby",
-        'if it tests a service that runs only on the leader, use "monitor" instead of "check"',
+        "if it tests what a standby needs, such as replication, fix that (on a standby, run: raftctl hook "
+        'test check); if it tests a service that runs only on the leader, use "monitor" instead of "check"',
     )
     RESOURCE_FAILED = (
         "resource_failed",
@@ -503,6 +505,13 @@ class ProblemCode(enum.Enum):
         "{detail}; no other host will take over",
         "fix the cause (raftctl keeps retrying), or " + _CONFIRM_STOP,
     )
+    STOP_FAILED_HOST_DOWN = (
+        "stop_failed_host_down",
+        _CRITICAL,
+        "failed to stop its resources{detail} and is no longer responding; no other host will take over",
+        "start raftctl on {host}, which retries the stop; or make sure that {host} is powered off, then run: "
+        "raftctl fence confirm {host}",
+    )
     STOP_UNVERIFIABLE = (
         "stop_unverifiable",
         _CRITICAL,
@@ -531,7 +540,7 @@ class ProblemCode(enum.Enum):
         "awaiting_fence",
         _CRITICAL,
         "no resources are running: waiting for confirmation that {subject} is off{detail}",
-        "power it off, then run: raftctl fence confirm {subject}",
+        "make sure that {subject} is powered off, then run: raftctl fence confirm {subject}",
     )
     UNIT_ACTIVE_ON_STANDBY = (
         "unit_active_on_standby",
@@ -833,7 +842,7 @@ class ProblemCode(enum.Enum):
         Topic.HOOKS,
     )
     SERVICES_UNUSABLE = "services_unusable", _PROBLEM, "{detail}", "{command} check-config", Topic.HOOKS
-    SPACE_OK = "space_ok", _OK, "at least {size} free", "", Topic.SPACE
+    SPACE_OK = "space_ok", _OK, "enough free space for a snapshot and the log", "", Topic.SPACE
     SPACE_LOW = (
         "space_low",
         _PROBLEM,

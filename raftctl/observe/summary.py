@@ -7,8 +7,11 @@ from collections.abc import Sequence
 from raftctl.failover.event_names import LEADER_HOOK
 from raftctl.failover.model import State
 from raftctl.ipc import LeadState
+from raftctl.observe.problems import ProblemCode
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
 from raftctl.util.clock import readable
+
+_CUT_OFF = (ProblemCode.NO_QUORUM, ProblemCode.NO_VOTES, ProblemCode.LEADER_UNREACHABLE)
 
 
 def paused(status: StatusReply) -> str | None:
@@ -34,7 +37,9 @@ def describe_leader(status: StatusReply) -> str:
         return _describe_non_member(status.state)
     leader = find_leader(status.members)
     if leader is None:
-        return "no leader"
+        # The other hosts may have a leader.
+        is_cut_off = any(problem.code in _CUT_OFF for problem in status.problems)
+        return f"{status.name(status.state.address)} cannot reach a leader" if is_cut_off else "no leader"
     return f"{leader.name} leads" if is_promoted(leader) else f"{leader.name} is elected but not promoted"
 
 

@@ -215,7 +215,7 @@ class CommandDriver(Driver):
         peer = Peer(*permissions.peer_credentials(sock))
         known = next((client for client in self._clients if client.was_started_by(peer)), None)
         if not permissions.has_write_access(sock, peer, self._allowed):
-            self._refuse(sock, WHO_MAY_LEAD)
+            self._refuse(sock, f"permission denied; {WHO_MAY_LEAD}")
         elif known:
             known.connect(sock, peer)
         elif len(self._clients) >= ipc.LEAD_LIMIT:

@@ -376,6 +376,12 @@ class DrainHandlers:
                 why = error.refusal.describe() if isinstance(error, RequestRefused) else error.message
                 if has_successor and error.code is ErrorCode.REFUSED:
                     self._save(is_on=False)
+                    if (
+                        isinstance(error, RequestRefused)
+                        and error.refusal.reason is RefusalReason.STOP_FAILED
+                    ):
+                        # --force would not help, and the resources are already down.
+                        raise RequestRefused(error.refusal, context="not drained") from error
                     raise RequestRefused(Refusal(RefusalReason.DRAIN_FAILED, detail=why)) from error
                 problem = (
                     f"it remains the interim leader and runs no resources: {why}"
@@ -461,12 +467,14 @@ class PauseHandlers:
             leader = node.leader_address and self._status.name(node.leader_address)
             active = self._status.name(node.runs_at)
             why = (
-                "there is no leader"
+                "this node cannot reach a leader"
                 if leader is None
                 else f"{active or leader} has yet to confirm it"
                 if is_committed
                 else f"{active}, which runs the resources, must become the leader again first"
                 if not is_on and active not in ("", leader)
+                else f"the leader {leader} is not promoted yet ({node.wait.reason})"
+                if node.wait
                 else f"the leader {leader} will handle the request once its resources have started"
             )
             if error.code is ErrorCode.UNKNOWN_OUTCOME or is_committed:

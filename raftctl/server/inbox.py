@@ -248,7 +248,7 @@ class RequestRefused(CommandError):
 
 # For the failures that need no `Refusal`.
 _MESSAGES = {
-    ErrorCode.NO_LEADER: "no leader within {seconds:g} s; nothing was changed",
+    ErrorCode.NO_LEADER: "this node could not reach a leader within {seconds:g} s; nothing was changed",
     ErrorCode.UNKNOWN_OUTCOME: "the leader was lost, or did not respond within {seconds:g} s",
     ErrorCode.BUSY: "too many requests are in progress",
     ErrorCode.NOT_FOUND: "no such key",

@@ -71,6 +71,7 @@ class RefusalReason(enum.Enum):
     DRAIN_NOT_SAVED = "drain_not_saved"
     DRAIN_CANCELED = "drain_canceled"
     PAUSED = "paused"
+    PAUSE_BLOCKED = "pause_blocked"
     SUPERSEDED = "superseded"
     PAUSE_UNCONFIRMED = "pause_unconfirmed"
     ACTIVE_HOST_UNREACHABLE = "active_host_unreachable"
@@ -129,14 +130,16 @@ class _Row(NamedTuple):
 
 
 _SEE_STATUS = "for details, run: raftctl status"
-_FIND_SUCCESSOR = "raftctl status shows which hosts can lead"
+_FIND_SUCCESSOR = (
+    "a successor must be a reachable voter that is not a witness, drained or unhealthy; see raftctl status"
+)
 _FREE_SPACE = "free some disk space; raftctl status shows where"
 _RESUME = "to end the pause, run: raftctl resume"
 _FORCE_DRAIN = "to drain it anyway and stop its resources, use --force"
 
 _ROWS = {
     RefusalReason.UNKNOWN: _Row("refused by a node that runs a newer release", may_have_effect=True),
-    RefusalReason.NO_LEADER: _Row("there is no leader", code=ErrorCode.NO_LEADER),
+    RefusalReason.NO_LEADER: _Row("this node cannot reach a leader", code=ErrorCode.NO_LEADER),
     RefusalReason.BUSY: _Row("too many requests are in progress", "try again", ErrorCode.BUSY),
     RefusalReason.LEADER_TIMEOUT: _Row(
         "the leader, {subject}, did not reply in time",
@@ -194,14 +197,17 @@ _ROWS = {
     RefusalReason.SUCCESSOR_IS_WITNESS: _Row("{subject} is a witness", _FIND_SUCCESSOR, may_have_effect=True),
     RefusalReason.SUCCESSOR_STOPPING: _Row("{subject} is stopping", _FIND_SUCCESSOR, may_have_effect=True),
     RefusalReason.SUCCESSOR_BEHIND: _Row(
-        "{subject} did not catch up in time", _FIND_SUCCESSOR, ErrorCode.TIMEOUT, may_have_effect=True
+        "{subject} did not catch up in time", _SEE_STATUS, ErrorCode.TIMEOUT, may_have_effect=True
     ),
-    RefusalReason.SUCCESSOR_NOT_READY: _Row("the successor was not ready within {duration}", _FIND_SUCCESSOR),
+    RefusalReason.SUCCESSOR_NOT_READY: _Row("the successor was not ready within {duration}", _SEE_STATUS),
     RefusalReason.SUCCESSOR_NOT_ELECTED: _Row(
         "leadership was transferred to {subject}, but {detail} is the leader now", may_have_effect=True
     ),
     RefusalReason.STOP_FAILED: _Row(
-        "the leader failed to stop its resources, which blocks failover", _SEE_STATUS, may_have_effect=True
+        "the leader stopped only some of its resources, so the service may be down, and no other host will "
+        "take over",
+        "raftctl status shows what failed to stop, and the next step",
+        may_have_effect=True,
     ),
     RefusalReason.STOP_TIMEOUT: _Row(
         "the leader's resources did not stop in time, so it remains the leader",
@@ -258,6 +264,9 @@ _ROWS = {
     ),
     RefusalReason.DRAIN_CANCELED: _Row("the node was undrained in the meantime", may_have_effect=True),
     RefusalReason.PAUSED: _Row("the cluster is paused", _RESUME),
+    RefusalReason.PAUSE_BLOCKED: _Row(
+        "cannot pause: {subject} failed to stop its resources, which already blocks failover", _SEE_STATUS
+    ),
     RefusalReason.SUPERSEDED: _Row("superseded by a later {detail}", _SEE_STATUS, may_have_effect=True),
     RefusalReason.PAUSE_UNCONFIRMED: _Row(
         "the cluster is paused, but {subject}, which last ran the resources, is unreachable and has not "
@@ -269,7 +278,8 @@ _ROWS = {
         "start it; if it is definitely off, run: raftctl fence confirm {subject}",
     ),
     RefusalReason.FENCE_NOT_NEEDED: _Row(
-        "the leader is not waiting for {subject}", "raftctl status shows which host it is waiting for"
+        "the leader is not waiting for {subject}",
+        "raftctl status shows whether it is waiting for another host",
     ),
     # An earlier attempt of the same request may have appended the new level.
     RefusalReason.RELEASE_UNKNOWN: _Row(

@@ -39,6 +39,7 @@ class Node:
             view=SimpleNamespace(role=role, configuration=MEMBERS, removed=ORIGIN),
             leader_address="tcp://h1:1",
             pause=Pause(),
+            wait=None,
             runs_at="tcp://h1:1",
         )
         self.drain = DrainMarker(str(directory))

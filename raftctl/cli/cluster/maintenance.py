@@ -117,7 +117,7 @@ def resume(options: argparse.Namespace) -> int:
 
 
 def fence(options: argparse.Namespace) -> int:
-    """Prompt for confirmation, then report to the cluster that the host NAME is powered off."""
+    """Prompt for confirmation, then report to the cluster that the resources on the host NAME have stopped."""
     output.confirm(
         f"if {options.name} is still running the resources, they will run on two hosts at once",
         options.name,
@@ -126,7 +126,8 @@ def fence(options: argparse.Namespace) -> int:
     reply = client.find_any(options).call(actions.FENCED, FencedRequest(options.name), options.timeout)
     output.show(
         reply,
-        f"{options.name} is confirmed off; the next leader will start the resources",
+        f"confirmed that the resources have stopped on {options.name}; the leader will start them, and "
+        f"{options.name} may lead again if it is up",
         as_json=options.json,
     )
     return DONE

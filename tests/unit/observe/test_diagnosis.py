@@ -14,11 +14,12 @@ from raftctl.cluster.split_brain import OtherCluster
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
+from raftctl.failover.model import Eligibility
 from raftctl.kv.takeover_record import Pause
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.diagnosis import connection_code, diagnose
 from raftctl.observe.problems import ProblemCode as Code
-from raftctl.observe.report import ConfiguredResources, LeadRow, MemberRole
+from raftctl.observe.report import ConfiguredResources, FailureSummary, LeadRow, MemberRole, ResourceSummary
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import Position
 from raftctl.storage.datadir_origin import move_aside_command
@@ -380,3 +381,19 @@ def test_no_monitor_is_suggested_if_the_only_resource_is_a_vip(has_workload):
     standby = row("h1", report=report("FOLLOWER", check_state=Verdict.FAILING, **fields))
     leader = row("h2", report=report("LEADER", check_state=Verdict.PASSING, **fields))
     assert (Code.CHECK_NEEDS_LEADER in codes(standby, leader)) == has_workload
+
+
+def test_a_hung_standby_is_not_called_unreachable():
+    found = problems(
+        row("h1", is_leader=True),
+        row("h2", ineligible=UNHEALTHY),
+        row("h3", Code.PEER_SILENT, ineligible=UNHEALTHY),
+    )
+    assert found[0].code is Code.NO_STANDBY and "h3 is not responding" in found[0].problem
+
+
+def test_hosts_that_back_off_say_when_they_retry():
+    resources = ResourceSummary(eligibility=Eligibility.INELIGIBLE, failures=(FailureSummary(count_=4),))
+    leader = row("h1", is_leader=True, ineligible=UNHEALTHY, report=report()._replace(resources=resources))
+    found = problems(leader, row("h2", ineligible=WITNESS))[0]
+    assert found.code is Code.NO_ELIGIBLE_HOST and "within 8 s" in found.hint and "reload" in found.hint

@@ -199,8 +199,12 @@ def test_pause_records_the_caller_and_reports_whether_it_changed_anything(tmp_pa
 @pytest.mark.parametrize(
     "fields, why",
     [
-        ({"leader_address": None}, "there is no leader"),
+        ({"leader_address": None}, "this node cannot reach a leader"),
         ({}, "the leader h1:1 will handle the request once its resources have started"),
+        (
+            {"wait": SimpleNamespace(reason="waiting for h2")},
+            "the leader h1:1 is not promoted yet (waiting for h2)",
+        ),
         ({"pause": Pause(9, True)}, "h1:1 has yet to confirm it"),
         (
             {"pause": Pause(9, True), "runs_at": "", "leader_address": "tcp://h2:1"},
@@ -419,3 +423,10 @@ def test_p6_fence_confirmation_is_sent_to_the_leader_with_the_address(tmp_path):
     assert refused.reason("fenced", member="h2") == ("refused", "fence_not_needed")
     for member in (7, ""):
         assert node.refusal("fenced", member=member)[0] == "bad_request"
+
+
+def test_drain_after_a_failed_stop_reports_that_instead_of_suggesting_force(tmp_path):
+    node = Node(tmp_path, transfer=refuse(Refusal(RefusalReason.STOP_FAILED)))
+    error = node.request("drain")["error"]
+    assert error["reason"] == "stop_failed" and "--force" not in error["hint"]
+    assert not node.drain.is_on
