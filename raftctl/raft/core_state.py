@@ -281,6 +281,10 @@ class RaftState:
     def decide(self, cause: str, effect: str) -> None:
         self.decisions.append(Decision(cause, effect))
 
+    def trace(self, cause: str, effect: str) -> None:
+        """Like `decide`, for a step that an operator need not see."""
+        self.decisions.append(Decision(cause, effect, is_detail=True))
+
     def refuse(self, request: int, refusal: Refusal) -> None:
         self.refused.append(Rejected(request, refusal))
 

@@ -22,10 +22,10 @@ def accept_leader(
     ended = lease.why_ended(state, peer, message.incarnation, message.term)
     if ended:
         if state.throttle.is_due(now, ("ended", peer), ended):
-            state.decide(ended, "ignores append")
+            state.trace(ended, "ignores append")
         return False
     if message.term == state.term and state.role == LEADER:
-        state.decide(f"{state.name(peer)} also claims term {message.term}", "ignores append")
+        state.trace(f"{state.name(peer)} also claims term {message.term}", "ignores append")
         return False
     _follow(state, now, peer, message)
     return True
@@ -58,7 +58,7 @@ def receive_append(state: RaftState, now: Instant, peer: Instance, generation: i
         hint = _hint(state, message.previous)
         # A leader that does not receive our replies repeats the same probe with each heartbeat.
         if state.throttle.is_due(now, ("append", peer), (state.log.last, message.previous, hint)):
-            state.decide(
+            state.trace(
                 f"log {state.log.last} lacks {message.previous} from {state.name(peer)}",
                 f"rejects append, hint {hint}",
             )

@@ -209,10 +209,14 @@ Input = Union[
 
 
 class Decision(NamedTuple):
-    """A decision and its cause, logged as `cause -> effect`. Both are for display only."""
+    """A decision and its cause, for display only. `effect` continues the words "this node".
+
+    `is_detail` marks a step of the protocol that matters only for debugging.
+    """
 
     cause: str
     effect: str
+    is_detail: bool = False
 
 
 class Rejected(NamedTuple):

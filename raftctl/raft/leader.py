@@ -401,7 +401,7 @@ def _record_reply(
     if state.role != LEADER or progress is None or message.term < state.term or not message.round:
         return None
     if message.generation != state.connections.get(peer):
-        state.decide(f"ack from {state.name(peer)} on old connection {message.generation}", "ignores it")
+        state.trace(f"ack from {state.name(peer)} on old connection {message.generation}", "ignores it")
         return None
     progress.last_ack = now
     progress.has_replied = True
@@ -430,7 +430,7 @@ def _back_up(
     lost_ns = LOST_ELECTIONS * state.timing.election_max
     if progress.in_flight_bytes >= CHUNK_BYTES and now.since(progress.progressed_at) < lost_ns:
         return  # a heartbeat overtook large entries; resending them every time would never finish
-    state.decide(f"{state.name(peer)} rejected append, hint {message.hint}", f"probes at {common}")
+    state.trace(f"{state.name(peer)} rejected append, hint {message.hint}", f"probes at {common}")
     progress.rejected(common + 1)
     _send_append(state, peer, progress)
 
@@ -446,5 +446,5 @@ def advance_commit(state: RaftState) -> None:
     if index <= state.commit_index or state.log.term_at(index) != state.term:
         return
     if state.commit_index < state.term_start:
-        state.decide(f"{state.log.position(index)} on a quorum", f"commits {index}")
+        state.trace(f"{state.log.position(index)} on a quorum", f"commits {index}")
     state.commit_index = index

@@ -134,7 +134,7 @@ def receive_release(state: RaftState, now: Instant, message: Release, by: Instan
     take_release(state, now, message, by)
     cause = f"{state.name(message.instance)} released term {message.term}"
     if not was_sticky or state.leader != message.instance:
-        state.decide(cause, "takes no action")
+        state.trace(cause, "takes no action")
         return
     state.leader = None
     state.pending_ack = None

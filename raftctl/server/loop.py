@@ -362,7 +362,8 @@ class NodePorts:
 
     def publish(self, status: NodeStatus, decisions: tuple[Decision, ...]) -> None:
         for decision in decisions:
-            _log.info("term %d: %s -> %s", status.view.term, decision.cause, decision.effect)
+            level = logging.DEBUG if decision.is_detail else logging.INFO
+            _log.log(level, "term %d: %s; this node %s", status.view.term, decision.cause, decision.effect)
         now = clock.now()
         self._hang_log.update(now, is_hung=status.view.is_hung)
         state = status.state(now, self._identity.instance)

@@ -225,6 +225,6 @@ def test_p6_new_leader_waits_for_after_stop_that_starts_late(tmp_path, monkeypat
         (directory / "continue").touch()
         world.wait_running(other_than=first)
         world.assert_exclusive(2)
-        assert "its supervisor is gone -> releases term" in first.log_text()
+        assert "its supervisor is gone; this node releases term" in first.log_text()
         with open(os.path.join(first.directory, "data", "history"), encoding="utf-8") as file:
             assert "its supervisor is gone" in file.read()
