@@ -281,7 +281,8 @@ COMMANDS: dict[str, Command] = {
         CommandGroup.SETUP,
         "install.check_config:run",
         "validate a configuration file",
-        "Prints the effective value of every key, and checks that the scripts can be run.\n"
+        "Prints the keys that differ from their defaults (with --json, all keys), and checks that the "
+        "scripts can be run.\n"
         "Exit status 2: the file or one of its scripts is unusable; the first error is reported.",
         ("check-config", "check-config new.json"),
         (_argument("file", metavar="FILE", nargs="?", type=non_empty, help="same as --config FILE"), _JSON),

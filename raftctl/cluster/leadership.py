@@ -405,9 +405,9 @@ class LeaderRole:
     def decisions(self, before: Wait | None) -> list[Decision]:
         """Return log lines for a wait that began or ended since `before`, except a wait for the no-op."""
         if self.wait and self.wait.is_long and (before is None or before.reason != self.wait.reason):
-            return [Decision(self.wait.reason, "cannot be promoted yet")]
+            return [Decision(self.wait.reason, "starts no resources for now")]
         if before and before.is_long and not self.wait and self._core.role == LEADER:
             was_waiting = before.until or before.needs_proof
             why = "the previous resources stopped or timed out" if was_waiting else "no other leader exists"
-            return [Decision(why, "can now be promoted")]
+            return [Decision(why, "no longer waits")]
         return []

@@ -78,6 +78,7 @@ def build(fields: Fields, context: Context) -> NodeConfig:
         ._replace(**parsed)
         ._replace(
             cluster_nodes=cluster_nodes,
+            witness=fields.get("witness"),
             priority=priority,
             heartbeat_ns=heartbeat,
             election_min_ns=shortest,

@@ -90,6 +90,8 @@ class NodeConfig(NamedTuple):
     name: str = ""
     cluster_nodes: tuple[Address, ...] = ()
     """Sorted and unique, including this node's address; () if the file has no list."""
+    witness: Address | None = None
+    """Also in `cluster_nodes`."""
     heartbeat_ns: int = HEARTBEAT_NS
     election_min_ns: int = ELECTION_MIN_NS
     election_max_ns: int = ELECTION_MAX_NS

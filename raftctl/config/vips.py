@@ -5,6 +5,7 @@ Each is written as "10.0.0.50", "10.0.0.50/24", or `{"address": …, "dev": …,
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 from typing import Any, NamedTuple
@@ -36,6 +37,9 @@ def parse(value: Any) -> VirtualAddress:
         if name not in _KEYS:
             raise UsageError(why_unknown(name, "key", _KEYS))
     written = fields.get("address")
+    if isinstance(written, str) and (keepalived := re.fullmatch(r"(\S+)\s+dev\s+(\S+)(\s.*)?", written)):
+        ours = json.dumps({"address": keepalived[1], "dev": keepalived[2]})
+        raise UsageError(f"{excerpt(written)} is keepalived's notation; use {ours}")
     if isinstance(written, str) and "/" in written:
         if "prefix" in fields:
             raise UsageError(f'{excerpt(written)} already has a prefix length; remove "prefix"')

@@ -29,7 +29,6 @@ from raftctl.raft.messages import ORIGIN, Position
 from raftctl.raft.quorum import quorum_size
 from raftctl.storage.datadir_origin import move_aside_command
 from raftctl.util.addresses import Address, abbreviate, parse
-from raftctl.util.installation import daemon_command
 from raftctl.util.instants import Instant
 from raftctl.util.member_names import member_name
 from raftctl.util.quantities import MILLISECOND, SECOND, render_size
@@ -382,8 +381,10 @@ def _is_backing_off(row: MemberRow) -> bool:
 
 def _describe_retry(cluster: ClusterFacts, row: MemberRow) -> str:
     limit_s = backoff_ns(sum(failure.count_ for failure in row.resources.failures)) // SECOND
-    reload = daemon_command("reload", cluster.config.service_name)
-    return f"{row.name} is eligible again within {limit_s} s; to retry now, fix the cause and run on {row.name}: {reload}"
+    return (
+        f"{row.name} is eligible again within {limit_s} s; to retry now, fix the cause and run on "
+        f"{row.name}: systemctl reload {cluster.config.service_name}"
+    )
 
 
 def _describe_ineligible(row: MemberRow) -> str:

@@ -22,7 +22,7 @@ from raftctl.ipc import LeadState
 from raftctl.resources.context import NodeContext
 from raftctl.resources.process import GRACE_NS, exit_text
 from raftctl.util import linux, process_groups
-from raftctl.util.error_codes import ErrorCode
+from raftctl.util.error_codes import ERROR_CODES, ErrorCode
 from raftctl.util.errors import ProtocolError
 from raftctl.util.event_loop import READ, Timer
 from raftctl.util.process_groups import Termination
@@ -59,7 +59,9 @@ _UNKNOWN_COMMAND = "from a previous run"
 _HELLO_TIMEOUT_NS = 5_000_000_000
 # A `raftctl lead` that takes longer to offer a process is considered hung; a pause does not wait for it.
 _OFFER_TIMEOUT_NS = 2_000_000_000
-WHO_MAY_LEAD = f"{ErrorCode.NOT_ALLOWED.hint}; if the group is new, lead also needs a restart of the daemon"
+WHO_MAY_LEAD = (
+    f"{ERROR_CODES[ErrorCode.NOT_ALLOWED].hint}; if the group is new, lead also needs a restart of the daemon"
+)
 _NOT_ALLOWED = "the daemon has no permission to signal the command: run both as the same user"
 
 

@@ -16,6 +16,7 @@ from raftctl.util.instants import Instant
 CONFIG = SimpleNamespace(
     name="h1",
     service_name="raftctl",
+    services=(),
     data_dir="/data",
     path="/etc/raftctl.json",
     store_limit=1 << 20,

@@ -74,7 +74,7 @@ _ELECTED = {
     "leadCommands": [],
     "reason": "waiting for h2 to stop its resources (at most 1.8 s left)",
 }
-_LOST = ("no leader: 1 of 3 voters are reachable, 2 are needed", None)
+_LOST = ("this node cannot reach a leader or a quorum: 1 of 3 voters are reachable, 2 are needed", None)
 _REFUSED = (
     "h3: connection refused",
     "start raftctl on h3: nothing is listening on port 8089; if that host "

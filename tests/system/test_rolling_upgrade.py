@@ -66,7 +66,7 @@ def test_p3_7_rollback_is_possible_until_upgrade_is_finished(tmp_path):
             wait_for(lambda: third.request("status").get("nextFormatLevel") == 2, "the upgrade can finish")
 
             finished = third.raftctl("upgrade", "--finish", "--yes")
-            assert (finished.returncode, finished.stdout) == (DONE, b"format level 2\n"), finished
+            assert finished.returncode == DONE and b"format level 2" in finished.stdout, finished
             wait_for(
                 lambda: all(host.request("status").get("formatLevel") == 2 for host in cluster.hosts),
                 "level 2 everywhere",

@@ -117,7 +117,7 @@ def resume(options: argparse.Namespace) -> int:
 
 
 def fence(options: argparse.Namespace) -> int:
-    """Prompt for confirmation, then report to the cluster that the resources on the host NAME have stopped."""
+    """Prompt for confirmation, then tell the cluster that the resources on NAME have stopped."""
     output.confirm(
         f"if {options.name} is still running the resources, they will run on two hosts at once",
         options.name,

@@ -56,6 +56,8 @@ def run(options: argparse.Namespace) -> int:
         output.report(f"warning: {problem}")
     check_prerequisites(loaded, nodes)
     check_data_location(loaded)
+    if not options.json:
+        output.line(f"\n{loaded.path} is valid; other keys have their defaults, which --json shows")
     return DONE
 
 
@@ -229,8 +231,8 @@ def _listener_warnings(node: NodeConfig) -> list[str]:
 
 def _as_text(loaded: Config, nodes: tuple[NodeConfig, ...]) -> list[str]:
     count = len(loaded.nodes)
-    kind = f"a cluster file with {count} node{'s' if count > 1 else ''}" if loaded.is_cluster else "one node"
-    lines = [f"{loaded.path}: {kind}, service {loaded.service_name} ({loaded.description})"]
+    kind = f"a cluster file with {count} node{'s' if count > 1 else ''}, " if loaded.is_cluster else ""
+    lines = [f"{loaded.path}: {kind}service {loaded.service_name} ({loaded.description})"]
     if loaded.is_cluster:
         lines.append(f"  supervisor log  {_log(loaded.log_file, loaded.log_level)}")
     for node in nodes:
@@ -240,13 +242,20 @@ def _as_text(loaded: Config, nodes: tuple[NodeConfig, ...]) -> list[str]:
 
 
 def _rows(node: NodeConfig) -> list[tuple[str, str]]:
+    """Return the keys that differ from their defaults or have a remark, as the file would list them."""
     remarks = _remarks(node)
-    rows = [
-        (key.name, key.as_text(node) + (f" ({remarks[key.name]})" if remarks.get(key.name) else ""))
-        for key in schema.KEYS
-        if key.format and key.scope is not Scope.FILE
-    ]
-    return [*rows, ("command socket", _socket(node))]
+    defaults = NodeConfig(node.path, node.address, listen_host=node.address.host, name=node.name)
+    listed = node._replace(cluster_nodes=tuple(one for one in node.cluster_nodes if one != node.witness))
+    rows = []
+    for key in schema.KEYS:
+        remark = remarks.get(key.name)
+        if key.name == "witness" and node.witness:
+            rows.append((key.name, str(node.witness)))
+        elif key.format and key.scope is not Scope.FILE:
+            is_default = getattr(node, key.field) == getattr(defaults, key.field)
+            if remark or not is_default or key.name == "address":
+                rows.append((key.name, key.as_text(listed) + (f" ({remark})" if remark else "")))
+    return rows
 
 
 def _remarks(node: NodeConfig) -> dict[str, str]:
@@ -257,7 +266,6 @@ def _remarks(node: NodeConfig) -> dict[str, str]:
         "http": f"readable by {_who_can_reach(*node.http)}" if node.http else "",
         "clusterNodes": "" if node.cluster_nodes or node.join else "a single-node cluster until it joins one",
         "takeover delay": follower if follower_ns else "",
-        "logFile": "" if node.log_file else "logs to standard error",
         "priority": "" if node.priority else "votes and stores data, but never leads",
         "secretFile": _secrets(node),
     }

@@ -415,7 +415,11 @@ def finish_upgrade(options: argparse.Namespace) -> int:
             "after this, the cluster cannot be rolled back to the previous release", "finish", is_given=False
         )
     reply = daemon.call(actions.UPGRADE, Empty(), options.timeout)
-    output.show(reply, f"format level {reply.format_level}", as_json=options.json)
+    output.show(
+        reply,
+        f"the upgrade is finished: the cluster uses format level {reply.format_level}",
+        as_json=options.json,
+    )
     return DONE
 
 

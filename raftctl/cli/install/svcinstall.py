@@ -184,7 +184,11 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     )
     for argv in starting:
         run_systemctl(host, argv)
-    output.report("enabled and started" if options.now else "enabled")
+    output.report(
+        f"enabled and started {unit.file_name}"
+        if options.now
+        else f"enabled {unit.file_name} to start at boot"
+    )
     for step in _next_steps(options, host, loaded, unit, runs_old_unit=runs_old_unit):
         output.report(f"next, run: {step}")
     return DONE

@@ -106,6 +106,10 @@ def test_a_list_has_its_bullets():
     assert manual._render(source) == "First:\n\n- Stop h1.\n\n- Wait.\n\nThen go.\n"
 
 
+def test_uninstall_is_a_topic(capfd):
+    assert "raftctl svcuninstall" in explained(capfd, "uninstall")
+
+
 def test_command_shows_usage_and_unknown_topic_gets_a_hint(capfd):
     assert explained(capfd, "transfer").startswith("usage: raftctl transfer ")
     assert main(["help", "transfre"]) == 2

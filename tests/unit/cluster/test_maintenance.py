@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.paused_cluster import PausableCluster, pause_body
-from support.reports import LIMIT, STOPPED, report
+from support.reports import LIMIT, STOP_FAILED, STOPPED, report
 from support.three_nodes import ThreeNodes
 
 from raftctl.cluster.maintenance import encode_pause_request
@@ -295,3 +295,15 @@ def test_malformed_pause_request_is_rejected(body):
     request = NodeRequest(cluster.world.count(), RequestKind.PAUSE, body)
     with pytest.raises(ProtocolError):
         cluster.leader.replica.submit(cluster.world.instant, request)
+
+
+def test_pause_is_refused_at_once_after_a_failed_stop():
+    cluster = PausableCluster()
+    cluster.submit()
+    cluster.report(cluster.leader, STOP_FAILED, cluster.index)
+    cluster.world.run(15_000)
+    (leader,) = cluster.raft_leaders()
+    assert leader is not cluster.leader
+    token = cluster.request_pause(leader)
+    assert leader.replies[token].refusal.reason is RefusalReason.PAUSE_BLOCKED
+    assert not leader.published.pause.is_on

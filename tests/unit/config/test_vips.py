@@ -35,6 +35,11 @@ def test_vip_is_a_string_or_object_and_defaults_to_a_host_prefix(written, found)
             for written in ("vip.example.com", 167772210, "10.50")
         ),
         ("10.0.0.50/33", '"prefix": 33 is not a prefix length; use 1 to 32'),
+        (
+            "10.0.0.60/24 dev eth0",
+            """"10.0.0.60/24 dev eth0" is keepalived's notation; """
+            'use {"address": "10.0.0.60/24", "dev": "eth0"}',
+        ),
         ([], "expected 1 to 32 addresses, got 0"),
         ([f"10.0.0.{n}" for n in range(LIST_LIMIT + 1)], "expected 1 to 32 addresses, got 33"),
         (["fd00::50", "fd00:0::50"], "fd00::50 is listed twice; remove one"),

@@ -15,11 +15,20 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
 from raftctl.failover.model import Eligibility
-from raftctl.kv.takeover_record import Pause
+from raftctl.kv.takeover_record import Pause, Record
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.diagnosis import connection_code, diagnose
 from raftctl.observe.problems import ProblemCode as Code
-from raftctl.observe.report import ConfiguredResources, FailureSummary, LeadRow, MemberRole, ResourceSummary
+from raftctl.observe.report import (
+    ConfiguredResources,
+    FailureSummary,
+    LeadRow,
+    MemberRole,
+    ResourceSummary,
+    StateReply,
+    StatusReply,
+)
+from raftctl.observe.summary import describe_leader
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import Position
 from raftctl.storage.datadir_origin import move_aside_command
@@ -383,6 +392,14 @@ def test_no_monitor_is_suggested_if_the_only_resource_is_a_vip(has_workload):
     assert (Code.CHECK_NEEDS_LEADER in codes(standby, leader)) == has_workload
 
 
+def test_a_node_without_a_quorum_does_not_claim_that_there_is_no_leader():
+    members = row("h1"), row("h2", Code.PEER_TIMEOUT), row("h3", Code.PEER_TIMEOUT)
+    found = problems(*members, status=node_status(leader_address=None))
+    status = StatusReply(StateReply("CANDIDATE", address=H1), members, problems=tuple(found))
+    assert found[0].code is Code.NO_QUORUM and "no leader" not in found[0].problem
+    assert describe_leader(status) == "h1 cannot reach a leader"
+
+
 def test_a_hung_standby_is_not_called_unreachable():
     found = problems(
         row("h1", is_leader=True),
@@ -397,3 +414,10 @@ def test_hosts_that_back_off_say_when_they_retry():
     leader = row("h1", is_leader=True, ineligible=UNHEALTHY, report=report()._replace(resources=resources))
     found = problems(leader, row("h2", ineligible=WITNESS))[0]
     assert found.code is Code.NO_ELIGIBLE_HOST and "within 8 s" in found.hint and "reload" in found.hint
+
+
+def test_a_failed_stop_is_not_said_to_be_retried_while_its_host_is_down():
+    down = row("h2", Code.PEER_TIMEOUT)
+    status = node_status(leader_address=H1, last_record=Record(7, 1, down.instance, 1, 1, stop_failures=1))
+    found = codes(row("h1", is_leader=True), down, row("h3"), status=status)
+    assert Code.STOP_FAILED_HOST_DOWN in found and Code.STOP_FAILED not in found

@@ -427,6 +427,7 @@ def test_p6_fence_confirmation_is_sent_to_the_leader_with_the_address(tmp_path):
 
 def test_drain_after_a_failed_stop_reports_that_instead_of_suggesting_force(tmp_path):
     node = Node(tmp_path, transfer=refuse(Refusal(RefusalReason.STOP_FAILED)))
-    error = node.request("drain")["error"]
-    assert error["reason"] == "stop_failed" and "--force" not in error["hint"]
+    with pytest.raises(CommandError) as caught:
+        node.request("drain")
+    assert caught.value.reason == "stop_failed" and "--force" not in caught.value.hint
     assert not node.drain.is_on

@@ -17,7 +17,6 @@ from raftctl.actions import authorize
 from raftctl.cli.install import check_config
 from raftctl.client import CommandClient
 from raftctl.config.loader import load
-from raftctl.config.schema import KEYS, Scope
 from raftctl.failover.event_names import EVENTS
 from raftctl.net import sockets
 from raftctl.net.permissions import user_name
@@ -54,21 +53,26 @@ def refused(path, capfd):
     return str(found.value)
 
 
-def test_every_key_is_shown_with_its_effective_value(tmp_path, capfd):
+def test_keys_that_differ_from_their_defaults_are_shown(tmp_path, capfd):
     path = config(tmp_path, priority=0, preempt=True, http="127.0.0.1:9080")
     assert check_config.run(options(path)) == 0
     rows = dict(re.findall(r"^  (.+?)  +(.+?)(?: \(.*)?$", capfd.readouterr().out, re.MULTILINE))
-    assert set(rows) >= {key.name for key in KEYS if key.format and key.scope is not Scope.FILE}
+    assert not {"command_port", "election max", "storeLimit"} & set(rows)
     expected = {
         "address": "tcp://localhost:8089",
-        "command_port": "none",
-        "election max": "2.4 s",
-        "storeLimit": "64 MiB",
         "priority": "0",
         "preempt": "true",
         "http": "127.0.0.1:9080",
     }
     assert {name: rows[name] for name in expected} == expected
+
+
+def test_the_witness_has_its_own_row_and_the_verdict_comes_last(tmp_path, capfd):
+    path = config(tmp_path, clusterNodes=["localhost:8089", "localhost:8090"], witness="localhost:8091")
+    assert check_config.run(options(path)) == 0
+    lines = capfd.readouterr().out.splitlines()
+    assert [line.split()[0] for line in lines if ":8091" in line] == ["witness"]
+    assert "is valid" in lines[-1]
 
 
 def test_the_json_member_names_are_stable(tmp_path, capfd):
@@ -482,7 +486,7 @@ def test_p6_fence_without_enough_time_gets_a_warning(tmp_path, script, capfd):
     path = config(tmp_path, fence=str(script))
     assert check_config.run(options(path)) == 0
     printed = capfd.readouterr()
-    assert f"\n  fence           {script}: mode 0755" in printed.out
+    assert re.search(f"\n  fence +{re.escape(str(script))}: mode 0755", printed.out)
     assert "timeout 30 s, not required\n" in printed.out
     assert 'localhost: "fence" has only 1.3 s' in printed.err
     path = config(tmp_path, fence={"run": str(script), "required": True})

@@ -433,7 +433,7 @@ def test_upgrade_prompts_only_if_it_can_finish(tmp_path, capfd, next_level, conn
         },
     )
     status, printed, message = run_with_daemon(tmp_path, capfd, daemon, "upgrade", "--finish")
-    assert (status, printed) == ((2, "") if prompts else (0, "format level 2\n"))
+    assert (status, "format level 2" in printed) == ((2, False) if prompts else (0, True))
     assert ("cannot be rolled back" in message) is prompts
     assert ("upgrade" in [request["action"] for request in daemon.requests]) is not prompts
 

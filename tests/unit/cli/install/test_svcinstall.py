@@ -91,7 +91,7 @@ def test_install_writes_and_enables_the_unit(world, capsys):
     assert stderr.out == ""
     assert stderr.err == (
         f"raftctl: {world.unit}: written\n"
-        "raftctl: enabled\n"
+        "raftctl: enabled raft-daemon-1.service to start at boot\n"
         "raftctl: next, run: systemctl start raft-daemon-1.service\n"
         f"raftctl: next, run: {shlex.join(program())} -c {world.config} status\n"
     )
