@@ -20,6 +20,7 @@ from raftctl.util import codec
 from raftctl.util.error_codes import ErrorCode
 
 if TYPE_CHECKING:
+    from raftctl.config.pending import PendingChanges
     from raftctl.net.permissions import Caller
     from raftctl.observe.doctor import DoctorReply
     from raftctl.observe.report import StateReply, StatusReply
@@ -330,6 +331,9 @@ DOCTOR: ApiAction[Empty, DoctorReply] = ApiAction(
 )
 WAIT = ApiAction("wait", WaitRequest, WaitReply, Trait.PUBLIC, *_OBSERVE)
 HISTORY = ApiAction("history", HistoryRequest, HistoryReply, *_OBSERVE)
+CHANGES: ApiAction[Empty, PendingChanges] = ApiAction(
+    "changes", Empty, "raftctl.config.pending.PendingChanges", *_OBSERVE
+)
 
 GET = ApiAction("get", GetRequest, KeyValue, Trait.STORE, Trait.READ_ONLY)
 KEYS = ApiAction("keys", KeysRequest, KeysReply, Trait.STORE, Trait.READ_ONLY)
@@ -347,6 +351,7 @@ TRANSFER = ApiAction(
     "transfer", TransferRequest, LeaderReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS
 )
 RERUN = ApiAction("rerun", Empty, LeaderReply, Trait.AUDITED)
+RELOAD = ApiAction("reload", Empty, Empty, Trait.AUDITED, Trait.ALWAYS_SERVED)
 FENCED = ApiAction("fenced", FencedRequest, FencedReply, Trait.AUDITED)
 DRAIN = ApiAction("drain", DrainRequest, DrainReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS)
 UNDRAIN = ApiAction("undrain", UndrainRequest, UndrainReply, Trait.AUDITED)

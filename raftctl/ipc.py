@@ -23,6 +23,7 @@ import zlib
 from collections.abc import Sequence
 from typing import Any, Generic, NamedTuple, Optional, TypeVar, Union
 
+from raftctl.config.pending import PendingChanges
 from raftctl.failover.checks import CheckReport
 from raftctl.failover.events import FenceTarget, HookInput
 from raftctl.failover.history_entry import HistoryEvent
@@ -123,6 +124,14 @@ class LeadSocket(NamedTuple):
     """Carries a descriptor: the listening socket for `lead` commands."""
 
 
+class InspectConfig(NamedTuple):
+    """Compare the files with what is running now. The supervisor replies with `ConfigStatus`."""
+
+
+class ReloadConfig(NamedTuple):
+    """Reload, as after SIGHUP. The supervisor replies with `ReloadResult`."""
+
+
 class Pong(NamedTuple):
     """Sent from the node's event loop, and only while all its listeners accept connections."""
 
@@ -139,6 +148,8 @@ FromNode = Union[
     NodeStopping,
     LeadSocket,
     FenceTarget,
+    InspectConfig,
+    ReloadConfig,
     Pong,
 ]
 FROM_NODE: codec.Tagged[FromNode] = codec.Tagged(FromNode)
@@ -264,10 +275,22 @@ class GuardStatus(NamedTuple):
     forced: bool = False
 
 
-class ReloadStatus(NamedTuple):
-    """`is_refused`: the configuration file was invalid at the last reload."""
+class ConfigStatus(NamedTuple):
+    """How the files differed from what is running, at the monotonic time `started_ns` or later.
 
-    is_refused: bool = False
+    `error` says why they are invalid, and may quote a secret.
+    """
+
+    started_ns: int = 0
+    error: str = ""
+    changes: PendingChanges = PendingChanges()
+
+
+class ReloadResult(NamedTuple):
+    """The outcome of the reload that began at the monotonic time `started_ns`. `error` may quote a secret."""
+
+    started_ns: int = 0
+    error: str = ""
 
 
 ToNode = Union[
@@ -285,7 +308,8 @@ ToNode = Union[
     VipReport,
     MisplacedUnits,
     GuardStatus,
-    ReloadStatus,
+    ConfigStatus,
+    ReloadResult,
 ]
 TO_NODE: codec.Tagged[ToNode] = codec.Tagged(ToNode)
 
@@ -299,7 +323,8 @@ class SupervisorReports(NamedTuple):
     vip: VipReport = VipReport(0.0, "", {})
     units: MisplacedUnits = MisplacedUnits()
     guards: GuardStatus = GuardStatus()
-    reload: ReloadStatus = ReloadStatus()
+    config: ConfigStatus = ConfigStatus()
+    reload: ReloadResult = ReloadResult()
 
     def updated(self, message: ToNode) -> SupervisorReports:
         """Return a copy in which `message` replaces the report of the same type, if there is one."""

@@ -42,16 +42,18 @@ _SYNONYMS = {
     "list": "keys",
     "member": "status",
     "members": "status",
+    "reload": "apply",
     "failover": "transfer",
     "switchover": "transfer",
 }
-_SERVICE_COMMANDS = ("stop", "restart", "reload")
+_SERVICE_COMMANDS = ("stop", "restart")
 
 _DESCRIPTION = "Keep a virtual IP, systemd services and scripts on exactly one host."
 _EPILOG = """\
 examples:
   raftctl start --local 3           try a three-node cluster on this machine
   raftctl svcinstall --now          install and start the systemd service
+  raftctl apply                     apply an edited configuration to this host
   raftctl status                    show the leader and any problems
   raftctl transfer h2               move leadership and resources to h2
   raftctl lead -- ./make-report     run a command on the leader only
@@ -319,6 +321,21 @@ COMMANDS: dict[str, Command] = {
             _JSON,
             _timeout("how long to wait for a rerun (default: 60 s)", None),
         ),
+    ),
+    "apply": Command(
+        CommandGroup.SETUP,
+        "install.apply:run",
+        "apply an edited configuration to this host",
+        "Validates the file, updates the systemd unit and the drop-ins, and reloads. If a changed key needs "
+        "a restart, it restarts the service like svcrestart. Run it on each host, in any order or all at "
+        "once; it copies nothing.\n"
+        "Standard output lists what was done, and is empty if there was nothing to do. Changes to the "
+        "members, the address, dataDir, serviceName or user, and turning the secret on or off, are refused "
+        "with the name of their procedure.\n"
+        "Exit status: 0 applied or deferred, 1 an added resource failed or a step is left to you, 2 invalid "
+        "file, 4 no quorum or timed out.",
+        ("apply --dry-run", "apply"),
+        (_DRY_RUN, _timeout("how long to wait for each step", 600.0, long_timeout)),
     ),
     "svcinstall": Command(
         CommandGroup.SETUP,
@@ -928,6 +945,20 @@ COMMANDS: dict[str, Command] = {
             ),
             _argument("--lease-fd", type=int, help=argparse.SUPPRESS),
         ),
+    ),
+    "svcreload": Command(
+        CommandGroup.HIDDEN,
+        "install.svcreload:run",
+        "reload the daemon, and fail if it refuses",
+        "systemctl reload runs this.",
+        ("svcreload",),
+    ),
+    "unit-check": Command(
+        CommandGroup.HIDDEN,
+        "install.apply:check_unit",
+        "print whether apply would rewrite the systemd unit, as JSON",
+        "",
+        ("unit-check",),
     ),
     "host-check": Command(
         CommandGroup.HIDDEN,

@@ -36,6 +36,9 @@ GUIDES = {
     "maintenance": Guide(
         "rebooting a host, pausing failover, upgrading", "raftctl-operations.7", ("MAINTENANCE",)
     ),
+    "membership": Guide(
+        "adding, removing and moving hosts", "raftctl-operations.7", ("MEMBERSHIP AND ADDRESSES",)
+    ),
     "secret": Guide(
         "creating the secret, fixing a wrong key, turning on TLS",
         "raftctl-operations.7",

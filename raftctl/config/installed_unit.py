@@ -21,6 +21,15 @@ MARKER = "# written by raftctl svcinstall"
 ORIGIN = "# for "
 NODE_OF_ORIGIN = " --node "
 _USER = "User="
+# systemd applies these to a running service at daemon-reload. Other settings shape the process at its start.
+_LIVE_SETTINGS = (
+    "Description=",
+    "RequiresMountsFor=",
+    "ExecReload=",
+    "ExecStopPost=",
+    "TimeoutStartSec=",
+    "TimeoutStopSec=",
+)
 
 
 def origin_of(text: str) -> str:
@@ -57,6 +66,29 @@ def read_units(directory: str, config: str | None = None) -> dict[str, str]:
         for name, text in found.items()
         if text and config in (None, split_origin(origin_of(text))[0])
     }
+
+
+def unit_directories() -> list[str]:
+    """Return the directory of the system's units, and that of this user's units if there is one."""
+    return list(filter(None, (locate.SYSTEM_UNITS, locate.user_units(os.environ))))
+
+
+def find_unit(config: str) -> tuple[str, str]:
+    """Return the path and text of the unit for the file `config`, whatever its name; ("", "") if none."""
+    for directory in unit_directories():
+        for name, text in read_units(directory, config).items():
+            return os.path.join(directory, name), text
+    return "", ""
+
+
+def process_settings(text: str) -> list[str]:
+    """Return the lines of the unit `text` that take effect only when the service starts."""
+    return [line for line in text.split("\n") if line and not line.startswith(("#", *_LIVE_SETTINGS))]
+
+
+def raftctl_command(config: str) -> str:
+    """Return the start of a command line for the file `config`, for use in hints."""
+    return "raftctl" if config == locate.DEFAULT_CONFIG else f"raftctl -c {shlex.quote(config)}"
 
 
 def command_of(text: str, key: str) -> list[str]:

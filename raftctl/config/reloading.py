@@ -6,7 +6,8 @@ import os
 import pickle
 
 from raftctl.config.loader import load_for_running
-from raftctl.config.schema import KEYS, Applies, NodeConfig, SameOn
+from raftctl.config.pending import PROCEDURES, PendingChanges
+from raftctl.config.schema import KEYS, Applies, Config, NodeConfig, SameOn
 from raftctl.version import __version__
 
 # A pickled `NodeConfig` is read only by a program of the same release, with the same fields.
@@ -50,6 +51,25 @@ def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]
         now.remove("secretFile")
         later.append("secretFile")
     return now, later
+
+
+def find_changes(running: Config, edited: Config, before: NodeConfig, after: NodeConfig) -> PendingChanges:
+    """Return the keys that differ between two versions of a file, for a node that is in both."""
+    now, later = compare(before, after)
+    if after.join is None and "join" in later:
+        later.remove("join")  # the key has done its job
+    if (running.log_file, running.log_level) != (edited.log_file, edited.log_level):
+        now.append("logFile" if running.log_file != edited.log_file else "logLevel")
+    if running.service_name != edited.service_name:
+        later.append("serviceName")
+    if len(running.nodes) != len(edited.nodes):
+        later.append("nodes")
+    return PendingChanges(
+        reload=tuple(dict.fromkeys(now)),
+        restart=tuple(key for key in later if key not in PROCEDURES),
+        manual=tuple(key for key in later if key in PROCEDURES),
+        new_key=_toggles_authentication(before, after) or not set(after.secrets[:1]) <= set(before.secrets),
+    )
 
 
 def update(before: NodeConfig, after: NodeConfig) -> NodeConfig:

@@ -23,7 +23,6 @@ from raftctl.util.installation import run_child
 from raftctl.util.quantities import MILLISECOND, SECOND, render_age, render_duration
 from raftctl.util.secret import describe_keys
 
-SECRET_KEY = "secretFile"
 # The election timeout should be an order of magnitude longer than a round trip and a write (Raft §5.6).
 ELECTION_TO_BROADCAST = 10
 # A few leader timeouts a day are normal, because hosts get restarted.
@@ -72,8 +71,6 @@ class DoctorReport(NamedTuple):
     peers: dict[str, PeerStats]  # by address
     host: HostReport
     clock_s: Optional[float] = None
-    needs_restart: tuple[str, ...] = ()  # changed configuration keys
-    needs_reload: bool = False
     fingerprints: tuple[str, ...] = ()  # of the keys in use, starting with the one that it presents
 
 
@@ -293,29 +290,11 @@ def _keys(reports: _Reports) -> Iterator[Problem]:
 
 
 def _files(members: Sequence[MemberRow], reports: _Reports) -> list[Problem]:
-    problems = [*_unapplied_changes(reports), *_differences(members, reports)]
+    problems = list(_differences(members, reports))
     compared = tuple(name for name, report in reports.items() if report.host.settings)
     if len(compared) > 1 and not problems:
         problems.append(Problem(ProblemCode.FILES_OK, names=compared))
     return problems
-
-
-def _unapplied_changes(reports: _Reports) -> Iterator[Problem]:
-    for name, report in reports.items():
-        if any(finding.code is ProblemCode.CONFIG_INVALID for finding in report.host.findings):
-            continue  # the file must be fixed first
-        keys = tuple(f'"{key}"' for key in report.needs_restart)
-        if SECRET_KEY in report.needs_restart:
-            # The first host to restart with a secret would be refused, and block a rolling restart.
-            yield Problem(ProblemCode.SECRET_PENDING, name, names=keys)
-        elif keys:
-            # svcinstall prints the command that moves the data, and writes the user into the unit.
-            install = "raftctl svcinstall && " if {"dataDir", "user"} & set(report.needs_restart) else ""
-            yield Problem(
-                ProblemCode.RESTART_PENDING, name, names=keys, command=f"{install}raftctl svcrestart"
-            )
-        elif report.needs_reload:
-            yield Problem(ProblemCode.RELOAD_PENDING, name)
 
 
 def _differences(members: Sequence[MemberRow], reports: _Reports) -> Iterator[Problem]:

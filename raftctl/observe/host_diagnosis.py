@@ -12,6 +12,8 @@ from typing import Callable, NamedTuple
 
 from raftctl import ipc
 from raftctl.cluster.visible_state import NodeStatus
+from raftctl.config.installed_unit import raftctl_command
+from raftctl.config.pending import quote_keys
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.health import FAILURE_WINDOW_NS
@@ -217,8 +219,18 @@ def drop_in_problems(service_name: str, guards: ipc.GuardStatus) -> Iterator[Pro
 
 
 def _configuration(host: HostFacts) -> Iterator[Problem]:
-    if host.supervisor.reload.is_refused:  # the error itself may quote a secret
-        yield Problem(ProblemCode.RELOAD_FAILED, subject=host.config.path or "", command=host.reload_command)
+    command = raftctl_command(host.config.path)
+    changes = host.supervisor.config.changes
+    names = quote_keys((*changes.reload, *changes.restart))
+    if changes.unit_outdated or changes.unit_restart:
+        names += ("the systemd unit",)
+    if host.supervisor.config.error:  # the error itself may quote a secret
+        yield Problem(ProblemCode.EDIT_INVALID, subject=host.config.path, command=command)
+    elif changes.manual:
+        names = quote_keys(changes.manual)
+        yield Problem(ProblemCode.EDIT_PENDING, names=names, command=f"see: {changes.procedure}")
+    elif names:
+        yield Problem(ProblemCode.EDIT_PENDING, names=names, command=f"{command} apply")
     yield from (Problem(ProblemCode.NOT_LISTENING, detail=error) for error in host.listener_errors)
 
 

@@ -63,7 +63,7 @@ class Alerting(enum.Enum):
 
 
 _OK, _WARNING, _UNKNOWN, _PROBLEM, _CRITICAL = Severity
-_RESTART_ALL = "then run on each: raftctl svcrestart"
+_APPLY_ALL = "then run on each: raftctl apply"
 _UNLOCK = "run: raftctl del {subject}"
 _CONFIRM_STOP = "make sure that the resources have stopped, then run: {command}"
 _DMESG = "check the kernel log (dmesg)"
@@ -76,9 +76,9 @@ _KEEP_ONE = (
 _KEYS = "; keys there: {number}, here: {total}"
 _RAISE_ELECTION = (
     'set "election min" to "{limit} ms" on all hosts, and "election max", if set, to 1.2 '
-    "times that; " + _RESTART_ALL
+    "times that; " + _APPLY_ALL
 )
-_SAME_RESOURCES = "use the same value on all hosts that may lead, " + _RESTART_ALL
+_SAME_RESOURCES = "use the same value on all hosts that may lead, " + _APPLY_ALL
 _VOTERS = "{number} of {total} voters are reachable, {limit} are needed"
 
 
@@ -199,7 +199,7 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "{detail}",
         "copy one secret file to all hosts, then run on each: "
-        "systemctl reload raftctl; a host that had no secret needs a restart (raftctl help secret)",
+        "raftctl apply; a host that had no secret needs a restart (raftctl help secret)",
     )
     RELEASE_MISMATCH = (
         "release_mismatch",
@@ -391,13 +391,13 @@ class ProblemCode(enum.Enum):
         "store_nearly_full",
         _PROBLEM,
         "the store is {number}% full; writes that would exceed {size} fail",
-        'delete keys, or raise "storeLimit" on all hosts and ' + _RESTART_ALL,
+        'delete keys, or raise "storeLimit" on all hosts and ' + _APPLY_ALL,
     )
     STORE_LIMITS_DIFFER = (
         "store_limits_differ",
         _PROBLEM,
         '"storeLimit" differs between hosts: {detail}',
-        "set the same value on all hosts and " + _RESTART_ALL,
+        "set the same value on all hosts and " + _APPLY_ALL,
         Topic.CLUSTER,
         Alerting.DELAYED,
     )
@@ -558,7 +558,7 @@ class ProblemCode(enum.Enum):
         "drop_in_missing",
         _PROBLEM,
         "missing or outdated drop-in, so a standby may start: {names}",
-        "raftctl svcinstall",
+        "raftctl apply",
         Topic.CLUSTER,
         Alerting.DELAYED,
     )
@@ -566,7 +566,7 @@ class ProblemCode(enum.Enum):
         "drop_in_leftover",
         _PROBLEM,
         'leftover drop-in blocks a unit that is not in "services": {names}',
-        "raftctl svcinstall",
+        "raftctl apply",
         Topic.CLUSTER,
         Alerting.DELAYED,
     )
@@ -587,13 +587,13 @@ class ProblemCode(enum.Enum):
         "leader_lacks_resources",
         _CRITICAL,
         "no resources are running: the leader lacks the leader hook or services configured on {names}",
-        "configure them on {host}, then run: systemctl reload raftctl",
+        "configure them on {host}, then run: raftctl apply",
     )
     STANDBY_LACKS_RESOURCES = (
         "standby_lacks_resources",
         _PROBLEM,
         "may become the leader, but lacks the leader hook or services configured on {names}",
-        "configure them on {host}, then run: systemctl reload raftctl",
+        "configure them on {host}, then run: raftctl apply",
         Topic.CLUSTER,
         Alerting.DELAYED,
     )
@@ -669,12 +669,22 @@ class ProblemCode(enum.Enum):
         "has held the restart lock for at least {number} minutes, which blocks svcrestart on the other hosts",
         "once {host} is healthy again, or if it is permanently lost, " + _UNLOCK,
     )
-    RELOAD_FAILED = (
-        "reload_failed",
+    EDIT_INVALID = (
+        "edit_invalid",
         _PROBLEM,
-        "{subject} or the secret is invalid and was not reloaded; the old "
-        "configuration stays in effect, but this node would fail to restart",
-        "fix the error that raftctl check-config shows, then run: {command}",
+        "{subject} or the secret is invalid; the old configuration stays in effect, but this node would fail "
+        "to restart",
+        "fix the error that {command} check-config shows, then run: {command} apply",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
+    )
+    EDIT_PENDING = (
+        "edit_pending",
+        _PROBLEM,
+        "changes to {names} have not been applied",
+        "{command}",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     NOT_LISTENING = "not_listening", _PROBLEM, "{detail}"
 
@@ -738,7 +748,7 @@ class ProblemCode(enum.Enum):
         "versions_differ",
         _WARNING,
         "{detail}",
-        "install the same release on all hosts, " + _RESTART_ALL,
+        "install the same release on all hosts, " + _APPLY_ALL,
         Topic.VERSIONS,
     )
     UPGRADE_PENDING = (
@@ -754,44 +764,23 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "TLS with {detail}",
         "give all hosts the same secret file and "
-        "reload them, before you go on with a rotation (raftctl help rotate)",
+        "run raftctl apply on each, before you go on with a rotation (raftctl help rotate)",
         Topic.SECRET,
     )
     FILES_OK = "files_ok", _OK, "{names} agree", "", Topic.FILES
-    RESTART_PENDING = (
-        "restart_pending",
-        _WARNING,
-        "changes to {names} have not taken effect",
-        "on {host}: {command}",
-        Topic.FILES,
-    )
-    SECRET_PENDING = (
-        "secret_pending",
-        _WARNING,
-        "changes to {names} have not taken effect",
-        "restart {host}, or all hosts at once if none uses this secret yet (raftctl help secret)",
-        Topic.FILES,
-    )
-    RELOAD_PENDING = (
-        "reload_pending",
-        _WARNING,
-        "its configuration or secret changed after it was loaded",
-        "on {host}: systemctl reload raftctl",
-        Topic.FILES,
-    )
     SETTING_DIFFERS = (
         "setting_differs",
         _WARNING,
         '"{subject}" differs: {detail}',
-        "set the same value on all hosts, " + _RESTART_ALL,
+        "set the same value on all hosts, " + _APPLY_ALL,
         Topic.FILES,
     )
     SCRIPT_DIFFERS = (
         "script_differs",
         _WARNING,
         "the {subject} script or its settings differ: {detail}",
-        "compare raftctl check-config and the sha256sum of the scripts on these hosts, then run: systemctl "
-        "reload raftctl",
+        "compare raftctl check-config and the sha256sum of the scripts on these hosts, then run: "
+        "raftctl apply",
         Topic.FILES,
     )
 
@@ -851,7 +840,7 @@ class ProblemCode(enum.Enum):
         Topic.SPACE,
     )
     SPACE_UNKNOWN = "space_unknown", _UNKNOWN, "{subject}: {detail}", "{command}", Topic.SPACE
-    SERVICE_OK = "service_ok", _OK, "enabled and up to date", "", Topic.SERVICE
+    SERVICE_OK = "service_ok", _OK, "enabled", "", Topic.SERVICE
     NO_SYSTEMD = "no_systemd", _OK, "this host does not run systemd", "", Topic.SERVICE
     SERVICE_CUSTOM = "service_custom", _OK, "{subject} was not written by raftctl", "", Topic.SERVICE
     SERVICE_MISSING = (
@@ -859,13 +848,6 @@ class ProblemCode(enum.Enum):
         _WARNING,
         "no service starts this node after a reboot",
         "{command} svcinstall",
-        Topic.SERVICE,
-    )
-    SERVICE_OUTDATED = (
-        "service_outdated",
-        _WARNING,
-        "{subject} is out of date",
-        "review the change with {command} --diff, then run: {command}",
         Topic.SERVICE,
     )
     SERVICE_DISABLED = (

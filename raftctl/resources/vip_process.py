@@ -62,7 +62,7 @@ _EXIT_TIMEOUT_NS = 2_000_000_000
 # Unless it is busy, systemd kills a service's remaining processes within a few ms of the main one's death.
 KILLED_WITHIN_S = 0.1
 _REASONS = {
-    errno.EPERM: "the service lacks CAP_NET_ADMIN or CAP_NET_RAW; raftctl svcinstall grants both",
+    errno.EPERM: "the service lacks CAP_NET_ADMIN or CAP_NET_RAW; raftctl apply grants both",
     errno.EACCES: "IPv6 is disabled on its interface; see sysctl net.ipv6.conf",
 }
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, NamedTuple, Optional, TypeVar, Union
 
-from raftctl import actions
+from raftctl import actions, ipc
 from raftctl.actions import (
     MAX_WATCH_MS,
     ApiAction,
@@ -55,6 +55,7 @@ from raftctl.observe.doctor import DoctorReply, DoctorReport
 from raftctl.observe.history import History
 from raftctl.observe.report import StateReply, StatusReply
 from raftctl.server.admin import AdminHandlers, ClusterJoiner, DrainHandlers, PauseHandlers
+from raftctl.server.config_requests import ConfigHandlers
 from raftctl.server.doctor import examine_cluster
 from raftctl.server.inbox import Inbox, PendingRequests
 from raftctl.server.peer_calls import REPORT_TIMEOUT_S, STATUS, fetch_reports
@@ -130,8 +131,9 @@ class CommandHandlers:
         history: History,
         find: Callable[[bytes], tuple[bytes, int] | None],
         report: Callable[[], DoctorReport],
+        notify: Callable[[ipc.FromNode], None],
     ) -> None:
-        """`report()` builds this node's report for `doctor`."""
+        """`report()` builds this node's report for `doctor`. `notify` sends a message to the supervisor."""
         self._status = status
         self._history = history
         self._find = find
@@ -145,6 +147,7 @@ class CommandHandlers:
         admin = AdminHandlers(status, self._pending, joining)
         pausing = PauseHandlers(status, self._pending)
         draining = DrainHandlers(status, self._pending, inbox, admin.switch_over)
+        configuring = ConfigHandlers(status, notify)
         self._routes = {
             route.action.name: route
             for route in (
@@ -166,6 +169,8 @@ class CommandHandlers:
                 _route(actions.UPGRADE, admin.upgrade),
                 _route(actions.TRANSFER, admin.transfer),
                 _route(actions.RERUN, admin.rerun),
+                _route(actions.CHANGES, configuring.changes),
+                _route(actions.RELOAD, configuring.reload),
                 _route(actions.FENCED, admin.fenced),
                 _route(actions.DRAIN, draining.drain),
                 _route(actions.UNDRAIN, draining.undrain),

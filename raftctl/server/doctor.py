@@ -6,7 +6,6 @@ import threading
 import time
 from typing import Callable
 
-from raftctl.config.reloading import compare, reread
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Reason
 from raftctl.failover.history_entry import HistoryEvent
@@ -21,7 +20,7 @@ from raftctl.observe.report import StatusReply
 from raftctl.server.inbox import PendingRequests
 from raftctl.server.peer_calls import REPORT_TIMEOUT_S, fetch_reports
 from raftctl.util import codec
-from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import MILLISECOND
 from raftctl.version import __version__
 
@@ -45,7 +44,6 @@ class DoctorReporter:
         config = self.config
         syncs = self._counters.recent_syncs
         round_trips = self._dialer.round_trips()
-        reloadable, needs_restart = _changed_keys(config)
         return DoctorReport(
             version=__version__,
             clock_s=time.time(),
@@ -57,21 +55,9 @@ class DoctorReporter:
                 str(peer): PeerStats(None if state.connected_since else state.problem, round_trips.get(peer))
                 for peer, state in self._dialer.status().items()
             },
-            needs_restart=tuple(needs_restart),
             fingerprints=tuple(secret.fingerprint for secret in config.secrets),
-            needs_reload=bool(reloadable),
             host=check_host(["-c", config.path or "", "--node", str(config.address)], HOST_CHECK_S),
         )
-
-
-def _changed_keys(config: NodeConfig) -> tuple[list[str], list[str]]:
-    """Return the keys changed in the file that need a reload, and those that need a restart."""
-    try:
-        reloadable, needs_restart = compare(config, reread(config))
-    except UsageError:
-        return [], []  # `host-check` reports the error
-    # `start --join` sets a key that the file does not have.
-    return reloadable, [key for key in needs_restart if key != "join"]
 
 
 def examine_cluster(

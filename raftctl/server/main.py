@@ -372,6 +372,7 @@ class RunningNode:
             self._history,
             lambda key: self._node.requests.find(key),
             self._report.make,
+            self._notify,
         )
         self._listeners = ClientListeners(
             config,

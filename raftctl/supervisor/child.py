@@ -213,7 +213,7 @@ class NodeSupervisor:
         self._peers = PeerNotifier(self._loop, log, supervisor.changed)
         self._host = Host(context, node, self._send_notice, self._resources_stopped)
         self._reports.add(ipc.ReloadNode, self._settings)
-        self._reports.add(ipc.ReloadStatus, lambda: ipc.ReloadStatus(self._is_file_refused))
+        self._reports.add(ipc.ConfigStatus, lambda: self._config_status)
         self._backoff = Backoff()
         self._pinger = Pinger(self._loop, lambda: self._kill("it is not responding"))
         self._presence = ipc.announce_supervisor(node.data_dir)
@@ -223,7 +223,10 @@ class NodeSupervisor:
         self._loaded: ipc.NodeLoaded | None = None
         self._cluster_id = ""
         self._endpoints: tuple[ipc.PeerEndpoint, ...] = ()
-        self._stop_requested = self._was_opened = self._is_file_refused = False
+        self._stop_requested = self._was_opened = False
+        self._config_status: ipc.ConfigStatus | None = None
+        # The monotonic time of the node's latest `InspectConfig`.
+        self._asked_ns = 0
         self.phase = NodePhase.DOWN
         self.ever_ready = False
         # True once the node has been ready or is waiting for an address, so `systemctl start` can return.
@@ -276,10 +279,20 @@ class NodeSupervisor:
         self._loop.watch(self._process.socket, READ, self._read_socket)
         self._transition(NodeTrigger.SPAWN)
 
-    def report_reload(self, *, is_refused: bool) -> None:
-        """Report to the node whether the last reload was rejected, for `status`."""
-        self._is_file_refused = is_refused
-        self._reports.send(ipc.ReloadStatus)
+    def report_reload(self, result: ipc.ReloadResult) -> None:
+        """Tell the node how a reload ended, after the reports that show its effects."""
+        self._reports.flush()
+        if self._process:
+            self._send(result)
+
+    def report_config(self, status: ipc.ConfigStatus) -> None:
+        """Pass `status` on to the node, if it is news or the node is waiting for it."""
+        before = self._config_status or ipc.ConfigStatus()
+        is_awaited = before.started_ns < self._asked_ns
+        if is_awaited or status._replace(started_ns=before.started_ns) != before:
+            self._config_status = status
+            if self._process:  # even before it is ready: the edit may be what lets it listen
+                self._send(status)
 
     def stop(self) -> None:
         """Start a graceful shutdown. Idempotent."""
@@ -390,6 +403,8 @@ class NodeSupervisor:
             self._host.listen_for_commands(self._child.take_socket())
         elif isinstance(message, FenceTarget):
             self._host.fence.set_target(message)
+        elif isinstance(message, ipc.InspectConfig):
+            self._asked_ns = time.monotonic_ns()
 
     def _on_ready(self) -> None:
         # Ping even a node that is being stopped: without pings it would consider the supervisor hung.

@@ -8,6 +8,7 @@ Only one read runs at a time, even if it hangs. `main` and `child` apply the cha
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Sequence
 from typing import Callable, NamedTuple
 
@@ -57,6 +58,7 @@ class ConfigReload:
         # `_deadline` is unset while `_is_reading` if the reader thread has timed out.
         self._is_reading = self._is_queued = False
         self._deadline = Timer()
+        self.started_ns = 0  # the monotonic time at which the latest read began
 
     def start(self) -> None:
         """Start reading the file in a thread. Does not block."""
@@ -66,6 +68,7 @@ class ConfigReload:
                 self._done(None, f"{self._path}: an earlier read is still hung; will retry when it returns")
             return
         log_files = tuple(self._log_files)
+        self.started_ns = time.monotonic_ns()
         self._loop.in_thread("reload", lambda: self._read(log_files), self._on_read)
         self._is_reading = True
         self._is_queued = False

@@ -15,10 +15,14 @@ import threading
 from collections.abc import Sequence
 from typing import Callable
 
-from raftctl.config.reloading import compare, update
+from raftctl import ipc
+from raftctl.config.reloading import find_changes, update
 from raftctl.config.schema import Config, NodeConfig
+from raftctl.failover.plan import plan_changes
+from raftctl.resources.settings import controller_settings
 from raftctl.supervisor.child import NodeSupervisor, Observer, SupervisorContext
 from raftctl.supervisor.config_reload import ConfigReload, ReloadedConfig
+from raftctl.supervisor.config_watch import ConfigWatch, FilesOnDisk
 from raftctl.supervisor.script_check import ScriptCheck
 from raftctl.supervisor.systemd_notify import ServiceStatus, feed_watchdog
 from raftctl.util.errors import describe_crash, describe_limit
@@ -97,10 +101,13 @@ class Supervisor:
         self._loop = Loop()
         self._logs = logs
         self._log = logging.getLogger()
-        context = SupervisorContext(self._loop, program, observer, self._changed)
+        self._observer = observer
+        context = SupervisorContext(self._loop, program, self._observe, self._changed)
+        self._loaded = loaded
         # The nodes as the configuration file describes them; `--join` may have changed the running one.
         self._in_file = list(loaded.find(nodes))
         self._config_reload = ConfigReload(self._loop, loaded, nodes, self._reload)
+        self._config_watch = ConfigWatch(self._loop, nodes, self._report_changes)
         self._script_check = ScriptCheck()
         self._nodes = [NodeSupervisor(context, node, logging.getLogger(_logger_name(node))) for node in nodes]
         self._status = ServiceStatus(self._loop, self._nodes)
@@ -118,6 +125,7 @@ class Supervisor:
             for node in self._nodes:
                 node.start()
             self._check_scripts()
+            self._config_watch.refresh()
             feed_watchdog(self._loop, os.environ, self._nodes)
             self._loop.run(self._is_finished)
             return self._exit_status
@@ -160,28 +168,59 @@ class Supervisor:
     def _ignore(self, number: int) -> None:
         self._log.warning("ignoring %s; send SIGHUP to reload the configuration", signal.Signals(number).name)
 
+    def _observe(self, node: NodeConfig, pid: int, message: ipc.FromNode | ipc.NodeExited) -> None:
+        """Handle the requests of a node that concern the whole file."""
+        if isinstance(message, ipc.InspectConfig):
+            self._config_watch.refresh()
+        elif isinstance(message, ipc.ReloadConfig):
+            self._log.info("reloading the configuration at the request of a client")
+            self._config_reload.start()
+        self._observer(node, pid, message)
+
+    def _report_changes(self, files: FilesOnDisk, started_ns: int) -> None:
+        if files.loaded is None:
+            for node in self._nodes:
+                node.report_config(ipc.ConfigStatus(started_ns, files.error))
+            return
+        for node, before, after in zip(self._nodes, self._in_file, files.loaded.find(self._in_file)):
+            plan = plan_changes(controller_settings(before).resources, controller_settings(after).resources)
+            changes = find_changes(self._loaded, files.loaded, before, after)._replace(
+                unit_outdated=files.is_unit_outdated,
+                unit_restart=files.has_new_sandbox,
+                stops=tuple(resource.name for resource in plan.stop),
+                starts=tuple(resource.name for resource in plan.start),
+                defers=tuple(change.name for change in plan.deferred),
+            )
+            node.report_config(ipc.ConfigStatus(started_ns, "", changes))
+
     def _reload(self, reloaded: ReloadedConfig | None, problem: str) -> None:
         """Apply the reloadable keys, or log `problem` and change nothing."""
-        for node in self._nodes:
-            node.report_reload(is_refused=reloaded is None)
         if reloaded is None:
             self._log.error("reload failed, configuration unchanged: %s", problem)
-            return
+        else:
+            self._apply(reloaded)
+        for node in self._nodes:
+            node.report_reload(ipc.ReloadResult(self._config_reload.started_ns, problem))
+        self._config_watch.refresh()
+
+    def _apply(self, reloaded: ReloadedConfig) -> None:
         levels = [reloaded.loaded.log_level, *(node.log_level for node in reloaded.nodes)]
         files = [reloaded.loaded.log_file, *(node.log_file for node in reloaded.nodes)]
         for target, file, opened, level in zip(self._logs, files, reloaded.opened, levels):
             target.switch(file, opened, level)
         for position, (node, after) in enumerate(zip(self._nodes, reloaded.nodes)):
-            changed, needs_restart = compare(self._in_file[position], after)
+            changes = find_changes(self._loaded, reloaded.loaded, self._in_file[position], after)
+            needs_restart = (*changes.manual, *changes.restart)
             if needs_restart:
                 self._log.warning(
                     "%s: restart required to change %s", node.config.name, ", ".join(needs_restart)
                 )
             deferred = node.reload(update(node.config, after))
-            summary = f"changed: {', '.join(changed)}" if changed else "no change applied"
+            summary = f"changed: {', '.join(changes.reload)}" if changes.reload else "no change applied"
             self._log.info("%s: reloaded, %s", node.config.name, "; ".join(filter(None, (summary, deferred))))
         # Keep the old values of keys that need a restart, so that every reload warns about them.
         self._in_file = [update(before, after) for before, after in zip(self._in_file, reloaded.nodes)]
+        self._loaded = self._loaded._replace(log_file=files[0], log_level=levels[0])
         self._check_scripts()
 
     def _check_scripts(self) -> None:

@@ -537,6 +537,27 @@ MUTANTS = (
         ("unit storage/datadir_origin",),
     ),
     Mutant(
+        "apply_ignores_procedures",
+        "cli/install/apply.py",
+        "if node.changes.manual:",
+        "if False:",
+        ("unit cli/install/apply",),
+    ),
+    Mutant(
+        "apply_unguards_a_running_unit",
+        "cli/install/apply.py",
+        "return list(_status(node.daemon).resources.units)",
+        "return []",
+        ("unit cli/install/apply",),
+    ),
+    Mutant(
+        "restart_with_a_key_that_peers_reject",
+        "cli/install/rolling_restart.py",
+        "if changes.new_key:",
+        "if False:",
+        ("unit cli/install/rolling_restart",),
+    ),
+    Mutant(
         "two_services_share_a_data_directory",
         "cli/install/svcinstall.py",
         "        if name != unit.file_name:",
@@ -4946,8 +4967,8 @@ MUTANTS = (
     Mutant(
         "two_commands_share_the_restart_lock",
         "cli/install/rolling_restart.py",
-        "_retry(lock_host, end_s, ",
-        "if not lock_host: _retry(lock_host, end_s, ",
+        "retry(lock_host, end_s, ",
+        "if not lock_host: retry(lock_host, end_s, ",
         ("unit cli/install/rolling_restart",),
     ),
     Mutant(

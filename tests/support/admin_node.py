@@ -43,7 +43,7 @@ class Node:
             runs_at="tcp://h1:1",
         )
         self.drain = DrainMarker(str(directory))
-        self.actions = CommandHandlers(self, self, None, self, None, None)
+        self.actions = CommandHandlers(self, self, None, self, None, None, None)
 
     def post(self, item):
         if not hasattr(item, "kind"):

@@ -58,6 +58,7 @@ def test_doctor_passes_a_healthy_cluster_and_then_finds_each_fault(cluster, tmp_
     }
     second.settings["priority"] = 7
     second.write_config()
+    wait_for(lambda: "edit_pending" in first.problem_codes(), "the edit is noticed")
     (tmp_path / "hook.sh").chmod(0o644)
     (tmp_path / "hook.sh").write_text("no script")
     hanging = node_of(third.supervisor.pid)
@@ -70,7 +71,7 @@ def test_doctor_passes_a_healthy_cluster_and_then_finds_each_fault(cluster, tmp_
         third.supervisor.send_signal(signal.SIGCONT)
     assert status == 1
     assert any(str(third.port) in text for text in texts(findings, "check", "cluster", "reports"))
-    changed = texts(findings, "check", "files")[0]
+    changed = texts(findings, "code", "edit_pending")[0]
     assert str(second.port) in changed and '"priority"' in changed
     assert len(texts(findings, "code", "script_unusable")) == 2
 

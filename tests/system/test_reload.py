@@ -104,10 +104,10 @@ def test_p9_invalid_file_changes_nothing_and_logs_one_line(host, content, detail
     text = send_sighup(host)
     lines = [line for line in text.splitlines() if "reload failed" in line]
     assert len(lines) == 1 and detail in lines[0]
-    # `systemctl reload` does not show the error, and the next start would fail, so `status` must report it.
-    wait_for(lambda: "reload_failed" in host.problem_codes(), "status reports the failure")
+    # SIGHUP does not show the error, and the next start would fail, so `status` must report it.
+    wait_for(lambda: "edit_invalid" in host.problem_codes(), "status reports the failure")
     reload(host)
-    wait_for(lambda: "reload_failed" not in host.problem_codes(), "the problem is cleared")
+    wait_for(lambda: "edit_invalid" not in host.problem_codes(), "the problem is cleared")
     assert host.node_pid == pid and host.state() == "LEADER"
 
 

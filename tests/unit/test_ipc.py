@@ -97,5 +97,5 @@ def test_fields_that_an_older_release_omits_take_their_defaults():
 
 
 def test_a_report_replaces_only_the_previous_one_of_its_type():
-    reports = ipc.SupervisorReports().updated(ipc.ReloadStatus(is_refused=True)).updated(ipc.Ping())
-    assert reports == ipc.SupervisorReports(reload=ipc.ReloadStatus(is_refused=True))
+    reports = ipc.SupervisorReports().updated(ipc.ReloadResult(1, "invalid")).updated(ipc.Ping())
+    assert reports == ipc.SupervisorReports(reload=ipc.ReloadResult(1, "invalid"))

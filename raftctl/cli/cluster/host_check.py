@@ -13,8 +13,9 @@ import os
 import shlex
 
 from raftctl.cli import output
-from raftctl.cli.install import check_config, services_check, svcinstall, unit_file
+from raftctl.cli.install import check_config, services_check, svcinstall
 from raftctl.config import installed_unit
+from raftctl.config.installed_unit import raftctl_command
 from raftctl.config.loader import load_for_running, pick
 from raftctl.config.locate import DEFAULT_CONFIG, SYSTEM_UNITS, user_units
 from raftctl.config.own_address import HostNotListed
@@ -54,21 +55,19 @@ def examine(config: str | None, choice: str | None) -> HostReport:
         code = (
             ProblemCode.NO_LOCAL_ADDRESS if isinstance(error, HostNotListed) else ProblemCode.CONFIG_INVALID
         )
-        return HostReport((to_finding(Problem(code, subject=path, command=_command(path))),), __version__)
+        return HostReport(
+            (to_finding(Problem(code, subject=path, command=raftctl_command(path))),), __version__
+        )
     configuration = _orphaned_data(loaded) or _configuration(node)
     problems = [*configuration, *_scripts(node), _service(loaded, node), _space(node)]
     return HostReport(tuple(map(to_finding, problems)), __version__, shared_settings(node), _contents(node))
-
-
-def _command(path: str) -> str:
-    return "raftctl" if path == DEFAULT_CONFIG else f"raftctl -c {shlex.quote(path)}"
 
 
 def _orphaned_data(loaded: Config) -> list[Problem]:
     try:
         check_config.check_data_location(loaded)
     except UsageError:
-        return [Problem(ProblemCode.DATA_NOT_MOVED, command=_command(loaded.path))]
+        return [Problem(ProblemCode.DATA_NOT_MOVED, command=raftctl_command(loaded.path))]
     except RaftctlError as error:
         return [Problem(ProblemCode.CONFIG_WARNING, detail=str(error))]
     return []
@@ -78,7 +77,9 @@ def _configuration(node: NodeConfig) -> list[Problem]:
     if node.secret_file and not node.secrets:  # otherwise it would look like a node without a secret
         return [
             Problem(
-                ProblemCode.SECRET_UNREADABLE, subject=node.secret_file, command=_command(node.path or "")
+                ProblemCode.SECRET_UNREADABLE,
+                subject=node.secret_file,
+                command=raftctl_command(node.path or ""),
             )
         ]
     warnings = [Problem(ProblemCode.CONFIG_WARNING, detail=text) for text in check_config.all_warnings(node)]
@@ -87,7 +88,7 @@ def _configuration(node: NodeConfig) -> list[Problem]:
 
 def _scripts(node: NodeConfig) -> list[Problem]:
     scripts = check_config.examine_scripts(node)
-    command = _command(node.path or "")
+    command = raftctl_command(node.path or "")
     # If a whole command line was mistaken for a path, its arguments must not leave this host.
     problems = [
         Problem(
@@ -125,7 +126,7 @@ def _space(node: NodeConfig) -> Problem:
 
 
 def _service(loaded: Config, node: NodeConfig) -> Problem:
-    """Check that systemd starts this node at boot, with the unit that `svcinstall` would write today."""
+    """Check that systemd starts this node at boot. `status` reports a unit that is out of date."""
     if not os.path.isdir(svcinstall.BOOTED):
         return Problem(ProblemCode.NO_SYSTEMD)
     for for_user, directory in ((False, SYSTEM_UNITS), (True, user_units(os.environ))):
@@ -135,26 +136,15 @@ def _service(loaded: Config, node: NodeConfig) -> Problem:
         text = installed_unit.read_unit(path)
         if not text:
             return Problem(ProblemCode.SERVICE_CUSTOM, subject=path)
-        return _compare_unit(loaded, node, path, text, for_user=for_user)
-    return Problem(ProblemCode.SERVICE_MISSING, command=_command(loaded.path))
+        return _check_unit(loaded, node, path, text, for_user=for_user)
+    return Problem(ProblemCode.SERVICE_MISSING, command=raftctl_command(loaded.path))
 
 
-def _compare_unit(loaded: Config, node: NodeConfig, path: str, text: str, *, for_user: bool) -> Problem:
-    install = f"{_command(loaded.path)} svcinstall{' --user' if for_user else ''}"
+def _check_unit(loaded: Config, node: NodeConfig, path: str, text: str, *, for_user: bool) -> Problem:
     _, choice = installed_unit.split_origin(installed_unit.origin_of(text))
-    user = None if for_user else installed_unit.service_user(node)
-    # Reconstruct the options of the original `svcinstall` from the installed unit.
-    options = argparse.Namespace(
-        config=loaded.path,
-        node=choice and str(node.address),
-        run_as=user,
-        hardened=unit_file.is_hardened(text),
-        force=False,
-    )
+    options = argparse.Namespace(config=loaded.path, node=choice and str(node.address), force=False)
     try:
-        _, unit, present = svcinstall.prepare(options, svcinstall.this_host(for_user), for_client=True)
-        if unit.text != present:
-            return Problem(ProblemCode.SERVICE_OUTDATED, subject=path, command=install)
+        svcinstall.prepare(options, svcinstall.this_host(for_user), for_client=True)
     except NotAllowed as error:
         return Problem(ProblemCode.SERVICE_UNTRUSTED, detail=str(error))
     except RaftctlError as error:

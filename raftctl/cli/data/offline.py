@@ -89,7 +89,7 @@ def find_node(options: argparse.Namespace) -> NodeConfig:
     loaded = load_as_started(options)
     hint = unit_file.changed_port_hint(loaded)
     if hint:
-        raise UsageError(f"{loaded.path}: {hint}; then try again; {unit_file.START_EMPTY}")
+        raise UsageError(unit_file.explain_move(loaded, hint))
     return pick(loaded, options.node)
 
 

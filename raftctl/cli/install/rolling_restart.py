@@ -42,6 +42,7 @@ from raftctl.client import Daemon
 from raftctl.config.installed_unit import origin_of, read_units, split_origin
 from raftctl.config.loader import load
 from raftctl.config.own_address import HostNotListed, assume_first
+from raftctl.config.schema import Config
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.model import Eligibility, State
@@ -89,14 +90,18 @@ def restart(options: argparse.Namespace, host: svcinstall.SystemdHost | None = N
     return DONE
 
 
-def _restart(options: argparse.Namespace, host: svcinstall.SystemdHost, limit_s: float) -> None:
-    as_root = not host.for_user
-    load_file = functools.partial(load, options.config, environ=os.environ, as_root=as_root, for_client=True)
+def load_own(config: str | None, *, as_root: bool) -> Config:
+    """Load the file as this host's daemon would, if possible without DNS. Raises `UsageError`."""
+    load_file = functools.partial(load, config, environ=os.environ, as_root=as_root, for_client=True)
     try:
         # Load this host's own entry: in a file that all hosts share, a witness needs none of the scripts.
-        loaded = find_as_started(options.config, as_root=as_root, for_client=True) or load_file()
+        return find_as_started(config, as_root=as_root, for_client=True) or load_file()
     except HostNotListed:
-        loaded = load_file(bind_problem=assume_first())
+        return load_file(bind_problem=assume_first())
+
+
+def _restart(options: argparse.Namespace, host: svcinstall.SystemdHost, limit_s: float) -> None:
+    loaded = load_own(options.config, as_root=not host.for_user)
     unit_file.refuse_orphaned_data(loaded)
     try:
         check_config.check_prerequisites(loaded, loaded.nodes)
@@ -107,13 +112,7 @@ def _restart(options: argparse.Namespace, host: svcinstall.SystemdHost, limit_s:
         output.report(f"warning: {error}")
     svcinstall.sync_dropins(host, loaded)
     unit = f"{loaded.service_name}.service"
-    together: set[str] = set()
-    if options.node is None and len(loaded.nodes) > 1:
-        # The service stops all nodes of the cluster file at once, so any of them can take the lock.
-        together = {str(node.address) for node in loaded.nodes}
-        options.node = str(loaded.nodes[0].address)
-    with _locked(client.locate_daemon(options).data_dir) as lock:
-        done = _restart_under_lock(lambda: client.find(options), lock, together, unit, host, limit_s)
+    done = restart_service(host, loaded, options.node, limit_s)
     # After a change of "serviceName" the file's service keeps its old name until `svcinstall` runs.
     previous = next((name for name in read_units(host.units, loaded.path) if name != unit), "")
     rename_hint = f"; the service is still named {previous}; to rename it: raftctl svcinstall --now"
@@ -122,6 +121,22 @@ def _restart(options: argparse.Namespace, host: svcinstall.SystemdHost, limit_s:
         if done
         else f"{unit} is not running, and was not started{rename_hint if previous else ''}"
     )
+
+
+def restart_service(host: svcinstall.SystemdHost, loaded: Config, node: str | None, limit_s: float) -> bool:
+    """Restart the service that runs `loaded`, or only its `node`. Return False if it was not running.
+
+    `limit_s` applies to the wait for the lock, and to each later step. Raises `RaftctlError`.
+    """
+    together: set[str] = set()
+    if node is None and len(loaded.nodes) > 1:
+        # The service stops all nodes of the cluster file at once, so any of them can take the lock.
+        together = {str(each.address) for each in loaded.nodes}
+        node = str(loaded.nodes[0].address)
+    options = argparse.Namespace(config=loaded.path, node=node)
+    unit = f"{loaded.service_name}.service"
+    with _locked(client.locate_daemon(options).data_dir) as lock:
+        return _restart_under_lock(lambda: client.find(options), lock, together, unit, host, limit_s)
 
 
 @contextlib.contextmanager
@@ -158,7 +173,7 @@ def _restart_under_lock(
     command = shlex.join([*host.systemctl, "restart", unit])
     end_s = time.monotonic() + limit_s
     try:
-        _retry(lock_host, end_s, "another svcrestart is still running on this host")
+        retry(lock_host, end_s, "another svcrestart is still running on this host")
         # Check only now: during another command's restart the service looks stopped. An "activating" service
         # may be running the previous release, so wait for it and restart it.
         state = svcinstall.call_systemctl(host, ["is-active", unit]).stdout.strip()
@@ -167,12 +182,16 @@ def _restart_under_lock(
         if state == "failed":
             # The previous release or configuration failed to start, and this node may still hold the lock.
             svcinstall.run_systemctl(host, ["start", unit])
-        status = _retry(
+        status = retry(
             lambda: find().call(actions.STATUS, StatusRequest(), _REQUEST_TIMEOUT_S), end_s, "no reply"
         )
         too_new = format_level_problem(unit, status.format_level)
         if too_new:
             raise UsageError(f"{too_new}; nothing was restarted")
+        if any(
+            row.connected and row.address not in (status.state.address, *together) for row in status.members
+        ):
+            _refuse_new_key(find(), unit)
         # A node that is not in a cluster yet needs no lock, because no other node depends on it.
         lock = _RestartLock(find, status.state.address, _health_problem(status)) if status.members else None
         if lock:
@@ -203,6 +222,20 @@ def _restart_under_lock(
     return True
 
 
+def _refuse_new_key(daemon: Daemon, unit: str) -> None:
+    """Raise `UsageError` if the peers, which accept the node now, might reject it after a restart."""
+    try:
+        changes = daemon.call(actions.CHANGES, Empty(), _REQUEST_TIMEOUT_S)
+    except CommandError as error:
+        output.report(f"warning: cannot compare the secret with the one in use: {error.message}")
+        return
+    if changes.new_key:
+        step = f"see: {changes.procedure}" if changes.manual else "first run on each host: raftctl apply"
+        raise UsageError(
+            f"{unit} was not restarted, because the other hosts may reject its new secret; {step}"
+        )
+
+
 class _RestartLock:
     """The cluster-wide restart lock, as used by the node at address `name`.
 
@@ -223,11 +256,9 @@ class _RestartLock:
 
         Raises `NoLeader` on a timeout, in which case the lock is not held.
         """
-        _retry(self._try_acquire, end_s, f"the leader waits {_LEADER_DELAY_S:.0f} s for others to go first")
+        retry(self._try_acquire, end_s, f"the leader waits {_LEADER_DELAY_S:.0f} s for others to go first")
         try:
-            _retry(
-                lambda: _can_spare(own, self._status()), end_s, "too few of the other voters are connected"
-            )
+            retry(lambda: _can_spare(own, self._status()), end_s, "too few of the other voters are connected")
         except BaseException:  # also Ctrl-C: this host is not restarted, so it must not block others
             with contextlib.suppress(RaftctlError):
                 self._remove()
@@ -238,11 +269,11 @@ class _RestartLock:
 
         Raises `RaftctlError` if they do not start there.
         """
-        members = _retry(self._status, end_s, "no reply").members
+        members = retry(self._status, end_s, "no reply").members
         self._had_resources = any(_runs_resources(row) for row in members if row.address in own)
         if self._had_resources:
             with showing_pending_stops(self._find()):
-                _retry(lambda: self._try_move(own, end_s), end_s, "they are not running on another host")
+                retry(lambda: self._try_move(own, end_s), end_s, "they are not running on another host")
 
     def _try_move(self, own: set[str], end_s: float) -> bool:
         members = self._status().members
@@ -276,16 +307,16 @@ class _RestartLock:
         Meanwhile, an operator may have deleted the lock, and another node may have acquired it.
         """
         # Rewrite the key: once the node has applied this revision, it has all entries that it missed.
-        _retry(
+        retry(
             lambda: self._holder() != self.name or self._write(self._revision),
             end_s,
             f"{LOCK_KEY} keeps changing",
         )
-        _retry(lambda: self._state().last_applied >= self._revision, end_s, "it has not caught up")
-        _retry(lambda: _has_checked(self._status()), end_s, "its check has not run yet")
-        _retry(self._require_health, min(end_s, time.monotonic() + _HEALTH_TIMEOUT_S), "")
-        _retry(self._resources_recovered, end_s, "the resources are not running on any host")
-        _retry(lambda: self._holder() != self.name or self._remove(), end_s, f"{LOCK_KEY} still exists")
+        retry(lambda: self._state().last_applied >= self._revision, end_s, "it has not caught up")
+        retry(lambda: _has_checked(self._status()), end_s, "its check has not run yet")
+        retry(self._require_health, min(end_s, time.monotonic() + _HEALTH_TIMEOUT_S), "")
+        retry(self._resources_recovered, end_s, "the resources are not running on any host")
+        retry(lambda: self._holder() != self.name or self._remove(), end_s, f"{LOCK_KEY} still exists")
 
     def _try_acquire(self) -> bool:
         holder = self._holder()
@@ -390,7 +421,7 @@ def _can_spare(own: set[str], status: StatusReply) -> bool:
     return len(connected) >= min(status.voters_needed, len(others))
 
 
-def _retry(attempt: Callable[[], ResultT], end_s: float, otherwise: str) -> ResultT:
+def retry(attempt: Callable[[], ResultT], end_s: float, otherwise: str) -> ResultT:
     """Return the first true result of `attempt`; raise `NoLeader` with the last reason if there is none."""
     while True:
         why = otherwise

@@ -23,7 +23,7 @@ import raftctl
 from raftctl.cli import completion, output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.install import pyz, services_check, unit_file
-from raftctl.cli.install.unit_file import Unit
+from raftctl.cli.install.unit_file import Overrides, Unit
 from raftctl.config import permissions
 from raftctl.config.installed_unit import data_dirs_of, origin_of, read_units, split_origin
 from raftctl.config.loader import load, pick
@@ -31,6 +31,7 @@ from raftctl.config.locate import SYSTEM_UNITS, base_directory, config_path, use
 from raftctl.config.own_address import assume_first
 from raftctl.config.schema import Config
 from raftctl.failover.journal import peek_journal
+from raftctl.failover.model import Kind
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources import dropins, guards
 from raftctl.storage.datadir import read_journal, require_private
@@ -143,9 +144,9 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     # Even with --force, because the service would refuse to start.
     hint = unit_file.changed_port_hint(loaded)
     if hint:
-        raise NotAllowed(f"{loaded.path}: {hint}; then try again; {unit_file.START_EMPTY}")
+        raise NotAllowed(unit_file.explain_move(loaded, hint))
     path = os.path.join(host.units, unit.file_name)
-    changes = _plan_dropins(host, loaded, unit.text)
+    changes = plan_dropins(host, loaded, unit.text)
     if options.diff:
         return max(
             [
@@ -153,7 +154,7 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
                 *(_show_difference(file, _read(file), text) for file, text in changes.items()),
             ]
         )
-    for warning in (*unit.warnings, *([] if changes_nothing else _examine(loaded, host))):
+    for warning in (*unit.warnings, *([] if changes_nothing else examine(loaded, host))):
         output.report(f"warning: {warning}")
     is_update = before not in (None, unit.text)
     outcome = "updated" if is_update else "written" if before is None else "unchanged"
@@ -172,6 +173,7 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     _write(path, unit.text.encode())
     output.report(f"{path}: {outcome}")
     _change_dropins(changes)
+    _report_dropins(changes)
     if os.path.isdir(host.restart_scripts):
         _write(os.path.join(host.restart_scripts, unit.file_name), _restart_script(unit), 0o755)
     # Also for an unchanged file: an earlier attempt may have been interrupted.
@@ -207,18 +209,24 @@ def prepare(
     before = _read(os.path.join(host.units, unit.file_name))
     if not options.force:
         _refuse_foreign(host, before, unit)
-        _refuse_duplicate_or_orphan(host, unit)
+        refuse_duplicate_or_orphan(host, unit)
     return loaded, unit, before
 
 
-def _load(options: argparse.Namespace, host: SystemdHost, **overrides: Any) -> Config:
+def _load(options: argparse.Namespace, host: SystemdHost, **flags: Any) -> Config:
     """Return the configuration, with the command's options overriding its keys."""
-    loaded = load(options.config, environ=os.environ, as_root=not host.for_user, **overrides)
-    run_as = getattr(options, "run_as", None)  # only svcinstall has these two
-    loaded = loaded._replace(
-        user=loaded.user if run_as is None else run_as,
-        hardened=loaded.hardened or getattr(options, "hardened", False),
-    )
+    loaded = load(options.config, environ=os.environ, as_root=not host.for_user, **flags)
+    return _override(loaded, host, _overrides(options))
+
+
+def _overrides(options: argparse.Namespace) -> Overrides:
+    # Only svcinstall has these options.
+    return Overrides(getattr(options, "run_as", None), getattr(options, "hardened", False))
+
+
+def _override(loaded: Config, host: SystemdHost, overrides: Overrides) -> Config:
+    run_as = overrides.run_as
+    loaded = loaded._replace(user=run_as or loaded.user, hardened=loaded.hardened or overrides.hardened)
     if not host.for_user:
         return loaded
     own = user_name(os.geteuid())
@@ -234,7 +242,38 @@ def _load(options: argparse.Namespace, host: SystemdHost, **overrides: Any) -> C
 
 def _render(options: argparse.Namespace, host: SystemdHost, loaded: Config) -> Unit:
     chosen = pick(loaded, options.node) if options.node is not None else None
-    return unit_file.render(loaded, chosen if loaded.is_cluster else None, program(), for_user=host.for_user)
+    return unit_file.render(
+        loaded,
+        chosen if loaded.is_cluster else None,
+        program(),
+        for_user=host.for_user,
+        comments=_overrides(options).comments(),
+    )
+
+
+def render_again(host: SystemdHost, loaded: Config, text: str) -> tuple[Config, Unit]:
+    """Return `loaded` with the options of the installed unit `text`, and the unit that should replace it.
+
+    The unit keeps its program, even if this command is another copy. Raises `UsageError`.
+    """
+    overrides = Overrides.of_unit(text)
+    loaded = _override(loaded, host, overrides)
+    _, address = split_origin(origin_of(text))
+    unit = unit_file.render(
+        loaded,
+        pick(loaded, address) if address else None,
+        unit_file.program_of(text) or program(),
+        for_user=host.for_user,
+        comments=overrides.comments(),
+    )
+    return loaded, unit
+
+
+def replace_unit(host: SystemdHost, loaded: Config, unit: Unit) -> None:
+    """Write `unit` over the installed one, and have systemd load it. Raises `RaftctlError`."""
+    _make_directories(unit, loaded.user)
+    _write(os.path.join(host.units, unit.file_name), unit.text.encode())
+    run_systemctl(host, ["daemon-reload"])
 
 
 def _show_difference(path: str, before: str | None, text: str) -> int:
@@ -286,19 +325,35 @@ def sync_dropins(host: SystemdHost, loaded: Config) -> None:
     """Make the drop-ins of the installed service match `services`; raise `RaftctlError`."""
     text = _read(os.path.join(host.units, f"{loaded.service_name}.service")) or ""
     is_own = split_origin(origin_of(text))[0] == loaded.path
-    changes = _plan_dropins(host, loaded, text) if is_own else {}
+    changes = plan_dropins(host, loaded, text) if is_own else {}
+    update_dropins(host, changes)
+    _report_dropins(changes)
+
+
+def update_dropins(host: SystemdHost, changes: dict[str, str]) -> None:
+    """Carry out the result of `plan_dropins`, and have systemd load it. Raises `RaftctlError`."""
     if changes:
         _change_dropins(changes)
         run_systemctl(host, ["daemon-reload"])
 
 
-def _plan_dropins(host: SystemdHost, loaded: Config, unit_text: str) -> dict[str, str]:
-    """Return the changes that the service of `unit_text` needs: path → new text, or "" to remove it."""
+def plan_dropins(
+    host: SystemdHost, loaded: Config, unit_text: str, running: Sequence[str] | None = None
+) -> dict[str, str]:
+    """Return the changes that the service of `unit_text` needs: path → new text, or "" to remove it.
+
+    A unit that is no longer in `services` keeps its drop-in while it may be `running` (P6.7). By default, the
+    journal says which those are.
+    """
     installed = dropins.read_installed(host.units, loaded.service_name)
     services: Sequence[str] = ()
     if unit_file.supports_dropins(unit_text, loaded.service_name):
         _, address = split_origin(origin_of(unit_text))
-        services = (pick(loaded, address) if address else loaded.nodes[0]).services
+        node = pick(loaded, address) if address else loaded.nodes[0]
+        if running is None:
+            journal = peek_journal(read_journal(node.data_dir))
+            running = [each.name for each in journal.resources if each.kind is Kind.UNIT]
+        services = (*node.services, *(unit for unit in running if unit not in node.services))
     with _failure_as_warning():
         wanted = dropins.find_wanted(loaded.service_name, services, tuple(installed))
         return {
@@ -317,6 +372,10 @@ def _change_dropins(changes: dict[str, str]) -> None:
             _remove(path)
             if not os.listdir(os.path.dirname(path)):
                 os.rmdir(os.path.dirname(path))
+
+
+def _report_dropins(changes: dict[str, str]) -> None:
+    for path, text in changes.items():
         output.report(f"{path}: {'written' if text else 'removed'}")
 
 
@@ -329,7 +388,9 @@ def _release_units(host: SystemdHost, service_name: str) -> None:
     with _failure_as_warning():
         for warning in services_check.fstab_warnings(units):
             output.report(f"warning: {warning}")
-    _change_dropins({dropins.path_of(host.units, unit): "" for unit in units})
+    removals = {dropins.path_of(host.units, unit): "" for unit in units}
+    _change_dropins(removals)
+    _report_dropins(removals)
     if units:
         _remove(guards.flag_path(service_name))
 
@@ -363,7 +424,7 @@ def _why_foreign(before: str | None, unit: Unit) -> str:
     return f"is for {origin}, not for {unit.origin}" if origin else "exists and was not written by raftctl"
 
 
-def _refuse_duplicate_or_orphan(host: SystemdHost, unit: Unit) -> None:
+def refuse_duplicate_or_orphan(host: SystemdHost, unit: Unit) -> None:
     """Raise `NotAllowed` if this configuration has a service under another name, or data elsewhere."""
     config, _ = split_origin(unit.origin)
     systemctl = shlex.join(host.systemctl)
@@ -383,7 +444,7 @@ def _refuse_duplicate_or_orphan(host: SystemdHost, unit: Unit) -> None:
             )
 
 
-def _examine(loaded: Config, host: SystemdHost) -> list[str]:
+def examine(loaded: Config, host: SystemdHost) -> list[str]:
     """Return warnings about what the user of the service can't read or write, and about scripts and units.
 
     Raises `UsageError` if the service could not do its work, or if another user could change what root runs.

@@ -41,8 +41,9 @@ STOP_MARGIN_S = 30
 # timeouts are long.
 USUAL_STOP_S = 100
 _SECOND_NS = 1_000_000_000
-_REINSTALL = "then reinstall the service with its original options: raftctl svcinstall --now"
-START_EMPTY = "to start with no data instead, move the old directory away"
+# These comments record the options of `svcinstall` that override keys, so that `apply` can keep them.
+_HARDENED = "# option: --hardened"
+_RUN_AS = "# option: --run-as "
 
 # The restrictions that `--hardened` applies to every service.
 _ALWAYS = (
@@ -91,14 +92,38 @@ class Unit(NamedTuple):
     directories: tuple[str, ...] = ()
 
 
+class Overrides(NamedTuple):
+    """The options of `svcinstall` that take precedence over the keys "user" and "hardened"."""
+
+    run_as: str | None = None
+    hardened: bool = False
+
+    @classmethod
+    def of_unit(cls, text: str) -> Overrides:
+        """Return the options that the unit `text` was installed with."""
+        lines = text.split("\n")
+        users = [line.removeprefix(_RUN_AS) for line in lines if line.startswith(_RUN_AS)]
+        return cls(users[0] if users else None, _HARDENED in lines)
+
+    def comments(self) -> list[str]:
+        """Return the lines from which `of_unit` reads these options."""
+        lines = [_RUN_AS + _one_line("user", self.run_as)] if self.run_as else []
+        return [*lines, _HARDENED] if self.hardened else lines
+
+
 def render(
-    loaded: Config, chosen: NodeConfig | None, program: Sequence[str], *, for_user: bool = False
+    loaded: Config,
+    chosen: NodeConfig | None,
+    program: Sequence[str],
+    *,
+    for_user: bool = False,
+    comments: Sequence[str] = (),
 ) -> Unit:
     """Return the unit that starts all nodes of `loaded`, or only `chosen`.
 
     `program` is the absolute argv prefix that starts raftctl. `loaded` must have been read with
     `as_root=True` for a system unit, as the service manager reads it. `for_user`: for the user's own service
-    manager. Raises `UsageError` for text that a unit can't contain.
+    manager. `comments` follow the origin. Raises `UsageError` for text that a unit can't contain.
     """
     nodes = loaded.nodes if chosen is None else (chosen,)
     if for_user and any(node.virtual_addresses for node in nodes):
@@ -123,11 +148,12 @@ def render(
         )
     values = {
         "marker": MARKER,
-        "origin": ORIGIN + _one_line("configuration", origin),
+        "origin": "\n".join([ORIGIN + _one_line("configuration", origin), *comments]),
         "name": loaded.service_name,
         "description": _description(loaded.description),
         "paths": " ".join(_quote(path) for path in dict.fromkeys(paths) if path.startswith("/")),
         "command": command_line([*program, "-c", loaded.path, "start", *selection]),
+        "reload": command_line([*program, "-c", loaded.path, "svcreload", *selection]),
         # `after-stop` also gets the directories: the configuration may change while the service runs.
         "after_stop": command_line(
             [
@@ -173,9 +199,10 @@ def missing_program(text: str) -> str:
     )
 
 
-def is_hardened(text: str) -> bool:
-    """Return True if the unit `text` was written with --hardened."""
-    return _ALWAYS[0] in text.split("\n")
+def program_of(text: str) -> list[str]:
+    """Return the argv prefix with which the unit `text` starts raftctl; [] if it has been edited away."""
+    argv = command_of(text, "ExecStart=")
+    return argv[: argv.index("-c")] if "-c" in argv else []
 
 
 def supports_dropins(text: str, service_name: str) -> bool:
@@ -197,8 +224,15 @@ def refuse_orphaned_data(loaded: Config) -> None:
     hints = [orphaned_data_hint(text, wanted, loaded.path, stop) for stop, text in services.items()]
     hint = next(filter(None, hints), "") or changed_port_hint(loaded)
     if hint:
-        then = _REINSTALL if services else "then try again"
-        raise UsageError(f"{loaded.path}: {hint}; {then}; {START_EMPTY}")
+        raise UsageError(explain_move(loaded, hint))
+
+
+def explain_move(loaded: Config, hint: str) -> str:
+    """Return the error for data that is in the wrong place: the `hint` that moves it, and the next step."""
+    then = (
+        "reinstall with the same options: raftctl svcinstall --now" if _services(loaded.path) else "try again"
+    )
+    return f"{loaded.path}: {hint}; then {then}"
 
 
 def _services(config: str) -> dict[str, str]:

@@ -116,13 +116,7 @@ def test_election_min_must_be_ten_times_the_slowest_round_trip_and_write(trip, w
         ({"host": {"settings": {"election min": "1 s"}}}, ["setting_differs"]),
         ({"host": {"contents": {'"leader"': "other"}}}, ["script_differs"]),
         ({"host": {"contents": {'"leader"': DIGEST, '"start"': DIGEST}}}, ["script_differs"]),
-        ({"needsRestart": ["priority"], "needsReload": True}, ["restart_pending"]),
-        ({"needsRestart": ["secretFile"]}, ["secret_pending"]),
-        ({"needsReload": True}, ["reload_pending"]),
-        (
-            {"needsReload": True, "host": {"findings": [finding(ProblemCode.CONFIG_INVALID)]}},
-            ["config_invalid"],
-        ),
+        ({"host": {"findings": [finding(ProblemCode.CONFIG_INVALID)]}}, ["config_invalid"]),
         ({"host": {"version": "1.1"}}, ["upgrade_pending"]),
         ({"version": "1.1", "host": {"version": "1.1"}}, ["versions_differ"]),
     ],
@@ -149,11 +143,6 @@ def test_fingerprints_of_all_hosts_are_shown_and_compared(on_h1, on_others, code
     # A warning would leave the exit status 0, and a rotation script would go on to cut a host off.
     assert found.result.value == ("ok" if code is ProblemCode.KEYS_OK else "problem")
     assert {name: host["fingerprints"] for name, host in codec.encode(reply)["measured"].items()} == expected
-
-
-@pytest.mark.parametrize("key, needs_install", [("priority", False), ("dataDir", True), ("user", True)])
-def test_some_changes_need_svcinstall(key, needs_install):
-    assert ("svcinstall" in failed(h2=report(needsRestart=[key]))[0].hint) == needs_install
 
 
 def test_a_witness_may_have_other_scripts():

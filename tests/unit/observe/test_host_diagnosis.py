@@ -37,11 +37,13 @@ def test_a_disk_that_fails_the_probe_is_reported_once():
 
 
 def test_drop_ins_a_failed_reload_and_a_missing_listener_are_reported():
-    assert codes(ipc.GuardStatus(("a",), ("b",), True), ipc.ReloadStatus(True), listener_errors=("x",)) == [
+    assert codes(
+        ipc.GuardStatus(("a",), ("b",), True), ipc.ConfigStatus(1, "invalid"), listener_errors=("x",)
+    ) == [
         "drop_in_missing",
         "drop_in_leftover",
         "emergency_start",
-        "reload_failed",
+        "edit_invalid",
         "not_listening",
     ]
 

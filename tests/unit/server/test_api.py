@@ -38,7 +38,7 @@ class Node:
         self.response = response
         self.notes = []
         self.copy = {}
-        self.actions = CommandHandlers(self, self, None, self, self.copy.get, None)
+        self.actions = CommandHandlers(self, self, None, self, self.copy.get, None, None)
 
     def post(self, item):
         if isinstance(item, NodeCall):
@@ -256,7 +256,7 @@ def test_script_output_requires_write_permission():
             calls.append(with_output)
             return {}
 
-    handle = CommandHandlers(None, NodeStatus(), None, None, None, None).handle
+    handle = CommandHandlers(None, NodeStatus(), None, None, None, None, None).handle
     for caller in (ROOT, Caller(False, "nobody@h1", "unix")):
         for action in ("state", "status"):
             handle({"action": action}, caller)

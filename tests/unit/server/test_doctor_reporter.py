@@ -4,32 +4,11 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-import pytest
 from support.keys import KEY_A, KEY_B, write_secret
 
 from raftctl.config.loader import load
 from raftctl.observe.metrics import Counters
 from raftctl.server import doctor
-
-
-@pytest.mark.parametrize("change", ["check", "secret"])
-def test_changed_setting_needs_a_reload(tmp_path, monkeypatch, change):
-    monkeypatch.setattr(doctor, "check_host", lambda options, timeout_s: None)
-    config = tmp_path / "c.json"
-    secret = tmp_path / "secret"
-    config.write_text('{"address": "tcp://h1:8089", "dataDir": "d"}')
-    write_secret(secret, KEY_A)
-    reporter = doctor.DoctorReporter(
-        load(str(config), environ={}).nodes[0], Counters(), SimpleNamespace(round_trips=dict, status=dict)
-    )
-    assert not reporter.make().needs_reload
-    if change == "check":
-        config.write_text('{"address": "tcp://h1:8089", "dataDir": "d", "check": "ok.sh"}')
-    else:
-        write_secret(secret, KEY_B, KEY_A)
-    assert reporter.make().needs_reload
-    reporter.config = load(str(config), environ={}).nodes[0]
-    assert not reporter.make().needs_reload
 
 
 def test_report_has_the_fingerprints_of_the_keys_in_use_rather_than_of_the_file(tmp_path, monkeypatch):

@@ -213,12 +213,12 @@ def test_messages_after_a_directive_are_not_lost(monkeypatch):
         b"".join(
             map(
                 ipc.encode,
-                (ipc.Ping(), ipc.StopNode(), ipc.ReloadStatus(), ipc.ResourcesStopped(), ipc.Ping()),
+                (ipc.Ping(), ipc.StopNode(), ipc.ReloadResult(), ipc.ResourcesStopped(), ipc.Ping()),
             )
         )
     )
     assert channel.wait(20) is Directive.STOP and received == [ipc.Ping]
-    assert channel.wait(20) is Directive.EXIT and received == [ipc.Ping, ipc.ReloadStatus]
+    assert channel.wait(20) is Directive.EXIT and received == [ipc.Ping, ipc.ReloadResult]
     ours.close()
     assert channel.wait(20) is Directive.ORPHANED and received[2:] == [ipc.Ping]
 

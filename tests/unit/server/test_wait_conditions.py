@@ -211,19 +211,19 @@ def test_client_disconnect_ends_the_wait(node):
 )
 def test_p9_invalid_condition_is_rejected(node, request_object):
     with pytest.raises(CommandError) as caught:
-        handlers = CommandHandlers(None, node, None, None, None, None)
+        handlers = CommandHandlers(None, node, None, None, None, None, None)
         handlers.handle({"action": "wait", **request_object}, UNPRIVILEGED)
     assert caught.value.code == "bad_request"
 
 
 def test_wait_needs_no_permission_and_works_before_the_node_listens(node):
-    actions = CommandHandlers(None, node, None, None, None, None)
+    actions = CommandHandlers(None, node, None, None, None, None, None)
     actions.cannot_listen = "this host has no such address"
     assert actions.handle({"action": "wait", "for": "leader"}, UNPRIVILEGED)["term"] == 3
 
 
 def test_handler_detects_a_client_disconnect(node):
-    actions = CommandHandlers(None, node, None, None, None, None)
+    actions = CommandHandlers(None, node, None, None, None, None, None)
     node.change(leader=None)
     with pytest.raises(CommandError, match="heard no leader"):
         actions.handle(

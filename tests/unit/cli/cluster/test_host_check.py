@@ -44,7 +44,7 @@ def install(host, capfd, *args):
     (host.units / "raftctl.service").write_text(capfd.readouterr().out)
 
 
-def test_missing_or_outdated_unit_is_reported(host, capfd):
+def test_missing_unit_is_reported(host, capfd):
     found = host.examine()[0]["service"]
     assert found["result"] == "warning" and found["hint"] == f"raftctl -c {host.config} svcinstall"
     (host.units / "multi-user.target.wants").mkdir()
@@ -52,8 +52,6 @@ def test_missing_or_outdated_unit_is_reported(host, capfd):
     for args in ((), ("--hardened",)):
         install(host, capfd, *args)
         assert host.examine()[0]["service"]["result"] == "ok"
-    found = host.examine(**{"takeover delay": "1 h"})[0]["service"]
-    assert found["result"] == "warning" and "--diff" in found["hint"]
 
 
 def test_disabled_unit_is_reported(host, capfd):

@@ -32,6 +32,7 @@ class Store(FakeDaemon):
         self.state = state
         self.voters = voters
         self.check = None
+        self.has_new_key = False
         self.level = FORMAT_LEVEL
 
     def reply(self, request):
@@ -76,6 +77,9 @@ class Store(FakeDaemon):
 
     def report(self, address):
         return None
+
+    def on_changes(self, _):
+        return {"newKey": self.has_new_key}
 
     def on_get(self, request):
         entry = {"key": request["key"], "value": self.holder, "revision": self.revision}
@@ -134,6 +138,14 @@ def restart(tmp_path, monkeypatch):
 
 
 RESTARTED = [(["restart", "raftctl.service"], OWN)]
+
+
+def test_restart_is_refused_if_the_peers_may_reject_the_new_key(restart):
+    daemon = Store()
+    daemon.has_new_key = True
+    with pytest.raises(UsageError):
+        restart(daemon)
+    assert restart.calls == [] and daemon.holder is None
 
 
 def test_restart_holds_the_lock_until_caught_up(restart, capsys):
@@ -213,7 +225,7 @@ def test_restart_waits_for_a_held_lock(restart):
         restart(Store(SECOND), timeout=0.1)
     assert restart.calls == []
     assert str(refused.value) == (
-        f"raftctl.service was not restarted: the restart lock is held by {SECOND}, which is restarting or "
+        "raftctl.service was not restarted: the restart lock is held by h2, which is restarting or "
         "has not come back; if it is permanently lost, run: raftctl del raftctl/restart; to restart it "
         "anyway, run: systemctl restart raftctl.service"
     )

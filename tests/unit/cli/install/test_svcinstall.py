@@ -220,7 +220,7 @@ def test_new_port_is_refused_until_the_data_is_moved(world, monkeypatch, force):
     (previous / "instance").touch()
     write_origin(str(previous), Origin(world.config, "tcp://localhost:8089"))
     write_config(world.directory, {**SINGLE, "address": "tcp://localhost:8090", "dataDir": str(new)})
-    with pytest.raises(NotAllowed, match=f"stop {world.unit.name} && mv -T {previous} {new}; then try again"):
+    with pytest.raises(NotAllowed, match=f"stop {world.unit.name} && mv -T {previous} {new}; "):
         world.install(now=True, force=force)
     assert world.calls() == []
     previous.rename(new)

@@ -51,7 +51,7 @@ def test_the_unit_of_a_node(tmp_path):
         "Type": "notify",
         "NotifyAccess": "main",
         "ExecStart": f"/usr/bin/python3 /opt/raftctl.pyz -c {config} start",
-        "ExecReload": '/bin/sh -c "kill -HUP ${MAINPID}"',
+        "ExecReload": f"/usr/bin/python3 /opt/raftctl.pyz -c {config} svcreload",
         "ExecStopPost": f"-/usr/bin/python3 /opt/raftctl.pyz -c {config} after-stop "
         "--data-dir /var/lib/raftctl/8089",
         "Delegate": "",

@@ -1,0 +1,32 @@
+"""`svcreload` (a hidden command): the unit's ExecReload=. Unlike SIGHUP, it fails if the reload does."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+
+from raftctl import actions, client
+from raftctl.actions import Empty
+from raftctl.cli.data.offline import load_as_started
+from raftctl.net.protocol import CommandError
+from raftctl.util.error_codes import ErrorCode
+from raftctl.util.errors import Unreachable
+from raftctl.util.exit_status import DONE
+
+# Longer than the supervisor waits for the file, so that its own error arrives.
+RELOAD_TIMEOUT_S = 15.0
+
+
+def run(options: argparse.Namespace) -> int:
+    """Reload the daemon; raise `RaftctlError` if the configuration is invalid."""
+    try:
+        client.find_all(options)[0].call(actions.RELOAD, Empty(), RELOAD_TIMEOUT_S)
+    except (Unreachable, CommandError) as error:
+        is_answer = isinstance(error, CommandError) and error.code is not ErrorCode.UNKNOWN_ACTION
+        if is_answer or "MAINPID" not in os.environ:
+            raise
+        # The node is restarting, or runs an older release. Its supervisor can still reload.
+        load_as_started(options)
+        os.kill(int(os.environ["MAINPID"]), signal.SIGHUP)
+    return DONE

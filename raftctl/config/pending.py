@@ -1,0 +1,47 @@
+"""What it takes to apply an edited configuration. The client imports this module, so keep it light."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+# The keys that `apply` leaves alone, because they involve other hosts or the data → their procedure.
+PROCEDURES = {
+    "address": "raftctl help port",
+    "clusterNodes": "raftctl help membership",
+    "nodes": "raftctl help membership",
+    "dataDir": "raftctl help data directory",
+    "serviceName": "raftctl help service name",
+    "user": "raftctl help service user",
+    "secretFile": "raftctl help secret",
+}
+
+
+class PendingChanges(NamedTuple):
+    """How the files on disk differ from what a node is running.
+
+    `reload`, `restart` and `manual` are the changed keys, by what applies them; for `manual`, that is one of
+    `PROCEDURES`. `unit_outdated`: the systemd unit does not match the configuration. `unit_restart`: the unit
+    was rewritten, and that takes effect at a restart. `new_key`: after a restart, the node would present
+    a key that it has not loaded, or none. On the active host, a reload would stop the resources `stops`,
+    start `starts`, and leave the changes to `defers` for later.
+    """
+
+    reload: tuple[str, ...] = ()
+    restart: tuple[str, ...] = ()
+    manual: tuple[str, ...] = ()
+    unit_outdated: bool = False
+    unit_restart: bool = False
+    new_key: bool = False
+    stops: tuple[str, ...] = ()
+    starts: tuple[str, ...] = ()
+    defers: tuple[str, ...] = ()
+
+    @property
+    def procedure(self) -> str:
+        """The command that shows the procedure for `manual`. Other keys often follow from the first one."""
+        return next((topic for key, topic in PROCEDURES.items() if key in self.manual), "raftctl help config")
+
+
+def quote_keys(keys: tuple[str, ...]) -> tuple[str, ...]:
+    """Return each of `keys` once, in quotes."""
+    return tuple(f'"{key}"' for key in dict.fromkeys(keys))

@@ -1,0 +1,57 @@
+"""The requests `changes` and `reload`, which the node passes on to its supervisor.
+
+Each report of the supervisor carries the monotonic time at which it began to read the files. A report answers
+every request that was made before that time, so requests need neither IDs nor a queue.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Callable, TypeVar
+
+from raftctl import ipc
+from raftctl.actions import Empty
+from raftctl.config.pending import PendingChanges
+from raftctl.net.permissions import Caller
+from raftctl.net.protocol import CommandError
+from raftctl.server.status import Status
+from raftctl.util.error_codes import ErrorCode
+
+_POLL_S = 0.01
+_HINT = "check for a hung file system"
+_Report = TypeVar("_Report", ipc.ConfigStatus, ipc.ReloadResult)
+
+
+class ConfigHandlers:
+    """Each public method handles one action; see `_route` in server/api.py."""
+
+    def __init__(self, status: Status, notify: Callable[[ipc.FromNode], None]) -> None:
+        self._status = status
+        self._notify = notify
+
+    def changes(self, request: Empty, timeout_s: float, caller: Caller) -> PendingChanges:
+        report = self._ask(ipc.InspectConfig(), lambda: self._status.supervisor.config, timeout_s)
+        if report is None:
+            raise CommandError(ErrorCode.TIMEOUT, "the supervisor has not read the configuration", _HINT)
+        if report.error:
+            raise CommandError(ErrorCode.REFUSED, report.error)
+        return report.changes
+
+    def reload(self, request: Empty, timeout_s: float, caller: Caller) -> Empty:
+        report = self._ask(ipc.ReloadConfig(), lambda: self._status.supervisor.reload, timeout_s)
+        if report is None:
+            raise CommandError(ErrorCode.UNKNOWN_OUTCOME, "the reload has not finished", _HINT)
+        if report.error:
+            raise CommandError(ErrorCode.REFUSED, f"reload failed, configuration unchanged: {report.error}")
+        return Empty()
+
+    def _ask(self, message: ipc.FromNode, latest: Callable[[], _Report], timeout_s: float) -> _Report | None:
+        """Send `message`, and return the report that answers it; None after `timeout_s`."""
+        asked_ns = time.monotonic_ns()
+        end_s = time.monotonic() + timeout_s
+        self._notify(message)
+        while (report := latest()).started_ns < asked_ns:
+            if time.monotonic() >= end_s:
+                return None
+            time.sleep(_POLL_S)
+        return report

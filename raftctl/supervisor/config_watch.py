@@ -1,0 +1,149 @@
+"""Notices that the configuration file, the secret or the systemd unit differ from what is running.
+
+Parsed values are compared, so whitespace and comments make no difference. A thread does the reading, because
+the supervisor must not block on a disk, and it parses the files again only if their metadata has changed.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Sequence
+from typing import Callable, NamedTuple
+
+from raftctl.config import installed_unit, permissions
+from raftctl.config.loader import load_for_running
+from raftctl.config.schema import Config, NodeConfig
+from raftctl.util.errors import RaftctlError
+from raftctl.util.event_loop import Loop, Timer
+from raftctl.util.installation import run_child
+from raftctl.util.quantities import SECOND
+
+POLL_NS = 2 * SECOND
+_UNIT_CHECK_S = 8.0
+
+
+class FilesOnDisk(NamedTuple):
+    """The result of one inspection: either the configuration, or the `error` that makes it invalid.
+
+    `is_unit_outdated`: `apply` would rewrite the unit. `has_new_sandbox`: the unit has been rewritten since
+    this process started, in a way that only a restart applies.
+    """
+
+    loaded: Config | None = None
+    error: str = ""
+    is_unit_outdated: bool = False
+    has_new_sandbox: bool = False
+
+
+class ConfigWatch:
+    """Inspects the files periodically and on request, one inspection at a time. Runs on the event loop.
+
+    `done(files, started_ns)` is called after each one, with the monotonic time at which it began.
+    """
+
+    def __init__(
+        self, loop: Loop, nodes: Sequence[NodeConfig], done: Callable[[FilesOnDisk, int], None]
+    ) -> None:
+        self._loop = loop
+        self._done = done
+        self._inspector = _Inspector(nodes)
+        self._timer = Timer()
+        self._is_inspecting = False
+        self._is_requested = False
+
+    def refresh(self) -> None:
+        """Read the files as soon as possible, even if they look unchanged. Does not block."""
+        self._is_requested = True
+        if not self._is_inspecting:
+            self._start()
+
+    def _start(self) -> None:
+        is_forced = self._is_requested
+        started_ns = time.monotonic_ns()
+        self._timer.cancel()
+        self._is_requested = False
+        self._is_inspecting = True
+        self._loop.in_thread(
+            "configuration",
+            lambda: self._inspector.inspect(is_forced=is_forced),
+            lambda files: self._finish(files, started_ns),
+        )
+
+    def _finish(self, files: FilesOnDisk, started_ns: int) -> None:
+        self._is_inspecting = False
+        self._done(files, started_ns)
+        if self._is_requested:
+            self._start()
+        else:
+            self._timer = self._loop.after(POLL_NS, self._start)
+
+
+class _Inspector:
+    """The part that blocks. One thread at a time uses it."""
+
+    def __init__(self, nodes: Sequence[NodeConfig]) -> None:
+        self._nodes = tuple(nodes)
+        self._path = nodes[0].path
+        self._unit_name = f"{nodes[0].service_name}.service"
+        self._found = FilesOnDisk()
+        self._versions: list[object] = []
+        self._sandbox_at_start: list[str] | None = None
+        # The configuration and the unit that `_is_outdated` last compared, and its result.
+        self._compared: tuple[Config, str] | None = None
+        self._was_outdated = False
+
+    def inspect(self, *, is_forced: bool) -> FilesOnDisk:
+        versions = list(map(_version, self._watched_paths()))
+        # An error may have its cause in any other file, such as the permissions of a directory.
+        if is_forced or self._found.error or versions != self._versions:
+            self._versions = versions
+            self._found = self._read()
+        return self._found
+
+    def _watched_paths(self) -> list[str]:
+        nodes = self._found.loaded.nodes if self._found.loaded else self._nodes
+        default_secret = os.path.join(os.path.dirname(self._path), "secret")
+        return [
+            self._path,
+            *(node.secret_file or default_secret for node in nodes),
+            *(os.path.join(directory, self._unit_name) for directory in installed_unit.unit_directories()),
+        ]
+
+    def _read(self) -> FilesOnDisk:
+        _, unit = installed_unit.find_unit(self._path)
+        sandbox = installed_unit.process_settings(unit)
+        if self._sandbox_at_start is None:
+            self._sandbox_at_start = sandbox
+        try:
+            hosts = [node.address.host for node in self._nodes]
+            loaded = load_for_running(hosts, self._path, environ=os.environ)
+            permissions.require_trusted(loaded)
+            loaded.find(self._nodes)
+        except RaftctlError as error:
+            return FilesOnDisk(error=str(error))
+        if not (unit and self._sandbox_at_start):
+            return FilesOnDisk(loaded)  # no unit of ours has started this process
+        return FilesOnDisk(loaded, "", self._is_outdated(loaded, unit), sandbox != self._sandbox_at_start)
+
+    def _is_outdated(self, loaded: Config, unit: str) -> bool:
+        """Ask the installed program, which may be a newer release with a different template."""
+        if self._compared != (loaded, unit):
+            try:
+                reply = run_child(["-c", self._path, "unit-check"], _UNIT_CHECK_S)
+            except (RaftctlError, OSError) as error:
+                logging.getLogger().warning("cannot check whether the systemd unit is up to date: %s", error)
+                return False
+            self._compared = loaded, unit
+            self._was_outdated = reply.get("isOutdated") is True
+        return self._was_outdated
+
+
+def _version(path: str) -> object:
+    """Return a value that changes whenever the file does."""
+    try:
+        found = os.stat(path)
+    except OSError as error:
+        return error.errno
+    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns

@@ -1,0 +1,87 @@
+"""`apply`, `svcreload` and the warning about unapplied edits, on real daemons without systemd."""
+
+from __future__ import annotations
+
+import json
+import pathlib
+
+import pytest
+from support.cluster import Cluster, wait_for
+from support.keys import KEY_A, KEY_B, write_secret
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("apply"), 2) as made:
+        for host in made.hosts:
+            write_secret(pathlib.Path(host.directory, "secret"), KEY_A)
+        made.start().leader()
+        yield made
+
+
+@pytest.fixture
+def host(cluster):
+    """The first host. Its files are restored and applied after each test."""
+    host = cluster.hosts[0]
+    settings = dict(host.settings)
+    yield host
+    host.settings = settings
+    host.write_config()
+    write_secret(pathlib.Path(host.directory, "secret"), KEY_A)
+    assert host.raftctl("apply").returncode == 0
+    assert host.problem_codes() == []
+
+
+def edit(host, **settings):
+    host.settings.update(settings)
+    host.write_config()
+
+
+def test_an_edit_is_a_problem_on_every_host_until_it_is_applied(cluster, host):
+    other = cluster.hosts[1]
+    edit(host, logLevel="debug")
+    wait_for(lambda: other.problem_codes() == ["edit_pending"], "the other host warns")
+    assert host.raftctl("apply", "--dry-run").stdout
+    assert host.request("changes")["reload"] == ["logLevel"]
+    applied = host.raftctl("apply")
+    assert applied.returncode == 0 and applied.stdout
+    assert other.problem_codes() == []
+
+
+def test_whitespace_and_comments_are_not_a_change(host):
+    pathlib.Path(host.config).write_text("// a comment\n" + json.dumps(host.settings, indent=4))
+    applied = host.raftctl("apply")
+    assert (applied.returncode, applied.stdout) == (0, b"")
+
+
+def test_a_changed_secret_is_noticed_and_applied(host):
+    write_secret(pathlib.Path(host.directory, "secret"), KEY_A, KEY_B)
+    wait_for(lambda: host.problem_codes() == ["edit_pending"], "status warns")
+    assert not host.request("changes")["newKey"]
+    write_secret(pathlib.Path(host.directory, "secret"), KEY_B, KEY_A)
+    assert host.request("changes")["newKey"]
+    write_secret(pathlib.Path(host.directory, "secret"), KEY_A, KEY_B)
+    assert host.raftctl("apply").returncode == 0
+    assert host.problem_codes() == []
+
+
+def test_p9_an_invalid_file_fails_both_apply_and_a_reload(host):
+    edit(host, priority=-1)
+    assert host.raftctl("apply").returncode == 2
+    assert host.raftctl("svcreload").returncode == 1
+    wait_for(lambda: host.problem_codes() == ["edit_invalid"], "status warns")
+
+
+def test_a_restart_without_a_service_is_left_to_the_operator(host):
+    edit(host, preempt=True, logLevel="debug")
+    assert host.raftctl("apply").returncode == 1
+    changes = host.request("changes")
+    assert (changes["reload"], changes["restart"]) == ([], ["preempt"])
+    assert host.problem_codes() == ["edit_pending"]
+
+
+def test_a_change_of_the_members_applies_nothing(host):
+    edit(host, clusterNodes=[*host.settings["clusterNodes"], "tcp://127.0.0.1:1"], logLevel="debug")
+    assert host.raftctl("apply").returncode == 2
+    changes = host.request("changes")
+    assert (changes["reload"], changes["manual"]) == (["logLevel"], ["clusterNodes"])

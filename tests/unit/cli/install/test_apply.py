@@ -1,0 +1,155 @@
+"""`apply` on a host with an installed service, against a fake systemd and a fake daemon."""
+
+import json
+import os
+
+import pytest
+from support.config_files import SINGLE, write_config
+from support.install_host import World
+
+from raftctl import actions, client
+from raftctl.actions import Empty
+from raftctl.cli.install import apply, rolling_restart, services_check, svcinstall
+from raftctl.config import locate
+from raftctl.config.pending import PendingChanges
+from raftctl.failover.model import ChangeAction, ChangeState, State
+from raftctl.failover.units import UnitStatus
+from raftctl.observe.report import ChangeSummary, MemberRow, ResourceSummary, StateReply, StatusReply
+from raftctl.resources import dropins
+from raftctl.util.errors import NoLeader, RaftctlError, UsageError
+
+
+class Machine(World):
+    """A host and its daemon, which has the `resources` before a reload and `reloaded` after it."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.is_running = True
+        self.changes = PendingChanges()
+        self.resources = ResourceSummary(State.RUNNING)
+        self.reloaded = self.resources
+        self.voters_reachable = 1
+        self.guarded_at_reload = None
+        self.restarts = 0
+
+    def configure(self, **keys):
+        write_config(self.directory, {**SINGLE, "dataDir": "data", **keys})
+
+    def guarded(self):
+        return list(dropins.read_installed(str(self.units), SINGLE["serviceName"]))
+
+    def call(self, action, request, timeout_s):
+        if action is actions.CHANGES:
+            return self.changes
+        if action is actions.RELOAD:
+            self.guarded_at_reload = self.guarded()
+            self.resources = self.reloaded
+            return Empty()
+        return StatusReply(
+            StateReply("LEADER"),
+            (MemberRow(SINGLE["address"]),),
+            voters_reachable=self.voters_reachable,
+            voters_needed=1,
+            resources=self.resources,
+        )
+
+    def restart(self, *args):
+        self.restarts += 1
+        return True
+
+    def apply(self, **options):
+        return apply.run(self.options(**{"timeout": 60.0, **options}))
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    made = Machine(tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(made.units))
+    monkeypatch.setattr(svcinstall, "this_host", lambda for_user: made.host)
+    monkeypatch.setattr(client, "find_all", lambda options: [made] if made.is_running else [])
+    monkeypatch.setattr(rolling_restart, "restart_service", made.restart)
+    for module in (dropins, services_check):
+        monkeypatch.setattr(module, "query", lambda units: dict.fromkeys(units, UnitStatus(load="loaded")))
+    made.configure(services=["a"])
+    made.install()
+    made.calls()
+    return made
+
+
+def test_with_nothing_pending_nothing_happens(machine, capfd):
+    assert machine.apply() == 0
+    assert capfd.readouterr().out == ""
+    assert (machine.calls(), machine.guarded_at_reload, machine.restarts) == ([], None, 0)
+
+
+@pytest.mark.parametrize("still_running", [(), ("a.service",)])
+def test_p6_a_unit_is_guarded_from_before_the_reload_until_it_has_stopped(machine, still_running):
+    machine.configure(services=["b"])
+    machine.changes = PendingChanges(reload=("services",))
+    machine.reloaded = ResourceSummary(State.RUNNING, units=(*still_running, "b.service"))
+    assert machine.apply() == 0
+    assert machine.guarded_at_reload == ["a.service", "b.service"]
+    assert machine.guarded() == [*still_running, "b.service"]
+
+
+def test_a_dry_run_changes_nothing(machine, capfd):
+    before = machine.unit.read_text()
+    machine.configure(services=["b"], hardened=True)
+    machine.changes = PendingChanges(reload=("services",), restart=("priority",))
+    assert machine.apply(dry_run=True) == 0
+    assert capfd.readouterr().out
+    assert (machine.unit.read_text(), machine.guarded()) == (before, ["a.service"])
+    assert (machine.calls(), machine.guarded_at_reload, machine.restarts) == ([], None, 0)
+
+
+def test_a_change_with_its_own_procedure_changes_nothing(machine):
+    machine.configure(services=["b"])
+    machine.changes = PendingChanges(reload=("services",), manual=("clusterNodes",))
+    with pytest.raises(UsageError):
+        machine.apply()
+    assert (machine.guarded(), machine.guarded_at_reload) == (["a.service"], None)
+
+
+def test_a_failed_addition_fails_and_is_retried(machine):
+    failed = ChangeSummary("a.service", ChangeAction.ADD, ChangeState.FAILED)
+    machine.resources = machine.reloaded = ResourceSummary(State.RUNNING, changes=(failed,))
+    with pytest.raises(RaftctlError):
+        machine.apply()
+    machine.reloaded = ResourceSummary(State.RUNNING)
+    assert machine.apply() == 0
+
+
+def test_the_unit_keeps_its_options_and_restarts_only_for_its_sandbox(machine):
+    machine.install(hardened=True)
+    machine.configure(services=["a"], description="another")
+    assert machine.apply() == 0
+    assert "Description=another" in machine.unit.read_text()
+    assert "NoNewPrivileges=yes" in machine.unit.read_text() and machine.restarts == 0
+    machine.configure(services=["a"], vip="192.0.2.50")
+    machine.changes = PendingChanges(reload=("vip",))
+    assert machine.apply() == 0
+    assert (machine.restarts, machine.guarded_at_reload) == (1, None)
+
+
+def test_the_daemon_can_ask_whether_the_unit_is_outdated(machine, capfd):
+    for keys in ({}, {"hardened": True}):
+        machine.configure(services=["a"], **keys)
+        apply.check_unit(machine.options())
+        assert json.loads(capfd.readouterr().out) == {"isOutdated": bool(keys)}
+
+
+def test_there_is_no_restart_without_a_quorum(machine):
+    machine.changes = PendingChanges(restart=("priority",))
+    machine.voters_reachable = 0
+    with pytest.raises(NoLeader):
+        machine.apply(timeout=0.01)
+    assert machine.restarts == 0
+
+
+def test_a_stopped_daemon_gets_its_files_but_is_not_started(machine):
+    machine.is_running = False
+    machine.configure(services=["b"], hardened=True)
+    assert machine.apply() == 0
+    assert machine.guarded() == ["b.service"] and "NoNewPrivileges=yes" in machine.unit.read_text()
+    assert set(machine.calls()) == {"daemon-reload"} and machine.restarts == 0
