@@ -256,7 +256,7 @@ def test_bootstrap_forms_a_cluster_without_the_missing_node(tmp_path):
     with Cluster(tmp_path, 3) as cluster:
         for host in cluster.hosts[:2]:
             host.start()
-        missing = cluster.hosts[2].address
+        missing = cluster.hosts[2].name
 
         def reason():
             return cluster.hosts[0].request("state").get("reason", "")

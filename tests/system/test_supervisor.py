@@ -87,7 +87,7 @@ def test_p5_hook_gets_environment_and_json_and_its_output_is_logged(start_superv
     }
     hook.exit()
     stop_leading(supervisor, node)
-    assert "[tcp://h1:8001] INFO [Event: leader] hook output\n" in supervisor.log()
+    assert "[n8001] INFO [Event: leader] hook output\n" in supervisor.log()
     assert "INFO [Event: leader] starting, term 7: test reason\n" in supervisor.log()
 
 
