@@ -754,4 +754,6 @@ class RunningNode:
     def _leave_for(self, join: AcceptedJoin) -> None:
         """Shut down after being admitted by another cluster. The node restarts as a member of it."""
         self._accepted_join = join
-        self._stop_leading(Reason.DAEMON_STOPPED, f"leaving for the cluster of {join.target.address}")
+        self._stop_leading(
+            Reason.DAEMON_STOPPED, f"leaving for the cluster of {abbreviate(join.target.address)}"
+        )
