@@ -534,7 +534,7 @@ COMMANDS: dict[str, Command] = {
         "they are: no leader or follower hook runs, no service or lead command is started or stopped, and "
         "virtual IPs stay up even while the daemons are stopped. Resources that go down with their host are "
         "started again after resume.\n"
-        "Returns once the host with the resources has paused, and prints its address.\n"
+        "Returns once the host with the resources has paused, and prints its name.\n"
         "Exit status: 4 timed out and nothing changed, 5 it may still take effect.",
         ("pause",),
         (_JSON, _timeout("how long to wait for resources that are still starting", 60.0)),

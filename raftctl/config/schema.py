@@ -90,8 +90,6 @@ class NodeConfig(NamedTuple):
     name: str = ""
     cluster_nodes: tuple[Address, ...] = ()
     """Sorted and unique, including this node's address; () if the file has no list."""
-    witness: Address | None = None
-    """Also in `cluster_nodes`."""
     heartbeat_ns: int = HEARTBEAT_NS
     election_min_ns: int = ELECTION_MIN_NS
     election_max_ns: int = ELECTION_MAX_NS
@@ -126,6 +124,8 @@ class NodeConfig(NamedTuple):
     fence: Script | None = None
     fence_is_required: bool = False
     preempt_delay_ns: int = PREEMPT_DELAY_NS
+    witness: Address | None = None
+    """Also in `cluster_nodes`."""
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:

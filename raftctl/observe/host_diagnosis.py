@@ -57,6 +57,7 @@ class HostFacts(NamedTuple):
     free_bytes: int | None = None
     listener_errors: tuple[str, ...] = ()
     with_output: bool = False
+    address: str = ""
     name: Callable[[str], str] = abbreviate  # returns the name of the host at an address
 
     @property
@@ -105,7 +106,7 @@ def _failed_stop(host: HostFacts) -> Iterator[Problem]:
     if report.record and (last is None or (last.index, last.done) <= (report.record, False)):
         is_retried = error.reason is not Reason.STOP_UNVERIFIABLE
         code = ProblemCode.STOP_FAILED if is_retried else ProblemCode.STOP_UNVERIFIABLE
-        command = f"raftctl fence confirm {host.name(str(host.config.address))}"
+        command = f"raftctl fence confirm {host.name(host.address)}"
     else:
         is_observable = error.reason is Reason.STOP_FAILED
         code = ProblemCode.STILL_RUNNING if is_observable else ProblemCode.STOP_UNCONFIRMED

@@ -538,6 +538,7 @@ class Status:
                 free_bytes=self.free_bytes(),
                 listener_errors=tuple(self.not_listening.values()),
                 with_output=with_output,
+                address=self.address,
                 name=self.name,
             )
         )

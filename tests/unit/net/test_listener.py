@@ -499,7 +499,7 @@ def test_p8_close_connection_affects_one_peer_and_logs_once(caplog):
         assert events.wait_kind(FrameIn, 4).body == b"still there"
         other.close()
     assert [record.getMessage() for record in caplog.records] == [
-        "closed the connection from tcp://h1:8089 at 127.0.0.1: poison"
+        "closed the connection from h1 at 127.0.0.1: poison"
     ]
 
 

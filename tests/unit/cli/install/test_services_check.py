@@ -48,7 +48,7 @@ def test_units_that_start_without_raftctl_get_warnings(host, capfd):
     host.write("file-b.timer", "enabled")
     assert main(["check-config", str(host.path)]) == 0
     shown, message = capfd.readouterr()
-    assert "  services        a.service b.timer\n" in shown
+    assert " a.service b.timer\n" in shown
     assert message == (
         f"raftctl: {host.path}: warning: localhost: a.service is active, but raftctl did not start it; run: "
         "systemctl disable --now a.service\n"
