@@ -48,7 +48,7 @@ class RequestKind(enum.IntEnum):
     """The values are sent in FORWARD frames. Each comment gives the body -> the value of the response."""
 
     PROPOSE = 1  # a store command
-    READ = 2  # a key, or empty to confirm leadership only -> its value
+    READ = 2  # a key, or empty for only the applied index -> its value
     TRANSFER = 3  # see `encode_transfer` -> the successor's instance
     REMOVE = 4  # see `encode_removal` -> the remaining addresses, one per line
     TAKEN_OVER = 5  # empty -> the leader's instance, once its resources have started
@@ -57,10 +57,15 @@ class RequestKind(enum.IntEnum):
     RERUN = 8  # like TAKEN_OVER, but restarts the resources first; never forwarded
     FENCED = 9  # the name of a host that an operator confirms to be off
     PAUSE = 10  # see `encode_pause_request` -> the host that has the resources
+    CONFIRM = 11  # empty -> nothing, once a quorum has confirmed the leader (P2.7); waits for no disk
 
 
-READS_AND_WRITES = (RequestKind.PROPOSE, RequestKind.READ)
-_IDEMPOTENT = (RequestKind.READ, RequestKind.TAKEN_OVER)  # these can safely be sent again
+READS_AND_WRITES = (RequestKind.PROPOSE, RequestKind.READ, RequestKind.CONFIRM)
+_IDEMPOTENT = (
+    RequestKind.READ,
+    RequestKind.CONFIRM,
+    RequestKind.TAKEN_OVER,
+)  # these can safely be sent again
 _MAX_OPEN = 4096  # further requests get "busy" before anything is proposed
 
 _FORWARDED_KINDS = {kind.value: kind for kind in RequestKind if kind is not RequestKind.RERUN}
@@ -527,6 +532,7 @@ def _may_wait(request: NodeRequest) -> bool:
 _INPUTS: dict[RequestKind, Callable[[NodeRequest], Input]] = {
     RequestKind.PROPOSE: lambda request: Proposed(request.token, COMMAND, request.body),
     RequestKind.READ: lambda request: ReadRequested(request.token),
+    RequestKind.CONFIRM: lambda request: ReadRequested(request.token, needs_store=False),
 }
 # A FORWARD_REPLY identifies a code by its position, so new codes go last.
 _CODES = (

@@ -405,7 +405,7 @@ def _read_requested(state: RaftState, now: Instant, event: ReadRequested) -> Non
     if state.role != LEADER:
         state.refuse(event.request, Refusal(RefusalReason.NO_LEADER))
         return
-    state.reads.add(event.request)
+    state.reads.add(event.request, needs_store=event.needs_store)
 
 
 def _timer_fired(state: RaftState, now: Instant, event: TimerFired) -> None:

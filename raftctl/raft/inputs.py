@@ -92,6 +92,7 @@ class ReadRequested(NamedTuple):
     """Request a read index (dissertation §6.4). The result appears in `Ready.reads` or `Ready.refused`."""
 
     request: int
+    needs_store: bool = True  # False only confirms the leadership, with the read index 0
 
 
 class Transfer(NamedTuple):

@@ -13,16 +13,18 @@ class Reads:
     """The pending reads of one leadership."""
 
     def __init__(self) -> None:
-        self.waiting: list[int] = []  # waiting for the next round
+        self.waiting: list[tuple[int, bool]] = []  # (request, needs_store), waiting for the next round
         self._in_round: list[tuple[int, int, int]] = []  # (request, round, index), in order of rounds
 
-    def add(self, request: int) -> None:
-        self.waiting.append(request)
+    def add(self, request: int, *, needs_store: bool) -> None:
+        self.waiting.append((request, needs_store))
 
     def join_round(self, number: int, commit_index: int) -> None:
         """Bind all waiting reads to round `number`, with `commit_index` as their read index."""
         if self.waiting:
-            self._in_round += [(request, number, commit_index) for request in self.waiting]
+            self._in_round += [
+                (request, number, commit_index if needs_store else 0) for request, needs_store in self.waiting
+            ]
             self.waiting = []
 
     def take_confirmed(self, quorum_round: int) -> list[tuple[int, int]]:
@@ -35,7 +37,7 @@ class Reads:
 
     def drop(self) -> list[int]:
         """Remove and return all pending requests."""
-        dropped = [request for request, _, _ in self._in_round] + self.waiting
+        dropped = [request for request, _, _ in self._in_round] + [request for request, _ in self.waiting]
         self._in_round = []
         self.waiting = []
         return dropped

@@ -342,7 +342,7 @@ class PendingRequests:
     def is_confirmed(self, timeout_s: float) -> bool:
         """Return True if a quorum confirms this node's leadership, or False as soon as its lease expires."""
         deadline_s = time.monotonic() + timeout_s
-        waiter, token = self._submit(RequestKind.READ, b"")
+        waiter, token = self._submit(RequestKind.CONFIRM, b"")
         while True:
             left_s = min(self._lease_left_s(), deadline_s - time.monotonic())
             if waiter.wait(max(left_s, 0)):

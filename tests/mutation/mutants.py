@@ -2273,6 +2273,13 @@ MUTANTS = (
         ("scenario read_waits_until",),
     ),
     Mutant(
+        "every_read_skips_the_store",
+        "raft/read_index.py",
+        "commit_index if needs_store else 0",
+        "0",
+        ("scenario read_waits_until",),
+    ),
+    Mutant(
         "long_log_applied_all_at_once",
         "raft/core.py",
         "count: int = APPLY_STEP",
