@@ -512,10 +512,10 @@ def test_secret_mismatch_and_its_recovery_are_each_logged_once(caplog):
         sock, established = dial(listener.port, hello("h1"), (SECRET,))
         sock.sendall(wire(established, RAFT, b"a"))
         events.wait_kind(FrameIn)
-        wait_until(lambda: "accepted tcp://h1:8089 again" in caplog.text)
+        wait_until(lambda: "accepted h1 again" in caplog.text)
         sock.close()
     lines = [record.getMessage() for record in caplog.records if record.name == "raftctl.net.listener"]
-    assert lines[1:] == ["accepted tcp://h1:8089 again (4 lines suppressed)"]
+    assert lines[1:] == ["accepted h1 again (4 lines suppressed)"]
     assert lines[0].startswith("refused 127.0.0.1:")
 
 

@@ -36,7 +36,7 @@ from raftctl.server.loop import NodePorts
 from raftctl.server.peer_calls import REPORT_LIMIT
 from raftctl.server.status import Status, lead_rows
 from raftctl.util import clock, codec
-from raftctl.util.addresses import parse
+from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.instants import Instant
 from raftctl.version import __version__
 
@@ -131,7 +131,7 @@ def test_systemd_status_line_shows_the_wait_and_then_the_leader(world):
             (),
         )
         text = [message.text for message in sent_messages if isinstance(message, ipc.StatusLine)][-1]
-        assert text == waiting_for or text.endswith(f", leader {leader.address}")
+        assert text == waiting_for or text.endswith(f", leader {abbreviate(leader.address)}")
 
 
 def test_dropped_frames_are_reported(world, monkeypatch):
@@ -338,7 +338,7 @@ def test_wiped_node_reports_that_it_is_joining(world):
     reply = StatusProbe(wiped).json()
     assert reply["state"]["state"] == "UNINITIALIZED" and reply["members"] == []
     (problem,) = reply["problems"]
-    assert problem["code"] == "joining" and leader.address in problem["problem"]
+    assert problem["code"] == "joining" and abbreviate(leader.address) in problem["problem"]
 
 
 def test_joining_node_reports_an_unreachable_target(monkeypatch):
