@@ -249,12 +249,22 @@ class LeadCommandReport(NamedTuple):
     commands: tuple[LeadCommandInfo, ...] = ()
 
 
-class VipReport(NamedTuple):
-    """`since` is when the VIPs were added to this host, or 0. See `VipState` for the other fields."""
+class VipStatus(NamedTuple):
+    """`since` is when the VIP was added to this host, or 0. `problem` is the kernel's error, "" for none.
 
-    since: float
-    problem: str
-    conflicts: dict[str, str]
+    `also_at` is the hardware address of another host that also has it.
+    """
+
+    address: str
+    since: float = 0.0
+    problem: str = ""
+    also_at: Optional[str] = None
+
+
+class VipReport(NamedTuple):
+    """The VIPs that are on this host, or are being added or removed."""
+
+    addresses: tuple[VipStatus, ...] = ()
 
 
 class MisplacedUnits(NamedTuple):
@@ -320,7 +330,7 @@ class SupervisorReports(NamedTuple):
     hooks: HookReport = HookReport({})
     fence: FenceResult = FenceResult()
     lead: LeadCommandReport = LeadCommandReport()
-    vip: VipReport = VipReport(0.0, "", {})
+    vip: VipReport = VipReport()
     units: MisplacedUnits = MisplacedUnits()
     guards: GuardStatus = GuardStatus()
     config: ConfigStatus = ConfigStatus()

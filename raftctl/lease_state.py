@@ -36,7 +36,7 @@ class PublishedLease(NamedTuple):
 _MAGIC = b"raftctl3"
 # Incarnation, term, leading, padding, lease expiry on both clocks.
 _STATE = struct.Struct("=QQB7xqq")
-GROUPS_LIMIT = 37
+GROUPS_LIMIT = 69
 _GROUP_SIZE = 16
 _NO_GROUP = Group(0, 0)
 # Byte offsets of the two values' sequence counters, and of the first slot. Each value has two slots.

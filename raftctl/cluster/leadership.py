@@ -52,8 +52,7 @@ class FenceConfirmations(NodeRequestHandler):
 class LeaderRole:
     """Executes the decisions of `Takeover`, and reports this host's eligibility to the core.
 
-    Call only within a tick. `index` and `allows_processes` are the `record` and `allows_processes` of the
-    latest `TakeoverPlan`.
+    Call only within a tick. `index` is the `record` of the latest `TakeoverPlan`.
     """
 
     def __init__(
@@ -99,7 +98,6 @@ class LeaderRole:
         self.has_started = False
         self.wait: Wait | None = None
         self.index = 0
-        self.allows_processes = False
         self.has_resigned = False
 
     def receive_report(self, report: Report) -> None:
@@ -354,7 +352,6 @@ class LeaderRole:
             )
         plan = self._takeover.decide(now, self._record, leadership)
         self.index = plan.record
-        self.allows_processes = plan.allows_processes
         silent = self._host_of(self._record) if plan.fence else None
         self.wait = (
             Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent) if plan.blocker else None

@@ -653,7 +653,6 @@ class Node:
             wait=leadership.wait,
             record=leadership.index,
             has_started=leadership.has_started,
-            allows_processes=leadership.allows_processes,
             runs_at=leadership.runs_at,
             last_record=store.takeover,
             pause=store.pause,

@@ -132,7 +132,6 @@ class TakeoverPlan(NamedTuple):
     propose: bytes | None = None  # the body of a TAKEOVER entry to propose
     report: int = 0  # this host's record, about which to send `notice` to the leader
     due: Instant | None = None  # when to call `decide` again
-    allows_processes: bool = False  # whether `record` covers more than VIPs
     needs_proof: bool = False  # the wait ends only with proof that the resources have stopped
     fence: int = 0  # the open record whose host should be fenced
     notice: Notice = Notice.STOPPED
@@ -323,18 +322,14 @@ class Takeover:
             return TakeoverPlan(propose=self._once(leadership, record, entry))
         self._authorized = record.index
         entry = self._managed_entry(record, leadership.pause) or self._extend_entry(record)
-        return TakeoverPlan(
-            record=record.index,
-            propose=self._once(leadership, record, entry),
-            allows_processes=record.allows_processes,
-        )
+        return TakeoverPlan(record=record.index, propose=self._once(leadership, record, entry))
 
     def _replace_entry(self, record: Record, pause: Pause) -> bytes | None:
         """Return the entry that supersedes `record`, whose resources count as stopped, or None."""
         if pause.is_on or not self.local_report:
             return None
         if self.local_report.has_resources:
-            return self._open_entry(self.local_report, 0)
+            return self._open_entry(self.local_report)
         # No new record replaces it, and a pause would keep it open.
         return None if record.done else encode_done(record.index)
 
@@ -354,16 +349,17 @@ class Takeover:
         index, failures = self._failed.get(record.instance, (0, 0))
         return max(record.stop_failures, failures if index == record.index else 0)
 
-    def _open_entry(self, report: Report, min_delay_ns: int) -> bytes:
+    def _open_entry(self, report: Report) -> bytes:
         """Return an entry that opens a record for this host."""
         own_ns = self._delay if takeover_record.allows_processes(report.stop_limit_ns) else 0
-        return encode_open(self._own, max(own_ns, report.vip_expiry_ns, min_delay_ns), report.stop_limit_ns)
+        return encode_open(self._own, max(own_ns, report.vip_expiry_ns), report.stop_limit_ns)
 
     def _extend_entry(self, record: Record) -> bytes | None:
-        """Return an entry that extends this host's open record if its stop timeout has increased."""
-        if self.local_report is None or self.local_report.stop_limit_ns <= record.stop_limit_ns:
-            return None
-        return self._open_entry(self.local_report, record.delay_ns)
+        """Return an entry that extends this host's open record if it no longer covers the resources."""
+        report = self.local_report
+        if report and (report.stop_limit_ns > record.stop_limit_ns or report.vip_expiry_ns > record.delay_ns):
+            return self._open_entry(report)
+        return None
 
     def _managed_entry(self, record: Record, pause: Pause) -> bytes | None:
         """Return the entry that marks this host's record `is_managed` again after a pause, if that is due."""

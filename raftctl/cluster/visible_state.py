@@ -83,7 +83,6 @@ class NodeStatus(NamedTuple):
     next_level: int = 0  # the level that `upgrade --finish` would set; 0 for none
     moving: PeerRefusal | None = None  # why this node refuses connections after an address change
     refused_by: tuple[str, ...] = ()  # peers that refuse its data as outdated or copied
-    allows_processes: bool = False
     pause: Pause = Pause()  # the last pause or resume that was applied
     runs_at: str = ""  # the host of the open takeover record, if any
     conflict: OtherCluster | None = None  # the cluster that keeps this one from leading
@@ -129,15 +128,18 @@ class NodeStatus(NamedTuple):
             role,
             self.view.term,
             self.record if role is Role.LEADER else 0,
-            self.allows_processes,
-            self.pause.index,
-            self.pause.is_on,
+            pause_index=self.pause.index,
+            paused=self.pause.is_on,
         )
         last = self.last_record
         if last is None:
             return view
         return view._replace(
-            last_record=last.index, last_closed=last.done, last_stop_failed=last.stop_failures > 0
+            delay_ns=last.delay_ns,
+            stop_limit_ns=last.stop_limit_ns,
+            last_record=last.index,
+            last_closed=last.done,
+            last_stop_failed=last.stop_failures > 0,
         )
 
     def state(self, now: Instant, own: str) -> str:

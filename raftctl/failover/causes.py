@@ -34,6 +34,7 @@ class Reason(enum.Enum):
     RECOVERY = "recovery"
     STANDBY = "standby"
     IDLE = "idle"
+    RECONFIGURED = "reconfigured"
     # Why the leader changed, other than for a health problem or a resource failure.
     STARTUP = "startup"
     ELECTION = "election"
@@ -87,7 +88,8 @@ _TEXTS = {
     Reason.SHUTDOWN: "raftctl is stopping{on}",
     Reason.RECOVERY: "cleaning up after the previous run of raftctl{on}",
     Reason.STANDBY: "another host is the leader",
-    Reason.IDLE: "no lead commands remain{on}",
+    Reason.IDLE: "nothing is left to run{on}",
+    Reason.RECONFIGURED: "the configuration has changed{on}",
     Reason.STARTUP: "election after startup",
     Reason.ELECTION: "another node started an election",
     Reason.UNREACHABLE: "{host} unreachable",

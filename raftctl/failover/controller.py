@@ -7,6 +7,7 @@ through `raftctl.resources.manager`. It upholds this host's half of P5 and P6:
 - Resources start in order and stop in reverse order.
 - A stop is graceful while the lease holds. After that it has a deadline.
 - "Stopped" is reported only when every resource has verifiably stopped.
+- After a reload, the running resources follow the configuration one change at a time, as `plan.py` allows.
 - During a pause nothing is started or stopped.
 """
 
@@ -23,6 +24,9 @@ from raftctl.failover.journal import JournalSync
 from raftctl.failover.model import (
     RETRY_DELAY_NS,
     Call,
+    Change,
+    ChangeAction,
+    ChangeState,
     ClusterView,
     Eligibility,
     Journal,
@@ -37,6 +41,7 @@ from raftctl.failover.model import (
     State,
 )
 from raftctl.failover.node_hooks import NodeHooks
+from raftctl.failover.plan import plan_changes
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
 from raftctl.util.errors import require
 from raftctl.util.process_id import Group
@@ -46,6 +51,9 @@ from raftctl.util.quantities import SECOND
 STOP_RETRY_NS = 5 * SECOND
 # A resource that has not stopped this long after it was killed has failed to stop.
 KILL_WAIT_NS = 10 * SECOND
+# An added unit must stay up this long. systemd considers most services started as soon as it has forked them,
+# and a typo in the new service's configuration must not move the others.
+PROBATION_NS = 3 * SECOND
 
 _ORPHANS = Resource(Kind.ORPHANS, "leftover processes", 2 * SECOND)
 
@@ -86,11 +94,12 @@ class Progress(enum.Enum):
     PENDING = "pending"
     KILLED = "killed"
     BACKOFF = "backoff"  # the script failed and will run again
+    PROBATION = "probation"  # an added unit has started, but may yet turn out to be broken
     DONE = "done"
 
 
 class _Task:
-    """The latest operation on one resource. `due_ns` is when to kill it, give it up or retry it."""
+    """The latest operation on one resource. `due_ns` is when to kill, abandon, retry or accept it."""
 
     def __init__(self, call: Call, due_ns: int, progress: Progress = Progress.PENDING) -> None:
         self.call = call
@@ -102,6 +111,10 @@ class _Task:
         return self.progress is Progress.DONE
 
 
+def _presumed_running(resource: Resource, due_ns: int = 0) -> _Task:
+    return _Task(Call(Op.START, resource), due_ns, Progress.DONE)
+
+
 def _expiring(resources: Iterable[Resource]) -> tuple[Resource, ...]:
     return tuple(each for each in resources if each.traits.expires_with_lease)
 
@@ -110,23 +123,33 @@ def _workload(resources: Iterable[Resource]) -> tuple[Resource, ...]:
     return tuple(each for each in resources if each.traits.is_workload)
 
 
+def _units(resources: Iterable[Resource]) -> tuple[Resource, ...]:
+    return tuple(each for each in resources if each.traits.is_systemd_unit)
+
+
+def _without(resources: Iterable[Resource], *others: Resource | None) -> tuple[Resource, ...]:
+    return tuple(each for each in resources if each not in others)
+
+
 def _on_demand(resources: Iterable[Resource]) -> tuple[Resource, ...]:
     return tuple(each for each in resources if each.traits.is_on_demand)
 
 
-def _with_expiring(journaled: tuple[Resource, ...], expiring: tuple[Resource, ...]) -> tuple[Resource, ...]:
-    """Add the `expiring` resources that the journal lacks, after those that it has or else at the front."""
-    missing = tuple(each for each in expiring if each not in journaled)
-    position = max((journaled.index(each) + 1 for each in _expiring(journaled)), default=0)
-    return (*journaled[:position], *missing, *journaled[position:])
+def _insert(
+    resources: tuple[Resource, ...], new: Resource, order: tuple[Resource, ...]
+) -> tuple[Resource, ...]:
+    """Insert `new` after all `resources` that precede it in `order`, or else at the front."""
+    earlier = order[: order.index(new)]
+    position = max((index + 1 for index, each in enumerate(resources) if each in earlier), default=0)
+    return (*resources[:position], new, *resources[position:])
 
 
 class _Activation:
     """One period during which resources may be running here: from a start or a recovery to a verified stop.
 
-    It keeps the resources that it started with, because a reloaded `follower` script may not know what the
-    old `leader` script started. They stay in start order, also in the journal. `tasks` has an entry for each
-    resource that may be running.
+    It keeps its own list of resources, because a reloaded `follower` script may not know what the old
+    `leader` script started. They stay in start order, also in the journal. `tasks` has an entry for each
+    resource that may be running. While the others run, one of the resources may be `adding` or `removing`.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -147,6 +170,20 @@ class _Activation:
         self.failed_to_stop: list[Resource] = []
         self.known_stopped = journal.known_stopped
         self.blocks_cluster = journal.blocks_cluster
+        self.adding: Resource | None = None
+        self.removing: Resource | None = None
+        self.failed_addition: Change | None = None
+        self.removal_error: Cause | None = None
+
+    @property
+    def established(self) -> tuple[Resource, ...]:
+        return _without(self.resources, self.adding, self.removing)
+
+    def forget(self, resource: Resource) -> None:
+        """Drop the resource that is being added or removed, because it is certainly not running."""
+        self.resources = _without(self.resources, resource)
+        self.restarting.pop(resource.name, None)
+        self.adding = self.removing = self.removal_error = None
 
     @property
     def is_worth_retrying(self) -> bool:
@@ -188,6 +225,10 @@ class Controller:
         self._kill_at_ns = self._notify_at_ns = self._retry_at_ns = 0
         # A standby stops its resources once after startup, in case something else has started them.
         self._needs_initial_stop = True
+        # It does the same with the units that a reload has added.
+        self._new_units: tuple[Resource, ...] = ()
+        # The term in which this host leads without resources. Any that it gets in that term are additions.
+        self._empty_term: int | None = None
 
     def step(self, now: Now, event: model.Event) -> list[model.Action]:
         """Apply `event` and return the actions, in order. Send `report()` before performing them."""
@@ -219,7 +260,9 @@ class Controller:
         run = self._run
         resources = self._expected_resources()
         active = self.state in (State.STARTING, State.RUNNING)
-        eligibility, cause = self._health.rate(active=active)
+        # A unit that is not installed, or a VIP without an interface, is a failed addition and moves nothing.
+        unused = _without(self._settings.resources, *run.established) if self._is_serving else ()
+        eligibility, cause = self._health.rate(active=active, unused=[each.name for each in unused])
         stop_error = run.stop_error if run.stop_failures else None
         if stop_error:
             eligibility = Eligibility.INELIGIBLE
@@ -230,9 +273,7 @@ class Controller:
             run.record,
             self._stopped_through,
             has_resources=bool(resources),
-            stop_limit_ns=sum(
-                self._limit_ns(Op.STOP, each) for each in resources if not each.traits.expires_with_lease
-            ),
+            stop_limit_ns=self._stop_limit_ns,
             vip_expiry_ns=TAKEOVER_DELAY_NS if _expiring(resources) else 0,
             pause_index=self._pause_index if self._has_applied_pause() else 0,
             interrupted=self.state is State.UNMANAGED and not self._is_idle and not run.intact,
@@ -243,20 +284,16 @@ class Controller:
             failures=self._health.failures,
             stop_error=stop_error,
             stop_failures=run.stop_failures,
-            units=tuple(each.name for each in resources if each.traits.is_systemd_unit),
+            units=tuple(each.name for each in _units(resources)),
+            vips=tuple(each.name for each in _expiring(resources)),
             waiting_for=tuple(
                 each.name
                 for each, task in run.tasks.items()
-                if not task.is_done or (active and run.restarting.get(each.name))
+                if each != run.removing and (not task.is_done or (active and run.restarting.get(each.name)))
             ),
             restarts=sum(run.restarts.values()),
+            changes=self._changes() if self._is_serving else self._standby_changes(),
         )
-
-    @property
-    def has_outdated_resources(self) -> bool:
-        """True if the running workload differs from the configured one, after a reload."""
-        running = _workload(self._run.resources)
-        return bool(running) and running != _workload(self._settings.resources)
 
     @property
     def shutdown_limit_ns(self) -> int:
@@ -279,17 +316,16 @@ class Controller:
                 groups=(), stop_error=None, stop_failures=0, intact=False, started_ns=0, known_stopped=True
             )
         run = self._run = _Activation(journal)
-        expiring = _expiring(self._settings.resources)
         if journal.pause:
             self._pause_index = journal.pause
             self._paused = True
-            run.intact = run.intact and _expiring(run.resources) == expiring
             self._needs_initial_stop = not run.resources
             self._detach()
             return
         run.groups = list(dict.fromkeys((*run.groups, *event.orphans)))
         # The VIP does not wait for the journal, so it may be up although the journal does not name it.
-        run.resources = _with_expiring(run.resources, expiring)
+        for vip in _without(_expiring(self._settings.resources), *run.resources):
+            run.resources = _insert(run.resources, vip, self._settings.resources)
         if run.groups and _ORPHANS not in run.resources:
             run.resources += (_ORPHANS,)
         if run.resources or run.stop_error:
@@ -316,9 +352,15 @@ class Controller:
             self._run.blocks_cluster = True
 
     def _on_reload(self, event: model.Reload) -> None:
+        run = self._run
+        known = _without(self._settings.resources, *self._new_units)
+        self._new_units = _without(_units(event.settings.resources), *known, *run.resources)
         self._settings = event.settings
         self._health.clear_failures()
-        error = self._run.stop_error
+        run.failed_addition = run.removal_error = None
+        if run.removing and run.tasks[run.removing].is_done:
+            run.tasks[run.removing].due_ns = self._now.ns
+        error = run.stop_error
         # The reload acknowledges only a failure that no retry can be relied on to clear.
         if (
             self.state is State.STOP_FAILED
@@ -353,10 +395,14 @@ class Controller:
             task.due_ns = self._now.ns + RETRY_DELAY_NS
         elif event.op is Op.STOP:
             self._complete_stop(resource, error)
+        elif error:
+            task.progress = Progress.DONE
+            self._on_fault(model.Fault(error, resource.name))
+        elif resource == self._run.adding and resource.traits.is_systemd_unit:
+            task.progress = Progress.PROBATION
+            task.due_ns = self._now.ns + PROBATION_NS
         else:
             task.progress = Progress.DONE
-            if error:
-                self._on_fault(model.Fault(error))
 
     def _on_fault(self, event: model.Fault) -> None:
         cause = event.cause
@@ -368,7 +414,9 @@ class Controller:
             self._stop(cause)
             return
         self._actions.append(model.Alert(cause))
-        if self._health.record(self._now, cause):
+        if self._run.adding and self._run.adding.name == event.source:
+            self._fail_addition(self._run.adding, cause)
+        elif self._health.record(self._now, cause):
             self._stop(cause)
 
     def _on_restarting(self, event: model.Restarting) -> None:
@@ -395,11 +443,14 @@ class Controller:
 
     def _on_journal_written(self, event: model.JournalWritten) -> None:
         self._journal.complete(self._now.ns, event.error)
-        waiting = self._run.gated or (
-            self.state is State.STARTING and any(not self._is_journaled(each) for each in self._run.resources)
-        )
-        if event.error and waiting:
-            self._on_fault(model.Fault(Cause(Reason.JOURNAL_FAILED, detail=event.error)))
+        if not event.error:
+            return
+        run = self._run
+        cause = Cause(Reason.JOURNAL_FAILED, detail=event.error)
+        if run.adding and (run.adding not in run.tasks or run.adding in run.gated.values()):
+            self._on_fault(model.Fault(cause, run.adding.name))
+        if run.gated or (self.state is State.STARTING and not all(map(self._is_journaled, run.resources))):
+            self._on_fault(model.Fault(cause))
 
     # --- states
 
@@ -408,6 +459,8 @@ class Controller:
         wanted = self._expected_resources()
         if not (view.record and wanted):
             self._stopped_through = max(self._stopped_through, self._offered_record)
+        if view.role is Role.LEADER and not wanted:
+            self._empty_term = view.term
         if self._paused:
             self._detach()
         elif not self._hooks.is_node_up or self._hooks.call or self._journal.may_be_paused:
@@ -417,15 +470,17 @@ class Controller:
                 Journal(
                     record=view.record,
                     term=view.term,
-                    resources=self._settings.resources,
+                    resources=() if self._is_serving else self._settings.resources,
                     started_at=self._now.unix_time,
                     started_ns=self._now.ns,
                 )
             )
+            self._empty_term = None
             self._fire(Trigger.START)
-        elif view.role is Role.STANDBY and self._needs_initial_stop:
+        elif view.role is Role.STANDBY:
+            workload = _workload(self._settings.resources)
+            self._run.resources = workload if self._needs_initial_stop else self._new_units
             self._needs_initial_stop = False
-            self._run.resources = _workload(self._settings.resources)
             if self._run.resources:
                 self._run.known_stopped = True
                 self._stop_all(Cause(Reason.STANDBY))
@@ -434,31 +489,35 @@ class Controller:
         if self._stop_if_required():
             return
         self._open_gates()
-        for resource in self._run.resources:
+        unfinished: list[Resource] = []
+        for resource in self._run.established:
+            # The VIPs start together, so that their number does not add to the failover time.
+            if unfinished and not (
+                unfinished[-1].traits.expires_with_lease and resource.traits.expires_with_lease
+            ):
+                return
             task = self._run.tasks.get(resource)
             if task is None:
                 self._start_if_allowed(resource)
-                return
-            if not task.is_done:
+            else:
                 self._retry_if_due(task)
-                return
-        self._run.intact = True
-        self._fire(Trigger.SUCCEED)
+            if task is None or not task.is_done:
+                unfinished.append(resource)
+        if not unfinished:
+            self._run.intact = True
+            self._fire(Trigger.SUCCEED)
 
     def _advance_running(self) -> None:
         run = self._run
         if self._stop_if_required():
             return
         self._open_gates()
-        # A reload may add a workload to an activation that has none, because nothing has to restart.
-        added = () if _workload(run.resources) else _workload(self._settings.resources)
-        commands = _on_demand(run.resources)
-        if added or (self._commands and not commands):
-            others = tuple(each for each in run.resources if each not in commands)
-            run.resources = self._with_commands((*others, *added, *commands))
+        self._reconcile()
+        if self._commands and not _on_demand(run.resources):
+            run.resources = self._with_commands(run.resources)
             run.intact = False
             self._fire(Trigger.START)
-        elif self._has_only_finished_commands and not self._commands:
+        elif self._has_only_finished_commands and not (self._commands or self._settings.resources):
             self._stop(Cause(Reason.IDLE))
         elif self._paused and run.is_settled:
             self._detach()
@@ -507,7 +566,7 @@ class Controller:
         elif run.intact and self._holds_lease and view.record == run.record and self._hooks.is_node_up:
             run.term = view.term
             self._fire(Trigger.ADOPT)
-            for resource in run.resources:
+            for resource in run.established:
                 self._call(Op.ADOPT, resource)
         else:
             self._stop_all(Cause(Reason.DEMOTED if run.intact else Reason.RECOVERY))
@@ -542,9 +601,15 @@ class Controller:
             saved is not None and saved.record == self._run.record and resource in saved.resources
         )
 
+    def _is_covered(self, resource: Resource) -> bool:
+        """Return True if the committed record makes a successor wait long enough for `resource` (P6.1)."""
+        if resource.traits.expires_with_lease:
+            return self._view.delay_ns >= TAKEOVER_DELAY_NS
+        return self._view.stop_limit_ns >= self._stop_limit_ns
+
     def _start_if_allowed(self, resource: Resource) -> None:
-        is_covered = resource.traits.expires_with_lease or self._view.allows_processes
-        if is_covered and self._is_journaled(resource) and not self._hooks.call:
+        if self._is_covered(resource) and self._is_journaled(resource) and not self._hooks.call:
+            self._new_units = _without(self._new_units, resource)
             self._call(Op.START, resource)
 
     def _open_gates(self) -> None:
@@ -553,6 +618,105 @@ class Controller:
             if saved and group in saved.groups:
                 del self._run.gated[group]
                 self._actions.append(Call(Op.PROCEED, resource, self._run.term, groups=(group,)))
+
+    # --- changes in place (P6.12)
+
+    @property
+    def _is_serving(self) -> bool:
+        """True if this is the active host, on which a reload changes the resources in place."""
+        if self._is_idle:
+            return self._view.role is Role.LEADER and self._view.term == self._empty_term
+        return self.state in (State.STARTING, State.RUNNING, State.UNMANAGED) and not self._run.stop_error
+
+    def _reconcile(self) -> None:
+        """Advance the change that is in progress, or begin the next one."""
+        run = self._run
+        if run.adding:
+            self._advance_addition(run.adding)
+        if run.removing:
+            self._advance_removal(run.removing)
+        if run.adding or run.removing or self._paused or not run.is_settled:
+            return
+        plan = plan_changes(run.resources, self._settings.resources)
+        if plan.stop:
+            self._remove(plan.stop[0])
+        elif plan.start and not run.failed_addition:
+            run.adding = plan.start[0]
+            run.resources = _insert(run.resources, run.adding, self._settings.resources)
+            self._advance_addition(run.adding)
+
+    def _advance_addition(self, resource: Resource) -> None:
+        run = self._run
+        task = run.tasks.get(resource)
+        if resource not in self._settings.resources or (self._paused and task is None):
+            self._remove(resource)
+        elif task is None:
+            # The saved journal may name it from an earlier time, while the write in flight does not.
+            if self._journal.is_at(self._wanted_journal()):
+                self._start_if_allowed(resource)
+        elif task.is_done or (task.progress is Progress.PROBATION and self._is_due(task.due_ns)):
+            task.progress = Progress.DONE
+            run.adding = None
+        else:
+            self._retry_if_due(task)
+
+    def _fail_addition(self, resource: Resource, cause: Cause) -> None:
+        self._run.failed_addition = Change(resource.name, ChangeAction.ADD, ChangeState.FAILED, cause)
+        self._remove(resource)
+
+    def _remove(self, resource: Resource) -> None:
+        """Stop `resource` alone. It stays in the journal until that has succeeded."""
+        run = self._run
+        if resource not in run.tasks:
+            run.forget(resource)
+            return
+        run.adding = None
+        run.removing = resource
+        run.gated = {group: each for group, each in run.gated.items() if each != resource}
+        run.stop_cause = Cause(Reason.RECONFIGURED)
+        self._call(Op.STOP, resource)
+
+    def _advance_removal(self, resource: Resource) -> None:
+        tasks = self._run.tasks
+        self._supervise_stop(tasks[resource], is_urgent=False)
+        if tasks[resource].is_done and not self._paused and self._is_due(tasks[resource].due_ns):
+            self._remove(resource)
+
+    def _complete_removal(self, resource: Resource, error: Cause | None) -> None:
+        run = self._run
+        if error is None:
+            run.forget(resource)
+            return
+        if run.removal_error is None:
+            self._actions.append(model.Alert(error, stop_failed=True))
+        run.removal_error = error
+        run.tasks[resource] = _presumed_running(resource, self._now.ns + STOP_RETRY_NS)
+
+    def _changes(self) -> tuple[Change, ...]:
+        run = self._run
+        plan = plan_changes(run.established, self._settings.resources)
+        changes = []
+        state = ChangeState.PAUSED if self._paused else ChangeState.IN_PROGRESS
+        if run.removing:
+            own_state = ChangeState.FAILED if run.removal_error else state
+            changes.append(Change(run.removing.name, ChangeAction.REMOVE, own_state, run.removal_error))
+        if run.removal_error:
+            state = ChangeState.BLOCKED
+        changes += [Change(each.name, ChangeAction.REMOVE, state) for each in plan.stop]
+        failed = run.failed_addition
+        changes += [
+            failed
+            if failed and failed.name == each.name
+            else Change(each.name, ChangeAction.ADD, ChangeState.BLOCKED if failed else state)
+            for each in plan.start
+        ]
+        return (*changes, *plan.deferred)
+
+    def _standby_changes(self) -> tuple[Change, ...]:
+        if self._view.role is not Role.STANDBY or self._run.stop_error:
+            return ()
+        state = ChangeState.PAUSED if self._paused else ChangeState.IN_PROGRESS
+        return tuple(Change(each.name, ChangeAction.ADD, state) for each in self._new_units)
 
     # --- stopping
 
@@ -563,6 +727,7 @@ class Controller:
         run.intact = False
         run.failed_to_stop = []
         run.gated.clear()
+        run.adding = run.removing = None
         if run.stop_error and run.stop_error.reason is not Reason.STOP_UNVERIFIABLE:
             run.stop_error = None  # this attempt decides again
         # Two notices must reach a new leader within its takeover delay.
@@ -571,23 +736,20 @@ class Controller:
 
     def _stop_all(self, cause: Cause) -> None:
         """Stop every resource of the activation, without knowing which of them are running."""
-        self._run.tasks = {
-            each: _Task(Call(Op.START, each), 0, Progress.DONE) for each in self._run.resources
-        }
+        self._run.tasks = {each: _presumed_running(each) for each in self._run.resources}
         self._kill_at_ns = self._now.ns + self._now.lease_ns + self._settings.kill_after_ns
         self._stop(cause)
 
     def _may_stop(self, resource: Resource) -> bool:
         """Return True if `resource` is next in the stop order.
 
-        Commands stop alongside the workload, because all of them have to meet the same deadline. The VIP
-        goes last so that the service can disconnect its clients, but it cannot outlast the lease.
+        Commands stop alongside the workload, because all of them have to meet the same deadline. The VIPs
+        go last so that the service can disconnect its clients, but they cannot outlast the lease.
         """
         resources = self._run.resources
         later = [each for each in resources[resources.index(resource) + 1 :] if each in self._run.tasks]
         if resource.traits.expires_with_lease:
-            # Recovery may find two sets of addresses, and the driver removes one at a time.
-            return not (later if self._now.lease_ns else _expiring(later))
+            return not self._now.lease_ns or all(each.traits.expires_with_lease for each in later)
         if resource.traits.waits_for_hooks and self._hooks.call:
             return False
         return all(each.traits.is_on_demand for each in later)
@@ -607,18 +769,24 @@ class Controller:
     def _complete_stop(self, resource: Resource, error: Cause | None) -> None:
         run = self._run
         del run.tasks[resource]
-        if error is None:
-            return
+        self._new_units = _without(self._new_units, resource)
+        if error and self._is_harmless(resource, error):
+            error = None
+        if resource == run.removing:
+            self._complete_removal(resource, error)
+        elif error:
+            run.failed_to_stop.append(resource)
+            if run.stop_error is None or error.reason is Reason.STOP_UNVERIFIABLE:
+                run.stop_error = error
+
+    def _is_harmless(self, resource: Resource, error: Cause) -> bool:
+        run = self._run
         is_optional = error.reason is Reason.SCRIPT_FAILED and not (resource.stop and resource.stop.required)
         # Without a record, a failed ExecStop is left over from an activation that has been dealt with.
         is_moot = error.reason is Reason.SCRIPT_FAILED or (
             error.reason is Reason.STOP_UNVERIFIABLE and not run.record
         )
-        if is_optional or (run.known_stopped and is_moot):
-            return
-        run.failed_to_stop.append(resource)
-        if run.stop_error is None or error.reason is Reason.STOP_UNVERIFIABLE:
-            run.stop_error = error
+        return is_optional or (run.known_stopped and is_moot)
 
     def _fail_stop(self, error: Cause) -> None:
         run = self._run
@@ -653,6 +821,11 @@ class Controller:
     def _stop_timeout_ns(self, resource: Resource) -> int:
         return self._stop_timeouts_ns.get(resource.name, resource.stop_timeout_ns)
 
+    @property
+    def _stop_limit_ns(self) -> int:
+        resources = self._expected_resources()
+        return sum(self._limit_ns(Op.STOP, each) for each in _without(resources, *_expiring(resources)))
+
     def _limit_ns(self, op: Op, resource: Resource) -> int:
         """Return the longest time that stopping a resource or running a hook can take, with retries."""
         attempts = 1 + resource.retries(op)
@@ -663,12 +836,15 @@ class Controller:
     def _detach(self) -> None:
         self._fire(Trigger.PAUSE)
         # A host that failed to stop is not the active one: its units must stay blocked.
-        for resource in () if self._run.stop_error else self._run.resources:
+        for resource in () if self._run.stop_error else self._run.established:
             self._call(Op.DETACH, resource)
 
     def _has_applied_pause(self) -> bool:
         states = (State.UNMANAGED,) if self._paused else (State.STOPPED, State.RUNNING, State.STOP_FAILED)
-        return self.state in states and self._run.is_settled and self._journal.is_at(self._wanted_journal())
+        run = self._run
+        # A change begins only after all resources are adopted, so a resume need not wait for it.
+        is_settled = run.is_settled or (not self._paused and bool(run.adding or run.removing))
+        return self.state in states and is_settled and self._journal.is_at(self._wanted_journal())
 
     # --- helpers
 
@@ -684,7 +860,8 @@ class Controller:
 
     def _expected_resources(self) -> tuple[Resource, ...]:
         """Return the resources that may be running or, if there are none, that would be started."""
-        return self._with_commands(self._run.resources or self._settings.resources)
+        is_in_use = self._run.resources or self.state is State.RUNNING
+        return self._with_commands(self._run.resources if is_in_use else self._settings.resources)
 
     def _with_commands(self, resources: tuple[Resource, ...]) -> tuple[Resource, ...]:
         if self._commands and not _on_demand(resources):

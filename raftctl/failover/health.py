@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Eligibility, Failure, HealthChanged, Now
 from raftctl.util.errors import not_none
@@ -93,15 +95,19 @@ class HealthTracker:
         expiry_ns = self._failures[0][0] if self._failures else None
         return min(filter(None, (expiry_ns, self._backoff_until_ns)), default=None)
 
-    def rate(self, *, active: bool) -> tuple[Eligibility, Cause | None]:
-        """Return the eligibility and its cause. Earlier failures do not count against the `active` host."""
+    def rate(self, *, active: bool, unused: Container[str] = ()) -> tuple[Eligibility, Cause | None]:
+        """Return the eligibility and its cause.
+
+        Earlier failures do not count against the `active` host, nor do problems of the `unused` resources.
+        """
         if self._backoff_cause:
             return Eligibility.INELIGIBLE, self._backoff_cause
-        for change in self._problems.values():
+        problems = [each for each in self._problems.values() if not_none(each.problem).subject not in unused]
+        for change in problems:
             if change.required:
                 return Eligibility.UNHEALTHY, change.problem
         if self._failures and not active:
             return Eligibility.LAST_RESORT, self._failures[-1][1].cause
-        if self._problems:
-            return Eligibility.DEGRADED, self.problems[0]
+        if problems:
+            return Eligibility.DEGRADED, problems[0].problem
         return Eligibility.ELIGIBLE, None

@@ -33,18 +33,18 @@ class Traits(NamedTuple):
     is_killed_at_deadline: bool = True
     """`Settings.kill_after_ns` after the end of the lease it is killed, even out of turn (P6.4)."""
     is_workload: bool = True
-    """A standby stops it once after startup, and a change to it by a reload waits for the next promotion."""
+    """A standby stops it once after startup, and `plan.py` restricts how a reload may change it."""
     is_on_demand: bool = False
     """It runs only while a client asks for it. It starts last, and stops alongside the other resources."""
     waits_for_hooks: bool = False
     """Its stop waits for a `start` or `stop` hook that is in progress (P5.1)."""
     is_systemd_unit: bool = False
-    """It is listed in `Report.units`."""
+    """It is listed in `Report.units`. A reload may add or remove it at the end of that list."""
 
 
 # A kind that is not listed has the defaults.
 _TRAITS = {
-    # Recovery removes it at every startup, and a reload cannot change it.
+    # Recovery removes it at every startup, and nothing depends on the order of the addresses.
     Kind.VIP: Traits(expires_with_lease=True, is_killed_at_deadline=False, is_workload=False),
     Kind.UNIT: Traits(is_systemd_unit=True),
     # Killing the `follower` hook would leave running whatever it was about to stop.
@@ -74,7 +74,7 @@ class Resource(NamedTuple):
     """Something that must be active on at most one host, with all that is needed to stop it after a crash.
 
     `stop_timeout_ns`: how long a graceful stop may take before the resource is killed. `start` and `stop`
-    are the scripts of a SCRIPT or HOOK, and `addresses` those of the VIP.
+    are the scripts of a SCRIPT or HOOK. `prefix` and `device` belong to a VIP, whose `name` is its address.
     """
 
     kind: Kind
@@ -82,7 +82,8 @@ class Resource(NamedTuple):
     stop_timeout_ns: int = 0
     start: Optional[Script] = None
     stop: Optional[Script] = None
-    addresses: tuple[str, ...] = ()
+    prefix: int = 0
+    device: Optional[str] = None
 
     @property
     def traits(self) -> Traits:
@@ -203,15 +204,16 @@ class Op(enum.Enum):
 class ClusterView(NamedTuple):
     """What the node knows of the cluster.
 
-    `record`: the open takeover record under which this host may start resources, 0 for none. Unless it
-    `allows_processes`, it covers only the VIP. `pause_index`: the log index of the last pause or resume.
+    `record`: the open takeover record under which this host may start resources, 0 for none. `delay_ns` and
+    `stop_limit_ns` are its limits. `pause_index`: the log index of the last pause or resume.
     `last_*`: the latest takeover record, of whichever host.
     """
 
     role: Role = Role.UNKNOWN
     term: int = 0
     record: int = 0
-    allows_processes: bool = False
+    delay_ns: int = 0
+    stop_limit_ns: int = 0
     pause_index: int = 0
     paused: bool = False
     last_record: int = 0
@@ -235,7 +237,7 @@ class NodeReady(NamedTuple):
 
 
 class Reload(NamedTuple):
-    """The operator has reloaded the configuration, which also clears the failure counts."""
+    """The operator has reloaded the configuration, which clears the failures and retries failed changes."""
 
     settings: Settings
 
@@ -262,9 +264,13 @@ class Completed(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """A started resource has failed or disappeared, or the monitor has failed."""
+    """A started resource has failed or disappeared, or the monitor has failed.
+
+    `source` names the resource, if any. The subject of `cause` may be only a part of it.
+    """
 
     cause: Cause
+    source: str = ""
 
 
 class Restarting(NamedTuple):
@@ -464,6 +470,8 @@ class Report(NamedTuple):
     stop_failures: int = 0
     units: tuple[str, ...] = ()
     """The units that may be running here, or else the configured ones. They need their drop-ins."""
+    vips: tuple[str, ...] = ()
+    """The addresses that may be on this host, or else the configured ones."""
     waiting_for: tuple[str, ...] = ()
     """The resources that are starting, restarting or stopping right now."""
     restarts: int = 0

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from raftctl.failover.model import COMMANDS, Report, State
+from raftctl.failover.model import COMMANDS, ChangeAction, ChangeState, Report, State
+
+_DUE = ChangeState.IN_PROGRESS, ChangeState.FAILED, ChangeState.BLOCKED
 
 
 def is_up(report: Report) -> bool:
     """Return True if no resource that a monitor may test is stopped, starting or restarting."""
+    # A monitor that tests an added resource must not turn its failure to start into a failover.
+    if any(change.action is ChangeAction.ADD and change.state in _DUE for change in report.changes):
+        return False
     # A `lead` command that connects later takes the controller through STARTING, but restarts nothing.
     return report.state in (State.STARTING, State.RUNNING) and set(report.waiting_for) <= {COMMANDS}
 

@@ -83,7 +83,7 @@ class Pause(NamedTuple):
 
 
 def encode_open(instance: str, delay_ns: int, stop_limit_ns: int) -> bytes:
-    """Encode an entry that opens a record for `instance`, or updates its open record."""
+    """Encode an entry that opens a record for `instance`, or extends its open record."""
     require(0 < len(instance) <= ID_LIMIT, "instance ID too long", instance)
     return _OPEN.pack(OPEN, delay_ns, stop_limit_ns) + instance.encode("ascii")
 
@@ -158,8 +158,12 @@ def apply(record: Record | None, pause: Pause, found: Content) -> tuple[Record |
         return record and record._replace(is_managed=record.is_managed and not found.is_on), found
     if isinstance(found, Record):
         if record and not record.done and record.instance == found.instance:
-            # The same host is only updating its limits. Keep the index, by which it knows the record.
-            return record._replace(delay_ns=found.delay_ns, stop_limit_ns=found.stop_limit_ns), pause
+            # The same host is only extending its limits. Keep the index, by which it knows the record. They
+            # never shrink, because a resource may have started on the strength of an earlier entry.
+            return record._replace(
+                delay_ns=max(record.delay_ns, found.delay_ns),
+                stop_limit_ns=max(record.stop_limit_ns, found.stop_limit_ns),
+            ), pause
         # Ignore a record that was proposed before a pause but committed after it.
         return (record if pause.is_on else found), pause
     # Ignore entries about a record that has been superseded.

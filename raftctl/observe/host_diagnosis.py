@@ -179,11 +179,11 @@ def _changes(host: HostFacts) -> Iterator[Problem]:
 
 
 def _vips(host: HostFacts) -> Iterator[Problem]:
-    vip = host.supervisor.vip
-    if vip.problem:
-        yield Problem(ProblemCode.VIP_FAILED, detail=vip.problem)
-    for address, mac in vip.conflicts.items():
-        yield Problem(ProblemCode.VIP_CONFLICT, subject=address, detail=mac)
+    for vip in host.supervisor.vip.addresses:
+        if vip.problem:
+            yield Problem(ProblemCode.VIP_FAILED, detail=vip.problem)
+        if vip.also_at:
+            yield Problem(ProblemCode.VIP_CONFLICT, subject=vip.address, detail=vip.also_at)
 
 
 def _fencing(host: HostFacts) -> Iterator[Problem]:

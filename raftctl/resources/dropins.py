@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 
 from raftctl.config import locate
 from raftctl.config.schema import NodeConfig
+from raftctl.failover.model import Report
 from raftctl.ipc import GuardStatus
 from raftctl.resources import guards
 from raftctl.resources.context import NodeContext
@@ -105,6 +106,7 @@ class DropInWatch:
     def __init__(self, context: NodeContext, node: NodeConfig) -> None:
         self._context = context
         self._node = node
+        self._journaled: tuple[str, ...] = ()
         self.status = GuardStatus()
         self._timer = Timer()
         self._is_closed = False
@@ -119,12 +121,16 @@ class DropInWatch:
     def reload(self, node: NodeConfig) -> None:
         self._node = node
 
+    def follow(self, report: Report) -> None:
+        """Also expect drop-ins for the units in `report`: a removed one needs it until it has stopped."""
+        self._journaled = report.units
+
     def close(self) -> None:
         self._is_closed = True
         self._timer.cancel()
 
     def _poll(self) -> None:
-        node = self._node
+        node = self._node._replace(services=tuple(dict.fromkeys((*self._node.services, *self._journaled))))
         now_ns = self._context.loop.now()
         if node.services or not self._expires_ns or self.status != GuardStatus() or self._wanted:
             self._context.loop.in_thread("drop-ins", lambda: self._inspect(node, now_ns), self._report)

@@ -8,7 +8,6 @@ queries while a network driver holds its lock, which is exactly when the supervi
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
 from typing import Callable
 
 from raftctl.config.vips import VirtualAddress
@@ -48,32 +47,39 @@ def find_interface(kernel: RouteSocket, wanted: VirtualAddress) -> int:
 
 
 class InterfaceWatch:
-    """Watches the interfaces of one node's VIPs. Runs on the event loop."""
+    """Watches the interface of one VIP. Runs on the event loop."""
 
     def __init__(
         self,
         context: NodeContext,
-        wanted: Sequence[VirtualAddress],
+        wanted: VirtualAddress,
         is_leader: Callable[[], bool],
         post: Post,
+        *,
+        may_block: bool = True,
     ) -> None:
-        """`is_leader` returns True while this host holds the lease, and therefore the VIPs."""
+        """`is_leader` returns True while this host holds the lease, and therefore the VIP.
+
+        If `may_block`, the first result is posted at once, so that it is known before any election.
+        """
         self._loop = context.loop
         self._log = context.log
         self._post = post
         self._wanted = wanted
         self._is_leader = is_leader
-        self._problem: str | None = None  # why this host cannot hold the VIPs
+        self._problem: str | None = None  # why this host cannot hold the VIP
         self._was_usable = True
         self._since_ns = self._loop.now()
         # The timer for the next check or, during a check, for its timeout.
         self._timer = Timer()
-        self._is_checking = self._is_queued = False
-        if wanted:
-            self._kernel = RouteSocket()
-            self._events = RouteEvents()
-            self._loop.watch(self._events, READ, self._read)
+        self._is_checking = self._is_queued = self._is_closed = False
+        self._kernel = RouteSocket()
+        self._events = RouteEvents()
+        self._loop.watch(self._events, READ, self._read)
+        if may_block:
             self._checked(self._find_problem(), is_first=True)
+        else:
+            self._check()
 
     def _read(self) -> None:
         if self._events.read():
@@ -91,6 +97,8 @@ class InterfaceWatch:
 
     def _checked(self, problem: str | None, *, is_first: bool = False) -> None:
         """Handle a check's result. Keep polling after a problem, because new routes trigger no events."""
+        if self._is_closed:
+            return
         self._is_checking = False
         now_ns = self._loop.now()
         if (problem is None) != self._was_usable:
@@ -113,45 +121,49 @@ class InterfaceWatch:
         if why != before:
             self._problem = problem
             self._log.warning("VIP: %s", why or "the interface has recovered")
-            names = ", ".join(each.address for each in self._wanted)
-            self._post(HealthChanged("interfaces", Cause(Reason.INTERFACE_DOWN, names, why) if why else None))
+            self._publish(Cause(Reason.INTERFACE_DOWN, self._wanted.address, why) if why else None)
+
+    def _publish(self, problem: Cause | None) -> None:
+        self._post(HealthChanged(f"interface {self._wanted.address}", problem))
 
     def _find_problem(self) -> str | None:
-        """Return why this host cannot hold one of the VIPs, or None if it can hold them all."""
-        for wanted in self._wanted:
-            why = ""
-            try:
-                index = find_interface(self._kernel, wanted)
-                name = socket.if_indextoname(index)
-                if not is_running(name):
-                    why = f"{name} is down or has no carrier"
-                elif wanted.device is None and not self._has_own_address(index, family(wanted.address)):
-                    why = f"{name} has lost its own address"
-            except NoInterfaceError as error:
-                return str(error)
-            except OSError:
-                return f"{wanted.address}: its interface has disappeared"
-            if why:
-                return f"{wanted.address}: {why}"
+        """Return why this host cannot hold the VIP, or None if it can."""
+        wanted = self._wanted
+        try:
+            index = find_interface(self._kernel, wanted)
+            name = socket.if_indextoname(index)
+            if not is_running(name):
+                return f"{wanted.address}: {name} is down or has no carrier"
+            if wanted.device is None and not self._has_own_address(index):
+                return f"{wanted.address}: {name} has lost its own address"
+        except NoInterfaceError as error:
+            return str(error)
+        except OSError:
+            return f"{wanted.address}: its interface has disappeared"
         return None
 
-    def _has_own_address(self, index: int, address_family: int) -> bool:
-        """Return True if the interface has an address in `address_family` that is not a VIP.
+    def _has_own_address(self, index: int) -> bool:
+        """Return True if the interface has an address of the VIP's family that is not a VIP.
 
         `find_interface` cannot detect this: while a VIP is assigned, its interface always has a route.
         """
-        virtual = [each.address for each in self._wanted]
+        address = self._wanted.address
         return any(
             placed.interface == index
-            and family(placed.address) == address_family
-            and placed.address not in virtual
-            for placed, _ in self._kernel.addresses()
+            and family(placed.address) == family(address)
+            and not (is_vip or placed.address == address)
+            for placed, _, is_vip in self._kernel.addresses()
         )
+
+    def withdraw(self) -> None:
+        """Stop watching and clear any problem, because the VIP is no longer configured."""
+        self.close()
+        self._publish(None)
 
     def close(self) -> None:
         """Stop watching, because the supervisor is exiting."""
+        self._is_closed = True
         self._timer.cancel()
-        if self._wanted:
-            self._loop.forget(self._events)
-            self._events.close()
-            self._kernel.close()
+        self._loop.forget(self._events)
+        self._events.close()
+        self._kernel.close()

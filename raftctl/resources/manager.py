@@ -40,7 +40,7 @@ def make_drivers(context: NodeContext, node: NodeConfig, lease: LeaseWatch, post
     """Return the driver for each kind of resource."""
     scripts = ScriptDriver(context, node, lease, post)
     return {
-        Kind.VIP: VipDriver(context, node, lease, post),
+        Kind.VIP: VipDriver(context, lease, post),
         Kind.UNIT: UnitDriver(context, node, lease, post),
         Kind.SCRIPT: scripts,
         Kind.COMMAND: CommandDriver(context, node, lease, post),

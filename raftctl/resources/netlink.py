@@ -22,6 +22,7 @@ import struct
 from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple, Union
 
+from raftctl.failover.vip_timing import LIFETIME_S, PAUSED_LIFETIME_S
 from raftctl.util.errors import InvariantError
 
 # The kernel queues its reply before `send` returns; only the later parts of a long dump are generated during
@@ -100,10 +101,14 @@ class InterfaceAddress(NamedTuple):
 
 
 class AssignedAddress(NamedTuple):
-    """A local address. A permanent one has no lifetime, so raftctl did not add it."""
+    """A local address. A permanent one has no lifetime, so raftctl did not add it.
+
+    `is_vip`: it has one of the two lifetimes that raftctl uses, which no DHCP server or router would assign.
+    """
 
     placed: InterfaceAddress
     is_permanent: bool
+    is_vip: bool = False
 
 
 class AddressRemoved(NamedTuple):
@@ -245,11 +250,11 @@ class RouteSocket:
         numbered = set()
         leading = []
         for body in self._query(_GET_ADDRESS, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
-            placed = _decode_address(body).placed
+            placed, _, is_vip = _decode_address(body)
             if placed in virtual:
                 if placed.interface not in numbered:
                     leading.append(placed)
-            elif _ADDRESS.unpack_from(body)[3] == _SCOPE_GLOBAL:
+            elif _ADDRESS.unpack_from(body)[3] == _SCOPE_GLOBAL and not is_vip:
                 numbered.add(placed.interface)
         misplaced = tuple(placed for placed in leading if placed.interface in numbered)
         return AddressOrder(frozenset(numbered), misplaced)
@@ -346,7 +351,12 @@ def _decode_address(body: bytes) -> AssignedAddress:
     # On a point-to-point link (PPP), `_PREFIX_ADDRESS` is the address of the remote end.
     packed = attributes.get(_OWN_ADDRESS) or attributes[_PREFIX_ADDRESS]
     placed = InterfaceAddress(interface, socket.inet_ntop(address_family, packed), prefix)
-    return AssignedAddress(placed, bool(flags & _PERMANENT))
+    if flags & _PERMANENT or _LIFETIMES not in attributes:
+        return AssignedAddress(placed, bool(flags & _PERMANENT))
+    left_s = _LIFE.unpack(attributes[_LIFETIMES])[1]
+    return AssignedAddress(
+        placed, False, left_s <= LIFETIME_S or PAUSED_LIFETIME_S // 2 < left_s <= PAUSED_LIFETIME_S
+    )
 
 
 def _message(kind: int, flags: int, number: int, body: bytes) -> bytes:

@@ -21,8 +21,10 @@ def controller_settings(node: NodeConfig) -> Settings:
     hooks = dict(node.events)
     leader = hooks.get(LEADER_HOOK)
     follower = hooks.get(FOLLOWER_HOOK)
-    addresses = tuple(each.address for each in node.virtual_addresses)
-    resources = [Resource(Kind.VIP, ", ".join(addresses), GRACE_NS, addresses=addresses)] if addresses else []
+    resources = [
+        Resource(Kind.VIP, vip.address, GRACE_NS, prefix=vip.prefix, device=vip.device)
+        for vip in node.virtual_addresses
+    ]
     resources += [Resource(Kind.UNIT, unit, _UNIT_STOP_TIMEOUT_NS) for unit in node.services]
     if leader or follower:
         # A `leader` hook that is still running has to be terminated first.

@@ -136,7 +136,9 @@ class UnitDriver(Driver):
     def stop(self, call: Call) -> None:
         unit = call.resource.name
         self._take(unit)
-        self._warn(guards.forbid(self._service, unit))
+        # The units share one flag, without which those that keep running could not be restarted (P6.12).
+        if not (self._watches and call.cause and call.cause.reason is Reason.RECONFIGURED):
+            self._warn(guards.forbid(self._service, unit))
         self._stops[unit] = UnitStop(unit, call.started_ns)
         self._operations[unit] = self._spawn(self._stop(call, self._stops[unit]))
 
@@ -324,7 +326,7 @@ class UnitDriver(Driver):
                     clean_runs = yield from self._successful(watch.long_runs(found))
                     for cause in watch.observe(self._loop.now(), found, clean_runs):
                         if self._watches.get(unit) is watch:
-                            self._post(Fault(cause))
+                            self._post(Fault(cause, unit))
                     if self._watches.get(unit) is watch:
                         self._post(Restarting(unit, watch.is_restarting, watch.restarts))
             yield ACTIVE_POLL_NS if self._watches else STANDBY_POLL_NS

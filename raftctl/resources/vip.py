@@ -1,8 +1,9 @@
 """The driver for the virtual IP addresses (P6.8).
 
-A separate process sets, renews and removes them (`vip_process.py`). Only its exit status 0 proves that they
-are gone; after a crash another process takes its place. During a pause there is no process: the last one has
-given the addresses a practically unlimited lifetime.
+Each address has a process that sets, renews and removes it (`vip_process.py`), so that adding or removing one
+cannot disturb the others. Only exit status 0 proves that the address is gone; after a crash another process
+takes its place. During a pause there is no process: the last one has given the address a practically
+unlimited lifetime.
 """
 
 from __future__ import annotations
@@ -10,11 +11,10 @@ from __future__ import annotations
 import time
 
 from raftctl import ipc
-from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
-from raftctl.failover.model import Call, Completed, Fault, Op
+from raftctl.failover.model import Call, Completed, Fault, Op, Resource
 from raftctl.failover.vip_timing import describe_conflicts
 from raftctl.resources import vip_process
 from raftctl.resources.context import NodeContext
@@ -25,52 +25,104 @@ from raftctl.resources.vip_process import VipProcess
 from raftctl.util.event_loop import Timer
 from raftctl.util.fs import reason
 
-_GROUP_NAME = "addresses"
 _RESPAWN_NS = 100_000_000
-# Addresses that cannot be set for this long have failed. A network restart takes less.
+# An address that cannot be set for this long has failed. A network restart takes less.
 _FAILS_AFTER_NS = 3_000_000_000
 _HOLDING = Op.START, Op.ADOPT
 
 
 class VipDriver(Driver):
-    """Keeps a VIP process running for as long as the latest call needs one."""
+    """Passes each call on to the `_Address` of its resource."""
 
     process_type = VipProcess
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
+    def __init__(self, context: NodeContext, lease: LeaseWatch, post: Post) -> None:
+        self._context = context
+        self._lease = lease
+        self._post = post
+        self._addresses: dict[Resource, _Address] = {}
+        context.reports.add(
+            ipc.VipReport, lambda: ipc.VipReport(tuple(each.status for each in self._addresses.values()))
+        )
+
+    def start(self, call: Call) -> None:
+        self._address(call).hold(call)
+
+    def stop(self, call: Call) -> None:
+        self._address(call).begin(call)
+
+    def detach(self, call: Call) -> None:
+        self._address(call).detach(call)
+
+    def adopt(self, call: Call) -> None:
+        self.start(call)
+
+    def reap(self) -> None:
+        for address in list(self._addresses.values()):
+            address.reap()
+        self._addresses = {key: each for key, each in self._addresses.items() if each.is_in_use}
+
+    def close(self) -> None:
+        for address in self._addresses.values():
+            address.close()
+
+    def _address(self, call: Call) -> _Address:
+        resource = call.resource
+        if resource not in self._addresses:
+            wanted = VirtualAddress(resource.name, resource.prefix, resource.device)
+            self._addresses[resource] = _Address(
+                self._context, self._lease, self._post, wanted, self.process_type
+            )
+        return self._addresses[resource]
+
+
+class _Address:
+    """Keeps a process running for one VIP, for as long as the latest call needs one."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        lease: LeaseWatch,
+        post: Post,
+        wanted: VirtualAddress,
+        process_type: type[VipProcess],
+    ) -> None:
         self._context = context
         self._loop = context.loop
         self._lease = lease
         self._post = post
-        self._configured = node.virtual_addresses
+        self._wanted = wanted
+        self._process_type = process_type
         self._call: Call | None = None  # the latest one, until no process is needed for it any more
         self._is_pending = False
         self._process: VipProcess | None = None
         self._respawn = Timer()
         self._failure = Timer()
-        # For `status`: when the VIPs were added, and any problems with them.
+        # For `status`: when the VIP was added, and any problems with it.
         self._since = 0.0
         self._problem = ""
         self._conflicts: dict[str, str] = {}
-        context.reports.add(ipc.VipReport, self._report)
 
-    def start(self, call: Call) -> None:
-        self._begin(call)
-        self._expect_addresses()
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self._call or self._since)
 
-    def stop(self, call: Call) -> None:
-        self._begin(call)
+    @property
+    def status(self) -> ipc.VipStatus:
+        address = self._wanted.address
+        return ipc.VipStatus(address, self._since, self._problem, self._conflicts.get(address))
+
+    def hold(self, call: Call) -> None:
+        self.begin(call)
+        self._expect_address()
 
     def detach(self, call: Call) -> None:
-        # Keep retrying a pending removal, because another host may have the addresses by now.
+        # Keep retrying a pending removal, because another host may have the address by now.
         if self._call and self._call.op is not Op.STOP:
-            self._begin(call)
+            self.begin(call)
         else:
             self._since = call.since
-            super().detach(call)
-
-    def adopt(self, call: Call) -> None:
-        self.start(call)
+            self._post(Completed(call.resource, Op.DETACH))
 
     def reap(self) -> None:
         status = self._process.reap() if self._process else None
@@ -88,16 +140,16 @@ class VipDriver(Driver):
         else:
             self._context.log.warning("the VIP process exited with %s; restarting it", exit_text(status))
             if call.op in _HOLDING:
-                self._expect_addresses()
+                self._expect_address()
             self._respawn = self._loop.after(_RESPAWN_NS, self._spawn)
 
     def close(self) -> None:
-        """Close the socket, which makes the process remove the addresses and exit."""
+        """Close the socket, which makes the process remove the address and exit."""
         self._respawn.cancel()
         self._failure.cancel()
         self._close_process()
 
-    def _begin(self, call: Call) -> None:
+    def begin(self, call: Call) -> None:
         self._call = call
         self._is_pending = True
         self._failure.cancel()
@@ -111,19 +163,16 @@ class VipDriver(Driver):
         call = self._call
         if call is None:
             return
-        # The journal may name addresses that are no longer configured. Removing them needs no prefix.
-        known = {each.address: each for each in self._configured}
-        addresses = [known.get(address, VirtualAddress(address, 0)) for address in call.resource.addresses]
-        # A process that is to keep the addresses must not remove them first for lack of a lease.
+        # A process that is to keep the address must not remove it first for lack of a lease.
         fixed_leases = {Op.STOP: lambda: 0, Op.DETACH: lambda: _RESPAWN_NS}
         lease_ns = fixed_leases.get(call.op) or self._lease.reader(call.term)
         try:
-            self._process = self.process_type(self._loop, addresses, lease_ns, self._receive)
+            self._process = self._process_type(self._loop, [self._wanted], lease_ns, self._receive)
         except OSError as error:
             self._context.log.error("cannot start the VIP process: %s", reason(error))
             self._respawn = self._loop.after(_RESPAWN_NS, self._spawn)
             return
-        self._context.groups.register(_GROUP_NAME, self._process.pid, is_resource=True)
+        self._context.groups.register(f"VIP {self._process.pid}", self._process.pid, is_resource=True)
         self._send_op(self._process, call.op)
 
     @staticmethod
@@ -135,7 +184,7 @@ class VipDriver(Driver):
 
     def _close_process(self) -> None:
         if self._process:
-            self._context.groups.register(_GROUP_NAME, None, is_resource=True)
+            self._context.groups.register(f"VIP {self._process.pid}", None, is_resource=True)
             self._process.close()
             self._process = None
 
@@ -149,11 +198,11 @@ class VipDriver(Driver):
                 self._context.reports.add_to_history(HistoryEvent.VIP_PROBLEM, problem)
         self._context.reports.send_soon(ipc.VipReport)
         call = self._call
-        # A process that was told to keep the addresses will do so even if the pause is already over.
+        # A process that was told to keep the address will do so even if the pause is already over.
         if call is None or call.op not in _HOLDING or (self._process and self._process.is_keeping):
             return
         if not message.is_held:
-            self._expect_addresses()
+            self._expect_address()
             return
         self._failure.cancel()
         if not self._since:
@@ -161,14 +210,15 @@ class VipDriver(Driver):
             self._context.reports.add_to_history(HistoryEvent.VIP_ADDED, call.resource.name)
         self._complete(call)
 
-    def _expect_addresses(self) -> None:
+    def _expect_address(self) -> None:
         if not self._failure.is_set:
             self._failure = self._loop.after(_FAILS_AFTER_NS, self._fail)
 
     def _fail(self) -> None:
         if self._call:
             detail = self._problem or "the VIP process is not responding"
-            self._post(Fault(Cause(Reason.RESOURCE_FAILED, self._call.resource.name, detail)))
+            name = self._wanted.address
+            self._post(Fault(Cause(Reason.RESOURCE_FAILED, name, detail), name))
 
     def _removed(self, call: Call) -> None:
         if self._since:
@@ -195,8 +245,3 @@ class VipDriver(Driver):
 
     def _problems(self) -> list[str]:
         return [*filter(None, [self._problem]), *describe_conflicts(self._conflicts)]
-
-    def _report(self) -> ipc.VipReport | None:
-        if not self._configured:
-            return None
-        return ipc.VipReport(self._since, self._problem, self._conflicts)

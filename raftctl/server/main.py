@@ -546,9 +546,11 @@ class RunningNode:
 
     def _resign_now(self) -> None:
         self._on_node_thread(lambda node, now: node.stop(now), ORPHAN_S)
+        # The report also names a VIP that a reload has removed, but it may not have arrived yet.
+        vips = [*map(str, self._config.virtual_addresses), *self._status.resources.vips]
         has_stopped = self._on_node_thread(
             lambda node, now: node.leadership.has_only_vips, ORPHAN_S
-        ) and supervisor_channel.wait_for_vip_removal(self._config.virtual_addresses, self._lease_state)
+        ) and supervisor_channel.wait_for_vip_removal(vips, self._lease_state)
         self._on_node_thread(
             lambda node, now: node.leadership.orphaned(now, has_stopped=has_stopped), ORPHAN_S
         )

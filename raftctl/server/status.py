@@ -482,7 +482,6 @@ class Status:
         status = self.latest
         config = self.config
         hooks = self.supervisor.hooks
-        vip = self.supervisor.vip
         vips = tuple(each.address for each in config.virtual_addresses)
         return MemberReport(
             state=state.state,
@@ -515,8 +514,8 @@ class Status:
             last_hook=_hook_row(hooks.last, with_output=False),
             lead_commands=lead_rows(self.supervisor.lead),
             virtual_addresses=tuple(
-                VipRow(address, clock.wall_text(vip.since), vip.conflicts.get(address))
-                for address in vips
+                VipRow(vip.address, clock.wall_text(vip.since), vip.also_at)
+                for vip in self.supervisor.vip.addresses
                 if vip.since
             ),
             configured=ConfiguredResources(vips, config.services),

@@ -27,7 +27,6 @@ from collections.abc import Sequence
 from typing import Callable
 
 from raftctl import ipc
-from raftctl.config.vips import VirtualAddress
 from raftctl.ipc import send_nowait
 from raftctl.lease_state import LeaseState
 from raftctl.net.permissions import peer_credentials
@@ -194,10 +193,10 @@ def _is_running(group: Group) -> bool:
         return False
 
 
-def wait_for_vip_removal(wanted: Sequence[VirtualAddress], lease_state: LeaseState) -> bool:
+def wait_for_vip_removal(vips: Sequence[str], lease_state: LeaseState) -> bool:
     """Wait up to `_VIP_TIMEOUT_S` for the VIPs to be removed from this host; return True if they were.
 
-    The VIP process removes them when the supervisor dies, but could add them again until it has exited.
+    Their processes remove them when the supervisor dies, but could add them again until they have exited.
     """
     deadline_s = time.monotonic() + _VIP_TIMEOUT_S
     while any(map(_is_running, lease_state.groups()[0])):
@@ -210,7 +209,7 @@ def wait_for_vip_removal(wanted: Sequence[VirtualAddress], lease_state: LeaseSta
     except OSError as error:
         _log.error("cannot list this host's IP addresses: %s", error)
         return False
-    return not any(each.address in present for each in wanted)
+    return not any(vip in present for vip in vips)
 
 
 def resign(give_up: Callable[[], None]) -> None:

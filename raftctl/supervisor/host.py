@@ -10,7 +10,18 @@ from typing import Callable
 
 from raftctl import ipc
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.model import ClusterView, Journal, Kind, NodeReady, Recover, Report, Shutdown, Signal
+from raftctl.config.vips import VirtualAddress
+from raftctl.failover.model import (
+    ChangeState,
+    ClusterView,
+    Journal,
+    Kind,
+    NodeReady,
+    Recover,
+    Report,
+    Shutdown,
+    Signal,
+)
 from raftctl.lease_state import LeaseState
 from raftctl.resources.check import HealthChecks, Monitors
 from raftctl.resources.command import CommandDriver
@@ -48,16 +59,15 @@ class Host:
         self.event_hooks = EventHooks(context, node)
         self.fence = Fence(context, node, self.lease)
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
+        self._dropins = DropInWatch(context, node)
         self.resources: ResourceManager = ResourceManager(
             context, node, self.lease, notify, on_shutdown, self._report_changed, platform
         )
         post = self.resources.post
         self.check = HealthChecks(context, node, self.lease, post)
         self._disk = DiskCheck(context, node.data_dir, platform.probe_disk, post)
-        self._dropins = DropInWatch(context, node)
-        self._interfaces = self.interfaces_type(
-            context, node.virtual_addresses, lambda: self.lease.is_leader, post
-        )
+        self._interfaces: dict[VirtualAddress, InterfaceWatch] = {}
+        self._watch_interfaces(may_block=True)
 
     @property
     def shutdown_limit_ns(self) -> int:
@@ -112,10 +122,12 @@ class Host:
         self._node = node
         for part in (self.event_hooks, self.fence, self.resources, self.check, self._monitors, self._dropins):
             part.reload(node)
-        if not self.resources.controller.has_outdated_resources:
+        self._watch_interfaces(may_block=False)
+        deferred = [each.name for each in self.resources.report.changes if each.state is ChangeState.DEFERRED]
+        if not deferred:
             return ""
         return (
-            "changes to services and to the leader and follower hooks apply at the next promotion; "
+            f"changes to {', '.join(deferred)} apply at the next failover; "
             "to apply them now, run: raftctl hook rerun"
         )
 
@@ -142,12 +154,23 @@ class Host:
             self.check,
             self._monitors,
             self._disk,
-            self._interfaces,
             self._dropins,
         ):
             part.close()
+        for watch in self._interfaces.values():
+            watch.close()
+
+    def _watch_interfaces(self, *, may_block: bool) -> None:
+        vips = self._node.virtual_addresses
+        for vip in [each for each in self._interfaces if each not in vips]:
+            self._interfaces.pop(vip).withdraw()
+        for vip in [each for each in vips if each not in self._interfaces]:
+            self._interfaces[vip] = self.interfaces_type(
+                self._context, vip, lambda: self.lease.is_leader, self.resources.post, may_block=may_block
+            )
 
     def _report_changed(self, report: Report) -> None:
+        self._dropins.follow(report)
         self._monitors.follow(report)
         self.event_hooks.observe_health(report)
 

@@ -16,10 +16,12 @@ if TYPE_CHECKING:
 HOOKS = "hooked application"
 LEAD = "lead command"
 UNIT = "app.service"
+# A reload may add the others.
+UNITS = (UNIT, "web.service", "mail.service")
 
 
 class Applications:
-    """Tracks where the application runs. `kinds` lists its components in this run."""
+    """Tracks where the application runs. `kinds` lists its components at the start of this run."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -52,7 +54,7 @@ class Applications:
         elsewhere.
         """
         for other, kind in self._running:
-            if other is not host and kind == UNIT and other.unit.record in self.failed_records:
+            if other is not host and kind in UNITS and other.units[kind].record in self.failed_records:
                 self._world.fail("P6.11: start after a failed stop", f"{host.name} and {other.name}")
 
     def _must_stop_first(self, other: Host, kind: str, host: Host) -> bool:
@@ -64,13 +66,13 @@ class Applications:
         """
         if self.needs_proof:
             return True
-        if kind == UNIT and other.unit.survived_stop:
+        if kind in UNITS and other.units[kind].survived_stop:
             return False
         if other.orphan and not other.orphan.in_pause:
             return host.process in other.orphan.notified and not other.was_halted
         return other.has_journaled_pause or other.supervisor_alive and not other.was_halted
 
-    def check_start(self, host: Host) -> None:
+    def check_start(self, host: Host, unit: str = "") -> None:
         """Check that `host` has the lease, a durable journal entry and a committed, open takeover record."""
         world = self._world
         supervisor = host.supervisor
@@ -79,17 +81,20 @@ class Applications:
             world.fail("P5: start without the lease", host.name)
         record = supervisor.report.record
         journal = peek_journal(host.durable_journal)
-        if journal.record != record or not journal.resources:
+        names = [each.name for each in journal.resources]
+        if journal.record != record or not names or (unit and unit not in names):
             world.fail("P6: start not journaled", f"{host.name}: {record}, {journal}")
         if host.process is None:
             return  # just killed; the supervisor has not noticed yet
         last = host.process.store.takeover
         if last is None or (last.index, last.instance, last.done) != (record, host.process.instance, False):
             world.fail("P6: start without an open record", f"{host.name}: {record}, {last}")
+        if not last.allows_processes:
+            world.fail("P6.1: start under a record that covers only VIPs", f"{host.name}: {last}")
 
     def stop(self, host: Host, *kinds: str) -> None:
         """Stop the given components, or all of them by default."""
-        for kind in kinds or self.kinds:
+        for kind in kinds or dict.fromkeys((*self.kinds, *UNITS)):
             if (host, kind) in self._running:
                 self._world.announce(host.name, f"{kind} stops")
                 self._running.remove((host, kind))
@@ -98,11 +103,15 @@ class Applications:
 
     def runs_at(self, host: Host, *kinds: str) -> bool:
         """Return True if any of the given components (default: all) runs on `host`."""
-        return any(host is other and kind in (kinds or self.kinds) for other, kind in self._running)
+        return any(host is other and (not kinds or kind in kinds) for other, kind in self._running)
 
     @property
     def at_leader(self) -> bool:
         """True if the whole application runs on the leader and nothing runs elsewhere."""
-        return len(self._running) == len(self.kinds) and all(
-            host.process and host.process.reports_leader for host, _ in self._running
-        )
+        leaders = [host for host in self._world.hosts if host.process and host.process.reports_leader]
+        wanted = [
+            (host, kind)
+            for host in leaders
+            for kind in (*(each for each in self.kinds if each != UNIT), *host.file.services)
+        ]
+        return bool(leaders or not self.kinds) and set(self._running) == set(wanted)

@@ -14,7 +14,7 @@ from raftctl.raft.configuration import decode
 from raftctl.raft.inputs import LEADER, ChangeRequested, Timing
 from raftctl.raft.quorum import is_quorum
 from raftctl.storage.snapshots import name_of
-from simulation import intruders, moves
+from simulation import intruders, moves, reloads
 from simulation.rng import Rng
 from simulation.units import StopFault
 
@@ -81,7 +81,8 @@ def heal(world: World) -> None:
         host.set_check(passes=not rng.chance(world.profile.failing_checks))
         host.journal_fails = False
         host.monitor_passes = True
-        host.unit.repair()
+        for unit in host.units.values():
+            unit.repair()
     _fix_hooks(world)
     if world.bootstrapped:
         _wipe_failed_bootstraps(world)  # do it now: a late fault may kill a host while `clean_up` waits
@@ -716,6 +717,7 @@ _INJECTORS: dict[str, Callable[[World, Rng], None]] = {
     "crash_unit": _on(_leader, _crash_unit),
     "break_unit": _on(_any, _break_unit),
     "jam_unit": _on(_leader, _jam_unit),
+    "reconfigure": _on(_leader_or_any, reloads.reconfigure),
     "fail_monitor": _on(_leader, _fail_monitor),
     "start_unit_by_hand": _on(_any, _start_unit_by_hand),
     "pause": _on(_any, _pause),

@@ -16,9 +16,11 @@ from raftctl.raft.wire_format import encode_message
 from raftctl.util.errors import DiskError, DiskFull
 from raftctl.util.instants import Instant
 from raftctl.util.process_id import Group
+from simulation.applications import UNIT, UNITS
 from simulation.clocks import HostClock
 from simulation.node import MS, Process
 from simulation.orphans import EXIT_MS, Orphan
+from simulation.reloads import ConfigFile
 from simulation.supervisor import Supervisor
 from simulation.units import Unit
 
@@ -77,7 +79,9 @@ class Host:
         self.journal_fails = False
         self.disk_problem: Cause | None = None  # what the supervisor's probe finds
         self.check_passes = self.monitor_passes = True
-        self.unit = Unit(self)
+        self.units = {name: Unit(self, name) for name in UNITS}
+        self.unit = self.units[UNIT]
+        self.file = ConfigFile(self)
         self.lead_group: Group | None = None  # process group of the latest `lead` command
         self._groups = 0
         self.has_rebooted = False  # since its last process ran
@@ -240,7 +244,8 @@ class Host:
         if self.orphan:
             self.orphan.lose_power()
         self.has_rebooted = True
-        self.unit.lose_power()
+        for unit in self.units.values():
+            unit.lose_power()
         self.world.applications.stop(self)
         self.world.kernels.lose_power(self)
         if self.process is None and self.world.profile.hooks:

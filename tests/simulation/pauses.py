@@ -28,6 +28,7 @@ class Pauses:
         self._world = world
         self._requests: list[bool] = []
         self._next_end = 0
+        self._resumes: dict[int, int] = {}  # token → when an unanswered resume expires
         self.is_on = False
         self.done = 0
 
@@ -35,6 +36,9 @@ class Pauses:
         self.is_on = False
         token = FIRST_TOKEN + len(self._requests)
         self._requests.append(is_on)
+        self._world.trace(process.host.name, f"is asked to {'pause' if is_on else 'resume'}")
+        if not is_on:
+            self._resumes[token] = self._world.now + TIMEOUT_MS * MS
         body = encode_pause_request(encode_pause(0, is_on=is_on), TIMEOUT_MS)
         process.post(("request", NodeRequest(token, RequestKind.PAUSE, body)))
         self._world.after(TIMEOUT_MS * MS, process.post, ("expire", token))
@@ -43,10 +47,13 @@ class Pauses:
         outcome = response.code.value if response.code else "done"
         text = response.refusal.describe() if response.refusal else (response.value or b"").decode()
         self._world.trace(process.host.name, f"pause answered: {outcome} {text}")
+        self._resumes.pop(token, None)
         if response.code is None:
             self.done += 1
             is_last = token == FIRST_TOKEN + len(self._requests) - 1
-            self.is_on = is_last and self._requests[-1]
+            # This pause may have overtaken a resume that another host is still forwarding.
+            may_be_undone = any(self._world.now < until for until in self._resumes.values())
+            self.is_on = is_last and self._requests[-1] and not may_be_undone
             host = self._world.host_at(text) if self.is_on and text else None
             if host and host.supervisor and host.supervisor.report.state in (State.STARTING, State.STOPPING):
                 self._world.fail("P6.10: paused while resources start or stop", text)

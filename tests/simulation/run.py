@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from typing import Callable, NamedTuple
 
-from raftctl.failover.controller import STOP_RETRY_NS
+from raftctl.failover.controller import PROBATION_NS, STOP_RETRY_NS
 from raftctl.failover.health import backoff_ns
 from raftctl.raft.inputs import LEADER
 from raftctl.util.errors import InvariantError
 from simulation import elections, faults, history, joins, restores
-from simulation.applications import UNIT
+from simulation.applications import UNIT, UNITS
 from simulation.faults import Fault
 from simulation.hosts import Host
 from simulation.profiles import MS, PROFILES, SHORT_PROFILES
+from simulation.reloads import follow_advice
 from simulation.scale import scaled
 from simulation.world import Violation, World
 
@@ -172,6 +173,8 @@ def _must_progress(world: World) -> None:
     timeout += 60_000 * MS if profile.fences else 0
     # Failed stops are retried at intervals, and a host whose unit has failed backs off.
     timeout += STOP_RETRY_NS + backoff_ns(4) if UNIT in world.applications.kinds else 0
+    # Each added unit is on probation, and a deferred change takes a restart of the resources.
+    timeout += 2 * len(UNITS) * PROBATION_NS if "reconfigure" in profile.faults else 0
     before = world.checkers.committed
     begin = world.clients.done
 
@@ -207,6 +210,7 @@ def _must_progress(world: World) -> None:
         world.operator.confirm_off()
         world.operator.confirm_stopped()
         world.pauses.resume()
+        follow_advice(world)
         world.run_until(world.now + POLL_MS * MS)
 
 

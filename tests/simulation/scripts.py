@@ -12,6 +12,7 @@ from raftctl.failover.events import HookInput
 from raftctl.resources.process import Outcome
 from raftctl.util.process_id import Group
 from simulation.applications import HOOKS
+from simulation.units import systemctl
 
 if TYPE_CHECKING:
     from simulation.supervisor import Loop
@@ -57,7 +58,7 @@ class ScriptProcess:
         self._after(5, lambda: on_spawn(self._host.new_group()))
 
     def start_program(self, argv: Sequence[str], environment: Any, timeout_ns: int | None) -> None:
-        self._loop.after(self._host.unit.systemctl(argv, self._on_line), lambda: self._finish(OK))
+        self._loop.after(systemctl(self._host, argv, self._on_line), lambda: self._finish(OK))
 
     def proceed(self) -> None:
         if not (self._is_finished or self._is_ending):

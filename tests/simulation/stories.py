@@ -18,16 +18,18 @@ from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.raft.inputs import Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.util.quantities import SECOND
-from simulation.applications import HOOKS, LEAD, UNIT
+from simulation.applications import HOOKS, LEAD, UNIT, UNITS
 from simulation.hosts import Host
 from simulation.profiles import MS, Profile
 from simulation.rng import Rng
 from simulation.scale import scaled
 from simulation.units import StopFault
+from simulation.vips import describe
 from simulation.world import World
 
 DIRECTORY = Path(__file__).resolve().parent.parent / "stories"
 _KINDS = {"service": UNIT, "hooks": HOOKS, "lead": LEAD}
+_RESOURCE = r"(?:\w+\.service|10\.0\.0\.\d+)"
 _CHECK = schema.Check(
     ("/check",), schema.CHECK_INTERVAL_NS, schema.CHECK_TIMEOUT_NS, schema.FALL, schema.RISE
 )
@@ -97,13 +99,15 @@ class Story:
         names = re.findall(r"\bh\d\b", sentence)
         numbers = re.findall(r"([\d.]+) s\b", sentence)
         form = re.sub(r"[\d.]+ s\b", "N s", re.sub(r"\bh\d\b((,| and) h\d)*", "HOST", sentence))
+        resources = tuple(re.findall(_RESOURCE, sentence))
+        form = re.sub(f"{_RESOURCE}((,| and) {_RESOURCE})*", "RESOURCES", form)
         if form not in SENTENCES:
             raise BadScript("unknown sentence; see SENTENCES in tests/simulation/stories.py")
         if form not in ("wait N s", "status"):
             self._since = self.world.now
         spans = [int(float(number) * SECOND) for number in numbers]
         for host in [self.world.host_at(f"tcp://{name}:8089") for name in names] or [self]:
-            SENTENCES[form](host, *spans)
+            SENTENCES[form](host, *spans, *resources)
 
     def show_status(self) -> None:
         for host in self.world.hosts:
@@ -124,8 +128,10 @@ def _status(host: Host) -> str:
     parts = [process.published.state(process.now, process.instance).lower() if process else "down"]
     if process and process.published.wait:
         parts[0] += f" ({process.published.wait.reason})"
-    running = ["the VIP"] * (host in world.kernels.holders) + [
-        kind for kind in world.applications.kinds if world.applications.runs_at(host, kind)
+    running = [describe(address) for address in world.kernels.addresses_at(host)] + [
+        kind
+        for kind in dict.fromkeys((*world.applications.kinds, *UNITS))
+        if world.applications.runs_at(host, kind)
     ]
     parts += [f"runs {' and '.join(running)}"] * bool(running)
     report = host.supervisor.report if host.supervisor else None
@@ -133,6 +139,8 @@ def _status(host: Host) -> str:
         parts.append(f"{report.eligibility.value.replace('_', ' ')} ({summarize(report.cause)})")
     if report and report.failures:
         parts.append(f"failures: {len(report.failures)}")
+    for change in report.changes if report else ():
+        parts.append(f"{change.action.value} {change.name}: {change.state.value.replace('_', ' ')}")
     return ", ".join(parts)
 
 
@@ -177,7 +185,7 @@ def _set(name: str, value: object, *, of_unit: bool = False) -> Callable[[Host],
     return lambda host: setattr(host.unit if of_unit else host, name, value)
 
 
-# Each gets the host, or the story if the sentence names none, and then the duration in ns.
+# Each gets the host, or the story if the sentence names none, and then the duration in ns or the resources.
 SENTENCES: dict[str, Callable[..., object]] = {
     "wait N s": lambda story, span_ns: story.world.run_until(story.world.now + span_ns),
     "status": Story.show_status,
@@ -208,6 +216,16 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator stops the unit on HOST": lambda host: host.unit.stop(),
     "operator stops the unit for N s on HOST": _restart_unit,
     "operator reloads HOST": lambda host: host.supervisor.reload(),
+    "operator configures RESOURCES on HOST": lambda host, *names: host.file.apply(names),
+    "operator configures no resources on HOST": lambda host: host.file.apply(()),
+    "RESOURCES cannot start on HOST": lambda host, name: setattr(host.units[name], "is_broken", True),
+    "RESOURCES cannot be killed on HOST": lambda host, name: setattr(
+        host.units[name], "stop_fault", StopFault.STUCK
+    ),
+    "operator repairs RESOURCES on HOST": lambda host, name: host.units[name].repair(),
+    "operator reruns the hooks on HOST": lambda host: host.world.transfers.request(
+        host.process, "", RequestKind.RERUN
+    ),
     "operator transfers to HOST": _transfer,
     "operator confirms that HOST has stopped": lambda host: host.world.transfers.request(
         _leader(host.world).process, host.address, RequestKind.FENCED

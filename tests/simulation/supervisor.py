@@ -14,6 +14,7 @@ from raftctl import ipc
 from raftctl.cluster.hello import NOTICE, SUPERVISOR, VERSION, Hello
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
+from raftctl.config.vips import VirtualAddress
 from raftctl.failover.events import FenceTarget
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Action, Call, Completed, Journal, Kind, Report, Script, Transition
@@ -25,9 +26,8 @@ from raftctl.resources.manager import Platform, make_drivers
 from raftctl.supervisor import host as real
 from raftctl.util.addresses import parse
 from raftctl.util.event_loop import Timer
-from simulation.applications import HOOKS, LEAD, UNIT
+from simulation.applications import HOOKS, LEAD
 from simulation.lead_commands import Commands
-from simulation.vips import WANTED
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -112,9 +112,13 @@ def _ignore(*arguments: Any, **options: Any) -> None:
 
 class _Parts(real.Host):
     @staticmethod
-    def interfaces_type(*_: Any) -> SimpleNamespace:
+    def interfaces_type(*_: Any, **options: Any) -> SimpleNamespace:
         """Simulated interfaces never lose their carrier."""
-        return SimpleNamespace(close=_ignore)
+        return SimpleNamespace(close=_ignore, withdraw=_ignore)
+
+    def _report_changed(self, report: Report) -> None:
+        self._context.loop.supervisor.host.file.observe(report)
+        super()._report_changed(report)
 
 
 class _OrphanDriver(Driver):
@@ -147,31 +151,15 @@ def _configuration(host: Host) -> NodeConfig:
     return NodeConfig(
         "/c",
         address,
-        address.host,
-        address.host,
-        None,
-        host.name,
-        (),
-        1,
-        2,
-        3,
-        None,
-        "/simulated",
-        False,
-        None,
-        "info",
-        events,
-        None,
-        (),
-        True,
-        host.name,
-        "",
-        None,
+        name=host.name,
+        data_dir="/simulated",
+        events=events,
+        service_name=host.name,
         takeover_delay_ns=host.takeover_delay,
-        services=(UNIT,) if UNIT in kinds else (),
+        services=host.file.services,
         checks=profile.checks,
         monitors=profile.monitors,
-        virtual_addresses=WANTED if profile.vips else (),
+        virtual_addresses=tuple(VirtualAddress(address, 32) for address in host.file.vips),
         fence=Script(("/fence",), HOOK_TIMEOUT_NS) if profile.fences else None,
     )
 
@@ -193,7 +181,6 @@ class Supervisor:
         self._fence = FenceTarget()
         self._on_shutdown: Callable[[], None] = _ignore
         self._finish_write: Callable[[], None] = _ignore
-        self._node = _configuration(host)
         self.loop = Loop(self)
         log = _Log(host)
         context = NodeContext(self.loop, log)
@@ -202,7 +189,7 @@ class Supervisor:
         platform = Platform(self._make_drivers, self._save, lambda loop, path, done: done(host.disk_problem))
         self.parts = _Parts(
             context,
-            self._node,
+            _configuration(host),
             self._notify,
             self._shut_down,
             lambda: host.clock.at(self.world.now),
@@ -243,6 +230,7 @@ class Supervisor:
             on_done("I/O error")
 
         def rename() -> None:
+            host.file.check_journal(text)
             host.journal = text
             later(sync)
 
@@ -317,7 +305,7 @@ class Supervisor:
             self.parts.detach("node exited")
 
     def reload(self) -> None:
-        self.parts.reload(self._node)
+        self.parts.reload(_configuration(self.host))
 
     def stop(self, done: Callable[[], None], *, orderly: bool = True) -> None:
         """Stop the resources, then call `done`."""

@@ -1,4 +1,4 @@
-"""The systemd of a simulated host, with one unit that can crash, or fail to start or stop.
+"""The systemd of a simulated host, with units that can crash, or fail to start or stop.
 
 The production driver and `raftctl.failover.units` control it through `systemctl`.
 """
@@ -48,57 +48,82 @@ def parse_statuses(names: Sequence[str], lines: Sequence[UnitStatus]) -> dict[st
     return dict(zip(names, lines))
 
 
+def systemctl(host: Host, argv: Sequence[str], on_line: Callable[[UnitStatus | str], None]) -> int:
+    """Execute a `systemctl` or `journalctl` command on `host` and return its duration in ns."""
+    if argv[0] == "journalctl":
+        for unit in host.units.values():
+            if f"INVOCATION_ID={unit.last_success}" in argv:
+                on_line(unit.last_success)
+        return host.unit.latency_ns()
+    names = argv[argv.index("--") + 1 :]
+    if "show" in argv:
+        for name in names:
+            on_line(host.units[name].status if name in host.units else _INACTIVE)
+        return host.unit.latency_ns()
+    (name,) = names
+    return host.units[name].execute(argv)
+
+
 class Unit:
-    """The unit, which outlives raftctl restarts.
+    """A unit, which outlives raftctl restarts.
 
     `record` is the takeover record of its last start. `survived_stop` is True if a stop since then left it
     running.
     """
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, name: str) -> None:
+        self._name = name
         self._host = host
         self._world = host.world
         self._applications = host.world.applications
-        self._rng = host.rng.child("unit")
+        self._rng = host.rng.child("unit" if name == UNIT else name)
         self.record = 0
         self.is_broken = self.is_unloadable = False
         self.stop_fault: StopFault | None = None
         self.stop_ms: tuple[int, int] = host.world.profile.stop_ms
         self._job = self._invocations = 0
-        self._last_success = ""
+        self.last_success = ""
         self.lose_power()
 
     @property
     def is_running(self) -> bool:
-        return self._applications.runs_at(self._host, UNIT)
+        return self._applications.runs_at(self._host, self._name)
 
-    def systemctl(self, argv: Sequence[str], on_line: Callable[[UnitStatus | str], None]) -> int:
-        """Execute a `systemctl` or `journalctl` command and return its duration in ns."""
-        if argv[0] == "journalctl":
-            if f"INVOCATION_ID={self._last_success}" in argv:
-                on_line(self._last_success)
-        elif "show" in argv:
-            own = self._status._replace(load="bad-setting") if self.is_unloadable else self._status
-            for name in argv[argv.index("--") + 1 :]:
-                on_line(own if name == UNIT else _INACTIVE)
-        elif "start" in argv:
-            self._applications.check_start(self._host)
-            self.record = self._host.supervisor.report.record
+    @property
+    def status(self) -> UnitStatus:
+        return self._status._replace(load="bad-setting") if self.is_unloadable else self._status
+
+    def latency_ns(self) -> int:
+        return self._rng.between(MS, 10 * MS)
+
+    def execute(self, argv: Sequence[str]) -> int:
+        """Execute a `systemctl` command that changes this unit, and return its duration in ns."""
+        host = self._host
+        if "start" in argv:
+            self._applications.check_start(host, self._name)
+            self.record = host.supervisor.report.record
             return self.start() + MS
-        elif "stop" in argv:
-            self._world.pauses.check_not_paused(self._host, "the unit is stopped")
+        if "stop" in argv:
+            self._world.pauses.check_not_paused(host, "the unit is stopped")
+            # Without the flag, none of the units could be restarted.
+            for name in [self._name] if host.name in GUARDS.flags else host.units:
+                host.file.check_stop(name)
             self.stop()
         elif "kill" in argv and self.is_running and not self.survived_stop:
-            self._world.announce(self._host.name, f"{UNIT} is killed")
+            self._world.announce(host.name, f"{self._name} is killed")
             self._exit(Activity.FAILED, "signal")
-        elif "reset-failed" in argv and self._status.active is Activity.FAILED:
+        elif "reset-failed" in argv:
+            self.reset_failed()
+        return self.latency_ns()
+
+    def reset_failed(self) -> None:
+        if self._status.active is Activity.FAILED:
             self._status = self._status._replace(active=Activity.INACTIVE, result="success")
-        return self._rng.between(MS, 10 * MS)
 
     def start(self) -> int:
         """Start the unit if its drop-in allows that, and return how many ns the start takes."""
         if self._host.name not in GUARDS.flags:
-            self._world.announce(self._host.name, f"systemd skips the start of {UNIT}")
+            self._world.announce(self._host.name, f"systemd skips the start of {self._name}")
             self._status = self._status._replace(conditions_met=False)
             return 0
         now = self._world.now
@@ -109,7 +134,7 @@ class Unit:
         if self.is_broken or self.is_unloadable:
             self._exit(Activity.FAILED, "exit-code")
         else:
-            self._applications.start(self._host, UNIT)
+            self._applications.start(self._host, self._name)
             self._queue(span_ns, lambda: self._set(active=Activity.ACTIVE, has_processes=True))
         return span_ns
 
@@ -146,7 +171,7 @@ class Unit:
     def recycle(self) -> None:
         """Let the unit's process exit with status 0, and restart it immediately."""
         if self._status.is_active:
-            self._last_success = self._status.invocation
+            self.last_success = self._status.invocation
             self._restart_automatically()
 
     def _restart_automatically(self) -> None:
@@ -155,7 +180,7 @@ class Unit:
 
     def _begin_run(self) -> None:
         self._invocations += 1
-        self._set(invocation=str(self._invocations), main_started_ns=self._world.now)
+        self._set(invocation=f"{self._name} {self._invocations}", main_started_ns=self._world.now)
 
     def repair(self) -> None:
         """Clear all injected failures, and kill any processes left by a failed stop."""
@@ -165,18 +190,18 @@ class Unit:
         if self.survived_stop and self._status.active is Activity.DEACTIVATING:
             self._exit(Activity.INACTIVE, "success")
         elif self.survived_stop:
-            self._applications.stop(self._host, UNIT)
+            self._applications.stop(self._host, self._name)
             self._set(has_processes=False)
 
     def lose_power(self) -> None:
         self._job += 1
         self._status = _INACTIVE
         self.survived_stop = False
-        GUARDS.forbid(self._host.name, UNIT)
+        GUARDS.forbid(self._host.name, self._name)
 
     def _exit(self, active: Activity, result: str) -> None:
         self._job += 1
-        self._applications.stop(self._host, UNIT)
+        self._applications.stop(self._host, self._name)
         self._set(active=active, result=result, has_processes=False, main_exited_ns=self._world.now)
 
     def _set(self, **properties: object) -> None:

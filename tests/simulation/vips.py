@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
-from raftctl.failover.vip_timing import LIFETIME_S, SEND_LIMIT_NS, VipSchedule
+from raftctl.failover.vip_timing import LIFETIME_S, SEND_LIMIT_NS, TAKEOVER_DELAY_NS, VipSchedule
 from raftctl.resources.vip_process import KEPT
 
 if TYPE_CHECKING:
@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from simulation.world import World
 
 MS = 1_000_000
-WANTED = (VirtualAddress("10.0.0.50", 32),)
+# A reload may add the others to the first.
+ADDRESSES = ("10.0.0.50", "10.0.0.51", "10.0.0.52")
 # Maximum delays from process start to the first lease check, and from a check to the kernel.
 START_MS = 40
 SEND_MS = 3
@@ -30,60 +31,73 @@ LINGER_MS = 100
 LATE_MS = 1080
 
 
+def describe(address: str) -> str:
+    return "the VIP" if address == ADDRESSES[0] else f"the VIP {address}"
+
+
 class Kernels:
-    """Tracks which hosts have the VIP."""
+    """Tracks which hosts have which VIPs."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = world.rng.child("kernels")
-        # Host → sequence number of its latest renewal.
-        self.holders: dict[Host, int] = {}
+        # (host, address) → sequence number of its latest renewal.
+        self.holders: dict[tuple[Host, str], int] = {}
         self._renewals = 0
         self.processes: list[Process] = []
 
-    def renew(self, host: Host) -> None:
-        if host not in self.holders:
-            self._world.announce(host.name, "has the VIP")
+    def addresses_at(self, host: Host) -> list[str]:
+        return sorted(address for holder, address in self.holders if holder is host)
+
+    def renew(self, host: Host, address: str) -> None:
+        if (host, address) not in self.holders:
+            self._world.announce(host.name, f"has {describe(address)}")
             self._world.applications.check_failed_stops(host)
-            if self.holders:
-                others = " and ".join(other.name for other in self.holders)
+            others = " and ".join(other.name for other, held in self.holders if held == address)
+            if others:
                 self._world.fail("P6.8: VIP on two hosts", f"{host.name} and {others}")
-        self._renewals += 1
-        self.holders[host] = self._renewals
+            record = host.process and host.process.store.takeover
+            if record and record.instance == host.process.instance and record.delay_ns < TAKEOVER_DELAY_NS:
+                self._world.fail("P6.1: the record does not cover the VIP", f"{host.name}: {record}")
+        self.keep(host, address)
         late = self._rng.between(0, LATE_MS if self._rng.chance(0.5) else 100)
         span = (LIFETIME_S * 1000 + late) * MS / host.clock.raw_rate
-        self._world.after(int(span), self._expire, host, self._renewals)
+        self._world.after(int(span), self._expire, host, address, self._renewals)
 
-    def _expire(self, host: Host, renewal: int) -> None:
-        if self.holders.get(host) == renewal:
-            self._world.announce(host.name, "its kernel expires the VIP")
-            del self.holders[host]
+    def _expire(self, host: Host, address: str, renewal: int) -> None:
+        if self.holders.get((host, address)) == renewal:
+            self._world.announce(host.name, f"its kernel expires {describe(address)}")
+            del self.holders[host, address]
 
-    def keep(self, host: Host) -> None:
+    def keep(self, host: Host, address: str) -> None:
         """Make the VIP permanent, as in maintenance mode."""
         self._renewals += 1
-        self.holders[host] = self._renewals
+        self.holders[host, address] = self._renewals
 
-    def remove(self, host: Host) -> None:
-        if self.holders.pop(host, None):
-            self._world.announce(host.name, "no longer has the VIP")
+    def remove(self, host: Host, address: str) -> None:
+        if self.holders.pop((host, address), None):
+            self._world.announce(host.name, f"no longer has {describe(address)}")
 
     def lose_power(self, host: Host) -> None:
-        self.remove(host)
+        for address in self.addresses_at(host):
+            self.remove(host, address)
         for process in self.processes:
             if process.host is host:
                 process.status = -signal.SIGKILL
 
     def is_clear(self, host: Host) -> bool:
-        """Return True if `host` has neither the VIP nor a process that could add it."""
-        return host not in self.holders and all(
+        """Return True if `host` has neither a VIP nor a process that could add one."""
+        return not self.addresses_at(host) and all(
             process.status is not None for process in self.processes if process.host is host
         )
 
     @property
     def at_leader(self) -> bool:
-        """True if the leader has the VIP."""
-        return any(host.process and host.process.reports_leader for host in self.holders)
+        """True if the leader has exactly its configured VIPs."""
+        return any(
+            host.process and host.process.reports_leader and self.addresses_at(host) == sorted(host.file.vips)
+            for host in self._world.hosts
+        )
 
 
 class Process:
@@ -99,6 +113,7 @@ class Process:
         on_news: Callable[[dict[str, Any]], None],
     ) -> None:
         self._supervisor = loop.supervisor
+        self._address = wanted[0].address
         self._left_ns = left_ns
         self._on_news = on_news
         self.host = self._supervisor.host
@@ -119,7 +134,7 @@ class Process:
         now = self.host.clock.at(self._world.now)
         actions = self._schedule.poll(now, 0 if self._should_exit else self._left_ns())
         if actions.remove:
-            self._world.kernels.remove(self.host)
+            self._world.kernels.remove(self.host, self._address)
             self._end(0)
             return
         if actions.renew:
@@ -134,7 +149,7 @@ class Process:
             # Stopped since the lease check: SIGALRM is delivered as soon as the process continues.
             self._end(-signal.SIGALRM)
             return
-        self._world.kernels.renew(self.host)
+        self._world.kernels.renew(self.host, self._address)
         if not self._has_reported:
             self._has_reported = True
             self._post(lambda: self._on_news(ipc.VipState(True, "", {})))
@@ -149,7 +164,11 @@ class Process:
 
     # --- called by the supervisor
 
-    def terminate(self, within_ms: int = 1) -> None:
+    def terminate(self) -> None:
+        self.host.file.check_stop(self._address)
+        self._exit_within(1)
+
+    def _exit_within(self, within_ms: int) -> None:
         if not self._should_exit:
             self._should_exit = True
             self._world.after(self._rng.between(0, within_ms * MS), self._poll)
@@ -161,7 +180,7 @@ class Process:
     def _keep(self) -> None:
         if self.status is None and not self.host.is_halted:
             if self._has_reported:
-                self._world.kernels.keep(self.host)
+                self._world.kernels.keep(self.host, self._address)
             self._end(KEPT)
 
     def reap(self) -> int | None:
@@ -171,4 +190,4 @@ class Process:
         """Handle the supervisor's exit. Sometimes this process is killed along with it."""
         if self.status is None and self._rng.chance(0.5):
             self.status = -signal.SIGKILL
-        self.terminate(LINGER_MS)
+        self._exit_within(LINGER_MS)

@@ -226,7 +226,7 @@ class World:
     def state(self, name, term, leader, record=None, **view_fields):
         """Send a `state` message. A leader's takeover record defaults to the number of its term."""
         if name == "LEADER":
-            view = ClusterView(Role.LEADER, term, record or term, allows_processes=True)
+            view = ClusterView(Role.LEADER, term, record or term, delay_ns=1 << 60, stop_limit_ns=1 << 60)
         else:
             view = ClusterView(Role.STANDBY if name == "FOLLOWER" and leader else Role.UNKNOWN, term)
         self.host.receive_state(

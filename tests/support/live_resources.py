@@ -84,7 +84,13 @@ class LiveResources:
     def lead(self, term=5, record=12, *, allows_processes=True):
         self.set_lease(term, 10 * TIMEOUT_S)
         self._send_state(
-            "LEADER", "elected", role=Role.LEADER, term=term, record=record, allows_processes=allows_processes
+            "LEADER",
+            "elected",
+            role=Role.LEADER,
+            term=term,
+            record=record,
+            delay_ns=1 << 60,
+            stop_limit_ns=1 << 60 if allows_processes else 0,
         )
 
     def demote(self, reason="switchover"):

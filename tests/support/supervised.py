@@ -128,7 +128,7 @@ class FakeNode(Connection):
 
     def state(self, state, term, leader=None, previous="CANDIDATE", reason="test reason", record=None):
         if state == "LEADER":
-            view = ClusterView(Role.LEADER, term, record or term, allows_processes=True)
+            view = ClusterView(Role.LEADER, term, record or term, delay_ns=1 << 60, stop_limit_ns=1 << 60)
         else:
             view = ClusterView(Role.STANDBY if state == "FOLLOWER" and leader else Role.UNKNOWN, term)
         return self.send(

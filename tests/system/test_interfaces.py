@@ -44,7 +44,7 @@ class Watcher:
         self.problem = None
         context = NodeContext(loop, logging.getLogger("test"))
         vip = VirtualAddress("10.97.0.50", 32, device)
-        self.watch = InterfaceWatch(context, (vip,), lambda: is_leader, self._post)
+        self.watch = InterfaceWatch(context, vip, lambda: is_leader, self._post)
 
     def _post(self, change):
         assert change.required and (change.problem is None or change.problem.reason is Reason.INTERFACE_DOWN)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import signal
@@ -17,6 +18,7 @@ from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
 from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.resources import vip_process
+from raftctl.resources.netlink import InterfaceAddress, RouteSocket
 from raftctl.util import clock
 from raftctl.util.instants import LONG_AGO
 
@@ -102,6 +104,18 @@ def wait_until(condition, what):
     while not condition():
         assert time.monotonic() < deadline, what
         time.sleep(0.01)
+
+
+def test_the_vip_of_another_process_is_not_mistaken_for_an_address_of_the_host(network):
+    run("ip link add name bare type veth peer name far")
+    run("ip link set bare up")
+    first, second = (VirtualAddress(f"10.96.0.{number}", 24, "bare") for number in (50, 51))
+    with Process((first,)) as one, contextlib.closing(RouteSocket()) as kernel:
+        assert one.receive().is_held
+        with Process((second,)) as other:
+            assert other.receive().is_held
+            placed = InterfaceAddress(socket.if_nametoindex("bare"), first.address, 24)
+            assert kernel.order([placed]).misplaced == ()
 
 
 def test_vips_are_held_until_lease_expires(network):

@@ -222,12 +222,12 @@ def test_p6_wait_for_vips_lasts_only_until_they_expire():
     first = Node()
     use_vips(first)
     plan = first.poll(0, 2)
-    assert (plan.record, plan.allows_processes) == (first.log.last.index, False)
+    assert plan.record == first.log.last.index
     assert first.log.last == Record(20, 2, "n1", 1600 * MS, 0)
     node = Node("n2", log=first.log)
     assert node.poll(1000, 3, 1000).until == at(2600)
     plan = node.poll(2600, 3, 1000)
-    assert (plan.blocker, plan.record, plan.allows_processes) == ("", node.log.last.index, True)
+    assert (plan.blocker, plan.record) == ("", node.log.last.index)
 
 
 def test_p6_processes_start_only_after_the_longer_delay_is_committed():
@@ -236,11 +236,20 @@ def test_p6_processes_start_only_after_the_longer_delay_is_committed():
     index = node.poll(0, 2).record
     use_vips(node, limit_ms=30_000)
     pending = node.takeover.decide(at(10), node.log.last, LeaderView(2, at(0), True))
-    assert (pending.record, pending.allows_processes) == (index, False)
+    assert pending.record == index
     node.log.append(2, pending.propose)
     plan = node.poll(20, 2)
-    assert (plan.record, plan.allows_processes) == (index, True)
+    assert plan.record == index
     assert node.log.last == Record(index, 2, "n1", 3 * S, 30 * S)
+
+
+def test_p6_a_record_is_extended_for_an_added_vip_and_never_shrinks():
+    node = Node()
+    use_vips(node, limit_ms=30_000)
+    index = node.poll(0, 2).record
+    node.takeover.local_report = report(STOPPED, 0, 0, True, 20 * S, vip_expiry_ns=4 * S)
+    node.poll(10, 2)
+    assert node.log.last == Record(index, 2, "n1", 4 * S, 30 * S)
 
 
 def test_p6_takeover_delay_is_at_least_the_vip_expiry():

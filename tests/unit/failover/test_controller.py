@@ -14,15 +14,18 @@ from raftctl.failover.controller import Controller
 from raftctl.failover.health import backoff_ns
 from raftctl.failover.journal import encode_journal, parse_journal
 from raftctl.failover.model import ClusterView, Eligibility, Kind, Notice, Op, Resource, Role, Script, State
+from raftctl.failover.monitors import is_up
 from raftctl.util.process_id import Group
 
 S = 1_000_000_000
-VIP = Resource(Kind.VIP, "vip", 2 * S, addresses=("10.0.0.50",))
+VIP = Resource(Kind.VIP, "vip", 2 * S)
+VIP_2 = VIP._replace(name="vip2")
 DB = Resource(Kind.UNIT, "db", 90 * S)
 WEB = Resource(Kind.UNIT, "web", 90 * S)
 HOOKS = Resource(Kind.SCRIPT, "hooks", 30 * S, Script(("/leader",), S), Script(("/follower",), S))
 COMMANDS = Resource(Kind.COMMAND, "commands", 30 * S)
 START, STOP = (Resource(Kind.HOOK, name, S, Script((f"/{name}",), S)) for name in ("start", "stop"))
+COVERED = {"delay_ns": 3 * S, "stop_limit_ns": 10_000 * S}
 GROUP = Group(42, 7)
 BUSY = Cause(Reason.STOP_FAILED, "db")
 UNVERIFIABLE = Cause(Reason.STOP_UNVERIFIABLE, "db")
@@ -92,7 +95,14 @@ class Host:
 
     def lead(self, record=10, term=2):
         self.lease_ns = S
-        self.see(role=Role.LEADER, term=term, record=record, allows_processes=True, last_record=record)
+        self.see(role=Role.LEADER, term=term, record=record, last_record=record, **COVERED)
+
+    def reload(self, *resources):
+        self.post(model.Reload(self.settings._replace(resources=resources)))
+
+    @property
+    def changes(self):
+        return [f"{each.action.value} {each.name}: {each.state.value}" for each in self.report.changes]
 
     def demote(self, *, lease):
         self.lease_ns = S if lease else 0
@@ -163,7 +173,7 @@ def test_p6_nothing_starts_without_the_lease_and_a_record(resource, lease_ns, re
     host = Host(resource)
     host.settle()
     host.lease_ns = lease_ns
-    host.see(role=Role.LEADER, term=2, record=record, allows_processes=True)
+    host.see(role=Role.LEADER, term=2, record=record, **COVERED)
     assert host.wait(60) == []
     host.lead()
     assert host.take() == ["start it"], "waiting has not used up the record"
@@ -174,7 +184,7 @@ def test_p6_a_resource_needs_a_record_that_covers_processes(resource):
     host = Host(resource)
     assert host.report.has_resources and host.report.stop_limit_ns >= resource.stop_timeout_ns
     host.lease_ns = S
-    host.see(role=Role.LEADER, term=2, record=10, allows_processes=False)
+    host.see(role=Role.LEADER, term=2, record=10, delay_ns=3 * S)
     assert host.wait(60) == []
     host.lead()
     assert host.take() == ["start it"]
@@ -248,12 +258,12 @@ def test_p6_a_standby_stops_a_resource_once_after_startup(resource):
     assert host.take() == []
 
 
-@every_kind(but=[Kind.VIP, Kind.COMMAND])
-def test_a_resource_that_a_reload_has_changed_keeps_running_and_is_outdated(resource):
+@every_kind(but=[Kind.VIP, Kind.UNIT, Kind.COMMAND])
+def test_a_resource_that_a_reload_has_changed_keeps_running_until_the_next_failover(resource):
     host = running(resource)
-    assert not host.controller.has_outdated_resources
-    host.post(model.Reload(host.settings._replace(resources=(resource._replace(name="other"),))))
-    assert host.take() == [] and host.controller.has_outdated_resources
+    assert host.changes == []
+    host.reload(resource._replace(stop_timeout_ns=S))
+    assert host.take() == [] and host.changes == ["restart it: deferred"]
     host.demote(lease=True)
     assert host.settle() == ["stop it"]
 
@@ -282,6 +292,19 @@ def test_p6_resources_start_in_order_and_stop_in_reverse_order():
     assert host.settle() == ["stop web", "stop db", "stop vip"]
     assert (host.report.idle, host.report.stopped_through, host.journal) == (True, 10, None)
     assert host.notices == [(Notice.STOPPED, 10)]
+
+
+def test_the_vips_start_together_and_stop_together():
+    host = Host(VIP, VIP_2, DB)
+    host.settle()
+    host.lead()
+    assert host.take() == ["start vip", "start vip2"]
+    host.complete(VIP_2)
+    assert host.take() == []
+    host.settle()
+    host.demote(lease=True)
+    host.complete(DB)
+    assert host.take() == ["stop db", "stop vip2", "stop vip"]
 
 
 def test_p6_a_record_is_used_once():
@@ -433,14 +456,149 @@ def test_a_second_stop_signal_kills_the_running_hook_and_cancels_the_rest():
     assert host.is_down and host.wait(60) == ["start start", "kill start"]
 
 
-def test_p6_a_reload_changes_only_the_next_activation_unless_nothing_has_to_restart():
+# --- changes in place
+
+FAILED = Cause(Reason.RESOURCE_FAILED, "web")
+
+
+def test_p6_a_reload_stops_what_was_removed_then_starts_what_was_added_and_keeps_the_stop_order():
+    old = WEB._replace(name="old")
+    host = running(VIP, DB, old, HOOKS)
+    host.post(model.CommandsChanged(1))
+    host.settle()
+    host.reload(VIP_2, DB, WEB, HOOKS)
+    assert host.take() == ["stop old"] and old in host.journal.resources and "old" in host.report.units
+    assert host.settle() == ["stop vip", "start vip2", "start web"]
+    assert host.changes == ["add web: in_progress"]
+    assert host.wait(3) == [] and host.changes == [] and host.notices == []
+    assert host.journal.resources == (VIP_2, DB, WEB, HOOKS, COMMANDS)
+
+
+@pytest.mark.parametrize("added, limit", [(VIP, "delay_ns"), (WEB, "stop_limit_ns")])
+def test_p6_an_added_resource_waits_until_the_record_covers_it(added, limit):
+    host = running(DB)
+    host.see(delay_ns=S, stop_limit_ns=host.report.stop_limit_ns)
+    host.reload(DB, added)
+    assert host.wait(60) == []
+    host.see(**{limit: max(host.report.stop_limit_ns, host.report.vip_expiry_ns)})
+    assert host.take() == [f"start {added.name}"]
+
+
+def test_p6_a_resource_that_is_added_again_waits_for_the_write_that_drops_it_from_the_journal():
+    host = running(DB, WEB)
+    host.disk_is_slow = True
+    host.reload(DB)
+    assert host.settle() == ["stop web"]
+    host.reload(DB, WEB)
+    host.post(model.Signal.TICK)
+    host.sync()
+    assert host.take() == []
+    host.sync()
+    assert host.take() == ["start web"]
+
+
+@pytest.mark.parametrize("others", [(), (DB,)])
+@pytest.mark.parametrize("starts", [False, True], ids=["does not start", "exits at once"])
+def test_a_failed_addition_is_stopped_again_moves_nothing_and_is_retried_by_a_reload(others, starts):
+    host = Host(*others)
+    host.lead(record=10 if others else 0)
+    host.settle()
+    host.reload(*others, WEB)
+    host.lead()
+    host.post(model.HealthChanged("unit web", Cause(Reason.UNIT_UNLOADABLE, "web")))
+    host.complete(WEB, None if starts else FAILED)
+    if starts:
+        host.wait(2)
+        host.post(model.Fault(Cause(Reason.RESTARTED, "a part of web"), "web"))
+    assert host.settle()[-1:] + host.wait(60) == ["stop web"]
+    report = host.report
+    assert (report.state, report.eligibility, report.failures) == (State.RUNNING, Eligibility.ELIGIBLE, ())
+    assert host.changes == ["add web: failed"] and "web" not in report.units and not is_up(report)
+    host.reload(*others, WEB)
+    assert host.settle() + host.wait(3) == ["start web"] and host.changes == []
+
+
+def test_nothing_is_added_after_a_failed_addition_until_that_is_removed_again():
     host = running(VIP)
-    host.post(model.Reload(host.settings._replace(resources=(VIP, DB))))
-    assert host.settle() == ["start db"]
-    host.post(model.Reload(host.settings._replace(resources=(VIP, WEB))))
-    assert host.take() == [] and host.controller.has_outdated_resources
+    host.reload(VIP, WEB, DB)
+    host.complete(WEB, FAILED)
+    assert host.settle() == ["start web", "stop web"]
+    assert host.changes == ["add web: failed", "add db: blocked"]
+    host.reload(VIP, DB)
+    assert host.take() == ["start db"]
+
+
+def test_a_journal_that_cannot_be_written_fails_only_the_addition():
+    host = running(DB)
+    host.disk_is_slow = True
+    host.reload(DB, WEB)
+    host.sync("no space left")
+    assert host.take() == [] and host.changes == ["add web: failed"]
+
+
+def test_an_addition_that_hangs_is_canceled_by_removing_it():
+    host = running(DB)
+    host.reload(DB, WEB)
+    host.reload(DB)
+    assert host.settle() == ["start web", "stop web"] and host.changes == []
+
+
+def test_p6_a_removed_resource_that_fails_to_stop_stays_journaled_and_blocks_the_next_failover():
+    host = running(VIP, DB)
+    host.reload(VIP, WEB)
+    host.complete(DB, BUSY)
+    assert host.changes == ["remove db: failed", "add web: blocked"] and host.journal.resources == (VIP, DB)
+    assert host.wait(5) == ["stop db", "stop db"]
+    host.complete(DB, BUSY)
     host.demote(lease=True)
-    assert host.settle() == ["stop db", "stop vip"]
+    host.complete(DB, BUSY)
+    assert host.settle() == ["stop db", "stop vip"] and host.report.state is State.STOP_FAILED
+
+
+def test_p6_removing_the_last_resource_closes_the_record():
+    host = running(DB)
+    host.reload()
+    assert host.notices == []
+    assert host.settle() == ["stop db"] and host.notices == [(Notice.STOPPED, 10)]
+    assert (host.report.has_resources, host.journal) == (False, None)
+
+
+def test_a_reload_during_the_start_is_applied_afterwards():
+    host = Host(DB)
+    host.lead()
+    host.reload(WEB)
+    assert host.changes == ["remove db: in_progress", "add web: in_progress"]
+    assert host.settle() == ["start db", "stop db", "start web"]
+
+
+def test_p6_changes_wait_for_the_end_of_a_pause():
+    host = running(VIP, DB)
+    host.disk_is_slow = True
+    host.see(pause_index=20, paused=True)
+    host.settle()
+    host.reload(VIP_2, DB)
+    host.disk_is_slow = False
+    host.sync()
+    assert host.wait(60) == [] and host.changes == ["remove vip: paused", "add vip2: paused"]
+    host.see(pause_index=21, paused=False)
+    assert host.settle() == ["adopt vip", "adopt db", "stop vip", "start vip2"]
+
+
+def test_p6_a_pause_lets_only_the_current_change_finish():
+    host = running(DB, WEB)
+    host.reload()
+    host.see(pause_index=20, paused=True)
+    assert host.report.pause_index == 0
+    assert host.settle() == ["stop web", "detach db"] and host.report.pause_index == 20
+
+
+def test_p6_a_standby_stops_an_added_unit_and_nothing_else():
+    host = Host(DB)
+    host.see(role=Role.STANDBY)
+    host.settle()
+    host.reload(VIP, DB, WEB, HOOKS)
+    assert host.changes == ["add web: in_progress"]
+    assert host.settle() == ["stop web"] and host.changes == []
 
 
 # --- failures
@@ -611,11 +769,10 @@ def test_p6_recovery_ends_leftover_processes_and_then_stops_what_the_journal_nam
     assert host.settle() == ["stop hooks", "stop db"] and host.report.stopped_through == 10
 
 
-def test_p6_recovery_removes_the_journaled_and_the_configured_vip_one_at_a_time():
+def test_p6_recovery_removes_the_journaled_and_the_configured_vips():
     other = VIP._replace(name="other")
     host = Host(other, DB, journal=running(VIP, DB).journal)
-    assert host.take() == ["stop db", "stop other"]
-    assert host.settle() == ["stop vip"]
+    assert host.take() == ["stop db", "stop vip", "stop other"]
 
 
 def test_p6_a_journal_of_another_instance_closes_no_record():

@@ -8,7 +8,7 @@ from support.facts import host_facts, node_status
 from raftctl import ipc
 from raftctl.cluster.visible_state import SilentHost, Wait
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Report, State
+from raftctl.failover.model import Change, ChangeAction, ChangeState, Report, State
 from raftctl.observe.host_diagnosis import diagnose_host
 
 
@@ -20,6 +20,24 @@ def codes(*reports, **fields):
 def test_a_started_unit_that_is_not_active_is_a_problem(state, expected):
     report = Report(state, units=("db.service", "web.service"), waiting_for=("web.service",))
     assert codes(resources=report) == expected
+
+
+@pytest.mark.parametrize(
+    "action, state, reason, code",
+    [
+        ("add", "in_progress", None, "change_in_progress"),
+        ("restart", "deferred", None, "change_deferred"),
+        ("remove", "paused", None, "change_paused"),
+        ("add", "failed", Reason.RESOURCE_FAILED, "addition_failed"),
+        ("remove", "failed", Reason.STOP_FAILED, "removal_failed"),
+        ("remove", "failed", Reason.STOP_UNVERIFIABLE, "removal_unverifiable"),
+    ],
+)
+def test_an_unfinished_change_is_one_problem_and_is_critical_if_it_has_failed(action, state, reason, code):
+    change = Change("web", ChangeAction(action), ChangeState(state), reason and Cause(reason, "web"))
+    report = Report(State.RUNNING, units=("web",), waiting_for=("web",), changes=(change,))
+    (problem,) = (each.render() for each in diagnose_host(host_facts(resources=report)))
+    assert (problem.code.value, problem.critical) == (code, reason is not None)
 
 
 def test_slow_and_full_disks_are_reported():

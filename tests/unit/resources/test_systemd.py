@@ -11,7 +11,7 @@ import pytest
 from support.fake_systemctl import FakeSystemctl
 
 from raftctl import ipc
-from raftctl.failover.causes import Reason
+from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import (
     Call,
     Completed,
@@ -102,6 +102,17 @@ def host(tmp_path, monkeypatch):
 def test_p6_a_unit_is_allowed_from_just_before_its_start_until_just_before_its_stop(host):
     assert [host.perform(op) for op in (Op.START, Op.STOP, Op.DETACH)] == [None] * 3
     assert host.verbs() == ["reset-failed", "allow", "start", "forbid", "stop", "allow"]
+
+
+def test_p6_the_flag_stays_until_a_reload_removes_the_last_unit(host):
+    other = Resource(Kind.UNIT, "db.service")
+    for resource in other, RESOURCE:
+        host.driver.start(Call(Op.START, resource))
+        assert host.next(Completed).error is None
+    for resource, is_last in (RESOURCE, False), (other, True):
+        host.driver.stop(Call(Op.STOP, resource, cause=Cause(Reason.RECONFIGURED)))
+        assert host.next(Completed).error is None
+        assert ("forbid" in host.verbs()) is is_last
 
 
 def test_p2_no_unit_starts_after_the_lease_has_ended(host):

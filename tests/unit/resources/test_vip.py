@@ -79,7 +79,7 @@ class World(LiveResources):
 
     @property
     def vip_status(self):
-        return self.status(ipc.VipReport)
+        return next(iter(self.status(ipc.VipReport).addresses), ipc.VipStatus(OLD))
 
     def run_as_leader(self):
         self.lead()
@@ -110,7 +110,7 @@ def make(tmp_path):
 
 
 def left_by_previous_run(**fields):
-    return Journal("n1", 12, 5, 5.0, (Resource(Kind.VIP, OLD, 2 * SECOND, addresses=(OLD,)),), **fields)
+    return Journal("n1", 12, 5, 5.0, (Resource(Kind.VIP, OLD, 2 * SECOND, prefix=32),), **fields)
 
 
 def paused_journal(world_with_vip):
@@ -140,10 +140,10 @@ def test_status_and_history_show_conflicts_and_problems(make):
     world.messages = [NO_INTERFACE, HELD._replace(conflicts={OLD: "02:99"})]
     world.run_as_leader()
     status = world.vip_status
-    assert status.since and (status.problem, status.conflicts) == ("", {OLD: "02:99"})
+    assert status.since and (status.problem, status.also_at) == ("", "02:99")
     world.demote()
     world.until_state(State.STOPPED)
-    assert (world.vip_status.since, world.vip_status.conflicts) == (0, {})
+    assert world.vip_status == ipc.VipStatus(OLD)
     assert [event for event, _ in world.history] == ["vip-problem", "vip-problem", "vip-added", "vip-removed"]
 
 
@@ -213,7 +213,7 @@ def test_a_vip_whose_replacement_process_never_sets_it_has_failed(make, monkeypa
     assert [failure.cause.reason for failure in world.report.failures] == [Reason.RESOURCE_FAILED]
 
 
-@pytest.mark.parametrize("journal, removed", [(Journal(), [[NEW]]), (left_by_previous_run(), [[NEW], [OLD]])])
+@pytest.mark.parametrize("journal, removed", [(Journal(), [[NEW]]), (left_by_previous_run(), [[OLD], [NEW]])])
 def test_p6_recovery_removes_the_journaled_and_the_configured_addresses(make, journal, removed):
     world = make((NEW,), journal)
     assert not world.report.idle
@@ -229,7 +229,7 @@ def test_p6_pause_keeps_the_vip_without_a_process_and_resume_needs_the_lease(mak
     world.pause()
     world.until_applied(PAUSE)
     assert world.trace == ["set", "kept"]
-    assert world.vip_status.since and world.vip_status.conflicts == {}
+    assert world.vip_status.since and world.vip_status.also_at is None
     world.lose()
     if leads:
         world.lead(term=8)
@@ -297,10 +297,9 @@ def test_p6_an_address_that_left_the_configuration_during_a_pause_is_removed(mak
     world = make(configured, left_by_previous_run(pause=PAUSE, intact=True))
     world.lead(term=8)
     world.resume()
-    world.until_applied(RESUME)
-    assert (world.trace, world.addresses) == (["removed"], [[OLD]])
-    world.lead(term=8, record=30)
-    assert world.addresses[1:] == [[NEW]] * len(configured) and not world.report.failures
+    world.until(lambda: world.report.vips == configured and not world.report.changes)
+    assert world.trace[:2] == ["set", "removed"] and not world.report.failures
+    assert world.addresses == [[OLD]] + [[NEW]] * len(configured)
 
 
 def test_a_shutdown_completes_when_the_vip_is_removed(make):

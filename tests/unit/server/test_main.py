@@ -26,6 +26,7 @@ from raftctl.config.loader import load
 from raftctl.config.locate import command_socket
 from raftctl.config.reloading import AT_RELOAD, serialize
 from raftctl.config.schema import Check
+from raftctl.config.vips import VirtualAddress
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Script
 from raftctl.lease_state import LeaseState
@@ -246,6 +247,7 @@ RELOADED = {
     "log_file": None,
     "log_level": "debug",
     "services": ("db.service",),
+    "virtual_addresses": (VirtualAddress("10.0.0.50", 32),),
     "events": (("leader", Script(ARGV, 1)),),
     "checks": (Check(ARGV, 1, 2, 3),),
     "monitors": (Check(ARGV, 4, 5, 6),),

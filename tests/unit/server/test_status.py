@@ -486,8 +486,8 @@ def test_status_shows_vips_and_conflicts(world, monkeypatch):
     )
     probe, other = (StatusProbe(node) for node in roles(world)[:2])
     assert probe.report()["virtualAddresses"] == []
-    others = {"fd00::50": "02:00:00:00:00:99"}
-    probe.deliver(ipc.VipReport(60.0, "", others))
+    contested = ipc.VipStatus("fd00::50", 60.0, also_at="02:00:00:00:00:99")
+    probe.deliver(ipc.VipReport((ipc.VipStatus("10.0.0.50", 60.0), contested, ipc.VipStatus("10.0.0.51"))))
     other.others = (probe,)
     (row,) = (row for row in other.json()["members"] if row["isLeader"])
     at = "1970-01-01T00:01:00.000Z"

@@ -15,7 +15,6 @@ import pytest
 from support.paths import TOP
 
 from raftctl import ipc
-from raftctl.config.vips import VirtualAddress
 from raftctl.lease_state import LeaseState
 from raftctl.resources.netlink import AssignedAddress, InterfaceAddress
 from raftctl.server import supervisor_channel
@@ -66,7 +65,7 @@ def test_p6_descendant_groups_are_published_before_their_shell_is_terminated():
 
 def test_p6_vips_are_removed_once_their_process_has_exited_and_the_kernel_has_none(monkeypatch):
     lease_state = LeaseState.create()
-    wanted = (VirtualAddress("10.0.0.50", 32),)
+    wanted = ["10.0.0.50"]
     process = subprocess.Popen(["sleep", "60"], start_new_session=True)
     lease_state.publish_groups((process_groups.of(process.pid),))
     assert not supervisor_channel.wait_for_vip_removal(wanted, lease_state), "it may set them again"
@@ -101,7 +100,7 @@ def test_p6_after_stop_inherits_the_lease_state():
         check=True,
         env={**os.environ, "PYTHONPATH": top},
     )
-    assert done.stdout.split() == [b"--lease-fd", b"2496"], done.stderr
+    assert done.stdout.split() == [b"--lease-fd", b"4544"], done.stderr
 
 
 def test_failure_to_execute_after_stop_is_logged(caplog):

@@ -1,0 +1,118 @@
+"""Changes to the configured VIPs and units, and the checks for P6.12: they disturb nothing else."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftctl.cluster.requests import RequestKind
+from raftctl.failover.journal import peek_journal
+from raftctl.failover.model import ChangeAction, ChangeState, Report, State
+from simulation.applications import UNIT, UNITS
+from simulation.rng import Rng
+from simulation.units import StopFault
+from simulation.vips import ADDRESSES
+
+if TYPE_CHECKING:
+    from simulation.hosts import Host
+    from simulation.world import World
+
+MS = 1_000_000
+_ACTIVE = State.STARTING, State.RUNNING
+
+
+class ConfigFile:
+    """The resources in the configuration file of one host: VIPs and units, in start order."""
+
+    def __init__(self, host: Host) -> None:
+        world = host.world
+        self._host = host
+        self.names = ADDRESSES[:1] * world.profile.vips + (UNIT,) * (UNIT in world.applications.kinds)
+        self._report = Report()
+        # The resources that have started here, and have been in the file ever since.
+        self._untouched: list[str] = []
+
+    @property
+    def vips(self) -> tuple[str, ...]:
+        return tuple(name for name in self.names if name in ADDRESSES)
+
+    @property
+    def services(self) -> tuple[str, ...]:
+        return tuple(name for name in self.names if name in UNITS)
+
+    def apply(self, names: tuple[str, ...]) -> None:
+        """Edit the file, and reload if the supervisor is running."""
+        host = self._host
+        host.world.trace(host.name, f"is configured with {', '.join(names) or 'no VIP or unit'}")
+        self.names = names
+        self._untouched = [name for name in self._untouched if name in names]
+        if host.supervisor:
+            host.supervisor.loop.after(0, host.supervisor.reload)
+
+    def observe(self, report: Report) -> None:
+        """Follow the controller, and check that a failed addition does not count against the host."""
+        before = self._report
+        self._report = report
+        if report.state is State.RUNNING and not report.changes:
+            self._untouched = [name for name in (*report.vips, *report.units) if name in self.names]
+        elif report.state not in (*_ACTIVE, State.UNMANAGED):
+            self._untouched = []
+        added = [
+            change.name
+            for change in before.changes
+            if (change.action, change.state) == (ChangeAction.ADD, ChangeState.IN_PROGRESS)
+        ]
+        for failure in report.failures:
+            if failure.cause.subject in added and failure not in before.failures:
+                self._host.world.fail("P6.12: a failed addition counts as a failure", failure.cause.subject)
+
+    def check_stop(self, name: str) -> None:
+        """Check that `name` may be stopped, or kept from restarting, while the other resources run."""
+        if self._report.state in _ACTIVE and name in self._untouched:
+            self._host.world.fail("P6.12: a reload interrupts another resource", f"{self._host.name}: {name}")
+
+    def check_journal(self, text: str | None) -> None:
+        """Check that the journal `text` names each unit that is running under the current record."""
+        names = [each.name for each in peek_journal(text).resources]
+        for name, unit in self._host.units.items():
+            is_current = self._report.state in _ACTIVE and unit.record == self._report.record
+            if is_current and unit.is_running and name not in names:
+                self._host.world.fail(
+                    "P6.12: a running unit leaves the journal", f"{self._host.name}: {name}"
+                )
+
+
+def reconfigure(world: World, rng: Rng, leader: Host) -> None:
+    """Change the leader's resources, and give most hosts the same ones, each at its own time."""
+    vips = leader.file.vips
+    services = leader.file.services
+    if rng.chance(0.6):
+        vips = tuple(address for address in rng.shuffled(list(ADDRESSES)) if rng.chance(0.6))
+    if rng.chance(0.15):
+        services = tuple(rng.shuffled(list(services)))
+    elif rng.chance(0.8):
+        kept = services[: max(len(services) - rng.between(0, 1) - 2 * rng.chance(0.1), 0)]
+        services = (*kept, *(name for name in UNITS if name not in services and rng.chance(0.5)))
+    for name, unit in leader.units.items():
+        if (name in services) != (name in leader.file.services) and rng.chance(0.25):
+            if name in services:
+                unit.is_broken = True
+            else:
+                unit.stop_fault = rng.choice(list(StopFault))
+            world.after(rng.between(200, 4000) * MS, unit.repair)
+    for host in world.hosts:
+        if rng.chance(0.9):
+            world.after(rng.between(0, rng.choice((5, 800))) * MS, host.file.apply, (*vips, *services))
+
+
+def follow_advice(world: World) -> None:
+    """Do what `status` advises about failed and deferred changes. Called after all faults are healed."""
+    for host in world.hosts:
+        changes = host.supervisor.report.changes if host.supervisor and host.process else ()
+        states = [change.state for change in changes]
+        if ChangeState.FAILED in states:
+            for unit in host.units.values():
+                unit.repair()
+                unit.reset_failed()
+            host.supervisor.reload()
+        elif ChangeState.DEFERRED in states and host.process.reports_leader:
+            world.transfers.request(host.process, "", RequestKind.RERUN)
