@@ -100,7 +100,7 @@ def test_waiting_message_lists_missing_nodes_and_their_refusals():
     bootstrap = node()
     assert bootstrap.waiting().message == "waiting for h2 and h3, 1 of 3"
     bootstrap.disconnected(H3, "secret differs")
-    assert f"{H3} (secret differs)" in bootstrap.waiting().message
+    assert "h3 (secret differs)" in bootstrap.waiting().message
     bootstrap.disconnected(H3)
     assert "secret" not in bootstrap.waiting().message
 
