@@ -29,6 +29,7 @@ class Settings:
     """The fields of `NodeConfig` that `Status` reads."""
 
     name = "n1"
+    path = "/etc/raftctl/config.json"
     data_dir = "/data"
     service_name = "raft-web"
     election_min_ns = 500_000_000
