@@ -251,6 +251,6 @@ def run_text(text: str, name: str = "story") -> str:
                     raise BadScript("a story must start with: cluster with ...")
             except BadScript as error:
                 raise BadScript(f"{name}:{command.line}: {command.text}: {error}") from None
-            logs.append(story.log)
+            logs.append(list(story.log))
             story.log.clear()
     return compose(pieces, logs)

@@ -350,7 +350,7 @@ def test_p8_extra_descriptors_close_the_connection_and_do_not_leak(world):
 
 def test_p8_an_unauthorized_user_is_refused(world, monkeypatch):
     monkeypatch.setattr(permissions, "has_write_access", lambda *_: False)
-    assert "only root" in refusal_reason(world.client(hello=False))
+    assert "permission denied" in refusal_reason(world.client(hello=False))
     assert world.rows == ()
 
 
