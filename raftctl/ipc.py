@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from typing import Any, Generic, NamedTuple, Optional, TypeVar, Union
 
 from raftctl.config.pending import PendingChanges
+from raftctl.failover.alerts import StatusObservation
 from raftctl.failover.checks import CheckReport
 from raftctl.failover.events import FenceTarget, HookInput
 from raftctl.failover.history_entry import HistoryEvent
@@ -150,6 +151,7 @@ FromNode = Union[
     FenceTarget,
     InspectConfig,
     ReloadConfig,
+    StatusObservation,
     Pong,
 ]
 FROM_NODE: codec.Tagged[FromNode] = codec.Tagged(FromNode)
@@ -223,6 +225,16 @@ class FenceResult(NamedTuple):
     record: int = 0
     is_off: bool = False
     hook: Optional[HookResult] = None
+
+
+class AlertPoll(NamedTuple):
+    """Asks for a `StatusObservation`. Sent only if there is an `alert` command."""
+
+
+class AlertStatus(NamedTuple):
+    """`failure` is the last attempt to send a report that was given up, until one is sent or a reload."""
+
+    failure: Optional[HookResult] = None
 
 
 class LeadState(enum.Enum):
@@ -314,6 +326,8 @@ ToNode = Union[
     CheckReport,
     HookReport,
     FenceResult,
+    AlertPoll,
+    AlertStatus,
     LeadCommandReport,
     VipReport,
     MisplacedUnits,
@@ -329,6 +343,7 @@ class SupervisorReports(NamedTuple):
 
     hooks: HookReport = HookReport({})
     fence: FenceResult = FenceResult()
+    alert: AlertStatus = AlertStatus()
     lead: LeadCommandReport = LeadCommandReport()
     vip: VipReport = VipReport()
     units: MisplacedUnits = MisplacedUnits()

@@ -299,7 +299,7 @@ COMMANDS: dict[str, Command] = {
         '"hook rerun" applies changed scripts: the leader stops its resources with the old follower '
         "script, then starts them with the new scripts.\n"
         "Exit status: 0 the script succeeded, 1 it failed, 6 refused.",
-        ("hook test check", "hook test fence --member h2", "hook rerun"),
+        ("hook test check", "hook test alert", "hook test fence --member h2", "hook rerun"),
         (
             _argument(
                 "action",
@@ -313,7 +313,7 @@ COMMANDS: dict[str, Command] = {
                 nargs="?",
                 help="leader, follower, candidate, state, "
                 "leader-change, join, leave, quorum-lost, quorum-regained, unhealthy, healthy, start, "
-                "stop, check, monitor or fence",
+                "stop, check, monitor, fence or alert",
             ),
             _argument("--member", metavar="NAME", type=non_empty, help="RAFTCTL_MEMBER for the script"),
             _argument("--term", metavar="N", type=count, help="RAFTCTL_TERM for the script (default: 0)"),

@@ -111,6 +111,7 @@ def _resolve_resources(node: NodeConfig, fields: Fields, context: Context) -> No
         if vip.address in (member.host for member in (node.address, *node.cluster_nodes)):
             raise UsageError(f'"vip": {vip.address} is the address of a node; choose an unused address')
     events = tuple((event, context.resolve_script(event, hook)) for event, hook in node.events)
+    node = node._replace(alert=node.alert and context.resolve_script("alert", node.alert))
     fence, is_required = fields.get("fence", (None, False))
     if not node.priority:
         return node._replace(

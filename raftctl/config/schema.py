@@ -126,15 +126,17 @@ class NodeConfig(NamedTuple):
     preempt_delay_ns: int = PREEMPT_DELAY_NS
     witness: Address | None = None
     """Also in `cluster_nodes`."""
+    alert: Script | None = None
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
-        """All scripts with their names: the events, then each "check" and "monitor", then "fence"."""
+        """All scripts with their names: the events, then each "check" and "monitor", "fence" and "alert"."""
         return (
             *self.events,
             *(("check", check) for check in self.checks),
             *(("monitor", monitor) for monitor in self.monitors),
             *([("fence", self.fence)] if self.fence else []),
+            *([("alert", self.alert)] if self.alert else []),
         )
 
     @property
@@ -434,6 +436,7 @@ _MONITOR_KEYS = {
     "startPeriod": (duration_between(0, quantities.DAY), 0),
 }
 _FOLLOWER_KEYS = {**_HOOK_KEYS, "required": (flag, False)}
+_ALERT_KEYS = {"timeout": _HOOK_KEYS["timeout"]}
 _FENCE_KEYS = {"timeout": _HOOK_KEYS["timeout"], "required": (flag, False)}
 
 
@@ -485,6 +488,11 @@ def parse_fence(value: Any) -> tuple[Script, bool]:
     """Return the fence hook, and whether it is required; the path of its script is still as written."""
     argv, timeout_ns, is_required = _read_script(value, "/etc/raftctl/off.sh", _FENCE_KEYS)
     return Script(argv, timeout_ns, 0), is_required
+
+
+def parse_alert(value: Any) -> Script:
+    """Return the alert command; the path of its program is still as written."""
+    return Script(*_read_script(value, "/etc/raftctl/alert.sh", _ALERT_KEYS))
 
 
 def event_named(name: str, others: Sequence[str] = ()) -> str:
@@ -627,6 +635,7 @@ KEYS = (
     Key("check", Scope.ANY, parse_checks, "checks", applies=Applies.ON_RELOAD),
     Key("monitor", Scope.ANY, parse_monitors, "monitors", applies=Applies.ON_RELOAD),
     Key("fence", Scope.ANY, parse_fence, "fence", applies=Applies.ON_RELOAD, same_on=SameOn.CANDIDATES),
+    Key("alert", Scope.ANY, parse_alert, "alert", applies=Applies.ON_RELOAD),
     Key(
         "vip",
         Scope.ANY,

@@ -19,9 +19,10 @@ QUORUM_LOST = "quorum lost"
 QUORUM_REGAINED = "quorum regained"
 UNHEALTHY = "unhealthy"
 HEALTHY = "healthy"
-# Not events, but check and monitor scripts receive these names in RAFTCTL_EVENT.
+# Not events, but these scripts receive their names in RAFTCTL_EVENT.
 CHECK = "check"
 MONITOR = "monitor"
+ALERT = "alert"
 
 # In display order.
 EVENTS = (

@@ -235,6 +235,17 @@ def _configuration(host: HostFacts) -> Iterator[Problem]:
     yield from (Problem(ProblemCode.NOT_LISTENING, detail=error) for error in host.listener_errors)
 
 
+def _alert(host: HostFacts) -> Iterator[Problem]:
+    failure = host.supervisor.alert.failure
+    if failure:
+        yield Problem(
+            ProblemCode.ALERT_FAILED,
+            subject=clock.readable_time(failure.at),
+            detail=failure.status,
+            command=host.reload_command,
+        )
+
+
 def _slow_start(host: HostFacts) -> Iterator[Problem]:
     status = host.status
     if host.is_leader and host.config.has_workload and not (status.has_started or status.pause.is_on):
@@ -255,6 +266,7 @@ _RULES = (
     _fencing,
     _units,
     _configuration,
+    _alert,
     _slow_start,
 )
 

@@ -468,18 +468,24 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "is still applying its configuration: {names}",
         "wait, or check its log",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     CHANGE_DEFERRED = (
         "change_deferred",
         _PROBLEM,
         "changes are deferred until the next failover: {names}",
         "to restart the resources and apply them now, run: raftctl hook rerun",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     CHANGE_PAUSED = (
         "change_paused",
         _PROBLEM,
         "changes are waiting for the end of the pause: {names}",
         "raftctl resume",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
     )
     ADDITION_FAILED = (
         "addition_failed",
@@ -686,6 +692,14 @@ class ProblemCode(enum.Enum):
         Topic.CLUSTER,
         Alerting.DELAYED,
     )
+    ALERT_FAILED = (
+        "alert_failed",
+        _PROBLEM,
+        "an alert was lost at {subject}, because the alert command kept failing: {detail}",
+        "see why with raftctl hook test alert or in the log, then clear this problem with: {command}",
+        Topic.CLUSTER,
+        Alerting.NEVER,
+    )
     NOT_LISTENING = "not_listening", _PROBLEM, "{detail}"
 
     # --- only in `doctor`: the cluster
@@ -869,10 +883,13 @@ class ProblemReport(NamedTuple):
     critical: bool = False
     code: ProblemCode = ProblemCode.OTHER
     reason: Optional[Reason] = None
+    host: Optional[str] = None  # the name that `problem` begins with
 
     def reported_by(self, host: str) -> ProblemReport:
         """Attribute a problem that another member has reported about itself."""
-        return self._replace(problem=f"{host}: {self.problem}", hint=self.hint and f"on {host}: {self.hint}")
+        return self._replace(
+            problem=f"{host}: {self.problem}", hint=self.hint and f"on {host}: {self.hint}", host=host
+        )
 
 
 class Problem(NamedTuple):
@@ -906,6 +923,7 @@ class Problem(NamedTuple):
             self.code.severity is Severity.CRITICAL,
             self.code,
             self.reason,
+            self.host or None,
         )
 
 

@@ -63,6 +63,11 @@ def has_leader(status: StatusReply) -> bool:
     return leader is not None and is_promoted(leader)
 
 
+def is_critical(status: StatusReply) -> bool:
+    """Return True if no leader is promoted, or there is a critical problem."""
+    return not has_leader(status) or any(problem.critical for problem in status.problems)
+
+
 def find_leader(members: Sequence[MemberRow]) -> MemberRow | None:
     """Return the member that reports LEADER in the highest term, otherwise the one this node follows."""
     claims = {row.report.term: row for row in members if row.report and row.report.state == "LEADER"}

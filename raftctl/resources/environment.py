@@ -1,10 +1,12 @@
-"""A hook's input: its environment variables, and a JSON document on standard input."""
+"""A script's input: its environment variables, and for a hook a JSON document on standard input."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Mapping
 
+from raftctl.failover.alerts import AlertMessage
+from raftctl.failover.event_names import ALERT
 from raftctl.failover.events import Facts, HookInput
 
 # systemd sets these for the supervisor; its children must not notify systemd in its place.
@@ -46,6 +48,20 @@ def hook_environment(environ: Mapping[str, str], document: HookInput) -> dict[st
         text = " ".join(value) if isinstance(value, tuple) else "" if value is None else str(value)
         result[f"RAFTCTL_{name.upper()}"] = _in_locale(text.replace("\0", ""))
     return result
+
+
+def alert_environment(
+    environ: Mapping[str, str], address: str, config: str, message: AlertMessage
+) -> dict[str, str]:
+    """Return `environ` plus the variables of the `alert` command of the node at `address`."""
+    return {
+        **inherited_environment(environ),
+        "RAFTCTL_EVENT": ALERT,
+        "RAFTCTL_ADDRESS": address,
+        "RAFTCTL_CONFIG": config,
+        "RAFTCTL_SUMMARY": _in_locale(message.summary),
+        "RAFTCTL_SEVERITY": message.severity.value,
+    }
 
 
 def _in_locale(text: str) -> str:

@@ -153,11 +153,11 @@ class HookProcess:
         self,
         script: Sequence[str],
         environment: Mapping[str, str],
-        document: HookInput,
+        document: HookInput | str,
         timeout_ns: int | None,
         on_spawn: Callable[[Group], None] | None = None,
     ) -> None:
-        """Start `script` in its own session, with `document` as JSON on standard input.
+        """Start `script` in its own session, with `document` on standard input: as JSON, or as UTF-8 text.
 
         If `on_spawn` is given, it receives the new process group, and the script runs only after `proceed`.
         If `timeout_ns` is None, the caller enforces the timeout.
@@ -172,7 +172,8 @@ class HookProcess:
             elif self._spawn(resolved.argv, environment):
                 (on_spawn or (lambda group: self.proceed()))(process_groups.of(self.pid or 0))
 
-        self._input = json.dumps(codec.encode(document)).encode("ascii") + b"\n"
+        text = document if isinstance(document, str) else json.dumps(codec.encode(document)) + "\n"
+        self._input = text.encode()
         self._set_timeout(timeout_ns)
         slots = _RESOLVERS[script[0]]
         if not slots.acquire(blocking=False):
@@ -192,7 +193,7 @@ class HookProcess:
         """Open the gate, unless the process is being terminated."""
         gate = self._process.stdin if self._process else None
         if gate and not gate.closed and not self._termination:
-            # The input is far smaller than the pipe's buffer. If the shell has died, `reap` reports it.
+            # The input is smaller than the pipe's buffer. If the shell has died, `reap` reports it.
             with gate, contextlib.suppress(BrokenPipeError):
                 os.set_blocking(gate.fileno(), False)
                 gate.write(b"\n" + self._input)
@@ -349,6 +350,21 @@ class HookRunner:
         on_spawn: Callable[[Group], None] | None = None,
     ) -> None:
         """Run `script` for `event`. With `on_spawn`, it waits at its gate until `proceed` is called."""
+        retry = f", attempt {attempt}" if attempt > 1 else ""
+        why = f"term {facts.term}: {facts.reason or facts.state}{retry}"
+        document = hook_input(event, self._address, self._config, facts)
+        self.start(event, script, hook_environment(os.environ, document), document, why, on_spawn)
+
+    def start(
+        self,
+        event: str,
+        script: Script,
+        environment: Mapping[str, str],
+        document: HookInput | str,
+        why: str,
+        on_spawn: Callable[[Group], None] | None = None,
+    ) -> None:
+        """Like `run`, with any input; see `HookProcess.start`. `why` is logged."""
 
         def spawned(group: Group) -> None:
             self._context.groups.register(self._queue, group.number, is_resource=self._is_resource)
@@ -358,9 +374,7 @@ class HookRunner:
                 self.proceed()
 
         self._event = event
-        retry = f", attempt {attempt}" if attempt > 1 else ""
-        self._log_event(f"starting, term {facts.term}: {facts.reason or facts.state}{retry}")
-        document = hook_input(event, self._address, self._config, facts)
+        self._log_event(f"starting, {why}")
         # A background process of this hook may print a line while the next hook runs.
         self._process = self.process_type(
             self._context.loop,
@@ -368,7 +382,6 @@ class HookRunner:
             self._finished,
             self._on_stuck,
         )
-        environment = hook_environment(os.environ, document)
         self._process.start(script.argv, environment, document, script.timeout_ns, spawned)
 
     def proceed(self) -> None:

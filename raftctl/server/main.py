@@ -51,6 +51,7 @@ from raftctl.resources.process import exit_text
 from raftctl.resources.systemctl import shutdown_reason
 from raftctl.server import supervisor_channel
 from raftctl.server.admin import AcceptedJoin, ClusterJoiner
+from raftctl.server.alert_observer import AlertObserver
 from raftctl.server.api import CommandHandlers
 from raftctl.server.doctor import DOCTOR, DoctorReporter
 from raftctl.server.inbox import DiskSpaceChanged, Inbox, NodeCall, PeerDialed, Wake
@@ -374,6 +375,7 @@ class RunningNode:
             self._report.make,
             self._notify,
         )
+        self._alert_observer = AlertObserver(self._handlers.cluster_status, self._notify)
         self._listeners = ClientListeners(
             config,
             self._handlers,
@@ -683,6 +685,8 @@ class RunningNode:
             self._on_check(message)
         elif isinstance(message, ipc.FenceResult):
             self._on_fence_result(message)
+        elif isinstance(message, ipc.AlertPoll):
+            self._alert_observer.poll()
         elif isinstance(message, ipc.NodeExited):
             self._history.record(
                 HistoryEvent.EXITED,

@@ -19,6 +19,7 @@ from typing import Callable, NamedTuple, Union
 from raftctl import ipc
 from raftctl.config.reloading import serialize
 from raftctl.config.schema import NodeConfig
+from raftctl.failover.alerts import StatusObservation
 from raftctl.failover.events import FenceTarget
 from raftctl.ipc import MessageReader
 from raftctl.lease_state import LeaseState
@@ -366,6 +367,9 @@ class NodeSupervisor:
     def _receive(self, message: ipc.FromNode) -> None:
         if isinstance(message, ipc.Pong):
             self._pinger.on_pong()
+            return
+        if isinstance(message, StatusObservation):
+            self._host.alert.observe(message)
             return
         self._handle(message)
         self._supervisor.observe(self.config, self._child.pid, message)

@@ -1,4 +1,4 @@
-"""Everything that the supervisor runs on this host for one node: resources, checks, fence and event hooks.
+"""Everything that the supervisor runs on this host for one node: resources, checks, fence, hooks and alerts.
 
 `Host` passes the node's messages on to those parts. It outlives the node's processes.
 """
@@ -23,6 +23,7 @@ from raftctl.failover.model import (
     Signal,
 )
 from raftctl.lease_state import LeaseState
+from raftctl.resources.alert import AlertCommand
 from raftctl.resources.check import HealthChecks, Monitors
 from raftctl.resources.command import CommandDriver
 from raftctl.resources.context import NodeContext
@@ -58,6 +59,7 @@ class Host:
         self.lease = LeaseWatch(context.loop, self._lease_changed, now)
         self.event_hooks = EventHooks(context, node)
         self.fence = Fence(context, node, self.lease)
+        self.alert = AlertCommand(context, node, self.lease)
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context, node)
         self.resources: ResourceManager = ResourceManager(
@@ -97,10 +99,12 @@ class Host:
     def node_ready(self, instance: str) -> None:
         self.resources.post(NodeReady(instance))
         self.event_hooks.set_ready()
+        self.alert.poll()
 
     def receive_state(self, message: ipc.StateChanged) -> None:
         self._view = message.view
         self.lease.set_state(message)
+        self.alert.poll()
 
     def receive_cluster(self, message: ipc.ClusterChanged) -> None:
         self.lease.set_members(message.members)
@@ -122,6 +126,7 @@ class Host:
         self._node = node
         for part in (self.event_hooks, self.fence, self.resources, self.check, self._monitors, self._dropins):
             part.reload(node)
+        self.alert.reload(node)
         self._watch_interfaces(may_block=False)
         deferred = [each.name for each in self.resources.report.changes if each.state is ChangeState.DEFERRED]
         if not deferred:
@@ -144,6 +149,7 @@ class Host:
         """Collect child processes after SIGCHLD."""
         for part in (self.resources, self.event_hooks.runner, self.fence.runner, self.check, self._monitors):
             part.reap()
+        self.alert.runner.reap()
 
     def close(self) -> None:
         """Kill all child processes, because the supervisor is exiting."""
@@ -151,6 +157,7 @@ class Host:
             self.fence,
             self.resources,
             self.event_hooks,
+            self.alert,
             self.check,
             self._monitors,
             self._disk,

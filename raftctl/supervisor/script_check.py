@@ -80,6 +80,7 @@ def problems(node: NodeConfig, *, as_root: bool) -> list[str]:
         *node.events,
         *(("monitor", Script(each.argv, each.timeout_ns)) for each in node.monitors),
         *([("fence", node.fence)] if node.fence else []),
+        *([("alert", node.alert)] if node.alert else []),
     )
     found = [examine(event, hook, as_root=as_root) for event, hook in hooks]
     return [

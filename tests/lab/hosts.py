@@ -10,6 +10,7 @@ import fcntl
 import functools
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -30,6 +31,7 @@ MOVE_TO_NEW_PORT = (
     f'sh -c "$move" && {RAFTCTL} svcinstall --now'
 )
 ETC = "/etc/raftctl/"
+MAILBOX = "/root/mail.log"
 HOSTS = ("h1", "h2", "h3")
 PORT = 8089
 SOCKET = f"/run/raftctl/{PORT}.sock"
@@ -179,6 +181,13 @@ def install(lab, host, files, before="true", after="true"):
     lab.copy_program(host)
     lab.write(host, files)
     lab.run(host, f"{before} && {RAFTCTL} svcinstall --now && {after}")
+
+
+def install_mail(lab):
+    """Give every host a `mail` that appends each message to MAILBOX, followed by a form feed."""
+    script = f"#!/bin/sh\n{{ cat; printf '\\f'; }} >> {MAILBOX}\nsync {MAILBOX}\n"
+    line = f"printf %s {shlex.quote(script)} > /usr/bin/mail && chmod 755 /usr/bin/mail && sync"
+    in_parallel(lambda host: lab.run(host, line, quiet=True), HOSTS)
 
 
 def addresses(lab):

@@ -4037,6 +4037,21 @@ MUTANTS = (
         "is_leader = False",
         ("unit cli/install/hook_test",),
     ),
+    # --- alerts
+    Mutant(
+        "failed_alert_publishes_its_output",
+        "resources/alert.py",
+        'outcome._replace(line="").as_result(ALERT)',
+        "outcome.as_result(ALERT)",
+        ("unit resources/alert",),
+    ),
+    Mutant(
+        "alert_clears_the_problems_of_a_silent_host",
+        "failover/alerts.py",
+        "if is_hidden and tracked.told is not _Told.NOTHING:",
+        "if False:",
+        ("unit failover/alerts",),
+    ),
     # --- replies and HTTP pages in a degraded cluster
     Mutant(
         "uncommitted_removal_reports_not_found",

@@ -163,7 +163,8 @@ def _check_unit(loaded: Config, node: NodeConfig, path: str, text: str, *, for_u
 def _contents(node: NodeConfig) -> dict[str, str]:
     """Return a digest of each hook and check together with its script."""
     found: dict[str, str] = {}
-    for event, hook in node.scripts:
+    # Hosts may alert in different ways, and a digest would let others test guesses of a token.
+    for event, hook in node._replace(alert=None).scripts:
         # None is skipped so that releases agree: `units` is None here, and older releases lack that field.
         settings = repr((hook.argv[1:], *(value for value in hook[1:] if value is not None))).encode()
         earlier = found.get(f'"{event}"', "").encode()  # `check` and `monitor` may list several scripts

@@ -275,7 +275,7 @@ def _print_check(level: int, text: str, data: str = "") -> None:
 
 def evaluate(status: StatusReply) -> tuple[int, str, str]:
     """Return the plugin's exit status, text and performance data."""
-    if not summary.has_leader(status) or any(problem.critical for problem in status.problems):
+    if summary.is_critical(status):
         level = CRITICAL
     else:
         level = WARNING if status.problems else OK

@@ -21,7 +21,7 @@ from raftctl.config.formats import milliseconds
 from raftctl.config.loader import load, pick
 from raftctl.config.locate import command_socket
 from raftctl.config.schema import Config, NodeConfig, Scope
-from raftctl.failover.event_names import CHECK, FOLLOWER_HOOK, MONITOR
+from raftctl.failover.event_names import ALERT, CHECK, FOLLOWER_HOOK, MONITOR
 from raftctl.failover.model import Script
 from raftctl.net import sockets
 from raftctl.storage.datadir import require_private
@@ -36,6 +36,8 @@ from raftctl.util.installation import program
 from raftctl.util.secret import describe_keys
 
 FENCE = "fence"
+# The scripts that have their own key, outside "events".
+_SCRIPT_KEYS = (CHECK, MONITOR, FENCE, ALERT)
 
 
 def run(options: argparse.Namespace) -> int:
@@ -93,7 +95,7 @@ def check_prerequisites(loaded: Config, nodes: tuple[NodeConfig, ...]) -> None:
             raise UsageError(f"{loaded.path}: {why}")
     for script in (script for node in nodes for script in examine_scripts(node)):
         if script.problem is not None:
-            where = "" if script.event in (CHECK, MONITOR, FENCE) else '"events": '
+            where = "" if script.event in _SCRIPT_KEYS else '"events": '
             raise UsageError(f'{loaded.path}: {where}"{script.event}": {script.problem}')
 
 
@@ -300,7 +302,7 @@ def _script_row(node: NodeConfig, script: CheckedScript, settings: Script | sche
             limits += f", start period {quantities.render_duration(settings.start_period_ns)}"
         else:
             limits += f", rise {settings.rise}{'' if settings.required else ', not required'}"
-    else:
+    elif script.event != ALERT:
         label = f"hook {script.event}"
         limits = f"{limits}, retry {script.retry}"
         limits += ", required" if settings.required else ""
@@ -346,9 +348,9 @@ def _node_json(node: NodeConfig) -> dict[str, Any]:
         **_values_as_json(node, Scope.NODE, Scope.ANY),
         "commandSocket": _socket(node),
         "fingerprints": [secret.fingerprint for secret in node.secrets],
-        "events": {event: script for event, script in scripts if event not in (CHECK, MONITOR, FENCE)},
+        "events": {event: script for event, script in scripts if event not in _SCRIPT_KEYS},
         **{key: [script for event, script in scripts if event == key] for key in (CHECK, MONITOR)},
-        "fence": dict(scripts).get(FENCE),
+        **{key: dict(scripts).get(key) for key in (FENCE, ALERT)},
         "warnings": [f"{node.name}: {one}" for one in (*all_warnings(node), *_move_warnings(node))],
     }
 
@@ -357,6 +359,8 @@ def _script_json(node: NodeConfig, script: CheckedScript, settings: Script | sch
     limits: dict[str, Any] = {"retry": script.retry}
     if script.event == FENCE:
         limits = {"required": node.fence_is_required}
+    elif script.event == ALERT:
+        limits = {}
     elif isinstance(settings, schema.Check):
         limits = {"intervalMs": milliseconds(settings.interval_ns), "fall": settings.fall}
         if script.event == MONITOR:

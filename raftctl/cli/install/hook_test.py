@@ -24,15 +24,17 @@ from raftctl.config import installed_unit, interpreter
 from raftctl.config.loader import load_for_running, pick
 from raftctl.config.permissions import why_untrusted
 from raftctl.config.schema import NodeConfig, event_named
-from raftctl.failover.event_names import CHECK, JOIN, LEAVE, MONITOR
+from raftctl.failover.alerts import AlertMessage, StatusObservation, compose
+from raftctl.failover.event_names import ALERT, CHECK, JOIN, LEAVE, MONITOR
 from raftctl.failover.events import Facts, HookInput
 from raftctl.failover.model import Script
 from raftctl.net.permissions import find_user, user_name
+from raftctl.observe.alerts import to_observation
 from raftctl.observe.report import StatusReply
-from raftctl.resources.environment import hook_environment, hook_input
+from raftctl.resources.environment import alert_environment, hook_environment, hook_input
 from raftctl.resources.fence import EVENT as FENCE
 from raftctl.resources.process import HookProcess, Outcome
-from raftctl.util import codec, quantities
+from raftctl.util import clock, codec, quantities
 from raftctl.util.addresses import parse
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.event_loop import Loop
@@ -118,13 +120,35 @@ def run(options: argparse.Namespace) -> int:
         if not output.can_prompt():
             raise NotAllowed(f"refusing to run the {event} script: {harm}; use --force to run it anyway")
         output.confirm(harm, event, is_given=False)
-    document = hook_input(event, str(node.address), node.path, facts)
+    document: HookInput | str
+    if event == ALERT:
+        message = _test_message(status, node)
+        document = message.text
+        environment = alert_environment(account.environ, str(node.address), node.path, message)
+    else:
+        document = hook_input(event, str(node.address), node.path, facts)
+        environment = hook_environment(account.environ, document)
     adopt(account)
-    statuses = [_test(event, hook, account, document, as_json=options.json) for hook in hooks]
+    statuses = [_test(event, hook, account, environment, document, as_json=options.json) for hook in hooks]
     return NO if NO in statuses else DONE
 
 
-def _test(event: str, hook: Script, account: ServiceAccount, document: HookInput, *, as_json: bool) -> int:
+def _test_message(status: StatusReply | None, node: NodeConfig) -> AlertMessage:
+    now = clock.readable_time(time.time())
+    is_down = StatusObservation(node.name, now, overview=("raftctl is not running on this host",))
+    seen = to_observation(status, now) if status else is_down
+    return compose(seen, [f"test alert from {seen.name}"])
+
+
+def _test(
+    event: str,
+    hook: Script,
+    account: ServiceAccount,
+    environment: dict[str, str],
+    document: HookInput | str,
+    *,
+    as_json: bool,
+) -> int:
     """Run the script and print its environment, output and outcome; return the exit status."""
     lines: list[str] = []
 
@@ -133,7 +157,6 @@ def _test(event: str, hook: Script, account: ServiceAccount, document: HookInput
         if not as_json:
             output.line(f"  {line}")
 
-    environment = hook_environment(account.environ, document)
     described = _describe(event, hook, account, environment, document)
     if not as_json:
         _show(described)
@@ -169,7 +192,7 @@ def _rerun(options: argparse.Namespace) -> int:
 def _query_status(options: argparse.Namespace) -> StatusReply | None:
     """Return the daemon's reply to `status`; None if it is down or the configuration does not locate it."""
     try:
-        return client.find(options).call(actions.STATUS, StatusRequest(), _STATUS_TIMEOUT_S)
+        return client.find(options).call(actions.STATUS, StatusRequest(no_output=True), _STATUS_TIMEOUT_S)
     except client.DaemonUnreachable as error:
         # A daemon whose reply is unreadable may well be running the resources.
         if error.cause is client.ConnectFailure.BAD_REPLY and not options.force:
@@ -182,8 +205,8 @@ def _query_status(options: argparse.Namespace) -> StatusReply | None:
 
 
 def _choose(node: NodeConfig, name: str) -> tuple[str, list[Script]]:
-    """Return the canonical name and scripts of an event. Check, monitor and fence count as events here."""
-    event = event_named(name, (CHECK, MONITOR, FENCE))
+    """Return the canonical name and scripts of an event. Any other key with a script counts as one."""
+    event = event_named(name, (CHECK, MONITOR, FENCE, ALERT))
     scripts = [Script(script.argv, script.timeout_ns) for key, script in node.scripts if key == event]
     if not scripts:
         known = f"; scripts exist for: {', '.join(dict(node.scripts))}" if node.scripts else ""
@@ -241,7 +264,7 @@ def _is_used(directory: str) -> bool:
 
 
 def _describe(
-    event: str, hook: Script, account: ServiceAccount, environment: dict[str, str], document: HookInput
+    event: str, hook: Script, account: ServiceAccount, environment: dict[str, str], document: HookInput | str
 ) -> dict[str, Any]:
     path, *arguments = hook.argv
     problem: str | None = None
@@ -279,7 +302,7 @@ def _run_script(
     event: str,
     hook: Script,
     environment: dict[str, str],
-    document: HookInput,
+    document: HookInput | str,
     on_output: Callable[[str], None],
 ) -> Outcome:
     """Run the script to completion. Ctrl-C terminates it like a timeout; a second Ctrl-C kills it."""

@@ -74,6 +74,21 @@ _FAMILIES = "AF_UNIX AF_INET AF_INET6 AF_NETLINK"
 # Needed for "vip", and for scripts that run `ip addr` and send gratuitous ARP.
 _VIP_CAPABILITIES = ("CAP_NET_ADMIN", "CAP_NET_RAW")
 _NODE = ("node", "nodejs")
+# Mail programs hand a message to a set-user-ID or set-group-ID helper, such as exim or postdrop, which writes
+# to a spool that belongs to another user.
+_MAILERS = ("mail", "mailx", "s-nail", "mutt", "sendmail")
+_MAIL_CAPABILITIES = ("CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_SETGID", "CAP_SETUID")
+# systemd.exec(5): for a user other than root, these imply NoNewPrivileges=, which disables such helpers.
+_IMPLY_NO_NEW_PRIVILEGES = (
+    "PrivateDevices",
+    "ProtectKernel",
+    "ProtectClock",
+    "ProtectHostname",
+    "Restrict",
+    "LockPersonality",
+    "SystemCall",
+    "MemoryDenyWriteExecute",
+)
 _LOW_PORTS = "CAP_NET_BIND_SERVICE"
 _LOW_PORT = 1024
 
@@ -373,16 +388,19 @@ def _sandbox(
     capabilities = " ".join(
         [*([_LOW_PORTS] if min(ports) < _LOW_PORT else []), *(_VIP_CAPABILITIES if moves_addresses else [])]
     )
+    sends_mail = any(map(_sends_mail, nodes))
+    bounding_set = " ".join(filter(None, (capabilities, *(_MAIL_CAPABILITIES if sends_mail else ()))))
     lines = [
         "# The sandbox also applies to scripts. If it breaks one, see: raftctl help svcinstall",
         *_ALWAYS,
         # `strict` makes /run read-only, where scripts may write files.
         f"ProtectSystem={'full' if scripts else 'strict'}",
-        f"ProtectHome={'read-only' if at_home else 'yes'}",
+        # Exim changes to the home directory of a local recipient.
+        f"ProtectHome={'read-only' if at_home or sends_mail else 'yes'}",
         "" if temporary else "PrivateTmp=yes",
         "" if uses_jit else "MemoryDenyWriteExecute=yes",
         f"RestrictAddressFamilies={_FAMILIES}{' AF_PACKET' if moves_addresses else ''}",
-        f"CapabilityBoundingSet={capabilities}",
+        f"CapabilityBoundingSet={bounding_set}",
         f"AmbientCapabilities={capabilities}" if capabilities and not _is_root(user) else "",
         f"ReadWritePaths={' '.join(map(_quote, dict.fromkeys(writable)))}" if writable else "",
     ]
@@ -400,7 +418,20 @@ def _sandbox(
         else "",
         "MemoryDenyWriteExecute is omitted, because Node.js generates code at run time" if uses_jit else "",
     ]
+    if sends_mail:
+        omitted = ("NoNewPrivileges", *(() if _is_root(user) else _IMPLY_NO_NEW_PRIVILEGES))
+        lines = [line for line in lines if not line.startswith(omitted)]
+        warnings.append(
+            '"alert" sends mail, so the sandbox is weaker: it allows set-user-ID programs and reading '
+            "home directories; to avoid that, use curl instead (raftctl help webhook)"
+        )
     return list(filter(None, lines)), list(filter(None, warnings))
+
+
+def _sends_mail(node: NodeConfig) -> bool:
+    """Return True if the alert command names a mail program, even inside the argument of `sh -c`."""
+    words = re.split(r"[\s;&|]+", " ".join(node.alert.argv)) if node.alert else []
+    return any(os.path.basename(word) in _MAILERS and "://" not in word for word in words)
 
 
 def _below(paths: Sequence[str], directories: Sequence[str]) -> list[str]:

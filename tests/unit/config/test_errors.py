@@ -140,7 +140,7 @@ MALFORMED = [
         one(xyzzy=1),
         'unknown key "xyzzy"; expected one of: address, listen, command_port, command_host, http, '
         "httpHosts, name, clusterNodes, witness, heartbeat, election min, election max, takeover delay, "
-        "join, dataDir, logFile, logLevel, services, events, check, monitor, fence, vip, priority, "
+        "join, dataDir, logFile, logLevel, services, events, check, monitor, fence, alert, vip, priority, "
         "priorities, preempt, preempt delay, storeLimit, secretFile, insecure, serviceName, description, "
         "user, hardened, nodes",
     ),

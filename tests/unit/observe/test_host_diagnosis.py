@@ -66,6 +66,10 @@ def test_drop_ins_a_failed_reload_and_a_missing_listener_are_reported():
     ]
 
 
+def test_a_lost_alert_is_reported():
+    assert codes(ipc.AlertStatus(ipc.HookResult("alert", 0.0, "status 1"))) == ["alert_failed"]
+
+
 def test_waiting_for_a_fence_is_critical_and_names_the_host_to_confirm():
     wait = Wait("", None, True, True, SilentHost(20, "i1", "tcp://h2:8089"))
     failed = ipc.FenceResult(7, 20, False, ipc.HookResult("fence", 0.0, "status 1", "no route"))

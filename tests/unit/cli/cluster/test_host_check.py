@@ -115,6 +115,11 @@ def test_script_digest_covers_the_script_and_its_arguments_but_not_the_secret(ho
     assert contents() != first
 
 
+def test_alert_command_is_neither_shown_to_nor_compared_with_other_hosts(host):
+    found = host.examine(alert="sh -c 'echo hunter2'")[1]
+    assert found["contents"] == {} and "hunter2" not in json.dumps(found)
+
+
 def test_missing_script_is_a_problem(host):
     found = host.examine(events={"leader": str(host.directory / "missing.sh")})[0]["hooks"]
     assert found["result"] == "problem" and "missing.sh: no such file" in found["text"]

@@ -61,10 +61,19 @@ def test_successful_script_exits_0_and_shows_details(hook, tmp_path):
         assert line in printed
 
 
+def test_alert_gets_a_test_message_even_if_the_daemon_is_down(tmp_path, monkeypatch, capfd):
+    monkeypatch.setattr(hook_test, "adopt", lambda account: None)
+    file = tmp_path / "config.json"
+    alert = """sh -c 'echo "$RAFTCTL_SUMMARY"; head -n 1'"""
+    file.write_text(json.dumps({"address": OWN, "name": "h1", "dataDir": str(tmp_path), "alert": alert}))
+    assert main(["-c", str(file), "hook", "test", "alert", "--json"]) == 0
+    assert json.loads(capfd.readouterr().out)["output"] == ["test alert from h1"] * 2
+
+
 def test_unknown_event_lists_the_valid_ones(hook):
     status, _, stderr = hook("", event="zzzzzz")
     assert status == 2 and stderr.startswith('raftctl: unknown event "zzzzzz"; expected one of: leader, ')
-    assert stderr.endswith(", stop, check, monitor, fence\n")
+    assert stderr.endswith(", stop, check, monitor, fence, alert\n")
 
 
 def test_failing_script_exits_1(hook):

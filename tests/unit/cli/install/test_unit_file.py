@@ -293,6 +293,21 @@ def test_root_scripts_keep_network_capabilities_and_run_access(tmp_path):
     assert any("scripts get a private /tmp" in warning for warning in unit.warnings)
 
 
+@pytest.mark.parametrize("alert", ["/usr/bin/mail -s raftctl root", "sh -c 'cat|mail root'"])
+@pytest.mark.parametrize("user", ["root", "raft"])
+def test_sandbox_allows_the_privileged_helpers_of_a_mail_alert(tmp_path, alert, user):
+    found = settings(hardened(tmp_path, user=user, alert=alert))
+    assert "NoNewPrivileges" not in found and "AmbientCapabilities" not in found
+    assert "CAP_SETUID" in found["CapabilityBoundingSet"] and found["ProtectSystem"] == "full"
+    assert ("SystemCallFilter" in found) == (user == "root")
+    assert found["ProtectHome"] == "read-only"
+
+
+def test_other_alerts_keep_the_sandbox(tmp_path):
+    found = settings(hardened(tmp_path, alert="curl -T - https://example.com/mail"))
+    assert found["NoNewPrivileges"] == "yes" and "CAP_SETUID" not in found["CapabilityBoundingSet"]
+
+
 def test_non_root_user_keeps_only_the_low_port_capability(tmp_path):
     assert settings(hardened(tmp_path, user="raft", **SCRIPT))["CapabilityBoundingSet"] == ""
     found = settings(hardened(tmp_path, user="raft", http="127.0.0.1:80"))

@@ -1,0 +1,98 @@
+"""Reduces a reply to `status` to the observation from which `failover/alerts.py` decides what to report."""
+
+from __future__ import annotations
+
+from raftctl.failover.alerts import (
+    DELAYED_NS,
+    PROBLEM_LIMIT,
+    PROMPT_NS,
+    AlertSeverity,
+    ObservedProblem,
+    StatusObservation,
+    Subject,
+)
+from raftctl.failover.model import Role, State
+from raftctl.observe import summary
+from raftctl.observe.problems import Alerting, ProblemCode, ProblemReport
+from raftctl.observe.report import StatusReply, find_member
+
+# With `PROBLEM_LIMIT`, this keeps an observation within a socket's buffer, and a report within a pipe's.
+_LINE_BYTES = 800
+_DELAYS_NS = {Alerting.PROMPT: PROMPT_NS, Alerting.DELAYED: DELAYED_NS, Alerting.NEVER: None}
+# A host that goes down and comes back passes through several of these, but it is one outage.
+_UNREACHABLE = (
+    ProblemCode.PEER_SILENT,
+    ProblemCode.PEER_DOWN,
+    ProblemCode.PEER_TIMEOUT,
+    ProblemCode.PEER_CUT_OFF,
+    ProblemCode.PEER_FAILED,
+    ProblemCode.NO_ROUTE,
+    ProblemCode.UNKNOWN_HOST,
+    ProblemCode.DNS_FAILED,
+)
+
+
+def to_observation(status: StatusReply, time: str) -> StatusObservation:
+    """Return the observation for `status`, which must have been built without script output."""
+    name = status.name(status.state.address) if status.members else status.state.name
+    problems = sorted(status.problems, key=lambda problem: not problem.critical)
+    overview = (summary.paused(status), summary.headline(status), summary.why_not_promoted(status))
+    seen = StatusObservation(
+        name,
+        time,
+        _role(status),
+        _severity(status),
+        tuple(_line(text) for text in overview if text),
+        tuple(_observe_problem(status, problem) for problem in problems[:PROBLEM_LIMIT]),
+        tuple(row.address for row in status.members if row.report is None),
+    )
+    if status.pause:
+        runs_here = status.pause.runs_at == status.state.address
+        return seen._replace(running_term=status.state.term if runs_here else 0)
+    move = _describe_move(status, name) if seen.role is Role.LEADER else ""
+    return seen._replace(running_term=status.state.term, move=_line(move)) if move else seen
+
+
+def _role(status: StatusReply) -> Role:
+    if status.state.state == "LEADER":
+        return Role.LEADER
+    return Role.STANDBY if summary.has_leader(status) else Role.UNKNOWN
+
+
+def _severity(status: StatusReply) -> AlertSeverity:
+    if summary.is_critical(status):
+        return AlertSeverity.CRITICAL
+    return AlertSeverity.WARNING if status.problems else AlertSeverity.OK
+
+
+def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedProblem:
+    code = _UNREACHABLE[0] if problem.code in _UNREACHABLE else problem.code
+    # Any host can cause a problem under its own address, with a wrong key. All of those are one subject.
+    member = next((row.address for row in status.members if row.name == problem.host), "")
+    alerting = problem.code.alerting
+    if alerting is Alerting.PROMPT and not status.members:
+        alerting = Alerting.DELAYED  # the operator may still be installing the other hosts
+    return ObservedProblem(
+        Subject(code.value, member),
+        _line(problem.problem),
+        _line(problem.hint or ""),
+        _DELAYS_NS[alerting],
+    )
+
+
+def _describe_move(status: StatusReply, name: str) -> str:
+    """Announce that this leader has taken over; return "" until its resources have started."""
+    change = status.leader_change
+    cause = f" ({change.text})" if change else ""
+    if status.resources.state is State.RUNNING:
+        has_moved = change and change.former not in (None, status.state.address)
+        return f"resources {'moved to' if has_moved else 'started on'} {name}{cause}"
+    own = find_member(status.members, status.state.address)
+    report = own.report if own else None
+    has_resources = report and (report.has_leader_hook or (report.configured and report.configured.vip))
+    return "" if has_resources else f"{name} is now the leader{cause}"
+
+
+def _line(text: str) -> str:
+    printable = "".join(char if char.isprintable() else "?" for char in text)
+    return printable.encode()[:_LINE_BYTES].decode(errors="ignore")

@@ -1,0 +1,105 @@
+"""Runs the `alert` command of one node. `failover/alerts.py` decides when, and with what report.
+
+The supervisor asks its node for observations, and keeps the state, so that it outlives a node process.
+Resources, hooks and the shutdown never wait for the command.
+"""
+
+from __future__ import annotations
+
+import os
+
+from raftctl import ipc
+from raftctl.config.schema import NodeConfig
+from raftctl.failover.alerts import AlertMessage, Alerts, StatusObservation
+from raftctl.failover.event_names import ALERT
+from raftctl.resources.context import NodeContext
+from raftctl.resources.environment import alert_environment
+from raftctl.resources.lease import LeaseWatch
+from raftctl.resources.process import HookRunner, Outcome
+from raftctl.util.event_loop import Timer
+from raftctl.util.quantities import SECOND
+
+RETRY_DELAYS_NS = (2 * SECOND, 8 * SECOND, 20 * SECOND)
+
+
+class AlertCommand:
+    """Sends one report at a time; changes in the meantime go into the next. Runs on the event loop."""
+
+    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch) -> None:
+        self._loop = context.loop
+        self._log = context.log
+        self._reports = context.reports
+        self._lease = lease
+        self._node = node
+        self.runner = HookRunner(context, node, ALERT, self._finished)
+        self._alerts = Alerts()
+        self._message: AlertMessage | None = None  # the report that is being sent or will be retried
+        self._failures = 0  # of `_message`
+        self._status = ipc.AlertStatus()
+        self._poll_timer = Timer()
+        self._retry_timer = Timer()
+        self._reports.add(ipc.AlertPoll, lambda: ipc.AlertPoll() if self._node.alert else None)
+        self._reports.add(ipc.AlertStatus, lambda: self._status)
+
+    def reload(self, node: NodeConfig) -> None:
+        """Use the command of `node` from now on, and clear its failure."""
+        if not self._node.alert:
+            self._alerts = Alerts(self._lease.facts.term if self._lease.is_leader else 0)
+        self._node = node
+        self._set_status(ipc.AlertStatus())
+        self.poll()
+
+    def poll(self) -> None:
+        """Ask the node for an observation, now and periodically. Does nothing without a command."""
+        self._poll_timer.cancel()
+        if self._node.alert:
+            self._reports.send(ipc.AlertPoll)
+            self._poll_timer = self._loop.after(self._alerts.poll_ns, self.poll)
+
+    def observe(self, seen: StatusObservation) -> None:
+        """Handle the node's reply to a poll."""
+        if not self._node.alert:
+            return  # removed by a reload
+        poll_ns = self._alerts.poll_ns
+        self._alerts.observe(seen, self._loop.now())
+        if self._message is None:
+            self._message = self._alerts.take(self._loop.now())
+            self._failures = 0
+            self._send()
+        if self._alerts.poll_ns < poll_ns:
+            self.poll()
+
+    def _send(self) -> None:
+        message = self._message
+        command = self._node.alert
+        if not (message and command):
+            self._message = None
+            return
+        environment = alert_environment(os.environ, str(self._node.address), self._node.path, message)
+        self.runner.start(ALERT, command, environment, message.text, message.summary)
+
+    def _finished(self, outcome: Outcome) -> None:
+        if outcome.succeeded:
+            self._message = None
+            self._set_status(ipc.AlertStatus())
+            return
+        self.runner.count_failure()
+        if self._failures < len(RETRY_DELAYS_NS):
+            self._retry_timer = self._loop.after(RETRY_DELAYS_NS[self._failures], self._send)
+            self._failures += 1
+            return
+        self._log.error("[Event: %s] giving up after %d attempts", ALERT, self._failures + 1)
+        self._message = None
+        # The output is left out, because it may repeat the arguments, which may hold a token.
+        self._set_status(ipc.AlertStatus(outcome._replace(line="").as_result(ALERT)))
+
+    def _set_status(self, status: ipc.AlertStatus) -> None:
+        if status != self._status:
+            self._status = status
+            self._reports.send(ipc.AlertStatus)
+
+    def close(self) -> None:
+        """Kill the command, because the supervisor is exiting."""
+        self._poll_timer.cancel()
+        self._retry_timer.cancel()
+        self.runner.close()

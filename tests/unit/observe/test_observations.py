@@ -1,0 +1,118 @@
+"""What the alerts take from a reply to `status`."""
+
+from __future__ import annotations
+
+import pytest
+from support.facts import address, report, row
+
+from raftctl import ipc
+from raftctl.failover.alerts import DELAYED_NS, PROMPT_NS, AlertSeverity, compose
+from raftctl.failover.model import Role, State
+from raftctl.observe.alerts import to_observation
+from raftctl.observe.problems import Problem, ProblemCode, ProblemReport
+from raftctl.observe.report import (
+    LeaderChangeSummary,
+    PauseSummary,
+    ResourceSummary,
+    StateReply,
+    StatusReply,
+)
+from raftctl.util.addresses import parse
+
+RUNNING = ResourceSummary(State.RUNNING)
+
+
+def observe(*problems, state="LEADER", other="FOLLOWER", has_resources=True, **fields):
+    """Return the observation of h1 in `state`. h2 is in the state `other`, and h3 is silent."""
+    members = (
+        row("h1", report=report(state, has_leader_hook=has_resources)),
+        row("h2", report=report(other), is_leader=state == "FOLLOWER"),
+        row("h3"),
+    )
+    status = StatusReply(
+        StateReply(state, address=address("h1"), name="h1", term=7), members, problems=problems
+    )
+    return to_observation(status._replace(**fields), "noon")
+
+
+def problem(code, host=""):
+    return Problem(code, host, peer=parse(address("h3"))).render()
+
+
+@pytest.mark.parametrize(
+    "state, other, role, severity",
+    [
+        ("LEADER", "FOLLOWER", Role.LEADER, AlertSeverity.OK),
+        ("FOLLOWER", "LEADER", Role.STANDBY, AlertSeverity.OK),
+        pytest.param("FOLLOWER", "CANDIDATE", Role.UNKNOWN, AlertSeverity.CRITICAL, id="interim leader"),
+        ("CANDIDATE", "FOLLOWER", Role.UNKNOWN, AlertSeverity.CRITICAL),
+    ],
+)
+def test_only_a_promoted_leader_speaks_for_the_cluster(state, other, role, severity):
+    seen = observe(state=state, other=other, resources=RUNNING)
+    assert (seen.role, seen.severity, seen.silent) == (role, severity, (address("h3"),))
+    assert bool(seen.move) == (role is Role.LEADER)
+
+
+def test_move_is_announced_once_the_resources_run():
+    change = LeaderChangeSummary(address("h2"), text="h2 drained")
+    assert observe(resources=ResourceSummary(State.STARTING), leader_change=change).running_term == 0
+    seen = observe(resources=RUNNING, leader_change=change)
+    assert (seen.running_term, seen.move) == (7, "resources moved to h1 (h2 drained)")
+    assert observe(has_resources=False).move == "h1 is now the leader"
+
+
+@pytest.mark.parametrize("host, term", [("h1", 7), ("h2", 0)])
+def test_nothing_moves_during_a_pause(host, term):
+    seen = observe(resources=RUNNING, pause=PauseSummary("noon", runs_at=address(host)))
+    assert (seen.running_term, seen.move) == (term, "")
+
+
+def test_each_unreachable_member_is_one_subject_whatever_the_error():
+    codes = (ProblemCode.PEER_SILENT, ProblemCode.PEER_TIMEOUT, ProblemCode.NO_ROUTE, ProblemCode.PEER_DOWN)
+    seen = observe(*(problem(code, host) for code in codes for host in ("h2", "h3")))
+    assert sorted(subject.member for subject in {each.subject for each in seen.problems}) == [
+        address("h2"),
+        address("h3"),
+    ]
+    assert seen.severity is AlertSeverity.WARNING
+
+
+def test_problem_that_a_member_reports_has_the_same_subject_on_every_host():
+    seen = observe(problem(ProblemCode.DISK_SLOW).reported_by("h2"), problem(ProblemCode.DISK_SLOW, "h2"))
+    assert seen.problems[0].subject == seen.problems[1].subject == ("disk_slow", address("h2"))
+
+
+def test_strangers_with_a_wrong_key_are_one_subject():
+    seen = observe(*(problem(ProblemCode.SECRET_MISMATCH, f"192.0.2.{number}") for number in range(5)))
+    assert len({each.subject for each in seen.problems}) == 1
+
+
+@pytest.mark.parametrize(
+    "code, delay_ns",
+    [
+        (ProblemCode.PEER_DOWN, PROMPT_NS),
+        (ProblemCode.NO_QUORUM, PROMPT_NS),
+        (ProblemCode.PAUSED_HOST_DOWN, PROMPT_NS),
+        (ProblemCode.PAUSED, DELAYED_NS),
+        (ProblemCode.SERVICES_DIFFER, DELAYED_NS),
+        (ProblemCode.CHANGE_DEFERRED, DELAYED_NS),
+        (ProblemCode.ADDITION_FAILED, PROMPT_NS),
+        (ProblemCode.ALERT_FAILED, None),
+    ],
+)
+def test_delay_follows_from_the_code(code, delay_ns):
+    assert observe(problem(code)).problems[0].delay_ns == delay_ns
+
+
+def test_host_that_waits_for_the_others_to_be_installed_is_patient():
+    seen = observe(problem(ProblemCode.PEER_DOWN, "h3"), state="UNINITIALIZED", members=())
+    assert seen.problems[0].delay_ns == DELAYED_NS
+
+
+def test_huge_status_fits_the_buffers_and_keeps_the_critical_problems():
+    text = "\n" + "\N{GRINNING FACE}" * 5000
+    seen = observe(*[ProblemReport(text, text)] * 200, problem(ProblemCode.SPLIT_BRAIN))
+    assert seen.problems[0].subject.code == "split_brain" and "\n" not in seen.problems[1].text
+    assert len(ipc.encode(seen)) < ipc.RELOAD_LIMIT
+    assert len(compose(seen, [], [seen.problems[1].text] * 200).text.encode()) < 64 * 1024
