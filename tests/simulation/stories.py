@@ -17,6 +17,7 @@ from raftctl.config import schema
 from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.raft.inputs import Timing
 from raftctl.raft.messages import EligibilityReport
+from raftctl.util.addresses import abbreviate
 from raftctl.util.quantities import SECOND
 from simulation.applications import HOOKS, LEAD, UNIT, UNITS
 from simulation.hosts import Host
@@ -116,7 +117,7 @@ class Story:
         for host in self.world.hosts:
             if host.process and host.process.published.leader_address:
                 change = host.process.published.leader_change
-                cause = summarize(change.cause, change.former) if change else "unknown"
+                cause = summarize(change.cause, abbreviate(change.former)) if change else "unknown"
                 hosts_by_cause.setdefault(cause, []).append(host.name)
         for cause, names in hosts_by_cause.items():
             self.log.append(f"why, according to {', '.join(names)}: {cause}")

@@ -322,7 +322,7 @@ def test_p3_keys_written_during_admission_cancel_the_join(running, supervisor, n
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
     assert join(node, supervisor, thread, write=True) == "the old"
-    assert "not joining tcp://127.0.0.2:1" in caplog.text and "--discard-data" in caplog.text
+    assert "not joining 127.0.0.2:1" in caplog.text and "--discard-data" in caplog.text
 
 
 def test_join_with_discard_data_drops_the_keys(running, supervisor, node, admitted):
