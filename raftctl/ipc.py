@@ -426,14 +426,14 @@ TO_LEAD: codec.Tagged[ToLead] = codec.Tagged(ToLead)
 
 
 class VipState(NamedTuple):
-    """`is_held`: all VIPs are on this host. `problem`: the kernel's error, "" for none.
+    """`is_held`: the VIP is on this host. `problem`: the kernel's error, "" for none.
 
-    `conflicts` maps a VIP to the hardware address of another host that also has it.
+    `also_at` is the hardware address of another host that also has it.
     """
 
     is_held: bool
     problem: str
-    conflicts: dict[str, str]
+    also_at: Optional[str]
 
 
 FROM_VIP: codec.Tagged[VipState] = codec.Tagged(VipState)

@@ -8,7 +8,6 @@ decisions.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from raftctl.util.instants import Instant
@@ -36,13 +35,6 @@ ANNOUNCEMENTS = 5
 _ANNOUNCE_AGAIN_NS = 5_000_000_000
 # The number of renewals between two probes for other hosts: 10 s.
 _RENEWALS_PER_PROBE = 40
-
-
-def describe_conflicts(conflicts: Mapping[str, str]) -> list[str]:
-    """Return a message for each conflict, given as a VIP and the MAC address of another host that has it."""
-    return [
-        f"{address} is also in use on another host (MAC address {mac})" for address, mac in conflicts.items()
-    ]
 
 
 class VipActions(NamedTuple):

@@ -245,13 +245,13 @@ class RouteSocket:
         bodies = self._query(_GET_ADDRESS, _DUMP, _ADDRESS.pack(0, 0, 0, 0, 0))
         return [_decode_address(body) for body in bodies if body[0] in _IP]
 
-    def order(self, virtual: Container[InterfaceAddress]) -> AddressOrder:
-        """Return the position of the `virtual` addresses among this host's IPv4 addresses."""
+    def order(self, virtual: InterfaceAddress | None) -> AddressOrder:
+        """Return the position of the `virtual` address among this host's IPv4 addresses."""
         numbered = set()
         leading = []
         for body in self._query(_GET_ADDRESS, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
             placed, _, is_vip = _decode_address(body)
-            if placed in virtual:
+            if placed == virtual:
                 if placed.interface not in numbered:
                     leading.append(placed)
             elif _ADDRESS.unpack_from(body)[3] == _SCOPE_GLOBAL and not is_vip:

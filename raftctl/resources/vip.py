@@ -15,7 +15,6 @@ from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Call, Completed, Fault, Op, Resource
-from raftctl.failover.vip_timing import describe_conflicts
 from raftctl.resources import vip_process
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post
@@ -101,7 +100,7 @@ class _Address:
         # For `status`: when the VIP was added, and any problems with it.
         self._since = 0.0
         self._problem = ""
-        self._conflicts: dict[str, str] = {}
+        self._also_at: str | None = None
 
     @property
     def is_in_use(self) -> bool:
@@ -109,8 +108,7 @@ class _Address:
 
     @property
     def status(self) -> ipc.VipStatus:
-        address = self._wanted.address
-        return ipc.VipStatus(address, self._since, self._problem, self._conflicts.get(address))
+        return ipc.VipStatus(self._wanted.address, self._since, self._problem, self._also_at)
 
     def hold(self, call: Call) -> None:
         self.begin(call)
@@ -167,7 +165,7 @@ class _Address:
         fixed_leases = {Op.STOP: lambda: 0, Op.DETACH: lambda: _RESPAWN_NS}
         lease_ns = fixed_leases.get(call.op) or self._lease.reader(call.term)
         try:
-            self._process = self._process_type(self._loop, [self._wanted], lease_ns, self._receive)
+            self._process = self._process_type(self._loop, self._wanted, lease_ns, self._receive)
         except OSError as error:
             self._context.log.error("cannot start the VIP process: %s", reason(error))
             self._respawn = self._loop.after(_RESPAWN_NS, self._spawn)
@@ -191,7 +189,7 @@ class _Address:
     def _receive(self, message: ipc.VipState) -> None:
         known = self._problems()
         self._problem = message.problem
-        self._conflicts = message.conflicts
+        self._also_at = message.also_at
         for problem in self._problems():
             if problem not in known:
                 self._context.log.error("VIP: %s", problem)
@@ -234,7 +232,7 @@ class _Address:
         """Drop the call and the problems, which no process is left to confirm or clear."""
         self._call = None
         self._problem = ""
-        self._conflicts = {}
+        self._also_at = None
         self._failure.cancel()
         self._context.reports.send_soon(ipc.VipReport)
 
@@ -244,4 +242,7 @@ class _Address:
             self._post(Completed(call.resource, call.op))
 
     def _problems(self) -> list[str]:
-        return [*filter(None, [self._problem]), *describe_conflicts(self._conflicts)]
+        problems = [self._problem] if self._problem else []
+        if self._also_at:
+            problems.append(f"{self._wanted} is also in use on another host (MAC address {self._also_at})")
+        return problems

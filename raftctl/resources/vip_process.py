@@ -1,16 +1,16 @@
-"""The process that holds the leader's VIPs, forked from the supervisor (P6).
+"""The process that holds one of the leader's VIPs, forked from the supervisor (P6).
 
 A separate process is needed because a netlink request may block on a network driver, and the supervisor must
-never block. The process reads the lease state, so it removes the VIPs when the lease expires even if the node
+never block. The process reads the lease state, so it removes the VIP when the lease expires even if the node
 and the supervisor hang. failover/vip_timing.py decides what to do when.
 
 The process exits at EOF on its socket, which means that the supervisor has closed it or died. Exit status 0
-means that the VIPs have been removed. After any other exit they may remain for a while, so the supervisor
-starts a new process, which removes them if the lease has expired. For a pause, the supervisor instructs the
-process to keep the VIPs: it gives them a practically unlimited lifetime and exits with status `KEPT`.
+means that the VIP has been removed. After any other exit it may remain for a while, so the supervisor starts
+a new process, which removes it if the lease has expired. For a pause, the supervisor instructs the process to
+keep the VIP: it gives it a practically unlimited lifetime and exits with status `KEPT`.
 
-If the supervisor has died, the process waits `KILLED_WITHIN_S` before removing the VIPs. systemd kills it
-within that time, so the VIPs stay and clients are served while the next leader waits for `after-stop`.
+If the supervisor has died, the process waits `KILLED_WITHIN_S` before removing the VIP. systemd kills it
+within that time, so the VIP stays and clients are served while the next leader waits for `after-stop`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import select
 import signal
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Callable
 
 from raftctl import ipc
@@ -67,7 +67,7 @@ _REASONS = {
 }
 
 
-def start(wanted: Sequence[VirtualAddress], left_ns: Callable[[], int]) -> tuple[int, socket.socket]:
+def start(wanted: VirtualAddress, left_ns: Callable[[], int]) -> tuple[int, socket.socket]:
     """Fork the process, and return its pid and its control socket. Raises `OSError`. Main thread.
 
     `left_ns` is called in the child, and returns the nanoseconds remaining on the lease.
@@ -93,7 +93,7 @@ class VipProcess:
     def __init__(
         self,
         loop: Loop,
-        wanted: Sequence[VirtualAddress],
+        wanted: VirtualAddress,
         left_ns: Callable[[], int],
         on_message: Callable[[ipc.VipState], None],
     ) -> None:
@@ -115,13 +115,13 @@ class VipProcess:
             self._on_message(message)
 
     def terminate(self) -> None:
-        """Tell the process to remove the addresses and exit; kill it after `_EXIT_TIMEOUT_NS`. Idempotent."""
+        """Tell the process to remove the address and exit; kill it after `_EXIT_TIMEOUT_NS`. Idempotent."""
         if not self._kill_timer.is_set:
             self._socket.shutdown(socket.SHUT_WR)
             self._kill_timer = self._loop.after(_EXIT_TIMEOUT_NS, self._kill)
 
     def keep(self) -> None:
-        """Tell the process to leave the addresses in place and exit with status `KEPT`."""
+        """Tell the process to leave the address in place and exit with status `KEPT`."""
         self.is_keeping = True
         # Either the process has exited and `reap` follows, or it is hung and its socket is full.
         with contextlib.suppress(BrokenPipeError, ConnectionResetError, BlockingIOError):
@@ -142,7 +142,7 @@ class VipProcess:
         return os.waitstatus_to_exitcode(status) if pid else None
 
     def close(self) -> None:
-        """Close the socket. If the process still runs, it removes the addresses and exits by itself."""
+        """Close the socket. If the process still runs, it removes the address and exits by itself."""
         self._kill_timer.cancel()
         self._loop.forget(self._socket)
         self._socket.close()
@@ -168,33 +168,26 @@ def _reason(number: int | None) -> str:
     return _REASONS.get(number or 0) or os.strerror(number or 0).lower()
 
 
-def _interface_names(placed: Sequence[InterfaceAddress]) -> dict[str, str]:
-    """Map each address to the name of its interface. Raises `OSError`."""
-    return {each.address: socket.if_indextoname(each.interface) for each in placed}
-
-
 class _Renewal:
-    """Adds the addresses, renews them while the lease is held, and removes them."""
+    """Adds the address, renews it while the lease is held, and removes it."""
 
-    def __init__(
-        self, sock: socket.socket, wanted: Sequence[VirtualAddress], left_ns: Callable[[], int]
-    ) -> None:
+    def __init__(self, sock: socket.socket, wanted: VirtualAddress, left_ns: Callable[[], int]) -> None:
         self._socket = sock
         self._wanted = wanted
         self._left_ns = left_ns
         self._kernel = RouteSocket()
         self._neighbors = Neighbors()
         self._events = RouteEvents(additions=True)
-        self._placed: tuple[InterfaceAddress, ...] = ()  # empty until the interfaces are found
+        self._placed: InterfaceAddress | None = None  # None until the interface is found
         self._order: AddressOrder | None = None  # None if it must be reread
         self._without_carrier: dict[int, None] = {}  # an ordered set of interface indexes
-        self._conflicts: dict[str, str] = {}
+        self._also_at: str | None = None
         self._announce_error = ""  # why announcing or probing failed
         self._last_report: ipc.VipState | None = None
         self._is_keeping = False
 
     def run(self) -> int:
-        """Return the exit status: 0 if the addresses were removed, `KEPT` if they were kept, otherwise 1."""
+        """Return the exit status: 0 if the address was removed, `KEPT` if it was kept, otherwise 1."""
         schedule = VipSchedule()
         while not self._is_keeping:
             needs_announce, problem = self._prepare()
@@ -203,16 +196,19 @@ class _Renewal:
             problem = problem or self._read_order()
             with _deadline():
                 actions = schedule.poll(clock.now(), self._left_ns(), needs_announce=needs_announce)
-                errors = self._renew() if actions.renew else []
+                error = self._renew() if actions.renew else 0
             if actions.remove:
                 return self._remove()
             if actions.renew:
-                problem = problem or self._first_error(errors)
-                if not problem and (actions.announce or actions.probe):
-                    self._announce_error = self._announce(ANNOUNCEMENTS if actions.announce else 0)
+                problem = problem or self._check(error)
+                if self._placed and not problem and (actions.announce or actions.probe):
+                    self._announce_error = self._announce(
+                        self._placed, ANNOUNCEMENTS if actions.announce else 0
+                    )
                 self._report(problem or self._announce_error)
             self._wait(actions.wait_ns / 1e9)
-        return _NOT_REMOVED if any(self._kernel.set(self._placed, PAUSED_LIFETIME_S)) else KEPT
+        has_failed = self._placed and any(self._kernel.set([self._placed], PAUSED_LIFETIME_S))
+        return _NOT_REMOVED if has_failed else KEPT
 
     def _read_order(self) -> str:
         """Reread the order of the host's addresses if they have changed. Return an error message, if any."""
@@ -222,13 +218,15 @@ class _Renewal:
             return f"cannot list this host's IP addresses: {_reason(error.errno)}"
         return ""
 
-    def _renew(self) -> list[int]:
-        """Add or renew the VIPs, ordered after the host's own addresses. Return an errno for each."""
+    def _renew(self) -> int:
+        """Add or renew the VIP, ordered after the host's own addresses. Return an errno, or 0."""
+        if self._placed is None:
+            return 0
         numbered, misplaced = self._order or AddressOrder()
         if misplaced:
             self._kernel.remove(misplaced)
             self._order = None
-        return self._kernel.set(self._placed, LIFETIME_S, numbered)
+        return self._kernel.set([self._placed], LIFETIME_S, numbered)[0]
 
     def _wait(self, timeout_s: float) -> None:
         """Sleep for `timeout_s`. Stop using the lease if the supervisor writes, closes its end or dies."""
@@ -242,42 +240,41 @@ class _Renewal:
             self._left_ns = lambda: 0
 
     def _prepare(self) -> tuple[bool, str]:
-        """Find the interfaces if necessary. Return whether to announce again, and any error message."""
+        """Find the interface if necessary. Return whether to announce again, and any error message."""
         needs_announce = self._needs_announce()
         if self._placed or not self._left_ns():
             return needs_announce, ""
         self._neighbors.close()  # an interface may have been replaced under the same name
         try:
-            placed = self._resolve_interfaces()
-            for interface in {each.interface: None for each in placed if each.is_in_network}:
+            placed = self._resolve_interface()
+            if placed.is_in_network:
                 # Otherwise removing the VIP may also remove the host's own address.
-                self._kernel.promote_secondaries(interface)
+                self._kernel.promote_secondaries(placed.interface)
             self._wait_for_previous_owner(placed)
         except NoInterfaceError as error:
             return False, str(error)
         except OSError as error:
-            return False, f"{', '.join(self._names)}: {_reason(error.errno)}"
-        # Remove VIPs kept from a pause whose interface or prefix has since been reconfigured, because they
+            return False, f"{self._wanted.address}: {_reason(error.errno)}"
+        # Remove a VIP kept from a pause whose interface or prefix has since been reconfigured, because it
         # would never expire.
-        self._kernel.remove([each for each in self._find_ours() if each not in placed])
+        self._kernel.remove([each for each in self._find_ours() if each != placed])
         self._placed = placed
         self._order = None
-        # Record the interfaces that already lack a carrier, because no event will report that.
-        self._without_carrier.update(
-            (each.interface, None) for each in placed if not is_running(socket.if_indextoname(each.interface))
-        )
+        # Record an interface that already lacks a carrier, because no event will report that.
+        if not is_running(socket.if_indextoname(placed.interface)):
+            self._without_carrier[placed.interface] = None
         return True, ""
 
     def _needs_announce(self) -> bool:
-        """Read netlink events. Return True if a VIP has disappeared or a carrier has come back."""
+        """Read netlink events. Return True if the VIP has disappeared or a carrier has come back."""
         needs_announce = False
         for event in self._events.read():
             if isinstance(event, EventsLost) or (
-                not isinstance(event, CarrierChanged) and event.placed not in self._placed
+                not isinstance(event, CarrierChanged) and event.placed != self._placed
             ):
                 self._order = None
             if isinstance(event, EventsLost) or (
-                isinstance(event, AddressRemoved) and event.placed in self._placed
+                isinstance(event, AddressRemoved) and event.placed == self._placed
             ):
                 needs_announce = True
             elif isinstance(event, CarrierChanged) and not event.has_carrier:
@@ -287,73 +284,71 @@ class _Renewal:
                 needs_announce = True
         return needs_announce
 
-    def _resolve_interfaces(self) -> tuple[InterfaceAddress, ...]:
+    def _resolve_interface(self) -> InterfaceAddress:
+        wanted = self._wanted
         for found in self._kernel.addresses():
-            if found.is_permanent and found.placed.address in self._names:
+            if found.is_permanent and found.placed.address == wanted.address:
                 interface = socket.if_indextoname(found.placed.interface)
                 raise NoInterfaceError(
                     f"{found.placed.address} was added to {interface} by another program; "
                     "remove it from that program's configuration"
                 )
-        return tuple(
-            InterfaceAddress(find_interface(self._kernel, each), each.address, each.prefix)
-            for each in self._wanted
-        )
+        return InterfaceAddress(find_interface(self._kernel, wanted), wanted.address, wanted.prefix)
 
-    @property
-    def _names(self) -> list[str]:
-        return [each.address for each in self._wanted]
+    def _probe(self, placed: InterfaceAddress) -> str | None:
+        """Return the hardware address of another host that has the VIP, if any. Raises `OSError`."""
+        interface = socket.if_indextoname(placed.interface)
+        return self._neighbors.probe({placed.address: interface}, _REPLY_TIMEOUT_S).get(placed.address)
 
-    def _wait_for_previous_owner(self, placed: Sequence[InterfaceAddress]) -> None:
-        """Wait while another host answers for a VIP, as the previous leader's kernel may expire it late.
+    def _wait_for_previous_owner(self, placed: InterfaceAddress) -> None:
+        """Wait while another host answers for the VIP, as the previous leader's kernel may expire it late.
 
-        A host that still answers after `PROBE_TIMEOUT_NS` is not a former leader; take the VIPs anyway.
+        A host that still answers after `PROBE_TIMEOUT_NS` is not a former leader; take the VIP anyway.
         """
         until = clock.now().plus(PROBE_TIMEOUT_NS)
         while True:
-            self._conflicts = self._neighbors.probe(_interface_names(placed), _REPLY_TIMEOUT_S)
-            if not self._conflicts or clock.now().reached(until) or not self._left_ns():
+            self._also_at = self._probe(placed)
+            if not self._also_at or clock.now().reached(until) or not self._left_ns():
                 return
             self._wait(_REPLY_TIMEOUT_S)
 
-    def _first_error(self, errors: Sequence[int]) -> str:
-        """Describe the kernel's first error, if any. After an error the interfaces are looked up again."""
-        for placed, error in zip(self._placed, errors):
-            if error:
-                self._placed = ()
-                return f"cannot add {placed.address}: {_reason(error)}"
-        return ""
+    def _check(self, error: int) -> str:
+        """Describe the kernel's error, if any. After an error the interface is looked up again."""
+        if not error:
+            return ""
+        self._placed = None
+        return f"cannot add {self._wanted.address}: {_reason(error)}"
 
-    def _announce(self, announcements: int) -> str:
-        """Announce each address `announcements` times, and probe for other holders; return any error."""
+    def _announce(self, placed: InterfaceAddress, announcements: int) -> str:
+        """Announce the address `announcements` times, and probe for other holders; return any error."""
         try:
-            interfaces = _interface_names(self._placed)
-            for address, interface in list(interfaces.items()) * announcements:
-                self._neighbors.announce(interface, address)
-            previous = self._conflicts
-            self._conflicts = self._neighbors.probe(interfaces, _REPLY_TIMEOUT_S)
+            interface = socket.if_indextoname(placed.interface)
+            for _ in range(announcements):
+                self._neighbors.announce(interface, placed.address)
+            previous = self._also_at
+            self._also_at = self._probe(placed)
             # Neighbors may have cached the other host's MAC address, so announce again.
-            for address in set(previous).difference(self._conflicts):
-                self._neighbors.announce(interfaces[address], address)
+            if previous and not self._also_at:
+                self._neighbors.announce(interface, placed.address)
         except OSError as error:
-            return f"cannot announce {', '.join(self._names)}: {_reason(error.errno)}"
+            return f"cannot announce {placed.address}: {_reason(error.errno)}"
         return ""
 
     def _report(self, problem: str) -> None:
-        """Send the state of the addresses to the supervisor, if it has changed."""
-        report = ipc.VipState(bool(self._placed), problem, self._conflicts)
+        """Send the state of the address to the supervisor, if it has changed."""
+        report = ipc.VipState(self._placed is not None, problem, self._also_at)
         # If the supervisor has just exited, the send fails, and `_wait` sees the closed socket.
         if report != self._last_report and ipc.send_message(self._socket, report):
             self._last_report = report
 
     def _remove(self) -> int:
-        """Remove the VIPs, including any added by a previous process. Return the exit status."""
+        """Remove the VIP, even if a previous process added it. Return the exit status."""
         return _NOT_REMOVED if any(self._kernel.remove(self._find_ours())) else 0
 
     def _find_ours(self) -> list[InterfaceAddress]:
-        """Return the VIPs that are on this host, whether added by this process or a previous one."""
+        """Return where the VIP is on this host, whether added by this process or a previous one."""
         return [
             found.placed
             for found in self._kernel.addresses()
-            if found.placed.address in self._names and not found.is_permanent
+            if found.placed.address == self._wanted.address and not found.is_permanent
         ]

@@ -7,7 +7,6 @@ no duplicate address detection here, so timing alone must keep the VIP unique.
 from __future__ import annotations
 
 import signal
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Callable
 
 from raftctl import ipc
@@ -108,12 +107,12 @@ class Process:
     def __init__(
         self,
         loop: Any,
-        wanted: Sequence[VirtualAddress],
+        wanted: VirtualAddress,
         left_ns: Callable[[], int],
         on_news: Callable[[dict[str, Any]], None],
     ) -> None:
         self._supervisor = loop.supervisor
-        self._address = wanted[0].address
+        self._address = wanted.address
         self._left_ns = left_ns
         self._on_news = on_news
         self.host = self._supervisor.host
@@ -152,7 +151,7 @@ class Process:
         self._world.kernels.renew(self.host, self._address)
         if not self._has_reported:
             self._has_reported = True
-            self._post(lambda: self._on_news(ipc.VipState(True, "", {})))
+            self._post(lambda: self._on_news(ipc.VipState(True, "", None)))
 
     def _post(self, action: Callable[[], None]) -> None:
         """Run `action` in the supervisor after a short delay, if it is still alive."""

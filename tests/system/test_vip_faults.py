@@ -63,7 +63,7 @@ def wait_for(condition):
         time.sleep(0.01)
 
 def start_vip(address="10.0.0.50", prefix=32, dev=None):
-    held = vip_process.start([VirtualAddress(address, prefix, dev)], lambda: 10**9)
+    held = vip_process.start(VirtualAddress(address, prefix, dev), lambda: 10**9)
     wait_for(lambda: address in ip("address"))
     return held
 
@@ -171,7 +171,7 @@ def test_p6_pause_during_conflict_keeps_vip():
     assert (
         run("""
 on_other_host("ip", "address", "add", "10.0.0.50/32", "dev", "far")
-pid, sock = vip_process.start([VirtualAddress("10.0.0.50", 32)], lambda: 10**9)
+pid, sock = vip_process.start(VirtualAddress("10.0.0.50", 32), lambda: 10**9)
 time.sleep(0.3)
 sock.send(b"k")                                     # `VipProcess.keep`
 print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), "10.0.0.50" in ip("address", "show", "near"))

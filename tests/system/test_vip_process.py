@@ -24,7 +24,9 @@ from raftctl.util.instants import LONG_AGO
 
 LIMIT_S = 20
 TERM = 7
-WANTED = (VirtualAddress("10.99.0.50", 32), VirtualAddress("fd99::50", 128))
+IPV4 = VirtualAddress("10.99.0.50", 32)
+IPV6 = VirtualAddress("fd99::50", 128)
+both_families = pytest.mark.parametrize("wanted", [IPV4, IPV6], ids=["IPv4", "IPv6"])
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +42,7 @@ def network():
 class Process:
     """A VIP process whose lease is controlled by the test."""
 
-    def __init__(self, wanted=WANTED, lease_s=LIMIT_S, left_ns=None):
+    def __init__(self, wanted=IPV4, lease_s=LIMIT_S, left_ns=None):
         self.wanted = wanted
         self.lease_state = LeaseState.create()
         self.lease(lease_s)
@@ -83,20 +85,16 @@ class Process:
         raise AssertionError("the process did not exit")
 
 
-HELD = ipc.VipState(is_held=True, problem="", conflicts={})
+HELD = ipc.VipState(is_held=True, problem="", also_at=None)
 
 
-def can_bind(wanted=WANTED):
-    """Return whether a socket can bind to each address."""
-    results = []
-    for each in wanted:
-        with socket.socket(socket.AF_INET6 if ":" in each.address else socket.AF_INET) as probe:
-            try:
-                probe.bind((each.address, 0))
-                results.append(True)
-            except OSError:
-                results.append(False)
-    return results
+def can_bind(wanted=IPV4):
+    with socket.socket(socket.AF_INET6 if ":" in wanted.address else socket.AF_INET) as probe:
+        try:
+            probe.bind((wanted.address, 0))
+        except OSError:
+            return False
+    return True
 
 
 def wait_until(condition, what):
@@ -107,41 +105,43 @@ def wait_until(condition, what):
 
 
 def test_the_vip_of_another_process_is_not_mistaken_for_an_address_of_the_host(network):
-    run("ip link add name bare type veth peer name far")
+    run("ip link add name bare type veth peer name barepeer")
     run("ip link set bare up")
     first, second = (VirtualAddress(f"10.96.0.{number}", 24, "bare") for number in (50, 51))
-    with Process((first,)) as one, contextlib.closing(RouteSocket()) as kernel:
+    with Process(first) as one, contextlib.closing(RouteSocket()) as kernel:
         assert one.receive().is_held
-        with Process((second,)) as other:
+        with Process(second) as other:
             assert other.receive().is_held
             placed = InterfaceAddress(socket.if_nametoindex("bare"), first.address, 24)
-            assert kernel.order([placed]).misplaced == ()
+            assert kernel.order(placed).misplaced == ()
 
 
-def test_vips_are_held_until_lease_expires(network):
-    with Process(lease_s=3) as process:
+@both_families
+def test_vips_are_held_until_lease_expires(network, wanted):
+    with Process(wanted, lease_s=3) as process:
         assert process.receive() == HELD
         time.sleep(2)  # longer than the lifetime of an address that is not renewed
-        assert can_bind() == [True, True]
+        assert can_bind(wanted)
         assert process.status() == 0
-        assert can_bind() == [False, False]
+        assert not can_bind(wanted)
         assert process.lease_state.left_ns(TERM, clock.now) == 0
 
 
 def test_vip_with_subnet_prefix_is_not_used_as_source(network):
-    with Process((VirtualAddress("10.99.0.50", 24),)) as process:
+    with Process(VirtualAddress("10.99.0.50", 24)) as process:
         assert process.receive() == HELD
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect(("10.99.0.9", 9))
             assert probe.getsockname()[0] == "10.99.0.1"
 
 
-def test_vips_are_removed_on_request(network):
-    with Process() as process:
+@both_families
+def test_vips_are_removed_on_request(network, wanted):
+    with Process(wanted) as process:
         assert process.receive() == HELD
         process.sock.shutdown(socket.SHUT_WR)
         assert process.status() == 0
-        assert can_bind() == [False, False]
+        assert not can_bind(wanted)
 
 
 def test_vips_briefly_outlive_dead_supervisor(network):
@@ -152,26 +152,24 @@ def test_vips_briefly_outlive_dead_supervisor(network):
         died = time.monotonic()
         assert process.status() == 0
         assert time.monotonic() - died > vip_process.KILLED_WITHIN_S
-        assert can_bind() == [False, False]
+        assert not can_bind()
 
 
 @pytest.mark.parametrize(
-    "after",
-    [WANTED, tuple(each._replace(prefix=25) for each in WANTED)],
-    ids=["same prefix", "changed prefix"],
+    "wanted, after", [(IPV4, IPV4), (IPV4, IPV4._replace(prefix=25)), (IPV6, IPV6._replace(prefix=25))]
 )
-def test_p6_kernel_keeps_vips_during_pause_until_next_process_adopts_them(network, after):
-    with Process() as process:
+def test_p6_kernel_keeps_vips_during_pause_until_next_process_adopts_them(network, wanted, after):
+    with Process(wanted) as process:
         assert process.receive() == HELD
         process.sock.sendall(b"k")
         assert process.status() == vip_process.KEPT
     time.sleep(2.5)  # longer than the normal lifetime
-    assert can_bind() == [True, True]
+    assert can_bind(wanted)
     with Process(after) as successor:
         assert successor.receive() == HELD
         os.kill(successor.pid, signal.SIGKILL)
         assert successor.status() == -signal.SIGKILL
-    wait_until(lambda: can_bind() == [False, False], "the VIPs have their normal lifetime again")
+    wait_until(lambda: not can_bind(wanted), "the VIPs have their normal lifetime again")
 
 
 def test_vips_of_killed_process_are_removed_by_successor_or_kernel(network):
@@ -179,13 +177,13 @@ def test_vips_of_killed_process_are_removed_by_successor_or_kernel(network):
         assert process.receive() == HELD
         os.kill(process.pid, signal.SIGKILL)
         assert process.status() == -signal.SIGKILL
-        assert can_bind() == [True, True]
+        assert can_bind()
     with Process(lease_s=0) as process:
         assert process.status() == 0
-        assert can_bind() == [False, False]
+        assert not can_bind()
     with Process() as process:
         assert process.receive() == HELD
-    wait_until(lambda: not any(can_bind()), "the kernel removes them")
+    wait_until(lambda: not can_bind(), "the kernel removes them")
 
 
 def test_p6_process_frozen_after_lease_check_does_not_restore_vips(network):
@@ -201,21 +199,21 @@ def test_p6_process_frozen_after_lease_check_does_not_restore_vips(network):
     with Process(left_ns=left_ns) as process:
         assert process.receive() == HELD
         assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
-        wait_until(lambda: not any(can_bind()), "the kernel removes them")
+        wait_until(lambda: not can_bind(), "the kernel removes them")
         os.kill(process.pid, signal.SIGCONT)
         assert process.status() == -signal.SIGALRM
-        assert can_bind() == [False, False]
+        assert not can_bind()
 
 
 def test_vip_is_restored_after_removal_and_on_recreated_interface(network):
     run("ip link add name eth1 type veth peer name far")
     for line in ("address add 10.97.0.1/24 dev eth1", "link set far up", "link set eth1 up"):
         run(f"ip {line}")
-    wanted = (VirtualAddress("10.97.0.50", 32),)
+    wanted = VirtualAddress("10.97.0.50", 32)
     with Process(wanted) as process:
         assert process.receive() == HELD
         run("ip address del 10.97.0.50/32 dev eth1")
-        wait_until(lambda: can_bind(wanted) == [True], "the VIP is restored")
+        wait_until(lambda: can_bind(wanted), "the VIP is restored")
         run("ip link del eth1")
         # The process may first report the interface while it is being deleted.
         while "is not in a local subnet" not in process.receive().problem:
@@ -224,21 +222,21 @@ def test_vip_is_restored_after_removal_and_on_recreated_interface(network):
         for line in ("address add 10.97.0.1/24 dev eth1", "link set far up", "link set eth1 up"):
             run(f"ip {line}")
         assert process.receive() == HELD
-        assert can_bind(wanted) == [True]
+        assert can_bind(wanted)
     run("ip link del eth1")
 
 
 def test_vip_held_by_another_host_is_taken_after_a_wait(network):
-    wanted = WANTED[:1]
+    wanted = IPV4
     subprocess.run([*network.inside(0), "ip", "address", "add", "10.99.0.50/32", "dev", "eth0"], check=True)
     started = time.monotonic()
     with Process(wanted) as process:
         while not select.select([process.sock], [], [], 0.01)[0]:
             if time.monotonic() - started < 0.5:
-                assert can_bind(wanted) == [False]
+                assert not can_bind(wanted)
         state = process.receive()
-        assert state.is_held and list(state.conflicts) == ["10.99.0.50"]
-        assert can_bind(wanted) == [True]
+        assert state.is_held and state.also_at
+        assert can_bind(wanted)
     subprocess.run([*network.inside(0), "ip", "address", "del", "10.99.0.50/32", "dev", "eth0"], check=True)
 
 
@@ -246,8 +244,8 @@ def test_address_added_by_another_program_is_left_alone(network):
     run("ip address add 10.99.0.50/24 dev switch")
     with Process() as process:
         state = process.receive()
-        assert not state.is_held and not state.conflicts and "10.99.0.50" in state.problem
+        assert not state.is_held and not state.also_at and "10.99.0.50" in state.problem
         process.sock.shutdown(socket.SHUT_WR)
         assert process.status() == 0
-        assert can_bind() == [True, False]
+        assert can_bind()
         run("ip address del 10.99.0.50/24 dev switch")

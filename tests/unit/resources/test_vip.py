@@ -23,7 +23,7 @@ from raftctl.resources.vip_process import KEPT, VipProcess
 from raftctl.util.fork import fork
 from raftctl.util.quantities import SECOND
 
-HELD = ipc.VipState(True, "", {})
+HELD = ipc.VipState(True, "", None)
 NO_INTERFACE = HELD._replace(is_held=False, problem="no device")
 OLD = "10.0.0.50"
 NEW = "10.0.0.51"
@@ -62,7 +62,7 @@ class World(LiveResources):
         pid, sock = fork(child_main)
         self._socket = sock
         self.pids.append(pid)
-        self.addresses.append([each.address for each in wanted])
+        self.addresses.append(wanted.address)
         return pid, sock
 
     def drop_addresses(self):
@@ -137,7 +137,7 @@ def test_p6_the_vip_needs_an_open_record_and_is_removed_before_the_record_is_clo
 
 def test_status_and_history_show_conflicts_and_problems(make):
     world = make()
-    world.messages = [NO_INTERFACE, HELD._replace(conflicts={OLD: "02:99"})]
+    world.messages = [NO_INTERFACE, HELD._replace(also_at="02:99")]
     world.run_as_leader()
     status = world.vip_status
     assert status.since and (status.problem, status.also_at) == ("", "02:99")
@@ -213,7 +213,7 @@ def test_a_vip_whose_replacement_process_never_sets_it_has_failed(make, monkeypa
     assert [failure.cause.reason for failure in world.report.failures] == [Reason.RESOURCE_FAILED]
 
 
-@pytest.mark.parametrize("journal, removed", [(Journal(), [[NEW]]), (left_by_previous_run(), [[OLD], [NEW]])])
+@pytest.mark.parametrize("journal, removed", [(Journal(), [NEW]), (left_by_previous_run(), [OLD, NEW])])
 def test_p6_recovery_removes_the_journaled_and_the_configured_addresses(make, journal, removed):
     world = make((NEW,), journal)
     assert not world.report.idle
@@ -224,7 +224,7 @@ def test_p6_recovery_removes_the_journaled_and_the_configured_addresses(make, jo
 @pytest.mark.parametrize("leads, then", [(True, "set"), (False, "removed")])
 def test_p6_pause_keeps_the_vip_without_a_process_and_resume_needs_the_lease(make, leads, then):
     world = make()
-    world.messages = [HELD._replace(conflicts={OLD: "02:99"})]
+    world.messages = [HELD._replace(also_at="02:99")]
     world.run_as_leader()
     world.pause()
     world.until_applied(PAUSE)
@@ -299,7 +299,7 @@ def test_p6_an_address_that_left_the_configuration_during_a_pause_is_removed(mak
     world.resume()
     world.until(lambda: world.report.vips == configured and not world.report.changes)
     assert world.trace[:2] == ["set", "removed"] and not world.report.failures
-    assert world.addresses == [[OLD]] + [[NEW]] * len(configured)
+    assert world.addresses == [OLD] + [NEW] * len(configured)
 
 
 def test_a_shutdown_completes_when_the_vip_is_removed(make):
