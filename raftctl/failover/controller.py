@@ -41,7 +41,7 @@ from raftctl.failover.model import (
     State,
 )
 from raftctl.failover.node_hooks import NodeHooks
-from raftctl.failover.plan import plan_changes
+from raftctl.failover.plan import Plan, plan_changes
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
 from raftctl.util.errors import require
 from raftctl.util.process_id import Group
@@ -294,6 +294,13 @@ class Controller:
             restarts=sum(run.restarts.values()),
             changes=self._changes() if self._is_serving else self._standby_changes(),
         )
+
+    def plan(self, wanted: tuple[Resource, ...]) -> Plan:
+        """Return what a reload with the resources `wanted` would change.
+
+        On the active host that depends on what runs, because an earlier change may be deferred or failed.
+        """
+        return plan_changes(self._run.established if self._is_serving else self._settings.resources, wanted)
 
     @property
     def shutdown_limit_ns(self) -> int:

@@ -21,11 +21,13 @@ from raftctl.config.reloading import serialize
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.alerts import StatusObservation
 from raftctl.failover.events import FenceTarget
+from raftctl.failover.plan import Plan
 from raftctl.ipc import MessageReader
 from raftctl.lease_state import LeaseState
 from raftctl.resources.context import NodeContext
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.process import exit_text
+from raftctl.resources.settings import controller_settings
 from raftctl.supervisor.host import Host
 from raftctl.supervisor.lifecycle import (
     TRANSITIONS,
@@ -308,6 +310,10 @@ class NodeSupervisor:
             self._host.shut_down(orderly=True)
         elif self.phase is NodePhase.CLEANING_UP:
             self._clean_up()
+
+    def plan(self, node: NodeConfig) -> Plan:
+        """Return how a `reload` with `node` would change the resources."""
+        return self._host.resources.controller.plan(controller_settings(node).resources)
 
     def reload(self, node: NodeConfig) -> str:
         """Apply `node`, which must differ from the current configuration only in reloadable keys.

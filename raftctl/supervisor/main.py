@@ -18,8 +18,6 @@ from typing import Callable
 from raftctl import ipc
 from raftctl.config.reloading import find_changes, update
 from raftctl.config.schema import Config, NodeConfig
-from raftctl.failover.plan import plan_changes
-from raftctl.resources.settings import controller_settings
 from raftctl.supervisor.child import NodeSupervisor, Observer, SupervisorContext
 from raftctl.supervisor.config_reload import ConfigReload, ReloadedConfig
 from raftctl.supervisor.config_watch import ConfigWatch, FilesOnDisk
@@ -183,7 +181,7 @@ class Supervisor:
                 node.report_config(ipc.ConfigStatus(started_ns, files.error))
             return
         for node, before, after in zip(self._nodes, self._in_file, files.loaded.find(self._in_file)):
-            plan = plan_changes(controller_settings(before).resources, controller_settings(after).resources)
+            plan = node.plan(after)
             changes = find_changes(self._loaded, files.loaded, before, after)._replace(
                 unit_outdated=files.is_unit_outdated,
                 unit_restart=files.has_new_sandbox,

@@ -474,6 +474,15 @@ def test_p6_a_reload_stops_what_was_removed_then_starts_what_was_added_and_keeps
     assert host.journal.resources == (VIP_2, DB, WEB, HOOKS, COMMANDS)
 
 
+def test_the_plan_for_an_edit_starts_from_what_runs_even_if_an_earlier_change_is_deferred():
+    host = running(DB, WEB)
+    host.reload(WEB, DB)
+    assert host.take() == []
+    assert host.controller.plan((DB,)).stop == (WEB,)
+    host.reload(DB)
+    assert host.take() == ["stop web"]
+
+
 @pytest.mark.parametrize("added, limit", [(VIP, "delay_ns"), (WEB, "stop_limit_ns")])
 def test_p6_an_added_resource_waits_until_the_record_covers_it(added, limit):
     host = running(DB)
