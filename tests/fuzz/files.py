@@ -45,6 +45,7 @@ from raftctl.storage.disk_io import Files
 from raftctl.supervisor.peer_notify import usable_endpoints
 from raftctl.util import codec
 from raftctl.util.errors import DiskError, Malformed, ProtocolError, RaftctlError, UsageError
+from raftctl.util.member_names import member_name
 from raftctl.util.process_id import Group
 from raftctl.util.secret import Secret
 
@@ -361,4 +362,4 @@ def history_lines(rng: Random) -> bytes:
 def read_history(directory: Path, data: bytes) -> None:
     path = _write(directory / "history", data)
     history_file.append_entries(path, _EVENTS[:1])
-    history.describe(history_file.read(path, 10))
+    history.describe(history_file.read(path, 10), lambda address: member_name(address, {}))
