@@ -544,6 +544,13 @@ MUTANTS = (
         ("unit cli/install/apply",),
     ),
     Mutant(
+        "apply_accepts_an_unusable_vip",
+        "cli/install/apply.py",
+        "    _check_added_vips(configured, nodes)",
+        "    pass",
+        ("unit cli/install/apply",),
+    ),
+    Mutant(
         "apply_unguards_a_running_unit",
         "cli/install/apply.py",
         "return list(_status(node.daemon).resources.units)",

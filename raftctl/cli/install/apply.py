@@ -19,7 +19,7 @@ from typing import NamedTuple
 from raftctl import actions, client, ipc
 from raftctl.actions import Empty, StatusRequest
 from raftctl.cli import output
-from raftctl.cli.install import check_config, rolling_restart, svcinstall
+from raftctl.cli.install import check_config, rolling_restart, svcinstall, vip_check
 from raftctl.cli.install.svcinstall import SystemdHost
 from raftctl.cli.install.svcreload import RELOAD_TIMEOUT_S
 from raftctl.cli.install.unit_file import Unit
@@ -27,7 +27,7 @@ from raftctl.client import Daemon
 from raftctl.config import installed_unit, locate
 from raftctl.config.loader import pick
 from raftctl.config.pending import PendingChanges, quote_keys
-from raftctl.config.schema import Config
+from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.model import ChangeState, State
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, join_names
@@ -86,7 +86,8 @@ def run(options: argparse.Namespace) -> int:
         svcinstall.require_host(options, service.host)
     check_config.check_data_location(loaded)
     choice = options.node or (service.node if service else None)
-    check_config.check_prerequisites(loaded, (pick(loaded, choice),) if choice else loaded.nodes)
+    configured = (pick(loaded, choice),) if choice else loaded.nodes
+    check_config.check_prerequisites(loaded, configured)
     nodes = _find_running(argparse.Namespace(config=options.config, node=choice))
     for node in nodes:
         if node.changes.manual:
@@ -94,6 +95,7 @@ def run(options: argparse.Namespace) -> int:
                 f"{loaded.path}: changing {join_names(quote_keys(node.changes.manual))} has its own "
                 f"procedure; nothing was changed; see: {node.changes.procedure}"
             )
+    _check_added_vips(configured, nodes)
     _Application(loaded, service, nodes, options.timeout, is_dry_run=options.dry_run).run()
     return DONE
 
@@ -132,6 +134,19 @@ def _find_running(selection: argparse.Namespace) -> list[_Node]:
                 raise
             raise UsageError(error.message) from None
     return nodes
+
+
+def _check_added_vips(configured: Sequence[NodeConfig], nodes: Sequence[_Node]) -> None:
+    """Raise `UsageError` if the edit adds an unusable VIP, because a reload stops the old one first.
+
+    The other VIPs are not checked: an interface that is down must not block an unrelated edit.
+    """
+    added = {name for node in nodes if "vip" in node.changes.reload for name in node.changes.starts}
+    for config in configured:
+        vips = tuple(vip for vip in config.virtual_addresses if vip.address in added)
+        why = vip_check.why_unusable(config._replace(virtual_addresses=vips))
+        if why:
+            raise UsageError(f"{config.path}: {why}; nothing was changed")
 
 
 def _status(daemon: Daemon) -> StatusReply:
@@ -188,16 +203,20 @@ class _Application:
         self._say(f"would {planned}" if self._is_dry_run else done)
 
     def _check(self) -> None:
-        """Refuse what `svcinstall` would refuse, and show its warnings if they may be new."""
+        """Refuse what `svcinstall` would refuse. Show its warnings and `check-config`'s if they may be new."""
         service = self._service
-        if service is None:
+        if service:
+            svcinstall.refuse_duplicate_or_orphan(service.host, service.unit)
+        is_outdated = service is not None and service.text != service.unit.text
+        if self._nodes and not (is_outdated or self._reload_keys or self._restart_keys):
             return
-        svcinstall.refuse_duplicate_or_orphan(service.host, service.unit)
-        is_outdated = service.text != service.unit.text
-        if is_outdated or self._reload_keys or self._restart_keys or not self._nodes:
-            warnings = svcinstall.examine(self._loaded, service.host)
-            for warning in (*(service.unit.warnings if is_outdated else ()), *warnings):
-                output.report(f"warning: {warning}")
+        warnings = list(service.unit.warnings) if service and is_outdated else []
+        if service:
+            warnings += svcinstall.examine(self._loaded, service.host)
+        for node in self._loaded.nodes:
+            warnings += [f"{node.name}: {warning}" for warning in check_config.config_warnings(node)]
+        for warning in dict.fromkeys(warnings):
+            output.report(f"warning: {warning}")
 
     def _update_unit(self) -> None:
         service = self._service

@@ -125,6 +125,11 @@ def _with_settings(node: NodeConfig) -> list[tuple[CheckedScript, Script | schem
 
 
 def all_warnings(node: NodeConfig) -> list[str]:
+    """Return `config_warnings`, and those about the installed drop-ins."""
+    return [*config_warnings(node), *services_check.dropin_warnings(node)]
+
+
+def config_warnings(node: NodeConfig) -> list[str]:
     """Return warnings about the settings, scripts, listeners, services and VIPs of `node`."""
     as_root = script_check.runs_as_root(installed_unit.service_user(node))
     return [
@@ -132,7 +137,6 @@ def all_warnings(node: NodeConfig) -> list[str]:
         *(permissions.untrusted_arguments(node) if as_root else ()),
         *_listener_warnings(node),
         *services_check.warnings(node),
-        *services_check.dropin_warnings(node),
         *vip_check.warnings(node),
     ]
 

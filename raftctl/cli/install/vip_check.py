@@ -1,4 +1,4 @@
-"""Warnings about the "vip" key, for `check-config` and `doctor`.
+"""Warnings about the "vip" key, for `check-config`, `doctor` and `apply`.
 
 Another program may configure the same address. Also, most clouds route packets according to their own API and
 ignore gratuitous ARP.
@@ -63,6 +63,13 @@ def warnings(node: NodeConfig) -> list[str]:
     return found if "leader" in dict(node.events) else found + _cloud_warnings()
 
 
+def why_unusable(node: NodeConfig) -> str:
+    """Return why this host cannot hold one of the VIPs of `node` now, or "". Resolves the members' names."""
+    if not node.virtual_addresses:
+        return ""
+    return next(iter(_node_conflicts(node) or _interface_problems(node.virtual_addresses)), "")
+
+
 def _node_conflicts(node: NodeConfig) -> list[str]:
     """Warn if a name in `clusterNodes` resolves to a VIP.
 
@@ -81,8 +88,8 @@ def _node_conflicts(node: NodeConfig) -> list[str]:
     return found
 
 
-def _local_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:
-    """Warn about VIPs that this host cannot assign, or that another program has assigned here."""
+def _interface_problems(wanted: tuple[VirtualAddress, ...]) -> list[str]:
+    """Warn about VIPs that this host cannot assign."""
     found = []
     try:
         with contextlib.closing(RouteSocket()) as kernel:
@@ -96,18 +103,31 @@ def _local_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:
                         else (f'; specify its interface: {{"address": "{vip.address}", "dev": "eth0"}}')
                     )
                     found.append(f'"vip": this host would be unable to lead: {problem}{advice}')
+    except OSError as error:
+        return [_cannot_list(error)]
+    return found
+
+
+def _cannot_list(error: OSError) -> str:
+    return f'"vip": cannot list the addresses of this host: {reason(error)}'
+
+
+def _local_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:
+    """Warn about VIPs that this host cannot assign, or that another program has assigned here."""
+    try:
+        with contextlib.closing(RouteSocket()) as kernel:
             # raftctl always sets a lifetime, so a permanent address belongs to another program.
             permanent = {
                 one.placed.address: one.placed.interface for one in kernel.addresses() if one.is_permanent
             }
-        return found + [
+        return _interface_problems(wanted) + [
             f'"vip": {vip.address} was added to {socket.if_indextoname(permanent[vip.address])} '
             "by another program; remove it, because only the leader may have it"
             for vip in wanted
             if vip.address in permanent
         ]
     except OSError as error:
-        return [f'"vip": cannot list the addresses of this host: {reason(error)}']
+        return [_cannot_list(error)]
 
 
 def _file_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:

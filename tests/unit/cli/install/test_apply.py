@@ -9,7 +9,7 @@ from support.install_host import World
 
 from raftctl import actions, client
 from raftctl.actions import Empty
-from raftctl.cli.install import apply, rolling_restart, services_check, svcinstall
+from raftctl.cli.install import apply, rolling_restart, services_check, svcinstall, vip_check
 from raftctl.config import locate
 from raftctl.config.pending import PendingChanges
 from raftctl.failover.model import ChangeAction, ChangeState, State
@@ -153,3 +153,26 @@ def test_a_stopped_daemon_gets_its_files_but_is_not_started(machine):
     assert machine.apply() == 0
     assert machine.guarded() == ["b.service"] and "NoNewPrivileges=yes" in machine.unit.read_text()
     assert set(machine.calls()) == {"daemon-reload"} and machine.restarts == 0
+
+
+UNUSABLE_VIP = {"address": "192.0.2.50", "dev": "missing0"}
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("vip, reason", [(UNUSABLE_VIP, "missing0"), ("192.0.2.11", "address of localhost")])
+def test_an_added_vip_that_is_unusable_changes_nothing(machine, monkeypatch, vip, reason, dry_run):
+    monkeypatch.setattr(vip_check, "resolve_host", lambda *args: [(0, 0, 0, "", ("192.0.2.11", 0))])
+    before = machine.unit.read_text()
+    machine.configure(services=["b"], vip=vip, clusterNodes=[SINGLE["address"]])
+    machine.changes = PendingChanges(reload=("vip",), starts=("192.0.2.50", "192.0.2.11"))
+    with pytest.raises(UsageError, match=reason):
+        machine.apply(dry_run=dry_run)
+    assert (machine.unit.read_text(), machine.guarded()) == (before, ["a.service"])
+    assert (machine.guarded_at_reload, machine.restarts) == (None, 0)
+
+
+def test_an_unchanged_vip_that_is_unusable_is_only_a_warning(machine, capfd):
+    machine.configure(services=["a", "b"], vip=UNUSABLE_VIP)
+    machine.changes = PendingChanges(reload=("services",), starts=("b.service",))
+    assert machine.apply() == 0
+    assert "missing0" in capfd.readouterr().err
