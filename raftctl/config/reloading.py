@@ -50,6 +50,8 @@ def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]
     if "secretFile" in now and _toggles_authentication(before, after):
         now.remove("secretFile")
         later.append("secretFile")
+    if "priority" in later and (before.witness == before.address) != (after.witness == after.address):
+        later[later.index("priority")] = "witness"  # the key that implies priority 0
     return now, later
 
 

@@ -183,9 +183,10 @@ class _Application:
             self._say("changed: " + ", ".join(dict.fromkeys((*self._reload_keys, *self._restart_keys))))
         self._update_unit()
         self._update_dropins(may_remove=False)
-        # An added resource may need the privileges of the new unit, so leave it to the restart. A new key
-        # cannot wait for that: the restart needs the other hosts.
-        if not self._restarts_for_unit or '"secretFile"' in self._reload_keys:
+        # Leave the resources to the restart if they may need the privileges of the new unit, or if they come
+        # or go with the role of witness. A new key cannot wait for that: the restart needs the other hosts.
+        is_left_to_restart = self._restarts_for_unit or '"witness"' in self._restart_keys
+        if not is_left_to_restart or '"secretFile"' in self._reload_keys:
             self._reload()
         if self._restart_keys or self._restarts_for_unit:
             self._restart()

@@ -11,7 +11,9 @@ from raftctl import actions, client
 from raftctl.actions import Empty
 from raftctl.cli.install import apply, rolling_restart, services_check, svcinstall, vip_check
 from raftctl.config import locate
+from raftctl.config.loader import load
 from raftctl.config.pending import PendingChanges
+from raftctl.config.reloading import find_changes
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.failover.units import UnitStatus
 from raftctl.observe.report import ChangeSummary, MemberRow, ResourceSummary, StateReply, StatusReply
@@ -176,3 +178,22 @@ def test_an_unchanged_vip_that_is_unusable_is_only_a_warning(machine, capfd):
     machine.changes = PendingChanges(reload=("services",), starts=("b.service",))
     assert machine.apply() == 0
     assert "missing0" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("more", [{}, {"vip": {"address": "192.0.2.50", "dev": "lo"}}])
+def test_a_witness_becomes_a_server_by_a_restart(machine, more):
+    def configure(**keys):
+        machine.configure(services=["a"], clusterNodes=[SINGLE["address"], "localhost:1"], **more, **keys)
+        return load(machine.options().config, environ={})
+
+    before = configure(witness=SINGLE["address"])
+    machine.install()
+    assert machine.guarded() == []
+    after = configure()
+    machine.changes = find_changes(before, after, before.nodes[0], after.nodes[0])
+    assert machine.changes.restart == ("witness",)
+    assert machine.apply() == 0
+    assert (machine.guarded(), machine.guarded_at_reload, machine.restarts) == (["a.service"], None, 1)
+    applied = machine.unit.read_text()
+    machine.install()
+    assert machine.unit.read_text() == applied
