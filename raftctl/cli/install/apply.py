@@ -28,10 +28,11 @@ from raftctl.config import installed_unit, locate
 from raftctl.config.loader import pick
 from raftctl.config.pending import PendingChanges, quote_keys
 from raftctl.config.schema import Config, NodeConfig
-from raftctl.failover.model import ChangeState, State
+from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, join_names
 from raftctl.observe.report import ChangeSummary, StatusReply
+from raftctl.resources import dropins
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, Unreachable, UsageError
 from raftctl.util.exit_status import DONE
@@ -345,11 +346,18 @@ class _Application:
             while _has_dropin_problem(_status(node.daemon)) and time.monotonic() < end_s:
                 time.sleep(_POLL_INTERVAL_S)
 
+    def _leaves_dropin(self, change: ChangeSummary) -> bool:
+        if self._service is None or change.action is not ChangeAction.REMOVE:
+            return False
+        return change.name in dropins.read_installed(self._service.host.units, self._loaded.service_name)
+
     def _conclude(self, unfinished: Sequence[ChangeSummary]) -> None:
         _raise_failure(unfinished)
         for change in unfinished:
             if change.state in _WAITS_FOR:
                 output.report(f"{change.name}: {_WAITS_FOR[change.state]}")
+                if self._leaves_dropin(change):
+                    output.report(f"{change.name}: once it has stopped, remove its drop-in: raftctl apply")
         if not self._nodes:
             command = installed_unit.start_command(self._loaded.nodes[0])
             if self._service:

@@ -197,3 +197,14 @@ def test_a_witness_becomes_a_server_by_a_restart(machine, more):
     applied = machine.unit.read_text()
     machine.install()
     assert machine.unit.read_text() == applied
+
+
+@pytest.mark.parametrize("state", [ChangeState.PAUSED, ChangeState.DEFERRED])
+@pytest.mark.parametrize("name", ["a.service", "192.0.2.50"])
+def test_a_postponed_removal_of_a_unit_announces_the_second_apply(machine, capfd, state, name):
+    machine.configure()
+    machine.changes = PendingChanges(reload=("services",))
+    removal = ChangeSummary(name, ChangeAction.REMOVE, state)
+    machine.reloaded = ResourceSummary(State.RUNNING, units=("a.service",), changes=(removal,))
+    assert machine.apply() == 0
+    assert ("raftctl apply" in capfd.readouterr().err) == (name == "a.service")
