@@ -260,7 +260,8 @@ class _Application:
                 node.daemon.call(actions.RELOAD, Empty(), RELOAD_TIMEOUT_S)
             self._step(f"reloaded {name}", f"reload {name}")
             for change in node.failed:
-                self._step(f"retrying {change.name}", f"retry {change.name}")
+                if change.action is not ChangeAction.ADD or change.name in changes.starts:
+                    self._step(f"retrying {change.name}", f"retry {change.name}")
             if node.status.resources.state is State.RUNNING:
                 self._show_plan(changes)
             elif self._is_dry_run and node.status.pause and (changes.stops or changes.starts):

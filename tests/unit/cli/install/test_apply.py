@@ -208,3 +208,12 @@ def test_a_postponed_removal_of_a_unit_announces_the_second_apply(machine, capfd
     machine.reloaded = ResourceSummary(State.RUNNING, units=("a.service",), changes=(removal,))
     assert machine.apply() == 0
     assert ("raftctl apply" in capfd.readouterr().err) == (name == "a.service")
+
+
+@pytest.mark.parametrize("starts", [(), ("a.service",)])
+def test_a_failed_addition_is_retried_only_while_it_is_configured(machine, capfd, starts):
+    failed = ChangeSummary("a.service", ChangeAction.ADD, ChangeState.FAILED)
+    machine.resources = ResourceSummary(State.RUNNING, changes=(failed,))
+    machine.changes = PendingChanges(reload=("services",), starts=starts)
+    assert machine.apply() == 0
+    assert ("retrying" in capfd.readouterr().out) == bool(starts)
