@@ -29,7 +29,7 @@ from raftctl.cli.data.offline import find_as_started
 from raftctl.cli.install import unit_file
 from raftctl.config import permissions
 from raftctl.config.loader import load, pick, validate_join
-from raftctl.config.locate import NoConfiguration
+from raftctl.config.locate import NoConfiguration, new_demo_config
 from raftctl.config.own_address import UNKNOWN_NAME, HostNotListed, find_bind_problem
 from raftctl.config.schema import Config, NodeConfig, error_prefix, parse_events
 from raftctl.storage.datadir import require_private
@@ -198,7 +198,7 @@ def run_local(options: argparse.Namespace) -> int:
     events = _read_options(options)
     # Not tempfile.gettempdir(): that tests the directory by creating a file in it.
     parent = os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
-    directory = os.path.join(parent, f"raftctl-{os.urandom(6).hex()}")
+    path = new_demo_config(parent)
     held = contextlib.ExitStack()
     # Block the signals until the supervisor handles them, and again during cleanup. Raising from a handler
     # would not work, because Python discards exceptions in weak reference callbacks.
@@ -206,12 +206,12 @@ def run_local(options: argparse.Namespace) -> int:
     old_handlers = {number: signal.signal(number, lambda *_: None) for number in _SIGNALS}
     status = DONE
     try:
-        status = _serve(directory, held, options.local, events)
+        status = _serve(path, held, options.local, events)
         return status
     finally:
         held.close()
         if status == DONE:
-            _remove(directory)
+            _remove(os.path.dirname(path))
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         for number, handler in old_handlers.items():
             signal.signal(number, handler)
@@ -236,9 +236,9 @@ def _read_options(options: argparse.Namespace) -> dict[str, str]:
     return events
 
 
-def _serve(directory: str, held: contextlib.ExitStack, count: int, events: dict[str, str]) -> int:
+def _serve(path: str, held: contextlib.ExitStack, count: int, events: dict[str, str]) -> int:
     pairs = [(_reserve_port(held), _reserve_port(held)) for _ in range(count)]
-    path = os.path.join(directory, "cluster.json")
+    directory = os.path.dirname(path)
     try:
         os.mkdir(directory, 0o700)
         with open(path, "x", encoding="utf-8") as file:

@@ -279,3 +279,15 @@ def _check_port(port: Any) -> int:
     if type(port) is not int or not 1 <= port <= 65535:
         raise ValueError(port)
     return port
+
+
+def new_demo_config(parent: str) -> str:
+    """Return a path for the file of `start --local`, in a directory under `parent` with a random name."""
+    return os.path.join(parent, f"raftctl-{os.urandom(6).hex()}", "cluster.json")
+
+
+def is_demo_config(path: str) -> bool:
+    """Return whether the absolute `path` has the form that `new_demo_config` returns."""
+    import re
+
+    return re.search(r"/raftctl-[0-9a-f]{12}/cluster\.json\Z", path) is not None

@@ -284,6 +284,11 @@ class _Application:
     def _restart(self) -> None:
         service = self._service
         cause = join_names((*self._restart_keys, *["the systemd unit"] * self._restarts_for_unit))
+        if service is None and locate.is_demo_config(self._loaded.path):
+            raise RaftctlError(
+                f"changes to {cause} need a restart, but start --local deletes its files when it stops; "
+                "undo the edit, or write a configuration of your own: raftctl help config"
+            )
         manual = RaftctlError(
             f"changes to {cause} need a restart, but no service from svcinstall runs this daemon; stop it, "
             f"then run: {installed_unit.raftctl_command(self._loaded.path)} start"

@@ -2,6 +2,7 @@
 
 import json
 import os
+import pathlib
 
 import pytest
 from support.config_files import SINGLE, write_config
@@ -217,3 +218,12 @@ def test_a_failed_addition_is_retried_only_while_it_is_configured(machine, capfd
     machine.changes = PendingChanges(reload=("services",), starts=starts)
     assert machine.apply() == 0
     assert ("retrying" in capfd.readouterr().out) == bool(starts)
+
+
+def test_a_demo_cluster_is_not_told_to_start_from_its_deleted_file(machine):
+    path = pathlib.Path(locate.new_demo_config(str(machine.directory)))
+    path.parent.mkdir(0o700)
+    write_config(path.parent, {**SINGLE, "dataDir": "data", "serviceName": "demo"}, path.name)
+    machine.changes = PendingChanges(restart=("priority",))
+    with pytest.raises(RaftctlError, match="start --local"):
+        machine.apply(config=str(path))
