@@ -437,6 +437,11 @@ def _parse_fields(written: dict[str, Any], misplaced: Mapping[Scope, str]) -> di
     parsed: dict[str, Any] = {}
     for name, value in written.items():
         key = schema.find(name)
+        if fold(name) == "port":
+            raise UsageError(
+                f'unknown key "{name}"; the port is part of each address, such as "h1:8090" in '
+                '"clusterNodes"; see: raftctl help port'
+            )
         if key is None:
             raise UsageError(why_unknown(name, "key", [key.name for key in schema.KEYS]))
         if key.scope in misplaced:

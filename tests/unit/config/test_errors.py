@@ -129,6 +129,12 @@ MALFORMED = [
         'the string "/a\\u0000" contains the control character U+0000; remove it',
     ),
     # Keys.
+    (
+        "port",
+        one(port=8090),
+        'unknown key "port"; the port is part of each address, such as "h1:8090" in '
+        '"clusterNodes"; see: raftctl help port',
+    ),
     ("unknown near", one(electon__min=1), 'unknown key "electon min"; did you mean "election min"?'),
     (
         "unknown in another case",
