@@ -205,7 +205,7 @@ class _Application:
         self._say(f"would {planned}" if self._is_dry_run else done)
 
     def _check(self) -> None:
-        """Refuse what `svcinstall` would refuse. Show its warnings and `check-config`'s if they may be new."""
+        """Refuse what `svcinstall` would refuse, and show the warnings if they may be new."""
         service = self._service
         if service:
             svcinstall.refuse_duplicate_or_orphan(service.host, service.unit)
