@@ -19,6 +19,7 @@ from raftctl.cluster.leader_changes import Election, LeaderChange
 from raftctl.cluster.membership import reached_at
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity
+from raftctl.cluster.replication_lag import LAG_LIMIT_NS
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import describe, summarize
@@ -67,6 +68,9 @@ from raftctl.version import __version__
 T = TypeVar("T")
 
 _CONNECT_POLL_S = 0.02
+# A member that ignores a request for its report is silent after this long, before it could count as lagging.
+_UNANSWERED_MS = LAG_LIMIT_NS // MILLISECOND
+_RECENT_CONTACT_MS = _UNANSWERED_MS - 1000
 _DISK_HUNG = "its disk is not responding"
 
 
@@ -387,7 +391,7 @@ class Status:
         timeout_s: float,
         *,
         with_output: bool = False,
-        fetch: Callable[[list[str]], Mapping[str, object]] = lambda addresses: {},
+        fetch: Callable[[list[str]], Mapping[str, object]] | None = None,
     ) -> StatusReply:
         """Return the reply to `status`.
 
@@ -400,7 +404,10 @@ class Status:
         peers = [
             row.address for row in rows if row.version and not row.problem and row.address != self.address
         ]
-        reports = {address: read_peer_report(MemberReport, value) for address, value in fetch(peers).items()}
+        replies = fetch(peers) if fetch else {}
+        unanswered = {*peers} - {*replies} if fetch else set()
+        rows = [_mark_silent(row, _UNANSWERED_MS) if row.address in unanswered else row for row in rows]
+        reports = {address: read_peer_report(MemberReport, value) for address, value in replies.items()}
         members = _add_reports(rows, {**reports, self.address: self.report(state)})
         # Read once: the event loop may replace it at any time.
         now = clock.now()
@@ -543,13 +550,13 @@ class Status:
         )
 
     def _recent_contacts(self) -> tuple[str, ...]:
-        """Return the addresses of the connected members that sent a message within `election max`.
+        """Return the addresses of the connected members that have sent a message recently.
 
-        That is shorter than `_silence_ms`, so a hung member leaves this list before it counts as silent.
+        The limit is short enough that a hung member leaves this list before it counts as silent.
         """
         now = clock.now()
         connections = self._connections()
-        limit_ms = self.config.election_max_ns // MILLISECOND
+        limit_ms = min(self.config.election_max_ns // MILLISECOND, _RECENT_CONTACT_MS)
         addresses = []
         for member in self.latest.view.configuration.members:
             connection = connections.get(parse(member.address))
@@ -621,12 +628,9 @@ class Status:
             match_index=(progress.match_index or None) if progress else None,
         )
         if row.connected:
-            silent_ms = min(row.last_contact_ms or 0, now.since(self._started) // MILLISECOND)
-            if connection is None or silent_ms <= self._silence_ms:
-                return row
-            code = ProblemCode.PEER_SILENT
-            problem = f"silent for {silent_ms / 1000:.1f} s"
-        elif row.address in node.peers.reached:
+            is_new = connection is None or now.since(self._started) // MILLISECOND <= self._silence_ms
+            return row if is_new else _mark_silent(row, self._silence_ms)
+        if row.address in node.peers.reached:
             code = ProblemCode.DATA_REPLACED
             problem = "the node at this address has different data"
         elif connection and connection.problem:
@@ -636,6 +640,14 @@ class Status:
             code = ProblemCode.CONNECTING
             problem = "connecting"
         return row._replace(problem=problem, problem_code=code)
+
+
+def _mark_silent(row: MemberRow, limit_ms: int) -> MemberRow:
+    """Mark a connected member as unreachable if its last message is older than `limit_ms`."""
+    silent_ms = row.last_contact_ms or 0
+    if silent_ms <= limit_ms:
+        return row
+    return row._replace(problem=f"silent for {silent_ms / 1000:.1f} s", problem_code=ProblemCode.PEER_SILENT)
 
 
 def _add_reports(

@@ -728,6 +728,18 @@ def test_voter_that_stays_one_entry_behind_is_a_warning_although_it_keeps_reconn
     assert leader.codes() == ["peer_lagging"]
 
 
+def test_member_that_lost_power_is_silent_and_not_lagging_despite_a_long_timeout(three, world, monkeypatch):
+    leader, follower, dead = three
+    monkeypatch.setattr(Status, "_silence_ms", 60_000)
+    freeze(leader, monkeypatch)
+    leader.others = [follower]
+    dead.node.alive = False
+    world.call(leader.node, RequestKind.PROPOSE, encode_put(b"k", b"v"))
+    world.run(7000)
+    assert leader.codes() == ["peer_silent"]
+    assert leader.json()["votersReachable"] == 2
+
+
 def test_report_lists_the_members_that_cannot_be_dialed(three, world):
     leader, _, cut_off = three
     assert leader.report()["cannotReach"] == []
