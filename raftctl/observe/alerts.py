@@ -23,6 +23,7 @@ _DELAYS_NS = {Alerting.PROMPT: PROMPT_NS, Alerting.DELAYED: DELAYED_NS, Alerting
 _UNREACHABLE = (
     ProblemCode.PEER_SILENT,
     ProblemCode.PEER_DOWN,
+    ProblemCode.PEER_RESTARTING,
     ProblemCode.PEER_TIMEOUT,
     ProblemCode.PEER_CUT_OFF,
     ProblemCode.PEER_FAILED,

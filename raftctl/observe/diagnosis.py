@@ -406,6 +406,8 @@ def _unreachable_members(cluster: ClusterFacts, own: MemberRow) -> Iterator[Prob
         problem = Problem(row.problem_code, row.name, detail=row.problem or "", peer=parse(row.address))
         if problem.code is ProblemCode.CLUSTER_MISMATCH and not row.is_voter:
             problem = problem._replace(code=ProblemCode.JOIN_ABANDONED)
+        elif problem.code in _MAY_BE_LOST and _is_restarting(cluster, row):
+            problem = problem._replace(code=ProblemCode.PEER_RESTARTING)
         elif problem.code in _MAY_BE_LOST and (observers := _observers(cluster, row)):
             problem = problem._replace(code=ProblemCode.PEER_CUT_OFF, subject=own.name, names=observers)
         elif problem.code in _MAY_BE_LOST and cluster.status.leader_address:
@@ -414,6 +416,12 @@ def _unreachable_members(cluster: ClusterFacts, own: MemberRow) -> Iterator[Prob
     connecting = tuple(row.name for row in cluster.members if row.problem_code is ProblemCode.CONNECTING)
     if connecting:
         yield Problem(ProblemCode.CONNECTING, names=connecting)
+
+
+def _is_restarting(cluster: ClusterFacts, member: MemberRow) -> bool:
+    """Return True if `member` holds the restart lock, and `svcrestart` may still be waiting for it."""
+    holder, _ = cluster.status.restart_lock or (b"", 0)
+    return holder == member.address.encode() and cluster.lock_held_ns < STALE_LOCK_NS
 
 
 def _observers(cluster: ClusterFacts, member: MemberRow) -> tuple[str, ...]:

@@ -171,6 +171,12 @@ class ProblemCode(enum.Enum):
         "{detail}",
         "start raftctl on {host}: nothing is listening on port {peer.port}",
     )
+    PEER_RESTARTING = (
+        "peer_restarting",
+        _PROBLEM,
+        "restarting for svcrestart or apply",
+        "wait a moment; if it does not come back, check the log on {host}",
+    )
     PEER_TIMEOUT = (
         "peer_timeout",
         _PROBLEM,

@@ -17,7 +17,7 @@ from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
 from raftctl.failover.model import Eligibility
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.net.dialer import ConnectionStatus, DialFailure
-from raftctl.observe.diagnosis import connection_code, diagnose
+from raftctl.observe.diagnosis import STALE_LOCK_NS, connection_code, diagnose
 from raftctl.observe.problems import ProblemCode as Code
 from raftctl.observe.report import (
     ConfiguredResources,
@@ -106,6 +106,15 @@ def test_removal_is_not_suggested_for_a_member_that_others_can_reach(code, conta
         row("h1"), row("h2", report=report(reaches=reaches)), row("h3", code, last_contact_ms=contact_ms)
     )
     assert (found.code, "raftctl remove" in found.hint) == (Code.PEER_CUT_OFF if is_up else code, not is_up)
+
+
+def test_holder_of_the_restart_lock_is_restarting_until_the_lock_is_stale():
+    members = row("h1"), row("h2", Code.PEER_DOWN), row("h3", Code.PEER_DOWN)
+    status = node_status(restart_lock=(H2.encode(), 7))
+    restarting, down = problems(*members, status=status)
+    assert (restarting.code, down.code) == (Code.PEER_RESTARTING, Code.PEER_DOWN)
+    assert "remove" not in restarting.hint
+    assert codes(*members, status=status, lock_held_ns=STALE_LOCK_NS)[0] is Code.PEER_DOWN
 
 
 def link_problems(h2_fails, h3_fails, connected_s=3):
