@@ -31,12 +31,17 @@ _UNREACHABLE = (
     ProblemCode.UNKNOWN_HOST,
     ProblemCode.DNS_FAILED,
 )
+# Likewise for a host that loses its leader and finds one again.
+_SUBJECT_CODES = {code: group[0] for group in (_UNREACHABLE, summary.CUT_OFF) for code in group}
+_NO_LEADER = (*summary.CUT_OFF, ProblemCode.ELECTING)
 
 
 def to_observation(status: StatusReply, time: str) -> StatusObservation:
     """Return the observation for `status`, which must have been built without script output."""
     name = status.name(status.state.address) if status.members else status.state.name
-    problems = sorted(status.problems, key=lambda problem: not problem.critical)
+    problems = sorted(
+        status.problems, key=lambda problem: (problem.code not in _NO_LEADER, not problem.critical)
+    )
     overview = (summary.paused(status), summary.headline(status), summary.why_not_promoted(status))
     seen = StatusObservation(
         name,
@@ -67,17 +72,19 @@ def _severity(status: StatusReply) -> AlertSeverity:
 
 
 def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedProblem:
-    code = _UNREACHABLE[0] if problem.code in _UNREACHABLE else problem.code
+    code = _SUBJECT_CODES.get(problem.code, problem.code)
     # Any host can cause a problem under its own address, with a wrong key. All of those are one subject.
     member = next((row.address for row in status.members if row.name == problem.host), "")
     alerting = problem.code.alerting
     if alerting is Alerting.PROMPT and not status.members:
         alerting = Alerting.DELAYED  # the operator may still be installing the other hosts
+    # `Alerts` already waits until the leader has been missing for 10 s, however late the reason is known.
+    delay_ns = 0 if problem.code in _NO_LEADER else _DELAYS_NS[alerting]
     return ObservedProblem(
         Subject(code.value, member),
         _line(problem.problem),
         _line(problem.hint or ""),
-        _DELAYS_NS[alerting],
+        delay_ns,
     )
 
 
@@ -89,8 +96,7 @@ def _describe_move(status: StatusReply, name: str) -> str:
         has_moved = change and change.former not in (None, status.state.address)
         return f"resources {'moved to' if has_moved else 'started on'} {name}{cause}"
     own = find_member(status.members, status.state.address)
-    report = own.report if own else None
-    has_resources = report and (report.has_leader_hook or (report.configured and report.configured.vip))
+    has_resources = own and own.report and own.report.has_resources
     return "" if has_resources else f"{name} is now the leader{cause}"
 
 

@@ -18,7 +18,7 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.health import backoff_ns
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
-from raftctl.failover.model import Eligibility
+from raftctl.failover.model import Eligibility, State
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.history import entries_within, was_lost
@@ -325,13 +325,24 @@ def _no_leader(cluster: ClusterFacts) -> Iterator[Problem]:
         limit=cluster.voters_needed,
     )
     if sum(not row.is_down for row in cluster.voters) < cluster.voters_needed:
-        yield problem._replace(code=ProblemCode.NO_QUORUM)
+        yield problem._replace(code=ProblemCode.NO_QUORUM, detail=_describe_outage(cluster))
     elif cluster.voters_reachable < cluster.voters_needed:
         return  # still connecting
     elif cluster.leaderless_ms <= cluster.silence_ms:
         yield problem
     else:
         yield _unreachable_leader(cluster) or problem._replace(code=ProblemCode.NO_VOTES)
+
+
+def _describe_outage(cluster: ClusterFacts) -> str:
+    """Return what the lack of a quorum means for the resources, as a suffix; "" if they may be unaffected."""
+    reports = [report for _, report in cluster.reports]
+    has_resources = any(report.has_resources or report.lead_commands for report in reports)
+    are_stopped = all(report.resources.state is State.STOPPED for report in reports)
+    if cluster.status.pause.is_on or not (has_resources and are_stopped):
+        return ""
+    # This host cannot tell whether the others are down or it is cut off from them.
+    return "; the resources are stopped here, and run nowhere unless the other hosts have a leader"
 
 
 def _unreachable_leader(cluster: ClusterFacts) -> Problem | None:

@@ -118,7 +118,7 @@ class ProblemCode(enum.Enum):
     NO_QUORUM = (
         "no_quorum",
         _CRITICAL,
-        "this node cannot reach a leader or a quorum: " + _VOTERS,
+        "this node cannot reach a leader or a quorum: " + _VOTERS + "{detail}",
         "run raftctl status on the other hosts, which may have a leader; if they are permanently lost, see: "
         "raftctl help majority",
     )

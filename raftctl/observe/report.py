@@ -181,6 +181,11 @@ class MemberReport(NamedTuple):
     resources: ResourceSummary = ResourceSummary()
     problems: tuple[ProblemReport, ...] = ()
 
+    @property
+    def has_resources(self) -> bool:
+        """Whether its configuration has a leader hook, services or VIPs."""
+        return self.has_leader_hook or bool(self.configured and self.configured.vip)
+
 
 class MemberRow(NamedTuple):
     """A member as one node sees it. `report` is None if the member did not reply in time."""

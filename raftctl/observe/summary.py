@@ -11,7 +11,7 @@ from raftctl.observe.problems import ProblemCode
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
 from raftctl.util.clock import readable
 
-_CUT_OFF = (ProblemCode.NO_QUORUM, ProblemCode.NO_VOTES, ProblemCode.LEADER_UNREACHABLE)
+CUT_OFF = (ProblemCode.NO_QUORUM, ProblemCode.NO_VOTES, ProblemCode.LEADER_UNREACHABLE)
 
 
 def paused(status: StatusReply) -> str | None:
@@ -38,7 +38,7 @@ def describe_leader(status: StatusReply) -> str:
     leader = find_leader(status.members)
     if leader is None:
         # The other hosts may have a leader.
-        is_cut_off = any(problem.code in _CUT_OFF for problem in status.problems)
+        is_cut_off = any(problem.code in CUT_OFF for problem in status.problems)
         return f"{status.name(status.state.address)} cannot reach a leader" if is_cut_off else "no leader"
     return f"{leader.name} leads" if is_promoted(leader) else f"{leader.name} is elected but not promoted"
 

@@ -14,7 +14,7 @@ from raftctl.cluster.split_brain import OtherCluster
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
-from raftctl.failover.model import Eligibility
+from raftctl.failover.model import Eligibility, State
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.diagnosis import STALE_LOCK_NS, connection_code, diagnose
@@ -399,6 +399,18 @@ def test_no_monitor_is_suggested_if_the_only_resource_is_a_vip(has_workload):
     standby = row("h1", report=report("FOLLOWER", check_state=Verdict.FAILING, **fields))
     leader = row("h2", report=report("LEADER", check_state=Verdict.PASSING, **fields))
     assert (Code.CHECK_NEEDS_LEADER in codes(standby, leader)) == has_workload
+
+
+def test_lost_quorum_mentions_the_resources_only_if_they_have_stopped():
+    def mentions(own, status=LEADERLESS):
+        lost = [row(name, Code.PEER_TIMEOUT) for name in ("h2", "h3")]
+        found = problems(row("h1", report=own), *lost, status=status)
+        return "resources are stopped" in next(each.problem for each in found if each.code is Code.NO_QUORUM)
+
+    assert mentions(report())
+    assert not mentions(report(has_leader_hook=False))
+    assert not mentions(report(resources=ResourceSummary(State.STOPPING)))
+    assert not mentions(report(), LEADERLESS._replace(pause=Pause(9, True, 0, "root@h2")))
 
 
 def test_a_node_without_a_quorum_does_not_claim_that_there_is_no_leader():

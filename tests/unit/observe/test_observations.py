@@ -6,7 +6,7 @@ import pytest
 from support.facts import address, report, row
 
 from raftctl import ipc
-from raftctl.failover.alerts import DELAYED_NS, PROMPT_NS, AlertSeverity, compose
+from raftctl.failover.alerts import DELAYED_NS, PROMPT_NS, Alerts, AlertSeverity, compose
 from raftctl.failover.model import Role, State
 from raftctl.observe.alerts import to_observation
 from raftctl.observe.problems import Problem, ProblemCode, ProblemReport
@@ -18,6 +18,7 @@ from raftctl.observe.report import (
     StatusReply,
 )
 from raftctl.util.addresses import parse
+from raftctl.util.quantities import SECOND
 
 RUNNING = ResourceSummary(State.RUNNING)
 
@@ -92,7 +93,6 @@ def test_strangers_with_a_wrong_key_are_one_subject():
     "code, delay_ns",
     [
         (ProblemCode.PEER_DOWN, PROMPT_NS),
-        (ProblemCode.NO_QUORUM, PROMPT_NS),
         (ProblemCode.PAUSED_HOST_DOWN, PROMPT_NS),
         (ProblemCode.PAUSED, DELAYED_NS),
         (ProblemCode.SERVICES_DIFFER, DELAYED_NS),
@@ -103,6 +103,20 @@ def test_strangers_with_a_wrong_key_are_one_subject():
 )
 def test_delay_follows_from_the_code(code, delay_ns):
     assert observe(problem(code)).problems[0].delay_ns == delay_ns
+
+
+def test_lost_quorum_leads_the_first_report_although_it_is_diagnosed_late():
+    down = problem(ProblemCode.PEER_TIMEOUT, "h3")
+    no_quorum = problem(ProblemCode.NO_QUORUM)
+    # When the others return, it takes them a moment to vote.
+    timeline = [(down,)] * 8 + [(down, no_quorum)] * 30 + [(down, problem(ProblemCode.NO_VOTES))] * 4
+    alerts = Alerts()
+    sent = []
+    for second, problems in enumerate(timeline):
+        alerts.observe(observe(*problems, state="CANDIDATE"), second * SECOND)
+        if message := alerts.take(second * SECOND):
+            sent.append((second, message.summary))
+    assert sent == [(12, f"{no_quorum.problem}; {down.problem}")]
 
 
 def test_host_that_waits_for_the_others_to_be_installed_is_patient():
