@@ -11,6 +11,7 @@ from raftctl.failover.alerts import (
     StatusObservation,
     Subject,
 )
+from raftctl.failover.causes import Reason
 from raftctl.failover.model import Role, State
 from raftctl.observe import summary
 from raftctl.observe.problems import Alerting, ProblemCode, ProblemReport
@@ -91,7 +92,9 @@ def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedPro
 def _describe_move(status: StatusReply, name: str) -> str:
     """Announce that this leader has taken over; return "" until its resources have started."""
     change = status.leader_change
-    cause = f" ({change.text})" if change else ""
+    # Without "after", this cause reads as if the quorum were still lost.
+    after = "after " if change and change.code is Reason.QUORUM_LOST else ""
+    cause = f" ({after}{change.text})" if change else ""
     if status.resources.state is State.RUNNING:
         has_moved = change and change.former not in (None, status.state.address)
         return f"resources {'moved to' if has_moved else 'started on'} {name}{cause}"
