@@ -19,7 +19,7 @@ from raftctl.resources.process import HookRunner, Outcome
 from raftctl.util.event_loop import Timer
 from raftctl.util.quantities import SECOND
 
-RETRY_DELAYS_NS = (2 * SECOND, 8 * SECOND, 20 * SECOND)
+RETRY_DELAYS_NS = (2 * SECOND, 4 * SECOND, 8 * SECOND)
 
 
 class AlertCommand:

@@ -103,6 +103,16 @@ def test_failed_command_is_retried_and_then_reported_without_its_output(world):
     assert world.failure is None
 
 
+def test_failure_is_reported_soon_and_stays_while_new_reports_keep_arriving(world):
+    world.configure()
+    failed = []
+    for term in range(1, 16):
+        world.take_over(term)
+        exit_all(FAILED)
+        failed.append(world.failure is not None)
+    assert not failed[0] and all(failed[7:])
+
+
 def test_reload_clears_the_failure(world):
     world.configure()
     world.take_over(1)
