@@ -96,7 +96,7 @@ def test_p8_implausible_message_is_logged_and_closes_connection(cluster, name):
     with leader_unaffected(cluster) as leader:
         state = leader.request("state")
         for host in cluster.hosts:
-            closed = "closed the connection from tcp://127.0.0.1:1 at 127.0.0.1: "
+            closed = "closed the connection from 127.0.0.1:1 at 127.0.0.1: "
             with socket.create_connection(("127.0.0.1", host.port), 10) as sock:
                 handshake(sock, state["clusterId"])
                 sock.sendall(encode(RAFT, encode_message(FRAMES[name](state["term"]))))

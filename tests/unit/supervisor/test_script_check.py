@@ -13,6 +13,7 @@ from raftctl.util.quantities import SECOND
 
 class Node:
     fence = None
+    alert = None
     monitors = ()
 
     def __init__(self, **events):

@@ -79,11 +79,11 @@ def test_p3_only_a_survivor_with_the_newest_log_may_recover(found, expected):
         (SILENT, ""),
         (running("", instance="i4"), ""),
         (running(instance="i4"), ""),
-        (running(last=Position(4, 101), instance="i4"), "tcp://h4:8089 has a newer log"),
-        (running("c2", instance="i4"), "tcp://h4:8089 was already recovered"),
+        (running(last=Position(4, 101), instance="i4"), "h4 has a newer log"),
+        (running("c2", instance="i4"), "h4 was already recovered"),
         (
             ProbeResult(None, "the secret differs", is_up=True),
-            "tcp://h4:8089 is up and may belong to a cluster",
+            "h4 is up and may belong to a cluster",
         ),
     ],
 )
@@ -95,10 +95,8 @@ def test_p3_listed_host_unknown_to_the_local_log_is_checked_too(found, expected)
 def test_moved_survivor_is_found_at_its_new_address():
     moved = running(last=Position(3, 9))
     assert check(FIVE, ["h3", "h4", "h5"], h2=SILENT, h3=moved, h4=SILENT, h5=SILENT) == ""
-    assert "h2:8089 is not lost" in check(THREE, ["h2", "h3"], h2=SILENT, h3=moved)
-    assert "h2:8089 is not listed" in check(
-        FIVE, ["h3", "h4", "h5"], h2=SILENT, h3=SILENT, h4=SILENT, h5=SILENT
-    )
+    assert "h2 is not lost" in check(THREE, ["h2", "h3"], h2=SILENT, h3=moved)
+    assert "h2 is not listed" in check(FIVE, ["h3", "h4", "h5"], h2=SILENT, h3=SILENT, h4=SILENT, h5=SILENT)
 
 
 def test_p2_longest_lease_is_the_largest_election_min_of_any_survivor():
