@@ -258,7 +258,7 @@ class _Application:
             # One reload serves all nodes of a supervisor, so an earlier one may have covered this node.
             if not self._is_dry_run and (node.failed or self._pending(node).reload):
                 node.daemon.call(actions.RELOAD, Empty(), RELOAD_TIMEOUT_S)
-            self._step(f"reloaded {name}", f"reload {name}")
+            self._step(f"reloaded raftctl on {name}", f"reload raftctl on {name}")
             for change in node.failed:
                 if change.action is not ChangeAction.ADD or change.name in changes.starts:
                     self._step(f"retrying {change.name}", f"retry {change.name}")
