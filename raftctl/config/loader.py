@@ -216,14 +216,18 @@ def validate_join(join: Address, address: Address, *, has_list: bool, name: str)
 def _timing(fields: Fields) -> tuple[int, int, int]:
     """Return heartbeat, election min and election max in ns.
 
-    If only one election timeout is set, the other follows in the ratio of their defaults. A derived maximum
-    is at least 1 s, because it also decides when a connection counts as dead.
+    If only one election timeout is set, the other follows in a ratio of 1.2. The defaults are closer
+    together, but their ratio would leave short timeouts too narrow a range to avoid split votes. A derived
+    maximum is at least 1 s, because it also decides when a connection counts as dead.
     """
-    least = schema.ELECTION_MIN_NS
-    most = schema.ELECTION_MAX_NS
-    scaled_min = fields.get("election max", most) * least // most
-    shortest = fields.get("election min", max(SHORTEST_ELECTION, min(least, scaled_min)))
-    longest = fields.get("election max", max(quantities.SECOND, shortest * most // least))
+    shortest = schema.ELECTION_MIN_NS
+    longest = schema.ELECTION_MAX_NS
+    if "election min" in fields:
+        shortest = fields["election min"]
+        longest = fields.get("election max", max(quantities.SECOND, shortest * 6 // 5))
+    elif "election max" in fields:
+        longest = fields["election max"]
+        shortest = max(SHORTEST_ELECTION, min(shortest, longest * 5 // 6))
     heartbeat = fields.get("heartbeat", min(schema.HEARTBEAT_NS, shortest // 4))
     shortest_text = quantities.render_duration(shortest) + (
         "" if fields.get("election min") else ", the default"

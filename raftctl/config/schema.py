@@ -40,10 +40,10 @@ from raftctl.util.secret import Secret
 
 # Defaults for keys that a file omits.
 HEARTBEAT_NS = 100 * quantities.MILLISECOND
-# TCP retransmits after 0.2, 0.6 and 1.4 s, so a lease of 1.8 s outlasts a network outage of 1.2 s. After a
-# power loss, failover takes `election max` plus the takeover delay.
-ELECTION_MIN_NS = 2 * quantities.SECOND
-ELECTION_MAX_NS = 2400 * quantities.MILLISECOND
+# The lease of 2.34 s outlasts a network outage of 2 s, plus a heartbeat interval before it and the time to
+# reconnect after it. After a power loss, failover takes `election max` plus the takeover delay.
+ELECTION_MIN_NS = 2600 * quantities.MILLISECOND
+ELECTION_MAX_NS = 2800 * quantities.MILLISECOND
 TAKEOVER_DELAY_NS = 3 * quantities.SECOND
 LOG_LEVEL = "info"
 PRIORITY = 100

@@ -132,7 +132,7 @@ def test_minimal_file_works_on_every_host(tmp_path, own):
     node = loaded.nodes[0]
     assert (node.address, node.listen_host, node.name, node.cluster_nodes) == (own, own.host, own.host, HOSTS)
     assert (node.command_port, node.secret_file, node.secrets) == (None, secret, (KEY_A,))
-    assert (node.heartbeat_ns, node.election_min_ns, node.election_max_ns) == (10**8, 2 * 10**9, 24 * 10**8)
+    assert (node.heartbeat_ns, node.election_min_ns, node.election_max_ns) == (10**8, 26 * 10**8, 28 * 10**8)
 
 
 # -- keys and values ----------------------------------------------------------------------------------------
@@ -155,15 +155,16 @@ def test_key_names_are_distinct_and_their_fields_exist():
 @pytest.mark.parametrize(
     "fields, expected",
     [
-        ({}, (100, 2000, 2400)),
+        ({}, (100, 2600, 2800)),
         ({"election__min": 300}, (75, 300, 1000)),
         ({"election__min": "2 s"}, (100, 2000, 2400)),
         ({"election__min": "10 s"}, (100, 10_000, 12_000)),
         ({"election__max": 360}, (75, 300, 360)),
         ({"election__max": 20}, (5, 20, 20)),
-        ({"election__max": "5 s"}, (100, 2000, 5000)),
+        ({"election__max": 2400}, (100, 2000, 2400)),
+        ({"election__max": "5 s"}, (100, 2600, 5000)),
         ({"election__min": 100, "election__max": 100}, (25, 100, 100)),
-        ({"heartbeat": 249}, (249, 2000, 2400)),
+        ({"heartbeat": 249}, (249, 2600, 2800)),
     ],
 )
 def test_unset_timeouts_are_derived_from_set_ones(tmp_path, fields, expected):
