@@ -33,8 +33,8 @@ PROBE_TIMEOUT_NS = 1_000_000_000
 # Like keepalived, send this many announcements at once, and again later: switches may miss the first ones.
 ANNOUNCEMENTS = 5
 _ANNOUNCE_AGAIN_NS = 5_000_000_000
-# The number of renewals between two probes for other hosts: 10 s.
-_RENEWALS_PER_PROBE = 40
+# Then repeat them indefinitely: a router that has missed them may keep its old ARP entry for hours.
+_ANNOUNCE_INTERVAL_NS = 10_000_000_000
 
 
 class VipActions(NamedTuple):
@@ -42,8 +42,7 @@ class VipActions(NamedTuple):
 
     remove: bool = False
     renew: bool = False
-    announce: bool = False
-    probe: bool = False  # check whether another host also has the addresses
+    announce: bool = False  # and check whether another host also has the addresses
     wait_ns: int = 0  # the maximum time until the next `VipSchedule.poll`
 
 
@@ -52,7 +51,6 @@ class VipSchedule:
 
     def __init__(self) -> None:
         self._renewed: Instant | None = None
-        self._renewals = 0
         self._announcements: tuple[Instant, ...] = ()  # when the pending announcements are due
 
     def poll(self, now: Instant, left_ns: int, *, needs_announce: bool = False) -> VipActions:
@@ -69,13 +67,7 @@ class VipSchedule:
         if elapsed_ns < RENEW_INTERVAL_NS:
             return VipActions(wait_ns=min(left_ns, RENEW_INTERVAL_NS - elapsed_ns))
         self._renewed = now
-        self._renewals = self._renewals + 1
         waiting = tuple(at for at in self._announcements if not now.reached(at))
         announce = waiting != self._announcements
-        self._announcements = waiting
-        return VipActions(
-            renew=True,
-            announce=announce,
-            probe=self._renewals % _RENEWALS_PER_PROBE == 0,
-            wait_ns=min(left_ns, RENEW_INTERVAL_NS),
-        )
+        self._announcements = waiting or (now.plus(_ANNOUNCE_INTERVAL_NS),)
+        return VipActions(renew=True, announce=announce, wait_ns=min(left_ns, RENEW_INTERVAL_NS))

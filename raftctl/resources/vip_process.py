@@ -201,10 +201,8 @@ class _Renewal:
                 return self._remove()
             if actions.renew:
                 problem = problem or self._check(error)
-                if self._placed and not problem and (actions.announce or actions.probe):
-                    self._announce_error = self._announce(
-                        self._placed, ANNOUNCEMENTS if actions.announce else 0
-                    )
+                if self._placed and not problem and actions.announce:
+                    self._announce_error = self._announce(self._placed)
                 self._report(problem or self._announce_error)
             self._wait(actions.wait_ns / 1e9)
         has_failed = self._placed and any(self._kernel.set([self._placed], PAUSED_LIFETIME_S))
@@ -319,17 +317,13 @@ class _Renewal:
         self._placed = None
         return f"cannot add {self._wanted.address}: {_reason(error)}"
 
-    def _announce(self, placed: InterfaceAddress, announcements: int) -> str:
-        """Announce the address `announcements` times, and probe for other holders; return any error."""
+    def _announce(self, placed: InterfaceAddress) -> str:
+        """Announce the address, and probe for other holders; return any error."""
         try:
             interface = socket.if_indextoname(placed.interface)
-            for _ in range(announcements):
+            for _ in range(ANNOUNCEMENTS):
                 self._neighbors.announce(interface, placed.address)
-            previous = self._also_at
             self._also_at = self._probe(placed)
-            # Neighbors may have cached the other host's MAC address, so announce again.
-            if previous and not self._also_at:
-                self._neighbors.announce(interface, placed.address)
         except OSError as error:
             return f"cannot announce {placed.address}: {_reason(error.errno)}"
         return ""

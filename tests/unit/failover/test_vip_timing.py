@@ -21,19 +21,19 @@ def poll_at(schedule, *times_ms, **more):
     return [schedule.poll(at(ms), LEASE, **more) for ms in times_ms]
 
 
-def test_addresses_are_renewed_at_every_interval_and_announced_twice():
+def test_addresses_are_renewed_at_every_interval():
     schedule = VipSchedule()
     assert poll_at(schedule, 1000, 1100, 1250) == [
         VipActions(renew=True, announce=True, wait_ns=250 * MS),
         VipActions(wait_ns=150 * MS),
         VipActions(renew=True, wait_ns=250 * MS),
     ]
-    assert [ms for ms in range(1500, 20_000, 250) if schedule.poll(at(ms), LEASE).announce] == [6000]
 
 
-def test_owner_probes_for_conflicts_periodically():
+def test_announcements_are_repeated_for_as_long_as_the_address_is_held():
     schedule = VipSchedule()
-    assert [ms for ms in range(0, 21_000, 250) if schedule.poll(at(ms), LEASE).probe] == [9750, 19_750]
+    announced = [ms for ms in range(0, 60_000, 250) if schedule.poll(at(ms), LEASE).announce]
+    assert announced == [0, *range(5000, 60_000, 10_000)]
 
 
 def test_restored_address_is_announced_again():
