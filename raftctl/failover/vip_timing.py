@@ -36,6 +36,14 @@ _ANNOUNCE_AGAIN_NS = 5_000_000_000
 # Then repeat them indefinitely: a router that has missed them may keep its old ARP entry for hours.
 _ANNOUNCE_INTERVAL_NS = 10_000_000_000
 
+# The maximum time for resetting the connections on an address before it is removed.
+_RESET_LIMIT_NS = 200_000_000
+
+
+def reset_timeout_ns(left_ns: int) -> int:
+    """Return how long resetting connections may delay a removal, given the time left on the lease, or 0."""
+    return max(0, min(_RESET_LIMIT_NS, left_ns - SEND_LIMIT_NS))
+
 
 class VipActions(NamedTuple):
     """The actions that are due now."""

@@ -48,12 +48,14 @@ _SET_LINK = 19
 _NEW_ADDRESS = 20
 _DELETE_ADDRESS = 21
 _GET_ADDRESS = 22
+_DELETE_ROUTE = 25
 _GET_ROUTE = 26
 _LINK_EVENTS = 0x1
 _IPV4_EVENTS = 0x10
 _IPV6_EVENTS = 0x100
 _SCOPE_GLOBAL = 0
 _SCOPE_HOST = 254
+_LOCAL_TABLE = 255
 _ROUTE_TO = 1
 _ROUTE_INTERFACE = 4
 _ROUTE_GATEWAY = 5
@@ -188,6 +190,17 @@ class RouteSocket:
         replies = self._change(_DELETE_ADDRESS, 0, [_encode_address(placed) for placed in addresses])
         # The interface may be gone, and the address with it.
         return [0 if reply in (errno.EADDRNOTAVAIL, errno.ENODEV) else reply for reply in replies]
+
+    def stop_receiving(self, placed: InterfaceAddress) -> None:
+        """Delete the local route of an address, so that it can still send but no longer receives.
+
+        Only removing the address and adding it again undoes this. Does nothing if the route is not in the
+        local table, as in a VRF.
+        """
+        address_family = family(placed.address)
+        packed = socket.inet_pton(address_family, placed.address)
+        body = _ROUTE.pack(address_family, 8 * len(packed), 0, 0, _LOCAL_TABLE, 0, _SCOPE_HOST, _LOCAL, 0)
+        self._change(_DELETE_ROUTE, 0, [body + _attribute(_ROUTE_TO, packed)])
 
     def promote_secondaries(self, interface: int) -> None:
         """Make the kernel keep a subnet's secondary IPv4 addresses when the primary is removed.

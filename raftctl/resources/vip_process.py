@@ -9,6 +9,9 @@ means that the VIP has been removed. After any other exit it may remain for a wh
 a new process, which removes it if the lease has expired. For a pause, the supervisor instructs the process to
 keep the VIP: it gives it a practically unlimited lifetime and exits with status `KEPT`.
 
+If the supervisor asks for the removal while the lease holds, the move is planned and the services have
+stopped, so the process first resets the TCP connections that remain on the VIP.
+
 If the supervisor has died, the process waits `KILLED_WITHIN_S` before removing the VIP. systemd kills it
 within that time, so the VIP stays and clients are served while the next leader waits for `after-stop`.
 """
@@ -35,7 +38,9 @@ from raftctl.failover.vip_timing import (
     PROBE_TIMEOUT_NS,
     SEND_LIMIT_NS,
     VipSchedule,
+    reset_timeout_ns,
 )
+from raftctl.resources import connections
 from raftctl.resources.arp import Neighbors
 from raftctl.resources.interfaces import NoInterfaceError, find_interface
 from raftctl.resources.netlink import (
@@ -185,6 +190,7 @@ class _Renewal:
         self._announce_error = ""  # why announcing or probing failed
         self._last_report: ipc.VipState | None = None
         self._is_keeping = False
+        self._planned_left_ns: Callable[[], int] = lambda: 0  # the lease, once a removal has been requested
 
     def run(self) -> int:
         """Return the exit status: 0 if the address was removed, `KEPT` if it was kept, otherwise 1."""
@@ -198,6 +204,7 @@ class _Renewal:
                 actions = schedule.poll(clock.now(), self._left_ns(), needs_announce=needs_announce)
                 error = self._renew() if actions.renew else 0
             if actions.remove:
+                self._reset_connections()
                 return self._remove()
             if actions.renew:
                 problem = problem or self._check(error)
@@ -235,6 +242,8 @@ class _Renewal:
                 self._is_keeping = self._socket.recv(1) == _KEEP
             if event & select.POLLHUP:  # closed in both directions: the supervisor is gone
                 time.sleep(KILLED_WITHIN_S)
+            else:
+                self._planned_left_ns = self._left_ns
             self._left_ns = lambda: 0
 
     def _prepare(self) -> tuple[bool, str]:
@@ -334,6 +343,20 @@ class _Renewal:
         # If the supervisor has just exited, the send fails, and `_wait` sees the closed socket.
         if report != self._last_report and ipc.send_message(self._socket, report):
             self._last_report = report
+
+    def _reset_connections(self) -> None:
+        """In a planned move, tell the clients to reconnect. An idle one would otherwise wait forever.
+
+        The kernel cannot send a reset from an address that has been removed. But while the address receives,
+        a client that reconnects at once gets a new connection to this host, and hangs on that one instead.
+        """
+        if not (self._placed and self._planned_left_ns()):
+            return
+        # This is a courtesy to clients, and its failure must not delay the removal.
+        with contextlib.suppress(OSError):
+            self._kernel.stop_receiving(self._placed)
+            if timeout_ns := reset_timeout_ns(self._planned_left_ns()):
+                connections.reset(self._placed.address, timeout_ns)
 
     def _remove(self) -> int:
         """Remove the VIP, even if a previous process added it. Return the exit status."""

@@ -3418,6 +3418,13 @@ MUTANTS = (
         ("unit failover/vip_timing",),
     ),
     Mutant(
+        "connection_reset_outlasts_the_lease",
+        "failover/vip_timing.py",
+        "min(_RESET_LIMIT_NS, left_ns - SEND_LIMIT_NS)",
+        "_RESET_LIMIT_NS",
+        ("unit failover/vip_timing",),
+    ),
+    Mutant(
         "no_margin_for_late_vip_expiry",
         "failover/vip_timing.py",
         " + SEND_LIMIT_NS + _LATE_NS) * 11",

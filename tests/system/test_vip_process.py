@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+import shutil
 import signal
 import socket
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support import namespaces
@@ -142,6 +144,100 @@ def test_vips_are_removed_on_request(network, wanted):
         process.sock.shutdown(socket.SHUT_WR)
         assert process.status() == 0
         assert not can_bind(wanted)
+
+
+PORT = 7000
+
+
+@pytest.fixture
+def connect(network):
+    """A function that connects to an address from another host. Skips if connections cannot be reset."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        if not shutil.which("ss") or not run("ss -K -t -n -H src 127.0.0.1"):
+            pytest.skip("ss or CONFIG_INET_DIAG_DESTROY is missing")
+    run(" ".join([*network.inside(0), "ip address replace fd99::11/64 dev eth0 nodad"]))
+    with contextlib.ExitStack() as clients:
+
+        def connect_to(address):
+            with network.on(0):
+                return clients.enter_context(socket.create_connection((address, PORT), LIMIT_S))
+
+        yield connect_to
+
+
+def listen(address):
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    return socket.create_server((address, PORT), family=family, dualstack_ipv6=address == "::")
+
+
+def is_open(client, accepted):
+    client.sendall(b"x")
+    accepted.settimeout(LIMIT_S)
+    return accepted.recv(1) == b"x"
+
+
+@pytest.mark.parametrize(
+    "wanted, bound",
+    [(IPV4, IPV4.address), (IPV4._replace(prefix=24), "::"), (IPV6, IPV6.address)],
+    ids=["IPv4", "IPv4-mapped", "IPv6"],
+)
+def test_client_that_reconnects_at_once_after_a_planned_move_reaches_the_next_holder(connect, wanted, bound):
+    def reconnect(client):
+        with pytest.raises(ConnectionResetError):
+            client.recv(1)
+        return connect(wanted.address)
+
+    with Process(wanted) as process, ThreadPoolExecutor() as pool:
+        assert process.receive() == HELD
+        wait_until(lambda: can_bind(wanted), "the VIP is usable")
+        with listen(bound) as server:
+            client = connect(wanted.address)
+            with server.accept()[0]:
+                reconnected = pool.submit(reconnect, client)
+                process.sock.shutdown(socket.SHUT_WR)
+                assert process.status() == 0
+            assert not select.select([server], [], [], 0)[0], "the old holder accepted a connection"
+            with Process(wanted) as successor:
+                assert successor.receive() == HELD
+                client = reconnected.result(LIMIT_S)
+                with server.accept()[0] as accepted:
+                    assert is_open(client, accepted)
+
+
+@pytest.mark.parametrize(
+    "wanted, own", [(IPV4._replace(prefix=24), "10.99.0.1"), (IPV6._replace(prefix=64), "fd99::1")]
+)
+def test_planned_move_spares_connections_to_other_addresses_in_the_subnet(connect, wanted, own):
+    with Process(wanted) as process, listen("::") as server:
+        assert process.receive() == HELD
+        client = connect(own)
+        with server.accept()[0] as accepted:
+            process.sock.shutdown(socket.SHUT_WR)
+            assert process.status() == 0
+            assert is_open(client, accepted)
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        lambda process: process.lease(0),
+        lambda process: process.sock.close(),
+        lambda process: process.sock.send(b"k"),
+    ],
+    ids=["lease expired", "supervisor died", "paused"],
+)
+def test_connections_survive_unless_the_move_is_planned(connect, end):
+    with Process() as process, listen("::") as server:
+        assert process.receive() == HELD
+        client = connect(IPV4.address)
+        with server.accept()[0] as accepted:
+            end(process)
+            assert process.status() in (0, vip_process.KEPT)
+            with Process() as successor:
+                assert successor.receive() == HELD
+                assert is_open(client, accepted)
+                successor.lease(0)
+                assert successor.status() == 0
 
 
 def test_vips_briefly_outlive_dead_supervisor(network):

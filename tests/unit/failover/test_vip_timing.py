@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.failover.vip_timing import LIFETIME_S, SEND_LIMIT_NS, TAKEOVER_DELAY_NS, VipActions, VipSchedule
+from raftctl.failover.vip_timing import (
+    LIFETIME_S,
+    SEND_LIMIT_NS,
+    TAKEOVER_DELAY_NS,
+    VipActions,
+    VipSchedule,
+    reset_timeout_ns,
+)
 from raftctl.util.instants import Instant
 
 MS = 1_000_000
@@ -48,6 +55,11 @@ def test_addresses_are_removed_as_soon_as_the_lease_ends():
     assert schedule.poll(at(1000), 30 * MS).wait_ns == 30 * MS
     assert schedule.poll(at(1030), 0) == VipActions(remove=True)
     assert VipSchedule().poll(at(1000), 0) == VipActions(remove=True), "including leftover addresses"
+
+
+@pytest.mark.parametrize("left_ms, timeout_ms", [(2000, 200), (250, 150), (100, 0), (0, 0)])
+def test_p6_resetting_connections_does_not_delay_removal_past_the_lease(left_ms, timeout_ms):
+    assert reset_timeout_ns(left_ms * MS) == timeout_ms * MS
 
 
 def gone_at(renewed, other=None):
