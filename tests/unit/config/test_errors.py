@@ -378,7 +378,8 @@ MALFORMED = [
     (
         "heartbeat too slow",
         one(heartbeat="2 s"),
-        '"heartbeat": 2 s must be less than half of "election min" (2.6 s, the default); lower it, or omit it',
+        '"heartbeat": 2 s must be less than half of "election min" (2.6 s, the default); '
+        "lower it, or omit it",
     ),
     (
         "heartbeat too slow for min",
