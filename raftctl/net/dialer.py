@@ -3,10 +3,15 @@
 Connections are one-way: the dialer writes and the listener (listener.py) reads, so replies use the peer's own
 connection. The node loop writes directly to the socket while nothing is queued; the connection's thread sends
 the rest. A closed connection proves nothing about the peer (P4.4).
+
+TCP doubles its retransmission timeout during an outage, so a connection can stay silent for as long again
+after the network is back. A stalled connection is therefore replaced, but only once a new one is established:
+if the peer is down or the old connection recovers first, nothing is lost.
 """
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import errno
 import itertools
@@ -17,6 +22,7 @@ import socket
 import struct
 import threading
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Callable, NamedTuple
 
@@ -29,10 +35,12 @@ from raftctl.net.handshake import (
     Excluded,
     Handshake,
     Refused,
+    advance,
     complete,
 )
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.send_queue import SendQueue
+from raftctl.net.tcp_info import read_tcp_info
 from raftctl.util import clock, linux
 from raftctl.util.addresses import Address, abbreviate
 from raftctl.util.errors import ProtocolError, RaftctlError
@@ -54,9 +62,11 @@ _PING_FRACTION = 0.6
 _SEND_BUFFER = 256 * 1024
 _NOTSENT_LOWAT = 16 * 1024
 _MS_NS = 1_000_000
-# The position of tcpi_min_rtt (µs) in `struct tcp_info` (linux/tcp.h), and its value until first measured.
-_MIN_RTT = struct.Struct("148xI")
-_NOT_MEASURED = 0xFFFFFFFF
+# How often a connection in use is checked for a stall, and the shortest interval between attempts to replace
+# it. An outage is prolonged by up to this much.
+_STALL_CHECK_S = 0.05
+# How many such attempts overlap. They start at least half a round trip apart, so each has time to connect.
+_ATTEMPTS = 4
 
 # (address family, socket address)
 SocketAddress = tuple[int, tuple[Any, ...]]
@@ -138,6 +148,14 @@ class ConnectionStatus(NamedTuple):
     refusal_code: PeerRefusalCode | None = None  # set if `failure` is REJECTED
 
 
+class _Link(NamedTuple):
+    """A socket that has completed the handshake."""
+
+    sock: socket.socket
+    established: Established
+    generation: int
+
+
 class Dialer:
     """Maintains a node's outbound connections.
 
@@ -204,7 +222,7 @@ class Dialer:
     def send(self, address: Address, kind: int, body: bytes, urgent: bool = False) -> bool:
         """Send or queue a frame without blocking. Return False if there is no connection."""
         connection = self._connections.get(address)
-        return connection is not None and connection.queue.put(kind, body, urgent)
+        return connection is not None and connection.send(kind, body, urgent)
 
     def redial(self, address: Address) -> None:
         """Redial `address` without backoff, because that peer has just connected to us. Thread-safe."""
@@ -221,7 +239,7 @@ class Dialer:
 
         The mean would be inflated by delayed acknowledgments.
         """
-        rtts = {address: _round_trip_ms(connection.sock) for address, connection in self._connections.items()}
+        rtts = {address: read_tcp_info(one.sock).min_rtt_ms for address, one in self._connections.items()}
         return {address: rtt_ms for address, rtt_ms in rtts.items() if rtt_ms is not None}
 
     def close(self, deadline_s: float) -> None:
@@ -247,6 +265,7 @@ class _Connection:
             target=self._run, name=f"out-{address.host}:{address.port}", daemon=True
         )
         self._flush_until_s = 0.0
+        self._check_stall_at_s = 0.0
         self._redial_requested = threading.Event()
         self._since: Instant | None = None
         self._error: Exception | None = None  # why the last dial or connection ended
@@ -277,6 +296,18 @@ class _Connection:
     def join(self, timeout_s: float) -> None:
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
+
+    def send(self, kind: int, body: bytes, urgent: bool) -> bool:
+        """Send or queue a frame. Checking for a stall here spares the connection's thread from polling."""
+        is_connected = self.queue.put(kind, body, urgent)
+        if self.queue.last_put_s >= self._check_stall_at_s:
+            self._check_stall_at_s = self.queue.last_put_s + _STALL_CHECK_S
+            if self._is_stalled():
+                self.waker.wake()
+        return is_connected
+
+    def _is_stalled(self) -> bool:
+        return read_tcp_info(self.sock).is_stalled
 
     def redial(self) -> None:
         if self._since is None:
@@ -343,9 +374,14 @@ class _Connection:
             return False
         else:
             self._refused_hello = None
-            self._up(sock, established, generation)
+            link = _Link(sock, established, generation)
+            self._up(link)
             connected_at = clock.now()
-            self._down(generation, self._serve(sock, established))
+            while isinstance(outcome := self._serve(link.sock, link.established), _Link):
+                self._replace(link, outcome)
+                link = outcome
+                sock = link.sock
+            self._down(link.generation, outcome)
             return clock.now().since(connected_at) >= _STABLE_NS
         finally:
             self.queue.detach()
@@ -356,7 +392,8 @@ class _Connection:
     def _is_readable(self, sock: socket.socket, deadline_s: float) -> bool:
         return _wait(sock, select.POLLIN, deadline_s, self.waker)
 
-    def _up(self, sock: socket.socket, established: Established, generation: int) -> None:
+    def _up(self, link: _Link) -> None:
+        sock, established, generation = link
         # Attach first, because the node may send a frame as soon as it sees `ConnectionUp`.
         self.queue.attach(sock.send, established.session.encrypt)
         self._since = clock.now()
@@ -382,8 +419,42 @@ class _Connection:
         is_up = isinstance(error, Refused)
         self._dialer.post(ConnectionDown(self._address, generation, reason, exclusion, is_up))
 
-    def _serve(self, sock: socket.socket, established: Established) -> Exception:
-        """Flush and ping until the connection closes, and return the cause."""
+    def _replace(self, old: _Link, new: _Link) -> None:
+        self.queue.detach()
+        _reset(old.sock)  # or its frames could arrive after newer ones
+        line = f"replaced a stalled connection to {self._dialer.name(str(self._address))}"
+        # With a source of its own, so that no "connected" line follows.
+        self._dialer.log_limiter.problem(line, "stalled", line, logging.INFO)
+        # The node must learn that frames were lost.
+        self._dialer.post(ConnectionDown(self._address, old.generation, "stalled"))
+        self._up(new)
+
+    def _dial_replacement(self, stalled: socket.socket) -> _Link | None:
+        """Return a new connection, or None as soon as `stalled` recovers or closes.
+
+        Raises `OSError` or `RaftctlError` if the handshake fails, and `_Closing`.
+        """
+        dialer = self._dialer
+        sock = _connect_while_stalled(stalled, self._cached_addresses[0], dialer.silence_ns, self.waker)
+        if sock is None:
+            return None
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(_reset, sock)
+            generation = next(dialer.generations)
+            own = dialer.own_hello(str(self._address), generation)
+            handshake = Handshake(True, own, dialer.secrets, dialer.check_peer)
+            deadline_s = time.monotonic() + HANDSHAKE_S
+            while self._is_stalled():
+                if established := advance(sock, handshake):
+                    cleanup.pop_all()
+                    return _Link(sock, established, generation)
+                if time.monotonic() >= deadline_s:
+                    raise socket.timeout("timed out")
+                self._is_readable(sock, time.monotonic() + _STALL_CHECK_S)
+        return None
+
+    def _serve(self, sock: socket.socket, established: Established) -> Exception | _Link:
+        """Flush and ping. Return the cause when the connection closes, or its replacement if it stalls."""
         queue = self.queue
         waker = self.waker
         # The peer's silence timeout may be shorter than ours.
@@ -400,6 +471,14 @@ class _Connection:
                 waker.clear()
             if ready.get(sock.fileno(), 0) & ~select.POLLOUT:
                 return _close_cause(sock)
+            try:
+                if self._is_stalled() and (replacement := self._dial_replacement(sock)):
+                    return replacement
+            except (OSError, RaftctlError) as error:
+                # The next dial reports the cause, if it persists.
+                _log.debug("cannot replace a stalled connection: %s", error)
+                _discard_on_close(sock)
+                return socket.timeout("timed out")
             is_empty = queue.flush()
             if queue.broken is not None:
                 return queue.broken
@@ -411,17 +490,6 @@ class _Connection:
         while not queue.flush() and queue.broken is None and time.monotonic() < self._flush_until_s:
             _poll(poller, self._flush_until_s)
         return BrokenPipeError(errno.EPIPE, "closed by this node")
-
-
-def _round_trip_ms(sock: socket.socket | None) -> float | None:
-    if sock is None:
-        return None
-    try:
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
-    except OSError:
-        return None  # just closed
-    rtt_us = _MIN_RTT.unpack(info)[0] if len(info) == _MIN_RTT.size else _NOT_MEASURED
-    return None if rtt_us == _NOT_MEASURED else rtt_us / 1000
 
 
 def _poll(poller: select.poll, until_s: float) -> dict[int, int]:
@@ -566,6 +634,71 @@ def connect(
     raise last_error
 
 
+def _connect_while_stalled(
+    stalled: socket.socket, target: SocketAddress, silence_ns: int, waker: Waker
+) -> socket.socket | None:
+    """Return a socket connected to `target`, or None as soon as `stalled` recovers or closes.
+
+    TCP repeats a lost SYN only after 1 s, so this keeps starting new attempts. TCP_USER_TIMEOUT on `stalled`
+    is the deadline. Raises `_Closing`.
+    """
+    attempts: deque[socket.socket] = deque()
+    next_attempt_s = 0.0
+    try:
+        while (info := read_tcp_info(stalled)).is_stalled:
+            if time.monotonic() >= next_attempt_s:
+                next_attempt_s = time.monotonic() + max(_STALL_CHECK_S, info.rtt_us / 2e6)
+                if len(attempts) == _ATTEMPTS:
+                    _reset(attempts.popleft())
+                if attempt := _start_attempt(target, silence_ns):
+                    attempts.append(attempt)
+            poller = select.poll()
+            poller.register(stalled, select.POLLIN)
+            poller.register(waker, select.POLLIN)
+            for attempt in attempts:
+                poller.register(attempt, select.POLLOUT)
+            ready = _poll(poller, next_attempt_s)
+            waker.clear()
+            if waker.is_stopped:
+                raise _Closing
+            if stalled.fileno() in ready:
+                break
+            for attempt in [one for one in attempts if one.fileno() in ready]:
+                attempts.remove(attempt)
+                if ready[attempt.fileno()] == select.POLLOUT:
+                    return attempt
+                attempt.close()
+        return None
+    finally:
+        for attempt in attempts:
+            _reset(attempt)
+
+
+def _start_attempt(target: SocketAddress, silence_ns: int) -> socket.socket | None:
+    """Return a socket that is connecting to `target`, or None after a local error such as a missing route."""
+    family, sockaddr = target
+    try:
+        sock = socket.socket(family, socket.SOCK_STREAM)
+    except OSError as error:
+        _log.debug("cannot create a socket: %s", error)
+        return None
+    _configure(sock, silence_ns)
+    if sock.connect_ex(sockaddr) in (0, errno.EINPROGRESS):
+        return sock
+    sock.close()
+    return None
+
+
+def _discard_on_close(sock: socket.socket) -> None:
+    """Make `close` discard unsent data and reset the connection, which the peer's listener does not log."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+def _reset(sock: socket.socket) -> None:
+    _discard_on_close(sock)
+    sock.close()
+
+
 def _candidates(
     address: Address, preferred: Sequence[SocketAddress], lookup: Callable[[Address], Sequence[SocketAddress]]
 ) -> Iterator[SocketAddress]:
@@ -594,7 +727,7 @@ def _connect_one(sock: socket.socket, sockaddr: tuple[Any, ...], waker: Waker) -
     if sock.getsockname() == sock.getpeername():
         # TCP connects a socket to itself when its ephemeral port equals the target port. Reset the connection
         # so that it does not occupy the port that the peer needs.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        _discard_on_close(sock)
         raise OSError(errno.ECONNREFUSED, "connected to itself")
 
 

@@ -30,6 +30,7 @@ from raftctl.net import dialer
 from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer, describe
 from raftctl.net.frames import Frame
 from raftctl.net.handshake import Refused
+from raftctl.net.tcp_info import TcpInfo, read_tcp_info
 from raftctl.util import linux
 from raftctl.util.addresses import Address, parse
 from raftctl.util.errors import ProtocolError
@@ -366,6 +367,102 @@ def test_queue_overflow_drops_frames_without_breaking_the_tls_stream():
         assert dropped > 0 and len(seen) == 41 - dropped
         assert seen[:-1] == sorted(seen[:-1])
         sock.close()
+
+
+@pytest.fixture
+def stalled(monkeypatch):
+    """A set of local socket addresses whose connections the kernel appears to report as stalled."""
+    addresses = set()
+
+    def read(sock):
+        with contextlib.suppress(OSError):
+            if sock and sock.getsockname() in addresses:
+                return TcpInfo(retransmits=2)
+        return TcpInfo()
+
+    monkeypatch.setattr(dialer, "read_tcp_info", read)
+    return addresses
+
+
+@pytest.mark.parametrize("secrets", [(), (SECRET,)])
+def test_stalled_connection_is_replaced_with_one_log_line(stalled, caplog, secrets):
+    with Acceptor(secrets=secrets) as peer, dialing(peer.address, secrets=secrets) as (outbound, events):
+        old, _ = peer.accept_peer()
+        first = events.wait_kind(ConnectionUp)
+        caplog.set_level(logging.INFO)
+        stalled.add(old.getpeername())
+        outbound.send(peer.address, RAFT, b"lost")
+        new, established = peer.accept_peer()
+        second = events.wait_kind(ConnectionUp, 2)
+        assert events.all == [first, ConnectionDown(peer.address, first.generation, "stalled"), second]
+        assert established.theirs.generation == second.generation > first.generation
+        outbound.send(peer.address, RAFT, b"next")
+        assert Incoming(new, established).next() == Frame(RAFT, b"next")
+        assert len([line for line in caplog.messages if not line.startswith("connected")]) == 1
+        old.close()
+        new.close()
+
+
+def test_stalled_connection_that_recovers_during_the_new_handshake_is_kept(stalled):
+    with Acceptor() as peer, dialing(peer.address) as (outbound, events):
+        old, established = peer.accept_peer()
+        up = events.wait_kind(ConnectionUp)
+        stalled.add(old.getpeername())
+        outbound.send(peer.address, RAFT, b"late")
+        with peer.accept() as attempt, pytest.raises(ConnectionResetError):
+            stalled.clear()
+            while attempt.recv(4096):
+                pass
+        outbound.send(peer.address, RAFT, b"next")
+        incoming = Incoming(old, established)
+        assert [incoming.next().body, incoming.next().body] == [b"late", b"next"]
+        assert events.all == [up]
+        old.close()
+
+
+def test_stalled_connection_is_closed_if_the_new_handshake_fails(stalled):
+    with Acceptor() as peer, dialing(peer.address) as (outbound, events):
+        old, _ = peer.accept_peer()
+        up = events.wait_kind(ConnectionUp)
+        stalled.add(old.getpeername())
+        outbound.send(peer.address, RAFT, b"lost")
+        peer.accept().close()
+        assert events.wait_kind(ConnectionDown) == ConnectionDown(peer.address, up.generation, "timed out")
+        old.close()
+
+
+def test_connection_to_a_peer_that_does_not_read_is_kept():
+    with Acceptor() as peer, dialing(peer.address) as (outbound, events):
+        sock, established = peer.accept_peer()
+        up = events.wait_kind(ConnectionUp)
+        for _ in range(8):
+            outbound.send(peer.address, RAFT, bytes(1 << 20))
+        sender = outbound._connections[peer.address].sock
+
+        def has_backed_off():
+            outbound.send(peer.address, PING, b"")
+            assert not read_tcp_info(sender).is_stalled
+            return sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[4] >= 3  # tcpi_backoff
+
+        wait_until(has_backed_off)
+        incoming = Incoming(sock, established)
+        assert [len(incoming.next(skip=(PING,)).body) for _ in range(8)] == [1 << 20] * 8
+        assert events.all == [up]
+        sock.close()
+
+
+@pytest.mark.parametrize(
+    "info, expected",
+    [
+        (TcpInfo(), False),
+        (TcpInfo(retransmits=1, send_window=1000), False),
+        (TcpInfo(retransmits=2), True),
+        (TcpInfo(probes=5), False),
+        (TcpInfo(probes=2, send_window=1000), True),
+    ],
+)
+def test_stall_takes_two_timeouts_that_a_closed_window_does_not_explain(info, expected):
+    assert info.is_stalled is expected
 
 
 def test_redial_skips_the_backoff():
