@@ -1,0 +1,33 @@
+"""Runs keepalived on lab hosts, for comparison."""
+
+import repository
+from hosts import ETC, in_parallel
+
+# The timers have their defaults. Like raftctl, a host that returns does not take the address back.
+CONFIG = """\
+vrrp_instance beside {{
+    state BACKUP
+    nopreempt
+    interface eth0
+    virtual_router_id 51
+    priority {priority}
+    virtual_ipaddress {{
+        {address}/32 dev eth0
+    }}
+}}
+"""
+
+
+def install(lab, hosts, address):
+    """Install and start keepalived with `address` as its VIP. Raises CannotRun if it cannot be downloaded."""
+    archive = repository.download(lab, hosts[0], ["keepalived"])
+
+    def install_on(host):
+        # Priorities differ, or two hosts could claim the address at once and stall clients for 5 s.
+        config = CONFIG.format(priority=100 + hosts.index(host), address=address)
+        lab.write(host, {"keepalived.conf": (config, 0o644)})
+        repository.add(lab, host, archive)
+        start = f"mv {ETC}keepalived.conf /etc/keepalived/ && systemctl enable --now keepalived && sync"
+        repository.install(lab, host, "keepalived", then=start)
+
+    in_parallel(install_on, hosts)
