@@ -256,10 +256,11 @@ def on_hosts(lab, releases, act):
             lab("down", check=False)
 
 
-def run_program(name, parser, arguments, act, mixed=()):
+def run_program(name, parser, arguments, act, mixed=(), count=None):
     """Run `act(lab, options)` on fresh hosts and return the exit status.
 
-    `mixed` lists the Debian release of each host. By default there are three hosts of the same release.
+    `mixed` lists the Debian release of each host. Otherwise there are `count` hosts (default: those in
+    HOSTS) of the same release.
     """
     if not mixed:
         parser.add_argument("--release", help="Debian release of the hosts, which sets the Python version")
@@ -268,7 +269,8 @@ def run_program(name, parser, arguments, act, mixed=()):
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     directory = tempfile.mkdtemp(prefix="raftctl-lab-")
     try:
-        on_hosts(Lab(directory), mixed or (options.release,) * len(HOSTS), lambda lab: act(lab, options))
+        releases = mixed or (options.release,) * (count or len(HOSTS))
+        on_hosts(Lab(directory), releases, lambda lab: act(lab, options))
     except CannotRun as reason:
         print(f"{name}: cannot run: {reason}", file=sys.stderr)
         return 2
