@@ -113,6 +113,13 @@ class AssignedAddress(NamedTuple):
     is_vip: bool = False
 
 
+class Route(NamedTuple):
+    """The index of the interface that leads to an address, and whether a router is in between."""
+
+    interface: int
+    has_gateway: bool
+
+
 class AddressRemoved(NamedTuple):
     """An address was removed or has expired."""
 
@@ -277,6 +284,11 @@ class RouteSocket:
 
         Returns None if there is none. Never blocks on Linux 4.14 or later.
         """
+        route = self.route_to(address)
+        return route.interface if route and not route.has_gateway else None
+
+    def route_to(self, address: str) -> Route | None:
+        """Return the route to `address`, or None unless it has exactly one interface. Raises `OSError`."""
         packed = socket.inet_pton(family(address), address)
         body = _ROUTE.pack(family(address), 8 * len(packed), 0, 0, 0, 0, 0, 0, _FIB_MATCH)
         try:
@@ -286,13 +298,9 @@ class RouteSocket:
                 return None
             raise
         attributes = _attributes(reply[_ROUTE.size :])
-        if (
-            _ROUTE.unpack_from(reply)[7] not in (_UNICAST, _LOCAL)
-            or _ROUTE_GATEWAY in attributes
-            or _ROUTE_INTERFACE not in attributes
-        ):
+        if _ROUTE.unpack_from(reply)[7] not in (_UNICAST, _LOCAL) or _ROUTE_INTERFACE not in attributes:
             return None
-        return int(_NUMBER.unpack(attributes[_ROUTE_INTERFACE])[0])
+        return Route(_NUMBER.unpack(attributes[_ROUTE_INTERFACE])[0], _ROUTE_GATEWAY in attributes)
 
     def close(self) -> None:
         self._socket.close()

@@ -348,6 +348,7 @@ def _node_json(node: NodeConfig) -> dict[str, Any]:
     scripts = [
         (script.event, _script_json(node, script, settings)) for script, settings in _with_settings(node)
     ]
+    warnings = (*all_warnings(node), *_move_warnings(node), *vip_check.gateway_check_advice(node))
     return {
         **_values_as_json(node, Scope.NODE, Scope.ANY),
         "commandSocket": _socket(node),
@@ -355,7 +356,7 @@ def _node_json(node: NodeConfig) -> dict[str, Any]:
         "events": {event: script for event, script in scripts if event not in _SCRIPT_KEYS},
         **{key: [script for event, script in scripts if event == key] for key in (CHECK, MONITOR)},
         **{key: dict(scripts).get(key) for key in (FENCE, ALERT)},
-        "warnings": [f"{node.name}: {one}" for one in (*all_warnings(node), *_move_warnings(node))],
+        "warnings": [f"{node.name}: {one}" for one in warnings],
     }
 
 

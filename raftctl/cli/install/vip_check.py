@@ -17,6 +17,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.resources.interfaces import NoInterfaceError, find_interface
 from raftctl.resources.netlink import RouteSocket
+from raftctl.util.addresses import is_loopback
 from raftctl.util.fs import reason
 
 # The files in which Linux distributions and other failover programs configure addresses.
@@ -68,6 +69,36 @@ def why_unusable(node: NodeConfig) -> str:
     if not node.virtual_addresses:
         return ""
     return next(iter(_node_conflicts(node) or _interface_problems(node.virtual_addresses)), "")
+
+
+def gateway_check_advice(node: NodeConfig) -> list[str]:
+    """Recommend a check if a VIP's interface carries no cluster traffic, which would reveal a dead network.
+
+    Any configured check is assumed to cover this. Returns nothing unless all members' names resolve in time.
+    """
+    if node.checks or not node.virtual_addresses:
+        return []
+    try:
+        with contextlib.closing(RouteSocket()) as kernel:
+            used = _cluster_interfaces(kernel, node)
+            interfaces = dict.fromkeys(find_interface(kernel, vip) for vip in node.virtual_addresses)
+        unused = [socket.if_indextoname(index) for index in interfaces if used and index not in used]
+    except (OSError, UnicodeError, NoInterfaceError):
+        return []  # this is only advice, and `warnings` reports a VIP that has no interface
+    return [
+        f'"vip": {name} carries no cluster traffic, so a network failure behind it causes no failover; '
+        'add a "check" that pings its gateway; see: raftctl help gateway'
+        for name in unused
+    ]
+
+
+def _cluster_interfaces(kernel: RouteSocket, node: NodeConfig) -> set[int]:
+    """Return the indexes of the interfaces that lead to the members. Raises `OSError` or `UnicodeError`."""
+    deadline_s = time.monotonic() + _LOOKUP_S
+    hosts = {member.host for member in (*node.cluster_nodes, node.join) if member}
+    addresses = {info[4][0] for host in hosts for info in resolve_host(host, 0, deadline_s)}
+    routes = (kernel.route_to(address) for address in addresses if not is_loopback(address))
+    return {route.interface for route in routes if route}
 
 
 def _node_conflicts(node: NodeConfig) -> list[str]:

@@ -13,6 +13,7 @@ from raftctl.cli.install import vip_check
 from raftctl.config.loader import load
 from raftctl.config.vips import VirtualAddress
 from raftctl.resources.interfaces import find_interface
+from raftctl.resources.netlink import Route, RouteSocket
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
 
@@ -99,9 +100,42 @@ def test_hung_resolver_does_not_delay_warnings(files, monkeypatch):
     answered = []
     monkeypatch.setattr(vip_check, "_LOOKUP_S", 0.01)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answered.append(replies.wait(20)) or [])
-    found = vip_check.warnings(configured._replace(cluster_nodes=(Address("h1", 1), Address("h2", 1))))
+    configured = configured._replace(cluster_nodes=(Address("h1", 1), Address("h2", 1)))
+    found = vip_check.warnings(configured) + vip_check.gateway_check_advice(configured)
     assert (found, answered) == (expected, [])
     replies.set()
+
+
+@pytest.mark.parametrize(
+    "hosts, more, is_advised",
+    [
+        pytest.param(["10.1.0.12", "10.1.0.13"], {}, True, id="members on another interface"),
+        pytest.param(["10.1.0.12", "10.0.0.13"], {}, False, id="one member on the same interface"),
+        pytest.param(["10.1.0.12", "10.2.0.13"], {}, False, id="one member behind its router"),
+        pytest.param(["10.1.0.12", "10.1.0.13"], {"check": "/bin/true"}, False, id="a check"),
+        pytest.param(["10.1.0.12", "unknown"], {}, False, id="a name that does not resolve"),
+        pytest.param(["127.0.0.1"], {}, False, id="members on loopback"),
+        pytest.param([], {}, False, id="no members"),
+    ],
+)
+def test_gateway_check_is_advised_for_an_unwatched_interface(files, monkeypatch, hosts, more, is_advised):
+    def resolve(host, *_, **__):
+        if host == "unknown":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(2, 1, 6, "", (host, 0))]
+
+    routes = {
+        "10.0": Route(1, False),
+        "10.1": Route(2, False),
+        "10.2": Route(1, True),
+        "127.": Route(3, False),
+    }
+    configured = node(files, ["10.0.0.50", "10.0.0.51"], **more)
+    configured = configured._replace(cluster_nodes=tuple(Address(host, 1) for host in hosts))
+    monkeypatch.setattr(vip_check, "_LOOKUP_S", 20.0)
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(RouteSocket, "route_to", lambda _, address: routes[address[:4]])
+    assert len(vip_check.gateway_check_advice(configured)) == int(is_advised)
 
 
 def test_netlink_failure_gets_a_warning(files, monkeypatch):
