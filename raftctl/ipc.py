@@ -218,6 +218,13 @@ class HookReport(NamedTuple):
     failed_follower: Optional[HookResult] = None
 
 
+class VipsUnanswered(NamedTuple):
+    """No host answered the probes that the leader of `term` requested for takeover record `record`."""
+
+    term: int
+    record: int
+
+
 class FenceResult(NamedTuple):
     """The last run of the fence hook, for the host of takeover record `record`. 0: it has not run."""
 
@@ -326,6 +333,7 @@ ToNode = Union[
     CheckReport,
     HookReport,
     FenceResult,
+    VipsUnanswered,
     AlertPoll,
     AlertStatus,
     LeadCommandReport,

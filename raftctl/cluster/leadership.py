@@ -117,6 +117,10 @@ class LeaderRole:
         """Record that a fence requested in `term` has succeeded for the host of record `index`."""
         self._takeover.confirm_fenced(term, index)
 
+    def confirm_unanswered(self, term: int, index: int) -> None:
+        """Record that no host answered the probes requested in `term` for the VIPs of record `index`."""
+        self._takeover.confirm_unanswered(term, index)
+
     def _respond(self, token: int, response: NodeResponse | None) -> None:
         """Respond to a request, or pass it on to the next leader if `response` is None."""
         if response:
@@ -349,12 +353,15 @@ class LeaderRole:
                 is_eligible,
                 self._switchovers.reason or yield_reason,
                 self._pause,
+                self._core.silence_before_election(self._record.instance),
             )
         plan = self._takeover.decide(now, self._record, leadership)
         self.index = plan.record
         silent = self._host_of(self._record) if plan.fence else None
         self.wait = (
-            Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent) if plan.blocker else None
+            Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent, plan.probe)
+            if plan.blocker
+            else None
         )
         is_leader = leadership is not None and leadership.is_eligible and not plan.blocker
         self._led_term = view.term if is_leader else self._led_term

@@ -8,6 +8,9 @@ host (`failover/controller.py`), and planned moves are in `switchover.py`.
 An unreachable host cannot report that its resources have stopped, so `Takeover` passes it to the fence hook
 (`resources/fence.py`). A successful fence, or `fence confirm`, counts as that report.
 
+If that host ran only VIPs and the election has already outlasted them, the supervisor probes for them
+(`resources/vip_probe.py`), and the wait ends if no host answers (P6.8).
+
 During a pause (`maintenance.py`), no leader starts resources or waits for them to stop. The silence of the
 active host proves nothing during the pause, nor afterward until that host reports that its resources depend
 on the lease again (`Record.is_managed`).
@@ -29,6 +32,7 @@ from raftctl.failover.model import (
     failure_notice,
 )
 from raftctl.failover.notices import decode_notice
+from raftctl.failover.vip_timing import SILENCE_BEFORE_PROBES_NS
 from raftctl.kv import takeover_record
 from raftctl.kv.takeover_record import (
     Pause,
@@ -108,6 +112,7 @@ class LeaderView(NamedTuple):
 
     `since`: when it was elected. `is_ready`: its no-op is applied. `is_eligible`: it holds the lease and is
     not stopping. `yield_reason`: why it declines promotion, or "". `pause`: the last pause or resume applied.
+    `silence_ns`: how long the host of the latest record is known to have been silent before the election.
     """
 
     term: int
@@ -116,6 +121,7 @@ class LeaderView(NamedTuple):
     is_eligible: bool = True
     yield_reason: str = ""
     pause: Pause = Pause()
+    silence_ns: int = 0
 
     @property
     def is_active(self) -> bool:
@@ -135,6 +141,7 @@ class TakeoverPlan(NamedTuple):
     needs_proof: bool = False  # the wait ends only with proof that the resources have stopped
     fence: int = 0  # the open record whose host should be fenced
     notice: Notice = Notice.STOPPED
+    probe: int = 0  # the open record whose VIPs should be probed for
 
 
 class Takeover:
@@ -170,6 +177,7 @@ class Takeover:
         # (term, record) of the last successful fence. A later leader needs new proof, because the host may
         # have come back and continued under the same record.
         self._fenced = (0, 0)
+        self._unanswered = (0, 0)  # (term, record) of the last probes that no host answered
         self._reported = (0, LONG_AGO)
         # The last poll of the wait, and the end of the last stall. Both start at the election.
         self._polled_at = LONG_AGO
@@ -201,6 +209,10 @@ class Takeover:
     def confirm_fenced(self, term: int, index: int) -> None:
         """Record that the leader of `term` has proof that the host of the open record `index` is off."""
         self._fenced = max(self._fenced, (term, index))
+
+    def confirm_unanswered(self, term: int, index: int) -> None:
+        """Record that no host answered the probes that the leader of `term` requested for record `index`."""
+        self._unanswered = (term, index)
 
     def _forget(self, instance: Instance, index: int) -> None:
         if instance in self._remote and self._remote[instance].record <= index:
@@ -310,6 +322,7 @@ class Takeover:
             due=poll_at if end is None else min(end, poll_at, key=now.until),
             needs_proof=lacks_proof,
             fence=fence,
+            probe=record.index if self._may_probe(record, leadership) else 0,
         )
 
     def _lead(self, now: Instant, record: Record, leadership: LeaderView) -> TakeoverPlan:
@@ -384,6 +397,15 @@ class Takeover:
         """Return True if the resources under `record` may keep running however long their host is silent."""
         return self._needs_proof or not record.is_managed or self._stop_failures(record) > 0
 
+    def _may_probe(self, record: Record, leadership: LeaderView) -> bool:
+        """Return True if unanswered probes can replace the takeover delay of `record` (P6.8)."""
+        return (
+            self._is_remote(record)
+            and not record.allows_processes
+            and not self._lacks_proof(record)
+            and leadership.silence_ns >= SILENCE_BEFORE_PROBES_NS
+        )
+
     def _to_fence(self, now: Instant, record: Record, leadership: LeaderView, *, is_late: bool) -> int:
         """Return the index of `record` if its host should be fenced, or 0.
 
@@ -455,7 +477,8 @@ class Takeover:
         delay = max(record.delay_ns, self._delay) if record.allows_processes else record.delay_ns
         deadline = leadership.since.plus(max(record.stop_limit_ns, delay))
         end = min(self._silence_start(now, leadership, delay), deadline, key=now.until)
-        if not now.reached(end):
+        is_gone = self._may_probe(record, leadership) and self._unanswered == (self._term, record.index)
+        if not now.reached(end) and not is_gone:
             return end
         if record.instance == self._own and self.local_report and not self.local_report.idle:
             return None if now.reached(deadline) else deadline  # the supervisor reports them as running

@@ -48,6 +48,7 @@ class Wait(NamedTuple):
 
     `is_long` means that it is waiting for a host to stop its resources, not just for an entry to be applied.
     With `needs_proof`, only proof that they have stopped ends the wait. `silent` is the host to fence.
+    `probe` is the takeover record whose VIPs should be probed for, or 0.
     """
 
     reason: str
@@ -55,6 +56,7 @@ class Wait(NamedTuple):
     is_long: bool
     needs_proof: bool = False
     silent: SilentHost | None = None
+    probe: int = 0
 
 
 class NodeStatus(NamedTuple):
@@ -130,6 +132,7 @@ class NodeStatus(NamedTuple):
             self.record if role is Role.LEADER else 0,
             pause_index=self.pause.index,
             paused=self.pause.is_on,
+            probe=self.wait.probe if self.wait else 0,
         )
         last = self.last_record
         if last is None:

@@ -206,7 +206,8 @@ class ClusterView(NamedTuple):
 
     `record`: the open takeover record under which this host may start resources, 0 for none. `delay_ns` and
     `stop_limit_ns` are its limits. `pause_index`: the log index of the last pause or resume.
-    `last_*`: the latest takeover record, of whichever host.
+    `last_*`: the latest takeover record, of whichever host. `probe`: its index if this leader wants to know
+    whether another host answers for the VIPs, otherwise 0.
     """
 
     role: Role = Role.UNKNOWN
@@ -219,6 +220,7 @@ class ClusterView(NamedTuple):
     last_record: int = 0
     last_closed: bool = False
     last_stop_failed: bool = False
+    probe: int = 0
 
 
 class Recover(NamedTuple):

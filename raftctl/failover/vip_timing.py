@@ -30,6 +30,12 @@ TAKEOVER_DELAY_NS = (LIFETIME_S * 1_000_000_000 + SEND_LIMIT_NS + _LATE_NS) * 11
 # responds, because an overloaded kernel may be later still.
 PROBE_TIMEOUT_NS = 1_000_000_000
 
+# A leader that has been silent this long, which exceeds `TAKEOVER_DELAY_NS`, has lost every address that it
+# has not renewed since. Its successor sends this many probes in this time, and waits only if one is answered.
+SILENCE_BEFORE_PROBES_NS = 2_500_000_000
+TAKEOVER_PROBES = 5
+TAKEOVER_PROBES_NS = 100_000_000
+
 # Like keepalived, send this many announcements at once, and again later: switches may miss the first ones.
 ANNOUNCEMENTS = 5
 _ANNOUNCE_AGAIN_NS = 5_000_000_000

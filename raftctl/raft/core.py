@@ -304,6 +304,10 @@ class Core:
         """When this node was elected or, if it is not the leader, when it last heard from one."""
         return self._state.last_contact
 
+    def silence_before_election(self, peer: Instance) -> int:
+        """See `lease.silence_before_election`. Valid only on the leader."""
+        return lease.silence_before_election(self._state, peer)
+
     @property
     def term_start(self) -> int:
         """The index of the no-op that began this term. Valid only on the leader."""

@@ -167,6 +167,7 @@ class RaftState:
         self._held: dict[tuple[Instance, type], tuple[int, Message]] = {}  # messages waiting for a write
 
         self.sticky = Stickiness(None, 0, 0, now.plus(self.hard.sticky_ns))
+        self.leader_election_min = 0  # of the leadership in `sticky`; 0 if that is unknown
         self.last_contact = now
         self.election_deadline = self.election_drawn_at = now
         self.election_wait = 0  # the current election timeout, in ns

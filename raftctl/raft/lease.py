@@ -98,6 +98,7 @@ class Stickiness(NamedTuple):
 def stick_to(state: RaftState, now: Instant, leader: Instance, message: Append | Install) -> None:
     """Stick to `leader` for the election min given in its message."""
     state.sticky = Stickiness(leader, message.incarnation, message.term, now.plus(message.election_min))
+    state.leader_election_min = message.election_min
     # Persist the duration before the first acknowledgment, so that a restart can honor it.
     if state.hard.sticky_ns != message.election_min:  # fast path: this runs at each heartbeat
         state.set_hard(sticky_ns=message.election_min)
@@ -111,6 +112,18 @@ def is_sticky(state: RaftState, now: Instant) -> bool:
 def sticky_left(state: RaftState, now: Instant) -> int:
     """Return how long `is_sticky` will remain true if nothing renews it, in ns."""
     return max(now.until(state.sticky.until), now.left_within(state.lease_end))
+
+
+def silence_before_election(state: RaftState, peer: Instance) -> int:
+    """Return for how many ns `peer` had at least been silent as leader when this leader was elected.
+
+    A node campaigns only after its stickiness has ended, so that is the election min of `peer`. The result is
+    0 if this process last followed another leader or none, or if `peer` has released its term or restarted.
+    """
+    sticky = state.sticky
+    if sticky.to != peer or why_ended(state, peer, sticky.incarnation, sticky.term):
+        return 0
+    return state.leader_election_min
 
 
 def describe_stickiness(state: RaftState, now: Instant) -> str:

@@ -131,8 +131,12 @@ class Neighbors:
         message = _MESSAGE.pack(_ADVERTISEMENT, 0, 0, flags, packed) + _HARDWARE_OPTION + sock.own
         sock.send_icmpv6(packed, _ALL_NODES, message)
 
-    def probe(self, wanted: Mapping[str, str], wait_s: float) -> dict[str, str]:
-        """Probe twice, within `wait_s` seconds, for the addresses in `wanted` (address to interface).
+    def is_ethernet(self, interface: str) -> bool:
+        """Return True if announcements and probes can be sent on `interface`. Raises `OSError`."""
+        return bool(self._open(interface).own)
+
+    def probe(self, wanted: Mapping[str, str], wait_s: float, count: int = 2) -> dict[str, str]:
+        """Probe `count` times in `wait_s` seconds for the addresses in `wanted` (address to interface).
 
         Returns the MAC address for each one that another host uses. Probes carry no sender IP address, so
         they do not alter neighbor caches (RFC 5227 §2.1.1, RFC 4862 §5.4.2). Raises `OSError`.
@@ -146,11 +150,11 @@ class Neighbors:
                 sock.drain()
             if any(":" in address for address in wanted):
                 listeners.append(held.enter_context(_open_advertisements()))
-            for _ in range(2):
+            for _ in range(count):
                 for address, sock in sockets.items():
                     if sock.own:
                         _send_probe(sock, address)
-                _collect_replies(listeners, wanted, own, found, time.monotonic() + wait_s / 2)
+                _collect_replies(listeners, wanted, own, found, time.monotonic() + wait_s / count)
         return found
 
     def close(self) -> None:

@@ -31,6 +31,7 @@ from raftctl.resources.script import ScriptDriver
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd import UnitDriver
 from raftctl.resources.vip import VipDriver
+from raftctl.resources.vip_probe import ProbeVips, probe_vips
 from raftctl.storage.datadir import JOURNAL_FILE
 from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.fs import reason, sync_directory, write_atomic
@@ -85,6 +86,7 @@ class Platform(NamedTuple):
     make_drivers: Callable[[NodeContext, NodeConfig, LeaseWatch, Post], Mapping[Kind, Driver]] = make_drivers
     save_journal: Callable[[Loop, str, Journal | None, Callable[[str], None]], None] = save_journal
     probe_disk: ProbeDisk = probe_disk
+    probe_vips: ProbeVips = probe_vips
 
 
 LINUX = Platform()

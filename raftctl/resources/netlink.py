@@ -77,6 +77,7 @@ _PROMOTE_SECONDARIES = 20
 # linux/sockios.h, linux/if.h: SIOCGIFFLAGS, IFF_UP, IFF_RUNNING
 _GET_FLAGS = 0x8913
 _UP_AND_RUNNING = 0x41
+_NO_ARP = 0x80
 
 _HEADER = struct.Struct("=IHHII")  # nlmsghdr: size, type, flags, number, port
 _ATTRIBUTE = struct.Struct("=HH")  # rtattr: size, type
@@ -163,10 +164,19 @@ def family(address: str) -> int:
 
 def is_running(interface: str) -> bool:
     """Return True if the named interface is up and has a carrier. Never blocks. Raises `OSError`."""
+    return _flags(interface) & _UP_AND_RUNNING == _UP_AND_RUNNING
+
+
+def uses_arp(interface: str) -> bool:
+    """Return True unless the named interface has the NOARP flag. Never blocks. Raises `OSError`."""
+    return not _flags(interface) & _NO_ARP
+
+
+def _flags(interface: str) -> int:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         reply = fcntl.ioctl(any_socket, _GET_FLAGS, _FLAGS.pack(interface.encode(), 0))
     flags: int = _FLAGS.unpack(reply)[1]
-    return flags & _UP_AND_RUNNING == _UP_AND_RUNNING
+    return flags
 
 
 class RouteSocket:

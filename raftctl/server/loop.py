@@ -371,7 +371,7 @@ class NodePorts:
             self._set_configuration(status.view.configuration)
         self._report_cluster(now, status)
         self._history.observe(status, state == "LEADER", decisions)
-        resources = status.record, status.pause, status.last_record
+        resources = status.cluster_view(state)
         if self._status.update(status, state) or resources != self._resource_state:
             self._resource_state = resources
             self._report_state(status, state, self._members)

@@ -685,6 +685,8 @@ class RunningNode:
             self._on_check(message)
         elif isinstance(message, ipc.FenceResult):
             self._on_fence_result(message)
+        elif isinstance(message, ipc.VipsUnanswered):
+            self._on_vips_unanswered(message)
         elif isinstance(message, ipc.AlertPoll):
             self._alert_observer.poll()
         elif isinstance(message, ipc.NodeExited):
@@ -728,6 +730,11 @@ class RunningNode:
             self._inbox.post(
                 NodeCall(lambda node, now: node.leadership.confirm_fenced(result.term, result.record))
             )
+
+    def _on_vips_unanswered(self, result: ipc.VipsUnanswered) -> None:
+        self._inbox.post(
+            NodeCall(lambda node, now: node.leadership.confirm_unanswered(result.term, result.record))
+        )
 
     def _reload(self, message: ipc.ReloadNode) -> None:
         """Apply the settings that the supervisor has read from the configuration and checked."""

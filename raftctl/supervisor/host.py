@@ -35,6 +35,7 @@ from raftctl.resources.interfaces import InterfaceWatch
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.manager import LINUX, Platform, ResourceManager, load_journal
 from raftctl.resources.settings import controller_settings
+from raftctl.resources.vip_probe import TakeoverProbe
 from raftctl.util import clock
 from raftctl.util.instants import Instant
 
@@ -59,6 +60,7 @@ class Host:
         self.lease = LeaseWatch(context.loop, self._lease_changed, now)
         self.event_hooks = EventHooks(context, node)
         self.fence = Fence(context, node, self.lease)
+        self._probe = TakeoverProbe(context, platform.probe_vips)
         self.alert = AlertCommand(context, node, self.lease)
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context, node)
@@ -183,5 +185,6 @@ class Host:
 
     def _lease_changed(self) -> None:
         self.resources.post(self._view)
+        self._probe.follow(self._view, self._node.virtual_addresses)
         if self.lease.is_known:
             self.event_hooks.observe_state(self.lease.facts)

@@ -214,6 +214,7 @@ class Checkers:
             self._fail("P1: two votes in a term", f"{process.host.name}: {voted}, {candidate} in {term}")
 
     def _acknowledged(self, process: Process, target: Process, message: AppendReply) -> None:
+        self._world.kernels.acknowledged[process.host, target.host] = self._world.now
         disk = self._disk(process)
         theirs = target.machine.core._state
         if (

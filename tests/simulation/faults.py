@@ -393,6 +393,14 @@ def _cut_off(world: World, rng: Rng, host: Host) -> None:
     _cut(world, rng, _both([host.address], others), min_ms=2000, max_ms=4000)
 
 
+def _cut_off_and_halt(world: World, rng: Rng, host: Host) -> None:
+    """Isolate the host or only its cluster port, and stop its processes while it may still renew its VIP."""
+    host.is_cut_by_port = rng.chance(0.5)
+    others = [other.address for other in world.hosts if other is not host]
+    _cut(world, rng, _both([host.address], others), min_ms=3000, max_ms=6000)
+    world.after(rng.between(0, 2400) * MS, _halt, world, rng, host)
+
+
 def _one_way(world: World, rng: Rng, host: Host) -> None:
     """Drop only outgoing or only incoming traffic, for some or all peers."""
     others = [other.address for other in world.hosts if other is not host]
@@ -707,6 +715,7 @@ _INJECTORS: dict[str, Callable[[World, Rng], None]] = {
     "restart": _on(_any, _stop),
     "stop_leader": _on(_leader, _stop),
     "halt_leader": _on(_leader, _halt),
+    "cut_off_and_halt_leader": _on(_leader, _cut_off_and_halt),
     "retime": _on(_any, _retime),
     "transfer": _on(_leader, _transfer),
     "transfer_anywhere": _on(_any, _transfer),

@@ -79,6 +79,8 @@ class Host:
         self.journal_fails = False
         self.disk_problem: Cause | None = None  # what the supervisor's probe finds
         self.check_passes = self.monitor_passes = True
+        self.can_probe = True
+        self.is_cut_by_port = False  # cuts affect only the cluster port, so it still answers probes
         self.units = {name: Unit(self, name) for name in UNITS}
         self.unit = self.units[UNIT]
         self.file = ConfigFile(self)

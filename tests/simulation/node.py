@@ -460,6 +460,9 @@ _STEPS = {
     "off": lambda process, *proof: process.machine.call(
         process.now, lambda node, now: node.leadership.confirm_fenced(*proof)
     ),
+    "unanswered": lambda process, *probes: process.machine.call(
+        process.now, lambda node, now: node.leadership.confirm_unanswered(*probes)
+    ),
     "stop": lambda process: process.machine.stop(process.now),
     "resign": Process._resign,
     "orphaned": Process._orphaned,

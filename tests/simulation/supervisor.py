@@ -186,7 +186,12 @@ class Supervisor:
         context = NodeContext(self.loop, log)
         context.groups = SimpleNamespace(attach=_ignore, register=_ignore)
         self._reports = context.reports
-        platform = Platform(self._make_drivers, self._save, lambda loop, path, done: done(host.disk_problem))
+        platform = Platform(
+            self._make_drivers,
+            self._save,
+            lambda loop, path, done: done(host.disk_problem),
+            self.world.kernels.probe,
+        )
         self.parts = _Parts(
             context,
             _configuration(host),
@@ -330,6 +335,8 @@ class Supervisor:
             self.world.after(SOCKET_NS, self.process.post, ("report", self.report))
         if isinstance(message, ipc.FenceResult) and message.is_off:
             self.world.after(SOCKET_NS, self.process.post, ("off", message.term, message.record))
+        if isinstance(message, ipc.VipsUnanswered):
+            self.world.after(SOCKET_NS, self.process.post, ("unanswered", message.term, message.record))
         return True
 
     def _notify(self, body: bytes) -> None:

@@ -1,17 +1,26 @@
 """Simulated VIPs: kernels that expire them late, the renewal process, and the check for P6.8 (one holder).
 
-The production `resources/vip.py` and `failover/vip_timing.py` decide when to add and remove the VIP. There is
-no duplicate address detection here, so timing alone must keep the VIP unique.
+The production `resources/vip.py` and `failover/vip_timing.py` decide when to add and remove the VIP. Only
+the probes before a takeover are simulated. The renewal process sends none, so apart from the one exception in
+P6.8, timing alone must keep the VIP unique.
 """
 
 from __future__ import annotations
 
 import signal
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Callable
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
-from raftctl.failover.vip_timing import LIFETIME_S, SEND_LIMIT_NS, TAKEOVER_DELAY_NS, VipSchedule
+from raftctl.failover.vip_timing import (
+    LIFETIME_S,
+    SEND_LIMIT_NS,
+    TAKEOVER_DELAY_NS,
+    TAKEOVER_PROBES,
+    TAKEOVER_PROBES_NS,
+    VipSchedule,
+)
 from raftctl.resources.vip_process import KEPT
 
 if TYPE_CHECKING:
@@ -28,6 +37,9 @@ SEND_MS = 3
 LINGER_MS = 100
 # Maximum delay of the kernel's address expiry; see resources/netlink.py.
 LATE_MS = 1080
+# The `election min` that P6.8 requires for its exception, and what it can shrink to on a fast clock.
+EXCUSED_ELECTION_MIN_MS = 2500
+EXCUSED_SILENCE_MS = 2250
 
 
 def describe(address: str) -> str:
@@ -44,6 +56,10 @@ class Kernels:
         self.holders: dict[tuple[Host, str], int] = {}
         self._renewals = 0
         self.processes: list[Process] = []
+        # (follower, leader) → when the follower last acknowledged that leader.
+        self.acknowledged: dict[tuple[Host, Host], int] = {}
+        # (host, address, renewal) of the VIPs that fall under the exception in P6.8.
+        self._excused: set[tuple[Host, str, int]] = set()
 
     def addresses_at(self, host: Host) -> list[str]:
         return sorted(address for holder, address in self.holders if holder is host)
@@ -52,7 +68,11 @@ class Kernels:
         if (host, address) not in self.holders:
             self._world.announce(host.name, f"has {describe(address)}")
             self._world.applications.check_failed_stops(host)
-            others = " and ".join(other.name for other, held in self.holders if held == address)
+            others = " and ".join(
+                other.name
+                for (other, held), renewal in self.holders.items()
+                if held == address and not self._is_excused(other, address, renewal)
+            )
             if others:
                 self._world.fail("P6.8: VIP on two hosts", f"{host.name} and {others}")
             record = host.process and host.process.store.takeover
@@ -62,6 +82,54 @@ class Kernels:
         late = self._rng.between(0, LATE_MS if self._rng.chance(0.5) else 100)
         span = (LIFETIME_S * 1000 + late) * MS / host.clock.raw_rate
         self._world.after(int(span), self._expire, host, address, self._renewals)
+
+    def probe(self, loop: Any, vips: Sequence[VirtualAddress], on_done: Callable[[str], None]) -> None:
+        """Replace `raftctl.resources.vip_probe.probe_vips`. Probes and their answers obey partitions."""
+        host = loop.supervisor.host
+        addresses = [vip.address for vip in vips]
+
+        def send(left: int) -> None:
+            held = [(other, each) for other, each in self.holders if other is not host and each in addresses]
+            answers = [other.name for other, _ in held if self._answers(other, host)]
+            if answers or not host.can_probe:
+                objection = f"{answers[0]} answers a probe" if host.can_probe else "cannot probe"
+                self._world.announce(host.name, objection)
+                on_done(objection)
+            elif left:
+                loop.after(TAKEOVER_PROBES_NS // TAKEOVER_PROBES, lambda: send(left - 1))
+            else:
+                self._excused.update(
+                    (other, each, self.holders[other, each])
+                    for other, each in held
+                    if self._has_timed_out(other, host)
+                )
+                self._world.announce(host.name, "no host answers its probes")
+                on_done("")
+
+        loop.after(MS, lambda: send(TAKEOVER_PROBES))
+
+    def _answers(self, holder: Host, prober: Host) -> bool:
+        network = self._world.network
+        is_cut = network.is_cut(holder.address, prober.address) or network.is_cut(
+            prober.address, holder.address
+        )
+        return not (holder.is_suspended or holder.is_stopped or (is_cut and not holder.is_cut_by_port))
+
+    def _has_timed_out(self, holder: Host, prober: Host) -> bool:
+        """Return True if `prober` followed `holder`, and has since waited out a long election timeout."""
+        silence = self._world.now - self.acknowledged.get((prober, holder), self._world.now)
+        return (
+            holder.timing.election_min >= EXCUSED_ELECTION_MIN_MS * MS and silence >= EXCUSED_SILENCE_MS * MS
+        )
+
+    def _is_excused(self, holder: Host, address: str, renewal: int) -> bool:
+        """Return True if the probes could not reach this VIP, and no process was left to remove it (P6.8)."""
+        is_abandoned = holder.is_halted or not any(
+            process.host is holder and process.address == address and process.status is None
+            for process in self.processes
+        )
+        has_fence = self._world.applications.needs_proof
+        return (holder, address, renewal) in self._excused and is_abandoned and not has_fence
 
     def _expire(self, host: Host, address: str, renewal: int) -> None:
         if self.holders.get((host, address)) == renewal:
@@ -112,7 +180,7 @@ class Process:
         on_news: Callable[[dict[str, Any]], None],
     ) -> None:
         self._supervisor = loop.supervisor
-        self._address = wanted.address
+        self.address = wanted.address
         self._left_ns = left_ns
         self._on_news = on_news
         self.host = self._supervisor.host
@@ -133,7 +201,7 @@ class Process:
         now = self.host.clock.at(self._world.now)
         actions = self._schedule.poll(now, 0 if self._should_exit else self._left_ns())
         if actions.remove:
-            self._world.kernels.remove(self.host, self._address)
+            self._world.kernels.remove(self.host, self.address)
             self._end(0)
             return
         if actions.renew:
@@ -148,7 +216,7 @@ class Process:
             # Stopped since the lease check: SIGALRM is delivered as soon as the process continues.
             self._end(-signal.SIGALRM)
             return
-        self._world.kernels.renew(self.host, self._address)
+        self._world.kernels.renew(self.host, self.address)
         if not self._has_reported:
             self._has_reported = True
             self._post(lambda: self._on_news(ipc.VipState(True, "", None)))
@@ -164,7 +232,7 @@ class Process:
     # --- called by the supervisor
 
     def terminate(self) -> None:
-        self.host.file.check_stop(self._address)
+        self.host.file.check_stop(self.address)
         self._exit_within(1)
 
     def _exit_within(self, within_ms: int) -> None:
@@ -179,7 +247,7 @@ class Process:
     def _keep(self) -> None:
         if self.status is None and not self.host.is_halted:
             if self._has_reported:
-                self._world.kernels.keep(self.host, self._address)
+                self._world.kernels.keep(self.host, self.address)
             self._end(KEPT)
 
     def reap(self) -> int | None:

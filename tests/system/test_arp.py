@@ -10,7 +10,9 @@ import pytest
 from support import namespaces
 from support.namespaces import Network, run
 
+from raftctl.config.vips import VirtualAddress
 from raftctl.resources.arp import Neighbors
+from raftctl.resources.vip_probe import why_maybe_in_use
 
 TIMEOUT_S = 20
 INTERFACE = "switch"
@@ -78,6 +80,31 @@ def test_probe_finds_the_owner_without_changing_its_neighbor_cache(network, neig
     assert on(network, 1, "neighbor show") == before
     for address in ADDRESSES:
         on(network, 1, f"address del {address}/{128 if ':' in address else 32} dev eth0")
+
+
+@pytest.mark.parametrize("address", ADDRESSES)
+def test_p6_takeover_probe_objects_if_any_vip_is_answered(network, address):
+    vips = [VirtualAddress(each, 128 if ":" in each else 32, INTERFACE) for each in ADDRESSES]
+    assert why_maybe_in_use(vips) == ""
+    placed = f"{address}/{128 if ':' in address else 32} dev eth0"
+    on(network, 1, f"address add {placed}" + (" nodad" if ":" in address else ""))
+    objection = why_maybe_in_use(vips)
+    on(network, 1, f"address del {placed}")
+    assert address in objection
+
+
+@pytest.mark.parametrize("command", ["set far down", "set nic arp off", "set nic down"])
+def test_p6_takeover_probe_objects_if_it_cannot_be_sent(network, command):
+    run("ip link add name nic type veth peer name far")
+    for line in ("set far up", "set nic up", command):
+        run(f"ip link {line}")
+    objection = why_maybe_in_use([VirtualAddress("10.97.0.50", 32, "nic")])
+    run("ip link del far")
+    assert objection
+
+
+def test_p6_takeover_probe_objects_on_a_non_ethernet_interface(network):
+    assert why_maybe_in_use([VirtualAddress("10.97.0.50", 32, "lo")])
 
 
 def test_announcement_works_right_after_the_interface_comes_back_up(network, neighbors):

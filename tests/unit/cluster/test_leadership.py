@@ -139,3 +139,24 @@ def test_p6_orphan_notice_from_a_nonmember_is_ignored():
     notice = encode_notice(Notice.ORPHANED, 7)
     follower.replica.leadership.receive_notice(three.world.instant, "outsider", notice)
     assert follower.replica.leadership._takeover._remote == {}
+
+
+def test_p6_only_the_leader_that_timed_out_counts_as_silent():
+    three = ThreeNodes()
+    old = three.leader
+    election_min = old.replica.core._state.timing.election_min
+    old.kill()
+    three.world.run(5000)
+    new = raft_leader(three)
+    silences = {
+        node.instance: new.replica.core.silence_before_election(node.instance)
+        for node in three.world.nodes.values()
+    }
+    assert silences == {**dict.fromkeys(silences, 0), old.instance: election_min}
+
+
+def test_p6_a_leader_that_released_its_term_does_not_count_as_silent():
+    three = ThreeNodes()
+    old = orphan(three)
+    three.world.run(1000)
+    assert raft_leader(three).replica.core.silence_before_election(old.instance) == 0

@@ -252,6 +252,56 @@ def test_p6_a_record_is_extended_for_an_added_vip_and_never_shrinks():
     assert node.log.last == Record(index, 2, "n1", 4 * S, 30 * S)
 
 
+def successor_of_vips(limit_ms=0, **options):
+    first = Node()
+    use_vips(first, limit_ms)
+    first.poll(0, 2)
+    return Node("n2", log=first.log, **options)
+
+
+def test_p6_unanswered_probes_end_the_wait_for_vips():
+    node = successor_of_vips()
+    plan = node.poll(100, 3, silence_ns=2500 * MS)
+    assert (plan.probe, plan.until) == (20, at(1600))
+    node.takeover.confirm_unanswered(3, 20)
+    plan = node.poll(101, 3, silence_ns=2500 * MS)
+    assert (plan.blocker, plan.probe, node.log.last.instance) == ("", 0, "n2")
+
+
+@pytest.mark.parametrize(
+    ("options", "changes", "silence_ms"),
+    [
+        pytest.param({}, {}, 2499, id="short election min"),
+        pytest.param({"limit_ms": 30_000}, {}, 2500, id="other resources"),
+        pytest.param({"needs_proof": True}, {}, 2500, id="required fence"),
+        pytest.param({}, {"is_managed": False}, 2500, id="pause"),
+        pytest.param({}, {"stop_failures": 1}, 2500, id="failed stop"),
+        pytest.param({}, {"instance": "n2"}, 2500, id="own record"),
+    ],
+)
+def test_p6_probes_are_neither_requested_nor_trusted(options, changes, silence_ms):
+    node = successor_of_vips(**options)
+    node.log.last = node.log.last._replace(**changes)
+    node.takeover.local_report = None
+    node.takeover.confirm_unanswered(3, 20)
+    plan = node.poll(100, 3, silence_ns=silence_ms * MS)
+    assert plan.blocker and not plan.probe
+
+
+@pytest.mark.parametrize(("term", "index"), [(2, 20), (3, 10)])
+def test_p6_probes_count_only_for_their_term_and_record(term, index):
+    node = successor_of_vips()
+    node.takeover.confirm_unanswered(term, index)
+    assert node.poll(100, 3, silence_ns=2500 * MS).until == at(1600)
+
+
+def test_p6_a_host_that_reports_stopping_is_awaited_despite_unanswered_probes():
+    node = successor_of_vips()
+    node.takeover.receive_notice(at(50), "n1", encode_notice(Notice.STOPPING, 20))
+    node.takeover.confirm_unanswered(3, 20)
+    assert node.poll(100, 3, silence_ns=2500 * MS).until == at(1600)
+
+
 def test_p6_takeover_delay_is_at_least_the_vip_expiry():
     node = Node(delay_ms=500)
     use_vips(node, limit_ms=4000)
