@@ -59,9 +59,10 @@ def run(root, script, **environment):
     [
         *(
             (name, "etc/raftctl/config.json")
-            for name in ("haproxy", "redis", "postgresql", "nfs", "floating", "mail")
+            for name in ("haproxy", "redis", "postgresql", "nfs", "floating", "mail", "ocf")
         ),
         ("cron", "etc/cron.d/jobs"),
+        ("stonith", "etc/raftctl/off.sh"),
         ("two vips", "etc/raftctl/a.json"),
     ],
 )
