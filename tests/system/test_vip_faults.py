@@ -138,10 +138,11 @@ def test_p6_vip_is_announced_again_after_conflict_ends():
     """A frozen host resumes and briefly answers ARP for the VIP, which misleads its neighbors."""
     assert (
         run("""
-set_timing("_RENEWALS_PER_PROBE", 2)                # 0.5 s
+set_timing("_ANNOUNCE_AGAIN_NS", 200_000_000)       # normally 5 s
+set_timing("_ANNOUNCE_INTERVAL_NS", 500_000_000)    # normally 10 s
 held = start_vip()
 on_other_host("ip", "address", "add", "10.0.0.50/32", "dev", "far")
-time.sleep(6)                                       # until after the last announcement
+time.sleep(1)                                       # until after the first two announcements
 captured = listen(2)
 on_other_host("ip", "address", "del", "10.0.0.50/32", "dev", "far")
 print(captured())
