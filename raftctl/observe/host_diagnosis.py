@@ -203,7 +203,9 @@ def _units(host: HostFacts) -> Iterator[Problem]:
     units = host.supervisor.units
     # The supervisor polls only every few seconds; a node that leads by now has started the units itself.
     active = () if host.is_leader else units.active
-    yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
+    # Without a leader, an emergency start is the only copy, and is reported as a problem of its own.
+    if host.status.leader_address is not None or not host.supervisor.guards.forced:
+        yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
     yield from (
         Problem(ProblemCode.UNIT_ENABLED, subject=unit) for unit in units.enabled if unit not in active
     )

@@ -119,8 +119,8 @@ class ProblemCode(enum.Enum):
         "no_quorum",
         _CRITICAL,
         "this node cannot reach a leader or a quorum: " + _VOTERS + "{detail}",
-        "run raftctl status on the other hosts, which may have a leader; if they are permanently lost, see: "
-        "raftctl help majority",
+        "run raftctl status on the other hosts, which may have a leader; if they are down, see: raftctl help "
+        "emergency; if they are permanently lost, see: raftctl help majority",
     )
     ELECTING = "electing", _PROBLEM, "no leader: " + _VOTERS + "; an election is in progress", "wait a moment"
     NO_VOTES = (
@@ -586,14 +586,15 @@ class ProblemCode(enum.Enum):
         "emergency_start",
         _PROBLEM,
         "an emergency start is in effect, so managed units can run on two hosts",
-        "stop the units, then run: {command}",
+        "to end it, stop the units, remove any VIP that you added, and run: {command}",
     )
     VIP_FAILED = "vip_failed", _PROBLEM, "{detail}"
     VIP_CONFLICT = (
         "vip_conflict",
         _CRITICAL,
         "{subject} is also on another host, with MAC address {detail}",
-        "find that host in your switch's MAC table, and remove the address there: ip address del",
+        "keep the address here; look for that MAC address on the other members (ip link), or in your "
+        "switch's MAC table, and run on that host: ip address flush to {subject}",
     )
     LEADER_LACKS_RESOURCES = (
         "leader_lacks_resources",

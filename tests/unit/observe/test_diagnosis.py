@@ -405,7 +405,7 @@ def test_lost_quorum_mentions_the_resources_only_if_they_have_stopped():
     def mentions(own, status=LEADERLESS):
         lost = [row(name, Code.PEER_TIMEOUT) for name in ("h2", "h3")]
         found = problems(row("h1", report=own), *lost, status=status)
-        return "resources are stopped" in next(each.problem for each in found if each.code is Code.NO_QUORUM)
+        return "runs no resources" in next(each.problem for each in found if each.code is Code.NO_QUORUM)
 
     assert mentions(report())
     assert not mentions(report(has_leader_hook=False))

@@ -66,6 +66,12 @@ def test_drop_ins_a_failed_reload_and_a_missing_listener_are_reported():
     ]
 
 
+def test_units_started_in_an_emergency_are_duplicates_only_once_there_is_a_leader():
+    reports = ipc.MisplacedUnits(active=("web.service",)), ipc.GuardStatus((), (), True)
+    assert codes(*reports, status=node_status(leader_address=None)) == ["emergency_start"]
+    assert codes(*reports) == ["unit_active_on_standby", "emergency_start"]
+
+
 def test_a_lost_alert_is_reported():
     assert codes(ipc.AlertStatus(ipc.HookResult("alert", 0.0, "status 1"))) == ["alert_failed"]
 
