@@ -120,10 +120,10 @@ def test_an_installation_packs_the_same_bytes(packed, tmp_path):
         copy_directory(TOP / directory, site / "raftctl" / directory)
     (site / "units").mkdir()
     (site / "units/other.service").write_text("installed by another package")
-    information = site / "raftctl-0.1.0.dist-info"
+    information = site / "raftctl-1.0.0.dist-info"
     (information / "licenses").mkdir(parents=True)
-    (information / "METADATA").write_text("Metadata-Version: 2.1\nName: raftctl\nVersion: 0.1.0\n")
-    (information / "RECORD").write_text("raftctl-0.1.0.dist-info/licenses/LICENSE,,\n")
+    (information / "METADATA").write_text("Metadata-Version: 2.1\nName: raftctl\nVersion: 1.0.0\n")
+    (information / "RECORD").write_text("raftctl-1.0.0.dist-info/licenses/LICENSE,,\n")
     shutil.copy(TOP / "LICENSE", information / "licenses/LICENSE")
     done = run(sys.executable, "-c", WRITE, cwd=tmp_path, path=site)
     assert (done.stdout == packed.read_bytes(), done.stderr) == (True, b"")
