@@ -181,7 +181,7 @@ def _pause(cluster: ClusterFacts) -> Iterator[Problem]:
     code = ProblemCode.PAUSED
     if runs_at and (host is None or host.is_down):
         code = ProblemCode.PAUSED_HOST_DOWN
-    elif not runs_at and any(report.has_leader_hook or report.lead_commands for _, report in cluster.reports):
+    elif not runs_at and any(report.has_workload or report.lead_commands for _, report in cluster.reports):
         code = ProblemCode.PAUSED_STOPPED
     yield Problem(code, subject=cluster.name(runs_at), detail=f" by {pause.by}" if pause.by else "")
 
@@ -573,10 +573,10 @@ def _missing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
     reports = [
         (row, report) for row, report in cluster.reports if row.ineligible is not IneligibleReason.WITNESS
     ]
-    configured = tuple(row.name for row, report in reports if report.has_leader_hook)
+    configured = tuple(row.name for row, report in reports if report.has_workload)
     waiting = tuple(row.name for row, report in reports if report.lead_commands)
     for row, report in cluster.candidates:
-        if report.has_leader_hook or report.lead_commands:
+        if report.has_workload or report.lead_commands:
             continue
         leads = report.state == "LEADER"
         if configured:
@@ -625,7 +625,7 @@ def _has_only_vips(report: MemberReport) -> bool:
     return (
         report.configured is not None
         and bool(report.configured.vip)
-        and not (report.has_leader_hook or report.lead_commands)
+        and not (report.has_workload or report.lead_commands)
     )
 
 

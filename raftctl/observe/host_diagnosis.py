@@ -156,7 +156,7 @@ def _resources(host: HostFacts) -> Iterator[Problem]:
             if unit in report.units and not any(change.name == unit for change in report.changes)
         )
     if report.interrupted:
-        yield Problem(ProblemCode.INTERRUPTED)
+        yield Problem(ProblemCode.PAUSED_INTERRUPTED)
 
 
 def _changes(host: HostFacts) -> Iterator[Problem]:

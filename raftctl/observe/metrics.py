@@ -325,7 +325,7 @@ METRICS = (
         lambda src: src.log_lines_dropped,
     ),
     Metric(
-        "free_bytes",
+        "disk_free_bytes",
         "gauge",
         "Free space in the file system that holds the data directory.",
         lambda src: src.free_bytes,

@@ -664,8 +664,8 @@ class ProblemCode(enum.Enum):
         "start raftctl on {subject}; or, if it "
         "is definitely off, run: raftctl fence confirm {subject}, then raftctl resume",
     )
-    INTERRUPTED = (
-        "interrupted",
+    PAUSED_INTERRUPTED = (
+        "paused_interrupted",
         _CRITICAL,
         "some resources are not running, and are not restarted while the cluster is paused",
         "raftctl resume",

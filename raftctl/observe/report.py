@@ -165,10 +165,10 @@ class MemberReport(NamedTuple):
     cannot_reach: tuple[str, ...] = ()  # the addresses that it fails to connect to
     drained: bool = False
     disk_full: bool = False
-    disk_hangs: bool = False
+    disk_hung: bool = False
     disk_write_ms: Optional[int] = None
     failed_hooks: tuple[str, ...] = ()
-    has_leader_hook: bool = True  # or other configured resources
+    has_workload: bool = True  # a leader hook or services; VIPs and `lead` commands do not count
     services: tuple[str, ...] = ()
     store_limit: Optional[int] = None
     lagging: tuple[str, ...] = ()  # instances; only a leader knows them
@@ -176,7 +176,7 @@ class MemberReport(NamedTuple):
     last_entry: Optional[Position] = None
     last_hook: Optional[HookRow] = None
     lead_commands: tuple[LeadRow, ...] = ()
-    virtual_addresses: tuple[VipRow, ...] = ()
+    vips: tuple[VipRow, ...] = ()
     configured: Optional[ConfiguredResources] = None
     resources: ResourceSummary = ResourceSummary()
     problems: tuple[ProblemReport, ...] = ()
@@ -184,7 +184,7 @@ class MemberReport(NamedTuple):
     @property
     def has_resources(self) -> bool:
         """Whether its configuration has a leader hook, services or VIPs."""
-        return self.has_leader_hook or bool(self.configured and self.configured.vip)
+        return self.has_workload or bool(self.configured and self.configured.vip)
 
 
 class MemberRow(NamedTuple):
@@ -261,7 +261,7 @@ class StatusReply(NamedTuple):
     disk_write_ms: Optional[int] = None
     longest_iteration_ms: float = 0.0
     disk_full: bool = False
-    disk_hangs: bool = False
+    disk_hung: bool = False
     snapshot_index: int = 0
     log_entries: int = 0
     log_bytes: int = 0

@@ -99,7 +99,7 @@ def pending_stops(members: Sequence[MemberRow]) -> list[str]:
 
 def vips(members: Sequence[MemberRow]) -> list[str]:
     """Return a line for each member that holds VIPs, with the time since which it has had them all."""
-    held = {row.name: row.report.virtual_addresses for row in members if row.report}
+    held = {row.name: row.report.vips for row in members if row.report}
     return [
         f"{', '.join(vip.address for vip in rows)} on {name} since {readable(max(vip.since for vip in rows))}"
         for name, rows in held.items()

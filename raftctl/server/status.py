@@ -461,7 +461,7 @@ class Status:
             disk_write_ms=self._disk_write_ms(),
             longest_iteration_ms=round(self.counters.longest_iteration_ns / MILLISECOND, 1),
             disk_full=view.is_full,
-            disk_hangs=view.is_hung,
+            disk_hung=view.is_hung,
             snapshot_index=view.snapshot_index,
             log_entries=view.log_count,
             log_bytes=view.log_bytes,
@@ -509,10 +509,10 @@ class Status:
                 if connection.problem and not connection.connected_since
             ),
             disk_full=status.view.is_full,
-            disk_hangs=status.view.is_hung,
+            disk_hung=status.view.is_hung,
             disk_write_ms=self._disk_write_ms(),
             failed_hooks=(hooks.failed_follower.hook,) if hooks.failed_follower else (),
-            has_leader_hook=config.has_workload,
+            has_workload=config.has_workload,
             services=self.resources.units,
             store_limit=config.store_limit,
             lagging=status.lagging,
@@ -520,7 +520,7 @@ class Status:
             last_entry=self._last_entry(),
             last_hook=_hook_row(hooks.last, with_output=False),
             lead_commands=lead_rows(self.supervisor.lead),
-            virtual_addresses=tuple(
+            vips=tuple(
                 VipRow(vip.address, clock.wall_text(vip.since), vip.also_at)
                 for vip in self.supervisor.vip.addresses
                 if vip.since
@@ -658,7 +658,7 @@ def _add_reports(
 
     def complete(row: MemberRow) -> MemberRow:
         report = reports.get(row.address)
-        if report and report.disk_hangs:
+        if report and report.disk_hung:
             duration = f" for {report.disk_write_ms / 1000:.1f} s" if report.disk_write_ms else ""
             effect = "writes wait" if row.is_leader else "it cannot lead"
             row = row._replace(

@@ -4320,7 +4320,7 @@ MUTANTS = (
     Mutant(
         "hung_peer_disk_counts_toward_quorum",
         "server/status.py",
-        "        if report and report.disk_hangs:",
+        "        if report and report.disk_hung:",
         "        if False:",
         ("unit server/status",),
     ),

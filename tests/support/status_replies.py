@@ -26,7 +26,7 @@ REPORT = {
     "commitIndex": 40,
     "lastApplied": 40,
     "drained": False,
-    "diskHangs": False,
+    "diskHung": False,
     "failedHooks": [],
 }
 

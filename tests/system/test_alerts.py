@@ -159,7 +159,7 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
 def test_nearly_full_disk_fires_an_alert(tmp_path):
     with web_cluster(tmp_path, 1) as cluster, small_disks(cluster.hosts):
         cluster.start().leader()
-        wait_for(lambda: metric(cluster.hosts[0], "free_bytes") is not None, "free space is measured")
+        wait_for(lambda: metric(cluster.hosts[0], "disk_free_bytes") is not None, "free space is measured")
         found = snapshot(cluster.hosts)
         assert firing(tmp_path, found, found) == {"RaftctlDiskFull"}
         cluster.hosts[0].stop()

@@ -68,14 +68,14 @@ def hang_the_disk_of_a_follower(applications, disks):
     hung = next(host for host in applications.cluster.hosts if host is not first)
     disks.hang(hung)
     writer = Writer([first])
-    wait_for(lambda: hung.request("status").get("diskHangs"), "the follower reports the hung disk")
+    wait_for(lambda: hung.request("status").get("diskHung"), "the follower reports the hung disk")
     term = first.request("state")["term"]
     time.sleep(QUIET_S)
     assert first.state() == "LEADER" and first.request("state")["term"] == term
     wait_for(lambda: len(writer.acknowledged) == 10, "each key is written without that disk")
     disks.release_all()
     acknowledged = writer.stop()
-    wait_for(lambda: not hung.request("status").get("diskHangs", True), "the disk has recovered")
+    wait_for(lambda: not hung.request("status").get("diskHung", True), "the disk has recovered")
     assert_not_lost(hung, acknowledged)
     assert first.request("state")["term"] == term
     applications.assert_exclusive(1)
@@ -98,7 +98,7 @@ def hang_the_disk_of_the_leader(applications, disks):
     assert new_term == term + 1
 
     status = first.request("status")
-    assert status["diskHangs"] and status["diskWriteMs"] > 2000
+    assert status["diskHung"] and status["diskWriteMs"] > 2000
     assert "disk_hung" in first.problem_codes()
     segment = f"{data_dir(first)}/log/00000"
     first.wait_for_log(segment)
@@ -109,7 +109,7 @@ def hang_the_disk_of_the_leader(applications, disks):
     time.sleep(QUIET_S)
     assert second.state() == "LEADER" and second.request("state")["term"] == new_term
     disks.release_all()
-    wait_for(lambda: not first.request("status").get("diskHangs", True), "the disk has recovered")
+    wait_for(lambda: not first.request("status").get("diskHung", True), "the disk has recovered")
     acknowledged = writer.stop()
     time.sleep(QUIET_S)
     assert second.state() == "LEADER" and second.request("state")["term"] == new_term, "leadership flaps"

@@ -49,7 +49,7 @@ def test_new_leader_hook_runs_without_restarting_node(fresh_host, tmp_path):
     # The node is already the leader, and no hook has run for this term (P5).
     wait_for(lambda: marker.exists() and marker.read_text() == f"leader {term}\n", "the leader hook has run")
     # `status --check` needs this field to report a takeover that hangs in the hook.
-    assert fresh_host.request("status")["members"][0]["report"]["hasLeaderHook"]
+    assert fresh_host.request("status")["members"][0]["report"]["hasWorkload"]
     assert fresh_host.stop() == 0
     assert marker.read_text() == f"leader {term}\nstop {term}\n"
 

@@ -117,7 +117,7 @@ def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):
         def reported_vips():
             members = cluster.hosts[leader].request("status")["members"]
             (report,) = (row["report"] for row in members if row["isLeader"])
-            return [vip["address"] for vip in report["virtualAddresses"] if vip["since"]]
+            return [vip["address"] for vip in report["vips"] if vip["since"]]
 
         # The supervisor reports the VIPs to its node shortly after adding them.
         wait_for(lambda: reported_vips() == [ADDRESS, "10.97.0.50"], lambda: str(reported_vips()))

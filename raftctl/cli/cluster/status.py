@@ -211,7 +211,7 @@ def _flags(member: MemberRow) -> Iterator[str]:
     if member.disk_full:
         yield "disk full"
     if report:
-        if report.disk_hangs:
+        if report.disk_hung:
             yield "disk hung"
         yield from (f"{hook} hook failed" for hook in report.failed_hooks)
         if report.resources.failures:

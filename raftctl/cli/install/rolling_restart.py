@@ -388,14 +388,14 @@ class _RestartLock:
 
 def _runs_resources(row: MemberRow) -> bool:
     # `lead` commands alone do not count: they come and go by themselves.
-    return row.report is not None and row.report.has_leader_hook and row.resources.state is State.RUNNING
+    return row.report is not None and row.report.has_workload and row.resources.state is State.RUNNING
 
 
 def _is_serving(row: MemberRow) -> bool:
     """Return True if the member is LEADER and runs its resources, or has none configured."""
     if row.report is None or row.report.state != "LEADER":
         return False
-    return _runs_resources(row) or not row.report.has_leader_hook
+    return _runs_resources(row) or not row.report.has_workload
 
 
 def _failure(row: MemberRow) -> str:

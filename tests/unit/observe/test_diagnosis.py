@@ -59,12 +59,12 @@ def test_pause_is_critical_if_resources_may_be_down():
     assert paused(H2, row("h1"), row("h2", Code.PEER_TIMEOUT)) is Code.PAUSED_HOST_DOWN
     assert paused(H2, row("h1"), row("h2", Code.CONNECTING)) is Code.PAUSED
     assert paused("", row("h1", report=report())) is Code.PAUSED_STOPPED
-    assert paused("", row("h1", report=report(has_leader_hook=False))) is Code.PAUSED
+    assert paused("", row("h1", report=report(has_workload=False))) is Code.PAUSED
 
 
 def test_member_without_the_shared_resources_is_reported_before_it_leads():
     others = [row(name, report=report()) for name in ("h1", "h2")]
-    bare = report(has_leader_hook=False)
+    bare = report(has_workload=False)
     assert codes(*others, row("h3", report=bare)) == [Code.STANDBY_LACKS_RESOURCES]
     assert codes(*others, row("h3", report=bare._replace(state="LEADER"))) == [Code.LEADER_LACKS_RESOURCES]
     for accepted in (
@@ -395,7 +395,7 @@ def test_a_monitor_is_suggested_if_the_check_passes_on_no_standby(leader, standb
 
 @pytest.mark.parametrize("has_workload", [False, True])
 def test_no_monitor_is_suggested_if_the_only_resource_is_a_vip(has_workload):
-    fields = {"configured": ConfiguredResources(("10.0.0.50/24",), ()), "has_leader_hook": has_workload}
+    fields = {"configured": ConfiguredResources(("10.0.0.50/24",), ()), "has_workload": has_workload}
     standby = row("h1", report=report("FOLLOWER", check_state=Verdict.FAILING, **fields))
     leader = row("h2", report=report("LEADER", check_state=Verdict.PASSING, **fields))
     assert (Code.CHECK_NEEDS_LEADER in codes(standby, leader)) == has_workload
@@ -408,7 +408,7 @@ def test_lost_quorum_mentions_the_resources_only_if_they_have_stopped():
         return "runs no resources" in next(each.problem for each in found if each.code is Code.NO_QUORUM)
 
     assert mentions(report())
-    assert not mentions(report(has_leader_hook=False))
+    assert not mentions(report(has_workload=False))
     assert not mentions(report(resources=ResourceSummary(State.STOPPING)))
     assert not mentions(report(), LEADERLESS._replace(pause=Pause(9, True, 0, "root@h2")))
 

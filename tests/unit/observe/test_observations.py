@@ -26,7 +26,7 @@ RUNNING = ResourceSummary(State.RUNNING)
 def observe(*problems, state="LEADER", other="FOLLOWER", has_resources=True, **fields):
     """Return the observation of h1 in `state`. h2 is in the state `other`, and h3 is silent."""
     members = (
-        row("h1", report=report(state, has_leader_hook=has_resources)),
+        row("h1", report=report(state, has_workload=has_resources)),
         row("h2", report=report(other), is_leader=state == "FOLLOWER"),
         row("h3"),
     )

@@ -218,7 +218,7 @@ def test_follower_shows_the_resources_and_tenure_reported_by_the_leader():
         "stateMs": 2 * 3600_000,
         "reason": "",
         "leadCommands": [{"command": "/opt/reports/serve", "state": "runs", "since": at}],
-        "virtualAddresses": [{"address": "10.0.0.50", "since": at}, {"address": "fd00::50", "since": at}],
+        "vips": [{"address": "10.0.0.50", "since": at}, {"address": "fd00::50", "since": at}],
     }
     # This node was started 10 minutes ago.
     led = [("h2", 0.17, None, "")]

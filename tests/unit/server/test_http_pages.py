@@ -254,9 +254,9 @@ def test_metrics_of_the_leader(sites):
 
 def test_metrics_use_cached_free_space_and_never_touch_the_disk(sites, monkeypatch):
     monkeypatch.setattr(os, "statvfs", lambda path: pytest.fail("the page waits for a disk"))
-    assert "raftctl_free_bytes" not in samples(sites[0].get("/metrics")[1])
+    assert "raftctl_disk_free_bytes" not in samples(sites[0].get("/metrics")[1])
     sites[0].probe.status.free_bytes = lambda: 123
-    assert samples(sites[0].get("/metrics")[1])["raftctl_free_bytes"] == 123
+    assert samples(sites[0].get("/metrics")[1])["raftctl_disk_free_bytes"] == 123
 
 
 def test_metrics_include_store_size_and_limit(world, sites):

@@ -485,13 +485,13 @@ def test_status_shows_vips_and_conflicts(world, monkeypatch):
         Settings, "virtual_addresses", tuple(map(virtual_addresses.parse, ("10.0.0.50", "fd00::50")))
     )
     probe, other = (StatusProbe(node) for node in roles(world)[:2])
-    assert probe.report()["virtualAddresses"] == []
+    assert probe.report()["vips"] == []
     contested = ipc.VipStatus("fd00::50", 60.0, also_at="02:00:00:00:00:99")
     probe.deliver(ipc.VipReport((ipc.VipStatus("10.0.0.50", 60.0), contested, ipc.VipStatus("10.0.0.51"))))
     other.others = (probe,)
     (row,) = (row for row in other.json()["members"] if row["isLeader"])
     at = "1970-01-01T00:01:00.000Z"
-    assert row["report"]["virtualAddresses"] == [
+    assert row["report"]["vips"] == [
         {"address": "10.0.0.50", "since": at, "alsoAt": None},
         {"address": "fd00::50", "since": at, "alsoAt": "02:00:00:00:00:99"},
     ]
@@ -521,7 +521,7 @@ def test_resources_that_stopped_during_a_pause_are_critical(world):
     probe = StatusProbe(roles(world)[0])
     probe.node.published = probe.node.published._replace(pause=Pause(21, True))
     probe.status.resources = Report(State.UNMANAGED, interrupted=True)
-    assert probe.problems_by_code()["interrupted"]["critical"]
+    assert probe.problems_by_code()["paused_interrupted"]["critical"]
 
 
 UNIT_FAILED = Cause(Reason.RESOURCE_FAILED, "a.service", "status 1")
@@ -614,10 +614,10 @@ def test_every_host_shows_what_a_slow_stop_is_waiting_for(three):
 def test_hung_disk_is_reported_and_makes_the_node_ineligible(world, monkeypatch):
     _, follower, _ = roles(world)
     probe = StatusProbe(follower)
-    assert probe.json()["diskHangs"] is False
+    assert probe.json()["diskHung"] is False
     follower.published = follower.published._replace(view=follower.published.view._replace(is_hung=True))
     reply = probe.json()
-    assert reply["diskHangs"] is True
+    assert reply["diskHung"] is True
     assert probe.codes() == ["disk_hung"] and reply["tolerates"] == 0
     assert reply["state"]["reason"].endswith("its disk is not responding")
     follower.published = follower.published._replace(leader_address=None)

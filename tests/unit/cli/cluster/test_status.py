@@ -97,7 +97,7 @@ def test_member_reports_identify_the_leader_with_the_highest_term():
 
 
 def test_flags_show_why_a_member_cannot_lead_or_store():
-    members = with_reports(h1={"drained": True, "failedHooks": ["leader"]}, h2={"diskHangs": True})
+    members = with_reports(h1={"drained": True, "failedHooks": ["leader"]}, h2={"diskHung": True})
     members[0]["ineligible"] = "unhealthy"
     members[1]["ineligible"] = "witness"
     members[1]["diskFull"] = True

@@ -463,7 +463,7 @@ class Serving(Store):
         failures = [{"text": "web.service failed"}] * (address in self.failed)
         return {
             "state": "LEADER" if address == self.active else "FOLLOWER",
-            "hasLeaderHook": True,
+            "hasWorkload": True,
             "term": 1,
             "commitIndex": 1,
             "lastApplied": 1,
