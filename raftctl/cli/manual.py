@@ -49,6 +49,7 @@ GUIDES = {
         ),
     ),
     "security": Guide("who can do what, and what is not protected", "raftctl-security.7"),
+    "stability": Guide("stable interfaces, tested platforms and release notes", "raftctl-stability.7"),
     "python": Guide("the Python client", "raftctl.3"),
     "faq": Guide("frequently asked questions", "raftctl-faq.7"),
 }

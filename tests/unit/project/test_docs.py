@@ -39,6 +39,7 @@ PAGES = (
     "raftctl-recipes.7",
     "raftctl-faq.7",
     "raftctl-security.7",
+    "raftctl-stability.7",
 )
 MAX_LINE_LENGTH = 110
 TIMEOUT_S = 60
