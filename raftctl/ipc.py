@@ -247,9 +247,9 @@ class AlertStatus(NamedTuple):
 class LeadState(enum.Enum):
     """The values appear in JSON output."""
 
-    WAITING = "waits"
-    RUNNING = "runs"
-    STOPPING = "ends"
+    WAITING = "waiting"
+    RUNNING = "running"
+    STOPPING = "stopping"
 
 
 class LeadCommandInfo(NamedTuple):

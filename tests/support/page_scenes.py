@@ -67,7 +67,7 @@ _DAY = [
     ("h3", 17.19, 9.4, "h1 silent for 604 ms"),
     ("h2", 9.39, None, "switchover requested by an operator"),
 ]
-_SERVE = {"command": "/opt/reports/serve", "state": "runs", "since": "2026-06-20T22:00:00.000Z"}
+_SERVE = {"command": "/opt/reports/serve", "state": "running", "since": "2026-06-20T22:00:00.000Z"}
 _ELECTED = {
     **_INDEXES,
     "state": "CANDIDATE",
@@ -87,7 +87,7 @@ SCENES = {
         [row("h1"), row("h2", True), row("h3", problem="connection refused")],
         _DAY,
         [_REFUSED],
-        [{**_SERVE, "state": "waits"}],
+        [{**_SERVE, "state": "waiting"}],
     ),
     "no-leader": overview(
         [row("h1"), row("h2", problem="timed out"), row("h3", problem="connection refused")],

@@ -378,7 +378,7 @@ def test_lost_leadership_exits_with_123_unless_restart_is_given(private_node, tm
 
     def both_run():
         rows = private_node.host.request("status").get("leadCommands", ())
-        return (tmp_path / "terms").exists() and [row["state"] for row in rows] == ["runs"] * 2
+        return (tmp_path / "terms").exists() and [row["state"] for row in rows] == ["running"] * 2
 
     wait_for(both_run, "both commands are running")
     private_node.host.kill_node()

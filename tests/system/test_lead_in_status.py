@@ -33,7 +33,9 @@ def test_status_and_history_show_the_lead_commands(tmp_path):
     """The history distinguishes a transfer, a node crash and a command that exits by itself."""
     with LeadCluster(tmp_path, (0.0, 0.0, 0.0)) as world:
         first = world.wait_running()
-        (running,) = wait_for(lambda: [row for row in commands(first) if row["state"] == "runs"], "CMD runs")
+        (running,) = wait_for(
+            lambda: [row for row in commands(first) if row["state"] == "running"], "CMD runs"
+        )
         assert json.loads(output_of(first, "status", "--json"))["leadCommands"] == [running]
         assert running["pid"] == world.pid(first) and running["waiterPid"] == world.leads[first].pid
         assert running["term"] == first.request("state")["term"]
@@ -42,7 +44,7 @@ def test_status_and_history_show_the_lead_commands(tmp_path):
         assert description.endswith(f"{program}, {len(application.COMMAND) + 3} arguments")
         other = next(host for host in world.cluster.hosts if host is not first)
         (waiting,) = wait_for(lambda: commands(other), "a follower's command is waiting")
-        assert (waiting["state"], waiting["pid"]) == ("waits", None)
+        assert (waiting["state"], waiting["pid"]) == ("waiting", None)
         assert waiting["waiterPid"] == world.leads[other].pid
         assert f"\nlead command: {description}: " in output_of(first, "status")
 
@@ -53,7 +55,7 @@ def test_status_and_history_show_the_lead_commands(tmp_path):
         assert "switchover" in cause and cause.endswith("; status 0")
         history = output_of(first, "history")
         assert cause in history and world.directory not in history
-        wait_for(lambda: [row["state"] for row in commands(first)] == ["waits"], "it waits again")
+        wait_for(lambda: [row["state"] for row in commands(first)] == ["waiting"], "it waits again")
 
         # The node that would have recorded the exit is dead, so its next incarnation does.
         second.kill_node()

@@ -68,7 +68,7 @@ def test_p6_command_survives_daemon_restarts_during_a_pause_and_keeps_running_af
         ],
         "lead has reconnected",
     )
-    assert (row["state"], row["pid"]) == ("runs", pid)
+    assert (row["state"], row["pid"]) == ("running", pid)
     assert abs(read_time(row["since"]) - since_s) < 0.5, "the start time must be CMD's, not the daemon's"
     assert first.raftctl("resume").returncode == 0
     assert world.lines() == before and world.pid(first) == pid

@@ -203,7 +203,7 @@ def test_leader_that_succeeds_itself_was_reelected():
 
 
 def test_page_shows_running_resources_or_why_promotion_is_blocked():
-    assert "resources: /opt/reports/serve runs on h1 since 2026-06-20 22" in read("one-host").body
+    assert "resources: /opt/reports/serve running on h1 since 2026-06-20 22" in read("one-host").body
     assert "not promoted: waiting for h2 to stop its resources" in read("takeover").body
     assert "resources" not in read("no-leader").body and "resources" not in read("problem").body
 
@@ -217,14 +217,15 @@ def test_follower_shows_the_resources_and_tenure_reported_by_the_leader():
         "lastApplied": 1,
         "stateMs": 2 * 3600_000,
         "reason": "",
-        "leadCommands": [{"command": "/opt/reports/serve", "state": "runs", "since": at}],
+        "leadCommands": [{"command": "/opt/reports/serve", "state": "running", "since": at}],
         "vips": [{"address": "10.0.0.50", "since": at}, {"address": "fd00::50", "since": at}],
     }
     # This node was started 10 minutes ago.
     led = [("h2", 0.17, None, "")]
     body = Reader(render(overview([row("h1"), row("h2", True, report=report)], led))).body
     assert (
-        "for 2 h" in body and "resources: /opt/reports/serve runs on h2 since 2026-06-20 22:00:00 UTC" in body
+        "for 2 h" in body
+        and "resources: /opt/reports/serve running on h2 since 2026-06-20 22:00:00 UTC" in body
     )
     assert "VIP: 10.0.0.50, fd00::50 on h2 since 2026-06-20 22:00:00 UTC" in body
     elected = {**report, "state": "CANDIDATE", "leadCommands": [], "reason": "waiting for h3"}

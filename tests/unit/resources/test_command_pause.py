@@ -153,7 +153,7 @@ def test_p6_a_client_reconnects_to_its_command_at_the_next_supervisor(successor,
     group = process_groups.of(running.process.pid)
     assert successor.groups == (group,) and successor.report.record == 12
     (row,) = successor.rows
-    assert (row.command, row.state.value, row.pid) == ("from a previous run", "runs", group.number)
+    assert (row.command, row.state.value, row.pid) == ("from a previous run", "running", group.number)
     found = reconnect(successor, running)
     assert found.receive() == PAUSED and found.receives_nothing()
     (row,) = successor.rows

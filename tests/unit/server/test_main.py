@@ -186,7 +186,7 @@ def test_lead_command_reports_appear_in_status_and_history(running, supervisor, 
     assert commands == [
         {
             "command": "app",
-            "state": "runs",
+            "state": "running",
             "since": "1970-01-01T00:00:00.000Z",
             "pid": 41,
             "term": 5,

@@ -125,31 +125,31 @@ def test_member_without_contact_since_startup():
 def test_lead_commands_are_listed_with_control_characters_escaped():
     runs = {
         "command": "/opt/app, 2 arguments",
-        "state": "runs",
+        "state": "running",
         "since": "2026-01-02T03:04:05.000Z",
         "pid": 41,
         "term": 7,
         "waiterPid": 40,
     }
-    waits = dict(runs, command="a\x1b[2J", state="waits", pid=None, term=None)
+    waits = dict(runs, command="a\x1b[2J", state="waiting", pid=None, term=None)
     lines = describe(dict(STATUS, leadCommands=[runs, waits]))
     assert [line for line in lines if line.startswith("lead command")] == [
-        "lead command: /opt/app, 2 arguments: runs since 2026-01-02 03:04:05 UTC, process 41, term 7",
-        "lead command: a\\x1b[2J: waits since 2026-01-02 03:04:05 UTC, process 40",
+        "lead command: /opt/app, 2 arguments: running since 2026-01-02 03:04:05 UTC, process 41, term 7",
+        "lead command: a\\x1b[2J: waiting since 2026-01-02 03:04:05 UTC, process 40",
     ]
 
 
 def test_running_resources_are_listed_with_host_and_start_time():
     since = "2026-01-02T03:04:05.000Z"
-    command = {"command": "/opt/app", "state": "runs", "since": since}
+    command = {"command": "/opt/app", "state": "running", "since": since}
     hook = {"hook": "leader", "time": since, "status": "status 0"}
     members = with_reports(
-        h1={"leadCommands": [dict(command, state="waits")], "lastHook": hook},
+        h1={"leadCommands": [dict(command, state="waiting")], "lastHook": hook},
         h2={"leadCommands": [command], "lastHook": hook},
     )
     lines = describe(dict(STATUS, members=members, lastHook=dict(hook, lastLine="serving")), verbose=True)
     assert [line for line in lines if line.startswith(("resources", "last hook"))] == [
-        "resources: /opt/app runs on h2 since 2026-01-02 03:04:05 UTC",
+        "resources: /opt/app running on h2 since 2026-01-02 03:04:05 UTC",
         "resources: leader hook ran on h2 at 2026-01-02 03:04:05 UTC, status 0",
         "last hook: leader at 2026-01-02 03:04:05 UTC, status 0: serving",
     ]
