@@ -19,7 +19,6 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="tests/simulation",
         description="Simulate whole clusters. Each run is determined by its seed.",
-        epilog="Long series run twice as fast on PyPy: tests/run --python pypy3 simulation ...",
     )
     parser.add_argument(
         "--profile",
