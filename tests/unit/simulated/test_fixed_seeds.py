@@ -8,6 +8,8 @@ import pytest
 from simulation.profiles import PROFILES, SHORT
 from simulation.series import run_series
 
+pytestmark = pytest.mark.slow
+
 # These profiles together cover the most, and get 150 seeds each. `tests/run simulation` runs the full set.
 MAIN_PROFILES = (
     "bootstrap_races",

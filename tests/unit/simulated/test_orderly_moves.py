@@ -8,6 +8,8 @@ from simulation.profiles import MS, PROFILES
 from simulation.scale import scaled
 from simulation.world import World
 
+pytestmark = pytest.mark.slow
+
 GONE_MS = 500
 SETTLED_MS = 30_000
 

@@ -10,6 +10,8 @@ from simulation.profiles import MS, PROFILES
 from simulation.scale import scaled
 from simulation.world import World
 
+pytestmark = pytest.mark.slow
+
 # A silent connection is closed after twice the election max of 500 ms, and one election follows.
 SETTLED_MS = 1_500
 # Longer than the longest election timeout.

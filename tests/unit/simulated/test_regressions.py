@@ -9,6 +9,8 @@ from simulation.shrink import shrink
 
 from raftctl.raft import leader
 
+pytestmark = pytest.mark.slow
+
 # "Simulator:" marks a bug in the simulator rather than in raftctl.
 REGRESSIONS = (
     ("checks", 44),

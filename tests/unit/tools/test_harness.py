@@ -6,7 +6,10 @@ import shutil
 import subprocess
 import sys
 
+import pytest
 from support.paths import TOP
+
+pytestmark = pytest.mark.slow
 
 TESTS = TOP / "tests"
 

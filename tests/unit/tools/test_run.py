@@ -1,4 +1,4 @@
-"""`tests/run`: argument passing, cleanup and virtual environments."""
+"""`tests/run`: argument passing, totals, cleanup and virtual environments."""
 
 import contextlib
 import importlib.machinery
@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 from support.paths import TOP
+
+pytestmark = pytest.mark.slow
 
 RUN = TOP / "tests" / "run"
 
@@ -143,9 +145,51 @@ def test_full_run_is_parallel_and_fails_if_either_part_fails(tree):
     write_test(tree, MEETING.format(*places) + "def test_other(): assert 1 == 2\n")
     (tree / "tests" / "system" / "test_all.py").write_text(MEETING.format(*reversed(places)))
     done = run(tree)
-    closing = [line for line in done.stdout.splitlines() if " in " in line and "passed" in line]
+    closing = [line for line in done.stdout.splitlines() if line[:1].isdigit() and "passed" in line]
     assert (done.returncode, len(closing)) == (1, 2), done.stdout
     assert closing[0].startswith("1 passed") and closing[1].startswith("1 failed, 1 passed")
+    assert last_line(done.stdout).startswith("FAILED: 2 passed, 1 failed, 0 errors, 0 skipped in ")
+
+
+def last_line(output):
+    return output.splitlines()[-1]
+
+
+def test_quick_runs_each_unit_test_once_and_in_parallel_unless_it_is_slow(tree):
+    places = [str(tree.parent / name) for name in ("one", "other")]
+    write_test(tree, MEETING.format(*places) + "import pytest\n@pytest.mark.slow\ndef test_slow(): pass\n")
+    (tree / "tests" / "unit" / "zone").mkdir()
+    skipped = "import pytest\ndef test_skipped(): pytest.skip()\n"
+    write_test(tree, MEETING.format(*reversed(places)) + skipped, "zone/test_new.py")
+    done = run(tree, "quick")
+    assert done.returncode == 0, done.stdout
+    assert last_line(done.stdout).startswith("OK: 2 passed, 0 failed, 0 errors, 1 skipped in ")
+
+
+@pytest.mark.parametrize("keyword, status, total", [("one", 0, "OK: 1 passed"), ("nothing", 5, "FAILED: 0")])
+def test_quick_needs_a_selected_test_in_only_one_part(tree, keyword, status, total):
+    write_test(tree, "def test_one(): pass\ndef test_two(): assert 1 == 2\n")
+    done = run(tree, "quick", "-k", keyword)
+    assert done.returncode == status, done.stdout
+    assert last_line(done.stdout).startswith(total)
+
+
+@pytest.mark.parametrize(
+    "body, status, errors",
+    [
+        ("import os\ndef test_one(): os.kill(os.getpid(), 9)\n", 137, 0),
+        ("import os\ndef test_one(): os._exit(0)\n", 1, 0),
+        ("def test_one(): raise KeyboardInterrupt\n", 2, 0),
+        ("import missing_module\n", 2, 1),
+    ],
+)
+def test_total_reports_a_part_that_did_not_finish(tree, body, status, errors):
+    write_test(tree, body)
+    done = run(tree)
+    total = last_line(done.stdout)
+    assert done.returncode == status, done.stdout
+    assert total.startswith(f"FAILED: 1 passed, 0 failed, {errors} errors")
+    assert total.endswith("1 of 2 parts did not finish")
 
 
 def test_option_value_is_not_treated_as_a_path(tmp_path, monkeypatch):

@@ -14,6 +14,8 @@ from simulation.history import find_violation
 from simulation.linearizability import unexplained
 from support.paths import TOP
 
+pytestmark = pytest.mark.slow
+
 
 def simulation(*arguments, **environment):
     return subprocess.run(

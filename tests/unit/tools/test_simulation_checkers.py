@@ -27,6 +27,8 @@ from raftctl.raft.messages import (
     VoteReply,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world():
