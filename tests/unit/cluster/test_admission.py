@@ -210,6 +210,7 @@ def test_table_with_an_invalid_id_is_malformed(wrong):
         decode(wrong)
 
 
+@pytest.mark.slow
 def test_p7_table_is_persisted_with_its_batch():
     disk = FakeDisk(("/", "/data"))
     wal, result = Wal.open("/data/log", "i-h1", disk)

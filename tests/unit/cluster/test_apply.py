@@ -175,6 +175,7 @@ def test_snapshot_is_taken_daily_if_anything_changed():
     assert applier.take_snapshot(now.plus(3 * EVERY_NS)) is None
 
 
+@pytest.mark.slow
 def test_comparison_entries_alone_trigger_the_daily_snapshot():
     world = three(log_bytes=1 << 30)
     leader = by_role(world)[0]

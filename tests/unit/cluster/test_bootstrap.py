@@ -561,6 +561,7 @@ def test_three_nodes_form_one_cluster_in_every_start_order(order):
         assert [held for _, held in world.disk.values()] == [body] * 3, seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fate", ("returns", "returns wiped", "is gone"))
 @pytest.mark.parametrize("order", ORDERS)
 def test_pitfall_3_2_author_killed_at_every_step(order, fate):

@@ -53,6 +53,7 @@ def test_p1_6_equal_stores_report_no_drift():
     assert [node.published.drift for node in (leader, *others)] == [None] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count, leads", [(3, False), (3, True), (5, False)])
 def test_p1_6_only_the_corrupted_member_exits(count, leads):
     world, leader, others = cluster(count)

@@ -62,6 +62,7 @@ def test_p3_5_full_disk_delays_the_new_level_without_crashing(newer, monkeypatch
     assert not directory.adopt_level(2) and directory.identity.level == 1
 
 
+@pytest.mark.slow
 def test_p3_7_wiped_member_gets_the_level_from_a_snapshot(newer):
     world, leader, nodes = cluster(2, 2, 2)
     world.log_bytes = 1

@@ -164,6 +164,7 @@ INVALID = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, value",
     [

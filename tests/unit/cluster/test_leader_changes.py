@@ -76,6 +76,7 @@ def report(eligibility, reason):
     return lambda node, now: node.receive_report(rating)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "act, cause",
     [

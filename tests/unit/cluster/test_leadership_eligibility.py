@@ -35,6 +35,7 @@ def rate_standbys(three, *ratings):
     three.world.run(50)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rating", [UNHEALTHY, DEGRADED])
 def test_p5_unhealthy_leader_keeps_resources_until_a_better_host_exists(three, rating):
     old = three.leader
@@ -51,6 +52,7 @@ def test_p5_unhealthy_leader_keeps_resources_until_a_better_host_exists(three, r
     assert three.world.leaders() == [three.others[1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rating, leaders", [(UNHEALTHY, 0), (DEGRADED, 1), (LAST_RESORT, 1)])
 def test_p5_a_standby_is_promoted_unless_a_required_check_fails(three, rating, leaders):
     three.start_resources()
@@ -135,6 +137,7 @@ def fail_to_stop(three):
     return index
 
 
+@pytest.mark.slow
 def test_p6_failed_stop_blocks_failover_until_it_is_verified(three):
     index = fail_to_stop(three)
     assert [node.store.takeover.stop_failures for node in three.world.nodes.values()] == [1, 1, 1]
@@ -145,6 +148,7 @@ def test_p6_failed_stop_blocks_failover_until_it_is_verified(three):
     assert len(three.world.leaders()) == 1
 
 
+@pytest.mark.slow
 def test_p6_failed_stop_survives_elections_and_the_loss_of_its_host(three):
     fail_to_stop(three)
     three.leader.kill()
@@ -157,6 +161,7 @@ def test_p6_failed_stop_survives_elections_and_the_loss_of_its_host(three):
     assert raft_leader(three).published.fence.member == three.leader.address
 
 
+@pytest.mark.slow
 def test_p6_responsive_host_is_fenced_only_after_its_retry_fails(three):
     index = fail_to_stop(three)
     three.world.run(30_000)
@@ -166,6 +171,7 @@ def test_p6_responsive_host_is_fenced_only_after_its_retry_fails(three):
     assert raft_leader(three).published.fence.member == three.leader.address
 
 
+@pytest.mark.slow
 def test_p6_a_supervisors_notice_of_a_failed_stop_blocks_the_next_leader(three):
     old = three.leader
     index = three.start_resources()
@@ -178,6 +184,7 @@ def test_p6_a_supervisors_notice_of_a_failed_stop_blocks_the_next_leader(three):
     assert three.world.leaders() == [] and raft_leader(three).store.takeover.stop_failures == 1
 
 
+@pytest.mark.slow
 def test_p6_late_stop_failure_blocks_a_leader_that_has_not_started(three):
     old = three.leader
     index = three.start_resources()

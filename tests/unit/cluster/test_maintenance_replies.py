@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from support.partitions import cut
 from support.paused_cluster import PausableCluster, pause_body
 from support.reports import RUNNING, STARTING, STOPPED, report
@@ -231,6 +232,7 @@ def test_p6_pause_is_unconfirmed_if_the_active_host_never_received_it():
 # --- the client has timed out
 
 
+@pytest.mark.slow
 def test_p6_pause_does_not_take_effect_after_its_timeout():
     three = ThreeNodes()
     other = next(node for node in three.world.nodes.values() if node is not three.leader)

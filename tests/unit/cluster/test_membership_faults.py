@@ -33,6 +33,7 @@ def members(world):
     return {member.address: member for member in world.leaders()[0].replica.core.configuration.members}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kept", "wiped"), list(itertools.permutations((1, 2, 3), 2)))
 def test_p7_nodes_swap_addresses_and_one_loses_its_disk(kept, wiped):
     world, _ = bootstrapped()
@@ -58,6 +59,7 @@ def transfer_to(world, to):
         world.run(500)
 
 
+@pytest.mark.slow
 def test_p7_reelected_leader_welcomes_a_node_that_another_leader_admitted():
     """The admitting leader dies after it replicates the entry, but before it sends WELCOME."""
     world, first = bootstrapped(5)
@@ -81,6 +83,7 @@ def removal(address):
     return encode_removal(address, forced=False)
 
 
+@pytest.mark.slow
 def test_leave_removes_the_local_host(tmp_path):
     """The host has taken the address of a lost member, so its move cannot be recorded."""
     world, leader = bootstrapped()

@@ -167,6 +167,7 @@ def test_3_12_host_joins_through_a_follower_as_learner_then_voter():
     assert len(world.leaders()) == 1
 
 
+@pytest.mark.slow
 def test_p7_a_wiped_member_is_readmitted_after_the_old_instance_was_silent():
     world = three()
     victim = next(node for node in world.nodes.values() if node.state == "FOLLOWER")
@@ -255,6 +256,7 @@ def test_transfer_without_a_leader_fails_immediately():
     assert world.call(old, RequestKind.TRANSFER, encode_transfer("", ""), span_ms=1).code == "no_leader"
 
 
+@pytest.mark.slow
 def test_a_cluster_of_one_grows_to_seven_one_by_one_and_keeps_its_leader():
     # Regression: a new voter had acknowledged only rounds that the leader had forgotten.
     world = World()
@@ -312,6 +314,7 @@ def test_unreachable_joiner_reports_that_no_member_has_connected():
     assert "no member has connected to tcp://h:4 yet" in joiner.published.waiting_for
 
 
+@pytest.mark.slow
 def test_abandoned_join_requests_expire():
     # Regression: their slots were freed only when the leader changed.
     world = three()
@@ -357,6 +360,7 @@ def wipe(node):
     node.tick()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(itertools.permutations((1, 2, 3))))
 def test_three_nodes_wiped_in_sequence_bootstrap_a_new_cluster(order):
     """The first two wait for the third, which has the data. Once it is wiped too, they must stop waiting."""

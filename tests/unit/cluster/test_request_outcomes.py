@@ -6,6 +6,7 @@ import queue
 import socket
 import threading
 
+import pytest
 from support.admin_node import ROOT, Node
 from support.fake_cluster import World, bootstrapped
 from support.fake_network import DEADLINE_S, wait_until
@@ -166,6 +167,7 @@ def send_report(world, node, host_report):
     node.tick()
 
 
+@pytest.mark.slow
 def test_deposed_leader_does_not_accept_fence_confirm():
     """The operator would see success while the real leader waits forever."""
     world, stale, old = five_without_proof()
@@ -179,6 +181,7 @@ def test_deposed_leader_does_not_accept_fence_confirm():
     assert not (is_waiting and response and response.code is None), '"h1 counts as off"'
 
 
+@pytest.mark.slow
 def test_fence_confirm_does_not_apply_to_a_later_failure():
     """Otherwise a confirmation queued on a partitioned node could cause a split brain."""
     three = ThreeNodes(needs_proof=True)

@@ -1,5 +1,6 @@
 """Several clusters on one host list: a leading cluster continues, and a starting one probes first."""
 
+import pytest
 from support.fake_cluster import World
 from support.fake_network import hello
 
@@ -123,6 +124,7 @@ def codes(world, node, key=b"k"):
     ]
 
 
+@pytest.mark.slow
 def test_p6_blocked_cluster_refuses_reads_and_writes_until_the_conflict_is_resolved():
     world, alone, *former = with_former_majority()
     start(world, alone)

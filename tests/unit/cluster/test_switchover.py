@@ -76,6 +76,7 @@ def test_p2_p6_old_leader_never_reports_leader_again_during_a_switchover(three, 
     assert "LEADER" not in states
 
 
+@pytest.mark.slow
 def test_p6_stop_timeout_cancels_the_transfer(three):
     three.start_resources()
     token = three.submit()
@@ -121,6 +122,7 @@ def start(node):
     node.tick()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", range(5))
 def test_transfer_right_after_the_successor_starts_succeeds(after_ms):
     """The leader has no connection to it yet, or no reply from it."""

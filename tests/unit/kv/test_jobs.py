@@ -151,6 +151,7 @@ CHANGES = [*FORWARD.values(), *BACK.values()]
 PERIODS = [600, 1800, *(hours * HOUR_S for hours in (1, 2, 3, 4, 6, 8, 12))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES, ids=str)
 def test_a_cron_line_with_a_wildcard_runs_once_each_time_it_fires_while_the_clocks_change(change):
     """As in `M */6 * * *`, which cron fires whenever the clock matches. Two hosts invoke each run."""
@@ -160,6 +161,7 @@ def test_a_cron_line_with_a_wildcard_runs_once_each_time_it_fires_while_the_cloc
             assert change.runs(period_s, sorted([*fired, *(at + 90 for at in fired)])) == fired, period_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", FORWARD.values(), ids=FORWARD)
 def test_a_run_that_cron_catches_up_on_does_not_take_the_next_slot(change):
     """As in `0 1-23/2 * * *`, which cron fires right after the change if the clock has skipped its time."""
@@ -173,6 +175,7 @@ def test_a_run_that_cron_catches_up_on_does_not_take_the_next_slot(change):
             assert change.runs(period_s, sorted([*fired, *(at + 30 for at in fired)])) == fired, period_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES, ids=str)
 def test_frequent_invocations_run_only_when_the_clock_reaches_a_multiple_of_the_period(change):
     first, *rest = change.times()

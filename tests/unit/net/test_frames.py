@@ -27,6 +27,7 @@ def test_frames_are_reassembled_byte_by_byte():
     assert found == MESSAGES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", range(1, len(STREAM)))
 def test_stream_can_be_split_but_not_truncated_inside_a_frame(cut):
     complete = FrameReader()

@@ -302,6 +302,7 @@ def test_hello_that_is_read_after_the_deadline_is_not_accepted(monkeypatch):
     assert listener.theirs is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_secret", [True, False])
 def test_listener_loads_openssl_at_startup_only_if_there_is_a_secret(has_secret):
     code = (

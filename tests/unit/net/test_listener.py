@@ -279,6 +279,7 @@ def test_slow_client_does_not_delay_peers():
         peer.close()
 
 
+@pytest.mark.slow
 def test_connection_flood_affects_neither_existing_nor_new_peers():
     with listening() as (listener, events), contextlib.ExitStack() as stack:
         peer, established = dial(listener.port, hello("h1"))

@@ -298,6 +298,7 @@ def test_p8_port_of_a_node_with_a_secret_answers_only_state_status_and_wait():
     assert all("ssh" in reply["error"]["hint"] for reply in replies.values())
 
 
+@pytest.mark.slow
 def test_connection_flood_affects_neither_existing_nor_new_clients():
     with serving() as listener, contextlib.ExitStack() as stack:
         old = stack.enter_context(connect(listener.port))

@@ -266,6 +266,7 @@ def test_long_reply_blocks_neither_its_sender_nor_other_clients(node, port):
         assert reply_of(slow)["state"] == "LEADER"
 
 
+@pytest.mark.slow
 def test_client_that_does_not_read_a_long_reply_is_disconnected(node, listener, monkeypatch):
     monkeypatch.setattr(rpc, "SEND_S", 1)
     node.value = "x" * 20_000_000
@@ -275,6 +276,7 @@ def test_client_that_does_not_read_a_long_reply_is_disconnected(node, listener, 
         assert len(read_all(greedy)) < len(node.value)
 
 
+@pytest.mark.slow
 def test_short_replies_survive_backpressure(node, port):
     with connect(port) as sock:
         count = 10_000

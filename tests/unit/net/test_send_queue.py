@@ -78,6 +78,7 @@ def test_nothing_is_queued_while_disconnected():
     assert not wire.queue.has_backlog
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("room", range(1, 33))
 def test_partial_write_resumes_where_it_stopped(room):
     wire = Wire(room)

@@ -544,6 +544,7 @@ def run_until(loop, check, done, limit_s=20.0):
     assert done()
 
 
+@pytest.mark.slow
 def test_hung_run_is_killed_with_its_group_and_its_output_is_kept(tmp_path):
     """This includes children that ignore SIGTERM (pitfall 9.3)."""
     pids = tmp_path / "pids"

@@ -354,6 +354,7 @@ def test_p8_an_unauthorized_user_is_refused(world, monkeypatch):
     assert world.rows == ()
 
 
+@pytest.mark.slow
 def test_commands_beyond_the_limit_are_refused(world):
     clients = [world.client() for _ in range(ipc.LEAD_LIMIT)]
     world.lead()
@@ -363,6 +364,7 @@ def test_commands_beyond_the_limit_are_refused(world):
     assert f"{ipc.LEAD_LIMIT} lead commands" in refusal_reason(world.client(hello=False))
 
 
+@pytest.mark.slow
 def test_p6_a_full_lease_state_has_room_for_a_command_that_replaces_another(world):
     clients = [world.client() for _ in range(ipc.LEAD_LIMIT)]
     world.lead()

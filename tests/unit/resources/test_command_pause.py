@@ -172,6 +172,7 @@ def test_p6_only_the_parent_of_a_command_can_reconnect_to_it(successor, running,
     assert reconnect(successor, running).receive_kind() == "lead_wait"
 
 
+@pytest.mark.slow
 def test_p6_after_a_pause_a_command_stops_if_its_client_does_not_reconnect(successor, running, monkeypatch):
     """Until it has stopped, the resume has not taken effect and no other command starts."""
     successor.lead(term=9, record=12)

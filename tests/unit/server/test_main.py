@@ -122,6 +122,7 @@ def stop(supervisor, thread):
     thread.join(TIMEOUT_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix, pongs", [("command.sock", 0), ("127.0.0.1", 0), ("command.public.sock", 1)])
 def test_a_stalled_listener_stops_the_pongs_unless_it_is_public(
     running, supervisor, monkeypatch, suffix, pongs
@@ -198,6 +199,7 @@ def test_lead_command_reports_appear_in_status_and_history(running, supervisor, 
     stop(supervisor, thread)
 
 
+@pytest.mark.slow
 def test_p8_other_users_can_open_only_the_public_socket(running, supervisor, node, monkeypatch):
     """Regression: with "dataDir" and a non-root user, the raftctl group could not reach the node."""
     monkeypatch.setattr(listeners, "group_id", lambda name: os.getegid())
@@ -217,6 +219,7 @@ def test_p8_other_users_can_open_only_the_public_socket(running, supervisor, nod
     stop(supervisor, thread)
 
 
+@pytest.mark.slow
 def test_state_reports_current_log_indexes(running, supervisor, node):
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
@@ -311,12 +314,14 @@ def join(node, supervisor, thread, *, write=False, **options):
     return "the old" if directory.identity.instance == before else directory.identity.instance
 
 
+@pytest.mark.slow
 def test_admitted_node_restarts_as_the_new_instance(running, supervisor, node, admitted):
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
     assert join(node, supervisor, thread) == "new"
 
 
+@pytest.mark.slow
 def test_p3_keys_written_during_admission_cancel_the_join(running, supervisor, node, admitted, caplog):
     """The node's own `follower` hook may write a key just before it exits."""
     thread = running()
@@ -325,12 +330,14 @@ def test_p3_keys_written_during_admission_cancel_the_join(running, supervisor, n
     assert "not joining 127.0.0.2:1" in caplog.text and "--discard-data" in caplog.text
 
 
+@pytest.mark.slow
 def test_join_with_discard_data_drops_the_keys(running, supervisor, node, admitted):
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
     assert join(node, supervisor, thread, write=True, discardData=True) == "new"
 
 
+@pytest.mark.slow
 def test_join_is_canceled_if_it_cannot_be_recorded(running, supervisor, node, admitted, caplog):
     thread = running()
     supervisor.wait_for(ipc.NodeListening)
@@ -352,6 +359,7 @@ def busy(monkeypatch):
     monkeypatch.setattr(RunningNode, "_on_node_thread", call_when_busy)
 
 
+@pytest.mark.slow
 def test_join_completes_on_a_busy_node(running, supervisor, node, admitted, busy):
     """Otherwise it would refuse all requests as "stopping", or restart in its old cluster."""
     thread = running()
@@ -436,6 +444,7 @@ def test_node_waits_for_a_port_in_use(running, supervisor, taken):
     stop(supervisor, thread)
 
 
+@pytest.mark.slow
 def test_member_reports_that_its_port_is_in_use(running, supervisor, taken, node):
     """Regression: it only reported that it could not reach the other members."""
     address = Address("127.0.0.1", taken.getsockname()[1])
@@ -521,6 +530,7 @@ assert seen() is None
 """
 
 
+@pytest.mark.slow
 def test_startup_objects_are_frozen_and_later_cycles_are_collected():
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], cwd=TOP, capture_output=True, text=True, timeout=60, check=False
@@ -545,6 +555,7 @@ print(set(sys.modules) - before)
 """
 
 
+@pytest.mark.slow
 def test_signal_during_a_thread_dump_does_not_crash_the_node():
     """The second signal arrives while the first dump is blocked on a full pipe. Neither may import."""
     reading, writing = os.pipe()

@@ -195,6 +195,7 @@ for _ in range(40):
 """
 
 
+@pytest.mark.slow
 def test_signaling_exiting_threads_does_not_crash():
     top = os.path.dirname(os.path.dirname(ipc.__file__))
     done = subprocess.run(

@@ -64,6 +64,7 @@ def repeat_until_complete(attempt):
     raise AssertionError("no attempt completed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_p3_power_cut_at_any_operation_loses_no_acknowledged_write(seed):
     def attempt(nth):
@@ -118,6 +119,7 @@ def test_5_1_recovered_state_is_durable_even_if_it_was_never_synced():
     repeat_until_complete(attempt)
 
 
+@pytest.mark.slow
 def test_5_1_recovery_after_a_failed_sync_bypasses_the_cache():
     def attempt(nth):
         disk = FakeDisk()

@@ -284,6 +284,7 @@ def test_p9_invalid_instance_file_is_rejected_and_kept(tmp_path, content, messag
     assert (path / "instance").read_bytes() == content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removed", [False, True])
 def test_p7_any_bit_flip_or_truncation_of_the_instance_file_is_detected(tmp_path, removed):
     opened(tmp_path / "data").close()

@@ -93,6 +93,7 @@ def test_invalid_lines_are_skipped(path):
     assert terms(path) == [7]
 
 
+@pytest.mark.slow
 def test_file_stays_bounded_and_keeps_the_newest_entries(path):
     for number in range(0, 6000, 100):
         append_entries(path, [entry(number + each) for each in range(100)])
@@ -101,6 +102,7 @@ def test_file_stays_bounded_and_keeps_the_newest_entries(path):
     assert found == list(range(found[0], 6000)) and len(found) > 1000
 
 
+@pytest.mark.slow
 def test_frequent_program_events_do_not_evict_leader_changes(path):
     append_entries(path, [entry(1)])
     for number in range(100):

@@ -68,6 +68,7 @@ def test_workload_compacts_the_log_and_keeps_two_snapshots():
     assert len(workload.disk.names(DATA + "/snapshots")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_p3_power_cut_at_any_operation_loses_nothing_acknowledged(seed):
     for nth, workload in interrupted_runs(die_at=None):
@@ -76,11 +77,13 @@ def test_p3_power_cut_at_any_operation_loses_nothing_acknowledged(seed):
         assert_appendable(wal, found, after)
 
 
+@pytest.mark.slow
 def test_p3_losing_all_unsynced_data_loses_nothing_acknowledged():
     for _, workload in interrupted_runs(die_at=None):
         workload.check(workload.disk.power_cut())
 
 
+@pytest.mark.slow
 def test_5_1_state_recovered_after_a_kill_is_durable():
     for _, workload in interrupted_runs(die_at=None):
         second = workload.disk.restarted()
@@ -88,6 +91,7 @@ def test_5_1_state_recovered_after_a_kill_is_durable():
         assert opened(second.power_cut())[2] == seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EIO, errno.EROFS])
 def test_p3_failure_of_any_operation_loses_nothing_acknowledged(code):
     for _, workload in interrupted_runs(fail_at=None, code=code):
@@ -96,6 +100,7 @@ def test_p3_failure_of_any_operation_loses_nothing_acknowledged(code):
         assert opened(second.power_cut())[2] == seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_5_1_recovery_rewrites_the_tail_if_the_cache_was_not_dropped(seed):
     """posix_fadvise is only advice, so data lost by a failed sync may still be read from clean pages."""
@@ -108,6 +113,7 @@ def test_5_1_recovery_rewrites_the_tail_if_the_cache_was_not_dropped(seed):
         opened(second.power_cut(coins(repr((seed, nth)))))
 
 
+@pytest.mark.slow
 def test_p3_power_cut_during_recovery_loses_nothing_acknowledged():
     for nth, workload in interrupted_runs(die_at=None):
         if nth % 3:

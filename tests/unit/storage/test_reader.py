@@ -131,6 +131,7 @@ def at_every_byte(disk, name):
         change(disk, name, at, 1)
 
 
+@pytest.mark.slow
 def test_valid_prefix_is_reported_after_any_bit_flip():
     written = entries(1, 6, 1, 100)
     disk, _ = filled({"entries": written[:2]}, {"entries": written[2:5]}, {"entries": written[5:]})
@@ -186,6 +187,7 @@ def test_torn_tail_is_not_damage():
     assert segment.state.value == "torn" and 0 < segment.torn <= last - segment.used
 
 
+@pytest.mark.slow
 def test_damaged_snapshot_does_not_affect_the_other():
     disk, snapshots = filled({"entries": entries(1, 9, 1, 20)})
     for one in (mark(4, 1, 600), mark(8, 1, 600)):

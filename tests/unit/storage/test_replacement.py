@@ -140,6 +140,7 @@ def test_p6_new_cluster_is_unpaused_and_does_not_wait_for_lost_hosts(path):
     assert found.takeover == lost._replace(is_managed=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [0, errno.ENOSPC])
 def test_p3_interrupted_replacement_leaves_all_old_or_all_new_data(path, code):
     found = set()

@@ -134,6 +134,7 @@ def used():
     return disk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep_probability", [0.0, 0.5, 1.0])
 def test_p3_crash_during_a_join_leaves_the_old_data_or_an_empty_node(used, keep_probability):
     coin = random.Random(1)

@@ -26,6 +26,7 @@ from raftctl.util.errors import DiskError, DiskFull
 NOW_S = 1_800_000_000
 
 
+@pytest.mark.slow
 def test_lost_snapshot_is_retaken_once_there_is_space():
     world = three(log_bytes=1 << 20)
     leader, _, _ = by_role(world)
@@ -94,6 +95,7 @@ def test_snapshot_pruned_during_the_check_is_not_reported_missing(tmp_path, monk
     snapshots.close()
 
 
+@pytest.mark.slow
 def test_follower_gets_a_new_snapshot_if_one_is_deleted_mid_transfer():
     world = three()
     world.chunk_bytes = 3

@@ -205,6 +205,7 @@ def test_large_body_is_synced_periodically(monkeypatch):
 # --- damage
 
 
+@pytest.mark.slow
 def test_5_2_any_bit_flip_falls_back_to_the_older_snapshot():
     for at in range(snapshots_module.file_size(SECOND)):
         disk, _ = disk_with(FIRST, SECOND)

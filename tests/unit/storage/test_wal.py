@@ -194,6 +194,7 @@ def test_unknown_format_and_foreign_instance_are_rejected(tmp_path):
         recover(data, "n2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["0000000000", "00000000002", "1", "0000000001.new", ".hidden", "notes"])
 def test_unknown_file_is_rejected_and_kept(tmp_path, name):
     filled(tmp_path, write(1, entry(1)))
@@ -205,6 +206,7 @@ def test_unknown_file_is_rejected_and_kept(tmp_path, name):
     assert opened(tmp_path)[1].entries == (entry(1),)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 def test_p3_failure_of_any_operation_loses_nothing_acknowledged(tmp_path, code):
     nth = 0
@@ -231,6 +233,7 @@ def test_p3_failure_of_any_operation_loses_nothing_acknowledged(tmp_path, code):
     assert nth > 8
 
 
+@pytest.mark.slow
 def test_a_short_write_is_continued(tmp_path):
     count = Failing()
     (tmp_path / "a").mkdir()

@@ -246,6 +246,7 @@ def test_torn_tail_is_accepted_only_in_the_last_segment():
                 opened(disk)
 
 
+@pytest.mark.slow
 def test_5_2_any_bit_flip_in_the_last_segment_is_rejected():
     disk, wal, _ = filled(*map(write, entries(1, 4, 1)), write(entry(5), hard=HardState(3, "n3", 9)))
     file = segment(disk, 2)

@@ -84,6 +84,7 @@ def test_repeated_join_succeeds_once_the_node_is_a_member(cli):
     assert cli(daemon, "join", TARGET)[:2] == (0, '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "sent"),
     [
@@ -143,6 +144,7 @@ class Clock:
         self._now_s += max(span_s, 0.001)
 
 
+@pytest.mark.slow
 def test_transient_reason_is_reported_once(cli, monkeypatch):
     monkeypatch.setattr(members, "time", Clock())
     monkeypatch.setattr(members, "_REPORT_AFTER_S", 0.0)

@@ -366,6 +366,7 @@ def run(path, *args):
     return main(["-c", path, *args])
 
 
+@pytest.mark.slow
 def test_commands_use_any_node_that_is_in_the_cluster(tmp_path, capfd):
     outside = FakeDaemon(state={"state": "UNINITIALIZED", "clusterId": ""})
     inside = FakeDaemon(

@@ -192,6 +192,7 @@ def test_json_is_one_object_without_values(data, capfd):
     assert entries[5]["problem"] == "store command truncated at 1 bytes"
 
 
+@pytest.mark.slow
 def test_long_log_is_streamed(data, capfd, monkeypatch):
     found = reader.survey(data)
     found.log.entries[:] = [ENTRIES[3]._replace(index=index) for index in range(1, 20_001)]
@@ -214,6 +215,7 @@ def test_empty_log_is_an_empty_list(tmp_path, capfd):
     assert run_inspect(capfd, str(tmp_path), "--log")[1].endswith("\nlog          no entries after 0\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, at",
     [
@@ -404,6 +406,7 @@ def test_log_decodes_takeover_entries(tmp_path, capfd):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["lock", "instance", "log/0000000001", "snapshots/00000000000000000002-00000000000000000001"]
 )

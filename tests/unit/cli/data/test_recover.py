@@ -122,6 +122,7 @@ def recover_args(ports):
     return ["recover", "--lost", ",".join(f"127.0.0.1:{port}" for port in ports[1:])]
 
 
+@pytest.mark.slow
 def test_p3_survivor_keeps_its_entire_log(config, survivor, ports, capfd):
     assert main(["-c", config, *recover_args(ports), "--yes", "--json"]) == 0
     printed = json.loads(capfd.readouterr().out)
@@ -134,6 +135,7 @@ def test_p3_survivor_keeps_its_entire_log(config, survivor, ports, capfd):
     assert contents.items[b"b"] == (b"2", 4) and contents.takeover == Record(3, 1, "i2", 3_000, 9_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_required", [True, False])
 def test_p6_lost_host_that_needs_fencing_is_reported(config, survivor, ports, capfd, is_required):
     with open(config, "r+", encoding="utf-8") as file:
@@ -300,6 +302,7 @@ def test_restore_on_a_running_node_suggests_into_running(config, survivor, backu
     assert "stop it first" in errors and "--into-running" in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["allocate", "open"])
 @pytest.mark.parametrize("code, status", [(errno.ENOSPC, 4), (errno.EROFS, 2), (errno.EACCES, 6)])
 def test_write_error_is_reported_and_keeps_the_old_data(
@@ -414,6 +417,7 @@ def test_a_restore_into_another_cluster_warns_about_fencing_tokens(backup, tmp_p
     assert (status, bool(errors)) == (0, warns)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "held, replace, needed",
     [
@@ -500,6 +504,7 @@ def piped(data, *arguments):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["-", "/dev/stdin"])
 def test_inspect_and_restore_read_a_pipe(config, tmp_path, name):
     held = {b"%d" % number: (b"v" * 250_000, number) for number in range(1, 6)}  # more than one slice
@@ -510,6 +515,7 @@ def test_inspect_and_restore_read_a_pipe(config, tmp_path, name):
     assert (tmp_path / "data" / "instance").exists()
 
 
+@pytest.mark.slow
 def test_a_damaged_backup_from_a_pipe_is_refused(backup):
     whole = backup.read_bytes()
     inputs = whole[:-1], whole[:-9], whole[:-9] + b"x" + whole[-8:], whole + b"x", b""

@@ -203,6 +203,7 @@ def test_p9_a_command_line_as_the_first_item_of_a_list_gets_a_hint(tmp_path, cap
     assert refused(path, capfd).endswith('/sh", "ARGUMENT"]')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [0o644, 0o755])
 @pytest.mark.parametrize(
     "content, message",

@@ -45,6 +45,7 @@ def unpack(compressed):
         }
 
 
+@pytest.mark.slow
 def test_package_contains_program_pages_and_completions(package):
     parts = members(package)
     assert list(parts) == ["debian-binary", "control.tar.gz", "data.tar.gz"]
@@ -62,6 +63,7 @@ def test_package_contains_program_pages_and_completions(package):
     assert f"\nVersion: {__version__}\n" in unpack(parts["control.tar.gz"])["./control"][1].decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "version",
     sorted({min(NEW), max(NEW)})
@@ -73,6 +75,7 @@ def test_every_python_writes_the_same_package(package, version, tmp_path):
     assert (done.stdout == package.read_bytes(), done.stderr) == (True, b"")
 
 
+@pytest.mark.slow
 def test_the_packed_file_writes_the_same_package(package, tmp_path):
     (tmp_path / "raftctl.pyz").write_bytes(pyz.archive(compiled=False))
     done = run(sys.executable, "-c", WRITE, cwd=tmp_path, path="raftctl.pyz")
@@ -98,6 +101,7 @@ def test_lintian_finds_nothing_wrong(package):
     assert (done.returncode, done.stdout) == (0, "")
 
 
+@pytest.mark.slow
 def test_dpkg_unpacks_it(package, tmp_path):
     """Only extract it: the maintainer scripts would change this host."""
     if shutil.which("dpkg") is None or os.geteuid() != 0:

@@ -114,6 +114,7 @@ def test_p9_event_without_a_script_exits_2(hook, tmp_path):
     assert "unknown event" in hook("", event="leadr")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "leads", "stays", "stderr"),
     [

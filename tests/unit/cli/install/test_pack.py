@@ -66,6 +66,7 @@ def test_the_packed_file_starts_python_without_site(packed, tmp_path):
     assert rest.endswith(f"|{packed}|state|two words|")
 
 
+@pytest.mark.slow
 def test_state_via_the_shebang_skips_runpy(packed, tmp_path):
     """Importing runpy would take 4 of the 16 ms of `state`."""
     (tmp_path / "python3").write_text(f'#!/bin/sh\nexec {sys.executable} -v "$@"\n')
@@ -99,6 +100,7 @@ def test_packed_file_holds_only_sources_and_resources(packed):
     assert entries == {(zipfile.ZIP_STORED, (1980, 1, 1, 0, 0, 0), 0o100644)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "version", sorted(NEW) or [pytest.param(None, marks=pytest.mark.skip("no other Python here"))]
 )
@@ -108,6 +110,7 @@ def test_every_python_packs_the_same_bytes(packed, version, tmp_path):
     assert done.stdout == packed.read_bytes()
 
 
+@pytest.mark.slow
 def test_the_packed_file_packs_itself(packed, tmp_path):
     done = run(sys.executable, "-c", WRITE, cwd=packed.parent, path=packed.name)
     assert (done.stdout == packed.read_bytes(), done.stderr) == (True, b"")
@@ -148,6 +151,7 @@ def test_stray_files_in_a_checkout_are_not_packed(packed, tmp_path):
     assert (done.stdout == packed.read_bytes(), done.stderr) == (True, b"")
 
 
+@pytest.mark.slow
 def test_byte_code_of_this_python_is_used_and_other_pythons_use_the_source(compiled):
     probe = (
         "import raftctl.version as module; "
@@ -173,6 +177,7 @@ def test_byte_code_of_this_python_is_used_and_other_pythons_use_the_source(compi
             break
 
 
+@pytest.mark.slow
 def test_repacking_drops_the_bytecode(packed, compiled):
     done = run(sys.executable, "-c", WRITE, cwd="/", path=compiled)
     assert done.stdout == packed.read_bytes()
@@ -212,6 +217,7 @@ def test_existing_file_is_replaced_atomically(tmp_path):
     assert os.listdir(tmp_path) == ["raftctl.pyz"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "version", sorted(OLD) or [pytest.param(None, marks=pytest.mark.skip("no old Python here"))]
 )

@@ -105,6 +105,7 @@ def test_unit_started_by_raftctl_gets_no_warning_after_a_port_change(host, tmp_p
     assert services_check.warnings(node) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "load_state, why",
     [
