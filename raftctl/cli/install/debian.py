@@ -25,7 +25,8 @@ from raftctl.net.permissions import GROUP
 from raftctl.version import __version__
 
 FILE_NAME = f"raftctl_{__version__}_all.deb"
-_MAINTAINER = "The raftctl authors <raftctl@users.noreply.github.com>"
+# The field needs an address, and the project has none; .invalid is reserved for that (RFC 2606).
+_MAINTAINER = "The raftctl authors <maintainers@raftctl.invalid>"
 _PROGRAM = PACKAGED_PROGRAM.lstrip("/")
 _DOC = "usr/share/doc/raftctl/"
 _STORED_BLOCK = 0xFFFF
