@@ -250,6 +250,7 @@ class _RestartLock:
         self._revision = 0
         self._had_resources = self._has_transferred = False
         self._free_since = time.monotonic()
+        self._waiting_for = ""
 
     def acquire(self, own: set[str], end_s: float) -> None:
         """Block until this node holds the lock and the cluster can spare the nodes `own`.
@@ -329,6 +330,9 @@ class _RestartLock:
             self._problem_before = ""
             return True
         self._free_since = time.monotonic()
+        if holder != self._waiting_for:
+            self._waiting_for = holder
+            output.report(f"waiting for {abbreviate(holder)} to restart first")
         raise NoLeader(
             f"the restart lock is held by {abbreviate(holder)}, which is restarting or has not come back; "
             f"if it is permanently lost, run: raftctl del {LOCK_KEY}"

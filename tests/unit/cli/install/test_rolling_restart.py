@@ -220,10 +220,11 @@ def test_previously_unhealthy_host_releases_the_lock(restart):
     assert restart(daemon) == RESTARTED and daemon.holder is None
 
 
-def test_restart_waits_for_a_held_lock(restart):
+def test_restart_waits_for_a_held_lock(restart, capsys):
     with pytest.raises(NoLeader) as refused:
         restart(Store(SECOND), timeout=0.1)
     assert restart.calls == []
+    assert capsys.readouterr().err.count("waiting for h2") == 1
     assert str(refused.value) == (
         "raftctl.service was not restarted: the restart lock is held by h2, which is restarting or "
         "has not come back; if it is permanently lost, run: raftctl del raftctl/restart; to restart it "
