@@ -57,6 +57,7 @@ def test_absent_daemon_hint_names_the_start_command(tmp_path):
     assert message.endswith("; start one: raftctl -c c.json start")
 
 
+@pytest.mark.slow
 def test_running_supervisor_replaces_the_start_hint(tmp_path):
     path = str(tmp_path / "command.sock")
     daemon = daemon_at(("unix", path))._replace(data_dirs=("/nowhere", str(tmp_path)))

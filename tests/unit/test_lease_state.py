@@ -45,6 +45,7 @@ def test_writer_killed_during_publish_leaves_the_previous_value_intact():
     lease_state.close()
 
 
+@pytest.mark.slow
 def test_reader_never_sees_a_torn_value():
     lease_state = LeaseState.create()
     os.set_inheritable(lease_state.fd, True)

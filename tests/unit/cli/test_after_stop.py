@@ -163,6 +163,7 @@ def test_node_option_works_without_the_local_address(tmp_path, monkeypatch):
     assert after_stop.run(options) == 0 and done == [[]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "started_as, lookups",
     [
@@ -241,6 +242,7 @@ def without_events(keys, tmp_path):
     return json.dumps(keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", [None, broken, open_secret, elsewhere, without_events])
 def test_p6_resources_are_stopped_even_if_the_configuration_has_changed(data, tmp_path, changed):
     """Otherwise they would keep running alongside those of the next leader."""
@@ -333,6 +335,7 @@ def test_p4_release_carries_the_last_incarnation_and_term(peer):
     assert peer.hellos[0].role == hello.SUPERVISOR
 
 
+@pytest.mark.slow
 def test_p4_release_times_out_after_one_second(tmp_path):
     """The peer's accept queue is full."""
     listener = socket.create_server(("127.0.0.1", 0), backlog=0)
@@ -415,6 +418,7 @@ def test_internal_error_while_reading_the_log_propagates(tmp_path):
         after_stop.clean_up([exited(None)._replace(read_term=read)])
 
 
+@pytest.mark.slow
 def test_p5_other_groups_are_terminated_without_delaying_follower(tmp_path, group, monkeypatch):
     monkeypatch.setattr(after_stop, "GRACE_NS", SECOND)
     hook = script(tmp_path, "follower", f"kill -0 {group.pid} && echo lives > {tmp_path}/ran\n")
@@ -444,6 +448,7 @@ def notices(monkeypatch):
     return sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("published", [False, True])
 def test_p6_leftover_groups_are_killed_before_follower_runs_and_peers_are_kept_waiting(
     tmp_path, group, notices, published

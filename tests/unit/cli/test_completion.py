@@ -90,6 +90,7 @@ def test_timeout_option_does_not_affect_completion(capfd, monkeypatch):
     assert calls == [{"config": None, "node": "n2", "timeout": completion._TIMEOUT_S}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SHELLS)
 def test_a_shell_completes_a_line(name, tmp_path):
     command, begin = SHELLS[name]

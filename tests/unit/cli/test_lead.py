@@ -81,6 +81,7 @@ def send(sock, kind, **fields):
     sock.sendall(json.dumps({"kind": kind, **fields}).encode() + b"\n")
 
 
+@pytest.mark.slow
 def test_waiting_is_reported_after_a_delay(lead):
     """Otherwise a cron job on the leader would send mail on every run."""
     command, sock = lead
@@ -90,6 +91,7 @@ def test_waiting_is_reported_after_a_delay(lead):
     assert command.communicate(timeout=20)[1] == "raftctl: rejected by the daemon: enough\n"
 
 
+@pytest.mark.slow
 def test_reconnects_to_a_daemon_with_a_new_data_directory(tmp_path):
     """Otherwise CMD would not run again until `lead` was restarted too."""
     (tmp_path / "new").mkdir()
@@ -103,6 +105,7 @@ def test_reconnects_to_a_daemon_with_a_new_data_directory(tmp_path):
             command.communicate(timeout=20)
 
 
+@pytest.mark.slow
 def test_p9_invalid_takeover_delay_is_reported_with_its_file(tmp_path):
     (tmp_path / "n.json").write_text('{"address": "tcp://127.0.0.1:8089", "takeover delay": "3 x"}')
     with start_lead(tmp_path) as command:
@@ -110,6 +113,7 @@ def test_p9_invalid_takeover_delay_is_reported_with_its_file(tmp_path):
     assert command.returncode == 2
 
 
+@pytest.mark.slow
 def test_nothing_is_printed_if_cmd_starts_immediately(lead):
     command, sock = lead
     send(sock, "lead_wait")
@@ -156,6 +160,7 @@ def is_running(pidfd):
     return not select.select([pidfd], [], [], 0.2)[0]
 
 
+@pytest.mark.slow
 def test_p6_cmd_keeps_running_during_a_pause_while_lead_reconnects(tmp_path):
     with kept(tmp_path) as (command, pidfd, accept):
         with accept() as sock:
@@ -168,6 +173,7 @@ def test_p6_cmd_keeps_running_during_a_pause_while_lead_reconnects(tmp_path):
         assert command.wait(20) == 123 and not is_running(pidfd)
 
 
+@pytest.mark.slow
 def test_p6_cmd_unknown_to_the_next_supervisor_is_terminated_before_a_restart(tmp_path):
     with kept(tmp_path, "--restart") as (command, pidfd, accept):
         with accept() as sock:
@@ -178,6 +184,7 @@ def test_p6_cmd_unknown_to_the_next_supervisor_is_terminated_before_a_restart(tm
         assert "terminated CMD" in command.stderr.readline(), "the new CMD is not covered by the old pause"
 
 
+@pytest.mark.slow
 def test_p6_cmd_terminated_by_the_next_supervisor_is_restarted(tmp_path):
     """It is terminated before `lead` reconnects, which must not mistake that for CMD exiting on its own."""
     with kept(tmp_path, "--restart") as (command, pidfd, accept):
@@ -208,6 +215,7 @@ def test_denied_socket_ends_the_wait_but_a_denied_directory_does_not(
     assert main(arguments) == status
 
 
+@pytest.mark.slow
 def test_exit_status_of_cmd_is_returned_without_a_daemon(tmp_path):
     exit_flag = tmp_path / "exit_flag"
     script = f"until test -e {exit_flag}; do sleep 0.01; done; exit 7"
@@ -227,6 +235,7 @@ def test_missing_pidfd_support_is_reported_up_front(monkeypatch):
         require_pidfds()
 
 
+@pytest.mark.slow
 def test_restart_still_works_after_sighup_reloaded_cmd(tmp_path):
     """ExecReload=kill -HUP $MAINPID"""
     write_config(tmp_path, ".")

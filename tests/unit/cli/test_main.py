@@ -58,6 +58,7 @@ def test_command_is_the_first_positional_argument(arguments, name):
     assert find_command(arguments) == name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", (["help"], ["put", "--help"]))
 def test_help_has_no_colors(arguments, monkeypatch):
     """Since Python 3.14, argparse adds them on a terminal, where we escape all control characters."""
@@ -103,6 +104,7 @@ def test_version_is_the_bare_number(capfd, arguments):
     assert run(capfd, *arguments) == (0, f"{__version__}\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "line"),
     (
@@ -238,6 +240,7 @@ def test_help_names_every_command_but_the_hidden_one(capfd):
         assert (f"  {name} " in groups.get(command.group.value, "")) == (name in VISIBLE_COMMANDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(COMMANDS))
 def test_every_command_has_a_handler_and_valid_examples(name):
     command = COMMANDS[name]
@@ -250,6 +253,7 @@ def test_every_command_has_a_handler_and_valid_examples(name):
         assert parse(name, re.split(" [<>&]", example)[0].split()).command == name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(COMMANDS))
 def test_help_starts_with_the_commands_usage(capfd, name):
     status, printed, stderr = run(capfd, "help", name)
@@ -344,6 +348,7 @@ def test_the_interpreter_is_found_without_a_path_variable():
     assert os.path.samefile(python("-c", code).stdout.splitlines()[-1], sys.executable)
 
 
+@pytest.mark.slow
 def test_closed_streams_are_tolerated():
     done = python(
         "-c",
@@ -366,6 +371,7 @@ os._exit(os.open("/", os.O_RDONLY) if all(map(os.get_inheritable, range(3))) els
     assert done.returncode == 3
 
 
+@pytest.mark.slow
 def test_cron_commands_import_nothing_slow():
     """`state` is run every few seconds on many hosts."""
     slow = {

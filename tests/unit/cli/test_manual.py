@@ -22,6 +22,7 @@ def test_without_a_topic_commands_and_topics_are_listed(capfd):
     assert all(f"\n  {title}\n" in text for title in manual.topics())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("split", [str.split, lambda title: [title]])
 def test_every_listed_title_is_accepted(capfd, split):
     for title in manual.topics():

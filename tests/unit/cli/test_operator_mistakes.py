@@ -26,6 +26,7 @@ from raftctl.util.errors import UsageError
 ROOT = TOP
 
 
+@pytest.mark.slow
 def test_large_term_jump_after_recover_is_checked_quickly():
     """`recover` uses seconds since 2020 as the term, and a slow check would block the node."""
     code = "from raftctl.observe.history import was_lost; assert was_lost(2, 1 << 40, None)"

@@ -73,12 +73,14 @@ def run_on(tmp_path):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["help", "help config", "start --help", "version", "pack --deb"])
 def test_the_administrators_commands_work_on_macos(run_on, command):
     done = run_on(MACOS, command)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_pack_builds_the_same_file_on_macos(run_on, tmp_path):
     done = run_on(MACOS, "pack")
     assert done.returncode == 0, done.stderr
@@ -95,6 +97,7 @@ def test_keygen_works_on_macos(run_on, tmp_path, monkeypatch):
     assert len(parse_secrets((tmp_path / "secret").read_bytes())) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("system", "command", "advice"),
     [

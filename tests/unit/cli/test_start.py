@@ -435,6 +435,7 @@ class SignalAtLine:
         return self
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
 def test_a_signal_at_any_moment_leaves_nothing_behind(supervisor, tmpdir_root, number):
     outside = []

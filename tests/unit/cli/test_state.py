@@ -182,6 +182,7 @@ def outcomes(directory, capfd, monkeypatch, reply, *arguments):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -302,6 +303,7 @@ def test_p9_malformed_json_raises_value_error_without_the_json_module():
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [

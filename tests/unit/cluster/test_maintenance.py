@@ -235,6 +235,7 @@ def test_p6_resume_waits_for_a_restarting_daemon_and_moves_nothing():
     assert old.published.record == cluster.index and old.store.takeover.is_managed
 
 
+@pytest.mark.slow
 def test_p6_other_leader_cannot_confirm_a_pause_for_the_active_host():
     cluster = PausableCluster()
     token = cluster.request_pause()
@@ -297,6 +298,7 @@ def test_malformed_pause_request_is_rejected(body):
         cluster.leader.replica.submit(cluster.world.instant, request)
 
 
+@pytest.mark.slow
 def test_pause_is_refused_at_once_after_a_failed_stop():
     cluster = PausableCluster()
     cluster.submit()

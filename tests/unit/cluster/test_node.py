@@ -474,6 +474,7 @@ def test_dead_member_can_be_removed():
     assert len(leader.published.view.configuration.voters) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("via", ("the leader", "a follower"))
 def test_leader_transfers_leadership_before_it_is_removed(via):
     world = three()

@@ -96,6 +96,7 @@ def test_p6_minority_with_old_data_does_not_block_a_leader():
     assert [other.state for other in alone.published.other_clusters] == [ClusterState.NO_LEADER]
 
 
+@pytest.mark.slow
 def test_p6_returning_former_majority_stays_blocked_across_leader_changes():
     world, alone, *former = with_former_majority()
     start(world, alone)
@@ -153,6 +154,7 @@ def test_p6_blocked_leader_refuses_a_write_that_waited_for_the_election():
     )
 
 
+@pytest.mark.slow
 def test_p6_two_leading_clusters_both_survive_a_rolling_restart():
     world, alone, *former = with_former_majority()
     world.unreachable.add(alone.address)

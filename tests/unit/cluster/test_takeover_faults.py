@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from support.fencing import awaiting_fence
 from support.reports import RUNNING, STOPPED
 from support.three_nodes import ThreeNodes
@@ -69,6 +70,7 @@ def test_p6_stopped_notice_counts_after_a_removal_request():
     assert new.state == "LEADER", new.published.cause
 
 
+@pytest.mark.slow
 def test_p6_fencing_continues_after_a_removal_request():
     three, new, old = awaiting_fence()
     assert new.published.fence.member == old.address

@@ -777,6 +777,7 @@ def refuse(path, **options):
     return str(refused.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content, message", [row[1:] for row in MALFORMED], ids=[row[0] for row in MALFORMED]
 )

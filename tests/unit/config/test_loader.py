@@ -532,6 +532,7 @@ def test_no_matching_entry_raises_no_own_entry():
 # -- imports ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_reading_the_configuration_imports_no_slow_module():
     heavy = ("logging", "dataclasses", "subprocess", "difflib", "asyncio", "argparse")
     program = "import sys; sys.path.insert(0, sys.argv[1]); import raftctl.config.loader\nprint(*sys.modules)"

@@ -137,6 +137,7 @@ def test_client_looks_where_the_daemon_binds(file, name):
         assert check_as_daemon(path, choice)
 
 
+@pytest.mark.slow
 def test_locate_agrees_with_the_loader_on_valid_files(file, monkeypatch):
     monkeypatch.setattr(own_address, "find_bind_problem", own_address.assume("127.0.0.1", "h1"))
     defaults = {**load.__kwdefaults__, "bind_problem": own_address.find_bind_problem}

@@ -101,6 +101,7 @@ def test_p8_damaged_file_is_refused(refusal, data):
     assert "damaged" in refusal(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sabotage", ["sys.modules['_ssl'] = None", "import ssl; ssl.HAS_TLSv1_3 = False"])
 def test_python_without_tls_gets_one_line(tmp_path, sabotage):
     write_secret(tmp_path / "secret")

@@ -431,6 +431,7 @@ def test_stalled_connection_is_closed_if_the_new_handshake_fails(stalled):
         old.close()
 
 
+@pytest.mark.slow
 def test_connection_to_a_peer_that_does_not_read_is_kept():
     with Acceptor() as peer, dialing(peer.address) as (outbound, events):
         sock, established = peer.accept_peer()
@@ -586,6 +587,7 @@ def test_describe_summarizes_errors(error, text):
     assert describe(error) == text
 
 
+@pytest.mark.slow
 def test_wake_never_blocks_or_fails():
     waker = dialer.Waker()
     for _ in range(100_000):

@@ -346,6 +346,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_idle_connections_of_another_user_do_not_evict_root(tmp_path):
     tmp_path.chmod(0o755)

@@ -274,6 +274,7 @@ def test_page_passes_mandoc_lint(name):
     assert messages == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PAGES)
 def test_groff_renders_page_without_warnings(name):
     """Most systems use groff, which treats more words as macros than mandoc does and then drops text."""

@@ -348,6 +348,7 @@ def loaded_after(code, candidates):
     return run_python(f"{code}\n{report}", "-S").split()
 
 
+@pytest.mark.slow
 def test_every_module_imports_without_warnings():
     imports = [f"import {module}" for module in MODULES if module != "raftctl.__main__"]
     run_python("\n".join(imports), "-W", "error")
@@ -364,6 +365,7 @@ def test_state_avoids_slow_imports():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["raftctl.cli.start", "raftctl.server.main"])
 def test_a_daemon_without_a_secret_does_not_load_openssl(module, tmp_path):
     """It would cost each process several megabytes."""
@@ -381,6 +383,7 @@ def test_a_daemon_without_a_secret_does_not_load_openssl(module, tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_socket", [True, False])
 def test_common_commands_do_not_load_openssl_even_with_a_secret(tmp_path, with_socket):
     write_secret(tmp_path / "secret")
@@ -398,6 +401,7 @@ def test_common_commands_do_not_load_openssl_even_with_a_secret(tmp_path, with_s
     assert not set(OPENSSL) & set(printed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["client", "cli.lead", "cli.jobs.lock", "cli.jobs.once", "cli.jobs.watch"])
 def test_pitfall_10_1_preloading_leaves_a_long_running_client_nothing_to_import(module):
     needed = with_own_imports([f"raftctl.{module}"])
@@ -417,6 +421,7 @@ def test_the_zipapp_does_not_preload_the_client_for_its_own_commands(tmp_path):
     assert "raftctl.cli.main" in result.stderr and "raftctl.client" not in result.stderr
 
 
+@pytest.mark.slow
 def test_after_stop_does_not_load_the_consensus_core():
     """The next leader waits for `after-stop`, and a zipapp is compiled at each start."""
     heavy = ("raftctl.raft.core", "raftctl.kv.state_machine")

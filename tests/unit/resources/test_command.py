@@ -105,6 +105,7 @@ def test_p6_a_waiting_command_does_not_keep_the_record_of_a_hung_node_open(world
     world.until_record_is_closed()
 
 
+@pytest.mark.slow
 def test_p6_a_group_that_ignores_sigterm_is_killed_before_the_takeover_delay_ends(world):
     """A background child keeps the group alive, so the group is polled until it is empty."""
     client = world.client()
@@ -128,6 +129,7 @@ def test_p6_in_a_switchover_a_command_is_not_killed_while_the_lease_holds(world)
     assert client.receive_kind() == "lead_finished"
 
 
+@pytest.mark.slow
 def test_p6_a_command_that_survives_sigkill_is_a_failed_stop_until_it_exits(world, monkeypatch):
     monkeypatch.setattr(process_groups, "KILL_TIMEOUT_NS", SECOND // 50)
     monkeypatch.setattr(controller, "KILL_WAIT_NS", SECOND // 10)

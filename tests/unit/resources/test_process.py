@@ -456,6 +456,7 @@ def test_outcome_describes_the_exit_status(loop, code, text, succeeded):
     assert run_hook(loop, sh(code)).outcomes == [process.Outcome(succeeded, text)]
 
 
+@pytest.mark.slow
 def test_p5_timeout_sends_sigterm_to_the_whole_group(loop):
     hook = run_hook(loop, sh("trap 'echo bye; exit 0' TERM; sleep 600 & wait"), timeout_s=3)
     assert hook.lines == ["bye"]

@@ -99,11 +99,13 @@ def host(tmp_path, monkeypatch):
     harness.loop.close()
 
 
+@pytest.mark.slow
 def test_p6_a_unit_is_allowed_from_just_before_its_start_until_just_before_its_stop(host):
     assert [host.perform(op) for op in (Op.START, Op.STOP, Op.DETACH)] == [None] * 3
     assert host.verbs() == ["reset-failed", "allow", "start", "forbid", "stop", "allow"]
 
 
+@pytest.mark.slow
 def test_p6_the_flag_stays_until_a_reload_removes_the_last_unit(host):
     other = Resource(Kind.UNIT, "db.service")
     for resource in other, RESOURCE:
@@ -129,6 +131,7 @@ def test_p5_a_start_fails_unless_the_unit_is_known_to_be_active(host, files, mon
     assert host.perform(Op.START) is Reason.RESOURCE_FAILED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "properties", "reason"),
     [
@@ -151,6 +154,7 @@ def test_a_start_job_is_followed_to_its_end_if_systemd_re_executes_itself(host, 
     assert (error and error.reason) is reason
 
 
+@pytest.mark.slow
 def test_p6_a_stop_supersedes_a_start(host):
     host.invoke(Op.START)
     host.run_until(host.verbs)
@@ -158,6 +162,7 @@ def test_p6_a_stop_supersedes_a_start(host):
     assert host.fake.state(WEB) == "inactive"
 
 
+@pytest.mark.slow
 def test_p6_a_unit_has_stopped_only_when_its_parts_have(host):
     host.fake.write(f"parts-{WEB}", "part.service")
     host.fake.write("part.service", "active")
@@ -177,6 +182,7 @@ def test_p6_stop_is_retried_if_systemd_does_not_respond(host):
     assert host.fake.state(WEB) == "inactive"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exiting", ["raftctl.service", "shutdown.target"])
 def test_p6_a_stop_does_not_wait_for_the_stop_of_raftctl(host, exiting):
     host.fake.write(exiting, "deactivating")
@@ -195,6 +201,7 @@ def test_p5_a_running_unit_is_watched_even_after_a_reload_removes_it(host, op):
     assert host.next(Fault).cause[:2] == (Reason.RESOURCE_FAILED, WEB)
 
 
+@pytest.mark.slow
 def test_p5_an_unloadable_unit_is_a_health_problem_until_it_is_repaired_or_removed(host):
     assert host.perform(Op.START) is None
     for fix in (

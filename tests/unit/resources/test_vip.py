@@ -221,6 +221,7 @@ def test_p6_recovery_removes_the_journaled_and_the_configured_addresses(make, jo
     assert world.addresses == removed and world.trace == ["removed"] * len(removed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads, then", [(True, "set"), (False, "removed")])
 def test_p6_pause_keeps_the_vip_without_a_process_and_resume_needs_the_lease(make, leads, then):
     world = make()
@@ -259,6 +260,7 @@ def test_p6_a_resume_waits_for_a_new_process_if_the_old_one_was_told_to_keep_the
     assert world.trace == ["set", "set", "kept", "set"]
 
 
+@pytest.mark.slow
 def test_p6_a_pause_does_not_bring_back_a_vip_that_failed_to_stop(make, monkeypatch):
     monkeypatch.setattr(controller, "KILL_WAIT_NS", 0)
     world = make()

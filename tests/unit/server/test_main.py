@@ -137,6 +137,7 @@ def test_a_stalled_listener_stops_the_pongs_unless_it_is_public(
     assert supervisor.wait_for(ipc.NodeStopping).count(ipc.Pong) == pongs
 
 
+@pytest.mark.slow
 def test_p5_initial_state_is_sent_before_ready_and_changes_after(running, supervisor, monkeypatch):
     """Regression: the `start` hook was given the state of the previous process."""
     sent = []

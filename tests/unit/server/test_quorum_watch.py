@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
 from support import fake_cluster
 from support.fake_network import hello, supervisor
 
@@ -210,6 +211,7 @@ def cut_all(world):
             node.tick()
 
 
+@pytest.mark.slow
 def test_new_leader_reports_the_regained_quorum_promptly():
     """Handshake, election and first commit can fall between two checks, and an idle leader rarely checks."""
     delays = []

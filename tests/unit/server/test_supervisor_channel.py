@@ -91,6 +91,7 @@ def test_resign_returns_if_the_event_loop_is_hung():
     supervisor_channel.resign(hangs)
 
 
+@pytest.mark.slow
 def test_p6_after_stop_inherits_the_lease_state():
     top = str(TOP)
     done = subprocess.run(
@@ -240,6 +241,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.slow
 def test_p6_node_kills_a_hung_supervisor():
     """It could resume later and run hooks at the same time as another host."""
     top = str(TOP)

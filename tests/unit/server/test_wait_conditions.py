@@ -152,6 +152,7 @@ def test_busy_node_reports_the_reason_from_the_previous_poll(node):
     assert node.refusal(**{"for": "member", "member": "h2"}) == ("timeout", "too busy")
 
 
+@pytest.mark.slow
 def test_wait_for_leader_fetches_the_status_only_at_the_end(node):
     node.change(leader=None)
     polls = []
@@ -176,6 +177,7 @@ def test_state_change_wakes_the_waiter(node):
     assert time.monotonic() - started < 20
 
 
+@pytest.mark.slow
 def test_polling_is_limited_to_four_times_a_second(node):
     node.refusal(timeout_s=4 * WAIT_POLL_S, **{"for": "state", "states": ["LEARNER"]})
     assert node.polls <= 6

@@ -215,6 +215,7 @@ def test_snapshots_without_an_instance_are_rejected_and_kept():
     assert disk.names(DATA + "/snapshots") == ["x"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_p7_interrupted_removal_leaves_the_old_node_or_a_fresh_one(seed):
     def attempt(nth):

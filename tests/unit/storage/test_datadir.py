@@ -338,6 +338,7 @@ class _Failing(Files):
         super().write_atomic(path, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["make", "lock", "instance"])
 @pytest.mark.parametrize(
     "code, is_root, error",

@@ -132,6 +132,7 @@ def test_torn_tail_loses_only_the_unsynced_write(tmp_path):
         assert found.cut_bytes == length - ends[0]
 
 
+@pytest.mark.slow
 def test_5_2_any_bit_flip_in_the_last_synced_batch_is_rejected(tmp_path):
     data, ends = filled(
         tmp_path, write(1, entry(1)), write(2, entry(2, size=600), hard=HardState(2, "n1", 7))

@@ -119,6 +119,7 @@ def test_p4_pending_messages_of_a_dead_node_are_read_before_release(loop, monkey
     assert peer.join().frames == [(hello.RAFT, Release("n1", 3, 7))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "messages, term, incarnation",
     [([], 7, 3), ([LOCKED], 0, 3), ([LOCKED], 7, 2)],

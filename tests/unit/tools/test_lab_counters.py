@@ -68,6 +68,7 @@ def counter():
     counter.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault, message",
     [

@@ -43,12 +43,14 @@ def test_an_anchor_matches_neither_comments_nor_code_with_another_meaning():
     assert len(replacements(source, "x", "y")) == 2
 
 
+@pytest.mark.slow
 def test_a_workspace_does_not_keep_the_previous_mutant(tmp_path):
     workspace = Workspace(tmp_path)
     same_size = NO_VOTE._replace(after=NO_VOTE.before + "  ")
     assert [workspace.killer_of(NO_VOTE), workspace.killer_of(same_size)] == ["scenario first_election", None]
 
 
+@pytest.mark.slow
 def test_a_mutant_that_survives_fails_the_suite(monkeypatch, capsys):
     harmless = NO_VOTE._replace(name="harmless", after=NO_VOTE.before + "  ")
     monkeypatch.setattr("mutation.suite.MUTANTS", (harmless,))

@@ -91,6 +91,7 @@ def test_rounds_are_split_between_hooks_and_lead():
     assert halves(Random(1), 3, LEAD) == [(LEAD, range(1, 4))]
 
 
+@pytest.mark.slow
 def test_next_instance_logs_the_kill_of_its_predecessor(tmp_path):
     """On a busy machine the supervisor may kill the application before it can log its end."""
 

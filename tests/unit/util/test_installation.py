@@ -48,6 +48,7 @@ def test_installation_has_resources_inside_the_package(tmp_path):
     assert read_with(tmp_path / "site", tmp_path) == ((TOP / "units/raftctl.service").read_bytes(), "")
 
 
+@pytest.mark.slow
 def test_zipapp_resources_are_found_through_a_relative_path(tmp_path):
     with zipfile.ZipFile(tmp_path / "raftctl.pyz", "w") as file:
         for path in (TOP / "raftctl").rglob("*.py"):

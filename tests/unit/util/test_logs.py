@@ -123,6 +123,7 @@ def test_pitfall_10_4_close_honors_its_deadline_on_a_hung_sink(tmp_path, hung_si
     target.close()  # lets the thread exit
 
 
+@pytest.mark.slow
 def test_pitfall_10_4_process_exits_even_if_stderr_is_not_read():
     program = (
         "import logging, sys; sys.path[:0] = sys.argv[1:]\n"

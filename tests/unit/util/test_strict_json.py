@@ -39,6 +39,7 @@ def test_surrogate_pair_is_accepted():
     assert parse_object(b'{"a": "\\ud83d\\ude00"}') == {"a": "\U0001f600"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opens, closes", [(b"[", b"]"), (b'{"a":', b"}")])
 def test_p8_deep_nesting_is_rejected_cleanly(opens, closes):
     """An object just within the parser's recursion limit must not overflow the code that walks it."""

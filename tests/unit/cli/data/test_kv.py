@@ -256,6 +256,7 @@ def test_a_prefix_of_several_pages_takes_one_request(cli):
     assert [request["stream"] for request in daemon.requests] == [True]
 
 
+@pytest.mark.slow
 def test_truncated_stream_prints_nothing(cli):
     daemon = FakeDaemon(keys={"stream": "keys", "pages": [{"keys": ["a"], "more": True}]})
     assert cli(daemon, "keys", "--timeout", "0.1")[:2] == (3, b"")

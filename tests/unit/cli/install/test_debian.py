@@ -88,6 +88,7 @@ def test_gzip_output_of_any_length_is_valid(size):
     assert gzip.decompress(debian._gzip(content)) == content
 
 
+@pytest.mark.slow
 def test_lintian_finds_nothing_wrong(package):
     if shutil.which("lintian") is None:
         pytest.skip("lintian is not installed; on Debian: apt-get install lintian")

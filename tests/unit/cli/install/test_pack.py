@@ -45,6 +45,7 @@ def compiled(tmp_path_factory):
     return path
 
 
+@pytest.mark.slow
 def test_packed_file_is_self_contained(packed, tmp_path):
     done = run(sys.executable, packed, "--version", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, b"")
@@ -116,6 +117,7 @@ def test_the_packed_file_packs_itself(packed, tmp_path):
     assert (done.stdout == packed.read_bytes(), done.stderr) == (True, b"")
 
 
+@pytest.mark.slow
 def test_an_installation_packs_the_same_bytes(packed, tmp_path):
     site = tmp_path / "site"
     copy_directory(TOP / "raftctl", site / "raftctl")
@@ -132,6 +134,7 @@ def test_an_installation_packs_the_same_bytes(packed, tmp_path):
     assert (done.stdout == packed.read_bytes(), done.stderr) == (True, b"")
 
 
+@pytest.mark.slow
 def test_stray_files_in_a_checkout_are_not_packed(packed, tmp_path):
     for name in ("raftctl", "units", "man"):
         copy_directory(TOP / name, tmp_path / name)

@@ -226,6 +226,7 @@ def test_unit_records_its_origin(tmp_path):
     assert installed_unit.origin_of(installed_unit.MARKER) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content, directory",
     [
@@ -361,6 +362,7 @@ def test_hardened_key_enables_the_sandbox(tmp_path):
     assert load(str(file), environ={}, as_root=True).hardened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys, figure",
     [
