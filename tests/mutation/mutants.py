@@ -3336,7 +3336,7 @@ MUTANTS = (
         "flag_file_survives_the_stop",
         "resources/systemd.py",
         "        self._warn(guards.forbid(self._service, unit))\n",
-        "",
+        "        pass\n",
         ("unit resources/systemd",),
     ),
     Mutant(
