@@ -11,6 +11,7 @@ from simulation.stories import DIRECTORY, run_text
 FILES = sorted(DIRECTORY.glob("*.txt"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", FILES, ids=[path.stem for path in FILES])
 def test_p5_p6_the_cluster_does_what_the_story_says(path):
     expected = path.read_text(encoding="utf-8")
