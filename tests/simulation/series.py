@@ -5,7 +5,6 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import gc
-import importlib
 import logging
 import multiprocessing
 import os
@@ -24,8 +23,6 @@ BATCH = 10
 PROGRESS_EVERY_S = 20.0
 # Reference counting frees nearly everything; the default GC threshold cost 10% of the run time.
 COLLECT_EVERY = 100_000
-# The code is large and has few hot loops. These JIT settings give 11,000 events/s instead of 7,800.
-COMPILE_EARLY = "threshold=150,function_threshold=200,trace_eagerness=25"
 STOPPED = 2
 # Yield to timing-sensitive tests that run at the same time.
 NICE = 10
@@ -201,11 +198,8 @@ def _stop(number: int, frame: object) -> None:
 def _init_worker() -> None:
     """Lower the worker's priority, tune the interpreter, and leave signals to the parent."""
     os.nice(NICE)
-    if sys.implementation.name == "pypy":
-        importlib.import_module("pypyjit").set_param(COMPILE_EARLY)
-    else:
-        gc.freeze()  # do not scan objects inherited from the parent
-        gc.set_threshold(COLLECT_EVERY)
+    gc.freeze()  # do not scan objects inherited from the parent
+    gc.set_threshold(COLLECT_EVERY)
     logging.disable(logging.CRITICAL)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
