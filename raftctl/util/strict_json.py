@@ -10,6 +10,7 @@ import sys
 
 TYPE_CHECKING = False  # see errors.py
 if TYPE_CHECKING:
+    from json import JSONDecoder
     from typing import Any
 
 _MAX_INTEGER_LENGTH = 20
@@ -17,6 +18,8 @@ _MAX_INTEGER_LENGTH = 20
 _MAX_DEPTH = 32
 # JSON whitespace; `str.strip()` would remove more.
 _SPACE = " \t\n\r"
+# Created on first use and kept, because creating one takes longer than parsing a request.
+_decoder: JSONDecoder | None = None
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -72,16 +75,19 @@ def _scan(text: str) -> Any:
 
 
 def _decode(text: str) -> Any:
+    global _decoder
     # Importing `json` would raise the CPU time of `raftctl state` by half. Where it is loaded, as in the
     # daemon, there is nothing to gain from the private scanner.
     found = None if "json" in sys.modules else _scan(text.strip(_SPACE))
     if found is not None:
         return found
-    import json
+    if _decoder is None:
+        import json
 
-    return json.JSONDecoder(
-        object_pairs_hook=_unique, parse_float=_float, parse_int=_integer, parse_constant=_constant
-    ).decode(text)
+        _decoder = json.JSONDecoder(
+            object_pairs_hook=_unique, parse_float=_float, parse_int=_integer, parse_constant=_constant
+        )
+    return _decoder.decode(text)
 
 
 def parse_object(data: bytes) -> dict[str, Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from raftctl.util.strict_json import parse_object
@@ -56,3 +58,10 @@ def test_p8_deep_nesting_is_rejected_cleanly(opens, closes):
 def test_brackets_in_strings_do_not_count_as_nesting():
     assert parse_object(b'{"a": "' + b"[{" * 500 + b'"}') == {"a": "[{" * 500}
     assert len(parse_object(b'{"a": [' + b"[]," * 500 + b"[]]}")["a"]) == 501
+
+
+def test_requests_share_one_decoder(monkeypatch):
+    """A decoder for each request cost the daemon a fifth of its stale reads."""
+    parse_object(b"{}")
+    monkeypatch.setattr(json.JSONDecoder, "__init__", lambda *_, **__: pytest.fail("created a decoder"))
+    assert parse_object(b'{"a": 1}') == {"a": 1}
