@@ -37,6 +37,11 @@ class PendingChanges(NamedTuple):
     defers: tuple[str, ...] = ()
 
     @property
+    def reloads_secret(self) -> bool:
+        """Whether a reload would change the keys that the node presents or accepts."""
+        return "secretFile" in self.reload
+
+    @property
     def procedure(self) -> str:
         """The command that shows the procedure for `manual`. Other keys often follow from the first one."""
         return next((topic for key, topic in PROCEDURES.items() if key in self.manual), "raftctl help config")

@@ -26,6 +26,8 @@ def _fields(applies: Applies) -> dict[str, str]:
 # Field of `NodeConfig` → its key. A reload changes the fence script, but not whether it is required.
 AT_RELOAD = _fields(Applies.ON_RELOAD)
 AT_NEXT_START = {**_fields(Applies.ON_RESTART), "fence_is_required": "fence"}
+# The loader clears these for a node with priority 0, so they come and go with that role, at a restart.
+_CANDIDATE_FIELDS = ("events", "services", "virtual_addresses", "checks", "monitors", "fence")
 
 
 def shared_settings(node: NodeConfig) -> dict[str, str]:
@@ -44,11 +46,10 @@ def shared_settings(node: NodeConfig) -> dict[str, str]:
 def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]]:
     """Return the changed keys in two lists: those that a reload applies, and those that need a restart."""
     now, later = (
-        [key for field, key in table.items() if getattr(before, field) != getattr(after, field)]
-        for table in (AT_RELOAD, AT_NEXT_START)
+        [key for field, key in table.items() if getattr(before, field) != getattr(new, field)]
+        for table, new in ((AT_RELOAD, update(before, after)), (AT_NEXT_START, after))
     )
-    if "secretFile" in now and _toggles_authentication(before, after):
-        now.remove("secretFile")
+    if _toggles_authentication(before, after):
         later.append("secretFile")
     if "priority" in later and (before.witness == before.address) != (after.witness == after.address):
         later[later.index("priority")] = "witness"  # the key that implies priority 0
@@ -79,6 +80,9 @@ def update(before: NodeConfig, after: NodeConfig) -> NodeConfig:
     changes = {field: getattr(after, field) for field in AT_RELOAD}
     if _toggles_authentication(before, after):
         del changes["secrets"]
+    if bool(before.priority) != bool(after.priority):
+        for field in _CANDIDATE_FIELDS:
+            del changes[field]
     return before._replace(**changes)
 
 

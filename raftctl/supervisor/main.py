@@ -181,7 +181,7 @@ class Supervisor:
                 node.report_config(ipc.ConfigStatus(started_ns, files.error))
             return
         for node, before, after in zip(self._nodes, self._in_file, files.loaded.find(self._in_file)):
-            plan = node.plan(after)
+            plan = node.plan(update(before, after))
             changes = find_changes(self._loaded, files.loaded, before, after)._replace(
                 unit_outdated=files.is_unit_outdated,
                 unit_restart=files.has_new_sandbox,

@@ -553,8 +553,8 @@ MUTANTS = (
     Mutant(
         "apply_unguards_a_running_unit",
         "cli/install/apply.py",
-        "return list(_status(node.daemon).resources.units)",
-        "return []",
+        "paths = _unused_dropins(edit, service, running)",
+        "paths = _unused_dropins(edit, service, [])",
         ("unit cli/install/apply",),
     ),
     Mutant(

@@ -13,8 +13,9 @@ import argparse
 import os
 import shlex
 import time
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Callable, NamedTuple
 
 from raftctl import actions, client, ipc
 from raftctl.actions import Empty, StatusRequest
@@ -64,6 +65,10 @@ class _Service(NamedTuple):
         return installed_unit.split_origin(self.unit.origin)[1]
 
     @property
+    def is_outdated(self) -> bool:
+        return self.text != self.unit.text
+
+    @property
     def needs_restart(self) -> bool:
         return installed_unit.process_settings(self.text) != installed_unit.process_settings(self.unit.text)
 
@@ -78,6 +83,61 @@ class _Node(NamedTuple):
     @property
     def failed(self) -> list[ChangeSummary]:
         return [each for each in self.status.resources.changes if each.state is ChangeState.FAILED]
+
+    @property
+    def retries(self) -> list[str]:
+        """The failed changes that a reload tries again, because the file still asks for them."""
+        return [
+            each.name
+            for each in self.failed
+            if each.action is not ChangeAction.ADD or each.name in self.changes.starts
+        ]
+
+    @property
+    def is_active(self) -> bool:
+        return self.status.resources.state is State.RUNNING
+
+    @property
+    def units_left(self) -> list[str]:
+        """The running units that a reload would not stop."""
+        return [unit for unit in self.status.resources.units if unit not in self.changes.stops]
+
+
+class _Edit(NamedTuple):
+    """The edited file, and the service and running nodes that it applies to. `limit_s` is for each wait."""
+
+    loaded: Config
+    service: _Service | None
+    nodes: Sequence[_Node]
+    limit_s: float
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        return (*(key for node in self.nodes for key in node.changes.reload), *self.restart_keys)
+
+    @property
+    def restart_keys(self) -> tuple[str, ...]:
+        return tuple(key for node in self.nodes for key in node.changes.restart)
+
+    @property
+    def restarts_for_unit(self) -> bool:
+        has_new_sandbox = self.service is not None and self.service.needs_restart
+        return any(node.changes.unit_restart or has_new_sandbox for node in self.nodes)
+
+    @property
+    def needs_restart(self) -> bool:
+        return bool(self.restart_keys) or self.restarts_for_unit
+
+    @property
+    def restart_cause(self) -> str:
+        return join_names((*quote_keys(self.restart_keys), *["the systemd unit"] * self.restarts_for_unit))
+
+
+class _Step(NamedTuple):
+    """One step of the plan: the lines that --dry-run prints, and the function that carries it out."""
+
+    preview: Sequence[str]
+    run: Callable[[], None]
 
 
 def run(options: argparse.Namespace) -> int:
@@ -97,14 +157,26 @@ def run(options: argparse.Namespace) -> int:
                 f"procedure; nothing was changed; see: {node.changes.procedure}"
             )
     _check_added_vips(configured, nodes)
-    _Application(loaded, service, nodes, options.timeout, is_dry_run=options.dry_run).run()
+    edit = _Edit(loaded, service, nodes, options.timeout)
+    _check_service(edit)
+    steps = list(_plan(edit))
+    if edit.keys:
+        output.line("changed: " + ", ".join(quote_keys(edit.keys)))
+    unfinished = []
+    if options.dry_run:
+        for step in steps:
+            for line in step.preview:
+                output.line(line)
+    else:
+        unfinished = _execute(edit, steps)
+    _conclude(edit, steps, unfinished)
     return DONE
 
 
 def check_unit(options: argparse.Namespace) -> int:
     """`unit-check` (a hidden command): tell the daemon whether `apply` would rewrite its unit."""
     _, service = _load(options.config)
-    output.show_json({"isOutdated": service is not None and service.text != service.unit.text})
+    output.show_json({"isOutdated": service is not None and service.is_outdated})
     return DONE
 
 
@@ -154,223 +226,214 @@ def _status(daemon: Daemon) -> StatusReply:
     return daemon.call(actions.STATUS, StatusRequest(), _REQUEST_TIMEOUT_S)
 
 
-class _Application:
-    """One run of `apply`. In a dry run, each step only says what it would do."""
+def _pending(node: _Node) -> PendingChanges:
+    return node.daemon.call(actions.CHANGES, Empty(), _REQUEST_TIMEOUT_S)
 
-    def __init__(
-        self,
-        loaded: Config,
-        service: _Service | None,
-        nodes: Sequence[_Node],
-        limit_s: float,
-        *,
-        is_dry_run: bool,
-    ) -> None:
-        self._loaded = loaded
-        self._service = service
-        self._nodes = nodes
-        self._limit_s = limit_s
-        self._is_dry_run = is_dry_run
-        self._has_work = False
-        self._reload_keys = quote_keys(tuple(key for node in nodes for key in node.changes.reload))
-        self._restart_keys = quote_keys(tuple(key for node in nodes for key in node.changes.restart))
-        self._restarts_for_unit = any(
-            node.changes.unit_restart or (service and service.needs_restart) for node in nodes
-        )
 
-    def run(self) -> None:
-        self._check()
-        if self._reload_keys or self._restart_keys:
-            self._say("changed: " + ", ".join(dict.fromkeys((*self._reload_keys, *self._restart_keys))))
-        self._update_unit()
-        self._update_dropins(may_remove=False)
-        # Leave the resources to the restart if they may need the privileges of the new unit, or if they come
-        # or go with the role of witness. A new key cannot wait for that: the restart needs the other hosts.
-        is_left_to_restart = self._restarts_for_unit or '"witness"' in self._restart_keys
-        if not is_left_to_restart or '"secretFile"' in self._reload_keys:
-            self._reload()
-        if self._restart_keys or self._restarts_for_unit:
-            self._restart()
-        unfinished = self._wait_for_resources()
-        self._update_dropins(may_remove=True)
-        if self._has_work and not self._is_dry_run:
-            self._wait_for_status()
-        self._conclude(unfinished)
+def _check_service(edit: _Edit) -> None:
+    """Refuse what `svcinstall` would refuse, and show the warnings if they may be new."""
+    service = edit.service
+    if service:
+        svcinstall.refuse_duplicate_or_orphan(service.host, service.unit)
+    is_outdated = service is not None and service.is_outdated
+    if edit.nodes and not (is_outdated or edit.keys):
+        return
+    warnings = list(service.unit.warnings) if service and is_outdated else []
+    if service:
+        warnings += svcinstall.examine(edit.loaded, service.host)
+    for node in edit.loaded.nodes:
+        warnings += [f"{node.name}: {warning}" for warning in check_config.config_warnings(node)]
+    for warning in dict.fromkeys(warnings):
+        output.report(f"warning: {warning}")
 
-    def _say(self, text: str) -> None:
-        self._has_work = True
-        output.line(text)
 
-    def _step(self, done: str, planned: str) -> None:
-        self._say(f"would {planned}" if self._is_dry_run else done)
-
-    def _check(self) -> None:
-        """Refuse what `svcinstall` would refuse, and show the warnings if they may be new."""
-        service = self._service
-        if service:
-            svcinstall.refuse_duplicate_or_orphan(service.host, service.unit)
-        is_outdated = service is not None and service.text != service.unit.text
-        if self._nodes and not (is_outdated or self._reload_keys or self._restart_keys):
-            return
-        warnings = list(service.unit.warnings) if service and is_outdated else []
-        if service:
-            warnings += svcinstall.examine(self._loaded, service.host)
-        for node in self._loaded.nodes:
-            warnings += [f"{node.name}: {warning}" for warning in check_config.config_warnings(node)]
-        for warning in dict.fromkeys(warnings):
-            output.report(f"warning: {warning}")
-
-    def _update_unit(self) -> None:
-        service = self._service
-        if service and service.text != service.unit.text:
-            if not self._is_dry_run:
-                svcinstall.replace_unit(service.host, self._loaded, service.unit)
-            self._step(f"updated {service.path}", f"update {service.path}")
-
-    def _update_dropins(self, *, may_remove: bool) -> None:
-        """Write the missing drop-ins or, with `may_remove`, remove those of units that have stopped."""
-        service = self._service
-        if service is None:
-            return
-        running = None
-        if self._nodes and may_remove:
-            running = [unit for node in self._nodes for unit in self._units_left(node)]
-        planned = svcinstall.plan_dropins(service.host, self._loaded, service.unit.text, running)
-        changes = {path: text for path, text in planned.items() if bool(text) != may_remove}
-        if not self._is_dry_run:
-            svcinstall.update_dropins(service.host, changes)
-        done, verb = ("removed", "remove") if may_remove else ("wrote", "write")
-        for path in changes:
-            self._step(f"{done} {path}", f"{verb} {path}")
-
-    def _units_left(self, node: _Node) -> list[str]:
-        """Return the units that may be running once the other steps are done."""
-        if self._is_dry_run:
-            return [unit for unit in node.status.resources.units if unit not in node.changes.stops]
-        return list(_status(node.daemon).resources.units)
-
-    def _reload(self) -> None:
-        for node in self._nodes:
-            changes = node.changes
-            if not (changes.reload or node.failed):
-                continue
-            name = node.status.state.name
-            # One reload serves all nodes of a supervisor, so an earlier one may have covered this node.
-            if not self._is_dry_run and (node.failed or self._pending(node).reload):
-                node.daemon.call(actions.RELOAD, Empty(), RELOAD_TIMEOUT_S)
-            self._step(f"reloaded raftctl on {name}", f"reload raftctl on {name}")
-            for change in node.failed:
-                if change.action is not ChangeAction.ADD or change.name in changes.starts:
-                    self._step(f"retrying {change.name}", f"retry {change.name}")
-            if node.status.resources.state is State.RUNNING:
-                self._show_plan(changes)
-            elif self._is_dry_run and node.status.pause and (changes.stops or changes.starts):
-                self._say("the cluster is paused, so the resources would change only after: raftctl resume")
-
-    def _show_plan(self, changes: PendingChanges) -> None:
-        for name in changes.stops:
-            self._step(f"stopping {name}", f"stop {name}")
-        for name in changes.starts:
-            self._step(f"starting {name}", f"start {name}")
-        if self._is_dry_run:
-            for name in changes.defers:
-                self._say(f"would defer the change to {name} until the next failover or: raftctl hook rerun")
-            if not self._restart_keys:
-                self._say("the other resources would not be interrupted")
-
-    def _pending(self, node: _Node) -> PendingChanges:
-        return node.daemon.call(actions.CHANGES, Empty(), _REQUEST_TIMEOUT_S)
-
-    def _restart(self) -> None:
-        service = self._service
-        cause = join_names((*self._restart_keys, *["the systemd unit"] * self._restarts_for_unit))
-        if service is None and locate.is_demo_config(self._loaded.path):
-            raise RaftctlError(
-                f"changes to {cause} need a restart, but start --local deletes its files when it stops; "
-                "undo the edit, or write a configuration of your own: raftctl help config"
+def _plan(edit: _Edit) -> Iterator[_Step]:
+    """Yield the steps in order, without changing anything."""
+    service = edit.service
+    if service and service.is_outdated:
+        yield _Step([f"would update {service.path}"], partial(_update_unit, edit, service))
+    if service:
+        planned = svcinstall.plan_dropins(service.host, edit.loaded, service.unit.text)
+        missing = {path: text for path, text in planned.items() if text}
+        if missing:
+            yield _Step(
+                [f"would write {path}" for path in missing], partial(_write_dropins, service, missing)
             )
-        manual = RaftctlError(
-            f"changes to {cause} need a restart, but no service from svcinstall runs this daemon; stop it, "
-            f"then run: {installed_unit.raftctl_command(self._loaded.path)} start"
+    for node in edit.nodes:
+        # Leave the resources to the restart if they may need the privileges of the new unit. A new key cannot
+        # wait for that: the restart needs the other hosts.
+        is_left_to_restart = edit.restarts_for_unit and not node.changes.reloads_secret
+        if (node.changes.reload or node.failed) and not is_left_to_restart:
+            yield _Step(list(_preview_reload(edit, node)), partial(_reload, node))
+    if service and edit.needs_restart:
+        yield _Step(list(_preview_restart(edit, service)), partial(_restart, edit, service))
+    if service and _unused_dropins(edit, service, running=()):
+        left = [unit for node in edit.nodes for unit in node.units_left]
+        preview = [f"would remove {path}" for path in _unused_dropins(edit, service, left)]
+        yield _Step(preview, partial(_remove_dropins, edit, service))
+
+
+def _update_unit(edit: _Edit, service: _Service) -> None:
+    svcinstall.replace_unit(service.host, edit.loaded, service.unit)
+    output.line(f"updated {service.path}")
+
+
+def _write_dropins(service: _Service, texts: dict[str, str]) -> None:
+    svcinstall.update_dropins(service.host, texts)
+    for path in texts:
+        output.line(f"wrote {path}")
+
+
+def _unused_dropins(edit: _Edit, service: _Service, running: Sequence[str]) -> list[str]:
+    # Without a daemon to ask, the journal says which units may be running.
+    units = running if edit.nodes else None
+    planned = svcinstall.plan_dropins(service.host, edit.loaded, service.unit.text, units)
+    return [path for path, text in planned.items() if not text]
+
+
+def _remove_dropins(edit: _Edit, service: _Service) -> None:
+    # The plan cannot know whether a stop will succeed, so ask which units are left (P6.7).
+    _wait_for_resources(edit)
+    running = [unit for node in edit.nodes for unit in _status(node.daemon).resources.units]
+    paths = _unused_dropins(edit, service, running)
+    svcinstall.update_dropins(service.host, dict.fromkeys(paths, ""))
+    for path in paths:
+        output.line(f"removed {path}")
+
+
+def _preview_reload(edit: _Edit, node: _Node) -> Iterator[str]:
+    changes = node.changes
+    yield f"would reload raftctl on {node.status.state.name}"
+    yield from (f"would retry {name}" for name in node.retries)
+    if node.is_active:
+        yield from (f"would stop {name}" for name in changes.stops)
+        yield from (f"would start {name}" for name in changes.starts)
+        for name in changes.defers:
+            yield f"would defer the change to {name} until the next failover or: raftctl hook rerun"
+        if not edit.needs_restart:
+            yield "the other resources would not be interrupted"
+    elif node.status.pause and (changes.stops or changes.starts):
+        yield "the cluster is paused, so the resources would change only after: raftctl resume"
+
+
+def _reload(node: _Node) -> None:
+    # One reload serves all nodes of a supervisor, so an earlier one may have covered this node.
+    if node.failed or _pending(node).reload:
+        node.daemon.call(actions.RELOAD, Empty(), RELOAD_TIMEOUT_S)
+    output.line(f"reloaded raftctl on {node.status.state.name}")
+    for name in node.retries:
+        output.line(f"retrying {name}")
+    if node.is_active:
+        for name in node.changes.stops:
+            output.line(f"stopping {name}")
+        for name in node.changes.starts:
+            output.line(f"starting {name}")
+
+
+def _preview_restart(edit: _Edit, service: _Service) -> Iterator[str]:
+    yield f"would restart {service.unit.file_name} for {edit.restart_cause}"
+    if any(node.is_active for node in edit.nodes):
+        yield "the service would be interrupted, because its resources run on this host"
+    else:
+        yield "the service would not be interrupted by this host's restart"
+
+
+def _restart(edit: _Edit, service: _Service) -> None:
+    name = service.unit.file_name
+    # A host on which the new resources have just failed could not take over again.
+    _raise_failure(_wait_for_resources(edit))
+    _wait_for_quorum(edit, service)
+    output.report(f"restarting {name} for {edit.restart_cause}, once no other host is restarting")
+    if not rolling_restart.restart_service(service.host, edit.loaded, service.node, edit.limit_s):
+        raise _manual_restart(edit)
+    output.line(f"restarted {name}")
+
+
+def _manual_restart(edit: _Edit) -> RaftctlError:
+    if locate.is_demo_config(edit.loaded.path):
+        return RaftctlError(
+            f"changes to {edit.restart_cause} need a restart, but start --local deletes its files when it "
+            "stops; undo the edit, or write a configuration of your own: raftctl help config"
         )
-        if service is None:
-            raise manual
+    return RaftctlError(
+        f"changes to {edit.restart_cause} need a restart, but no service from svcinstall runs this daemon; "
+        f"stop it, then run: {installed_unit.raftctl_command(edit.loaded.path)} start"
+    )
+
+
+def _wait_for_quorum(edit: _Edit, service: _Service) -> None:
+    """Fail early if there is no leader to grant the restart lock."""
+
+    def has_quorum() -> bool:
+        status = _status(edit.nodes[0].daemon)
+        return not status.members or status.voters_reachable >= status.voters_needed
+
+    try:
+        end_s = time.monotonic() + min(edit.limit_s, _QUORUM_TIMEOUT_S)
+        rolling_restart.retry(has_quorum, end_s, "the cluster has no quorum")
+    except NoLeader as error:
         name = service.unit.file_name
-        if self._is_dry_run:
-            is_active = any(node.status.resources.state is State.RUNNING for node in self._nodes)
-            self._say(f"would restart {name} for {cause}")
-            self._say(
-                "the service would be interrupted, because its resources run on this host"
-                if is_active
-                else "the service would not be interrupted by this host's restart"
-            )
-            return
-        # A host on which the new resources have just failed could not take over again.
-        _raise_failure(self._wait_for_resources())
-        self._wait_for_quorum(service)
-        output.report(f"restarting {name} for {cause}, once no other host is restarting")
-        if not rolling_restart.restart_service(service.host, self._loaded, service.node, self._limit_s):
-            raise manual
-        self._say(f"restarted {name}")
+        raise NoLeader(
+            f"{name} was not restarted: {error}; run raftctl apply again later or, to restart it anyway, "
+            f"run: {shlex.join([*service.host.systemctl, 'restart', name])}"
+        ) from None
 
-    def _wait_for_quorum(self, service: _Service) -> None:
-        """Fail early if there is no leader to grant the restart lock."""
 
-        def has_quorum() -> bool:
-            status = _status(self._nodes[0].daemon)
-            return not status.members or status.voters_reachable >= status.voters_needed
+def _wait_for_resources(edit: _Edit) -> list[ChangeSummary]:
+    """Wait while resources are starting or stopping; return the changes that failed or were deferred."""
+    end_s = time.monotonic() + edit.limit_s
+    while True:
+        changes = [each for node in edit.nodes for each in _status(node.daemon).resources.changes]
+        busy = [each.name for each in changes if each.state is ChangeState.IN_PROGRESS]
+        if not busy:
+            return changes
+        if time.monotonic() >= end_s:
+            raise NoLeader(f"timed out waiting for {join_names(busy)}; see: raftctl status")
+        time.sleep(_POLL_INTERVAL_S)
 
-        try:
-            end_s = time.monotonic() + min(self._limit_s, _QUORUM_TIMEOUT_S)
-            rolling_restart.retry(has_quorum, end_s, "the cluster has no quorum")
-        except NoLeader as error:
-            name = service.unit.file_name
-            raise NoLeader(
-                f"{name} was not restarted: {error}; run raftctl apply again later or, to restart it anyway, "
-                f"run: {shlex.join([*service.host.systemctl, 'restart', name])}"
-            ) from None
 
-    def _wait_for_resources(self) -> list[ChangeSummary]:
-        """Wait while resources are starting or stopping; return the changes that failed or were deferred."""
-        if self._is_dry_run:
-            return []
-        end_s = time.monotonic() + self._limit_s
-        while True:
-            changes = [each for node in self._nodes for each in _status(node.daemon).resources.changes]
-            busy = [each.name for each in changes if each.state is ChangeState.IN_PROGRESS]
-            if not busy:
-                return changes
-            if time.monotonic() >= end_s:
-                raise NoLeader(f"timed out waiting for {join_names(busy)}; see: raftctl status")
+def _wait_for_status(edit: _Edit) -> None:
+    """Give the daemon time to notice the new files, so that a `status` right after this is up to date."""
+    end_s = time.monotonic() + _DROP_IN_TIMEOUT_S
+    for node in edit.nodes:
+        _pending(node)
+        while _has_dropin_problem(_status(node.daemon)) and time.monotonic() < end_s:
             time.sleep(_POLL_INTERVAL_S)
 
-    def _wait_for_status(self) -> None:
-        """Give the daemon time to notice the new files, so that a `status` right after this is up to date."""
-        end_s = time.monotonic() + _DROP_IN_TIMEOUT_S
-        for node in self._nodes:
-            self._pending(node)
-            while _has_dropin_problem(_status(node.daemon)) and time.monotonic() < end_s:
-                time.sleep(_POLL_INTERVAL_S)
 
-    def _leaves_dropin(self, change: ChangeSummary) -> bool:
-        if self._service is None or change.action is not ChangeAction.REMOVE:
-            return False
-        return change.name in dropins.read_installed(self._service.host.units, self._loaded.service_name)
+def _execute(edit: _Edit, steps: Sequence[_Step]) -> list[ChangeSummary]:
+    """Run the steps, and return the changes that were deferred. Raises `RaftctlError` if one has failed."""
+    for step in steps:
+        step.run()
+    unfinished = _wait_for_resources(edit)
+    if steps:
+        _wait_for_status(edit)
+    _raise_failure(unfinished)
+    return unfinished
 
-    def _conclude(self, unfinished: Sequence[ChangeSummary]) -> None:
-        _raise_failure(unfinished)
-        for change in unfinished:
-            if change.state in _WAITS_FOR:
-                output.report(f"{change.name}: {_WAITS_FOR[change.state]}")
-                if self._leaves_dropin(change):
-                    output.report(f"{change.name}: once it has stopped, remove its drop-in: raftctl apply")
-        if not self._nodes:
-            command = installed_unit.start_command(self._loaded.nodes[0])
-            if self._service:
-                command = shlex.join([*self._service.host.systemctl, "start", self._loaded.service_name])
-            output.report(f"raftctl is not running; to start it with this configuration, run: {command}")
-        elif not (self._has_work or unfinished):
-            output.report("nothing to apply")
+
+def _leaves_dropin(edit: _Edit, change: ChangeSummary) -> bool:
+    if edit.service is None or change.action is not ChangeAction.REMOVE:
+        return False
+    return change.name in dropins.read_installed(edit.service.host.units, edit.loaded.service_name)
+
+
+def _conclude(edit: _Edit, steps: Sequence[_Step], unfinished: Sequence[ChangeSummary]) -> None:
+    """Say what is left for the operator to do. Raises `RaftctlError` if that is a restart."""
+    if edit.needs_restart and edit.service is None:
+        raise _manual_restart(edit)
+    for change in unfinished:
+        if change.state in _WAITS_FOR:
+            output.report(f"{change.name}: {_WAITS_FOR[change.state]}")
+            if _leaves_dropin(edit, change):
+                output.report(f"{change.name}: once it has stopped, remove its drop-in: raftctl apply")
+    if not edit.nodes:
+        command = installed_unit.start_command(edit.loaded.nodes[0])
+        if edit.service:
+            command = shlex.join([*edit.service.host.systemctl, "start", edit.loaded.service_name])
+        output.report(f"raftctl is not running; to start it with this configuration, run: {command}")
+    elif not (unfinished or any(step.preview for step in steps)):
+        output.report("nothing to apply")
 
 
 def _has_dropin_problem(status: StatusReply) -> bool:

@@ -14,7 +14,7 @@ from raftctl.cli.install import apply, rolling_restart, services_check, svcinsta
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.config.pending import PendingChanges
-from raftctl.config.reloading import find_changes
+from raftctl.config.reloading import find_changes, update
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.failover.units import UnitStatus
 from raftctl.observe.report import ChangeSummary, MemberRow, ResourceSummary, StateReply, StatusReply
@@ -227,3 +227,13 @@ def test_a_demo_cluster_is_not_told_to_start_from_its_deleted_file(machine):
     machine.changes = PendingChanges(restart=("priority",))
     with pytest.raises(RaftctlError, match="start --local"):
         machine.apply(config=str(path))
+
+
+def test_a_server_keeps_its_resources_until_it_restarts_as_a_witness(machine):
+    before = load(machine.options().config, environ={})
+    machine.configure(services=["a"], priority=0)
+    after = load(machine.options().config, environ={})
+    assert update(before.nodes[0], after.nodes[0]).services == ("a.service",)
+    machine.changes = find_changes(before, after, before.nodes[0], after.nodes[0])
+    assert machine.apply() == 0
+    assert (machine.guarded_at_reload, machine.restarts) == (None, 1)
