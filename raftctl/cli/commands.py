@@ -329,9 +329,9 @@ COMMANDS: dict[str, Command] = {
         "Validates the file, updates the systemd unit and the drop-ins, and reloads. If a changed key needs "
         "a restart, it restarts the service like svcrestart. Run it on each host, in any order or all at "
         "once; it copies nothing.\n"
-        "Standard output lists what was done, and is empty if there was nothing to do. Changes to the "
-        "members, the address, dataDir, serviceName or user, and turning the secret on or off, are refused "
-        "with the name of their procedure.\n"
+        "Standard output lists what was done, and is empty if there was nothing to do. Omitting a member, "
+        "changing this host's address, dataDir, serviceName or user, and turning the secret on or off are "
+        "refused with the name of their procedure.\n"
         "Exit status: 0 applied or deferred, 1 an added resource failed or a step is left to you, 2 invalid "
         "file, 4 no quorum or timed out.",
         ("apply --dry-run", "apply"),

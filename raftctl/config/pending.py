@@ -7,7 +7,6 @@ from typing import NamedTuple
 # The keys that `apply` leaves alone, because they involve other hosts or the data → their procedure.
 PROCEDURES = {
     "address": "raftctl help port",
-    "clusterNodes": "raftctl help membership",
     "nodes": "raftctl help membership",
     "dataDir": "raftctl help data directory",
     "serviceName": "raftctl help service name",
@@ -35,6 +34,11 @@ class PendingChanges(NamedTuple):
     stops: tuple[str, ...] = ()
     starts: tuple[str, ...] = ()
     defers: tuple[str, ...] = ()
+
+    @property
+    def edits_members(self) -> bool:
+        """Whether the list of hosts has changed, which includes the witness."""
+        return "clusterNodes" in self.restart
 
     @property
     def reloads_secret(self) -> bool:

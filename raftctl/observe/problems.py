@@ -71,7 +71,7 @@ _KEEP_ONE = (
     "keep one cluster (after recover or restore, the new one). To keep this one, move the data "
     "aside on every host of the other (raftctl help aside). To keep {subject}'s, do that on every "
     "host of this one; on this host: {command}. If {subject} does not belong here, remove it from "
-    '"clusterNodes" and run: raftctl svcrestart'
+    '"clusterNodes" and run: raftctl apply'
 )
 _KEYS = "; keys there: {number}, here: {total}"
 _RAISE_ELECTION = (
@@ -313,7 +313,7 @@ class ProblemCode(enum.Enum):
         "{subject} is listed in clusterNodes but is not a member",
         "start raftctl on {subject}; if it has data from before a recover or restore, move that aside "
         "first (raftctl help aside); if it was removed or has a new address, update clusterNodes on all "
-        "hosts and run: raftctl svcrestart",
+        "hosts and run: raftctl apply",
         Topic.CLUSTER,
         Alerting.DELAYED,
     )

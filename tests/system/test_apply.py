@@ -80,8 +80,14 @@ def test_a_restart_without_a_service_is_left_to_the_operator(host):
     assert host.problem_codes() == ["edit_pending"]
 
 
-def test_a_change_of_the_members_applies_nothing(host):
-    edit(host, clusterNodes=[*host.settings["clusterNodes"], "tcp://127.0.0.1:1"], logLevel="debug")
-    assert host.raftctl("apply").returncode == 2
+def test_an_added_host_needs_only_a_restart(host):
+    edit(host, witness="tcp://127.0.0.1:1")
+    assert host.raftctl("apply").returncode == 1  # no service runs this daemon
     changes = host.request("changes")
-    assert (changes["reload"], changes["manual"]) == (["logLevel"], ["clusterNodes"])
+    assert (changes["restart"], changes["manual"]) == (["clusterNodes"], [])
+
+
+def test_a_list_that_omits_a_member_applies_nothing(host):
+    edit(host, clusterNodes=[host.settings["address"], "tcp://127.0.0.1:1"], logLevel="debug")
+    assert host.raftctl("apply").returncode == 2
+    assert host.request("changes")["reload"] == ["logLevel"]

@@ -158,6 +158,7 @@ def run(options: argparse.Namespace) -> int:
             )
     _check_added_vips(configured, nodes)
     edit = _Edit(loaded, service, nodes, options.timeout)
+    _check_members(edit)
     _check_service(edit)
     steps = list(_plan(edit))
     if edit.keys:
@@ -228,6 +229,22 @@ def _status(daemon: Daemon) -> StatusReply:
 
 def _pending(node: _Node) -> PendingChanges:
     return node.daemon.call(actions.CHANGES, Empty(), _REQUEST_TIMEOUT_S)
+
+
+def _check_members(edit: _Edit) -> None:
+    """Raise `UsageError` if an edited list of hosts omits a member: that is a typo, or a step was skipped."""
+    for node in edit.nodes:
+        if not node.changes.edits_members:
+            continue
+        config = pick(edit.loaded, node.status.state.address)
+        listed = [str(address) for address in (config.address, *config.cluster_nodes)]
+        omitted = next((row for row in node.status.members if row.address not in listed), None)
+        if omitted and not config.join:
+            raise UsageError(
+                f'{config.path}: the member {omitted.address} is not in "clusterNodes" or "witness"; nothing '
+                f"was changed; list it, or first remove it (raftctl remove {omitted.name}) or restart it at "
+                "its new address (raftctl help port)"
+            )
 
 
 def _check_service(edit: _Edit) -> None:

@@ -49,7 +49,7 @@ class Machine(World):
             self.resources = self.reloaded
             return Empty()
         return StatusReply(
-            StateReply("LEADER"),
+            StateReply("LEADER", address=SINGLE["address"]),
             (MemberRow(SINGLE["address"]),),
             voters_reachable=self.voters_reachable,
             voters_needed=1,
@@ -108,10 +108,19 @@ def test_a_dry_run_changes_nothing(machine, capfd):
 
 def test_a_change_with_its_own_procedure_changes_nothing(machine):
     machine.configure(services=["b"])
-    machine.changes = PendingChanges(reload=("services",), manual=("clusterNodes",))
+    machine.changes = PendingChanges(reload=("services",), manual=("address",))
     with pytest.raises(UsageError):
         machine.apply()
     assert (machine.guarded(), machine.guarded_at_reload) == (["a.service"], None)
+
+
+def test_an_added_host_is_applied_by_a_restart(machine):
+    before = load(machine.options().config, environ={})
+    machine.configure(services=["a"], clusterNodes=[SINGLE["address"], "localhost:1"])
+    after = load(machine.options().config, environ={})
+    machine.changes = find_changes(before, after, before.nodes[0], after.nodes[0])
+    assert machine.apply() == 0
+    assert machine.restarts == 1
 
 
 def test_a_failed_addition_fails_and_is_retried(machine):
