@@ -7,7 +7,7 @@ through `raftctl.resources.manager`. It upholds this host's half of P5 and P6:
 - Resources start in order and stop in reverse order.
 - A stop is graceful while the lease holds. After that it has a deadline.
 - "Stopped" is reported only when every resource has verifiably stopped.
-- After a reload, the running resources follow the configuration one change at a time, as `plan.py` allows.
+- After a reload, the running resources follow the configuration one change at a time (`changes.py`).
 - During a pause nothing is started or stopped.
 """
 
@@ -19,14 +19,13 @@ from typing import Any, Callable
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.changes import ChangePhase, InPlaceChanges
 from raftctl.failover.health import HealthTracker
 from raftctl.failover.journal import JournalSync
 from raftctl.failover.model import (
     RETRY_DELAY_NS,
     Call,
     Change,
-    ChangeAction,
-    ChangeState,
     ClusterView,
     Eligibility,
     Journal,
@@ -149,7 +148,7 @@ class _Activation:
 
     It keeps its own list of resources, because a reloaded `follower` script may not know what the old
     `leader` script started. They stay in start order, also in the journal. `tasks` has an entry for each
-    resource that may be running. While the others run, one of the resources may be `adding` or `removing`.
+    resource that may be running.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -170,20 +169,6 @@ class _Activation:
         self.failed_to_stop: list[Resource] = []
         self.known_stopped = journal.known_stopped
         self.blocks_cluster = journal.blocks_cluster
-        self.adding: Resource | None = None
-        self.removing: Resource | None = None
-        self.failed_addition: Change | None = None
-        self.removal_error: Cause | None = None
-
-    @property
-    def established(self) -> tuple[Resource, ...]:
-        return _without(self.resources, self.adding, self.removing)
-
-    def forget(self, resource: Resource) -> None:
-        """Drop the resource that is being added or removed, because it is certainly not running."""
-        self.resources = _without(self.resources, resource)
-        self.restarting.pop(resource.name, None)
-        self.adding = self.removing = self.removal_error = None
 
     @property
     def is_worth_retrying(self) -> bool:
@@ -213,6 +198,7 @@ class Controller:
         self._actions: list[model.Action] = []
         self._health = HealthTracker()
         self._hooks = NodeHooks()
+        self._changes = InPlaceChanges()
         self._journal = JournalSync()
         self._run = _Activation(Journal())
         self._instance = ""
@@ -225,10 +211,6 @@ class Controller:
         self._kill_at_ns = self._notify_at_ns = self._retry_at_ns = 0
         # A standby stops its resources once after startup, in case something else has started them.
         self._needs_initial_stop = True
-        # It does the same with the units that a reload has added.
-        self._new_units: tuple[Resource, ...] = ()
-        # The term in which this host leads without resources. Any that it gets in that term are additions.
-        self._empty_term: int | None = None
 
     def step(self, now: Now, event: model.Event) -> list[model.Action]:
         """Apply `event` and return the actions, in order. Send `report()` before performing them."""
@@ -261,7 +243,7 @@ class Controller:
         resources = self._expected_resources()
         active = self.state in (State.STARTING, State.RUNNING)
         # A unit that is not installed, or a VIP without an interface, is a failed addition and moves nothing.
-        unused = _without(self._settings.resources, *run.established) if self._is_serving else ()
+        unused = _without(self._settings.resources, *self._established) if self._is_serving else ()
         eligibility, cause = self._health.rate(active=active, unused=[each.name for each in unused])
         stop_error = run.stop_error if run.stop_failures else None
         if stop_error:
@@ -289,10 +271,11 @@ class Controller:
             waiting_for=tuple(
                 each.name
                 for each, task in run.tasks.items()
-                if each != run.removing and (not task.is_done or (active and run.restarting.get(each.name)))
+                if each != self._changes.removing
+                and (not task.is_done or (active and run.restarting.get(each.name)))
             ),
             restarts=sum(run.restarts.values()),
-            changes=self._changes() if self._is_serving else self._standby_changes(),
+            changes=self._report_changes(),
         )
 
     def plan(self, wanted: tuple[Resource, ...]) -> Plan:
@@ -300,7 +283,7 @@ class Controller:
 
         On the active host that depends on what runs, because an earlier change may be deferred or failed.
         """
-        return plan_changes(self._run.established if self._is_serving else self._settings.resources, wanted)
+        return plan_changes(self._established if self._is_serving else self._settings.resources, wanted)
 
     @property
     def shutdown_limit_ns(self) -> int:
@@ -360,13 +343,12 @@ class Controller:
 
     def _on_reload(self, event: model.Reload) -> None:
         run = self._run
-        known = _without(self._settings.resources, *self._new_units)
-        self._new_units = _without(_units(event.settings.resources), *known, *run.resources)
+        self._changes.on_reload(self._settings.resources, event.settings.resources, run.resources)
         self._settings = event.settings
         self._health.clear_failures()
-        run.failed_addition = run.removal_error = None
-        if run.removing and run.tasks[run.removing].is_done:
-            run.tasks[run.removing].due_ns = self._now.ns
+        removing = self._changes.removing
+        if removing and run.tasks[removing].is_done:
+            run.tasks[removing].due_ns = self._now.ns
         error = run.stop_error
         # The reload acknowledges only a failure that no retry can be relied on to clear.
         if (
@@ -405,7 +387,7 @@ class Controller:
         elif error:
             task.progress = Progress.DONE
             self._on_fault(model.Fault(error, resource.name))
-        elif resource == self._run.adding and resource.traits.is_systemd_unit:
+        elif resource == self._changes.adding and resource.traits.is_systemd_unit:
             task.progress = Progress.PROBATION
             task.due_ns = self._now.ns + PROBATION_NS
         else:
@@ -421,8 +403,10 @@ class Controller:
             self._stop(cause)
             return
         self._actions.append(model.Alert(cause))
-        if self._run.adding and self._run.adding.name == event.source:
-            self._fail_addition(self._run.adding, cause)
+        adding = self._changes.adding
+        if adding and adding.name == event.source:
+            self._changes.fail(cause)
+            self._remove(adding)
         elif self._health.record(self._now, cause):
             self._stop(cause)
 
@@ -454,8 +438,9 @@ class Controller:
             return
         run = self._run
         cause = Cause(Reason.JOURNAL_FAILED, detail=event.error)
-        if run.adding and (run.adding not in run.tasks or run.adding in run.gated.values()):
-            self._on_fault(model.Fault(cause, run.adding.name))
+        adding = self._changes.adding
+        if adding and (adding not in run.tasks or adding in run.gated.values()):
+            self._on_fault(model.Fault(cause, adding.name))
         if run.gated or (self.state is State.STARTING and not all(map(self._is_journaled, run.resources))):
             self._on_fault(model.Fault(cause))
 
@@ -467,7 +452,7 @@ class Controller:
         if not (view.record and wanted):
             self._stopped_through = max(self._stopped_through, self._offered_record)
         if view.role is Role.LEADER and not wanted:
-            self._empty_term = view.term
+            self._changes.on_empty_leadership(view.term)
         if self._paused:
             self._detach()
         elif not self._hooks.is_node_up or self._hooks.call or self._journal.may_be_paused:
@@ -482,11 +467,11 @@ class Controller:
                     started_ns=self._now.ns,
                 )
             )
-            self._empty_term = None
+            self._changes.on_activation()
             self._fire(Trigger.START)
         elif view.role is Role.STANDBY:
             workload = _workload(self._settings.resources)
-            self._run.resources = workload if self._needs_initial_stop else self._new_units
+            self._run.resources = workload if self._needs_initial_stop else self._changes.new_units
             self._needs_initial_stop = False
             if self._run.resources:
                 self._run.known_stopped = True
@@ -497,7 +482,7 @@ class Controller:
             return
         self._open_gates()
         unfinished: list[Resource] = []
-        for resource in self._run.established:
+        for resource in self._established:
             # The VIPs start together, so that their number does not add to the failover time.
             if unfinished and not (
                 unfinished[-1].traits.expires_with_lease and resource.traits.expires_with_lease
@@ -573,7 +558,7 @@ class Controller:
         elif run.intact and self._holds_lease and view.record == run.record and self._hooks.is_node_up:
             run.term = view.term
             self._fire(Trigger.ADOPT)
-            for resource in run.established:
+            for resource in self._established:
                 self._call(Op.ADOPT, resource)
         else:
             self._stop_all(Cause(Reason.DEMOTED if run.intact else Reason.RECOVERY))
@@ -616,7 +601,7 @@ class Controller:
 
     def _start_if_allowed(self, resource: Resource) -> None:
         if self._is_covered(resource) and self._is_journaled(resource) and not self._hooks.call:
-            self._new_units = _without(self._new_units, resource)
+            self._changes.on_managed(resource)
             self._call(Op.START, resource)
 
     def _open_gates(self) -> None:
@@ -632,30 +617,35 @@ class Controller:
     def _is_serving(self) -> bool:
         """True if this is the active host, on which a reload changes the resources in place."""
         if self._is_idle:
-            return self._view.role is Role.LEADER and self._view.term == self._empty_term
+            return self._changes.is_empty_leader(self._view)
         return self.state in (State.STARTING, State.RUNNING, State.UNMANAGED) and not self._run.stop_error
+
+    @property
+    def _established(self) -> tuple[Resource, ...]:
+        return _without(self._run.resources, self._changes.resource)
 
     def _reconcile(self) -> None:
         """Advance the change that is in progress, or begin the next one."""
         run = self._run
-        if run.adding:
-            self._advance_addition(run.adding)
-        if run.removing:
-            self._advance_removal(run.removing)
-        if run.adding or run.removing or self._paused or not run.is_settled:
+        changes = self._changes
+        if changes.adding:
+            self._advance_addition(changes.adding)
+        if changes.removing:
+            self._advance_removal(changes.removing)
+        if changes.phase is not ChangePhase.IDLE or self._paused or not run.is_settled:
             return
-        plan = plan_changes(run.resources, self._settings.resources)
-        if plan.stop:
-            self._remove(plan.stop[0])
-        elif plan.start and not run.failed_addition:
-            run.adding = plan.start[0]
-            run.resources = _insert(run.resources, run.adding, self._settings.resources)
-            self._advance_addition(run.adding)
+        changes.begin_next(plan_changes(run.resources, self._settings.resources))
+        if changes.removing:
+            self._remove(changes.removing)
+        elif changes.adding:
+            run.resources = _insert(run.resources, changes.adding, self._settings.resources)
+            self._advance_addition(changes.adding)
 
     def _advance_addition(self, resource: Resource) -> None:
         run = self._run
         task = run.tasks.get(resource)
         if resource not in self._settings.resources or (self._paused and task is None):
+            self._changes.cancel_addition()
             self._remove(resource)
         elif task is None:
             # The saved journal may name it from an earlier time, while the write in flight does not.
@@ -663,22 +653,16 @@ class Controller:
                 self._start_if_allowed(resource)
         elif task.is_done or (task.progress is Progress.PROBATION and self._is_due(task.due_ns)):
             task.progress = Progress.DONE
-            run.adding = None
+            self._changes.succeed()
         else:
             self._retry_if_due(task)
-
-    def _fail_addition(self, resource: Resource, cause: Cause) -> None:
-        self._run.failed_addition = Change(resource.name, ChangeAction.ADD, ChangeState.FAILED, cause)
-        self._remove(resource)
 
     def _remove(self, resource: Resource) -> None:
         """Stop `resource` alone. It stays in the journal until that has succeeded."""
         run = self._run
         if resource not in run.tasks:
-            run.forget(resource)
+            self._complete_removal(resource, None)
             return
-        run.adding = None
-        run.removing = resource
         run.gated = {group: each for group, each in run.gated.items() if each != resource}
         run.stop_cause = Cause(Reason.RECONFIGURED)
         self._call(Op.STOP, resource)
@@ -692,38 +676,21 @@ class Controller:
     def _complete_removal(self, resource: Resource, error: Cause | None) -> None:
         run = self._run
         if error is None:
-            run.forget(resource)
+            run.resources = _without(run.resources, resource)
+            run.restarting.pop(resource.name, None)
+            self._changes.succeed()
             return
-        if run.removal_error is None:
+        if self._changes.phase is ChangePhase.REMOVING:
             self._actions.append(model.Alert(error, stop_failed=True))
-        run.removal_error = error
+        self._changes.fail(error)
         run.tasks[resource] = _presumed_running(resource, self._now.ns + STOP_RETRY_NS)
 
-    def _changes(self) -> tuple[Change, ...]:
-        run = self._run
-        plan = plan_changes(run.established, self._settings.resources)
-        changes = []
-        state = ChangeState.PAUSED if self._paused else ChangeState.IN_PROGRESS
-        if run.removing:
-            own_state = ChangeState.FAILED if run.removal_error else state
-            changes.append(Change(run.removing.name, ChangeAction.REMOVE, own_state, run.removal_error))
-        if run.removal_error:
-            state = ChangeState.BLOCKED
-        changes += [Change(each.name, ChangeAction.REMOVE, state) for each in plan.stop]
-        failed = run.failed_addition
-        changes += [
-            failed
-            if failed and failed.name == each.name
-            else Change(each.name, ChangeAction.ADD, ChangeState.BLOCKED if failed else state)
-            for each in plan.start
-        ]
-        return (*changes, *plan.deferred)
-
-    def _standby_changes(self) -> tuple[Change, ...]:
-        if self._view.role is not Role.STANDBY or self._run.stop_error:
-            return ()
-        state = ChangeState.PAUSED if self._paused else ChangeState.IN_PROGRESS
-        return tuple(Change(each.name, ChangeAction.ADD, state) for each in self._new_units)
+    def _report_changes(self) -> tuple[Change, ...]:
+        if self._is_serving:
+            return self._changes.report_active(self.plan(self._settings.resources), is_paused=self._paused)
+        if self._view.role is Role.STANDBY and not self._run.stop_error:
+            return self._changes.report_standby(is_paused=self._paused)
+        return ()
 
     # --- stopping
 
@@ -734,7 +701,7 @@ class Controller:
         run.intact = False
         run.failed_to_stop = []
         run.gated.clear()
-        run.adding = run.removing = None
+        self._changes.abort()
         if run.stop_error and run.stop_error.reason is not Reason.STOP_UNVERIFIABLE:
             run.stop_error = None  # this attempt decides again
         # Two notices must reach a new leader within its takeover delay.
@@ -776,10 +743,10 @@ class Controller:
     def _complete_stop(self, resource: Resource, error: Cause | None) -> None:
         run = self._run
         del run.tasks[resource]
-        self._new_units = _without(self._new_units, resource)
+        self._changes.on_managed(resource)
         if error and self._is_harmless(resource, error):
             error = None
-        if resource == run.removing:
+        if resource == self._changes.removing:
             self._complete_removal(resource, error)
         elif error:
             run.failed_to_stop.append(resource)
@@ -813,6 +780,7 @@ class Controller:
         self._notify(Notice.STOPPED)
         self._stopped_through = max(self._stopped_through, self._run.record)
         self._run = _Activation(Journal())
+        self._changes.abort()
 
     def _notify(self, notice: Notice) -> None:
         if self._run.record:
@@ -843,14 +811,14 @@ class Controller:
     def _detach(self) -> None:
         self._fire(Trigger.PAUSE)
         # A host that failed to stop is not the active one: its units must stay blocked.
-        for resource in () if self._run.stop_error else self._run.established:
+        for resource in () if self._run.stop_error else self._established:
             self._call(Op.DETACH, resource)
 
     def _has_applied_pause(self) -> bool:
         states = (State.UNMANAGED,) if self._paused else (State.STOPPED, State.RUNNING, State.STOP_FAILED)
         run = self._run
         # A change begins only after all resources are adopted, so a resume need not wait for it.
-        is_settled = run.is_settled or (not self._paused and bool(run.adding or run.removing))
+        is_settled = run.is_settled or (not self._paused and self._changes.phase is not ChangePhase.IDLE)
         return self.state in states and is_settled and self._journal.is_at(self._wanted_journal())
 
     # --- helpers

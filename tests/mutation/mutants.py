@@ -2796,14 +2796,14 @@ MUTANTS = (
     Mutant(
         "failed_removal_leaves_the_journal",
         "failover/controller.py",
-        "        if error is None:\n            run.forget(resource)",
-        "        if True:\n            run.forget(resource)",
+        "        if error is None:\n            run.resources =",
+        "        if True:\n            run.resources =",
         ("unit failover/controller",),
     ),
     Mutant(
         "failed_addition_causes_a_failover",
         "failover/controller.py",
-        "self._run.adding.name == event.source",
+        "adding.name == event.source",
         "False",
         ("unit failover/controller",),
     ),
@@ -2824,8 +2824,8 @@ MUTANTS = (
     Mutant(
         "changes_begin_during_a_pause",
         "failover/controller.py",
-        "run.removing or self._paused or not run.is_settled",
-        "run.removing or not run.is_settled",
+        "ChangePhase.IDLE or self._paused or not run.is_settled",
+        "ChangePhase.IDLE or not run.is_settled",
         ("unit failover/controller",),
     ),
     Mutant(
@@ -3356,7 +3356,7 @@ MUTANTS = (
     Mutant(
         "standby_leaves_an_added_unit_running",
         "failover/controller.py",
-        "self._needs_initial_stop else self._new_units",
+        "self._needs_initial_stop else self._changes.new_units",
         "self._needs_initial_stop else ()",
         ("unit failover/controller",),
     ),
