@@ -22,6 +22,7 @@ from raftctl.failover.model import Eligibility, State
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.history import entries_within, was_lost
+from raftctl.observe.outage import failed_additions, find_stopped
 from raftctl.observe.problems import WRITES_REFUSED, Problem, ProblemCode, ProblemReport
 from raftctl.observe.report import MemberReport, MemberRow, UnreachedPeer
 from raftctl.raft.ineligibility import IneligibleReason
@@ -165,6 +166,35 @@ def diagnose(cluster: ClusterFacts) -> tuple[ProblemReport, ...]:
         for problem in report.problems
     ]
     return (*found, *reported)
+
+
+def find_resources_down(cluster: ClusterFacts) -> tuple[str, ...]:
+    """Return `StatusReply.resources_down`."""
+    if _may_run_unseen(cluster):
+        return ()
+    return find_stopped(
+        [report for row, report in cluster.reports if row.ineligible is not IneligibleReason.WITNESS]
+    )
+
+
+def _may_run_unseen(cluster: ClusterFacts) -> bool:
+    """Return True if resources may be running although no report shows them."""
+    status = cluster.status
+    if cluster.own_row is None or status.other_clusters:
+        return True
+    last = status.last_record
+    reporters = [row for row, _ in cluster.reports]
+    holder = last.instance if last and not last.done else None
+    if holder and (status.pause.is_on or all(row.instance != holder for row in reporters)):
+        return True
+    if any(report.state == "LEADER" for _, report in cluster.reports):
+        return False
+    # A silent host could have been promoted, unless a quorum says that it follows none of them.
+    known = (None, *(row.address for row in reporters))
+    return (
+        sum(row.is_voter and report.leader in known for row, report in cluster.reports)
+        < cluster.voters_needed
+    )
 
 
 def connection_code(connection: ConnectionStatus) -> ProblemCode:
@@ -538,6 +568,30 @@ def _lost_leaders(history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
 # --- resources
 
 
+def _resources_down(cluster: ClusterFacts) -> Iterator[Problem]:
+    """Yield an outage, as opposed to the gap in a switchover, in which nothing has failed."""
+    names = find_resources_down(cluster)
+    if not names:
+        return
+    edited = [row.name for row, report in cluster.reports if failed_additions(report)]
+    if edited:
+        step = (
+            f"to go back, undo the edit of the configuration on {edited[0]} and run there: raftctl apply; "
+            "do not apply that edit on other hosts"
+        )
+    elif (
+        cluster.status.pause.is_on
+        or any(report.resources.failures for _, report in cluster.reports)
+        or all(row.ineligible or row.is_down for row in cluster.voters)
+    ):
+        step = "see the other problems for the cause; if it was an edit, undo that and run: raftctl apply"
+    else:
+        return
+    yield Problem(
+        ProblemCode.RESOURCES_DOWN, names=names, detail="is" if len(names) == 1 else "are", command=step
+    )
+
+
 def _this_host(cluster: ClusterFacts) -> Iterator[Problem]:
     name = cluster.own_row.name if cluster.own_row else cluster.config.name
     return (problem._replace(host=name) for problem in cluster.host_problems)
@@ -566,6 +620,13 @@ def _unreported_stop_failure(cluster: ClusterFacts) -> Iterator[Problem]:
             command=f"raftctl fence confirm {row.name}",
             reason=Reason.STOP_FAILED,
         )
+
+
+def _compare_resources(cluster: ClusterFacts) -> Iterator[Problem]:
+    # These problems advise making the hosts alike, which would spread an edit that has just failed.
+    if not any(failed_additions(report) for _, report in cluster.reports):
+        yield from _missing_resources(cluster)
+        yield from _differing_resources(cluster)
 
 
 def _missing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
@@ -685,6 +746,7 @@ def _restart_lock(cluster: ClusterFacts) -> Iterator[Problem]:
 
 # In display order.
 _RULES = (
+    _resources_down,
     _pause,
     _other_clusters,
     _participation,
@@ -692,8 +754,7 @@ _RULES = (
     _this_host,
     _divergence,
     _flapping,
-    _missing_resources,
-    _differing_resources,
+    _compare_resources,
     _check_needs_leader,
     _replicas,
     _not_joined,

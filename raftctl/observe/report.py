@@ -271,6 +271,9 @@ class StatusReply(NamedTuple):
     failed_hooks: tuple[HookRow, ...] = ()
     last_hook: Optional[HookRow] = None
     resources: ResourceSummary = ResourceSummary()
+    resources_down: tuple[str, ...] = ()
+    """The configured VIPs, units or "leader hook" that are known to run nowhere, even if only for a
+    switchover; an outage also has the problem RESOURCES_DOWN. It is empty too if this node cannot tell."""
 
     @property
     def voters(self) -> int:

@@ -30,7 +30,7 @@ from raftctl.kv.quota import counted_bytes
 from raftctl.kv.state_machine import Store
 from raftctl.net.dialer import SILENT_ELECTIONS, ConnectionStatus
 from raftctl.net.protocol import CommandError
-from raftctl.observe.diagnosis import ClusterFacts, connection_code, diagnose
+from raftctl.observe.diagnosis import ClusterFacts, connection_code, diagnose, find_resources_down
 from raftctl.observe.host_diagnosis import HostFacts, diagnose_host, summarize_resources
 from raftctl.observe.metrics import Counters
 from raftctl.observe.problems import Problem, ProblemCode
@@ -445,6 +445,7 @@ class Status:
             state=state,
             members=facts.members,
             problems=diagnose(facts),
+            resources_down=find_resources_down(facts),
             pause=PauseSummary(clock.wall_text(pause.at), pause.by or None, status.runs_at or None)
             if pause.is_on and facts.members
             else None,

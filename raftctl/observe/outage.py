@@ -1,0 +1,70 @@
+"""Works out from the members' reports which of the configured resources run on none of them. Pure.
+
+It uses only fields that release 1.0.0 reports too. When in doubt, a resource counts as running.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+
+from raftctl.failover.model import ChangeAction, ChangeState, State
+from raftctl.observe.problems import ProblemCode
+from raftctl.observe.report import MemberReport
+
+# Stands for whatever that hook starts. A report reveals the hook only if its host has no services.
+_HOOK = "leader hook"
+_UNCONTROLLED = (
+    ProblemCode.EMERGENCY_START,
+    ProblemCode.UNIT_ACTIVE_ON_STANDBY,
+    ProblemCode.FOLLOWER_HOOK_FAILED,
+)
+
+
+def find_stopped(reports: Sequence[MemberReport]) -> tuple[str, ...]:
+    """Return the names of the resources that some of these hosts have configured, and none of them runs."""
+    if any(_may_run_everything(report) for report in reports):
+        return ()
+    running = {name for report in reports for name in _running(report)}
+    configured = dict.fromkeys(name for report in reports for name in _configured(report))
+    return tuple(name for name in configured if name not in running)
+
+
+def failed_additions(report: MemberReport) -> list[str]:
+    """Return the VIPs and units that a reload has failed to start on this host."""
+    return [
+        change.name
+        for change in report.resources.changes
+        if change.action is ChangeAction.ADD
+        and change.state is ChangeState.FAILED
+        and change.name in _configured(report)
+    ]
+
+
+def _may_run_everything(report: MemberReport) -> bool:
+    if report.resources.stop_error or any(problem.code in _UNCONTROLLED for problem in report.problems):
+        return True
+    state = report.resources.state
+    if state is State.RUNNING:
+        # What only a standby has is not down: an edit reaches one host at a time.
+        return not failed_additions(report)
+    return state is State.STOPPING and not report.resources.failures
+
+
+def _configured(report: MemberReport) -> tuple[str, ...]:
+    if report.configured is None:
+        return ()
+    has_only_hook = report.has_workload and not report.configured.services
+    return (*report.configured.vip, *([_HOOK] if has_only_hook else report.configured.services))
+
+
+def _running(report: MemberReport) -> list[str]:
+    resources = report.resources
+    names = [vip.address for vip in report.vips]
+    if resources.state is State.RUNNING:
+        names += [name for name in (*resources.units, _HOOK) if name not in failed_additions(report)]
+    elif resources.state in (State.STARTING, State.STOPPING) and resources.waiting_for:
+        # Resources start in order and stop in reverse, so those before the one in progress are running.
+        in_order = (name for name in _configured(report) if name != _HOOK)
+        names += itertools.takewhile(lambda name: name not in resources.waiting_for, in_order)
+    return names
