@@ -239,7 +239,7 @@ class AlertPoll(NamedTuple):
 
 
 class AlertStatus(NamedTuple):
-    """`failure` is the last attempt to send a report that was given up, until one is sent or a reload."""
+    """`failure` is the last attempt of a command that keeps failing, until it succeeds or a reload."""
 
     failure: Optional[HookResult] = None
 

@@ -5,6 +5,7 @@ change that has to wait is sent with the next report, unless it has been undone 
 
 The leader reports new problems. While there is none, every host does. A host that has reported a problem also
 reports that it has cleared, whoever leads by then, because no other host knows what it has sent.
+Every host reports an outage, because leadership may keep changing while it lasts.
 """
 
 from __future__ import annotations
@@ -24,8 +25,14 @@ DELAYED_NS = 600 * SECOND
 CLEAR_NS = 5 * SECOND
 # A report waits this long for related changes.
 COMBINE_NS = 1500 * MILLISECOND
-# After two reports in a row about one subject, further ones are this far apart.
-FLAP_NS = 60 * SECOND
+# An interruption that lasts this long is an outage, not a failover in progress.
+OUTAGE_NS = 20 * SECOND
+# Resources that stop again sooner than this are in a crash loop, and have not recovered.
+RECOVERY_NS = 15 * SECOND
+# After two reports in a row, further ones are this far apart.
+INTERVAL_NS = 60 * SECOND
+# The delay after each consecutive failure of the command. The last one repeats.
+_RETRY_DELAYS_NS = (2 * SECOND, 4 * SECOND, 8 * SECOND, INTERVAL_NS)
 # The most problems that an observation holds, and the most cleared ones that a report lists.
 PROBLEM_LIMIT = 20
 # In characters, for the first line.
@@ -39,9 +46,6 @@ class Subject(NamedTuple):
 
     code: str
     member: str = ""
-
-
-_MOVE = Subject("")
 
 
 class ObservedProblem(NamedTuple):
@@ -67,6 +71,7 @@ class StatusObservation(NamedTuple):
     `role` is STANDBY only while another host is promoted. `problems` has the most serious first. `silent`
     has the addresses of the members whose own problems are unknown. `running_term` is the current term if the
     resources run on this host, otherwise 0. `move` announces that they do; it is "" during a pause.
+    `outage` says what is down, unless the resources are known to run. Its delay is never None.
     """
 
     name: str = ""
@@ -78,6 +83,7 @@ class StatusObservation(NamedTuple):
     silent: tuple[str, ...] = ()
     running_term: int = 0
     move: str = ""
+    outage: Optional[ObservedProblem] = None
 
 
 class AlertMessage(NamedTuple):
@@ -89,9 +95,12 @@ class AlertMessage(NamedTuple):
 
 
 def compose(seen: StatusObservation, news: Sequence[str], cleared: Sequence[str] = ()) -> AlertMessage:
-    """Return a report that begins with `news` and the `cleared` problems, followed by the current state."""
+    """Return a report that begins with `news` and the `cleared` problems, followed by the current state.
+
+    During an outage, the cleared problems stay out of the first line, where they would suggest a recovery.
+    """
     cleared_lines = [f"cleared: {text}" for text in cleared[:PROBLEM_LIMIT]]
-    summary = _summarize([*news, *cleared_lines])
+    summary = _summarize(news if seen.outage else [*news, *cleared_lines])
     lines = [summary, "", *seen.overview]
     for problem in seen.problems:
         lines.append(f"problem: {problem.text}")
@@ -110,10 +119,10 @@ def _summarize(changes: Sequence[str]) -> str:
 
 
 class _Told(enum.Enum):
-    """What this host has told the operator about a problem."""
+    """What this host has told the operator about a problem or an outage."""
 
     NOTHING = enum.auto()
-    LISTED = enum.auto()  # it was among the current problems in a report about something else
+    LISTED = enum.auto()  # it was in a report about something else, or in one that may not have arrived
     RAISED = enum.auto()
 
 
@@ -124,11 +133,40 @@ class _Tracked(NamedTuple):
     gone_ns: int | None = None  # since when it is known to be absent
 
 
+class _Outage(NamedTuple):
+    """An interruption of the resources, including the moments for which they run in a crash loop."""
+
+    since_ns: int
+    time: str
+    told: _Told = _Told.NOTHING
+    running_ns: int | None = None  # since when they run again
+    is_crash_loop: bool = False
+
+    def is_over(self, now_ns: int) -> bool:
+        return self.running_ns is not None and now_ns - self.running_ns >= RECOVERY_NS
+
+
+class _Move(NamedTuple):
+    term: int
+    text: str
+    time: str
+
+
+class _Attempt(NamedTuple):
+    """What the operator will have been told if the command succeeds."""
+
+    raised: Sequence[Subject]
+    cleared: Sequence[Subject]
+    move: _Move | None
+    is_down: bool
+    is_recovery: bool
+
+
 class _Sent(NamedTuple):
-    """The last report about a subject, and whether it closely followed another."""
+    """When the last report was delivered, and whether it closely followed another."""
 
     at_ns: int
-    is_flapping: bool
+    ends_burst: bool
 
 
 class Alerts:
@@ -140,9 +178,14 @@ class Alerts:
     def __init__(self, running_term: int = 0) -> None:
         """`running_term` is a term in which the resources already run here, which is not news."""
         self._seen = StatusObservation()
-        self._announced_term = running_term
+        self._running_term = running_term  # the last one in which the resources ran here
+        self._move: _Move | None = None  # the last one, until it is reported
+        self._outage: _Outage | None = None
         self._tracked: dict[Subject, _Tracked] = {}
-        self._sent: dict[Subject, _Sent] = {}
+        self._attempt: _Attempt | None = None
+        self._sent: _Sent | None = None
+        self._failures = 0  # since the last delivery
+        self._retry_at_ns = 0
         self._leaderless_ns: int | None = None  # since when
         self._due_ns: int | None = None  # since when a report is due
 
@@ -150,7 +193,13 @@ class Alerts:
     def poll_ns(self) -> int:
         """The time until the next observation. A standby only keeps track of how long problems last."""
         has_told = any(each.told is not _Told.NOTHING for each in self._tracked.values())
-        return _STANDBY_POLL_NS if self._seen.role is Role.STANDBY and not has_told else _POLL_NS
+        is_idle = not (has_told or self._outage or self._failures)
+        return _STANDBY_POLL_NS if self._seen.role is Role.STANDBY and is_idle else _POLL_NS
+
+    @property
+    def is_failing(self) -> bool:
+        """True once the first, quick retries have failed too, until a report is delivered."""
+        return self._failures >= len(_RETRY_DELAYS_NS)
 
     def observe(self, seen: StatusObservation, now_ns: int) -> None:
         """Record the current state."""
@@ -159,11 +208,10 @@ class Alerts:
             self._leaderless_ns = None
         elif self._leaderless_ns is None:
             self._leaderless_ns = now_ns
-        if seen.running_term and not seen.move:
-            self._announced_term = seen.running_term
-        self._sent = {
-            subject: sent for subject, sent in self._sent.items() if now_ns - sent.at_ns < 2 * FLAP_NS
-        }
+        if seen.move and seen.running_term != self._running_term:
+            self._move = _Move(seen.running_term, seen.move, seen.time)
+        self._running_term = seen.running_term or self._running_term
+        self._outage = self._track_outage(now_ns)
         current = self._current
         for subject, problem in current.items():
             tracked = self._tracked.get(subject, _Tracked(problem.text, now_ns))
@@ -172,6 +220,16 @@ class Alerts:
             self._tracked[subject] = tracked._replace(text=text, gone_ns=None)
         for subject in [subject for subject in self._tracked if subject not in current]:
             self._observe_absence(subject, now_ns)
+
+    def _track_outage(self, now_ns: int) -> _Outage | None:
+        outage = self._outage
+        if outage is None:
+            return _Outage(now_ns, self._seen.time) if self._seen.outage else None
+        if outage.running_ns is None:
+            return outage if self._seen.outage else outage._replace(running_ns=now_ns)
+        if self._seen.outage:
+            return outage._replace(running_ns=None, is_crash_loop=True)
+        return None if outage.told is _Told.NOTHING and outage.is_over(now_ns) else outage
 
     def _observe_absence(self, subject: Subject, now_ns: int) -> None:
         tracked = self._tracked[subject]
@@ -184,42 +242,124 @@ class Alerts:
             del self._tracked[subject]
 
     def take(self, now_ns: int) -> AlertMessage | None:
-        """Return the report to send now, if any; it then counts as sent. Call this after `observe`."""
-        seen = self._seen
-        moves = [_MOVE] if seen.running_term not in (0, self._announced_term) else []
-        raised = self._lasting(now_ns)
-        gone = {subject: each.gone_ns for subject, each in self._tracked.items() if each.gone_ns is not None}
-        cleared = [subject for subject in gone if self._tracked[subject].told is not _Told.NOTHING]
-        settled = [subject for subject in cleared if now_ns - gone[subject] >= CLEAR_NS]
-        if all(self._is_held(subject, now_ns) for subject in (*moves, *raised, *settled)):
+        """Return the report to send now, if any. Call this after `observe`.
+
+        Pass the result of sending it to `finish` before taking another.
+        """
+        if self._is_unsettled(now_ns):
             self._due_ns = None
             return None
+        if not self._is_due(now_ns):
+            return None
+        self._due_ns = None
+        is_down = self._seen.outage is not None
+        # A report describes the whole state, so it includes the changes that are not due yet.
+        self._attempt = _Attempt(
+            self._lasting(now_ns), list(self._cleared), self._move, is_down, self._has_recovered(now_ns)
+        )
+        # Even if this attempt fails, the operator should learn of what has come and gone.
+        for subject in self._current:
+            if self._tracked[subject].told is _Told.NOTHING:
+                self._tracked[subject] = self._tracked[subject]._replace(told=_Told.LISTED)
+        if is_down and self._outage and self._outage.told is _Told.NOTHING:
+            self._outage = self._outage._replace(told=_Told.LISTED)
+        return self._compose(self._attempt)
+
+    def finish(self, now_ns: int, *, succeeded: bool) -> None:
+        """Record the result of the command. Only a success makes the last report count as sent."""
+        attempt = self._attempt
+        if attempt is None:
+            return  # the command was started before reloads turned alerts off and on again
+        self._attempt = None
+        if not succeeded:
+            self._retry_at_ns = now_ns + _RETRY_DELAYS_NS[min(self._failures, len(_RETRY_DELAYS_NS) - 1)]
+            self._failures += 1
+            return
+        self.reset_backoff()
+        self._sent = _Sent(now_ns, self._sent is not None and now_ns - self._sent.at_ns < 2 * INTERVAL_NS)
+        for subject in attempt.cleared:
+            del self._tracked[subject]
+        for subject in attempt.raised:
+            self._tracked[subject] = self._tracked[subject]._replace(told=_Told.RAISED)
+        if self._move == attempt.move:
+            self._move = None
+        if attempt.is_down:
+            self._outage = not_none(self._outage)._replace(told=_Told.RAISED)
+        elif attempt.is_recovery:
+            self._outage = None
+
+    def reset_backoff(self) -> None:
+        """Forget the failures of the command, so that unreported changes do not wait for a retry."""
+        self._failures = 0
+
+    def _is_unsettled(self, now_ns: int) -> bool:
+        """Return True while it is too early to say that the resources are down, or that they are back."""
+        outage = self._outage
+        if outage is None or outage.is_over(now_ns):
+            return False
+        if self._seen.outage:
+            return now_ns - outage.since_ns < not_none(self._seen.outage.delay_ns) + COMBINE_NS
+        return outage.is_crash_loop or outage.told is not _Told.NOTHING
+
+    def _is_due(self, now_ns: int) -> bool:
+        """Return True if a report should be sent now. Starts the wait for related changes."""
+        told = not_none(self._outage).told if self._seen.outage else None
+        if self._failures:
+            return told is _Told.NOTHING or now_ns >= self._retry_at_ns
+        if told in (_Told.NOTHING, _Told.LISTED):
+            return True
+        if not self._has_news(now_ns):
+            self._due_ns = None
+            return False
         if self._due_ns is None:
             self._due_ns = now_ns
-        if now_ns - self._due_ns < COMBINE_NS:
-            return None
-        # A report describes the whole state, so it includes the changes that are not due yet.
-        message = compose(
-            seen,
-            [*(seen.move for _ in moves), *(self._current[subject].text for subject in raised)],
-            [self._tracked[subject].text for subject in cleared],
-        )
-        for subject in (*moves, *raised, *cleared):
-            self._sent[subject] = _Sent(now_ns, is_flapping=subject in self._sent)
-        self._mark_told(raised, cleared)
-        return message
+        # In a crash loop, the resources may never be down for long enough to wait for related changes.
+        is_complete = self._seen.outage is not None or now_ns - self._due_ns >= COMBINE_NS
+        return is_complete and not self._is_rate_limited(now_ns)
 
-    def _mark_told(self, raised: Sequence[Subject], cleared: Sequence[Subject]) -> None:
-        self._due_ns = None
-        self._announced_term = self._seen.running_term or self._announced_term
-        for subject in cleared:
-            del self._tracked[subject]
-        for subject in self._current:
-            tracked = self._tracked[subject]
-            if tracked.told is not _Told.RAISED:
-                self._tracked[subject] = tracked._replace(
-                    told=_Told.RAISED if subject in raised else _Told.LISTED
-                )
+    def _has_news(self, now_ns: int) -> bool:
+        if self._move or self._lasting(now_ns) or self._has_recovered(now_ns):
+            return True
+        return not self._seen.outage and any(now_ns - at_ns >= CLEAR_NS for at_ns in self._cleared.values())
+
+    def _has_recovered(self, now_ns: int) -> bool:
+        return self._outage is not None and self._outage.is_over(now_ns)
+
+    def _is_rate_limited(self, now_ns: int) -> bool:
+        if self._sent is None or now_ns - self._sent.at_ns >= INTERVAL_NS:
+            return False
+        # During an outage, the second report of a burst is saved for the recovery.
+        return self._sent.ends_burst or self._seen.outage is not None
+
+    def _compose(self, attempt: _Attempt) -> AlertMessage:
+        seen = self._seen
+        news = []
+        if seen.outage:
+            news.append(seen.outage.text)
+            seen = seen._replace(severity=AlertSeverity.CRITICAL)
+        elif attempt.is_recovery:
+            since = not_none(self._outage).time
+            news.append(f"recovered: the cluster is in service (the trouble began at {since})")
+        if move := attempt.move:
+            dated = f"at {move.time}, {move.text}"
+            seen = seen._replace(overview=(*seen.overview, dated))
+            if not seen.outage:
+                news.append(seen.move if seen.move and seen.running_term == move.term else dated)
+        news += [self._current[subject].text for subject in attempt.raised]
+        cleared = [self._tracked[subject].text for subject in attempt.cleared]
+        if not (news or cleared):
+            news.append("an earlier alert could not be sent; this is the current state")
+        # The text of an outage may also be that of a problem.
+        return compose(seen, list(dict.fromkeys(news)), cleared)
+
+    @property
+    def _cleared(self) -> dict[Subject, int]:
+        """The problems that a report has mentioned and that are gone, and since when."""
+        return {
+            subject: each.gone_ns
+            for subject, each in self._tracked.items()
+            if each.gone_ns is not None and each.told is not _Told.NOTHING
+        }
 
     @property
     def _current(self) -> dict[Subject, ObservedProblem]:
@@ -242,7 +382,3 @@ class Alerts:
             if self._tracked[subject].told is not _Told.RAISED
             and now_ns - self._tracked[subject].since_ns >= not_none(problem.delay_ns)
         ]
-
-    def _is_held(self, subject: Subject, now_ns: int) -> bool:
-        sent = self._sent.get(subject)
-        return sent is not None and sent.is_flapping and now_ns - sent.at_ns < FLAP_NS

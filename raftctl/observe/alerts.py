@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftctl.failover.alerts import (
     DELAYED_NS,
+    OUTAGE_NS,
     PROBLEM_LIMIT,
     PROMPT_NS,
     AlertSeverity,
@@ -35,6 +36,7 @@ _UNREACHABLE = (
 # Likewise for a host that loses its leader and finds one again.
 _SUBJECT_CODES = {code: group[0] for group in (_UNREACHABLE, summary.CUT_OFF) for code in group}
 _NO_LEADER = (*summary.CUT_OFF, ProblemCode.ELECTING)
+_OUTAGE = Subject(ProblemCode.RESOURCES_DOWN.value)
 
 
 def to_observation(status: StatusReply, time: str) -> StatusObservation:
@@ -52,12 +54,31 @@ def to_observation(status: StatusReply, time: str) -> StatusObservation:
         tuple(_line(text) for text in overview if text),
         tuple(_observe_problem(status, problem) for problem in problems[:PROBLEM_LIMIT]),
         tuple(row.address for row in status.members if row.report is None),
+        outage=_find_outage(status),
     )
     if status.pause:
         runs_here = status.pause.runs_at == status.state.address
         return seen._replace(running_term=status.state.term if runs_here else 0)
     move = _describe_move(status, name) if seen.role is Role.LEADER else ""
     return seen._replace(running_term=status.state.term, move=_line(move)) if move else seen
+
+
+def _find_outage(status: StatusReply) -> ObservedProblem | None:
+    """Say what is down. A member without a leader has to assume that everything is."""
+    if not status.members:
+        return None
+    texts = {problem.code: problem.problem for problem in status.problems}
+    for code in (ProblemCode.RESOURCES_DOWN, *_NO_LEADER):
+        if code in texts:
+            return ObservedProblem(_OUTAGE, _line(texts[code]))
+    # Nothing has failed, so this may be a slow switchover.
+    if status.resources_down:
+        text = f"not running on any host: {', '.join(status.resources_down)}"
+    elif _role(status) is Role.UNKNOWN and not status.pause:
+        text = f"the resources may be down: {summary.describe_leader(status)}"
+    else:
+        return None
+    return ObservedProblem(_OUTAGE, _line(text), delay_ns=OUTAGE_NS)
 
 
 def _role(status: StatusReply) -> Role:
@@ -79,6 +100,8 @@ def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedPro
     alerting = problem.code.alerting
     if alerting is Alerting.PROMPT and not status.members:
         alerting = Alerting.DELAYED  # the operator may still be installing the other hosts
+    if code is ProblemCode.RESOURCES_DOWN:
+        alerting = Alerting.NEVER  # it is reported as the outage
     # `Alerts` already waits until the leader has been missing for 10 s, however late the reason is known.
     delay_ns = 0 if problem.code in _NO_LEADER else _DELAYS_NS[alerting]
     return ObservedProblem(

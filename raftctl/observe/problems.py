@@ -703,8 +703,8 @@ class ProblemCode(enum.Enum):
     ALERT_FAILED = (
         "alert_failed",
         _PROBLEM,
-        "an alert was lost at {subject}, because the alert command kept failing: {detail}",
-        "see why with raftctl hook test alert or in the log, then clear this problem with: {command}",
+        "the alert command keeps failing, most recently at {subject}: {detail}",
+        "see why with raftctl hook test alert or in the log; to retry at once, run: {command}",
         Topic.CLUSTER,
         Alerting.NEVER,
     )

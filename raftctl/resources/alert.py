@@ -10,16 +10,13 @@ import os
 
 from raftctl import ipc
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.alerts import AlertMessage, Alerts, StatusObservation
+from raftctl.failover.alerts import Alerts, StatusObservation
 from raftctl.failover.event_names import ALERT
 from raftctl.resources.context import NodeContext
 from raftctl.resources.environment import alert_environment
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookRunner, Outcome
 from raftctl.util.event_loop import Timer
-from raftctl.util.quantities import SECOND
-
-RETRY_DELAYS_NS = (2 * SECOND, 4 * SECOND, 8 * SECOND)
 
 
 class AlertCommand:
@@ -33,11 +30,9 @@ class AlertCommand:
         self._node = node
         self.runner = HookRunner(context, node, ALERT, self._finished)
         self._alerts = Alerts()
-        self._message: AlertMessage | None = None  # the report that is being sent or will be retried
-        self._failures = 0  # of `_message`
+        self._is_sending = False
         self._status = ipc.AlertStatus()
         self._poll_timer = Timer()
-        self._retry_timer = Timer()
         self._reports.add(ipc.AlertPoll, lambda: ipc.AlertPoll() if self._node.alert else None)
         self._reports.add(ipc.AlertStatus, lambda: self._status)
 
@@ -46,6 +41,7 @@ class AlertCommand:
         if not self._node.alert:
             self._alerts = Alerts(self._lease.facts.term if self._lease.is_leader else 0)
         self._node = node
+        self._alerts.reset_backoff()
         self._set_status(ipc.AlertStatus())
         self.poll()
 
@@ -62,36 +58,25 @@ class AlertCommand:
             return  # removed by a reload
         poll_ns = self._alerts.poll_ns
         self._alerts.observe(seen, self._loop.now())
-        if self._message is None:
-            self._message = self._alerts.take(self._loop.now())
-            self._failures = 0
-            self._send()
+        message = None if self._is_sending else self._alerts.take(self._loop.now())
+        if message:
+            self._is_sending = True
+            environment = alert_environment(os.environ, str(self._node.address), self._node.path, message)
+            self.runner.start(ALERT, self._node.alert, environment, message.text, message.summary)
         if self._alerts.poll_ns < poll_ns:
             self.poll()
 
-    def _send(self) -> None:
-        message = self._message
-        command = self._node.alert
-        if not (message and command):
-            self._message = None
-            return
-        environment = alert_environment(os.environ, str(self._node.address), self._node.path, message)
-        self.runner.start(ALERT, command, environment, message.text, message.summary)
-
     def _finished(self, outcome: Outcome) -> None:
+        self._is_sending = False
+        self._alerts.finish(self._loop.now(), succeeded=outcome.succeeded)
         if outcome.succeeded:
-            self._message = None
             self._set_status(ipc.AlertStatus())
             return
         self.runner.count_failure()
-        if self._failures < len(RETRY_DELAYS_NS):
-            self._retry_timer = self._loop.after(RETRY_DELAYS_NS[self._failures], self._send)
-            self._failures += 1
-            return
-        self._log.error("[Event: %s] giving up after %d attempts", ALERT, self._failures + 1)
-        self._message = None
-        # The output is left out, because it may repeat the arguments, which may hold a token.
-        self._set_status(ipc.AlertStatus(outcome._replace(line="").as_result(ALERT)))
+        if self._alerts.is_failing:
+            self._log.error("[Event: %s] the command keeps failing; retrying in a minute", ALERT)
+            # The output is left out, because it may repeat the arguments, which may hold a token.
+            self._set_status(ipc.AlertStatus(outcome._replace(line="").as_result(ALERT)))
 
     def _set_status(self, status: ipc.AlertStatus) -> None:
         if status != self._status:
@@ -101,5 +86,4 @@ class AlertCommand:
     def close(self) -> None:
         """Kill the command, because the supervisor is exiting."""
         self._poll_timer.cancel()
-        self._retry_timer.cancel()
         self.runner.close()

@@ -4137,6 +4137,20 @@ MUTANTS = (
     ),
     # --- alerts
     Mutant(
+        "failed_alert_counts_as_reported",
+        "failover/alerts.py",
+        "if not succeeded:",
+        "if False:",
+        ("unit failover/alerts",),
+    ),
+    Mutant(
+        "alert_takes_a_crash_loop_for_a_recovery",
+        "failover/alerts.py",
+        " and now_ns - self.running_ns >= RECOVERY_NS",
+        "",
+        ("unit failover/alerts",),
+    ),
+    Mutant(
         "failed_alert_publishes_its_output",
         "resources/alert.py",
         'outcome._replace(line="").as_result(ALERT)',

@@ -22,6 +22,7 @@ DOWN = ObservedProblem(Subject("down", "h2"), "h2 down", "start it")
 FULL = ObservedProblem(Subject("full", "h2"), "h2 full")
 NO_QUORUM = ObservedProblem(Subject("no_quorum"), "no quorum")
 PAUSED = ObservedProblem(Subject("paused"), "paused", delay_ns=DELAYED_NS)
+OUTAGE = ObservedProblem(Subject("resources_down"), "web down")
 LOST = ObservedProblem(Subject("alert_failed", "h1"), "alert lost", delay_ns=None)
 
 
@@ -32,6 +33,8 @@ class World:
         self.alerts = Alerts(running_term)
         self.second = 0
         self.sent = []
+        self.is_relay_up = True
+        self.last = None
 
     def run(self, seconds, *problems, role=Role.LEADER, **fields):
         """Observe the same state for `seconds`; return the summaries of the reports sent meanwhile."""
@@ -42,6 +45,8 @@ class World:
             )
             if message := self.alerts.take(self.second * SECOND):
                 self.sent.append((self.second, message.summary))
+                self.last = message
+                self.alerts.finish(self.second * SECOND, succeeded=self.is_relay_up)
             self.second += 1
         return [summary for _, summary in self.sent[before:]]
 
@@ -144,11 +149,80 @@ def test_flapping_problem_is_reported_once_a_minute_and_ends_with_the_truth(worl
     assert world.sent[-1][1] == "cleared: h2 down"
 
 
-def test_flapping_problem_does_not_delay_another(world):
-    world.run(13, DOWN)
-    world.run(8)
-    assert world.run(13, DOWN) == []
-    assert world.run(13, DOWN, NO_QUORUM) == ["h2 down; no quorum"]
+def test_rate_is_limited_for_the_host_whatever_the_subject(world):
+    problems = []
+    for number in range(15):
+        problems.append(DOWN._replace(subject=Subject("down", str(number))))
+        world.run(15, *problems)
+    assert world.gaps_s == [15, 60, 60, 60]
+
+
+@pytest.mark.parametrize("role", [Role.LEADER, Role.STANDBY, Role.UNKNOWN])
+def test_every_host_reports_an_outage_and_its_end(world, role):
+    assert world.run(13, role=role, outage=OUTAGE) == ["web down"]
+    assert world.last.severity is AlertSeverity.CRITICAL
+    assert world.run(300, role=role, outage=OUTAGE) == []
+    (summary,) = world.run(300, role=Role.STANDBY)
+    assert summary.startswith("recovered")
+
+
+def test_gap_in_a_failover_is_no_outage(world):
+    assert world.run(9, outage=OUTAGE) + world.lead(3, 2) == ["moved"]
+    assert world.lead(100, 2) + world.run(9, outage=OUTAGE) == []
+
+
+@pytest.mark.parametrize("is_relay_up", [True, False])
+def test_first_report_of_an_outage_does_not_wait(world, is_relay_up):
+    world.is_relay_up = is_relay_up
+    world.lead(20, 1, DOWN)
+    assert world.run(13, outage=OUTAGE) == ["web down"]
+    assert "cleared: h2 down" in world.last.text
+
+
+@pytest.mark.parametrize("down_s, up_s", [(1, 1), (1, 5), (8, 2), (30, 12)])
+def test_crash_loop_is_one_outage(world, down_s, up_s):
+    for term in range(1, 100):
+        world.run(down_s, DOWN if term % 2 else FULL, outage=OUTAGE)
+        world.lead(up_s, term)
+    # Until they crash again, the first start looks like any other failover.
+    if world.sent[0][1] == "moved":
+        del world.sent[0]
+    assert world.sent[0][0] < 30 and min(world.gaps_s) >= 60
+    assert all(summary.startswith("web down") for _, summary in world.sent)
+    assert not any("cleared" in summary or "moved" in summary for _, summary in world.sent)
+
+
+def test_report_is_retried_with_the_current_state_until_it_is_delivered(world):
+    world.is_relay_up = False
+    world.lead(200, 1, DOWN)
+    assert world.gaps_s == [2, 4, 8, 60, 60, 60]
+    world.is_relay_up = True
+    assert world.lead(300, 1, FULL) == ["moved; h2 full; cleared: h2 down"]
+
+
+def test_former_leader_still_names_its_last_unreported_failover(world):
+    world.is_relay_up = False
+    world.run(20, running_term=1, move="moved", time="noon")
+    world.run(20, running_term=3, move="moved", time="night")
+    world.is_relay_up = True
+    assert world.run(300, role=Role.STANDBY) == ["at night, moved"]
+
+
+def test_outage_that_ends_before_it_can_be_reported_is_not_lost(world):
+    world.is_relay_up = False
+    world.run(40, outage=OUTAGE, time="noon")
+    world.is_relay_up = True
+    (summary,) = world.run(300)
+    assert summary.startswith("recovered") and "noon" in summary
+
+
+def test_retries_go_on_when_the_news_is_no_longer_this_hosts_to_report(world):
+    world.is_relay_up = False
+    world.run(40, DOWN)
+    assert world.alerts.is_failing
+    world.is_relay_up = True
+    assert len(world.run(300, DOWN, role=Role.STANDBY)) == 1
+    assert "h2 down" in world.last.text and not world.alerts.is_failing
 
 
 def test_problem_that_returns_much_later_is_not_flapping(world):
@@ -190,7 +264,7 @@ def test_past_problems_take_no_memory(world):
     for number in range(50):
         world.run(number % 20, DOWN._replace(subject=Subject("down", str(number))))
     world.run(200)
-    assert vars(world.alerts)["_tracked"] == vars(world.alerts)["_sent"] == {}
+    assert vars(world.alerts)["_tracked"] == {}
 
 
 def test_report_has_the_change_the_leader_and_the_advice():

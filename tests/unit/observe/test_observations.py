@@ -6,7 +6,7 @@ import pytest
 from support.facts import address, report, row
 
 from raftctl import ipc
-from raftctl.failover.alerts import DELAYED_NS, PROMPT_NS, Alerts, AlertSeverity, compose
+from raftctl.failover.alerts import DELAYED_NS, OUTAGE_NS, PROMPT_NS, Alerts, AlertSeverity, compose
 from raftctl.failover.model import Role, State
 from raftctl.observe.alerts import to_observation
 from raftctl.observe.problems import Problem, ProblemCode, ProblemReport
@@ -116,7 +116,22 @@ def test_lost_quorum_leads_the_first_report_although_it_is_diagnosed_late():
         alerts.observe(observe(*problems, state="CANDIDATE"), second * SECOND)
         if message := alerts.take(second * SECOND):
             sent.append((second, message.summary))
+            alerts.finish(second * SECOND, succeeded=True)
     assert sent == [(12, f"{no_quorum.problem}; {down.problem}")]
+
+
+def test_resources_that_run_nowhere_are_an_outage_and_not_also_a_problem_to_clear():
+    down = problem(ProblemCode.RESOURCES_DOWN)
+    seen = observe(problem(ProblemCode.ELECTING), down, resources_down=("web",))
+    assert (seen.outage.text, seen.outage.delay_ns) == (down.problem, PROMPT_NS)
+    assert seen.problems[1].delay_ns is None
+
+
+def test_interruption_without_a_failure_takes_longer_to_become_an_outage():
+    assert observe(resources_down=("web",)).outage.delay_ns == OUTAGE_NS
+    assert observe(state="CANDIDATE").outage.delay_ns == OUTAGE_NS
+    assert observe(resources=RUNNING).outage is None
+    assert observe(state="UNINITIALIZED", members=()).outage is None
 
 
 def test_host_that_waits_for_the_others_to_be_installed_is_patient():

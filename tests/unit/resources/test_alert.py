@@ -98,7 +98,8 @@ def test_failed_command_is_retried_and_then_reported_without_its_output(world):
     world.fail_every_attempt()
     assert summaries() == ["moved in 1"] * 4
     assert world.failure.status == "status 1" and "hunter2" not in repr(world.failure)
-    world.take_over(2)
+    world.loop.run(60_000)
+    assert summaries() == ["moved in 1"] * 5
     exit_all()
     assert world.failure is None
 
@@ -113,13 +114,15 @@ def test_failure_is_reported_soon_and_stays_while_new_reports_keep_arriving(worl
     assert not failed[0] and all(failed[7:])
 
 
-def test_reload_clears_the_failure(world):
+def test_reload_clears_the_failure_and_retries(world):
     world.configure()
     world.take_over(1)
     world.fail_every_attempt()
     assert world.failure
     world.configure()
     assert world.failure is None
+    world.loop.run(3000)
+    assert len(running()) == 1
 
 
 @pytest.mark.parametrize("command, expected", [(Script(("/bin/other",), SECOND), ["/bin/other"]), (None, [])])
