@@ -22,7 +22,7 @@ class PendingChanges(NamedTuple):
     `PROCEDURES`. `unit_outdated`: the systemd unit does not match the configuration. `unit_restart`: the unit
     was rewritten, and that takes effect at a restart. `new_key`: after a restart, the node would present
     a key that it has not loaded, or none. On the active host, a reload would stop the resources `stops`,
-    start `starts`, and leave the changes to `defers` for later.
+    start `starts`, and leave the changes to `defers` for later. `new_monitor`: one is added or changed.
     """
 
     reload: tuple[str, ...] = ()
@@ -34,6 +34,7 @@ class PendingChanges(NamedTuple):
     stops: tuple[str, ...] = ()
     starts: tuple[str, ...] = ()
     defers: tuple[str, ...] = ()
+    new_monitor: bool = False
 
     @property
     def edits_members(self) -> bool:
@@ -44,6 +45,11 @@ class PendingChanges(NamedTuple):
     def reloads_secret(self) -> bool:
         """Whether a reload would change the keys that the node presents or accepts."""
         return "secretFile" in self.reload
+
+    @property
+    def reloads_checks(self) -> bool:
+        """Whether a reload would change the health checks, which can move the resources."""
+        return "check" in self.reload
 
     @property
     def procedure(self) -> str:

@@ -298,6 +298,12 @@ class HealthChanged(NamedTuple):
     is_changing: bool = False
 
 
+class MonitorsChanged(NamedTuple):
+    """The new value of `Report.untested_monitors`."""
+
+    untested: tuple[Change, ...]
+
+
 class Spawned(NamedTuple):
     """A process group exists and waits for PROCEED before it runs anything."""
 
@@ -338,6 +344,7 @@ Event = Union[
     Completed,
     Fault,
     HealthChanged,
+    MonitorsChanged,
     Spawned,
     Exited,
     CommandsChanged,
@@ -480,3 +487,5 @@ class Report(NamedTuple):
     """Changes whenever systemd or an administrator has restarted a running resource."""
     changes: tuple[Change, ...] = ()
     """What is left to do after a reload. A resource is listed until it has started or verifiably stopped."""
+    untested_monitors: tuple[Change, ...] = ()
+    """The monitors that a reload has added or changed under running resources, until they have passed."""

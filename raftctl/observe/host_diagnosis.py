@@ -160,7 +160,7 @@ def _resources(host: HostFacts) -> Iterator[Problem]:
 
 
 def _changes(host: HostFacts) -> Iterator[Problem]:
-    changes = host.resources.changes
+    changes = (*host.resources.changes, *host.resources.untested_monitors)
     for state, code in _PENDING_CODES.items():
         names = tuple(f"{change.action.value} {change.name}" for change in changes if change.state is state)
         if names:
@@ -273,8 +273,8 @@ _RULES = (
 )
 
 
-def summarize_resources(report: Report) -> ResourceSummary:
-    """Return the public form of the controller's report."""
+def summarize_resources(report: Report, *, with_output: bool = False) -> ResourceSummary:
+    """Return the public form of the controller's report. `with_output` applies only to failed changes."""
     failures = tuple(
         FailureSummary(
             last.cause.reason, last.cause.subject, describe(last.cause), count, clock.wall_text(last.at)
@@ -291,14 +291,16 @@ def summarize_resources(report: Report) -> ResourceSummary:
         report.stop_limit_ns // MILLISECOND,
         report.units,
         tuple(
-            ChangeSummary(each.name, each.action, each.state, _summarize(each.cause))
-            for each in report.changes
+            ChangeSummary(each.name, each.action, each.state, _summarize(each.cause, with_output=with_output))
+            for each in (*report.changes, *report.untested_monitors)
         ),
     )
 
 
-def _summarize(cause: Cause | None) -> CauseSummary | None:
-    return CauseSummary(cause.reason, cause.subject, describe(cause)) if cause else None
+def _summarize(cause: Cause | None, *, with_output: bool = False) -> CauseSummary | None:
+    if cause is None:
+        return None
+    return CauseSummary(cause.reason, cause.subject, describe(cause, with_output=with_output))
 
 
 def _count_failures(report: Report) -> list[tuple[Failure, int]]:

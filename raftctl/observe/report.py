@@ -78,7 +78,7 @@ class StateReply(NamedTuple):
 
 
 class CauseSummary(NamedTuple):
-    """A `Cause` without script output."""
+    """A `Cause` without script output, except in a `ChangeSummary`."""
 
     code: Reason = Reason.UNKNOWN
     subject: str = ""
@@ -96,7 +96,7 @@ class FailureSummary(NamedTuple):
 
 
 class ChangeSummary(NamedTuple):
-    """A `Change` without script output."""
+    """A `Change`. Its cause includes a script's output only for a trusted client of that host."""
 
     name: str = ""
     action: ChangeAction = ChangeAction.RESTART

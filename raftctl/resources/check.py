@@ -15,10 +15,9 @@ from typing import Callable
 
 from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover import monitors
-from raftctl.failover.causes import Reason
 from raftctl.failover.checks import CheckReport, CheckStatus, Result, Verdict
 from raftctl.failover.event_names import CHECK, MONITOR
-from raftctl.failover.model import Fault, HealthChanged, Report, State
+from raftctl.failover.model import Change, Fault, HealthChanged, MonitorsChanged, Report, State
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Post
 from raftctl.resources.environment import hook_environment, hook_input
@@ -265,13 +264,22 @@ class Monitors(_ProbeSet):
     """The `monitor` scripts. Runs on the event loop."""
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
-        super().__init__(lambda number: Probe(context, node, lease, MONITOR, number, self._report_failure))
+        super().__init__(lambda number: Probe(context, node, lease, MONITOR, number, self._on_result))
         self._post = post
         self._report = Report()
+        self._untested = monitors.UntestedMonitors()
+        self._published: tuple[Change, ...] = ()
         self.reload(node)
 
     def reload(self, node: NodeConfig) -> None:
+        """Use the monitors of `node`. A new or changed one moves nothing until it has passed (P6.12)."""
+        before = {probe: probe.check for probe in self._probes}
         self._configure(node.monitors, Verdict.PASSING)
+        changed = [probe for probe in self._probes if probe.check != before.get(probe)]
+        for probe in changed:
+            probe.status = CheckStatus(probe.status.name, Verdict.PASSING)  # not its predecessor's verdict
+        self._untested.on_reload({each.label: each.status.name if each.check else None for each in changed})
+        self._publish()
 
     def follow(self, report: Report) -> None:
         """Run the monitors while the controller's `report` says that all resources are running."""
@@ -283,8 +291,16 @@ class Monitors(_ProbeSet):
             self.stop()
         elif report.state is State.RUNNING:
             self.start()
+        self._publish()
 
-    def _report_failure(self, probe: Probe) -> None:
-        cause = probe.status.problem(Reason.MONITOR_FAILED)
+    def _on_result(self, probe: Probe) -> None:
+        cause = self._untested.on_result(probe.label, probe.status)
         if cause:
             self._post(Fault(cause))
+        self._publish()
+
+    def _publish(self) -> None:
+        untested = self._untested.advance(self._report)
+        if untested != self._published:
+            self._published = untested
+            self._post(MonitorsChanged(untested))

@@ -471,7 +471,7 @@ class Status:
             lead_commands=lead_rows(self.supervisor.lead),
             failed_hooks=(failed_hook,) if failed_hook else (),
             last_hook=_hook_row(hooks.last, with_output=with_output),
-            resources=summarize_resources(self.resources),
+            resources=summarize_resources(self.resources, with_output=with_output),
         )
 
     def _leader_change(self, election: Election) -> LeaderChangeSummary:

@@ -188,6 +188,7 @@ class Supervisor:
                 stops=tuple(resource.name for resource in plan.stop),
                 starts=tuple(resource.name for resource in plan.start),
                 defers=tuple(change.name for change in plan.deferred),
+                new_monitor=any(each not in before.monitors for each in update(before, after).monitors),
             )
             node.report_config(ipc.ConfigStatus(started_ns, "", changes))
 

@@ -2624,6 +2624,20 @@ MUTANTS = (
         ("unit resources/check",),
     ),
     Mutant(
+        "untested_monitor_causes_a_failover",
+        "failover/monitors.py",
+        "if label not in self._names:",
+        "if True:",
+        ("unit resources/check",),
+    ),
+    Mutant(
+        "monitor_stays_untested_after_a_stop",
+        "failover/monitors.py",
+        "self._names.clear()",
+        "pass",
+        ("unit resources/check",),
+    ),
+    Mutant(
         "monitor_failure_is_ignored",
         "resources/check.py",
         "self._post(Fault(cause))",
@@ -3552,9 +3566,9 @@ MUTANTS = (
     ),
     Mutant(
         "unconfigured_vip_is_not_removed",
-        "failover/controller.py",
+        "failover/changes.py",
         "if plan.stop:",
-        "if _workload(plan.stop):",
+        "if any(each.traits.is_workload for each in plan.stop):",
         ("unit resources/vip",),
     ),
     Mutant(

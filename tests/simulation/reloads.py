@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftctl.cluster.requests import RequestKind
+from raftctl.config.schema import Check
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import ChangeAction, ChangeState, Report, State
 from simulation.applications import UNIT, UNITS
@@ -27,6 +28,7 @@ class ConfigFile:
         world = host.world
         self._host = host
         self.names = ADDRESSES[:1] * world.profile.vips + (UNIT,) * (UNIT in world.applications.kinds)
+        self.monitors = world.profile.monitors
         self._report = Report()
         # The resources that have started here, and have been in the file ever since.
         self._untouched: list[str] = []
@@ -47,6 +49,11 @@ class ConfigFile:
         self._untouched = [name for name in self._untouched if name in names]
         if host.supervisor:
             host.supervisor.loop.after(0, host.supervisor.reload)
+
+    def apply_monitors(self, *monitors: Check) -> None:
+        """Replace the monitors, and reload like `apply`."""
+        self.monitors = monitors
+        self.apply(self.names)
 
     def observe(self, report: Report) -> None:
         """Follow the controller, and check that a failed addition does not count against the host."""

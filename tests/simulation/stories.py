@@ -140,7 +140,7 @@ def _status(host: Host) -> str:
         parts.append(f"{report.eligibility.value.replace('_', ' ')} ({summarize(report.cause)})")
     if report and report.failures:
         parts.append(f"failures: {len(report.failures)}")
-    for change in report.changes if report else ():
+    for change in (*report.changes, *report.untested_monitors) if report else ():
         parts.append(f"{change.action.value} {change.name}: {change.state.value.replace('_', ' ')}")
     return ", ".join(parts)
 
@@ -219,6 +219,10 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator starts the unit on HOST": lambda host: host.unit.start(),
     "operator stops the unit on HOST": lambda host: host.unit.stop(),
     "operator stops the unit for N s on HOST": _restart_unit,
+    "operator sets a new monitor on HOST": lambda host: host.file.apply_monitors(
+        _MONITOR._replace(argv=("/curl",))
+    ),
+    "operator removes the monitor on HOST": lambda host: host.file.apply_monitors(),
     "operator reloads HOST": lambda host: host.supervisor.reload(),
     "operator configures RESOURCES on HOST": lambda host, *names: host.file.apply(names),
     "operator configures no resources on HOST": lambda host: host.file.apply(()),

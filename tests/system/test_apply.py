@@ -91,3 +91,20 @@ def test_a_list_that_omits_a_member_applies_nothing(host):
     edit(host, clusterNodes=[host.settings["address"], "tcp://127.0.0.1:1"], logLevel="debug")
     assert host.raftctl("apply").returncode == 2
     assert host.request("changes")["reload"] == ["logLevel"]
+
+
+def test_p6_a_failing_new_monitor_fails_apply_with_its_output_until_it_passes(tmp_path):
+    page = tmp_path / "helth"
+    with Cluster(tmp_path, 1) as cluster:
+        host = cluster.hosts[0]
+        edit(host, events={"leader": "/bin/true", "follower": "/bin/true"})
+        cluster.start().leader()
+        wait_for(lambda: host.request("status")["resources"]["state"] == "running", "the hook has run")
+        edit(host, monitor={"run": ["/bin/cat", str(page)], "interval": "200ms"})
+        applied = host.raftctl("apply")
+        assert applied.returncode == 1 and b"helth" in applied.stderr, applied.stderr
+        assert host.problem_codes() == ["addition_failed"]
+        assert "helth" not in json.dumps(host.request("status", noOutput=True))
+        page.touch()
+        assert host.raftctl("apply").returncode == 0
+        assert host.problem_codes() == []

@@ -132,6 +132,11 @@ class _Edit(NamedTuple):
     def restart_cause(self) -> str:
         return join_names((*quote_keys(self.restart_keys), *["the systemd unit"] * self.restarts_for_unit))
 
+    def skips_reload(self, node: _Node) -> bool:
+        # Leave the resources to the restart if they may need the privileges of the new unit. A new key cannot
+        # wait for that: the restart needs the other hosts.
+        return self.restarts_for_unit and not node.changes.reloads_secret
+
 
 class _Step(NamedTuple):
     """One step of the plan: the lines that --dry-run prints, and the function that carries it out."""
@@ -277,10 +282,7 @@ def _plan(edit: _Edit) -> Iterator[_Step]:
                 [f"would write {path}" for path in missing], partial(_write_dropins, service, missing)
             )
     for node in edit.nodes:
-        # Leave the resources to the restart if they may need the privileges of the new unit. A new key cannot
-        # wait for that: the restart needs the other hosts.
-        is_left_to_restart = edit.restarts_for_unit and not node.changes.reloads_secret
-        if (node.changes.reload or node.failed) and not is_left_to_restart:
+        if (node.changes.reload or node.failed) and not edit.skips_reload(node):
             yield _Step(list(_preview_reload(edit, node)), partial(_reload, node))
     if service and edit.needs_restart:
         yield _Step(list(_preview_restart(edit, service)), partial(_restart, edit, service))
@@ -327,7 +329,13 @@ def _preview_reload(edit: _Edit, node: _Node) -> Iterator[str]:
         yield from (f"would start {name}" for name in changes.starts)
         for name in changes.defers:
             yield f"would defer the change to {name} until the next failover or: raftctl hook rerun"
-        if not edit.needs_restart:
+        if changes.new_monitor:
+            yield "would test the new monitor; if it fails, apply fails and the resources keep running"
+        if changes.reloads_checks:
+            yield "the service would be interrupted if a new or changed check fails on this host"
+        if changes.stops:
+            yield "the other resources would keep running, unless they or a monitor need what is stopped"
+        if not (edit.needs_restart or changes.reloads_checks or changes.stops):
             yield "the other resources would not be interrupted"
     elif node.status.pause and (changes.stops or changes.starts):
         yield "the cluster is paused, so the resources would change only after: raftctl resume"
@@ -345,12 +353,16 @@ def _reload(node: _Node) -> None:
             output.line(f"stopping {name}")
         for name in node.changes.starts:
             output.line(f"starting {name}")
+        if node.changes.new_monitor:
+            output.line("waiting for the new monitor to pass")
 
 
 def _preview_restart(edit: _Edit, service: _Service) -> Iterator[str]:
     yield f"would restart {service.unit.file_name} for {edit.restart_cause}"
-    if any(node.is_active for node in edit.nodes):
+    if any(node.status.resources.state in (State.STARTING, State.RUNNING) for node in edit.nodes):
         yield "the service would be interrupted, because its resources run on this host"
+    elif any(node.status.voters_reachable <= node.status.voters_needed for node in edit.nodes):
+        yield "the service may be interrupted, because the cluster has no quorum without this host"
     else:
         yield "the service would not be interrupted by this host's restart"
 
@@ -397,7 +409,7 @@ def _wait_for_quorum(edit: _Edit, service: _Service) -> None:
 
 
 def _wait_for_resources(edit: _Edit) -> list[ChangeSummary]:
-    """Wait while resources are starting or stopping; return the changes that failed or were deferred."""
+    """Wait for starts, stops and new monitors; return the changes that failed or were deferred."""
     end_s = time.monotonic() + edit.limit_s
     while True:
         changes = [each for node in edit.nodes for each in _status(node.daemon).resources.changes]
@@ -444,6 +456,12 @@ def _conclude(edit: _Edit, steps: Sequence[_Step], unfinished: Sequence[ChangeSu
             output.report(f"{change.name}: {_WAITS_FOR[change.state]}")
             if _leaves_dropin(edit, change):
                 output.report(f"{change.name}: once it has stopped, remove its drop-in: raftctl apply")
+    for node in edit.nodes:
+        if node.changes.new_monitor and (edit.skips_reload(node) or not node.is_active):
+            output.report(
+                f"the new monitor is untested on {node.status.state.name}, and can cause a failover once the "
+                "resources start there; only raftctl apply on the host that runs them tests it"
+            )
     if not edit.nodes:
         command = installed_unit.start_command(edit.loaded.nodes[0])
         if edit.service:

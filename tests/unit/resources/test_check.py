@@ -18,7 +18,17 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.checks import CheckReport, Result, Verdict
 from raftctl.failover.events import Changes, Facts
 from raftctl.failover.health import HealthTracker
-from raftctl.failover.model import COMMANDS, Eligibility, Failure, Fault, Report, State
+from raftctl.failover.model import (
+    COMMANDS,
+    Change,
+    ChangeAction,
+    ChangeState,
+    Eligibility,
+    Failure,
+    Fault,
+    Report,
+    State,
+)
 from raftctl.lease_state import LeaseState
 from raftctl.resources.check import HealthChecks, Monitors, Probe
 from raftctl.resources.context import NodeContext
@@ -518,6 +528,36 @@ def test_a_monitor_starts_over_after_an_interruption(monitors, clock, report):
     clock.run(1)
     finish_runs(clock, 1, 1)
     assert not monitors.faults
+
+
+EDITED = NODE._replace(monitors=(WEB._replace(rise=1),))
+
+
+@pytest.mark.parametrize(
+    ("state", "counts"), [(State.RUNNING, False), (State.UNMANAGED, False), (State.STOPPING, True)]
+)
+def test_p6_a_changed_monitor_that_never_passed_counts_only_after_a_stop(monitors, clock, state, counts):
+    monitors.follow(RUNNING)
+    monitors.reload(EDITED)
+    monitors.follow(RUNNING._replace(state=state))
+    monitors.reload(EDITED)
+    monitors.follow(RUNNING)
+    clock.run(0)
+    finish_runs(clock, 1, 1, 1)
+    assert any(isinstance(event, Fault) for event in monitors.faults) == counts
+
+
+@pytest.mark.parametrize(
+    ("report", "state"),
+    [
+        (RUNNING._replace(state=State.UNMANAGED), ChangeState.PAUSED),
+        (RUNNING._replace(changes=(Change("b", ChangeAction.ADD, ChangeState.FAILED),)), ChangeState.BLOCKED),
+    ],
+)
+def test_a_changed_monitor_that_cannot_run_is_not_in_progress(monitors, report, state):
+    monitors.follow(report)
+    monitors.reload(EDITED)
+    assert [change.state for change in monitors.faults[-1].untested] == [state]
 
 
 # --- with real_check processes

@@ -246,3 +246,27 @@ def test_a_server_keeps_its_resources_until_it_restarts_as_a_witness(machine):
     machine.changes = find_changes(before, after, before.nodes[0], after.nodes[0])
     assert machine.apply() == 0
     assert (machine.guarded_at_reload, machine.restarts) == (None, 1)
+
+
+@pytest.mark.parametrize("state", [State.RUNNING, State.STOPPED])
+def test_a_new_monitor_is_called_untested_only_where_it_does_not_run(machine, capfd, state):
+    machine.resources = machine.reloaded = ResourceSummary(state)
+    machine.changes = PendingChanges(reload=("monitor",), new_monitor=True)
+    assert machine.apply() == 0
+    assert ("untested" in capfd.readouterr().err) == (state is State.STOPPED)
+
+
+@pytest.mark.parametrize(
+    ("state", "changes", "promises"),
+    [
+        (State.RUNNING, PendingChanges(reload=("monitor",), new_monitor=True), True),
+        (State.RUNNING, PendingChanges(reload=("check",)), False),
+        (State.RUNNING, PendingChanges(reload=("services",), stops=("b.service",)), False),
+        (State.STOPPED, PendingChanges(restart=("priority",)), False),  # the quorum needs this host
+    ],
+)
+def test_a_dry_run_promises_no_interruption_only_if_that_is_certain(machine, capfd, state, changes, promises):
+    machine.resources = ResourceSummary(state)
+    machine.changes = changes
+    assert machine.apply(dry_run=True) == 0
+    assert ("not be interrupted" in capfd.readouterr().out) == promises
