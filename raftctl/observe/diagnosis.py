@@ -137,6 +137,11 @@ class ClusterFacts(NamedTuple):
         ]
 
     @property
+    def failed_edit_host(self) -> str | None:
+        """The name of the member on which a reload has failed to start a resource, if any."""
+        return next((row.name for row, report in self.reports if failed_additions(report)), None)
+
+    @property
     def store_limit(self) -> int:
         """The limit that the leader enforces, which may differ from this node's."""
         limits = (report.store_limit for row, report in self.reports if row.is_leader)
@@ -165,16 +170,19 @@ def diagnose(cluster: ClusterFacts) -> tuple[ProblemReport, ...]:
         if row.address != cluster.address
         for problem in report.problems
     ]
-    return (*found, *reported)
+    return tuple(_hold_back_edit(cluster, problem) for problem in (*found, *reported))
+
+
+def _hold_back_edit(cluster: ClusterFacts, problem: ProblemReport) -> ProblemReport:
+    """Replace the advice to apply an edit that may be the one that has failed on another host."""
+    if problem.code is not ProblemCode.EDIT_PENDING or cluster.failed_edit_host in (None, problem.host):
+        return problem
+    return problem._replace(hint=f"first fix or undo the edit that failed on {cluster.failed_edit_host}")
 
 
 def find_resources_down(cluster: ClusterFacts) -> tuple[str, ...]:
     """Return `StatusReply.resources_down`."""
-    if _may_run_unseen(cluster):
-        return ()
-    return find_stopped(
-        [report for row, report in cluster.reports if row.ineligible is not IneligibleReason.WITNESS]
-    )
+    return () if _may_run_unseen(cluster) else find_stopped(cluster.members)
 
 
 def _may_run_unseen(cluster: ClusterFacts) -> bool:
@@ -573,11 +581,10 @@ def _resources_down(cluster: ClusterFacts) -> Iterator[Problem]:
     names = find_resources_down(cluster)
     if not names:
         return
-    edited = [row.name for row, report in cluster.reports if failed_additions(report)]
-    if edited:
+    if edited := cluster.failed_edit_host:
         step = (
-            f"to go back, undo the edit of the configuration on {edited[0]} and run there: raftctl apply; "
-            "do not apply that edit on other hosts"
+            f"to go back, undo the edit of the configuration on {edited} and run there: raftctl apply; "
+            "then do the same on any other host that has the edit"
         )
     elif (
         cluster.status.pause.is_on
@@ -624,7 +631,7 @@ def _unreported_stop_failure(cluster: ClusterFacts) -> Iterator[Problem]:
 
 def _compare_resources(cluster: ClusterFacts) -> Iterator[Problem]:
     # These problems advise making the hosts alike, which would spread an edit that has just failed.
-    if not any(failed_additions(report) for _, report in cluster.reports):
+    if cluster.failed_edit_host is None:
         yield from _missing_resources(cluster)
         yield from _differing_resources(cluster)
 

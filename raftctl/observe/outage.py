@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.observe.problems import ProblemCode
-from raftctl.observe.report import MemberReport
+from raftctl.observe.report import MemberReport, MemberRow
+from raftctl.raft.ineligibility import IneligibleReason
 
 # Stands for whatever that hook starts. A report reveals the hook only if its host has no services.
 _HOOK = "leader hook"
@@ -21,8 +22,9 @@ _UNCONTROLLED = (
 )
 
 
-def find_stopped(reports: Sequence[MemberReport]) -> tuple[str, ...]:
-    """Return the names of the resources that some of these hosts have configured, and none of them runs."""
+def find_stopped(members: Sequence[MemberRow]) -> tuple[str, ...]:
+    """Return the names of the configured resources that run on none of the members that have a report."""
+    reports = [row.report for row in members if row.report and row.ineligible is not IneligibleReason.WITNESS]
     if any(_may_run_everything(report) for report in reports):
         return ()
     running = {name for report in reports for name in _running(report)}

@@ -136,6 +136,7 @@ def _facts(overview: Overview) -> list[str]:
         f"not promoted: {blocker}" if blocker else "",
         *(f"VIP: {text}" for text in summary.vips(status.members)),
         *(f"resources: {text}" for text in summary.running_resources(status)),
+        *(f"{label}: {text}" for label, text in summary.stopped_resources(status)),
     ]
 
 

@@ -424,7 +424,12 @@ class ProblemCode(enum.Enum):
     DISK_HUNG = "disk_hung", _PROBLEM, "{detail}", _DMESG + " on {host}"
 
     # --- resources
-    RESOURCES_DOWN = "resources_down", _CRITICAL, "{names} {detail} down: not running on any host", "{command}"
+    RESOURCES_DOWN = (
+        "resources_down",
+        _CRITICAL,
+        "{names} {detail} down: not running on any host",
+        "{command}",
+    )
     STARTING = (
         "starting",
         _PROBLEM,

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from raftctl.failover.event_names import LEADER_HOOK
 from raftctl.failover.model import State
 from raftctl.ipc import LeadState
+from raftctl.observe.outage import find_stopped
 from raftctl.observe.problems import ProblemCode
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
 from raftctl.util.clock import readable
@@ -128,6 +129,22 @@ def running_resources(status: StatusReply) -> list[str]:
         if hook and hook.hook == LEADER_HOOK and report.state == "LEADER":
             lines.append(f"leader hook ran on {name} at {readable(hook.time)}, {hook.status}")
     return lines + pending_stops(status.members)
+
+
+def stopped_resources(status: StatusReply) -> list[tuple[str, str]]:
+    """Return a label and a line for the VIPs that are down, and likewise for the other resources."""
+    names = status.resources_down
+    state = "down"
+    if not (names or has_leader(status) or status.pause):
+        names = find_stopped(status.members)
+        state = "down on all reachable members, unknown elsewhere"
+    configured = (row.report.configured for row in status.members if row.report)
+    addresses = {address for each in configured if each for address in each.vip}
+    groups = {
+        "VIP": [name for name in names if name in addresses],
+        "resources": [name for name in names if name not in addresses],
+    }
+    return [(label, f"{', '.join(group)} {state}") for label, group in groups.items() if group]
 
 
 def counted(number: int, noun: str) -> str:

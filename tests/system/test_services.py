@@ -71,3 +71,28 @@ def test_p6_units_are_active_only_on_the_leader(tmp_path):
         assert third.raftctl("after-stop").returncode == 0
         assert third not in [host for host, _ in active()]
         leads_with_units()
+
+
+def test_every_host_says_what_is_down_until_a_broken_replacement_is_undone(tmp_path):
+    with Cluster(tmp_path, 2, services="web.service") as cluster:
+        start(cluster)
+        leader = cluster.leader()
+        wait_for(lambda: leader.request("status")["resources"]["state"] == "running", leader.log_text)
+
+        def apply(unit):
+            leader.settings["services"] = unit
+            leader.write_config()
+            return leader.raftctl("apply").returncode
+
+        leader.systemd.write("fails-bad.service", "")
+        assert apply("bad.service") == 1
+        for host in cluster.hosts:
+            wait_for(
+                lambda host=host: host.problem_codes() == ["resources_down", "addition_failed"], host.log_text
+            )
+            assert sorted(host.request("status")["resourcesDown"]) == ["bad.service", "web.service"]
+
+        assert apply("web.service") == 0
+        assert leader.systemd.state("web.service") == "active"
+        wait_for(lambda: not leader.problem_codes(), leader.log_text)
+        assert leader.request("status")["resourcesDown"] == []

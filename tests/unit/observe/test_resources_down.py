@@ -1,0 +1,118 @@
+"""What `status` and the page say when resources run nowhere, and when they must not say it."""
+
+from __future__ import annotations
+
+import pytest
+from support.facts import address, cluster_facts, node_status, report, row
+
+from raftctl.cli.cluster.status import describe
+from raftctl.failover.model import ChangeAction, ChangeState, State
+from raftctl.kv.takeover_record import Pause, Record
+from raftctl.observe import page
+from raftctl.observe.diagnosis import diagnose, find_resources_down
+from raftctl.observe.problems import Problem
+from raftctl.observe.problems import ProblemCode as Code
+from raftctl.observe.report import (
+    CauseSummary,
+    ChangeSummary,
+    ConfiguredResources,
+    FailureSummary,
+    ResourceSummary,
+    StateReply,
+    StatusReply,
+    VipRow,
+)
+from raftctl.raft.ineligibility import IneligibleReason
+
+VIP = "192.0.2.1"
+ALL = (VIP, "db", "web")
+FAILURES = (FailureSummary(subject="web"),)
+LOST = row("h3", Code.PEER_TIMEOUT)
+
+
+def host(name, state=State.STOPPED, *, services=("db", "web"), problems=(), leader=None, **resources):
+    leads = state in (State.STARTING, State.RUNNING)
+    own = report(
+        "LEADER" if leads else "FOLLOWER",
+        leader=leader,
+        configured=ConfiguredResources((VIP,), services),
+        vips=(VipRow(VIP),) if leads else (),
+        resources=ResourceSummary(state, units=services)._replace(**resources),
+        problems=tuple(Problem(code, command="raftctl apply").render() for code in problems),
+    )
+    return row(name, report=own)
+
+
+def outage(*members, **status):
+    """Return what is down, and whether that is a critical problem."""
+    facts = cluster_facts(*members, status=node_status(**status))
+    is_problem = any(each.code is Code.RESOURCES_DOWN and each.critical for each in diagnose(facts))
+    return find_resources_down(facts), is_problem
+
+
+@pytest.mark.parametrize(
+    "other, down",
+    [
+        (host("h2"), ALL),
+        (host("h2", State.STARTING, waiting_for=("web",)), ("web",)),
+        (host("h2", State.STOPPING, waiting_for=("web",), failures=FAILURES), ("web",)),
+    ],
+)
+def test_outage_lasts_through_every_attempt_to_start(other, down):
+    assert outage(host("h1", failures=FAILURES), other, LOST) == (down, True)
+
+
+def test_switchover_is_not_an_outage():
+    assert outage(host("h1", State.STOPPING, waiting_for=("web",)), host("h2")) == ((), False)
+    assert outage(host("h1"), host("h2")) == (ALL, False)
+    assert outage(host("h1"), host("h2", State.STARTING, waiting_for=("db",))) == (("db", "web"), False)
+
+
+def test_it_is_an_outage_if_no_host_may_start_the_resources():
+    assert outage(host("h1")._replace(ineligible=IneligibleReason.UNHEALTHY)) == (ALL, True)
+    assert outage(host("h1", State.UNMANAGED), pause=Pause(9, True)) == (ALL, True)
+
+
+def test_leader_hook_stands_for_what_it_starts():
+    starting = host("h1", State.STARTING, services=(), waiting_for=("hooks",), failures=FAILURES)
+    assert outage(starting) == (("leader hook",), True)
+
+
+@pytest.mark.parametrize(
+    "other, status",
+    [
+        pytest.param(host("h2", State.RUNNING, services=("db",)), {}, id="rolling edit"),
+        pytest.param(row("h2", Code.PEER_TIMEOUT), {}, id="minority"),
+        pytest.param(host("h2", leader=address("h3")), {}, id="silent leader"),
+        pytest.param(host("h2"), {"last_record": Record(5, 1, "h3", 0, 0)}, id="open record"),
+        pytest.param(host("h2", State.STOP_FAILED, stop_error=CauseSummary()), {}, id="failed stop"),
+        pytest.param(host("h2", problems=[Code.EMERGENCY_START]), {}, id="emergency start"),
+        pytest.param(
+            host("h2", State.UNMANAGED),
+            {"last_record": Record(5, 1, "h2", 0, 0), "pause": Pause(9, True)},
+            id="paused",
+        ),
+    ],
+)
+def test_resources_that_may_be_running_are_not_down(other, status):
+    assert outage(host("h1", failures=FAILURES), other, LOST, **status) == ((), False)
+
+
+def test_failed_replacement_is_to_be_undone_and_not_applied_on_the_standby():
+    failed = ChangeSummary("bad", ChangeAction.ADD, ChangeState.FAILED)
+    leader = host("h1", State.RUNNING, services=("db", "bad"), units=("db",), changes=(failed,))
+    standby = host("h2", problems=[Code.EDIT_PENDING])
+    assert outage(leader, standby) == (("bad", "web"), True)
+    down, pending = diagnose(cluster_facts(leader, standby))
+    assert "undo the edit of the configuration on h1" in down.hint
+    assert pending.code is Code.EDIT_PENDING and "apply" not in pending.hint
+
+
+@pytest.mark.parametrize(
+    "known, state", [(ALL, "down"), ((), "down on all reachable members, unknown elsewhere")]
+)
+def test_status_and_the_page_list_what_is_down(known, state):
+    status = StatusReply(StateReply("FOLLOWER"), (host("h1"), LOST), resources_down=known)
+    for line in (f"VIP: {VIP} {state}", f"resources: db, web {state}"):
+        assert line in describe(status)
+        assert f">{line}<" in page.render(page.Overview(status, (), 0.0)).decode()
