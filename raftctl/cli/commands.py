@@ -574,7 +574,8 @@ COMMANDS: dict[str, Command] = {
         "restart the service, one host at a time",
         "Takes a cluster-wide restart lock, waits until the cluster can spare this host, restarts the "
         "service, and releases the lock once the node has caught up. It is safe to run on all hosts at once. "
-        "If the node fails to start, it keeps the lock, so the other hosts do not restart.\n"
+        "If the node fails to start, it keeps the lock, so the other hosts do not restart. If the command is "
+        "killed during the restart, the node releases the lock itself.\n"
         "Exit status 4: timed out.",
         ("svcrestart",),
         (

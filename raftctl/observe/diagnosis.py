@@ -25,6 +25,7 @@ from raftctl.observe.history import entries_within, was_lost
 from raftctl.observe.outage import failed_additions, find_stopped
 from raftctl.observe.problems import WRITES_REFUSED, Problem, ProblemCode, ProblemReport
 from raftctl.observe.report import MemberReport, MemberRow, UnreachedPeer
+from raftctl.observe.restart_recovery import can_spare
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import ORIGIN, Position
 from raftctl.raft.quorum import quorum_size
@@ -37,6 +38,7 @@ from raftctl.util.quantities import MILLISECOND, SECOND, render_size
 STORE_WARNING_PERCENT = 80
 # By default, `svcrestart` waits this long for a restarted node, then exits and leaves the lock in place.
 STALE_LOCK_NS = 600 * SECOND
+_MAY_NEED_RESTART = (ProblemCode.EDIT_PENDING, ProblemCode.EDIT_INVALID, ProblemCode.RESTART_LOCK_KEPT)
 # Losing the leader or the lease this many times within this many minutes counts as flapping.
 FLAPS = 5
 FLAP_WINDOW_MIN = 10
@@ -170,7 +172,8 @@ def diagnose(cluster: ClusterFacts) -> tuple[ProblemReport, ...]:
         if row.address != cluster.address
         for problem in report.problems
     ]
-    return tuple(_hold_back_edit(cluster, problem) for problem in (*found, *reported))
+    problems = (_defer_restart(cluster, problem) for problem in (*found, *reported))
+    return tuple(_hold_back_edit(cluster, problem) for problem in problems)
 
 
 def _hold_back_edit(cluster: ClusterFacts, problem: ProblemReport) -> ProblemReport:
@@ -178,6 +181,21 @@ def _hold_back_edit(cluster: ClusterFacts, problem: ProblemReport) -> ProblemRep
     if problem.code is not ProblemCode.EDIT_PENDING or cluster.failed_edit_host in (None, problem.host):
         return problem
     return problem._replace(hint=f"first fix or undo the edit that failed on {cluster.failed_edit_host}")
+
+
+def _defer_restart(cluster: ClusterFacts, problem: ProblemReport) -> ProblemReport:
+    """If the hint's command may restart a host and would have to wait for that, say what must come first."""
+    if problem.code not in _MAY_NEED_RESTART or not cluster.members:
+        return problem
+    address = next((row.address for row in cluster.members if row.name == problem.host), cluster.address)
+    lock = cluster.status.restart_lock
+    if lock and lock[0] != address.encode():
+        first = "the restart lock is free"
+    elif not can_spare({address}, cluster.members, cluster.voters_needed):
+        first = "the other voters are back"
+    else:
+        return problem
+    return problem._replace(hint=f"if this needs a restart, wait until {first}; {problem.hint}")
 
 
 def find_resources_down(cluster: ClusterFacts) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.health import FAILURE_WINDOW_NS
 from raftctl.failover.model import ChangeAction, ChangeState, Eligibility, Failure, Report, State
 from raftctl.failover.units import STOPPED_GRACE_NS
+from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.observe.problems import SLOW_WRITE_MS, WRITES_REFUSED, Problem, ProblemCode
 from raftctl.observe.report import CauseSummary, ChangeSummary, FailureSummary, ResourceSummary
 from raftctl.observe.summary import counted
@@ -59,6 +60,7 @@ class HostFacts(NamedTuple):
     with_output: bool = False
     address: str = ""
     name: Callable[[str], str] = abbreviate  # returns the name of the host at an address
+    kept_lock: tuple[int, str] = (0, "")  # a revision of the restart lock, and why no command released it
 
     @property
     def reload_command(self) -> str:
@@ -86,6 +88,18 @@ def _disk(host: HostFacts) -> Iterator[Problem]:
         yield Problem(ProblemCode.DISK_NEARLY_FULL, subject=directory, number=host.free_bytes >> 20)
     if host.write_ms is not None and host.write_ms >= SLOW_WRITE_MS and not view.is_hung:
         yield Problem(ProblemCode.DISK_SLOW, seconds=host.write_ms / 1000)
+
+
+def _kept_lock(host: HostFacts) -> Iterator[Problem]:
+    revision, why = host.kept_lock
+    # Without a leader the local store may be outdated, and the commands in the hint would only wait.
+    if why and host.status.leader_address and host.status.restart_lock == (host.address.encode(), revision):
+        yield Problem(
+            ProblemCode.RESTART_LOCK_KEPT,
+            subject=RESTART_LOCK_KEY.decode(),
+            detail=why,
+            command=raftctl_command(host.config.path),
+        )
 
 
 def _failed_stop(host: HostFacts) -> Iterator[Problem]:
@@ -270,6 +284,7 @@ _RULES = (
     _configuration,
     _alert,
     _slow_start,
+    _kept_lock,
 )
 
 

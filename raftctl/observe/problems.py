@@ -174,7 +174,7 @@ class ProblemCode(enum.Enum):
     PEER_RESTARTING = (
         "peer_restarting",
         _PROBLEM,
-        "restarting for svcrestart or apply",
+        "restarting for svcrestart or apply, and holds the restart lock until it is back",
         "wait a moment; if it does not come back, check the log on {host}",
     )
     PEER_TIMEOUT = (
@@ -681,6 +681,12 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "the restart lock is held by a host that is not a member, which blocks svcrestart",
         "once it is safe to restart the other hosts, " + _UNLOCK,
+    )
+    RESTART_LOCK_KEPT = (
+        "restart_lock_kept",
+        _PROBLEM,
+        "the restart lock is kept, so no other host can restart: {detail}",
+        "fix the cause and, if the lock remains, run: {command} svcrestart; to release it anyway, " + _UNLOCK,
     )
     RESTART_LOCK_STALE = (
         "restart_lock_stale",

@@ -402,6 +402,10 @@ class CommandHandlers:
         self._status.check_initialized()
         return self._pending.key_request(RequestKind.PROPOSE, body, request.key, _format_revision, timeout_s)
 
+    def delete_key(self, key: bytes, revision: int, timeout_s: float) -> None:
+        """Delete `key` at `revision`, for the node itself. Blocks; raises `CommandError`. Any thread."""
+        self._pending.request(RequestKind.PROPOSE, command_format.encode_delete(key, revision), timeout_s)
+
     def _delete(self, request: DeleteRequest, timeout_s: float, caller: Caller) -> Pending:
         body = command_format.encode_delete(_key(request.key), _checked_revision(request.if_rev))
         self._status.check_initialized()

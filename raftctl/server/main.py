@@ -60,6 +60,7 @@ from raftctl.server.loop import NodePorts, TickLoop
 from raftctl.server.peer_calls import STATUS, RemoteActions
 from raftctl.server.quorum_watch import Contacts, Quorum
 from raftctl.server.resolver import PeerAddresses
+from raftctl.server.restart_lock import RestartLockReleaser
 from raftctl.server.snapshotter import Snapshotter
 from raftctl.server.startup import Data, open_data
 from raftctl.server.status import Status
@@ -376,6 +377,7 @@ class RunningNode:
             self._notify,
         )
         self._alert_observer = AlertObserver(self._handlers.cluster_status, self._notify)
+        self._lock_releaser = RestartLockReleaser(self._status, self._handlers, self._identity.incarnation)
         self._listeners = ClientListeners(
             config,
             self._handlers,
@@ -679,6 +681,7 @@ class RunningNode:
         self._status.supervisor = self._status.supervisor.updated(message)
         if isinstance(message, ipc.Ping):
             self._reply_to_ping()
+            self._lock_releaser.poll()
         elif isinstance(message, Report):
             self._on_report(message)
         elif isinstance(message, CheckReport):

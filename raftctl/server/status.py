@@ -106,6 +106,7 @@ class Status:
         self.supervisor = ipc.SupervisorReports()
         # Configuration key → why the node cannot listen on that address yet.
         self.not_listening: dict[str, str] = {}
+        self.kept_lock = (0, "")  # as in `HostFacts`; `RestartLockReleaser` replaces it
         self.free_bytes = free_bytes
         self._recent_history = recent_history
         self._wrong_keys = wrong_keys
@@ -547,6 +548,7 @@ class Status:
                 with_output=with_output,
                 address=self.address,
                 name=self.name,
+                kept_lock=self.kept_lock,
             )
         )
 

@@ -1,4 +1,4 @@
-"""The `join`, `peers` and `drained` files, and the reader shared by all small files in a data directory."""
+"""The `join`, `peers`, `restart` and `drained` files, and the reader for a data directory's small files."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Callable, NamedTuple, TypedDict, TypeVar
 
 from raftctl.raft.messages import is_id
 from raftctl.storage.disk_io import SYSTEM, DataFileError, Files, disk_fault, guarded, read_file
+from raftctl.util import codec
 from raftctl.util.addresses import parse
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason, sync_directory, write_atomic
@@ -143,6 +144,28 @@ def _is_endpoint(item: object) -> bool:
         and type(item.get("name", "")) is str
         and isinstance(item.get("ip"), list)
         and all(type(ip) is str for ip in item["ip"])
+    )
+
+
+class RestartRecord(NamedTuple):
+    """The contents of `restart`: the node as it was just before its last rolling restart."""
+
+    revision: int  # of the restart lock; the record says nothing about any other revision
+    incarnation: int
+    was_healthy: bool
+    had_resources: bool
+
+
+def write_restart_record(data_dir: str, record: RestartRecord) -> None:
+    """Atomically replace `restart`. Raises `OSError`."""
+    # Root writes the file, and the node may run as another user.
+    write_atomic(os.path.join(data_dir, "restart"), json.dumps(codec.encode(record)).encode(), mode=0o644)
+
+
+def read_restart_record(data_dir: str) -> RestartRecord | None:
+    """Read `restart`, or return None if it is missing. Raises `DiskError`."""
+    return read(
+        data_dir, "restart", lambda raw: codec.decode(RestartRecord, json.loads(raw)), hint="remove it"
     )
 
 

@@ -76,6 +76,31 @@ def test_host_that_does_not_recover_keeps_restart_lock(services, monkeypatch):
     assert services.restarted == [first]
 
 
+def test_node_releases_the_lock_of_an_interrupted_command_once_healthy(services, monkeypatch):
+    def interrupted(*arguments):
+        services.systemctl(*arguments)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(svcinstall, "run_systemctl", interrupted)
+    leader = services.cluster.leader()
+    host = next(each for each in services.cluster.hosts if each is not leader)
+    host.settings["check"] = shutil.which("false")
+    host.write_config()
+    with pytest.raises(KeyboardInterrupt):
+        services.restart(host)
+    wait_for(lambda: {"restart_lock_kept", "check_failed"} <= {*leader.problem_codes()}, "status says why")
+    assert host.stop() == 0
+    del host.settings["check"]
+    host.write_config()
+    host.start()
+    wait_for(
+        lambda: (
+            leader.request("get", key=rolling_restart.LOCK_KEY).get("error", {}).get("code") == "not_found"
+        ),
+        "the lock is released",
+    )
+
+
 def test_restart_waits_while_another_host_is_down(services, monkeypatch):
     monkeypatch.setattr(rolling_restart, "_LEADER_DELAY_S", 0.0)
     first, _, third = services.cluster.hosts

@@ -1,9 +1,12 @@
 """Rolling upgrade: `svcrestart` restarts one host at a time, and `upgrade --finish` completes the upgrade.
 
 A host restarts only while it holds the restart lock, a key in the store whose value is its node's address.
-The node releases the lock once it has caught up after the restart and is as healthy as before. If a release
+The lock is released once the node has caught up after the restart and is as healthy as before. If a release
 fails to start, or a configuration leaves the host unable to lead, the lock stays held and the other hosts
 keep running unchanged. All `svcrestart` commands on a host share that key, so a file lock serializes them.
+
+Just before the restart, the command records the node's health in the data directory. If the command is killed
+or gives up, the restarted node uses that record to release the lock itself (`server/restart_lock.py`).
 
 Only starting the resources proves that a host's new configuration works. The host that runs them therefore
 moves them away before it restarts, and does not restart if they fail on the other host: it may have the last
@@ -43,14 +46,21 @@ from raftctl.config.installed_unit import origin_of, read_units, split_origin
 from raftctl.config.loader import load
 from raftctl.config.own_address import HostNotListed, assume_first
 from raftctl.config.schema import Config
-from raftctl.failover.causes import Reason
-from raftctl.failover.checks import Verdict
-from raftctl.failover.model import Eligibility, State
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.net.protocol import CommandError
-from raftctl.observe.report import MemberRow, StateReply, StatusReply
+from raftctl.observe.report import StatusReply
+from raftctl.observe.restart_recovery import (
+    RecoveryStep,
+    RestartRecovery,
+    can_spare,
+    first_failure,
+    health_problem,
+    is_serving,
+    runs_resources,
+)
 from raftctl.storage.datadir import format_level_problem
 from raftctl.storage.disk_io import SYSTEM
+from raftctl.storage.side_files import RestartRecord, write_restart_record
 from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
@@ -63,6 +73,9 @@ LOCK_KEY = RESTART_LOCK_KEY.decode()
 _LEADER_DELAY_S = 5.0
 _REQUEST_TIMEOUT_S = 5.0
 _POLL_INTERVAL_S = 0.2
+# A wait is explained once it has lasted this long, and a changed reason at most once per interval.
+_QUIET_S = 1.0
+_REPORT_INTERVAL_S = 5.0
 # How long a health check may keep failing after the restart.
 _HEALTH_TIMEOUT_S = 30.0
 # These errors are retried, because they clear up when the other host is back.
@@ -135,8 +148,11 @@ def restart_service(host: svcinstall.SystemdHost, loaded: Config, node: str | No
         node = str(loaded.nodes[0].address)
     options = argparse.Namespace(config=loaded.path, node=node)
     unit = f"{loaded.service_name}.service"
-    with _locked(client.locate_daemon(options).data_dir) as lock:
-        return _restart_under_lock(lambda: client.find(options), lock, together, unit, host, limit_s)
+    data_dir = client.locate_daemon(options).data_dir
+    with _locked(data_dir) as lock:
+        return _restart_under_lock(
+            lambda: client.find(options), lock, data_dir, together, unit, host, limit_s
+        )
 
 
 @contextlib.contextmanager
@@ -161,6 +177,7 @@ def _locked(directory: str) -> Iterator[Callable[[], bool]]:
 def _restart_under_lock(
     find: Callable[[], Daemon],
     lock_host: Callable[[], bool],
+    data_dir: str,
     together: set[str],
     unit: str,
     host: svcinstall.SystemdHost,
@@ -173,7 +190,7 @@ def _restart_under_lock(
     command = shlex.join([*host.systemctl, "restart", unit])
     end_s = time.monotonic() + limit_s
     try:
-        retry(lock_host, end_s, "another svcrestart is still running on this host")
+        retry(lock_host, end_s, "another svcrestart or apply is still running on this host")
         # Check only now: during another command's restart the service looks stopped. An "activating" service
         # may be running the previous release, so wait for it and restart it.
         state = svcinstall.call_systemctl(host, ["is-active", unit]).stdout.strip()
@@ -193,7 +210,7 @@ def _restart_under_lock(
         ):
             _refuse_new_key(find(), unit)
         # A node that is not in a cluster yet needs no lock, because no other node depends on it.
-        lock = _RestartLock(find, status.state.address, _health_problem(status)) if status.members else None
+        lock = _RestartLock(find, status) if status.members else None
         if lock:
             lock.acquire({lock.name, *together}, end_s)
     except NoLeader as error:
@@ -207,6 +224,8 @@ def _restart_under_lock(
             "host keeps the restart lock, so that no other host restarts; fix the cause, then "
             f"run: raftctl del {LOCK_KEY}"
         ) from None
+    if lock:
+        lock.record_restart(data_dir)
     try:
         svcinstall.run_systemctl(host, ["restart", unit])
         if lock:
@@ -216,8 +235,8 @@ def _restart_under_lock(
             raise
         raise NoLeader(
             f"{unit} was restarted, but has not recovered: {error}; {lock.name} keeps the restart "
-            "lock, so that no other host restarts; fix the cause (see raftctl status), then run: "
-            f"raftctl del {LOCK_KEY}"
+            "lock until it has, so that no other host restarts; fix the cause (see raftctl status), or to "
+            f"release the lock anyway, run: raftctl del {LOCK_KEY}"
         ) from None
     return True
 
@@ -242,28 +261,19 @@ class _RestartLock:
     `find` returns the node's daemon, whose port may change with the restart.
     """
 
-    def __init__(self, find: Callable[[], Daemon], name: str, health_problem: str) -> None:
-        """`health_problem` is why the node could not lead before the restart, or "" if it could."""
-        self.name = name
-        self._problem_before = health_problem
+    def __init__(self, find: Callable[[], Daemon], status: StatusReply) -> None:
+        """`status` is the node's status before the restart."""
+        self.name = status.state.address
+        self._incarnation = status.state.incarnation
+        self._was_healthy = not health_problem(status)
         self._find = find
         self._revision = 0
         self._had_resources = self._has_transferred = False
         self._free_since = time.monotonic()
-        self._waiting_for = ""
 
     def acquire(self, own: set[str], end_s: float) -> None:
-        """Block until this node holds the lock and the cluster can spare the nodes `own`.
-
-        Raises `NoLeader` on a timeout, in which case the lock is not held.
-        """
-        retry(self._try_acquire, end_s, f"the leader waits {_LEADER_DELAY_S:.0f} s for others to go first")
-        try:
-            retry(lambda: _can_spare(own, self._status()), end_s, "too few of the other voters are connected")
-        except BaseException:  # also Ctrl-C: this host is not restarted, so it must not block others
-            with contextlib.suppress(RaftctlError):
-                self._remove()
-            raise
+        """Block until the cluster can spare the nodes `own` and this node has the lock. Raises `NoLeader`."""
+        retry(lambda: self._try_acquire(own), end_s, "another host took the restart lock first")
 
     def move_resources(self, own: set[str], end_s: float) -> None:
         """If the resources run on one of the nodes `own`, and another host can lead, get them running there.
@@ -271,21 +281,21 @@ class _RestartLock:
         Raises `RaftctlError` if they do not start there.
         """
         members = retry(self._status, end_s, "no reply").members
-        self._had_resources = any(_runs_resources(row) for row in members if row.address in own)
+        self._had_resources = any(runs_resources(row) for row in members if row.address in own)
         if self._had_resources:
             with showing_pending_stops(self._find()):
-                retry(lambda: self._try_move(own, end_s), end_s, "they are not running on another host")
+                retry(lambda: self._try_move(own, end_s), end_s, "the resources have not moved yet")
 
     def _try_move(self, own: set[str], end_s: float) -> bool:
         members = self._status().members
         others = [row for row in members if row.address not in own and row.is_voter]
-        if any(map(_is_serving, others)):
+        if any(map(is_serving, others)):
             return True
-        if not any(_runs_resources(row) for row in members if row.address in own):
+        if not any(runs_resources(row) for row in members if row.address in own):
             return False
         if self._has_transferred or all(row.ineligible or row.problem for row in others):
             # A host that is backing off after a failure looks like one that is drained.
-            failure = next(filter(None, map(_failure, others)), "")
+            failure = next(filter(None, map(first_failure, others)), "")
             if failure or self._has_transferred:
                 raise RaftctlError(failure or "they came back to this host")
             return True
@@ -294,56 +304,62 @@ class _RestartLock:
         self._has_transferred = True
         return False
 
-    def _resources_recovered(self) -> bool:
-        """Return False while resources that ran here are running nowhere. Raises if they fail here."""
-        members = self._status().members
-        failure = next((_failure(row) for row in members if row.address == self.name), "")
-        if failure:
-            raise RaftctlError(failure)
-        return not self._had_resources or any(map(_is_serving, members))
+    @property
+    def _record(self) -> RestartRecord:
+        return RestartRecord(self._revision, self._incarnation, self._was_healthy, self._had_resources)
+
+    def record_restart(self, data_dir: str) -> None:
+        """Let the restarted node release the lock if this command does not. A failure is only a warning."""
+        try:
+            write_restart_record(data_dir, self._record)
+        except OSError as error:
+            output.report(
+                f"warning: cannot write to {data_dir}: {reason(error)}; if this command is interrupted, run "
+                "raftctl svcrestart to release the restart lock"
+            )
 
     def release(self, end_s: float) -> None:
-        """Wait until the restarted node is as healthy as before, then release the lock. Raises `NoLeader`.
+        """Wait until the restarted node is as healthy as before, then release the lock.
 
-        Meanwhile, an operator may have deleted the lock, and another node may have acquired it.
+        Meanwhile, an operator may have deleted the lock, and another node may have acquired it. Raises
+        `RaftctlError`.
         """
-        # Rewrite the key: once the node has applied this revision, it has all entries that it missed.
-        retry(
-            lambda: self._holder() != self.name or self._write(self._revision),
-            end_s,
-            f"{LOCK_KEY} keeps changing",
-        )
-        retry(lambda: self._state().last_applied >= self._revision, end_s, "it has not caught up")
-        retry(lambda: _has_checked(self._status()), end_s, "its check has not run yet")
-        retry(self._require_health, min(end_s, time.monotonic() + _HEALTH_TIMEOUT_S), "")
-        retry(self._resources_recovered, end_s, "the resources are not running on any host")
+        recovery = RestartRecovery(self._record)
+
+        def is_past(*steps: RecoveryStep) -> bool:
+            obstacle = recovery.find_obstacle(self._status())
+            if obstacle and obstacle.step is RecoveryStep.NO_FAILURE:
+                raise RaftctlError(obstacle.text)
+            if obstacle and obstacle.step in steps:
+                raise NoLeader(obstacle.text)
+            return True
+
+        retry(lambda: is_past(RecoveryStep.CATCH_UP, RecoveryStep.FIRST_CHECK), end_s, "")
+        retry(lambda: is_past(RecoveryStep.HEALTH), min(end_s, time.monotonic() + _HEALTH_TIMEOUT_S), "")
+        retry(lambda: is_past(*RecoveryStep), end_s, "")
         retry(lambda: self._holder() != self.name or self._remove(), end_s, f"{LOCK_KEY} still exists")
 
-    def _try_acquire(self) -> bool:
+    def _try_acquire(self, own: set[str]) -> bool:
         holder = self._holder()
-        if holder is None:
-            is_early = time.monotonic() < self._free_since + _LEADER_DELAY_S
-            return not (is_early and self._state().state == "LEADER") and self._write(if_revision=0)
+        if holder is not None and holder != self.name:
+            self._free_since = time.monotonic()
+            raise NoLeader(
+                f"the restart lock is held by {abbreviate(holder)}, which is restarting or has not recovered "
+                f"(see raftctl status); if it is permanently lost, run: raftctl del {LOCK_KEY}"
+            )
+        # All waiting precedes the write, so that a command that is killed meanwhile leaves nothing behind.
+        status = self._status()
+        if not can_spare(own, status.members, status.voters_needed):
+            raise NoLeader("too few of the other voters are connected")
         if holder == self.name:
             # An earlier attempt was interrupted, lost a reply, or left this host unhealthy. In the last case
             # this attempt must keep the lock too, so assume that the node was healthy before.
-            self._problem_before = ""
-            return True
-        self._free_since = time.monotonic()
-        if holder != self._waiting_for:
-            self._waiting_for = holder
-            output.report(f"waiting for {abbreviate(holder)} to restart first")
-        raise NoLeader(
-            f"the restart lock is held by {abbreviate(holder)}, which is restarting or has not come back; "
-            f"if it is permanently lost, run: raftctl del {LOCK_KEY}"
-        )
-
-    def _require_health(self) -> bool:
-        """Return True, or raise `NoLeader` if this node could lead before the restart and no longer can."""
-        problem = _health_problem(self._status())
-        if problem and not self._problem_before:
-            raise NoLeader(f"it can no longer lead: {problem}")
-        return True
+            self._was_healthy = True
+            # A new revision keeps the node from releasing the lock on behalf of that attempt.
+            return self._write(self._revision)
+        if status.state.state == "LEADER" and time.monotonic() < self._free_since + _LEADER_DELAY_S:
+            raise NoLeader(f"the leader gives the other hosts {_LEADER_DELAY_S:.0f} s to restart first")
+        return self._write(if_revision=0)
 
     def _holder(self) -> str | None:
         """Return the address of the lock's holder, and remember the key's revision."""
@@ -383,50 +399,18 @@ class _RestartLock:
                 raise
             return None
 
-    def _state(self) -> StateReply:
-        return self._find().call(actions.STATE, Empty(), _REQUEST_TIMEOUT_S)
-
     def _status(self) -> StatusReply:
         return self._find().call(actions.STATUS, StatusRequest(), _REQUEST_TIMEOUT_S)
 
 
-def _runs_resources(row: MemberRow) -> bool:
-    # `lead` commands alone do not count: they come and go by themselves.
-    return row.report is not None and row.report.has_workload and row.resources.state is State.RUNNING
-
-
-def _is_serving(row: MemberRow) -> bool:
-    """Return True if the member is LEADER and runs its resources, or has none configured."""
-    if row.report is None or row.report.state != "LEADER":
-        return False
-    return _runs_resources(row) or not row.report.has_workload
-
-
-def _failure(row: MemberRow) -> str:
-    return next((f"{row.name}: {cause.text}" for cause in row.resources.failures), "")
-
-
-def _health_problem(status: StatusReply) -> str:
-    """Return the health problem that keeps the node from leading, or "" if there is none."""
-    cause = status.resources.cause
-    is_unhealthy = status.resources.eligibility is Eligibility.UNHEALTHY
-    return cause.text if is_unhealthy and cause and cause.code is not Reason.CHECK_PENDING else ""
-
-
-def _has_checked(status: StatusReply) -> bool:
-    """Return True if the health check has completed its first run, or if there is no check."""
-    return status.state.check is None or status.state.check.state is not Verdict.UNKNOWN
-
-
-def _can_spare(own: set[str], status: StatusReply) -> bool:
-    """Return whether the connected voters outside `own` are a majority, or (in a cluster of two) all."""
-    others = [member for member in status.members if member.is_voter and member.address not in own]
-    connected = [member for member in others if member.connected and not member.problem]
-    return len(connected) >= min(status.voters_needed, len(others))
-
-
 def retry(attempt: Callable[[], ResultT], end_s: float, otherwise: str) -> ResultT:
-    """Return the first true result of `attempt`; raise `NoLeader` with the last reason if there is none."""
+    """Return the first true result of `attempt`; raise `NoLeader` with the last reason if there is none.
+
+    The reason is the attempt's transient error, or else `otherwise`. A noticeable wait prints it on standard
+    error. `end_s` is a value of `time.monotonic`.
+    """
+    report_at_s = time.monotonic() + _QUIET_S
+    reported = ""
     while True:
         why = otherwise
         try:
@@ -439,6 +423,10 @@ def retry(attempt: Callable[[], ResultT], end_s: float, otherwise: str) -> Resul
             why = str(error)
         if time.monotonic() >= end_s:
             raise NoLeader(why)
+        if why != reported and time.monotonic() >= report_at_s:
+            output.report(f"waiting: {why}")
+            reported = why
+            report_at_s = time.monotonic() + _REPORT_INTERVAL_S
         time.sleep(_POLL_INTERVAL_S)
 
 

@@ -18,6 +18,7 @@ from raftctl.failover.model import Eligibility, State
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.diagnosis import STALE_LOCK_NS, connection_code, diagnose
+from raftctl.observe.problems import Problem
 from raftctl.observe.problems import ProblemCode as Code
 from raftctl.observe.report import (
     ConfiguredResources,
@@ -115,6 +116,17 @@ def test_holder_of_the_restart_lock_is_restarting_until_the_lock_is_stale():
     assert (restarting.code, down.code) == (Code.PEER_RESTARTING, Code.PEER_DOWN)
     assert "remove" not in restarting.hint
     assert codes(*members, status=status, lock_held_ns=STALE_LOCK_NS)[0] is Code.PEER_DOWN
+
+
+@pytest.mark.parametrize(
+    "lock, third, waits",
+    [(None, None, False), (H2, None, False), ("tcp://h3:8089", None, True), (None, Code.PEER_DOWN, True)],
+)
+def test_advice_to_apply_says_what_a_restart_would_wait_for(lock, third, waits):
+    pending = Problem(Code.EDIT_PENDING, command="raftctl apply").render()
+    members = row("h1"), row("h2", report=report(problems=(pending,))), row("h3", third)
+    *_, found = problems(*members, status=node_status(restart_lock=lock and (lock.encode(), 7)))
+    assert (found.code, "wait until" in found.hint) == (Code.EDIT_PENDING, waits)
 
 
 def link_problems(h2_fails, h3_fails, connected_s=3):

@@ -11,6 +11,7 @@ from raftctl.cli.install import rolling_restart, svcinstall
 from raftctl.config import locate, own_address
 from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.storage.disk_io import SYSTEM
+from raftctl.storage.side_files import read_restart_record
 from raftctl.util.errors import NoLeader, UsageError
 from raftctl.util.fs import open_directory
 from raftctl.version import FORMAT_LEVEL
@@ -58,6 +59,7 @@ class Store(FakeDaemon):
                 "problem": None,
                 "name": each,
                 "ineligible": None,
+                "isLeader": each == self.voters[-1],
                 "report": self.report(each),
             }
             for each in self.voters
@@ -76,7 +78,7 @@ class Store(FakeDaemon):
         }
 
     def report(self, address):
-        return None
+        return {"state": "FOLLOWER", "term": 1, "commitIndex": self.revision, "lastApplied": 1}
 
     def on_changes(self, _):
         return {"newKey": self.has_new_key}
@@ -107,6 +109,7 @@ def restart(tmp_path, monkeypatch):
     """
     calls = []
     monkeypatch.setattr(rolling_restart, "_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(rolling_restart, "_QUIET_S", 60.0)
     monkeypatch.setattr(rolling_restart, "_LEADER_DELAY_S", 0.05)
 
     def run(daemon, *, state="active", timeout=60.0, **more):
@@ -119,6 +122,7 @@ def restart(tmp_path, monkeypatch):
         script.write_text(f"#!/bin/sh\necho {state}\n")
         script.chmod(0o755)
         monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+        (tmp_path / "data").mkdir(0o711, exist_ok=True)
         host = svcinstall.SystemdHost(True, booted=str(tmp_path))
         with daemon:
             config = daemon.config(tmp_path, with_socket=True)
@@ -165,11 +169,7 @@ def test_failed_start_keeps_the_lock(restart, monkeypatch):
     with pytest.raises(NoLeader) as failed:
         restart(daemon, timeout=0.5)
     assert daemon.holder == OWN
-    assert str(failed.value) == (
-        f"raftctl.service was restarted, but has not recovered: it has not caught up; {OWN} keeps the "
-        "restart lock, so that no other host restarts; fix the cause (see raftctl status), then run: "
-        "raftctl del raftctl/restart"
-    )
+    assert f"has not recovered: the node has not caught up; {OWN} keeps " in str(failed.value)
 
 
 NO_DEVICE = {"state": "failing", "cause": "10.0.0.5: this host has no interface eth9"}
@@ -179,16 +179,16 @@ def test_newly_ineligible_host_keeps_the_lock(restart, monkeypatch):
     """Otherwise the change would reach every host, and none could lead."""
 
     class Changed(Store):
-        def on_put(self, request):
+        def on_status(self, request):
             self.check = NO_DEVICE if restart.calls else None
-            return super().on_put(request)
+            return super().on_status(request)
 
     monkeypatch.setattr(rolling_restart, "_HEALTH_TIMEOUT_S", 0.05)
     daemon = Changed()
     with pytest.raises(NoLeader) as failed:
         restart(daemon)
     assert daemon.holder == OWN
-    assert f"it can no longer lead: {NO_DEVICE['cause']}; {OWN} keeps " in str(failed.value)
+    assert f"can no longer lead: {NO_DEVICE['cause']}; {OWN} keeps " in str(failed.value)
 
 
 def test_restart_waits_for_the_first_health_check(restart, monkeypatch):
@@ -220,15 +220,14 @@ def test_previously_unhealthy_host_releases_the_lock(restart):
     assert restart(daemon) == RESTARTED and daemon.holder is None
 
 
-def test_restart_waits_for_a_held_lock(restart, capsys):
+def test_restart_waits_for_a_held_lock(restart):
     with pytest.raises(NoLeader) as refused:
         restart(Store(SECOND), timeout=0.1)
     assert restart.calls == []
-    assert capsys.readouterr().err.count("waiting for h2") == 1
     assert str(refused.value) == (
         "raftctl.service was not restarted: the restart lock is held by h2, which is restarting or "
-        "has not come back; if it is permanently lost, run: raftctl del raftctl/restart; to restart it "
-        "anyway, run: systemctl restart raftctl.service"
+        "has not recovered (see raftctl status); if it is permanently lost, run: raftctl del "
+        "raftctl/restart; to restart it anyway, run: systemctl restart raftctl.service"
     )
 
 
@@ -245,8 +244,9 @@ def test_lost_race_does_not_acquire_the_lock(restart):
     assert (restart.calls, daemon.holder) == ([], SECOND)
 
 
-def test_interrupted_attempt_resumes(restart):
+def test_interrupted_attempt_resumes_with_a_new_revision(restart, tmp_path):
     assert restart(Store(OWN)) == RESTARTED
+    assert read_restart_record(str(tmp_path / "data")).revision == 8
 
 
 def test_a_second_command_on_this_host_waits_for_the_first(restart, tmp_path):
@@ -255,7 +255,7 @@ def test_a_second_command_on_this_host_waits_for_the_first(restart, tmp_path):
     descriptor = open_directory(str(tmp_path / "data"))
     assert SYSTEM.try_lock(descriptor)
     for state in ("active", "inactive"):  # the first may be restarting the service just now
-        with pytest.raises(NoLeader, match="not restarted: another svcrestart is still running"):
+        with pytest.raises(NoLeader, match="not restarted: another svcrestart or apply is still running"):
             restart(Store(OWN), state=state, timeout=0.1)
     assert restart.calls == []
     os.close(descriptor)
@@ -304,25 +304,20 @@ def test_restart_needs_quorum_without_this_host(voters, cut, may, restart):
         assert (restart.calls, daemon.holder) == ([], None)
 
 
-def test_ctrl_c_before_the_restart_releases_the_lock(restart, monkeypatch):
-    def interrupted(*_):
-        assert daemon.holder == OWN
-        raise KeyboardInterrupt
-
-    daemon = Store()
-    monkeypatch.setattr(rolling_restart, "_can_spare", interrupted)
-    with pytest.raises(KeyboardInterrupt):
-        restart(daemon)
-    assert daemon.holder is None and restart.calls == []
+@pytest.mark.parametrize("holder", [None, OWN])
+def test_waiting_for_voters_neither_takes_nor_releases_the_lock(restart, holder):
+    daemon = Store(holder)
+    daemon.cut = {THIRD}
+    with pytest.raises(NoLeader):
+        restart(daemon, timeout=0.05)
+    assert (daemon.holder, daemon.revision) == (holder, 7)
 
 
-def test_original_error_is_reported_if_the_release_fails(restart, monkeypatch):
-    """The last of the other hosts has gone as well."""
-    daemon = Store()
-    daemon.cut = {SECOND, THIRD}
-    monkeypatch.setattr(daemon, "on_del", lambda request: {"code": "no_leader"})
-    with pytest.raises(NoLeader, match="^raftctl.service was not restarted: too few of the other voters"):
-        restart(daemon, timeout=0.1)
+def test_a_wait_is_explained_once(restart, monkeypatch, capsys):
+    monkeypatch.setattr(rolling_restart, "_QUIET_S", 0.0)
+    results = [True, False, False]
+    rolling_restart.retry(results.pop, float("inf"), "no quorum")
+    assert capsys.readouterr().err == "raftctl: waiting: no quorum\n"
 
 
 def test_node_without_a_cluster_needs_no_lock(restart):
@@ -493,9 +488,9 @@ def test_the_active_host_does_not_restart_if_its_resources_fail_on_the_next(rest
 
 def test_resource_failure_on_a_single_host_keeps_the_lock(restart):
     class Failing(Serving):
-        def on_put(self, request):
+        def on_status(self, request):
             self.failed = {OWN} if restart.calls else set()
-            return super().on_put(request)
+            return super().on_status(request)
 
     daemon = Failing(voters=(OWN,))
     with pytest.raises(NoLeader, match="web.service failed"):

@@ -1,0 +1,96 @@
+"""Decides when a node may restart, and when it may release the restart lock.
+
+`svcrestart` and `apply` use these rules while they run, and the node itself once the command has ended.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftctl.failover.causes import Reason
+from raftctl.failover.checks import Verdict
+from raftctl.failover.model import Eligibility, State
+from raftctl.observe.report import MemberRow, StatusReply
+from raftctl.storage.side_files import RestartRecord
+
+
+class RecoveryStep(enum.Enum):
+    """What a restarted node must get past, in order. Each value is the message for a node that has not."""
+
+    CATCH_UP = "the node has not caught up"
+    FIRST_CHECK = "the check has not run yet"
+    HEALTH = "the node can no longer lead: {}"
+    NO_FAILURE = "the resources have failed on {}"
+    RESOURCES = "the resources are not running on any host"
+
+
+class RecoveryObstacle(NamedTuple):
+    """Why the lock must stay."""
+
+    step: RecoveryStep
+    detail: str = ""
+
+    @property
+    def text(self) -> str:
+        return self.step.value.format(self.detail)
+
+
+class RestartRecovery:
+    """Compares a restarted node with how it was `before`."""
+
+    def __init__(self, before: RestartRecord) -> None:
+        self.before = before
+        # The leader's commit index when it was first seen. Under writes, a follower always trails the latest.
+        self._target = 0
+
+    def find_obstacle(self, status: StatusReply) -> RecoveryObstacle | None:
+        """Return None if the node that sent `status` has caught up and is as healthy as before."""
+        state = status.state
+        leader = next((row.report for row in status.members if row.is_leader), None)
+        if leader and not self._target:
+            self._target = max(leader.commit_index, self.before.revision)
+        if not self._target or state.last_applied < self._target:
+            return RecoveryObstacle(RecoveryStep.CATCH_UP)
+        if state.check and state.check.state is Verdict.UNKNOWN:
+            return RecoveryObstacle(RecoveryStep.FIRST_CHECK)
+        problem = health_problem(status)
+        if problem and self.before.was_healthy:
+            return RecoveryObstacle(RecoveryStep.HEALTH, problem)
+        failure = next((first_failure(row) for row in status.members if row.address == state.address), "")
+        if failure:
+            return RecoveryObstacle(RecoveryStep.NO_FAILURE, failure)
+        if self.before.had_resources and not any(map(is_serving, status.members)):
+            return RecoveryObstacle(RecoveryStep.RESOURCES)
+        return None
+
+
+def can_spare(own: set[str], members: Sequence[MemberRow], voters_needed: int) -> bool:
+    """Return whether the connected voters outside `own` are a majority, or (in a cluster of two) all."""
+    others = [member for member in members if member.is_voter and member.address not in own]
+    connected = [member for member in others if member.connected and not member.problem]
+    return len(connected) >= min(voters_needed, len(others))
+
+
+def runs_resources(row: MemberRow) -> bool:
+    # `lead` commands alone do not count: they come and go by themselves.
+    return row.report is not None and row.report.has_workload and row.resources.state is State.RUNNING
+
+
+def is_serving(row: MemberRow) -> bool:
+    """Return True if the member is LEADER and runs its resources, or has none configured."""
+    if row.report is None or row.report.state != "LEADER":
+        return False
+    return runs_resources(row) or not row.report.has_workload
+
+
+def first_failure(row: MemberRow) -> str:
+    return next((f"{row.name}: {cause.text}" for cause in row.resources.failures), "")
+
+
+def health_problem(status: StatusReply) -> str:
+    """Return the health problem that keeps the node from leading, or "" if there is none."""
+    cause = status.resources.cause
+    is_unhealthy = status.resources.eligibility is Eligibility.UNHEALTHY
+    return cause.text if is_unhealthy and cause and cause.code is not Reason.CHECK_PENDING else ""

@@ -1,0 +1,75 @@
+"""Releases the restart lock that an interrupted or failed `svcrestart` or `apply` has left to this node.
+
+A running command holds a file lock on the data directory, and the node leaves the restart lock to it. See
+`cli/install/rolling_restart.py`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+
+from raftctl.kv.rules import RESTART_LOCK_KEY
+from raftctl.observe.restart_recovery import RestartRecovery
+from raftctl.server.api import CommandHandlers
+from raftctl.server.status import Status
+from raftctl.storage.disk_io import SYSTEM
+from raftctl.storage.side_files import read_restart_record
+from raftctl.util.errors import RaftctlError
+from raftctl.util.fs import open_directory
+from raftctl.util.logs import Worker
+
+_TIMEOUT_S = 5.0
+
+_log = logging.getLogger(__name__)
+
+
+class RestartLockReleaser:
+    """Releases the lock, or sets `Status.kept_lock`. Has its own thread, as it waits for disk and peers."""
+
+    def __init__(self, status: Status, handlers: CommandHandlers, incarnation: int) -> None:
+        self._status = status
+        self._handlers = handlers
+        self._incarnation = incarnation
+        self._recovery: RestartRecovery | None = None
+        self._worker: Worker | None = None  # started when this node first holds the lock
+
+    def poll(self) -> None:
+        """Check the lock soon, if this node holds it. Main thread; does not block."""
+        latest = self._status.latest
+        holder, revision = latest.restart_lock or (b"", 0)
+        if holder != self._status.address.encode() or latest.stopping or not latest.leader_address:
+            return
+        if self._worker is None:
+            self._worker = Worker("restart-lock", 1)
+            self._worker.start()
+        self._worker.put(lambda: self._check(revision))
+
+    def _check(self, revision: int) -> None:
+        try:
+            why = "" if self._is_command_running() else self._try_release(revision)
+        except (OSError, RaftctlError) as error:
+            why = f"it could not be released yet: {error}"
+        self._status.kept_lock = (revision, why)
+
+    def _is_command_running(self) -> bool:
+        descriptor = open_directory(self._status.config.data_dir)
+        try:
+            return not SYSTEM.try_lock(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def _try_release(self, revision: int) -> str:
+        """Release the lock and return "", or return why it stays."""
+        before = read_restart_record(self._status.config.data_dir)
+        if before is None or before.revision != revision or before.incarnation == self._incarnation:
+            return "svcrestart or apply failed or was interrupted before it completed a restart"
+        if self._recovery is None or self._recovery.before != before:
+            self._recovery = RestartRecovery(before)
+        obstacle = self._recovery.find_obstacle(self._handlers.cluster_status(_TIMEOUT_S))
+        if obstacle:
+            return f"since its restart, {obstacle.text}"
+        # A command that has started meanwhile rewrites the key before it relies on it, so this then fails.
+        self._handlers.delete_key(RESTART_LOCK_KEY, revision, _TIMEOUT_S)
+        _log.info("released the restart lock: this node has recovered from its restart")
+        return ""
