@@ -29,6 +29,7 @@ from raftctl.config import locate
 from raftctl.config.installed_unit import data_dirs_of, read_units, start_hint
 from raftctl.config.locate import Location
 from raftctl.net import protocol, unix_socket
+from raftctl.net.deadlines import resolve_host, time_left_s
 from raftctl.net.protocol import CommandError, LineReader, from_reply
 from raftctl.util import codec
 from raftctl.util.addresses import is_loopback, parse
@@ -528,7 +529,7 @@ class CommandClient:
         self._connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         send_error = None
         try:
-            self._connected.settimeout(_remaining_s(deadline_s))
+            self._connected.settimeout(time_left_s(deadline_s))
             self._connected.sendall(data)
         except OSError as error:
             send_error = error
@@ -568,43 +569,11 @@ class CommandClient:
             line = self._lines.next_line()
             if line is not None:
                 return line
-            self._connected.settimeout(_remaining_s(deadline_s))
+            self._connected.settimeout(time_left_s(deadline_s))
             data = self._connected.recv(65536)
             if not data:
                 raise ConnectionAbortedError(None, "connection closed")
             self._lines.receive(data)
-
-
-def _remaining_s(deadline_s: float) -> float:
-    remaining_s = deadline_s - time.monotonic()
-    if remaining_s <= 0:
-        raise socket.timeout("timed out")
-    return remaining_s
-
-
-def resolve_host(host: str, port: int, deadline_s: float) -> Sequence[tuple[Any, ...]]:
-    """Like `getaddrinfo`, but raise `OSError` at the monotonic time `deadline_s`.
-
-    The resolver has no timeout, so it runs in a thread that may be abandoned.
-    """
-    import threading  # imported lazily: most commands use the unix socket
-
-    found: list[Sequence[tuple[Any, ...]] | Exception] = []
-
-    def resolve() -> None:
-        try:
-            found.append(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-        except (OSError, UnicodeError) as error:
-            found.append(error)
-
-    thread = threading.Thread(target=resolve, daemon=True)
-    thread.start()
-    thread.join(_remaining_s(deadline_s))
-    if not found:
-        raise OSError(errno.EHOSTUNREACH, "name lookup timed out")
-    if isinstance(found[0], Exception):
-        raise found[0]
-    return found[0]
 
 
 def _dial(host: str, port: int, deadline_s: float) -> socket.socket:
@@ -614,7 +583,7 @@ def _dial(host: str, port: int, deadline_s: float) -> socket.socket:
         # A link-local address needs its interface.
         address = f"{sockaddr[0]}%{sockaddr[3]}" if len(sockaddr) == 4 and sockaddr[3] else sockaddr[0]
         try:
-            return socket.create_connection((address, port), timeout=_remaining_s(deadline_s))
+            return socket.create_connection((address, port), timeout=time_left_s(deadline_s))
         except OSError as error:
             last_error = error
     raise last_error
@@ -627,7 +596,7 @@ def _connect(endpoint: Endpoint, deadline_s: float) -> socket.socket:
         return sock
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        sock.settimeout(_remaining_s(deadline_s))
+        sock.settimeout(time_left_s(deadline_s))
         unix_socket.connect_command(sock, endpoint[1])
     except OSError:
         sock.close()

@@ -97,11 +97,12 @@ class StateChanged(NamedTuple):
 
 
 class ClusterChanged(NamedTuple):
-    """The members' addresses, and whether a quorum is reachable (None: not known yet), for the hooks."""
+    """The addresses of the members and voters, and whether a quorum is reachable (None: not known yet)."""
 
     members: tuple[str, ...]
     has_quorum: Optional[bool]
     reason: str
+    voters: tuple[str, ...] = ()
 
 
 class PeerEndpoint(NamedTuple):

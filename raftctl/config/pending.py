@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, Optional
 
 # The keys that `apply` leaves alone, because they involve other hosts or the data → their procedure.
 PROCEDURES = {
@@ -15,6 +15,14 @@ PROCEDURES = {
 }
 
 
+class AddedItems(NamedTuple):
+    """What a reload adds or changes: unit names, VIP addresses, and indexes into `NodeConfig.scripts`."""
+
+    units: tuple[str, ...] = ()
+    vips: tuple[str, ...] = ()
+    scripts: tuple[int, ...] = ()
+
+
 class PendingChanges(NamedTuple):
     """How the files on disk differ from what a node is running.
 
@@ -23,6 +31,7 @@ class PendingChanges(NamedTuple):
     was rewritten, and that takes effect at a restart. `new_key`: after a restart, the node would present
     a key that it has not loaded, or none. On the active host, a reload would stop the resources `stops`,
     start `starts`, and leave the changes to `defers` for later. `new_monitor`: one is added or changed.
+    1.0.0 does not report `additions`.
     """
 
     reload: tuple[str, ...] = ()
@@ -35,6 +44,7 @@ class PendingChanges(NamedTuple):
     starts: tuple[str, ...] = ()
     defers: tuple[str, ...] = ()
     new_monitor: bool = False
+    additions: Optional[AddedItems] = None
 
     @property
     def edits_members(self) -> bool:

@@ -6,7 +6,7 @@ import os
 import pickle
 
 from raftctl.config.loader import load_for_running
-from raftctl.config.pending import PROCEDURES, PendingChanges
+from raftctl.config.pending import PROCEDURES, AddedItems, PendingChanges
 from raftctl.config.schema import KEYS, Applies, Config, NodeConfig, SameOn
 from raftctl.version import __version__
 
@@ -72,6 +72,17 @@ def find_changes(running: Config, edited: Config, before: NodeConfig, after: Nod
         restart=tuple(key for key in later if key not in PROCEDURES),
         manual=tuple(key for key in later if key in PROCEDURES),
         new_key=_toggles_authentication(before, after) or not set(after.secrets[:1]) <= set(before.secrets),
+        additions=_find_additions(before, after),
+    )
+
+
+def _find_additions(before: NodeConfig, after: NodeConfig) -> AddedItems:
+    reloaded = update(before, after)
+    scripts = [script for script in reloaded.scripts if script not in before.scripts]
+    return AddedItems(
+        units=tuple(unit for unit in reloaded.services if unit not in before.services),
+        vips=tuple(vip.address for vip in reloaded.virtual_addresses if vip not in before.virtual_addresses),
+        scripts=tuple(index for index, script in enumerate(after.scripts) if script in scripts),
     )
 
 

@@ -6,7 +6,7 @@
             REFUSED ->                         only if the dialer rejects the listener's hello
 
 Neither side sends its hello until the other has authenticated. `Handshake` is sans-I/O, and `advance` runs it
-on a socket for all users: the dialer, the listener, the supervisor and the probe of `recover`.
+on a socket for all users: the dialer, the listener, the supervisor and `probe`.
 """
 
 from __future__ import annotations

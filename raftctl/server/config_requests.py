@@ -40,7 +40,9 @@ class ConfigHandlers:
     def reload(self, request: Empty, timeout_s: float, caller: Caller) -> Empty:
         report = self._ask(ipc.ReloadConfig(), lambda: self._status.supervisor.reload, timeout_s)
         if report is None:
-            raise CommandError(ErrorCode.UNKNOWN_OUTCOME, "the reload has not finished", _HINT)
+            raise CommandError(
+                ErrorCode.UNKNOWN_OUTCOME, "the reload has not finished", "see the daemon's log"
+            )
         if report.error:
             raise CommandError(ErrorCode.REFUSED, f"reload failed, configuration unchanged: {report.error}")
         return Empty()

@@ -29,7 +29,7 @@ from raftctl.net.dialer import ConnectionDown, ConnectionUp, Dialer, ForeignClus
 from raftctl.net.listener import FrameIn
 from raftctl.observe.history import History
 from raftctl.observe.metrics import Counters
-from raftctl.raft.configuration import Configuration
+from raftctl.raft.configuration import Configuration, Member
 from raftctl.raft.inputs import LEADER, Decision, DiskSpace, Persisted, View
 from raftctl.raft.messages import ORIGIN, UNLIMITED
 from raftctl.server.api import CommandHandlers
@@ -328,7 +328,7 @@ class NodePorts:
         self._members_changed = members_changed
         self._history = history
         self._quorum = quorum
-        self._reported_members: tuple[str, ...] | None = None
+        self._reported_members: tuple[Member, ...] | None = None
         self._hang_log = HangLog(writer)
         self._published = PublishedLease()
         self._led_term = 0
@@ -391,11 +391,13 @@ class NodePorts:
         self._members = members
 
     def _report_cluster(self, now: Instant, status: NodeStatus) -> None:
-        """Send the supervisor the members and the quorum state, for its hooks."""
-        members = self._members if status.view.removed == ORIGIN else ()
+        """Send the supervisor the members and the quorum state, for its hooks and reloads."""
+        members = status.view.configuration.members if status.view.removed == ORIGIN else ()
         if self._quorum.check(now, status) or members != self._reported_members:
             self._reported_members = members
-            self._notify(ipc.ClusterChanged(members, self._quorum.has_quorum, self._quorum.reason))
+            addresses = tuple(member.address for member in members)
+            voters = tuple(member.address for member in members if member.voter)
+            self._notify(ipc.ClusterChanged(addresses, self._quorum.has_quorum, self._quorum.reason, voters))
 
     def _report_state(self, status: NodeStatus, state: str, members: tuple[str, ...]) -> None:
         view = status.view

@@ -226,6 +226,7 @@ class NodeSupervisor:
         self._loaded: ipc.NodeLoaded | None = None
         self._cluster_id = ""
         self._endpoints: tuple[ipc.PeerEndpoint, ...] = ()
+        self.voters: tuple[str, ...] = ()  # their addresses, while the node has a quorum
         self._stop_requested = self._was_opened = False
         self._config_status: ipc.ConfigStatus | None = None
         # The monotonic time of the node's latest `InspectConfig`.
@@ -401,6 +402,8 @@ class NodeSupervisor:
             self._cluster_id = message.cluster_id
             self._host.receive_state(message)
         elif isinstance(message, ipc.ClusterChanged):
+            if message.has_quorum is not None:
+                self.voters = message.voters if message.has_quorum else ()
             self._host.receive_cluster(message)
         elif isinstance(message, ipc.PeersResolved):
             own = str(self.config.address)

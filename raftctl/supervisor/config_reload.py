@@ -1,13 +1,15 @@
-"""Reloads the configuration after SIGHUP. config/reloading.py lists the keys that can be reloaded.
+"""Reloads the configuration on request. config/reloading.py lists the keys that can be reloaded.
 
 The supervisor must not block on a disk, so a thread reads and validates the file and opens the log files. The
 loop then receives either a `ReloadedConfig` or an error message, so a file is applied entirely or not at all.
-Only one read runs at a time, even if it hangs. `main` and `child` apply the changes.
+Only one read runs at a time, even if it hangs. It includes the checks of `reload_check`.
+`main` and `child` apply the changes.
 """
 
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Sequence
 from typing import Callable, NamedTuple
@@ -15,13 +17,22 @@ from typing import Callable, NamedTuple
 from raftctl import ipc
 from raftctl.config import permissions
 from raftctl.config.loader import load_for_running
-from raftctl.config.reloading import serialize, update
+from raftctl.config.reloading import find_changes, serialize, update
 from raftctl.config.schema import Config, NodeConfig
+from raftctl.supervisor import reload_check
+from raftctl.supervisor.reload_check import EditedNode
 from raftctl.util import logs
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Loop, Timer
 
 DEADLINE_NS = 10_000_000_000
+
+
+class LoadedNode(NamedTuple):
+    """The configuration that a node is running. See `EditedNode` for `voters`."""
+
+    config: NodeConfig
+    voters: tuple[str, ...] = ()
 
 
 class ReloadedConfig(NamedTuple):
@@ -41,20 +52,23 @@ class ConfigReload:
 
     `done(config, error)` is called after each read, with either a configuration or an error message. It is
     also called immediately for a request that arrives while an earlier read is hung past its deadline.
+    `running()` is called before each read.
     """
 
     def __init__(
         self,
         loop: Loop,
         loaded: Config,
-        nodes: Sequence[NodeConfig],
+        running: Callable[[], Sequence[LoadedNode]],
         done: Callable[[ReloadedConfig | None, str], None],
     ) -> None:
         self._loop = loop
         self._path = loaded.path
         self._done = done
-        self._nodes = tuple(nodes)
-        self._log_files = [loaded.log_file, *(node.log_file for node in nodes)]
+        self._loaded = loaded
+        self._running = running
+        self._checking = threading.Event()  # set by the reader thread while it runs the checks
+        self._log_files = [loaded.log_file, *(node.config.log_file for node in running())]
         # `_deadline` is unset while `_is_reading` if the reader thread has timed out.
         self._is_reading = self._is_queued = False
         self._deadline = Timer()
@@ -65,20 +79,44 @@ class ConfigReload:
         if self._is_reading:
             self._is_queued = True
             if not self._deadline.is_set:
-                self._done(None, f"{self._path}: an earlier read is still hung; will retry when it returns")
+                self._done(None, f"{self._path}: an earlier reload is still busy; will retry when it ends")
             return
         log_files = tuple(self._log_files)
+        nodes = self._running()
         self.started_ns = time.monotonic_ns()
-        self._loop.in_thread("reload", lambda: self._read(log_files), self._on_read)
+        self._loop.in_thread("reload", lambda: self._read(nodes, log_files), self._on_read)
         self._is_reading = True
         self._is_queued = False
         self._deadline = self._loop.after(DEADLINE_NS, self._time_out)
 
-    def _read(self, log_files: Sequence[str | None]) -> tuple[ReloadedConfig | None, str]:
+    def _read(
+        self, nodes: Sequence[LoadedNode], log_files: Sequence[str | None]
+    ) -> tuple[ReloadedConfig | None, str]:
         try:
-            return read(self._path, self._nodes, log_files), ""
+            loaded, found = read(self._path, [node.config for node in nodes])
+            self._check(nodes, loaded, found)
+            paths = [loaded.log_file, *(node.log_file for node in found)]
+            return ReloadedConfig(loaded, found, _open_changed(log_files, paths)), ""
         except RaftctlError as error:
             return None, str(error)
+
+    def _check(self, nodes: Sequence[LoadedNode], loaded: Config, found: Sequence[NodeConfig]) -> None:
+        edited = [
+            # A new address or service name takes effect only at a restart.
+            EditedNode(
+                after._replace(address=before.address, service_name=before.service_name),
+                find_changes(self._loaded, loaded, before, after),
+                voters,
+            )
+            for (before, voters), after in zip(nodes, found)
+        ]
+        self._checking.set()
+        try:
+            reload_check.require_usable(edited)
+            for node in edited:
+                reload_check.require_dropins(node)
+        finally:
+            self._checking.clear()
 
     def _on_read(self, result: tuple[ReloadedConfig | None, str]) -> None:
         reloaded, _ = result
@@ -94,18 +132,16 @@ class ConfigReload:
             self.start()
 
     def _time_out(self) -> None:
-        self._done(
-            None,
-            f"{self._path}: read timed out after {DEADLINE_NS // 1_000_000_000} s; "
-            "check for a hung file system",
-        )
+        timed_out = f"timed out after {DEADLINE_NS // 1_000_000_000} s"
+        if self._checking.is_set():
+            problem = f"checking the changes {timed_out}; check systemd and any new scripts, then try again"
+        else:
+            problem = f"read {timed_out}; check for a hung file system"
+        self._done(None, f"{self._path}: {problem}")
 
 
-def read(path: str, nodes: Sequence[NodeConfig], log_files: Sequence[str | None]) -> ReloadedConfig:
-    """Read and validate the file for the running `nodes`. Raises `UsageError`, leaving no file open.
-
-    `log_files` are the paths of the log files that are currently open, starting with the supervisor's.
-    """
+def read(path: str, nodes: Sequence[NodeConfig]) -> tuple[Config, tuple[NodeConfig, ...]]:
+    """Return the validated file, and its version of the running `nodes`. Raises `UsageError`."""
     loaded = load_for_running([node.address.host for node in nodes], path, environ=os.environ)
     permissions.require_trusted(loaded)
     found = loaded.find(nodes)
@@ -114,14 +150,19 @@ def read(path: str, nodes: Sequence[NodeConfig], log_files: Sequence[str | None]
             f"{path}: a node's settings exceed {ipc.RELOAD_LIMIT // 1024} KiB, the limit for a reload; "
             "move long commands into scripts, or restart raftctl"
         )
+    return loaded, found
+
+
+def _open_changed(current: Sequence[str | None], wanted: Sequence[str | None]) -> tuple[int | None, ...]:
+    """Open the log files whose path has changed. Raises `UsageError`, leaving none open."""
     opened: list[int | None] = []
     try:
-        for before, after in zip(log_files, [loaded.log_file, *(node.log_file for node in found)]):
+        for before, after in zip(current, wanted):
             opened.append(None if before == after else logs.open_target(after))
     except RaftctlError:
         _close(opened)
         raise
-    return ReloadedConfig(loaded, found, tuple(opened))
+    return tuple(opened)
 
 
 def _close(opened: Sequence[int | None]) -> None:

@@ -19,7 +19,7 @@ from raftctl import ipc
 from raftctl.config.reloading import find_changes, update
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.supervisor.child import NodeSupervisor, Observer, SupervisorContext
-from raftctl.supervisor.config_reload import ConfigReload, ReloadedConfig
+from raftctl.supervisor.config_reload import ConfigReload, LoadedNode, ReloadedConfig
 from raftctl.supervisor.config_watch import ConfigWatch, FilesOnDisk
 from raftctl.supervisor.script_check import ScriptCheck
 from raftctl.supervisor.systemd_notify import ServiceStatus, feed_watchdog
@@ -104,10 +104,10 @@ class Supervisor:
         self._loaded = loaded
         # The nodes as the configuration file describes them; `--join` may have changed the running one.
         self._in_file = list(loaded.find(nodes))
-        self._config_reload = ConfigReload(self._loop, loaded, nodes, self._reload)
         self._config_watch = ConfigWatch(self._loop, nodes, self._report_changes)
         self._script_check = ScriptCheck()
         self._nodes = [NodeSupervisor(context, node, logging.getLogger(_logger_name(node))) for node in nodes]
+        self._config_reload = ConfigReload(self._loop, loaded, self._running_nodes, self._reload)
         self._status = ServiceStatus(self._loop, self._nodes)
         self._stopping = False
         self._exit_status = DONE
@@ -191,6 +191,9 @@ class Supervisor:
                 new_monitor=any(each not in before.monitors for each in update(before, after).monitors),
             )
             node.report_config(ipc.ConfigStatus(started_ns, "", changes))
+
+    def _running_nodes(self) -> list[LoadedNode]:
+        return [LoadedNode(node.config, node.voters) for node in self._nodes]
 
     def _reload(self, reloaded: ReloadedConfig | None, problem: str) -> None:
         """Apply the reloadable keys, or log `problem` and change nothing."""

@@ -14,9 +14,10 @@ import threading
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from raftctl.config.installed_unit import service_user
 from raftctl.config.interpreter import read_interpreter, script_argv
 from raftctl.config.permissions import require_trusted_script
-from raftctl.config.schema import NodeConfig
+from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover.model import Script
 from raftctl.net.permissions import user_name
 from raftctl.util.fs import reason
@@ -72,6 +73,17 @@ def examine(event: str, hook: Script, *, as_root: bool) -> CheckedScript:
         interpreter,
         problem and f"{path}: {problem}",
     )
+
+
+def why_unusable(node: NodeConfig, scripts: Iterable[tuple[str, Script | Check]]) -> str:
+    """Return why one of `scripts`, which are items of `node.scripts`, cannot run; "" if all can."""
+    as_root = runs_as_root(service_user(node))
+    for name, script in scripts:
+        problem = examine(name, Script(script.argv, script.timeout_ns), as_root=as_root).problem
+        if problem:
+            where = '"events": ' if name in dict(node.events) else ""
+            return f'{where}"{name}": {problem}'
+    return ""
 
 
 def problems(node: NodeConfig, *, as_root: bool) -> list[str]:

@@ -546,7 +546,7 @@ MUTANTS = (
     Mutant(
         "apply_accepts_an_unusable_vip",
         "cli/install/apply.py",
-        "    _check_added_vips(configured, nodes)",
+        "    _check_reload(edit)",
         "    pass",
         ("unit cli/install/apply",),
     ),
@@ -5187,6 +5187,20 @@ MUTANTS = (
         "in node.scripts for arg",
         "in node.events for arg",
         ("unit cli/install/unit_file",),
+    ),
+    Mutant(
+        "reload_skips_its_checks",
+        "supervisor/config_reload.py",
+        "reload_check.require_usable(edited)",
+        "pass",
+        ("unit supervisor/config_reload",),
+    ),
+    Mutant(
+        "reload_adds_an_unguarded_unit",
+        "supervisor/config_reload.py",
+        "reload_check.require_dropins(node)",
+        "pass",
+        ("unit supervisor/config_reload",),
     ),
     Mutant(
         "reloads_run_concurrently",

@@ -8,6 +8,7 @@ import pathlib
 import pytest
 from support.cluster import Cluster, wait_for
 from support.keys import KEY_A, KEY_B, write_secret
+from support.reloading import send_sighup
 
 
 @pytest.fixture(scope="module")
@@ -70,6 +71,47 @@ def test_p9_an_invalid_file_fails_both_apply_and_a_reload(host):
     assert host.raftctl("apply").returncode == 2
     assert host.raftctl("svcreload").returncode == 1
     wait_for(lambda: host.problem_codes() == ["edit_invalid"], "status warns")
+
+
+def assert_every_reload_is_refused(host, reason):
+    pending = host.request("changes")["reload"]
+    for command, status in ((["apply", "--dry-run"], 2), (["apply"], 2), (["svcreload"], 1)):
+        refused = host.raftctl(*command)
+        assert (refused.returncode, refused.stdout) == (status, b"")
+        assert reason in refused.stderr.decode()
+    assert reason in send_sighup(host)
+    assert host.request("changes")["reload"] == pending
+
+
+@pytest.mark.parametrize(
+    "key, value",
+    [
+        ("services", ["no-such-unit"]),
+        ("vip", {"address": "192.0.2.50", "dev": "missing0"}),
+        ("events", {"leader": "/no/such/script"}),
+    ],
+)
+def test_p9_a_typo_is_refused_by_every_kind_of_reload(host, key, value):
+    edit(host, logLevel="debug", **{key: value})
+    assert_every_reload_is_refused(host, f'"{key}"')
+
+
+@pytest.mark.parametrize("keys", [(KEY_B,), (KEY_B, KEY_A)], ids=["replaced", "step skipped"])
+def test_a_secret_that_would_cost_the_quorum_is_refused(host, keys):
+    write_secret(pathlib.Path(host.directory, "secret"), *keys)
+    assert_every_reload_is_refused(host, "help rotate")
+    assert host.request("put", key="k", value="v")["ok"]
+
+
+def test_the_key_is_rotated_with_apply(tmp_path):
+    with Cluster(tmp_path, 2) as rotating:
+        for host in rotating.hosts:
+            write_secret(pathlib.Path(host.directory, "secret"), KEY_A)
+        rotating.start().leader()
+        for keys in ((KEY_A, KEY_B), (KEY_B, KEY_A), (KEY_B,)):
+            for host in rotating.hosts:
+                write_secret(pathlib.Path(host.directory, "secret"), *keys)
+                assert host.raftctl("apply").returncode == 0
 
 
 def test_a_restart_without_a_service_is_left_to_the_operator(host):

@@ -17,7 +17,7 @@ from support.keys import KEY_A, KEY_B, KEY_C, write_secret
 from support.proxy import Proxy
 from support.reloading import send_sighup
 
-from raftctl.cli.data.recover import probe
+from raftctl.net.probe import probe
 from raftctl.util.addresses import parse
 
 # Larger than any other message, so that a proxy can pick out a write by its size.
@@ -365,15 +365,19 @@ def test_p8_key_is_rotated_under_writes_without_failover(tmp_path):
 
 
 def test_member_with_wrong_key_is_named_on_both_sides(cluster):
-    with undisturbed(cluster) as (_, follower):
-        others = [host for host in cluster.hosts if host is not follower]
-        try:
-            reload_keys(follower, KEY_C)
-            wait_for_mismatch(follower, *others)
-            for host in others:
-                wait_for_mismatch(host, follower)
-        finally:
-            reload_keys(follower, KEY_A)
+    _, follower = wait_until_healthy(cluster)
+    others = [host for host in cluster.hosts if host is not follower]
+    assert follower.stop() == 0  # a reload would refuse the key
+    give_keys(follower, KEY_C)
+    follower.start()
+    try:
+        wait_for_mismatch(follower, *others)
+        for host in others:
+            wait_for_mismatch(host, follower)
+        reload_keys(follower, KEY_B)  # it has no quorum to lose
+    finally:
+        reload_keys(follower, KEY_A)
+    wait_until_healthy(cluster)
 
 
 def test_wrong_key_is_named_during_bootstrap_and_when_a_listed_host_joins(tmp_path):

@@ -13,7 +13,7 @@ import os
 import shlex
 
 from raftctl.cli import output
-from raftctl.cli.install import check_config, services_check, svcinstall
+from raftctl.cli.install import check_config, svcinstall
 from raftctl.config import installed_unit
 from raftctl.config.installed_unit import raftctl_command
 from raftctl.config.loader import load_for_running, pick
@@ -25,6 +25,7 @@ from raftctl.failover.model import Script
 from raftctl.observe.doctor import HostReport, to_finding
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.storage.wal import SEGMENT_SIZE
+from raftctl.supervisor import services_check
 from raftctl.util import codec
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE

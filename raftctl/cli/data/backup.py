@@ -31,7 +31,7 @@ from raftctl.actions import (
 from raftctl.cli import output
 from raftctl.cli.commands import REPLY_S, reject_options
 from raftctl.cli.data.offline import LOCK_S, become_owner, find_node, with_hints
-from raftctl.cli.data.recover import PROBE_S, create_cluster, probe
+from raftctl.cli.data.recover import PROBE_S, create_cluster
 from raftctl.cli.install.rolling_restart import LOCK_KEY
 from raftctl.config.schema import NodeConfig
 from raftctl.kv.format_level import UnknownLevel
@@ -40,6 +40,7 @@ from raftctl.kv.rules import is_own_key
 from raftctl.kv.snapshot_format import Contents, load
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import Pause
+from raftctl.net.probe import probe
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import StateReply
 from raftctl.raft import configuration as configurations

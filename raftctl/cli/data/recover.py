@@ -17,15 +17,13 @@ import argparse
 import contextlib
 import functools
 import os
-import socket
-import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Callable, NamedTuple
 
 from raftctl.cli import output
 from raftctl.cli.data.offline import LOCK_S, become_owner, find_node, with_hints
-from raftctl.cluster.hello import SUPERVISOR, VERSION, Hello
+from raftctl.cluster.hello import Hello
 from raftctl.cluster.requests import apply_entry
 from raftctl.config import installed_unit
 from raftctl.config.schema import NodeConfig
@@ -33,8 +31,8 @@ from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
 from raftctl.kv.snapshot_format import load
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import Pause
-from raftctl.net.dialer import DialFailure, classify, describe
-from raftctl.net.handshake import Handshake, complete
+from raftctl.net.dialer import DialFailure
+from raftctl.net.probe import ProbeResult, probe
 from raftctl.raft import configuration as configurations
 from raftctl.raft.configuration import Configuration, Member
 from raftctl.raft.core import Core
@@ -50,18 +48,15 @@ from raftctl.storage.side_files import read_peers
 from raftctl.storage.snapshots import Snapshots
 from raftctl.storage.wal import Wal
 from raftctl.util import clock
-from raftctl.util.addresses import Address, abbreviate, parse
-from raftctl.util.errors import ProtocolError, RaftctlError, UsageError
+from raftctl.util.addresses import abbreviate, parse
+from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import DONE
 from raftctl.util.instants import Instant
 from raftctl.util.member_names import member_name
 from raftctl.util.quantities import SECOND
-from raftctl.util.secret import Secret
 
 # The timeout for probing the other members.
 PROBE_S = 3.0
-# Extra time for a probing thread to store its result after its own deadline.
-_GRACE_S = 0.2
 
 # 2020-01-01, as Unix time.
 _EPOCH_S = 1_577_836_800
@@ -69,15 +64,6 @@ _EPOCH_S = 1_577_836_800
 _MAX_WRITES_PER_S = 10_000
 _TERM_STEP = 10**6
 _INDEX_STEP = 10**9
-
-
-class ProbeResult(NamedTuple):
-    """The result of probing one address."""
-
-    hello: Hello | None  # None if the handshake did not complete
-    problem: str = ""  # why not
-    is_up: bool = False  # the port accepts connections
-    failure: DialFailure | None = None  # why it does not
 
 
 class Survivor(NamedTuple):
@@ -237,51 +223,6 @@ def _warn(
         f"{move_aside_command(node.data_dir)}; it will then join this host automatically",
     ):
         output.report(line)
-
-
-# --- probing the other members
-
-
-def probe(
-    addresses: Sequence[Address], own: Address, secrets: tuple[Secret, ...], timeout_s: float
-) -> dict[str, ProbeResult]:
-    """Probe all addresses in parallel, blocking for at most `timeout_s`, including DNS lookups.
-
-    `own` is the address sent in our hello. The probe identifies itself as a supervisor, so that peers do not
-    record it as a returning member (P7).
-    """
-    hello = Hello(VERSION, SUPERVISOR, "", str(own), "", clock.random_id(), 1, "")
-    deadline_s = time.monotonic() + timeout_s
-    found = {str(address): ProbeResult(None, "no response") for address in addresses}
-    faults: list[BaseException] = []
-
-    def worker(address: Address) -> None:
-        try:
-            found[str(address)] = _probe_one(address, hello, secrets, deadline_s)
-        except BaseException as fault:  # noqa: BLE001 - raised below; a bug must not look like a silent host
-            faults.append(fault)
-
-    threads = [threading.Thread(target=worker, args=(address,), daemon=True) for address in addresses]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(deadline_s + _GRACE_S - time.monotonic(), 0))  # a DNS lookup may hang
-    if faults:
-        raise faults[0]
-    return dict(found)
-
-
-def _probe_one(address: Address, own: Hello, secrets: tuple[Secret, ...], deadline_s: float) -> ProbeResult:
-    try:
-        sock = socket.create_connection(address, timeout=max(deadline_s - time.monotonic(), 0.001))
-    except (OSError, UnicodeError) as error:
-        return ProbeResult(None, describe(error), failure=classify(error))
-    with sock:
-        try:
-            handshake = Handshake(True, own, secrets, lambda ours, theirs: None)
-            return ProbeResult(complete(sock, handshake, deadline_s).theirs, is_up=True)
-        except (OSError, ProtocolError) as error:
-            return ProbeResult(None, describe(error), is_up=True)
 
 
 # --- safety checks (pure functions)

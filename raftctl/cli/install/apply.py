@@ -20,7 +20,7 @@ from typing import Callable, NamedTuple
 from raftctl import actions, client, ipc
 from raftctl.actions import Empty, StatusRequest
 from raftctl.cli import output
-from raftctl.cli.install import check_config, rolling_restart, svcinstall, vip_check
+from raftctl.cli.install import check_config, rolling_restart, svcinstall
 from raftctl.cli.install.svcinstall import SystemdHost
 from raftctl.cli.install.svcreload import RELOAD_TIMEOUT_S
 from raftctl.cli.install.unit_file import Unit
@@ -28,12 +28,14 @@ from raftctl.client import Daemon
 from raftctl.config import installed_unit, locate
 from raftctl.config.loader import pick
 from raftctl.config.pending import PendingChanges, quote_keys
-from raftctl.config.schema import Config, NodeConfig
+from raftctl.config.schema import Config
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, join_names
 from raftctl.observe.report import ChangeSummary, StatusReply
 from raftctl.resources import dropins
+from raftctl.supervisor import reload_check
+from raftctl.supervisor.reload_check import EditedNode
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, Unreachable, UsageError
 from raftctl.util.exit_status import DONE
@@ -153,7 +155,7 @@ def run(options: argparse.Namespace) -> int:
     check_config.check_data_location(loaded)
     choice = options.node or (service.node if service else None)
     configured = (pick(loaded, choice),) if choice else loaded.nodes
-    check_config.check_prerequisites(loaded, configured)
+    check_config.check_paths(loaded, configured)
     nodes = _find_running(argparse.Namespace(config=options.config, node=choice))
     for node in nodes:
         if node.changes.manual:
@@ -161,9 +163,11 @@ def run(options: argparse.Namespace) -> int:
                 f"{loaded.path}: changing {join_names(quote_keys(node.changes.manual))} has its own "
                 f"procedure; nothing was changed; see: {node.changes.procedure}"
             )
-    _check_added_vips(configured, nodes)
     edit = _Edit(loaded, service, nodes, options.timeout)
+    if edit.needs_restart or not nodes:  # a start needs everything, not only what has changed
+        check_config.check_prerequisites(loaded, configured)
     _check_members(edit)
+    _check_reload(edit)
     _check_service(edit)
     steps = list(_plan(edit))
     if edit.keys:
@@ -215,17 +219,22 @@ def _find_running(selection: argparse.Namespace) -> list[_Node]:
     return nodes
 
 
-def _check_added_vips(configured: Sequence[NodeConfig], nodes: Sequence[_Node]) -> None:
-    """Raise `UsageError` if the edit adds an unusable VIP, because a reload stops the old one first.
+def _check_reload(edit: _Edit) -> None:
+    """Raise `UsageError` for what the reload would refuse.
 
-    The other VIPs are not checked: an interface that is down must not block an unrelated edit.
+    The checks run here, not in the daemon, whose sandbox may hide a new script until the unit is rewritten.
     """
-    added = {name for node in nodes if "vip" in node.changes.reload for name in node.changes.starts}
-    for config in configured:
-        vips = tuple(vip for vip in config.virtual_addresses if vip.address in added)
-        why = vip_check.why_unusable(config._replace(virtual_addresses=vips))
-        if why:
-            raise UsageError(f"{config.path}: {why}; nothing was changed")
+    edited = []
+    for node in edit.nodes:
+        status = node.status
+        voters = tuple(row.address for row in status.members if row.is_voter)
+        has_quorum = status.voters_reachable >= status.voters_needed
+        config = pick(edit.loaded, status.state.address)
+        edited.append(EditedNode(config, node.changes, voters if has_quorum else ()))
+    try:
+        reload_check.require_usable(edited)
+    except UsageError as error:
+        raise UsageError(f"nothing was changed: {error}") from None
 
 
 def _status(daemon: Daemon) -> StatusReply:

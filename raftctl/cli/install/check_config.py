@@ -14,9 +14,9 @@ import re
 from typing import Any
 
 from raftctl.cli import output
-from raftctl.cli.install import services_check, unit_file, vip_check
+from raftctl.cli.install import unit_file
 from raftctl.cluster.takeover import SILENT_NS
-from raftctl.config import installed_unit, permissions, schema
+from raftctl.config import installed_unit, locate, permissions, schema
 from raftctl.config.formats import milliseconds
 from raftctl.config.loader import load, pick
 from raftctl.config.locate import command_socket
@@ -24,9 +24,11 @@ from raftctl.config.schema import Config, NodeConfig, Scope
 from raftctl.failover.event_names import ALERT, CHECK, FOLLOWER_HOOK, MONITOR
 from raftctl.failover.model import Script
 from raftctl.net import sockets
+from raftctl.observe.host_diagnosis import drop_in_problems
+from raftctl.resources import dropins
 from raftctl.storage.datadir import require_private
 from raftctl.storage.datadir_origin import read_origin
-from raftctl.supervisor import script_check
+from raftctl.supervisor import script_check, services_check, vip_check
 from raftctl.supervisor.script_check import CheckedScript
 from raftctl.util import quantities
 from raftctl.util.addresses import is_loopback
@@ -72,6 +74,19 @@ def check_data_location(loaded: Config) -> None:
 
 def check_prerequisites(loaded: Config, nodes: tuple[NodeConfig, ...]) -> None:
     """Raise `UsageError` if a directory, unit or script that a node needs is missing or unusable."""
+    check_paths(loaded, nodes)
+    for node in nodes:
+        why = (
+            services_check.why_not_allowed(node, installed_unit.service_user(node))
+            or services_check.why_unavailable(node)
+            or script_check.why_unusable(node, node.scripts)
+        )
+        if why:
+            raise UsageError(f"{loaded.path}: {why}")
+
+
+def check_paths(loaded: Config, nodes: tuple[NodeConfig, ...]) -> None:
+    """Raise `UsageError` if a log file, a data directory or the service's program is unusable."""
     for file in filter(None, (loaded.log_file, *(node.log_file for node in nodes))):
         if not os.path.isdir(os.path.dirname(file)):
             raise UsageError(f'{loaded.path}: "logFile": {file}: its directory does not exist; create it')
@@ -88,15 +103,6 @@ def check_prerequisites(loaded: Config, nodes: tuple[NodeConfig, ...]) -> None:
         if not os.path.isdir(ancestor):
             raise UsageError(f'{loaded.path}: "dataDir": {node.data_dir}: {ancestor} is not a directory')
         require_private(node.data_dir)
-        why = services_check.why_not_allowed(
-            node, installed_unit.service_user(node)
-        ) or services_check.why_unavailable(node)
-        if why:
-            raise UsageError(f"{loaded.path}: {why}")
-    for script in (script for node in nodes for script in examine_scripts(node)):
-        if script.problem is not None:
-            where = "" if script.event in _SCRIPT_KEYS else '"events": '
-            raise UsageError(f'{loaded.path}: {where}"{script.event}": {script.problem}')
 
 
 def nearest(path: str) -> str:
@@ -126,7 +132,22 @@ def _with_settings(node: NodeConfig) -> list[tuple[CheckedScript, Script | schem
 
 def all_warnings(node: NodeConfig) -> list[str]:
     """Return `config_warnings`, and those about the installed drop-ins."""
-    return [*config_warnings(node), *services_check.dropin_warnings(node)]
+    return [*config_warnings(node), *dropin_warnings(node)]
+
+
+def dropin_warnings(node: NodeConfig) -> list[str]:
+    """Return warnings about the drop-ins of an installed service, and about an emergency start."""
+    name = node.service_name
+    if not unit_file.supports_dropins(installed_unit.unit_of(node.path, name), name):
+        return []
+    installed = dropins.read_installed(locate.SYSTEM_UNITS, name)
+    try:
+        wanted = dropins.find_wanted(name, node.services, tuple(installed))
+    except RaftctlError:
+        return []  # `why_unavailable` reports the error
+    status = dropins.compare(name, wanted, installed)
+    problems = [problem.render() for problem in drop_in_problems(name, status)]
+    return [f"{each.problem}; to fix it: {each.hint}" for each in problems]
 
 
 def config_warnings(node: NodeConfig) -> list[str]:

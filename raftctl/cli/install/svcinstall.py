@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import raftctl
 from raftctl.cli import completion, output
 from raftctl.cli.commands import reject_options
-from raftctl.cli.install import pyz, services_check, unit_file
+from raftctl.cli.install import pyz, unit_file
 from raftctl.cli.install.unit_file import Overrides, Unit
 from raftctl.config import permissions
 from raftctl.config.installed_unit import data_dirs_of, origin_of, read_units, split_origin
@@ -36,7 +36,7 @@ from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources import dropins, guards
 from raftctl.storage.datadir import read_journal, require_private
 from raftctl.storage.datadir_origin import find_orphaned, has_data
-from raftctl.supervisor import script_check
+from raftctl.supervisor import script_check, services_check
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import make_directory, make_parents, reason, unique_suffix, write_atomic

@@ -15,7 +15,7 @@ ABOUT_ADDRESSES = {
     "cli/data/recover.py": {"parse(other.address).short"},
     "cli/install/check_config.py": {"origin.address"},
     "cli/install/unit_file.py": {"chosen.address"},
-    "cli/install/vip_check.py": {"vip.address"},
+    "supervisor/vip_check.py": {"vip.address"},
     "cli/start.py": {"node.address"},
     "cluster/membership.py": {"self._address"},
     "cluster/relocation.py": {"address"},

@@ -9,12 +9,13 @@ import pytest
 from support.config_files import SINGLE, write_config
 from support.install_host import World
 
-from raftctl.cli.install import services_check, svcinstall
+from raftctl.cli.install import check_config, svcinstall
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.failover.units import UnitStatus
 from raftctl.resources import dropins, guards
 from raftctl.resources.context import NodeContext
+from raftctl.supervisor import services_check
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Timer
@@ -133,7 +134,7 @@ def test_missing_and_leftover_dropins_are_reported_until_they_are_synchronized(m
         ("a.service", "b.service"),
         False,
     )
-    assert len(services_check.dropin_warnings(loaded.nodes[0])) == 2
+    assert len(check_config.dropin_warnings(loaded.nodes[0])) == 2
     assert machine.install(diff=True) == 1 and machine.install(dry_run=True) == 0
     machine.calls()
     for _ in range(2):
@@ -141,7 +142,7 @@ def test_missing_and_leftover_dropins_are_reported_until_they_are_synchronized(m
     assert machine.calls() == ["daemon-reload"]
     assert list(machine.guarded()) == ["c.service"]
     assert own.exists() and not (machine.units / "a.service.d").exists()
-    assert services_check.dropin_warnings(loaded.nodes[0]) == []
+    assert check_config.dropin_warnings(loaded.nodes[0]) == []
 
 
 def test_the_supervisor_reports_each_problem_for_as_long_as_it_exists(machine):
@@ -176,7 +177,7 @@ def test_the_supervisor_reports_each_problem_for_as_long_as_it_exists(machine):
 def test_without_an_installed_service_no_dropin_is_expected(machine):
     loaded = machine.configure("a")
     svcinstall.sync_dropins(machine.host, loaded)
-    assert machine.guarded() == {} and services_check.dropin_warnings(loaded.nodes[0]) == []
+    assert machine.guarded() == {} and check_config.dropin_warnings(loaded.nodes[0]) == []
 
 
 def test_dropins_stay_if_systemd_does_not_respond(machine):

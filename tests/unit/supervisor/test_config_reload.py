@@ -12,14 +12,17 @@ from support.keys import KEY_A, KEY_B
 
 from raftctl import ipc
 from raftctl.cli.cluster import host_check
-from raftctl.config import reloading
+from raftctl.config import installed_unit, locate, reloading
 from raftctl.config.loader import load
+from raftctl.config.pending import PendingChanges
 from raftctl.config.reloading import compare, update
 from raftctl.config.schema import KEYS, Config, NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.model import Script
-from raftctl.supervisor import config_reload
-from raftctl.supervisor.config_reload import ConfigReload
+from raftctl.failover.units import UnitStatus
+from raftctl.resources import dropins, guards
+from raftctl.supervisor import config_reload, reload_check, services_check
+from raftctl.supervisor.config_reload import ConfigReload, LoadedNode
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
 from raftctl.util.event_loop import Loop
@@ -38,7 +41,10 @@ class World:
         self.loop = Loop()
         self.results = []
         loaded = load(str(self.path), environ={})
-        self.reader = ConfigReload(self.loop, loaded, loaded.nodes, lambda *what: self.results.append(what))
+        self.running = [LoadedNode(node) for node in loaded.nodes]
+        self.reader = ConfigReload(
+            self.loop, loaded, lambda: self.running, lambda *what: self.results.append(what)
+        )
 
     def write(self, **keys):
         self.path.write_text(json.dumps({"address": ADDRESS, "dataDir": "d", **keys}))
@@ -192,13 +198,71 @@ def test_no_read_starts_while_another_is_hung(world, monkeypatch):
     assert "read timed out" in world.read()[1]
     for _ in range(3):
         reloaded, problem = world.read()
-        assert reloaded is None and "an earlier read is still hung" in problem
+        assert reloaded is None and "an earlier reload is still busy" in problem
         assert "\n" not in problem
     assert len(started) == 1
     monkeypatch.setattr(config_reload, "DEADLINE_NS", TIMEOUT_S * 1_000_000_000)
     unblock.set()
     reloaded, problem = world.wait()
     assert problem == "" and reloaded.opened == (None, None) and len(started) == 2
+
+
+@pytest.fixture
+def systemd(monkeypatch):
+    """A systemd that knows only web.service."""
+
+    def query(units):
+        return {unit: UnitStatus(load="loaded" if unit == "web.service" else "not-found") for unit in units}
+
+    for module in (dropins, services_check):
+        monkeypatch.setattr(module, "query", query)
+
+
+def test_only_what_is_added_is_checked(world, systemd):
+    broken = {"vip": {"address": "192.0.2.50", "dev": "missing0"}, "check": "/missing", "logFile": "a.log"}
+    world.write(services=["typo"], **broken)
+    assert "typo.service" in world.read()[1]
+    world.running = [LoadedNode(node) for node in load(str(world.path), environ={}).nodes]
+    world.write(services=["typo", "web"], **broken)
+    assert world.read()[1] == ""
+
+
+def test_p6_an_installed_service_adds_a_unit_only_with_its_drop_in(world, systemd, monkeypatch):
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(world.directory))
+    monkeypatch.setattr(guards, "is_in_use", lambda name: True)
+    world.write(services=["web"], logFile="a.log")
+    assert world.read()[1] == ""
+    monkeypatch.setattr(installed_unit, "unit_of", lambda path, name: "[Service]")
+    assert "drop-in" in world.read()[1]
+    path = world.directory / dropins.path_of("", "web.service")
+    path.parent.mkdir()
+    path.write_text(dropins.render("raftctl", "web.service"))
+    assert world.read()[1] == ""
+
+
+def test_slow_check_times_out_without_blaming_the_file_system(world, monkeypatch):
+    barrier = threading.Barrier(2, timeout=TIMEOUT_S)
+
+    def hang(nodes):
+        barrier.wait()
+        barrier.wait()
+
+    monkeypatch.setattr(config_reload, "DEADLINE_NS", 1)
+    monkeypatch.setattr(reload_check, "require_usable", hang)
+    world.reader.start()
+    barrier.wait()
+    reloaded, problem = world.wait()
+    barrier.wait()
+    assert reloaded is None and "timed out" in problem and "file system" not in problem
+
+
+def test_nodes_of_one_daemon_may_replace_their_key_together():
+    nodes = [NODE._replace(address=Address("127.0.0.1", port)) for port in (1, 2)]
+    voters = tuple(str(node.address) for node in nodes)
+    edited = [reload_check.EditedNode(node, PendingChanges(reload=("secretFile",)), voters) for node in nodes]
+    reload_check.require_usable(edited)
+    with pytest.raises(UsageError):
+        reload_check.require_usable(edited[:1])
 
 
 def test_requests_during_a_read_are_coalesced(world):

@@ -10,7 +10,7 @@ from support.install_host import World
 
 from raftctl import actions, client
 from raftctl.actions import Empty
-from raftctl.cli.install import apply, rolling_restart, services_check, svcinstall, vip_check
+from raftctl.cli.install import apply, rolling_restart, svcinstall
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.config.pending import PendingChanges
@@ -19,6 +19,7 @@ from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.failover.units import UnitStatus
 from raftctl.observe.report import ChangeSummary, MemberRow, ResourceSummary, StateReply, StatusReply
 from raftctl.resources import dropins
+from raftctl.supervisor import services_check, vip_check
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
 
 

@@ -5,9 +5,9 @@ import socket
 import pytest
 from support.fake_network import OTHER, SECRET, EventLog, hello
 
-from raftctl.cli.data.recover import probe
 from raftctl.net.handshake import LockedSeenPeers
 from raftctl.net.listener import PeerServer
+from raftctl.net.probe import probe
 from raftctl.raft.messages import Position
 from raftctl.util.addresses import parse
 

@@ -1,4 +1,4 @@
-"""Warnings about the "vip" key, for `check-config`, `doctor` and `apply`.
+"""Warnings about the "vip" key, for `check-config`, `doctor`, `apply` and reloads.
 
 Another program may configure the same address. Also, most clouds route packets according to their own API and
 ignore gratuitous ARP.
@@ -12,9 +12,9 @@ import re
 import socket
 import time
 
-from raftctl.client import resolve_host
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
+from raftctl.net.deadlines import resolve_host
 from raftctl.resources.interfaces import NoInterfaceError, find_interface
 from raftctl.resources.netlink import RouteSocket
 from raftctl.util.addresses import is_loopback

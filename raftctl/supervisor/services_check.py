@@ -6,13 +6,9 @@ import os
 import re
 from collections.abc import Sequence
 
-from raftctl.cli.install import unit_file
-from raftctl.config import installed_unit, locate
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Statuses
-from raftctl.observe.host_diagnosis import drop_in_problems
-from raftctl.resources import dropins
 from raftctl.resources.systemctl import query
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
@@ -48,8 +44,8 @@ def why_not_allowed(node: NodeConfig, user: str | None) -> str:
     )
 
 
-def why_unavailable(node: NodeConfig) -> str:
-    """Return why this host can't start one of the units of `node`, "" if it can start all."""
+def why_unavailable(node: NodeConfig, only: Sequence[str] | None = None) -> str:
+    """Return why this host can't start one of the units of `node` (or `only` those), "" if it can."""
     try:
         states = query(node.services)
         unmanageable = _why_target_is_unmanageable(states)
@@ -62,7 +58,7 @@ def why_unavailable(node: NodeConfig) -> str:
                 unit=unit
             )
             for unit, state in states.items()
-            if state.load != "loaded"
+            if state.load != "loaded" and (only is None or unit in only)
         ),
         unmanageable,
     )
@@ -156,21 +152,6 @@ def _mount_unit(mount_point: str) -> str:
     relative = os.path.normpath(path).strip(b"/")
     escaped = re.sub(rb"^\.|[^\w:./]", lambda found: b"\\x%02x" % found[0][0], relative)
     return f"{escaped.decode().replace('/', '-') or '-'}.mount"
-
-
-def dropin_warnings(node: NodeConfig) -> list[str]:
-    """Return warnings about the drop-ins of an installed service, and about an emergency start."""
-    name = node.service_name
-    if not unit_file.supports_dropins(installed_unit.unit_of(node.path, name), name):
-        return []
-    installed = dropins.read_installed(locate.SYSTEM_UNITS, name)
-    try:
-        wanted = dropins.find_wanted(name, node.services, tuple(installed))
-    except RaftctlError:
-        return []  # `why_unavailable` reports the error
-    status = dropins.compare(name, wanted, installed)
-    problems = [problem.render() for problem in drop_in_problems(name, status)]
-    return [f"{each.problem}; to fix it: {each.hint}" for each in problems]
 
 
 def _has_started_resources(node: NodeConfig) -> bool:

@@ -9,12 +9,12 @@ import pytest
 from support.fake_systemctl import FakeSystemctl
 from support.journal_file import write_journal
 
-from raftctl.cli.install import services_check
 from raftctl.cli.main import main
 from raftctl.config.loader import load
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
 from raftctl.storage.datadir_origin import Origin, write_origin
+from raftctl.supervisor import services_check
 
 STARTED = encode_journal(Journal(resources=(Resource(Kind.UNIT, "a.service"),)))
 

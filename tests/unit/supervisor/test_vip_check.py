@@ -9,11 +9,11 @@ import threading
 
 import pytest
 
-from raftctl.cli.install import vip_check
 from raftctl.config.loader import load
 from raftctl.config.vips import VirtualAddress
 from raftctl.resources.interfaces import find_interface
 from raftctl.resources.netlink import Route, RouteSocket
+from raftctl.supervisor import vip_check
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
 

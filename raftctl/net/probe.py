@@ -1,0 +1,71 @@
+"""Tries a handshake with other nodes, to learn whether they are up and accept a secret."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftctl.cluster.hello import SUPERVISOR, VERSION, Hello
+from raftctl.net.dialer import DialFailure, classify, describe
+from raftctl.net.handshake import Handshake, complete
+from raftctl.util import clock
+from raftctl.util.addresses import Address
+from raftctl.util.errors import ProtocolError
+from raftctl.util.secret import Secret
+
+# Extra time for a probing thread to store its result after its own deadline.
+_GRACE_S = 0.2
+
+
+class ProbeResult(NamedTuple):
+    """The result of probing one address."""
+
+    hello: Hello | None  # None if the handshake did not complete
+    problem: str = ""  # why not
+    is_up: bool = False  # the port accepts connections
+    failure: DialFailure | None = None  # why it does not
+
+
+def probe(
+    addresses: Sequence[Address], own: Address, secrets: tuple[Secret, ...], timeout_s: float
+) -> dict[str, ProbeResult]:
+    """Probe all addresses in parallel, blocking for at most `timeout_s`, including DNS lookups.
+
+    `own` is the address sent in our hello. The probe identifies itself as a supervisor, so that peers do not
+    record it as a returning member (P7).
+    """
+    hello = Hello(VERSION, SUPERVISOR, "", str(own), "", clock.random_id(), 1, "")
+    deadline_s = time.monotonic() + timeout_s
+    found = {str(address): ProbeResult(None, "no response") for address in addresses}
+    faults: list[BaseException] = []
+
+    def worker(address: Address) -> None:
+        try:
+            found[str(address)] = _probe_one(address, hello, secrets, deadline_s)
+        except BaseException as fault:  # noqa: BLE001 - raised below; a bug must not look like a silent host
+            faults.append(fault)
+
+    threads = [threading.Thread(target=worker, args=(address,), daemon=True) for address in addresses]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(deadline_s + _GRACE_S - time.monotonic(), 0))  # a DNS lookup may hang
+    if faults:
+        raise faults[0]
+    return dict(found)
+
+
+def _probe_one(address: Address, own: Hello, secrets: tuple[Secret, ...], deadline_s: float) -> ProbeResult:
+    try:
+        sock = socket.create_connection(address, timeout=max(deadline_s - time.monotonic(), 0.001))
+    except (OSError, UnicodeError) as error:
+        return ProbeResult(None, describe(error), failure=classify(error))
+    with sock:
+        try:
+            handshake = Handshake(True, own, secrets, lambda ours, theirs: None)
+            return ProbeResult(complete(sock, handshake, deadline_s).theirs, is_up=True)
+        except (OSError, ProtocolError) as error:
+            return ProbeResult(None, describe(error), is_up=True)

@@ -1,0 +1,100 @@
+"""The checks that an edit must pass before a reload, which stops the old resources before it starts new ones.
+
+The supervisor runs them on every reload, and `apply` also before its first change. They cover only what has
+changed: an interface that is down must not block an unrelated edit. Everything here may block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftctl.config import installed_unit, locate
+from raftctl.config.pending import AddedItems, PendingChanges
+from raftctl.config.schema import NodeConfig
+from raftctl.net.probe import probe
+from raftctl.raft.quorum import is_quorum
+from raftctl.resources import dropins, guards
+from raftctl.supervisor import script_check, services_check, vip_check
+from raftctl.util.addresses import abbreviate, parse
+from raftctl.util.errors import UsageError
+
+_PROBE_S = 3.0
+
+
+class EditedNode(NamedTuple):
+    """A running node's new `config`. `voters` are the addresses of all voters, or () if it has no quorum."""
+
+    config: NodeConfig
+    changes: PendingChanges
+    voters: tuple[str, ...]
+
+    @property
+    def additions(self) -> AddedItems:
+        """What to check. A 1.0.0 daemon does not say, so everything that could be new counts."""
+        starts = self.changes.starts
+        return self.changes.additions or AddedItems(
+            units=tuple(unit for unit in self.config.services if unit in starts),
+            vips=starts if "vip" in self.changes.reload else (),
+            scripts=tuple(range(len(self.config.scripts))),
+        )
+
+
+def require_usable(nodes: Sequence[EditedNode]) -> None:
+    """Raise `UsageError` if one of the `nodes` of a daemon could not use a new unit, VIP, script or key."""
+    for node in nodes:
+        config = node.config
+        vips = tuple(vip for vip in config.virtual_addresses if vip.address in node.additions.vips)
+        scripts = [script for index, script in enumerate(config.scripts) if index in node.additions.scripts]
+        why = (
+            _why_units_fail(node)
+            or vip_check.why_unusable(config._replace(virtual_addresses=vips))
+            or script_check.why_unusable(config, scripts)
+            or _why_quorum_is_lost(node, [each.config for each in nodes])
+        )
+        if why:
+            raise UsageError(f"{config.path}: {why}")
+
+
+def require_dropins(node: EditedNode) -> None:
+    """Raise `RaftctlError` if an added unit would run unguarded (P6.7). `apply` writes the files instead."""
+    config = node.config
+    name = config.service_name
+    # The flag's directory outlives the service, so it alone does not prove that there is one.
+    if not (node.additions.units and guards.is_in_use(name) and installed_unit.unit_of(config.path, name)):
+        return
+    installed = dropins.read_installed(locate.SYSTEM_UNITS, name)
+    for unit in dropins.find_wanted(name, node.additions.units, tuple(installed)):
+        if unit not in installed:
+            raise UsageError(
+                f'{config.path}: "services": {unit} has no drop-in to keep it from starting on a standby; '
+                f"run: {installed_unit.raftctl_command(config.path)} apply"
+            )
+
+
+def _why_units_fail(node: EditedNode) -> str:
+    config = node.config
+    if node.additions.units:
+        not_allowed = services_check.why_not_allowed(config, installed_unit.service_user(config))
+        return not_allowed or services_check.why_unavailable(config, only=node.additions.units)
+    # A listed target may still start a unit that was removed from the list.
+    return services_check.why_unsafe(config) if "services" in node.changes.reload else ""
+
+
+def _why_quorum_is_lost(node: EditedNode, together: Sequence[NodeConfig]) -> str:
+    """Try the new keys on the voters. The nodes `together`, which include this one, change theirs at once."""
+    secrets = node.config.secrets
+    if not (node.changes.reloads_secret and secrets and node.voters):
+        return ""
+    local = {str(each.address): each.secrets for each in together}
+    remote = [parse(voter) for voter in node.voters if voter not in local]
+    results = probe(remote, node.config.address, secrets, _PROBE_S)
+    reached = [address for address, result in results.items() if result.hello]
+    reached += [address for address, keys in local.items() if secrets[0] in keys and keys[0] in secrets]
+    if is_quorum(reached, node.voters):
+        return ""
+    lost = ", ".join(abbreviate(voter) for voter in node.voters if voter not in reached)
+    return (
+        f'"secretFile": this host would lose its quorum, because it cannot connect to {lost} with the new '
+        "secret; restore the previous file, then see: raftctl help rotate"
+    )
