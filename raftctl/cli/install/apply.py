@@ -255,7 +255,7 @@ def _check_members(edit: _Edit) -> None:
         omitted = next((row for row in node.status.members if row.address not in listed), None)
         if omitted and not config.join:
             raise UsageError(
-                f'{config.path}: the member {omitted.address} is not in "clusterNodes" or "witness"; nothing '
+                f'{config.path}: the member {omitted.name} is not in "clusterNodes" or "witness"; nothing '
                 f"was changed; list it, or first remove it (raftctl remove {omitted.name}) or restart it at "
                 "its new address (raftctl help port)"
             )
