@@ -456,13 +456,20 @@ COMMANDS: dict[str, Command] = {
         "show leader changes and their causes",
         "Shows the events that this node has recorded, oldest first. They survive restarts. If the daemon is "
         "down, its history file is read directly.",
-        ("history --limit 50",),
+        ("history --since yesterday", "history --limit 50"),
         (
+            _argument(
+                "--since",
+                metavar="TIME",
+                type=non_empty,
+                help='show entries from TIME on: 12h, yesterday, or "2026-12-01 22:00" (UTC)',
+            ),
             _argument(
                 "--limit",
                 metavar="N",
                 type=up_to(MAX_HISTORY_ENTRIES),
-                help=f"show the newest N entries (default: {DEFAULT_ENTRIES})",
+                help=f"show the newest N entries (default: {DEFAULT_ENTRIES}, "
+                f"or {MAX_HISTORY_ENTRIES} with --since)",
             ),
             _JSON,
             _TIMEOUT,

@@ -66,7 +66,7 @@ from raftctl.raft import inputs
 from raftctl.raft.configuration import Member
 from raftctl.raft.core import Core
 from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
-from raftctl.raft.messages import COMPARISON, Install, Instance, Release, SnapshotMark, Write
+from raftctl.raft.messages import COMPARISON, Append, Install, Instance, Release, SnapshotMark, Write
 from raftctl.util.addresses import Address, parse
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
@@ -287,6 +287,8 @@ class Node:
         sender = "" if hello.role == SUPERVISOR else hello.instance
         if not sender and isinstance(message, Release):
             self._leader_changes.receive_crash(message.term, hello.address)
+        elif isinstance(message, Append):
+            self._leader_changes.observe_contact(now, message.term)
         self.core.step(now, inputs.Received(sender, hello.generation, message))
 
     def _receive_control(self, now: Instant, hello: Hello, kind: int, body: bytes) -> None:
@@ -307,7 +309,8 @@ class Node:
             if self._is_of_this_cluster(hello):
                 self._leader_changes.receive_step_down(change)
         elif kind == LEADER_CHANGE:
-            self._leader_changes.receive_elections(hello.instance, decode_elections(body), self.core.view())
+            elections = decode_elections(body)
+            self._leader_changes.receive_elections(now, hello.instance, elections, self.core.view())
 
     def _receive_join(self, now: Instant, hello: Hello, body: bytes) -> None:
         request = decode_join(body)
@@ -406,7 +409,7 @@ class Node:
         """Handle the latest report of this host's resource controller."""
         self._must_reconcile = True
         self.leadership.receive_report(report)
-        self._leader_changes.observe_problems(self.core.view(), report.problems)
+        self._leader_changes.receive_report(self.core.view(), report)
 
     def stop(self, now: Instant, reason: Reason = Reason.DAEMON_STOPPED) -> None:
         """Start a graceful shutdown: demote and stop campaigning, but send heartbeats until `resign`."""
@@ -504,6 +507,7 @@ class Node:
         self.requests.observe_leader(now, view, peers.transport.leader_address(view))
         self._advance_membership(now)
         self._advance_format_level(now)
+        self._leader_changes.advance(now, view, is_paused=self.applier.store.pause.is_on)
         leadership_due = self._advance_leadership(now)
         if snapshot := self.applier.take_snapshot(now):
             self.ports.take_snapshot(*snapshot)

@@ -18,6 +18,7 @@ class HistoryEvent(enum.Enum):
     LOST = "lost"  # this node is no longer LEADER
     LEADERLESS = "leaderless"  # this node no longer knows of a leader
     # The cluster.
+    OUTAGE_ENDED = "outage-ended"  # the resources are running again; measured by the leader
     MEMBERS = "members"
     REMOVED = "removed"
     PAUSED = "paused"
@@ -50,7 +51,9 @@ LEADERSHIP_EVENTS = (
 )
 # Cron jobs may run `raftctl lead` every minute. These events must not push leader changes out of the history.
 PROGRAM_EVENTS = (HistoryEvent.LEAD_STARTED, HistoryEvent.LEAD_EXITED)
-_BACKDATED_EVENTS = (HistoryEvent.ELECTED, HistoryEvent.PAUSED, HistoryEvent.RESUMED, HistoryEvent.EXITED)
+# The leader repeats these to every node that connects.
+ANNOUNCED_EVENTS = (HistoryEvent.ELECTED, HistoryEvent.OUTAGE_ENDED)
+_BACKDATED_EVENTS = (*ANNOUNCED_EVENTS, HistoryEvent.PAUSED, HistoryEvent.RESUMED, HistoryEvent.EXITED)
 # `HistoryEntry.by` of an event that the supervisor reported.
 BY_SUPERVISOR = "supervisor"
 
@@ -71,6 +74,8 @@ class HistoryEntry(NamedTuple):
     released_term: int = 0  # `View.released_term`; set for ELECTED, FOLLOWING and LOST
     dropped: int = 0  # how many entries were dropped just before this one
     time_unknown: bool = False  # it happened before `time`, which is when this node learned of it
+    cause_time: Optional[str] = None  # for ELECTED, if known
+    outage_ms: Optional[int] = None  # for OUTAGE_ENDED
 
     @property
     def is_backdated(self) -> bool:

@@ -13,11 +13,12 @@ import time
 from collections.abc import Sequence
 from typing import Callable, NamedTuple
 
-from raftctl.cluster.leader_changes import LeaderChange
+from raftctl.cluster.leader_changes import Downtime, Election, LeaderChange
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.failover.causes import Cause, Reason, describe, summarize
-from raftctl.failover.history_entry import PROGRAM_EVENTS, HistoryEntry, HistoryEvent
+from raftctl.failover.history_entry import ANNOUNCED_EVENTS, PROGRAM_EVENTS, HistoryEntry, HistoryEvent
 from raftctl.observe.leaderships import Leaderships, Tenure
+from raftctl.observe.summary import describe_downtime
 from raftctl.raft.configuration import Configuration
 from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
 from raftctl.raft.messages import ORIGIN
@@ -87,6 +88,7 @@ class History:
         self._configuration: Configuration | None = None
         self._pause_index = last_index
         self._elected_term = 0  # of the latest election that this process has seen
+        self._outage: Downtime | None = None  # the latest one that this process has seen
         self._inherited_term = term  # the file already has the elections up to this term
         self._leaderships: Leaderships | None = None
         # The newest entries, including those of the previous process but no `PROGRAM_EVENTS`. Any thread may
@@ -115,24 +117,43 @@ class History:
         self._observe_pause(status)
 
     def _observe_elections(self, status: NodeStatus) -> None:
-        released_here = status.view.released_term
-        for leader, at_ms, released_term, change in status.elections:
-            if change.term <= self._elected_term:
-                continue
-            self._elected_term = change.term
-            # A leader that has restarted does not remember that it stepped down.
-            released = max(released_term, released_here) if released_here < change.term else released_term
-            self._enqueue(
-                HistoryEntry(
-                    clock.wall_text(at_ms / 1000),
-                    HistoryEvent.ELECTED,
-                    change.term,
-                    leader,
-                    self._explain(change),
-                    change.cause.reason,
-                    released_term=released,
-                )
+        for election in status.elections:
+            if election.change.term > self._elected_term:
+                self._elected_term = election.change.term
+                self._record_election(election, status.view.released_term)
+            outage = election.outage
+            if outage and outage != self._outage and election.change.term == self._elected_term:
+                self._outage = outage
+                self._record_outage(election, outage)
+
+    def _record_election(self, election: Election, released_here: int) -> None:
+        change = election.change
+        # A leader that has restarted does not remember that it stepped down.
+        released = max(election.released_term, released_here if released_here < change.term else 0)
+        self._enqueue(
+            HistoryEntry(
+                clock.wall_text(election.at_ms / 1000),
+                HistoryEvent.ELECTED,
+                change.term,
+                election.leader,
+                self._explain(change),
+                change.cause.reason,
+                released_term=released,
+                cause_time=clock.wall_text(change.at_ms / 1000) if change.at_ms else None,
             )
+        )
+
+    def _record_outage(self, election: Election, outage: Downtime) -> None:
+        self._enqueue(
+            HistoryEntry(
+                clock.wall_text((outage.since_ms + outage.duration_ms) / 1000),
+                HistoryEvent.OUTAGE_ENDED,
+                election.change.term,
+                election.leader,
+                describe_downtime(clock.wall_text(outage.since_ms / 1000), outage.duration_ms),
+                outage_ms=outage.duration_ms,
+            )
+        )
 
     def _observe_leader(self, status: NodeStatus, is_leader: bool, detail: str) -> None:
         view = status.view
@@ -231,7 +252,7 @@ class History:
     def _write(self, entry: HistoryEntry) -> None:
         if not self.recent:
             self._read_recent()
-        if entry.event is HistoryEvent.ELECTED and entry.term <= self._inherited_term:
+        if entry.event in ANNOUNCED_EVENTS and entry.term <= self._inherited_term:
             return
         if self._leaderships:
             self._leaderships.add(entry)

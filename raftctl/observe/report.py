@@ -238,7 +238,11 @@ class LeaderChangeSummary(NamedTuple):
     code: Reason = Reason.UNKNOWN
     subject: str = ""
     text: str = ""
-    time: str = ""
+    time: str = ""  # of the election
+    cause_time: Optional[str] = None
+    # The latest outage that this leader ended, if known.
+    outage_since: Optional[str] = None
+    outage_ms: Optional[int] = None
 
 
 class StatusReply(NamedTuple):

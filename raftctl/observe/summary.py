@@ -11,6 +11,7 @@ from raftctl.observe.outage import find_stopped
 from raftctl.observe.problems import ProblemCode
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
 from raftctl.util.clock import readable
+from raftctl.util.quantities import render_age
 
 CUT_OFF = (ProblemCode.NO_QUORUM, ProblemCode.NO_VOTES, ProblemCode.LEADER_UNREACHABLE)
 
@@ -23,6 +24,11 @@ def paused(status: StatusReply) -> str | None:
     host = status.name(pause.runs_at or "")
     where = f"resources stay on {host}" if host else "no resources are running"
     return f"paused since {readable(pause.since)}, {where}"
+
+
+def describe_downtime(since: str, duration_ms: int) -> str:
+    """Describe a past outage that began at the RFC 3339 time `since`."""
+    return f"the resources ran nowhere for about {render_age(duration_ms)}, from {readable(since)}"
 
 
 def headline(status: StatusReply) -> str:

@@ -477,12 +477,16 @@ class Status:
 
     def _leader_change(self, election: Election) -> LeaderChangeSummary:
         change = election.change
+        outage = election.outage
         return LeaderChangeSummary(
             change.former or None,
             change.cause.reason,
             change.cause.subject,
             self.explain(change),
             clock.wall_text(election.at_ms / 1000),
+            cause_time=clock.wall_text(change.at_ms / 1000) if change.at_ms else None,
+            outage_since=clock.wall_text(outage.since_ms / 1000) if outage else None,
+            outage_ms=outage.duration_ms if outage else None,
         )
 
     def report(self, state: StateReply | None = None) -> MemberReport:

@@ -8,6 +8,8 @@ import os
 import pytest
 from support.cluster import SLOW_ELECTIONS, Cluster, raftctl, wait_for
 
+from raftctl.util.clock import readable
+
 
 @pytest.fixture
 def cluster(tmp_path):
@@ -116,3 +118,20 @@ def test_all_hosts_give_the_same_cause_for_a_change_of_leader(tmp_path):
         assert leader.stop() == 0
         leader.start()
         assert agreed_cause(cluster, leader) == "daemon_stopped"
+
+
+def test_status_and_history_give_the_time_of_the_cause_and_the_length_of_the_outage(tmp_path):
+    hooks = {"leader": "/bin/true", "follower": "/bin/true"}
+    with Cluster(tmp_path, 3, events=hooks, **SLOW_ELECTIONS) as cluster:
+        host = cluster.start().leader()
+        wait_for(lambda: host.request("status")["resources"]["state"] == "running", "the resources")
+        assert host.request("transfer")["ok"]
+        wait_for(lambda: "outage-ended" in dict(events(host)), lambda: f"the outage: {history(host)}")
+        change = host.request("status")["leaderChange"]
+        latest = {entry["event"]: entry for entry in history(host)}
+        assert latest["elected"]["causeTime"] == change["causeTime"] <= change["time"]
+        assert latest["outage-ended"]["outageMs"] == change["outageMs"]
+        for command in (["status"], ["history", "--since", "1h"]):
+            output = raftctl("-c", host.config, *command).stdout.decode()
+            assert f", at {readable(change['causeTime'])}" in output
+            assert latest["outage-ended"]["cause"] in output

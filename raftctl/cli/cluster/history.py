@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
+import time
 from collections.abc import Sequence
 from typing import Callable
 
@@ -12,24 +14,74 @@ from raftctl.actions import HistoryRequest
 from raftctl.cli import output
 from raftctl.cli.cluster import names
 from raftctl.failover.history_entry import BY_SUPERVISOR, HistoryEntry
-from raftctl.net.protocol import DEFAULT_ENTRIES
+from raftctl.net.protocol import DEFAULT_ENTRIES, MAX_HISTORY_ENTRIES
+from raftctl.observe.leaderships import read_time
 from raftctl.storage import history_file
-from raftctl.util import clock, codec
-from raftctl.util.errors import Unreachable
+from raftctl.util import clock, codec, quantities
+from raftctl.util.errors import Unreachable, UsageError
 from raftctl.util.exit_status import DONE
 from raftctl.util.fs import reason
 
 _HEADINGS = ("TIME", "TERM", "LEADER", "EVENT", "CAUSE")
+_DAYS = ("today", "yesterday")
+_TIMESTAMP = re.compile(
+    r"(\d{4}-\d\d-\d\d)?[T ]?(\d\d:\d\d(?::\d\d(?:\.\d{3})?)?)? ?(?:UTC|Z|([+-]\d\d:\d\d))?"
+)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the newest entries, oldest first."""
-    entries = find(options, options.limit or DEFAULT_ENTRIES)
+    """Print the newest entries, oldest first, and say on standard error if older ones were left out."""
+    since = clock.wall_text(parse_since(options.since, time.time())) if options.since else ""
+    limit = options.limit or (MAX_HISTORY_ENTRIES if since else DEFAULT_ENTRIES)
+    # Selecting here works alike for the file and for a daemon of any release.
+    known = find(options, MAX_HISTORY_ENTRIES)
+    matching = [entry for entry in known if entry.time >= since]
+    entries = matching[-limit:]
     if options.json:
         output.show_json({"entries": codec.encode(entries)})
     elif entries:
         output.line("\n".join(describe(entries, names.look_up(client.find_any(options), options))))
+    if len(matching) > limit:
+        output.report(f"older entries were left out; use --since or a --limit above {limit} to see more")
+    elif len(matching) == MAX_HISTORY_ENTRIES:
+        output.report(
+            f"only the newest {MAX_HISTORY_ENTRIES} entries can be shown; "
+            'older ones are in the file "history" in the data directory'
+        )
+    elif since and not matching:
+        output.report(f"no entries since {clock.readable(since)}")
+    elif since and len(matching) == len(known):
+        output.report(f"this node's history begins at {output.escape(clock.readable(known[0].time))}")
     return DONE
+
+
+def parse_since(text: str, now_s: float) -> float:
+    """Return the Unix time that the value of `--since` means at `now_s`; raise `UsageError` if there is none.
+
+    Times are in UTC, like those in the output, unless they have an offset.
+    """
+    day_s = quantities.DAY // quantities.SECOND
+    if text in _DAYS:
+        return (now_s // day_s - _DAYS.index(text)) * day_s
+    invalid = UsageError(
+        f'--since "{text}" is not a time; use "12h", "yesterday", or a time in UTC such as "2026-12-01 22:00"'
+    )
+    if found := _TIMESTAMP.fullmatch(text):
+        date, time_of_day, offset = found.groups()
+        today = clock.wall_text(now_s)[:10]
+        at_s = read_time(f"{date or today}T{time_of_day or '00:00'}{offset or 'Z'}")
+        if at_s is None or at_s < 0 or not (date or time_of_day):
+            raise invalid
+        if at_s > now_s:
+            raise UsageError(f'--since "{text}" is in the future; it is now {clock.readable_time(now_s)}')
+        return at_s
+    duration = text.removeprefix("-").removesuffix(" ago")
+    if not duration[-1:].isalpha():  # a bare number would mean milliseconds
+        raise invalid
+    try:
+        return now_s - quantities.parse_duration(duration) / quantities.SECOND
+    except UsageError:
+        raise invalid from None
 
 
 def find(options: argparse.Namespace, limit: int) -> Sequence[HistoryEntry]:
@@ -63,6 +115,8 @@ def describe(entries: Sequence[HistoryEntry], name: Callable[[str], str]) -> lis
 
 def _row(entry: HistoryEntry, name: Callable[[str], str]) -> tuple[str, ...]:
     cause = entry.cause
+    if entry.cause_time:
+        cause += f", at {clock.readable(entry.cause_time)}"
     if entry.by and entry.by != BY_SUPERVISOR:
         cause += f", by {entry.by}"
     if entry.time_unknown:

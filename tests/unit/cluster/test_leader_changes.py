@@ -6,8 +6,11 @@ import pytest
 from support.fake_cluster import World, bootstrapped
 
 from raftctl.cluster.leader_changes import (
+    Downtime,
     Election,
     LeaderChange,
+    LeaderChanges,
+    RunState,
     decode_change,
     decode_elections,
     encode_elections,
@@ -16,7 +19,7 @@ from raftctl.cluster.records import encode_record
 from raftctl.cluster.requests import NodeRequest, RequestKind
 from raftctl.cluster.switchover import encode_transfer
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Eligibility, Report
+from raftctl.failover.model import Eligibility, Report, State
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.util.errors import ProtocolError
@@ -140,3 +143,69 @@ def test_p8_election_that_cannot_be_shown_is_a_protocol_error(leader, at_ms):
     election = Election(leader, at_ms, 0, LeaderChange(3, "", Cause(Reason.STARTUP)))
     with pytest.raises(ProtocolError):
         decode_elections(encode_elections((election,)))
+
+
+def set_resources(world, node, state):
+    node.replica.receive_report(Report(state, has_resources=True))
+    node.tick()
+    world.run(200)
+
+
+def recover(world):
+    """Start the leader's resources, and return its election as all running nodes know it."""
+    (leader,) = [node for node in world.nodes.values() if node.alive and node.replica.requests.leads]
+    set_resources(world, leader, State.RUNNING)
+    (election,) = {node.published.elections[-1] for node in world.nodes.values() if node.alive}
+    return election
+
+
+@pytest.mark.parametrize("stops_first", [False, True])
+def test_cause_and_outage_date_from_the_failure_and_not_from_the_election(world, stops_first):
+    (leader,) = world.leaders()
+    assert recover(world).outage is None
+    world.run(2000)
+    failed_ms = leader.unix_time() * 1000
+    if stops_first:
+        set_resources(world, leader, State.STOPPING)
+        world.run(2000)
+        leader.replica.call(world.instant, lambda node, now: (node.stop(now), node.resign(now)))
+        leader.tick()
+    else:
+        leader.kill()
+    world.run(5000)
+    down_ms = leader.unix_time() * 1000 - failed_ms
+    election = recover(world)
+    assert election.change.at_ms == pytest.approx(failed_ms, abs=150)
+    assert election.outage == pytest.approx((failed_ms, down_ms), abs=150)
+
+
+@pytest.mark.parametrize(
+    "between, is_paused, is_known",
+    [
+        (RunState.PENDING, False, True),
+        (RunState.PENDING, True, False),
+        (RunState.STOPPED, False, False),
+        (RunState.UNKNOWN, False, False),
+    ],
+)
+def test_outage_spans_other_terms_only_if_nothing_can_have_run(world, between, is_paused, is_known):
+    (leader,) = world.leaders()
+    now = world.instant
+    view = leader.replica.core.view()
+    changes = LeaderChanges(view.leader, leader.address, lambda *_: None, lambda: None, leader.unix_time)
+    for term, run_state in ((97, RunState.RUNNING), (98, between)):
+        election = Election("tcp://h9:1", 0, 0, LeaderChange(term, "", Cause(Reason.STARTUP)), run_state)
+        changes.receive_elections(now, "other", (election,), view)
+    view = view._replace(term=99)
+    changes.observe(view)
+    changes.advance(now, view, is_paused=is_paused)
+    changes.receive_report(view, Report(State.RUNNING, has_resources=True))
+    changes.advance(now, view, is_paused=False)
+    assert (changes.elections(view)[-1].outage is not None) == is_known
+
+
+@pytest.mark.parametrize("at_ms, outage", [(10**18, None), (0, Downtime(-1, 0)), (0, Downtime(0, 10**18))])
+def test_p8_cause_or_outage_out_of_range_is_a_protocol_error(at_ms, outage):
+    change = LeaderChange(3, "", Cause(Reason.STARTUP), at_ms)
+    with pytest.raises(ProtocolError):
+        decode_elections(encode_elections((Election("tcp://h1:8089", 0, 0, change, outage=outage),)))

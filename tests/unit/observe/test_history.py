@@ -10,7 +10,7 @@ from support.fake_cluster import World, bootstrapped
 from support.status_cluster import StatusProbe
 
 from raftctl.cluster.hello import PEER, RAFT, SUPERVISOR
-from raftctl.cluster.leader_changes import Election, LeaderChange
+from raftctl.cluster.leader_changes import Downtime, Election, LeaderChange
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.kv.takeover_record import Pause
@@ -120,6 +120,18 @@ def test_restarted_node_adds_the_elections_that_it_missed_with_their_times(tmp_p
         ("1970-01-01T00:01:00.000Z", "tcp://h8:1", Reason.CRASHED),
         ("1970-01-01T00:02:00.000Z", "tcp://h9:1", Reason.CRASHED),
     ]
+
+
+def test_an_outage_is_recorded_once_even_across_a_restart(tmp_path, status):
+    recovered = status._replace(elections=(status.elections[-1]._replace(outage=Downtime(60_000, 5000)),))
+    for term in (0, status.view.term):
+        history = History(str(tmp_path / "history"), str, term)
+        history.start()
+        for seen in (status, recovered, recovered):
+            history.observe(seen, False, [])
+        assert history.stop(TIMEOUT_S)
+    (entry,) = [entry for entry in history.read(99) if entry.event is HistoryEvent.OUTAGE_ENDED]
+    assert (entry.time, entry.outage_ms) == ("1970-01-01T00:01:05.000Z", 5000)
 
 
 def test_unannounced_election_is_not_given_a_time(status):

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from support.fake_daemon import FakeDaemon
 
+from raftctl.cli.cluster.history import parse_since
 from raftctl.cli.main import main
 from raftctl.failover.history_entry import HistoryEntry
-from raftctl.net.protocol import DEFAULT_ENTRIES
+from raftctl.net.protocol import DEFAULT_ENTRIES, MAX_HISTORY_ENTRIES
 from raftctl.storage.history_file import append_entries
+from raftctl.util.clock import wall_text
 from raftctl.util.codec import decode
 
 FIRST = {
@@ -39,7 +42,6 @@ TIME                     TERM  LEADER  EVENT      CAUSE
 def test_entries_are_printed_as_a_table(cli):
     daemon = FakeDaemon(history={"entries": [FIRST, SECOND]})
     assert cli(daemon, "history", "--limit", "7") == (0, TABLE, "")
-    assert daemon.requests[0]["limit"] == 7
 
 
 def test_only_an_operator_is_named(cli):
@@ -47,16 +49,57 @@ def test_only_an_operator_is_named(cli):
     assert "supervisor" not in cli(daemon, "history")[1]
 
 
-def test_the_limit_has_a_default(cli):
-    daemon = FakeDaemon(history={"entries": []})
-    cli(daemon, "history")
-    assert daemon.requests[0]["limit"] == DEFAULT_ENTRIES
+@pytest.mark.parametrize(
+    "count, arguments, shown, note",
+    [
+        (DEFAULT_ENTRIES, (), DEFAULT_ENTRIES, ""),
+        (DEFAULT_ENTRIES + 1, (), DEFAULT_ENTRIES, "left out"),
+        (90, ("--since", "1970-01-02 00:01"), 30, ""),
+        (90, ("--since", "1970-01-02 00:01", "--limit", "7"), 7, "left out"),
+        (90, ("--since", "1970-01-01"), 90, "begins at 1970-01-02"),
+        (90, ("--since", "1h"), 0, "no entries since"),
+        (MAX_HISTORY_ENTRIES, ("--since", "1970-01-01"), MAX_HISTORY_ENTRIES, "only the newest"),
+    ],
+)
+def test_the_newest_entries_are_selected_and_omissions_are_noted(cli, count, arguments, shown, note):
+    entries = [dict(FIRST, time=wall_text(86400 + term), term=term) for term in range(count)]
+    status, out, errors = cli(FakeDaemon(history={"entries": entries}), "history", "--json", *arguments)
+    assert status == 0
+    assert [entry["term"] for entry in json.loads(out)["entries"]] == list(range(count - shown, count))
+    assert note in errors if note else not errors
+
+
+@pytest.mark.parametrize(
+    "text, hour",
+    [
+        ("12h", 48),
+        ("2 days ago", 12),
+        ("yesterday", 24),
+        ("03:00", 51),
+        ("1970-01-02 01:00:00 UTC", 25),
+        ("1970-01-02T01:00:00.000Z", 25),
+        ("1970-01-02 01:00+02:00", 23),
+    ],
+)
+def test_since_takes_an_age_or_a_time(text, hour):
+    assert parse_since(text, 60 * 3600) == hour * 3600
+
+
+@pytest.mark.parametrize("text", ["", " ", "12", "last night", "2026-13-01", "9999-01-01", "0001-01-01"])
+def test_since_rejects_anything_else(cli, text):
+    assert cli(FakeDaemon(), "history", "--since", text)[0] == 2
+
+
+def test_an_election_shows_the_time_of_its_cause(cli):
+    daemon = FakeDaemon(history={"entries": [dict(SECOND, causeTime="2026-12-01T08:00:00.000Z")]})
+    assert "votes 2/3, at 2026-12-01 08:00:00 UTC" in cli(daemon, "history")[1]
 
 
 def test_json_lists_the_entries(cli):
     out = cli(FakeDaemon(history={"entries": [FIRST]}), "history", "--json")[1]
+    unset = dict.fromkeys(("code", "causeTime", "outageMs"))
     assert json.loads(out) == {
-        "entries": [{**FIRST, "code": None, "releasedTerm": 0, "dropped": 0, "timeUnknown": False}]
+        "entries": [{**FIRST, **unset, "releasedTerm": 0, "dropped": 0, "timeUnknown": False}]
     }
 
 
