@@ -13,7 +13,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.alerts import Alerts, StatusObservation
 from raftctl.failover.event_names import ALERT
 from raftctl.resources.context import NodeContext
-from raftctl.resources.environment import alert_environment
+from raftctl.resources.environment import alert_environment, indent_tildes
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookRunner, Outcome
 from raftctl.util.event_loop import Timer
@@ -62,7 +62,8 @@ class AlertCommand:
         if message:
             self._is_sending = True
             environment = alert_environment(os.environ, str(self._node.address), self._node.path, message)
-            self.runner.start(ALERT, self._node.alert, environment, message.text, message.summary)
+            report = indent_tildes(message.text)
+            self.runner.start(ALERT, self._node.alert, environment, report, message.summary)
         if self._alerts.poll_ns < poll_ns:
             self.poll()
 

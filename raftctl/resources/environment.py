@@ -59,9 +59,17 @@ def alert_environment(
         "RAFTCTL_EVENT": ALERT,
         "RAFTCTL_ADDRESS": address,
         "RAFTCTL_CONFIG": config,
-        "RAFTCTL_SUMMARY": _in_locale(message.summary),
+        "RAFTCTL_SUMMARY": _in_locale(indent_tildes(message.summary)),
         "RAFTCTL_SEVERITY": message.severity.value,
     }
+
+
+def indent_tildes(report: str) -> str:
+    """Return `report` with a space before each line that starts with "~".
+
+    Older versions of mail(1) execute such lines (CVE-2021-32749), and a peer can supply the text.
+    """
+    return "".join(f" {line}" if line.startswith("~") else line for line in report.splitlines(keepends=True))
 
 
 def _in_locale(text: str) -> str:

@@ -4165,6 +4165,13 @@ MUTANTS = (
         ("unit failover/alerts",),
     ),
     Mutant(
+        "alert_passes_tilde_escapes_to_mail",
+        "resources/environment.py",
+        'line.startswith("~")',
+        "False",
+        ("unit resources/alert",),
+    ),
+    Mutant(
         "failed_alert_publishes_its_output",
         "resources/alert.py",
         'outcome._replace(line="").as_result(ALERT)',

@@ -31,7 +31,7 @@ from raftctl.failover.model import Script
 from raftctl.net.permissions import find_user, user_name
 from raftctl.observe.alerts import to_observation
 from raftctl.observe.report import StatusReply
-from raftctl.resources.environment import alert_environment, hook_environment, hook_input
+from raftctl.resources.environment import alert_environment, hook_environment, hook_input, indent_tildes
 from raftctl.resources.fence import EVENT as FENCE
 from raftctl.resources.process import HookProcess, Outcome
 from raftctl.util import clock, codec, quantities
@@ -123,7 +123,7 @@ def run(options: argparse.Namespace) -> int:
     document: HookInput | str
     if event == ALERT:
         message = _test_message(status, node)
-        document = message.text
+        document = indent_tildes(message.text)
         environment = alert_environment(account.environ, str(node.address), node.path, message)
     else:
         document = hook_input(event, str(node.address), node.path, facts)

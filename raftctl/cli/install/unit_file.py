@@ -13,6 +13,7 @@ import string
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from raftctl.cli.install.mailers import runs_mailer
 from raftctl.config import locate
 from raftctl.config.installed_unit import (
     MARKER,
@@ -76,7 +77,6 @@ _VIP_CAPABILITIES = ("CAP_NET_ADMIN", "CAP_NET_RAW")
 _NODE = ("node", "nodejs")
 # Mail programs hand a message to a set-user-ID or set-group-ID helper, such as exim or postdrop, which writes
 # to a spool that belongs to another user.
-_MAILERS = ("mail", "mailx", "s-nail", "mutt", "sendmail")
 _MAIL_CAPABILITIES = ("CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_SETGID", "CAP_SETUID")
 # systemd.exec(5): for a user other than root, these imply NoNewPrivileges=, which disables such helpers.
 _IMPLY_NO_NEW_PRIVILEGES = (
@@ -388,7 +388,7 @@ def _sandbox(
     capabilities = " ".join(
         [*([_LOW_PORTS] if min(ports) < _LOW_PORT else []), *(_VIP_CAPABILITIES if moves_addresses else [])]
     )
-    sends_mail = any(map(_sends_mail, nodes))
+    sends_mail = any(runs_mailer(node.alert.argv) for node in nodes if node.alert)
     bounding_set = " ".join(filter(None, (capabilities, *(_MAIL_CAPABILITIES if sends_mail else ()))))
     lines = [
         "# The sandbox also applies to scripts. If it breaks one, see: raftctl help svcinstall",
@@ -421,17 +421,17 @@ def _sandbox(
     if sends_mail:
         omitted = ("NoNewPrivileges", *(() if _is_root(user) else _IMPLY_NO_NEW_PRIVILEGES))
         lines = [line for line in lines if not line.startswith(omitted)]
+        lost = (
+            "the service can change its user and bypass file permissions"
+            if _is_root(user)
+            else "the service loses the system call filter and the restrictions on devices, namespaces, "
+            "socket types, executable memory, the kernel and the clock"
+        )
         warnings.append(
-            '"alert" sends mail, so the sandbox is weaker: it allows set-user-ID programs and reading '
-            "home directories; to avoid that, use curl instead (raftctl help webhook)"
+            '"alert" sends mail, so the sandbox is much weaker: it allows set-user-ID programs and reading '
+            f"home directories, and {lost}; to avoid that, use curl instead (raftctl help webhook)"
         )
     return list(filter(None, lines)), list(filter(None, warnings))
-
-
-def _sends_mail(node: NodeConfig) -> bool:
-    """Return True if the alert command names a mail program, even inside the argument of `sh -c`."""
-    words = re.split(r"[\s;&|]+", " ".join(node.alert.argv)) if node.alert else []
-    return any(os.path.basename(word) in _MAILERS and "://" not in word for word in words)
 
 
 def _below(paths: Sequence[str], directories: Sequence[str]) -> list[str]:

@@ -60,6 +60,16 @@ def summaries():
     return [process.input.splitlines()[0] for process in FakeProcess.started]
 
 
+def test_no_line_of_a_report_starts_with_a_tilde(world):
+    world.configure()
+    world.seen = StatusObservation(role=Role.LEADER, running_term=2, move="~! id", overview=("~! ls ~",))
+    world.lead(2)
+    world.loop.run(3000)
+    (process,) = FakeProcess.started
+    lines = process.input.splitlines()
+    assert " ~! ls ~" in lines and not any(line.startswith("~") for line in lines)
+
+
 def test_node_is_polled_only_while_there_is_a_command(world):
     world.state("FOLLOWER", 1, OTHER)
     world.loop.run(60_000)

@@ -304,8 +304,14 @@ def test_sandbox_allows_the_privileged_helpers_of_a_mail_alert(tmp_path, alert, 
     assert found["ProtectHome"] == "read-only"
 
 
-def test_other_alerts_keep_the_sandbox(tmp_path):
-    found = settings(hardened(tmp_path, alert="curl -T - https://example.com/mail"))
+@pytest.mark.parametrize(("user", "lost"), [("root", "file permissions"), ("raft", "system call filter")])
+def test_warning_says_what_a_mail_alert_costs(tmp_path, user, lost):
+    assert any(lost in warning for warning in hardened(tmp_path, user=user, alert="mail root").warnings)
+
+
+@pytest.mark.parametrize("alert", ["curl -T - example.com/mail", "logger -t mail"])
+def test_other_alerts_keep_the_sandbox(tmp_path, alert):
+    found = settings(hardened(tmp_path, alert=alert))
     assert found["NoNewPrivileges"] == "yes" and "CAP_SETUID" not in found["CapabilityBoundingSet"]
 
 
