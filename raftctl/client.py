@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftctl import actions
 from raftctl.actions import ApiAction, Empty, ReplyT, RequestT, Trait, has_trait
-from raftctl.config import locate
+from raftctl.config import locate, running
 from raftctl.config.installed_unit import data_dirs_of, read_units, start_hint
 from raftctl.config.locate import Location
 from raftctl.net import protocol, unix_socket
@@ -221,7 +221,7 @@ def find_all(options: argparse.Namespace, retry_timeout_s: float = 0.0) -> list[
     are probed again with `retry_timeout_s`.
     """
     # An unset shell variable, "", means no node.
-    chosen = locate.choices(options.config, os.environ) if options.node is None else [options.node]
+    chosen = running.choices(options.config, os.environ) if options.node is None else [options.node]
     found = [_daemon_at(_locate(options.config, choice))._replace(node=choice or "") for choice in chosen]
     if len(found) == 1:
         return found
@@ -306,7 +306,7 @@ def locate_daemon(options: argparse.Namespace) -> Location:
 
 
 def _locate(config: str | None, choice: str | None) -> Location:
-    found = locate.locate(config, os.environ, choice)
+    found = running.find(config, os.environ, choice)
     if found is None:
         from raftctl.config.loader import locate_node  # slow to import, and rarely needed
 
@@ -345,7 +345,7 @@ def at(host: str, port: int, config: str | None = None) -> Daemon:
     """
     daemon = Daemon((("tcp", host.strip("[]"), port),), "")
     try:
-        nodes = [_locate(config, choice) for choice in locate.choices(config, os.environ)]
+        nodes = [_locate(config, choice) for choice in running.choices(config, os.environ)]
     except UsageError:
         if config is not None:
             raise

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 
 from raftctl.cli import output
-from raftctl.config import locate
+from raftctl.config import running
 from raftctl.net.unix_socket import connect_command, new_socket
 from raftctl.util.errors import UsageError
 from raftctl.util.exit_status import DONE, NO
@@ -67,7 +67,7 @@ def run_fast(arguments: Sequence[str]) -> int | None:
     """Run `state` on the fast path and return its exit status, or None if the slow path must run."""
     try:
         config, wanted = parse_arguments(arguments)
-        location = locate.locate(config, os.environ)
+        location = running.find(config, os.environ)
         if location is None:
             return None
         state = _query_state(location.sockets)

@@ -497,16 +497,9 @@ def pick(loaded: Config, choice: str | None) -> NodeConfig:
 def locate_node(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> locate.Location:
     """Like `locate.locate`, but loads the whole file, which may resolve host names."""
     node = pick(load(path, environ=environ, for_client=True), choice)
-    keys = {
-        "commandport": node.command_port,
-        "commandhost": node.command_host,
-        "user": node.user,
-        "servicename": node.service_name,
-        "takeoverdelay": node.takeover_delay_ns / 1e6,
-    }
     data_dirs = (
         locate.default_data_dirs(node.path, node.address.port, environ)
         if node.data_dir_is_default
         else (node.data_dir,)
     )
-    return locate.Location(node.path, keys, data_dirs)
+    return locate.Location(node.path, locate.keys_of(node), data_dirs)

@@ -1,9 +1,9 @@
 """Finds a node's configuration file, data directory and sockets.
 
-Every command starts here. `locate` reads only the few keys that it needs, so a command can find a running
-daemon even if the rest of the file has become invalid. It resolves no names: data directories and sockets are
-named after the port. If those keys are not enough, `loader` reads the whole file and reports any errors. Keep
-imports light: they account for most of the run time of `raftctl state`.
+`locate` reads only the few keys that it needs. Clients call it through `running`, which also finds a daemon
+whose file is broken or has been edited since it started. It resolves no names: data directories and sockets
+are named after the port. If those keys are not enough, `loader` reads the whole file and reports any errors.
+Keep imports light: they account for most of the run time of `raftctl state`.
 """
 
 from __future__ import annotations
@@ -99,12 +99,16 @@ def default_data_dirs(config: str, port: int, environ: Mapping[str, str]) -> tup
     as_root = os.geteuid() == 0
     parents = [data_parent(environ, as_root=as_root), SYSTEM_DATA]
     if as_root:
-        parents.append(_data_of_owner(config))
+        parents.append(data_of_owner(config))
     return tuple(os.path.join(parent, str(port)) for parent in dict.fromkeys(parents) if parent)
 
 
-def _data_of_owner(config: str) -> str | None:
-    owner = os.stat(config).st_uid
+def data_of_owner(config: str) -> str | None:
+    """Return the `data_parent` of the owner of the file `config`; None if that is root or unknown."""
+    try:
+        owner = os.stat(config).st_uid
+    except OSError:
+        return None
     if owner == 0:
         return None
     import pwd
@@ -156,6 +160,7 @@ class Location:
         self.data_dirs = data_dirs
         self._keys = keys
         self.sockets = tuple(socket for directory in data_dirs for socket in sockets_of(directory))
+        self.address: str | None = keys.get("address")
         self.command_port: int | None = keys.get("commandport")
         self.command_host: str = keys.get("commandhost", COMMAND_HOST).strip("[]")
         self.user: str | None = keys.get("user")
@@ -167,9 +172,26 @@ class Location:
         """The first data directory that exists, or else the most likely one."""
         return next(filter(os.path.isdir, self.data_dirs), self.data_dirs[0])
 
+    def matches(self, choice: str | None) -> bool:
+        """Return True if `choice`, the value of --node, is None or selects this node."""
+        return choice is None or _matches(self._keys, choice)
+
     def moved_to(self, data_dir: str) -> Location:
         """Return the `Location` of the same node with its data in `data_dir`."""
         return Location(self.path, self._keys, (data_dir,))
+
+
+def keys_of(node: NodeConfig) -> dict[str, Any]:
+    """Return the `keys` of the `Location` of `node`. Every local user may see them."""
+    return {
+        "address": str(node.address),
+        "name": node.name,
+        "commandport": node.command_port,
+        "commandhost": node.command_host,
+        "user": node.user,
+        "servicename": node.service_name,
+        "takeoverdelay": node.takeover_delay_ns / 1e6,
+    }
 
 
 def locate(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> Location | None:
@@ -193,9 +215,10 @@ def choices(path: str | None, environ: Mapping[str, str]) -> list[str | None]:
     """Return the `choice` argument of `locate` for each node of the file; [None] if it has only one."""
     try:
         nodes = _nodes(read_object(config_path(path, environ)))
-        return [_complete_address(keys["address"]) for keys in nodes] if len(nodes) > 1 else [None]
-    except (AttributeError, KeyError, TypeError, ValueError):
-        return [None]  # an invalid value, which `locate` reports
+        addresses = [_complete_address(keys["address"]) for keys in nodes]
+        return [*addresses] if len(nodes) > 1 and all(map(_port_of, addresses)) else [None]
+    except (UsageError, AttributeError, KeyError, TypeError, ValueError):
+        return [None]  # an invalid file, which `locate` reports
 
 
 def secret_file(path: str) -> str | None:

@@ -23,6 +23,7 @@ from raftctl.net.rpc import CommandServer, PublicServer
 from raftctl.net.sockets import RETRY_S, Access, AddressUnavailable, bind_unix, file_id, remove_stale
 from raftctl.net.unix_socket import public_socket
 from raftctl.observe.history import History
+from raftctl.server import node_record
 from raftctl.server.api import CommandHandlers
 from raftctl.server.status import Status
 from raftctl.util.errors import RaftctlError, UsageError
@@ -79,6 +80,7 @@ class ClientListeners:
         # Path of each unix socket → device and inode of its file.
         self._socket_files = {each: file_id(each) for each in (path, public_path)}
         self._deleted_socket: str | None = None
+        self._record = node_record.publish(node)
 
     def start(self, send_descriptor: Callable[[int], None]) -> None:
         """Serve the Unix sockets, and pass the descriptor of the `lead` socket to `send_descriptor`.
@@ -173,3 +175,4 @@ class ClientListeners:
             listener.close(max(0.0, deadline_s - time.monotonic()))
         with contextlib.suppress(OSError):
             remove_stale(self._lead_path)
+        self._record.close()

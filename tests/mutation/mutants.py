@@ -4553,6 +4553,13 @@ MUTANTS = (
         ("unit client",),
     ),
     Mutant(
+        "client_accepts_the_node_of_another_file",
+        "config/running.py",
+        'if os.path.realpath(keys["config"]) == os.path.realpath(config):',
+        "if keys:",
+        ("unit config/running",),
+    ),
+    Mutant(
         "locate_resolves_cluster_nodes",
         "config/locate.py",
         "    if len(found) > 1 and len(live) != 1:",

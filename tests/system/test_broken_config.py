@@ -1,0 +1,19 @@
+"""Commands reach the daemon that was started from a file, whatever the file contains now."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from support.cluster import Cluster, wait_for
+
+
+def test_commands_work_with_a_trailing_comma(tmp_path):
+    with Cluster(tmp_path, 1) as cluster:
+        host = cluster.start().leader()
+        config = Path(host.config)
+        config.write_text(config.read_text().rstrip()[:-1] + ",}")
+        state = host.raftctl("state")
+        assert (state.returncode, state.stdout, state.stderr) == (0, b'{ "state": "LEADER" }\n', b"")
+        assert host.raftctl("once", "job", "--per", "day", "--", "echo", "ran").stdout == b"ran\n"
+        assert host.raftctl("lead", "--", "echo", "ran").stdout == b"ran\n"
+        wait_for(lambda: b"edit_invalid" in host.raftctl("status", "--json").stdout, "status warns")

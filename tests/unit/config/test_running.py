@@ -1,0 +1,107 @@
+"""Clients find the nodes that were started from a file, and no others."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftctl
+from raftctl import client
+from raftctl.cli.install.unit_file import render
+from raftctl.config import locate, running
+from raftctl.config.loader import load
+from raftctl.util.errors import UsageError
+
+OURS = {"address": "tcp://localhost:18089", "dataDir": "ours"}
+# A process does not see its own locks.
+PUBLISH = """
+import os, sys
+from raftctl.config import loader, locate
+from raftctl.server import node_record
+locate.SYSTEM_RUNTIME = sys.argv[2]
+for node in loader.load(sys.argv[1], environ={}).nodes:
+    os.makedirs(node.data_dir, exist_ok=True)
+    node_record.publish(node)
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Write a file and publish the records of its nodes; return its path and the process."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(Path(raftctl.__file__).parent.parent))
+    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "raftctl"))
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
+
+    def publish(content, name="c.json"):
+        path = tmp_path / name
+        path.write_text(json.dumps(content))
+        argv = [sys.executable, "-c", PUBLISH, str(path), locate.SYSTEM_RUNTIME]
+        process = stack.enter_context(subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        assert process.stdout.readline()
+        return path, process
+
+    with contextlib.ExitStack() as stack:
+        yield publish
+
+
+def found(path, node=None):
+    return Path(client.locate_daemon(argparse.Namespace(config=str(path), node=node)).data_dir).name
+
+
+def test_no_edit_hides_the_node_or_leads_to_another_cluster(start):
+    path, _ = start(OURS)
+    start({**OURS, "dataDir": "theirs"}, "other.json")
+    edits = [{**OURS, "dataDir": value} for value in (7, None, "theirs")]
+    edits += [{"address": OURS["address"], "dataDri": "ours"}, {**OURS, "command_port": "x"}, {"nodes": 1}]
+    for text in ("", "{", "{}", "[]", "\0", *map(json.dumps, edits)):
+        path.write_text(text)
+        assert found(path) == "ours", text
+
+
+def test_error_is_reported_once_the_node_is_dead_even_if_another_takes_its_place(start):
+    path, process = start(OURS)
+    process.kill()
+    process.wait()
+    path.write_text("")
+    with pytest.raises(UsageError, match="file is empty"):
+        found(path)
+    start(OURS, "other.json")
+    with pytest.raises(UsageError, match="file is empty"):
+        found(path)
+
+
+def test_nodes_of_a_broken_cluster_file_can_be_listed_and_selected(start):
+    second = {"address": "tcp://localhost:18090", "dataDir": "second", "name": "b"}
+    path, _ = start({"nodes": [OURS, second]})
+    path.write_text("{")
+    assert sorted(running.choices(str(path), os.environ)) == [OURS["address"], second["address"]]
+    assert (found(path, "18089"), found(path, "b")) == ("ours", "second")
+    with pytest.raises(UsageError):
+        found(path)
+
+
+def test_service_without_a_link_is_found_through_its_unit(start, tmp_path):
+    path, _ = start(OURS)
+    unit = render(load(str(path), environ={}), None, ["/bin/sh"])
+    (tmp_path / unit.file_name).write_text(unit.text)
+    next(tmp_path.glob("raftctl/*.node")).unlink()
+    path.write_text("{")
+    assert found(path) == "ours"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_record_that_another_user_put_behind_a_link_is_ignored(start, tmp_path):
+    path, _ = start(OURS)
+    os.chown(tmp_path / "ours" / "command.json", 65534, -1)
+    path.write_text("{")
+    assert running.find(str(path), os.environ) is None
