@@ -286,8 +286,18 @@ COMMANDS: dict[str, Command] = {
         "Prints the keys that differ from their defaults (with --json, all keys), and checks that the "
         "scripts can be run.\n"
         "Exit status 2: the file or one of its scripts is unusable; the first error is reported.",
-        ("check-config", "check-config new.json"),
-        (_argument("file", metavar="FILE", nargs="?", type=non_empty, help="same as --config FILE"), _JSON),
+        ("check-config", "check-config new.json", "check-config --as /etc/raftctl/config.json /tmp/new.json"),
+        (
+            _argument("file", metavar="FILE", nargs="?", type=non_empty, help="same as --config FILE"),
+            _argument(
+                "--as",
+                dest="as_path",
+                metavar="PATH",
+                type=non_empty,
+                help="check a temporary copy as if it were at PATH",
+            ),
+            _JSON,
+        ),
     ),
     "hook": Command(
         CommandGroup.SETUP,

@@ -303,9 +303,14 @@ def _reject_open_listeners(node: NodeConfig, context: Context) -> None:
     for key, host in listeners:
         if not is_loopback(host):
             hint = secrets.creation_hint(os.path.join(context.directory, "secret"), node.data_dir)
+            alternative = (
+                f"to check a copy of the installed file, use check-config --as {locate.DEFAULT_CONFIG}"
+                if locate.default_secret_file(os.path.dirname(locate.DEFAULT_CONFIG))
+                else 'or set "insecure": true'
+            )
             raise UsageError(
                 f'"{key}": {host} is reachable from other hosts, so a shared secret is '
-                f'required; {hint}; or set "insecure": true'
+                f"required; {hint}; {alternative}"
             )
 
 
@@ -354,17 +359,19 @@ def load(
     for_client: bool = False,
     as_root: bool | None = None,
     bind_problem: BindProblem = own_address.find_bind_problem,
+    as_path: str | None = None,
 ) -> Config:
     """Load the configuration file `path`, which defaults to RAFTCTL_CONFIG, then /etc/raftctl/config.json.
 
     With `for_client`, an unreadable secret file is not an error. `as_root` selects the default data
     directory, and defaults to whether this process is root. `bind_problem` finds this host in "clusterNodes"
-    if the file has no "address"; the default one resolves names. Raises `UsageError` as `PATH: problem; fix`.
+    if the file has no "address"; the default one resolves names. With `as_path`, the file is interpreted as
+    if it were at that path, which need not exist. Raises `UsageError` as `PATH: problem; fix`.
     """
     chosen = locate.config_path(path, environ)
     context = Context(
-        chosen,
-        os.path.dirname(os.path.abspath(chosen)),
+        as_path or chosen,
+        os.path.dirname(os.path.abspath(as_path or chosen)),
         environ,
         os.geteuid() == 0 if as_root is None else as_root,
         bind_problem,

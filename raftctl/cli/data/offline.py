@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import os
 from collections.abc import Iterator
+from typing import Any
 
 from raftctl.cli import output
 from raftctl.cli.install import unit_file
@@ -42,7 +43,7 @@ def load_as_started(options: argparse.Namespace) -> Config:
     return find_as_started(options.config) or load(options.config, environ=os.environ)
 
 
-def find_as_started(config: str | None, **flags: bool) -> Config | None:
+def find_as_started(config: str | None, **flags: Any) -> Config | None:
     """Load the configuration for the address used at the last start; return None if that is unknown.
 
     Performs no DNS lookups. `flags` (`as_root`, `for_client`) are passed to `load`.
@@ -69,7 +70,7 @@ def find_as_started(config: str | None, **flags: bool) -> Config | None:
     return started[0] if len(started) == 1 else None
 
 
-def _load_as(config: str | None, own: str, **flags: bool) -> Config:
+def _load_as(config: str | None, own: str, **flags: Any) -> Config:
     return load(config, environ=os.environ, bind_problem=assume(own), **flags)
 
 

@@ -46,7 +46,10 @@ def run(options: argparse.Namespace) -> int:
     """Check the configuration file, and print its settings as text or JSON."""
     if options.file is not None and options.config is not None:
         raise UsageError("give the file either as an argument or with --config, not both")
-    loaded = load(options.config if options.file is None else options.file, environ=os.environ)
+    if options.as_path and os.path.isdir(options.as_path):
+        raise UsageError(f"--as: {options.as_path} is a directory; give the final path of the file")
+    file = options.config if options.file is None else options.file
+    loaded = load(file, environ=os.environ, as_path=options.as_path)
     nodes = loaded.nodes if options.node is None else (pick(loaded, options.node),)
     if not options.json:
         output.line("\n".join(_as_text(loaded, nodes)))
@@ -61,7 +64,8 @@ def run(options: argparse.Namespace) -> int:
     check_prerequisites(loaded, nodes)
     check_data_location(loaded)
     if not options.json:
-        output.line(f"\n{loaded.path} is valid; other keys have their defaults, which --json shows")
+        verdict = "would be valid" if options.as_path else "is valid"
+        output.line(f"\n{loaded.path} {verdict}; other keys have their defaults, which --json shows")
     return DONE
 
 

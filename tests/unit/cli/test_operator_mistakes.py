@@ -131,7 +131,7 @@ def test_unusable_data_directory_is_rejected_early(key, place, tmp_path):
     path = tmp_path / "n1.json"
     path.write_text(json.dumps({"address": "tcp://localhost:8089", key: str(tmp_path / place)}))
     with pytest.raises(UsageError, match=f'"{key}"'):
-        check_config.run(SimpleNamespace(config=str(path), file=None, node=None, json=True))
+        check_config.run(SimpleNamespace(config=str(path), file=None, as_path=None, node=None, json=True))
 
 
 def test_secret_hint_is_shell_quoted(tmp_path, capfd):

@@ -374,6 +374,7 @@ def test_packed_state_command_imports_few_modules(tmp_path):
             "cli.state",
             "config",
             "config.locate",
+            "config.running",
             "config.json_file",
             "config.spelling",
             "net",

@@ -284,7 +284,7 @@ def test_daemon_is_found_until_its_data_is_moved(file, tmp_path, monkeypatch):
     assert client.find(options).endpoints == (("unix", str(previous / "command.sock")),)
     # Neither command may suggest a restart, because the start would fail.
     options = argparse.Namespace(
-        node=None, config=config, file=None, json=True, all=False, user=False, timeout=1.0
+        node=None, config=config, file=None, as_path=None, json=True, all=False, user=False, timeout=1.0
     )
     host = SystemdHost(True, booted=str(tmp_path), systemctl=("true",))
     for run in (check_config.run, lambda options: rolling_restart.restart(options, host)):
@@ -300,7 +300,7 @@ def test_port_change_is_refused_before_a_restart(file, tmp_path):
     (tmp_path / "8089" / "instance").write_text("")
     write_origin(str(tmp_path / "8089"), Origin(config, "tcp://localhost:8089"))
     options = argparse.Namespace(
-        node=None, config=config, file=None, json=True, all=False, user=False, timeout=1.0
+        node=None, config=config, file=None, as_path=None, json=True, all=False, user=False, timeout=1.0
     )
     host = SystemdHost(True, booted=str(tmp_path), systemctl=("true",))
     for run in (check_config.run, lambda options: rolling_restart.restart(options, host)):
@@ -319,7 +319,8 @@ def test_other_users_can_check_a_root_service(file, tmp_path, monkeypatch):
     (tmp_path / "8089").mkdir()
     (tmp_path / "8089" / "instance").write_text("")
     monkeypatch.setattr(os, "geteuid", lambda: 65534)
-    assert check_config.run(argparse.Namespace(node=None, config=config, file=None, json=True)) == 0
+    options = argparse.Namespace(node=None, config=config, file=None, as_path=None, json=True)
+    assert check_config.run(options) == 0
 
 
 def test_client_does_not_read_the_secret(file, tmp_path):

@@ -29,7 +29,8 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root refuses script
 
 
 def options(path, **more):
-    return argparse.Namespace(**{"config": str(path), "file": None, "node": None, "json": False, **more})
+    defaults = {"config": str(path), "file": None, "as_path": None, "node": None, "json": False}
+    return argparse.Namespace(**{**defaults, **more})
 
 
 @pytest.fixture
@@ -51,6 +52,20 @@ def refused(path, capfd):
         check_config.run(options(path))
     assert "WOULD NOT RUN" in capfd.readouterr().out
     return str(found.value)
+
+
+def test_copy_is_checked_as_if_it_were_at_its_final_path(tmp_path, script, capfd, monkeypatch):
+    final = str(tmp_path / "config.json")
+    monkeypatch.setattr("raftctl.config.locate.DEFAULT_CONFIG", final)
+    write_secret(tmp_path / "secret")
+    (tmp_path / "upload").mkdir()
+    copy = config(tmp_path / "upload", listen="0.0.0.0", events={"leader": f"./{script.name}"})
+    assert check_config.run(options(copy, as_path=final, json=True)) == 0
+    assert json.loads(capfd.readouterr().out)["path"] == final
+    with pytest.raises(UsageError, match=f"check-config --as {final}$"):
+        check_config.run(options(copy))
+    with pytest.raises(UsageError, match="is a directory"):
+        check_config.run(options(copy, as_path=str(tmp_path)))
 
 
 def test_keys_that_differ_from_their_defaults_are_shown(tmp_path, capfd):
