@@ -215,6 +215,7 @@ def test_p8_other_users_can_open_only_the_public_socket(running, supervisor, nod
     assert stat.filemode(os.stat(node.data_dir).st_mode) == "drwx--x--x"
     assert {result.pop("command.sock"), result.pop("command.lead.sock")} == {"srw-rw----"}
     assert result.pop("command.public.sock") == "srw-rw-rw-"
+    assert result.pop("command.json") == "-rw-r--r--"  # every user must be able to find the node
     assert {"instance", "lock", "log", "history"} <= result.keys()
     assert {mode[4:] for mode in result.values()} == {"------"}
     stop(supervisor, thread)
