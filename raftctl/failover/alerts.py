@@ -343,8 +343,10 @@ class Alerts:
         if move := attempt.move:
             dated = f"at {move.time}, {move.text}"
             seen = seen._replace(overview=(*seen.overview, dated))
-            if not seen.outage:
-                news.append(seen.move if seen.move and seen.running_term == move.term else dated)
+            if seen.move and seen.running_term == move.term and not seen.outage:
+                news.append(seen.move)
+            elif not news:
+                news.append(dated)
         news += [self._current[subject].text for subject in attempt.raised]
         cleared = [self._tracked[subject].text for subject in attempt.cleared]
         if not (news or cleared):

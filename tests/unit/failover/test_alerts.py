@@ -166,6 +166,14 @@ def test_every_host_reports_an_outage_and_its_end(world, role):
     assert summary.startswith("recovered")
 
 
+def test_recovery_is_not_headed_by_a_move_that_did_not_last(world):
+    world.run(20, outage=OUTAGE)
+    world.lead(2, 1)
+    world.run(5, outage=OUTAGE)
+    (summary,) = world.run(100, role=Role.STANDBY)
+    assert "moved" not in summary and "moved" in world.last.text
+
+
 def test_gap_in_a_failover_is_no_outage(world):
     assert world.run(9, outage=OUTAGE) + world.lead(3, 2) == ["moved"]
     assert world.lead(100, 2) + world.run(9, outage=OUTAGE) == []
