@@ -16,6 +16,7 @@ import resource
 import select
 import socket
 import socketserver
+import struct
 import sys
 import threading
 import time
@@ -31,6 +32,8 @@ from raftctl.util.errors import ProtocolError
 _IDLE_S = 60
 _PROBE_S = 15
 _PROBES = 4
+# `struct timeval`, by its size in bytes.
+_TIMEVAL_FORMATS = {8: "=ii", 16: "=qq"}
 # Limits on the time and bytes spent on draining a client's unread input after the last reply.
 _DRAIN_S = 1.0
 _DRAIN_BYTES = 1024 * 1024
@@ -173,6 +176,14 @@ def _source(sock: socket.socket) -> int | str:
         return str(sock.getpeername()[0])
     except OSError:
         return ""  # already disconnected
+
+
+def set_kernel_timeout(sock: socket.socket, option: int, timeout_ns: int) -> None:
+    """Set `option`, which is SO_RCVTIMEO or SO_SNDTIMEO (socket(7)). Raises `OSError`."""
+    # A 32-bit system may have a 64-bit time_t, so ask the kernel for the size of this option's timeval.
+    size = len(sock.getsockopt(socket.SOL_SOCKET, option, max(_TIMEVAL_FORMATS)))
+    seconds, microseconds = divmod(timeout_ns // 1000, 1_000_000)
+    sock.setsockopt(socket.SOL_SOCKET, option, struct.pack(_TIMEVAL_FORMATS[size], seconds, microseconds))
 
 
 def keep_alive(sock: socket.socket) -> None:

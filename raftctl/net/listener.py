@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-import struct
 import threading
 import time
 from collections import deque
@@ -23,6 +22,7 @@ from raftctl.net.acceptor import (
     PartialMessages,
     Servers,
     format_client,
+    set_kernel_timeout,
     shutdown,
 )
 from raftctl.net.frames import FrameReader
@@ -44,7 +44,6 @@ from raftctl.util.errors import ProtocolError
 from raftctl.util.secret import Secret
 
 _RECEIVE_SIZE = 256 * 1024
-_SECOND_NS = 1_000_000_000
 _SUPERVISOR_KINDS = (RAFT, PING, NOTICE)
 # `wrong_keys` considers this many handshakes, up to this age. A refused node redials every second.
 _RECENT_HANDSHAKES = 16
@@ -110,7 +109,7 @@ class PeerServer:
         self._accepted = accepted
         self._name = name
         self._pinged = pinged
-        self._receive_timeout = struct.pack("ll", silence_ns // _SECOND_NS, silence_ns % _SECOND_NS // 1000)
+        self._silence_ns = silence_ns
         self._log_limiter = LogLimiter(_log)
         # The established connections, keyed by `id()` of the peer's hello.
         self._established: dict[int, tuple[socket.socket, Established]] = {}
@@ -237,7 +236,7 @@ class PeerServer:
         """
         # SO_RCVTIMEO makes a read one system call; Python's timeout would add a poll before each.
         sock.settimeout(None)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, self._receive_timeout)
+        set_kernel_timeout(sock, socket.SO_RCVTIMEO, self._silence_ns)
         hello = established.theirs
         decrypt = established.session.decrypt
         frames = FrameReader()

@@ -19,7 +19,6 @@ import math
 import queue
 import select
 import socket
-import struct
 import threading
 import time
 from collections import deque
@@ -38,6 +37,7 @@ from raftctl.net.acceptor import (
     is_readable,
     keep_alive,
     lingering_close,
+    set_kernel_timeout,
 )
 from raftctl.net.log_limit import LogLimiter
 from raftctl.net.permissions import Caller
@@ -205,7 +205,7 @@ class CommandServer:
         client = format_client(address)
         partial = PartialMessage(self._partial_messages, sock, is_authenticated=False)
         try:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0))
+            set_kernel_timeout(sock, socket.SO_SNDTIMEO, SEND_S * 1_000_000_000)
             if caller.transport == "tcp":
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 keep_alive(sock)

@@ -8,7 +8,6 @@ import itertools
 import logging
 import os
 import socket
-import struct
 import subprocess
 import sys
 import threading
@@ -711,9 +710,3 @@ def test_failed_bind_leaks_no_socket(monkeypatch):
             sockets.bind_tcp("h1", port, key="address", allow_remote=True)
         with socket.socket() as free:
             free.bind(("127.0.0.2", port))
-
-
-def test_receive_timeout_is_encoded_as_a_timeval():
-    listener = PeerServer("127.0.0.1", 0, lambda *_: hello(), (), admit, print, silence_ns=2_500_000_000)
-    assert struct.unpack("ll", listener._receive_timeout) == (2, 500_000)
-    listener.close(DEADLINE_S)
