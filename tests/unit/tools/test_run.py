@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 from pathlib import Path
 
@@ -369,6 +370,31 @@ def test_p9_failed_setup_reports_one_line_and_leaves_no_partial_environment(brok
         runner.with_pytest(fake(**broken))
     assert "\n" not in str(failed.value)
     assert os.listdir(tmp_path / "cache/raftctl-tests") == ["3.99.0.lock"]
+
+
+@pytest.mark.parametrize(
+    "name, mode, owner",
+    [
+        (".", 0o777, -1),
+        ("raftctl-tests", 0o1777, -1),
+        ("raftctl-tests/3.99.0", 0o777, -1),
+        ("raftctl-tests", 0o700, 4242),
+    ],
+)
+def test_cache_that_another_user_can_write_is_not_executed(fake, monkeypatch, name, mode, owner):
+    if owner != -1 and os.geteuid() != 0:
+        pytest.skip("only root can give a directory away")
+    # Not in `tmp_path`, which other users cannot enter.
+    with tempfile.TemporaryDirectory(dir="/tmp") as cache:
+        monkeypatch.setenv("XDG_CACHE_HOME", cache)
+        os.chmod(cache, 0o1777)
+        Path(runner.with_pytest(fake())).write_text(f"#!/bin/sh\ntouch {cache}/ran; exit 1\n")
+        Path(cache, "raftctl-tests").chmod(0o755)
+        Path(cache, name).chmod(mode)
+        os.chown(Path(cache, name), owner, -1)
+        with pytest.raises(runner.CannotRun, match="another user"):
+            runner.with_pytest(fake())
+        assert not Path(cache, "ran").exists()
 
 
 def test_p9_unwritable_home_is_reported_in_one_line(fake, tree):
