@@ -33,7 +33,7 @@ class Caller(NamedTuple):
     """A client. `who` identifies it in logs ("root@h2", "tcp 127.0.0.1"); `transport` is "unix" or "tcp".
 
     `is_disconnected()` lets a long-running action notice that the client is gone. `is_local` is True for a
-    client on this host.
+    client on this host. `is_privileged` is True for root and the daemon's user, who can read its files.
     """
 
     can_write: bool
@@ -41,6 +41,7 @@ class Caller(NamedTuple):
     transport: str
     is_disconnected: Callable[[], bool] = _never_disconnected
     is_local: bool = False
+    is_privileged: bool = False
 
 
 def unix_caller(sock: socket.socket) -> Caller:
@@ -48,7 +49,8 @@ def unix_caller(sock: socket.socket) -> Caller:
     _, user, group = peer_credentials(sock)
     # Check the group last: the lookup may block on a directory service, and root must not depend on that.
     can_write = _is_privileged(user) or is_in_group(sock, group, group_id(GROUP))
-    return Caller(can_write, f"{user_name(user)}@{socket.gethostname()}", "unix", is_local=True)
+    who = f"{user_name(user)}@{socket.gethostname()}"
+    return Caller(can_write, who, "unix", is_local=True, is_privileged=_is_privileged(user))
 
 
 def is_known(sock: socket.socket) -> bool:

@@ -34,7 +34,7 @@ class ConfigHandlers:
         if report is None:
             raise CommandError(ErrorCode.TIMEOUT, "the supervisor has not read the configuration", _HINT)
         if report.error:
-            raise CommandError(ErrorCode.REFUSED, report.error)
+            raise CommandError(ErrorCode.REFUSED, _redact(report.error, caller))
         return report.changes
 
     def reload(self, request: Empty, timeout_s: float, caller: Caller) -> Empty:
@@ -44,7 +44,9 @@ class ConfigHandlers:
                 ErrorCode.UNKNOWN_OUTCOME, "the reload has not finished", "see the daemon's log"
             )
         if report.error:
-            raise CommandError(ErrorCode.REFUSED, f"reload failed, configuration unchanged: {report.error}")
+            raise CommandError(
+                ErrorCode.REFUSED, f"reload failed, configuration unchanged: {_redact(report.error, caller)}"
+            )
         return Empty()
 
     def _ask(self, message: ipc.FromNode, latest: Callable[[], _Report], timeout_s: float) -> _Report | None:
@@ -57,3 +59,10 @@ class ConfigHandlers:
                 return None
             time.sleep(_POLL_S)
         return report
+
+
+def _redact(error: str, caller: Caller) -> str:
+    """Hide `error` from a client that may be unable to read the configuration or script that it quotes."""
+    if caller.is_privileged:
+        return error
+    return "the edited configuration cannot be used; to see why, repeat the command as root"

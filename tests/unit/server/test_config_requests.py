@@ -1,0 +1,48 @@
+"""Who is told why an edited configuration is refused."""
+
+from __future__ import annotations
+
+import os
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from raftctl import ipc
+from raftctl.actions import Empty
+from raftctl.net import permissions
+from raftctl.net.protocol import CommandError
+from raftctl.server.config_requests import ConfigHandlers
+from raftctl.util.error_codes import ErrorCode
+
+pytestmark = pytest.mark.parametrize("action", [ConfigHandlers.changes, ConfigHandlers.reload])
+
+TOKEN = "ops:hunter2"
+GID = 4242
+
+
+def refusal(action, caller):
+    reports = SimpleNamespace()
+
+    def answer(message):
+        reports.config = ipc.ConfigStatus(time.monotonic_ns(), TOKEN)
+        reports.reload = ipc.ReloadResult(time.monotonic_ns(), TOKEN)
+
+    assert caller.can_write
+    with pytest.raises(CommandError) as refused:
+        action(ConfigHandlers(SimpleNamespace(supervisor=reports), answer), Empty(), 1, caller)
+    assert refused.value.code is ErrorCode.REFUSED
+    return f"{refused.value} {refused.value.hint}"
+
+
+@pytest.mark.parametrize("uid, is_told", [(0, True), (os.geteuid(), True), (os.geteuid() + 1, False)])
+def test_p8_file_is_quoted_only_to_root_and_the_daemons_user(action, monkeypatch, uid, is_told):
+    monkeypatch.setattr(permissions, "peer_credentials", lambda sock: (1, uid, GID))
+    monkeypatch.setattr(permissions, "group_id", lambda name: GID)
+    assert (TOKEN in refusal(action, permissions.unix_caller(None))) == is_told
+
+
+def test_p8_file_is_not_quoted_on_an_open_command_port(action):
+    address = ("127.0.0.1", 8090)
+    caller = permissions.tcp_caller(SimpleNamespace(getsockname=lambda: address), address, is_open=True)
+    assert TOKEN not in refusal(action, caller)
