@@ -127,6 +127,11 @@ def test_host_without_a_leader_speaks_for_itself_and_clears_as_a_standby(world):
     assert world.run(100, role=Role.STANDBY) == ["cleared: h2 down"]
 
 
+def test_standby_that_has_a_leader_again_leaves_new_problems_to_it(world):
+    assert world.run(100, DOWN, role=Role.UNKNOWN) == ["h2 down"]
+    assert world.run(100, DOWN, FULL, role=Role.STANDBY) == []
+
+
 def test_problem_of_a_silent_host_does_not_clear(world):
     world.run(20, FULL)
     assert world.run(100, silent=("h2",)) + world.run(100, FULL) == []

@@ -1,0 +1,40 @@
+"""The probe before a takeover, on a fake interface. tests/system/test_arp.py uses real ones."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from unittest import mock
+
+import pytest
+
+from raftctl.config.vips import VirtualAddress
+from raftctl.failover.vip_timing import TAKEOVER_PROBES
+from raftctl.resources import arp, vip_probe
+
+VIPS = [VirtualAddress("10.99.0.50", 32, "lo")]
+
+
+@pytest.fixture
+def link(monkeypatch):
+    """The packet socket of an Ethernet interface on which nobody answers."""
+    fake = mock.Mock(own=bytes(6))
+    monkeypatch.setattr(arp, "_PacketSocket", lambda interface: fake)
+    monkeypatch.setattr(arp, "_collect_replies", lambda *_: None)
+    monkeypatch.setattr(vip_probe, "RouteSocket", mock.Mock)
+    monkeypatch.setattr(vip_probe, "find_interface", lambda *_: socket.if_nametoindex("lo"))
+    monkeypatch.setattr(vip_probe, "is_running", lambda interface: True)
+    monkeypatch.setattr(vip_probe, "uses_arp", lambda interface: True)
+    return fake
+
+
+def test_p6_vip_counts_as_unanswered_only_after_several_probes(link):
+    assert vip_probe.why_maybe_in_use(VIPS) == ""
+    assert link.send_arp.call_count == TAKEOVER_PROBES > 1
+
+
+@pytest.mark.parametrize("sent", [0, TAKEOVER_PROBES - 1])
+def test_p6_system_error_while_probing_does_not_count_as_unanswered(link, sent):
+    link.send_arp.side_effect = [*[None] * sent, OSError(errno.ENOBUFS, os.strerror(errno.ENOBUFS))]
+    assert vip_probe.why_maybe_in_use(VIPS)
