@@ -11,8 +11,9 @@ import sys
 def main():
     if sys.version_info < (3, 9):
         return refuse(
-            "Python %d.%d is too old; use 3.9 or newer (this is %s)"
-            % (sys.version_info[0], sys.version_info[1], sys.executable)
+            "Python %d.%d is too old; use 3.9 or newer (this is %s); install a newer python3.X,"
+            " then see: python3.X %s help interpreter"
+            % (sys.version_info[0], sys.version_info[1], sys.executable, sys.argv[0])
         )
     here = os.path.dirname(os.path.realpath(__file__))
     if not os.path.isfile(os.path.join(here, "raftctl", "__init__.py")):

@@ -41,8 +41,9 @@ ENTRY = b'''"""Entry point of the packed file."""
 import sys
 
 if sys.version_info < (3, 9):
-    sys.stderr.write("raftctl: Python %d.%d is too old; use 3.9 or newer (this is %s)\\n"
-                     % (sys.version_info[0], sys.version_info[1], sys.executable))
+    sys.stderr.write("raftctl: Python %d.%d is too old; use 3.9 or newer (this is %s);"
+                     " install a newer python3.X, then see: python3.X %s help interpreter\\n"
+                     % (sys.version_info[0], sys.version_info[1], sys.executable, sys.argv[0]))
     sys.exit(2)
 
 IS_RAFTCTL = True  # see raftctl/__init__.py

@@ -233,6 +233,18 @@ def test_p9_old_python_is_reported(version, launcher, packed, tmp_path):
     assert done.stderr.count(b"\n") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", ["checkout", "packed"])
+def test_old_python_is_referred_to_the_installation_guide(launcher, packed, tmp_path):
+    path = TOP / "raftctl.py" if launcher == "checkout" else packed
+    as_old = (
+        "import pkgutil, runpy, sys; sys.version_info = (3, 6); runpy.run_path(sys.argv[1], {}, '__main__')"
+    )
+    done = run(sys.executable, "-c", as_old, path, cwd=tmp_path)
+    assert done.stderr.decode().endswith(f"{path} help interpreter\n")
+    assert b"dnf install" in run(sys.executable, path, "help", "interpreter", cwd=tmp_path).stdout
+
+
 def test_p9_launcher_without_its_package_is_reported(tmp_path):
     shutil.copy(TOP / "raftctl.py", tmp_path / "raftctl.py")
     done = run(sys.executable, "raftctl.py", "state", cwd=tmp_path)
