@@ -169,7 +169,8 @@ class ProblemCode(enum.Enum):
         "peer_down",
         _PROBLEM,
         "{detail}",
-        "start raftctl on {host}: nothing is listening on port {peer.port}",
+        "check that raftctl is running on {host}, and that no firewall rejects or rate-limits port "
+        "{peer.port} (raftctl help firewall)",
     )
     PEER_RESTARTING = (
         "peer_restarting",
@@ -660,7 +661,8 @@ class ProblemCode(enum.Enum):
         "paused_stopped",
         _CRITICAL,
         "the cluster is paused{detail}, and no resources are running",
-        "start them with: raftctl resume",
+        "start them with: raftctl resume; until then, systemctl start of a managed unit succeeds but "
+        "starts nothing, on every host",
     )
     PAUSED_HOST_DOWN = (
         "paused_host_down",

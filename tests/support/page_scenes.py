@@ -77,7 +77,8 @@ _ELECTED = {
 _LOST = ("this node cannot reach a leader or a quorum: 1 of 3 voters are reachable, 2 are needed", None)
 _REFUSED = (
     "h3: connection refused",
-    "start raftctl on h3: nothing is listening on port 8089; if that host "
+    "check that raftctl is running on h3, and that no firewall rejects or rate-limits port 8089 "
+    "(raftctl help firewall); if that host "
     "is permanently lost, reinstall it or run: raftctl remove h3",
 )
 

@@ -227,7 +227,8 @@ def _flags(member: MemberRow) -> Iterator[str]:
 def _last_contact(member: MemberRow) -> str:
     age_ms = member.last_contact_ms
     if not member.connected:
-        return "not since start" if age_ms is None else f"unreachable for {render_age(age_ms)}"
+        # This is not the length of the outage: a member that this node cannot reach may still reach it.
+        return "not since start" if age_ms is None else f"unreachable, last heard {render_age(age_ms)} ago"
     if age_ms is None or (age_ms > _RECENT_MS and not member.problem):
         return "connected"
     return f"{render_age(age_ms)} ago"

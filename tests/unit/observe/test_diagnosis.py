@@ -63,6 +63,17 @@ def test_pause_is_critical_if_resources_may_be_down():
     assert paused("", row("h1", report=report(has_workload=False))) is Code.PAUSED
 
 
+def test_pause_with_nothing_running_explains_that_units_cannot_be_started():
+    status = node_status(pause=Pause(9, True, 0, "root@h2"), runs_at="")
+    assert "systemctl start" in problems(row("h1", report=report()), status=status)[0].hint
+
+
+def test_refused_connection_is_not_taken_as_proof_that_the_node_is_stopped():
+    (found,) = problems(row("h1"), row("h2"), row("h3", Code.PEER_DOWN, last_contact_ms=910))
+    assert "raftctl help firewall" in found.hint
+    assert "start raftctl" not in found.hint
+
+
 def test_member_without_the_shared_resources_is_reported_before_it_leads():
     others = [row(name, report=report()) for name in ("h1", "h2")]
     bare = report(has_workload=False)

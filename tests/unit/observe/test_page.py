@@ -118,7 +118,7 @@ def test_title_summarizes_the_cluster(scene, title):
 
 def test_problems_and_hints_come_before_the_members():
     body = read("problem").body
-    phrases = ["1 problem", "h2 leads", "h3: connection refused", "Hint: start raftctl on h3", "Members"]
+    phrases = ["1 problem", "h2 leads", "h3: connection refused", "Hint: check that raftctl", "Members"]
     assert [body.index(phrase) for phrase in phrases] == sorted(body.index(phrase) for phrase in phrases)
     assert "no problems" in read("calm").body
 

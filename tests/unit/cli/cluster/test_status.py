@@ -49,7 +49,7 @@ def test_status_prints_a_headline_and_one_row_per_member(cli):
         "   NAME  ADDRESS        ROLE     VERSION  BEHIND  CONTACT",
         "   h1    tcp://h1:8089  voter    1.1      1       this node",
         "*  h2    tcp://h2:8089  voter    1.0      0       40 ms ago",
-        "   h3    tcp://h3:8089  learner  -        -       unreachable for 2.2 s",
+        "   h3    tcp://h3:8089  learner  -        -       unreachable, last heard 2.2 s ago",
         "",
         TWO_VOTERS,
         "problem: h3: timed out",
