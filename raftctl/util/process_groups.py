@@ -30,6 +30,7 @@ _THREADS = 17
 _START_TIME = 19
 _STATUS = 49
 _ZOMBIE_STATES = (b"Z", b"X")
+_CHILDREN = "/proc/{pid}/task/{thread}/children"
 
 # `os.killpg` and a group, or `os.kill` and a process.
 _Target = tuple[Callable[[int, int], None], int]
@@ -134,20 +135,33 @@ def _with_descendants(group: int) -> list[int]:
     # An ordered set.
     groups = {group: None}
     parents = [group]
+    find_children = _child_finder()
     while parents:
-        for child in _children(parents.pop()):
+        for child in find_children(parents.pop()):
             with contextlib.suppress(OSError):  # the child has exited
                 groups[describe(child).group] = None
                 parents.append(child)
     return list(groups)
 
 
-def _children(pid: int) -> list[int]:
-    """Return the children of `pid`, or [] on a kernel without CONFIG_PROC_CHILDREN."""
+def _child_finder() -> Callable[[int], list[int]]:
+    """Return a function from a pid to its children's pids, for one walk of the process tree."""
+    if os.path.exists(_CHILDREN.format(pid="self", thread=os.getpid())):
+        return _read_children
+    # The kernel lacks CONFIG_PROC_CHILDREN. A scan works everywhere, but delays the signal on a large host.
+    children: dict[int, list[int]] = {}
+    for pid, fields in _processes():
+        children.setdefault(int(fields[_PARENT]), []).append(pid)
+    # A pid that is reused during the scan could form a cycle, so each entry is returned only once.
+    return lambda parent: children.pop(parent, [])
+
+
+def _read_children(pid: int) -> list[int]:
     found: list[int] = []
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError):  # the process has exited
         for thread in os.listdir(f"/proc/{pid}/task"):
-            with open(f"/proc/{pid}/task/{thread}/children", "rb", buffering=0) as file:
+            path = _CHILDREN.format(pid=pid, thread=thread)
+            with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:  # the thread may exit
                 found += map(int, file.readall().split())
     return found
 

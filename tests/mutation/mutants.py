@@ -4273,6 +4273,13 @@ MUTANTS = (
         ("unit server/api",),
     ),
     Mutant(
+        "descendants_missed_without_proc_children",
+        "util/process_groups.py",
+        "    return lambda parent: children.pop(parent, [])",
+        "    return _read_children",
+        ("unit util/process_groups",),
+    ),
+    Mutant(
         "descendant_groups_not_terminated",
         "util/process_groups.py",
         "        self._groups = _with_descendants(group.number)",

@@ -104,7 +104,16 @@ def test_p6_child_forked_during_a_scan_is_not_missed(monkeypatch):
             os.killpg(first.pid, signal.SIGKILL)
 
 
-def test_p6_termination_includes_descendant_groups():
+@pytest.fixture(params=["this kernel", "no CONFIG_PROC_CHILDREN", "a thread exits"])
+def any_proc(request, monkeypatch):
+    if request.param == "no CONFIG_PROC_CHILDREN":
+        monkeypatch.setattr(process_groups, "_CHILDREN", "/proc/{pid}/task/{thread}/absent")
+    elif request.param == "a thread exits":
+        list_directory = os.listdir
+        monkeypatch.setattr(os, "listdir", lambda path: ["0", *list_directory(path)])
+
+
+def test_p6_termination_includes_descendant_groups(any_proc):
     """Like `su -c`, which forwards SIGTERM to its shell but not to the shell's child."""
     program = "trap '' TERM; echo $$; exec sleep 600"
     first = subprocess.Popen(
@@ -153,7 +162,7 @@ class World:
         self.is_alive = True
         self.can_signal = True
         monkeypatch.setattr(process_groups, "live_groups", lambda groups: groups if self.is_alive else [])
-        monkeypatch.setattr(process_groups, "_children", lambda pid: [])
+        monkeypatch.setattr(process_groups, "_with_descendants", lambda group: [group])
         monkeypatch.setattr(process_groups, "signal_groups", self._send)
 
     def _send(self, groups, number, user):
