@@ -40,9 +40,9 @@ _ALL_NODES = socket.inet_pton(socket.AF_INET6, "ff02::1")
 _SOLICITED_NODE = socket.inet_pton(socket.AF_INET6, "ff02::1:ff00:0")
 # Receivers drop packets with a lower hop limit, because a router must have forwarded them (RFC 4861 §7.1).
 _HOP_LIMIT = 255
-# linux/icmpv6.h: one bit for each message type; a set bit blocks that type.
+# linux/icmpv6.h: ICMPV6_FILTER, and its words. Each message type has a bit, which blocks it if set.
 _FILTER = 1
-_ADVERTISEMENTS_ONLY = ((1 << 256) - 1 - (1 << _ADVERTISEMENT)).to_bytes(32, "little")
+_FILTER_WORDS = struct.Struct("=8I")
 # linux/sockios.h: SIOCGIFHWADDR, and its ifreq: name, kind, address.
 _SIOCGIFHWADDR = 0x8927
 _IFREQ = struct.Struct("=16s2x6s16x")
@@ -183,8 +183,11 @@ def _own_hardware_addresses() -> list[bytes]:
 
 
 def _open_advertisements() -> socket.socket:
+    blocked = [0xFFFFFFFF] * 8
+    word, bit = divmod(_ADVERTISEMENT, 32)
+    blocked[word] &= ~(1 << bit)
     listener = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
-    listener.setsockopt(socket.IPPROTO_ICMPV6, _FILTER, _ADVERTISEMENTS_ONLY)
+    listener.setsockopt(socket.IPPROTO_ICMPV6, _FILTER, _FILTER_WORDS.pack(*blocked))
     return listener
 
 
