@@ -59,6 +59,9 @@ _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _EXHAUSTED_PAUSE_S = 0.05
 # Descriptors reserved for the WAL and snapshots, without which the node would exit.
 _RESERVED_FDS = 64
+# Errors caused by the client or the network. An expired SO_SNDTIMEO raises `BlockingIOError`.
+_DISCONNECTS = (ConnectionError, TimeoutError, socket.timeout, BlockingIOError)
+_UNREACHABLE = (errno.ENOTCONN, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH)
 
 _log = logging.getLogger(__name__)
 
@@ -305,8 +308,8 @@ class _Stopped(Exception):
 class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
     """Accepts on a bound socket of any family and runs `serve(sock, peer)` in a thread per connection.
 
-    `refuse(sock)` may send an error to a connection over the limit, but must not block. Connections stay
-    open across an exec if the listening socket does.
+    `serve` may raise `OSError`, which is logged. `refuse(sock)` may send an error to a connection over the
+    limit, but must not block. Connections stay open across an exec if the listening socket does.
     """
 
     daemon_threads = True
@@ -342,7 +345,18 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
             self.serve_forever(poll_interval=None)  # type: ignore[arg-type]
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        self._serve(request, client_address)
+        try:
+            self._serve(request, client_address)
+        except OSError as error:
+            self._log_failure(f"cannot serve the connection from {format_client(client_address)}", error)
+
+    def _log_failure(self, what: str, error: OSError) -> None:
+        """Warn about `error`, unless it only means that the client is gone or slow."""
+        if isinstance(error, _DISCONNECTS) or error.errno in _UNREACHABLE:
+            _log.debug("%s: %s", what, error)
+        else:
+            # The fault is on this host, so all clients share one rate limit.
+            self._log_limiter.problem("", str(error), f"{what} because of an error on this host: {error}")
 
     def stop(self, deadline_s: float) -> None:
         """Stop accepting, and wait up to `deadline_s` for the accepting thread to exit."""
@@ -379,6 +393,15 @@ class Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
     def get_request(self) -> Any:
         if self._is_stopping:
             raise _Stopped
+        try:
+            return self._accept()
+        except OSError as error:
+            # socketserver ignores the error. `stop` causes one on purpose.
+            if not self._is_stopping:
+                self._log_failure("cannot accept a connection", error)
+            raise
+
+    def _accept(self) -> tuple[socket.socket, Any]:
         try:
             accepted = self.socket.accept()
         except OSError as error:

@@ -204,8 +204,6 @@ class PeerServer:
             self._log_limiter.problem(address[0], refusal.code.value, f"refused {peer}: {refusal}")
         except ProtocolError as error:
             self._log_limiter.problem(address[0], str(error), f"closed the connection from {peer}: {error}")
-        except OSError as error:
-            _log.debug("connection from %s closed: %s", peer, error)
 
     def _handshake(self, sock: socket.socket) -> Established:
         def check_peer(own: Hello, theirs: Hello) -> PeerRefusal | None:

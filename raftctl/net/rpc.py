@@ -215,8 +215,6 @@ class CommandServer:
             source = address[0] if isinstance(address, tuple) else caller.who
             line = f"closed the command connection from {client}: {error}"
             self._log_limiter.problem(source, str(error), line)
-        except OSError as error:
-            _log.debug("command connection from %s closed: %s", client, error)
         finally:
             partial.close()
 
@@ -335,7 +333,7 @@ class Connection:
         self._has_request = True
         if self._caller.is_disconnected():
             # This happens after the daemon was frozen, for example.
-            raise OSError("the client disconnected before its request was read")
+            raise ConnectionError("the client disconnected before its request was read")
         try:
             request = parse_object(line)
         except ValueError as error:
@@ -377,7 +375,7 @@ class Connection:
             error = CommandError(ErrorCode.UNKNOWN_OUTCOME, "this node is not responding; check its log")
             self._deferred = lambda: (self._encode(error),)
         elif not self._in_flight.acquire(timeout=SEND_S):
-            raise OSError("timed out sending the reply")
+            raise TimeoutError("timed out sending the reply")
 
     # --- any thread
 

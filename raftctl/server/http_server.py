@@ -89,8 +89,6 @@ class HttpServer(Servers):
             self._log_limiter.problem(
                 address[0], str(error), f"closed the HTTP connection from {format_client(address)}: {error}"
             )
-        except OSError as error:
-            _log.debug("HTTP connection from %s failed: %s", format_client(address), error)
 
 
 def read_head(sock: socket.socket, deadline_s: float) -> bytes:
