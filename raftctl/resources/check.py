@@ -72,8 +72,10 @@ class Probe:
         self.has_passed = False
         self._next_ns = 0
         if check:
+            # The name is public. Until the script has run, its path may be a misplaced command line.
+            program = check.argv[0].removeprefix(os.path.dirname(self._node.path)).partition(" ")[0]
             self.status = status._replace(
-                name=os.path.basename(check.argv[0]), required=check.required, last=None, streak=0
+                name=os.path.basename(program), required=check.required, last=None, streak=0
             )
 
     def start(self) -> None:
@@ -118,6 +120,7 @@ class Probe:
 
     def _run(self, check: Check) -> None:
         def spawned(group: Group) -> None:
+            self.status = self.status._replace(name=os.path.basename(check.argv[0]))
             self._context.groups.register(self.label, group.number)
             process.proceed()
 

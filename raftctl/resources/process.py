@@ -77,7 +77,16 @@ def resolve(argv: Sequence[str]) -> Resolved:
         message = str(error)
     except OSError as error:
         message = f"{error.filename or 'exec'}: {reason(error)}"
-    return Resolved((), status, f"{script}: {message}")
+    return Resolved((), status, f"{script}: {message}".replace(script, _without_arguments(script)))
+
+
+def _without_arguments(script: str) -> str:
+    """Cut a command line that was mistaken for a path, because clients see the error but not the file."""
+    existing = script
+    while existing and not os.path.lexists(existing):
+        existing = existing.rpartition("/")[0]
+    space = script.find(" ", len(existing))
+    return script if space < 0 else f"{script[:space]} ..."
 
 
 def _resolve_and_release(argv: Sequence[str], slots: threading.Semaphore) -> Resolved:

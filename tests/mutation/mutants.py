@@ -3516,6 +3516,13 @@ MUTANTS = (
         ("unit resources/vip_probe",),
     ),
     Mutant(
+        "check_name_includes_arguments",
+        "resources/check.py",
+        "os.path.basename(program)",
+        "os.path.basename(check.argv[0])",
+        ("unit resources/check",),
+    ),
+    Mutant(
         "answered_probe_ends_the_wait",
         "resources/vip_probe.py",
         "if objection:",

@@ -633,3 +633,24 @@ else:
     finally:
         check.close()
         loop.close()
+
+
+@pytest.mark.parametrize(
+    "written, name",
+    [("curl -u ops:TOKEN h1", "curl"), ("curl http:/h1/TOKEN", "curl"), ("my check.py", "my check.py")],
+)
+def test_p8_command_line_mistaken_for_a_path_is_reported_without_its_arguments(tmp_path, written, name):
+    directory = tmp_path / "my files"
+    directory.mkdir(0o755)
+    (directory / "my check.py").write_text("pass")
+    key = WEB._replace(argv=(str(directory / written),), timeout_ns=20_000 * MS)
+    loop = Loop()
+    check = Checks(loop, NODE._replace(path=str(directory / "config.json"), checks=(key,)))
+    try:
+        check.start()
+        run_until(loop, check, lambda: check.checked.streak == 1)
+        assert check.checked.name == name
+        assert "TOKEN" not in repr(check.checked)
+    finally:
+        check.close()
+        loop.close()
