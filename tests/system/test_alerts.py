@@ -83,6 +83,10 @@ def metric(host, name):
     return float(found.group(1)) if found else None
 
 
+def failing_if_exists(path):
+    return ["/bin/sh", "-c", '! [ -e "$1" ]', "sh", str(path)]
+
+
 @pytest.fixture(autouse=True)
 def promtool():
     if shutil.which("promtool") is None:
@@ -90,15 +94,15 @@ def promtool():
 
 
 def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, monkeypatch):
-    failing = tmp_path / "failing"
-    script = ["/bin/sh", "-c", f"! [ -e {failing} ]"]
+    check_fails = tmp_path / "check-fails"
+    hook_fails = tmp_path / "hook-fails"
     with (
         web_cluster(
             tmp_path,
             3,
             **SLOW_ELECTIONS,
-            check={"run": script, "interval": "100 ms"},
-            events={"state": script},
+            check={"run": failing_if_exists(check_fails), "interval": "100 ms"},
+            events={"state": failing_if_exists(hook_fails)},
         ) as cluster,
         PatchedDisks(cluster.hosts, monkeypatch) as disks,
     ):
@@ -126,13 +130,16 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
         )
         assert firing(tmp_path, healthy, snapshot(cluster.hosts)) == {"RaftctlLeaderFlapping"}
 
-        failing.touch()
-        wait_for(lambda: not any(metric(host, "check_ok") for host in cluster.hosts), "the checks fail")
-        leader.raftctl("transfer")
+        # The hook fails first, because a transfer needs a host whose check passes.
+        hook_fails.touch()
+        assert leader.raftctl("transfer").returncode == 0
         wait_for(lambda: metric(leader, "hook_failures_total"), "a hook has failed")
+        hook_fails.unlink()
+        check_fails.touch()
+        wait_for(lambda: not any(metric(host, "check_ok") for host in cluster.hosts), "the checks fail")
         found = firing(tmp_path, healthy, snapshot(cluster.hosts))
         assert {"RaftctlCheckFailing", "RaftctlHookFailed"} <= found
-        failing.unlink()
+        check_fails.unlink()
         wait_for(lambda: all(metric(host, "check_ok") for host in cluster.hosts), "each check passes")
 
         leader = cluster.leader()
