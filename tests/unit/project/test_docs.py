@@ -307,3 +307,12 @@ def test_the_state_diagram_shows_exactly_the_transitions_of_the_controller():
         state = State[source] if source else state
         drawn[state, Trigger(trigger)] = State[target]
     assert drawn == TRANSITIONS
+
+
+def test_every_lab_program_is_listed_for_the_release_checklist():
+    guide = (TOP / "tests" / "README.md").read_text(encoding="utf-8")
+    section = guide.partition("\n## Lab\n")[2].partition("\n## ")[0]
+    first_column = " ".join(re.findall(r"^\|([^|]+)", section, re.MULTILINE))
+    programs = {path.name for path in (TOP / "tests" / "lab").iterdir() if path.is_file() and not path.suffix}
+    programs.remove("lab")  # manages the hosts, and tests nothing
+    assert programs <= set(re.findall(r"`([\w-]+)", first_column))

@@ -307,6 +307,11 @@ def test_linters_of_another_version_are_replaced_by_the_pinned_ones(fake, tmp_pa
     assert install.split()[-2:] == [f"{name}=={version}" for name, version in runner.LINTERS.items()]
 
 
+def test_lint_checks_the_anchors_of_the_mutants(fake):
+    commands = runner.commands_for(fake(), ["lint"])
+    assert ["tests/mutation", "--anchors"] in [command[1:] for command in commands]
+
+
 def calls(tmp_path, what):
     return [line for line in (tmp_path / "log").read_text().splitlines() if line.startswith(what)]
 
