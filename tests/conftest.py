@@ -73,6 +73,7 @@ os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGALRM, signal.
 def pytest_configure(config):
     config.addinivalue_line("markers", "rounds(count): run the test `count` times, --rounds changes that")
     config.addinivalue_line("markers", "slow: leave the test out of `tests/run quick`")
+    config.addinivalue_line("markers", "long: run this slow unit test only with `-m long`, as .ci/run does")
 
 
 def pytest_generate_tests(metafunc):

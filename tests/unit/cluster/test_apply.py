@@ -185,8 +185,7 @@ def test_comparison_entries_alone_trigger_the_daily_snapshot():
     applier.take_snapshot(now)
     applier.take_snapshot(now.plus(EVERY_NS))
     applier.snapshots.end(succeeded=True)
-    world.compare_every = 1  # for the next start
-    leader.replica.comparison._every = 1
+    leader.replica.comparison._every = 1_000_000_000
     world.run(6000)
     assert leader.published.applied > applier.store.applied
     assert applier.take_snapshot(now.plus(3 * EVERY_NS)) is not None

@@ -30,17 +30,22 @@ MAIN_PROFILES = (
 @pytest.mark.parametrize(
     "profiles, seeds",
     [
-        *(pytest.param([name], 150, id=name) for name in MAIN_PROFILES),
-        pytest.param(sorted({*PROFILES}.difference(MAIN_PROFILES)), 3, id="others"),
+        *(pytest.param([name], range(1, 16), id=name) for name in MAIN_PROFILES),
+        *(
+            pytest.param([name], range(16, 151), id=f"{name}-long", marks=pytest.mark.long)
+            for name in MAIN_PROFILES
+        ),
+        pytest.param(sorted({*PROFILES}.difference(MAIN_PROFILES)), range(1, 4), id="others"),
     ],
 )
 def test_p1_p2_p3_p4_p7_hold_in_fixed_seeds(profiles, seeds, capsys):
-    status = run_series([name + SHORT for name in profiles], range(1, seeds + 1), os.cpu_count() or 1)
+    status = run_series([name + SHORT for name in profiles], seeds, os.cpu_count() or 1)
     output = capsys.readouterr().out
     assert status == 0, output
-    assert f"{seeds * len(profiles)} runs of {len(profiles)} profiles" in output
+    assert f"{len(seeds) * len(profiles)} runs of {len(profiles)} profiles" in output
 
 
+@pytest.mark.long
 def test_p4_leader_is_elected_in_time_with_slow_disks_or_network(capsys):
     """99 of 100 runs must elect within 3 × election max, and all within 10 ×.
 

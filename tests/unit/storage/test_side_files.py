@@ -123,9 +123,10 @@ def start(disk):
     return directory.identity.instance, [entry.index for entry in found.entries]
 
 
-@pytest.fixture(scope="module")
-def used():
-    """A disk with an instance that has entries."""
+@pytest.fixture
+def used(monkeypatch):
+    """A disk with an instance that has entries. Its segments are small, so that it is cheap to copy."""
+    monkeypatch.setattr("raftctl.storage.wal.SEGMENT_SIZE", 64 << 10)
     disk = FakeDisk()
     directory = open_directory(DATA, new_instance=lambda: "old", files=disk)
     wal, _ = Wal.open(directory.log_path, "old", disk)
