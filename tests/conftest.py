@@ -37,6 +37,12 @@ def no_dns():
         yield
 
 
+@pytest.fixture
+def short_segments(monkeypatch):
+    """Create log segments of 64 KiB in this process, because each opening of a log reads them in full."""
+    monkeypatch.setattr("raftctl.storage.wal.SEGMENT_SIZE", 64 << 10)
+
+
 def pytest_addoption(parser):
     parser.addoption(
         "--rounds", type=int, default=0, metavar="N", help="run each test marked `rounds` N times"

@@ -54,7 +54,7 @@ def save(directory, content):
 
 
 @pytest.fixture
-def data(tmp_path):
+def data(tmp_path, short_segments):
     """The data directory of a leader that was killed in term 7, in its second incarnation."""
     path = str(tmp_path / "data")
     for _ in range(2):

@@ -124,9 +124,8 @@ def start(disk):
 
 
 @pytest.fixture
-def used(monkeypatch):
-    """A disk with an instance that has entries. Its segments are small, so that it is cheap to copy."""
-    monkeypatch.setattr("raftctl.storage.wal.SEGMENT_SIZE", 64 << 10)
+def used(short_segments):
+    """A disk with an instance that has entries."""
     disk = FakeDisk()
     directory = open_directory(DATA, new_instance=lambda: "old", files=disk)
     wal, _ = Wal.open(directory.log_path, "old", disk)

@@ -144,15 +144,15 @@ class Clock:
         self._now_s += max(span_s, 0.001)
 
 
-@pytest.mark.slow
 def test_transient_reason_is_reported_once(cli, monkeypatch):
     monkeypatch.setattr(members, "time", Clock())
+    monkeypatch.setattr(members, "_POLL_INTERVAL_S", 2.0)
     monkeypatch.setattr(members, "_REPORT_AFTER_S", 0.0)
     waiting = dict(WAITING, reason="waiting for tcp://h2:8089: not silent yet", joinProblem=None)
     status, _, errors = cli(joining(waiting, waiting, waiting, LEARNER, JOINED), "join", TARGET)
     assert status == 0
     assert errors.count("raftctl: waiting for tcp://h2:8089: not silent yet ...\n") == 1
-    status, _, errors = cli(joining(waiting), "join", TARGET, "--timeout", "0.2")
+    status, _, errors = cli(joining(waiting), "join", TARGET, "--timeout", "4")
     assert status == 5
     assert waiting["reason"] in errors.splitlines()[-1]
 

@@ -85,8 +85,8 @@ tcp://h1:8089  voter    n1
 tcp://h2:8089  learner  n2
 
 SEGMENT     STATE         FIRST  LAST  USED  SIZE
-0000000001  valid         1      6     {used:<4}  16777216
-0000000002  preallocated  -      -     0     16777216
+0000000001  valid         1      6     {used:<4}  65536
+0000000002  preallocated  -      -     0     65536
 
 SNAPSHOT                                   STATE  INDEX  TERM  SIZE
 00000000000000000002-00000000000000000001  valid  2      1     {size}
@@ -94,7 +94,7 @@ SNAPSHOT                                   STATE  INDEX  TERM  SIZE
 
 
 @pytest.fixture
-def data(tmp_path):
+def data(tmp_path, short_segments):
     """The path of an unlocked data directory that has every kind of file."""
     path = str(tmp_path / "data")
     directory = open_directory(path, new_instance=lambda: "n1")

@@ -85,7 +85,7 @@ def config(tmp_path, ports):
 
 
 @pytest.fixture
-def survivor(tmp_path, ports):
+def survivor(tmp_path, ports, short_segments):
     """The data directory of one of three members. None of its log is known to be committed."""
     members = [Member(f"i{number}", address(port), True) for number, port in enumerate(ports, 1)]
     directory = open_directory(str(tmp_path / "data"), new_instance=lambda: "i1")
