@@ -83,6 +83,19 @@ def test_a_recipe_changes_nothing_on_a_host_that_is_already_configured(tmp_path,
     assert contents(tmp_path) == files
 
 
+@pytest.mark.parametrize("is_running", [False, True])
+def test_postgresql_is_copied_only_if_no_server_uses_its_directory(tmp_path, capfd, is_running):
+    assert main(["help", "postgresql"]) == 0
+    (copy,) = re.findall(r"^ +mount .*\n(?:\n* .*\n)*", capfd.readouterr().out, re.MULTILINE)
+    if is_running:
+        create(tmp_path, {"var/lib/postgresql/15/main/postmaster.pid": "100"})
+    programs = ("mount", "mkdir", "systemctl", "cp", "rmdir", "umount")
+    fakes = "".join(f"{name}() {{ echo {name}; }}\n" for name in programs)
+    done = run(tmp_path, fakes + copy.replace("/var/", "var/"))
+    assert done.stdout.split() == ["mount", "mkdir", "systemctl", "rmdir" if is_running else "cp", "umount"]
+    assert bool(done.returncode) == is_running
+
+
 @pytest.mark.parametrize("event", ["check", "leader"])
 @pytest.mark.parametrize(
     "primary, replication, may_lead",
