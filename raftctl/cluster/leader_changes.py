@@ -195,8 +195,9 @@ class LeaderChanges:
         if own and view.released_term == own.term > self._step_down.term:
             cause = self._step_down_cause()
             # An interim leader passes on the cause of the change that elected it.
-            at_ms = self._led_at_ms if self._elections[-1].run_state is RunState.STOPPED else self._now_ms()
-            self._step_down = LeaderChange(own.term, self._address, public(cause), at_ms) if cause else own
+            self._step_down = own
+            if cause:
+                self._step_down = LeaderChange(own.term, self._address, public(cause), self._time_ms(cause))
             self._broadcast(STEP_DOWN, encode_record(self._step_down))
         if view.role == LEADER and not self.elections(view):
             change = self._explain(view.term)
@@ -207,6 +208,14 @@ class LeaderChanges:
         if leader:
             self._led_term = view.term
             self._led_by = leader
+
+    def _time_ms(self, cause: Cause) -> int | None:
+        """Return the Unix time of the `cause` for which this leader is stepping down."""
+        # The step-down can come much later than a failure, if the other hosts were backing off too.
+        for failure in reversed(self._report.failures):
+            if public(failure.cause) == public(cause):
+                return int(failure.at * 1000)
+        return self._led_at_ms if self._elections[-1].run_state is RunState.STOPPED else self._now_ms()
 
     def observe_contact(self, now: Instant, term: int) -> None:
         """Record that the leader of `term` is still leading."""

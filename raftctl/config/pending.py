@@ -49,7 +49,7 @@ class PendingChanges(NamedTuple):
     @property
     def edits_members(self) -> bool:
         """Whether the list of hosts has changed, which includes the witness."""
-        return "clusterNodes" in self.restart
+        return "clusterNodes" in self.restart or "witness" in self.restart
 
     @property
     def reloads_secret(self) -> bool:

@@ -8,6 +8,7 @@ import pickle
 from raftctl.config.loader import load_for_running
 from raftctl.config.pending import PROCEDURES, AddedItems, PendingChanges
 from raftctl.config.schema import KEYS, Applies, Config, NodeConfig, SameOn
+from raftctl.util.addresses import Address
 from raftctl.version import __version__
 
 # A pickled `NodeConfig` is read only by a program of the same release, with the same fields.
@@ -53,7 +54,13 @@ def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]
         later.append("secretFile")
     if "priority" in later and (before.witness == before.address) != (after.witness == after.address):
         later[later.index("priority")] = "witness"  # the key that implies priority 0
+    if "clusterNodes" in later and _servers(before) == _servers(after):
+        later[later.index("clusterNodes")] = "witness"  # the loader adds it to that list
     return now, later
+
+
+def _servers(node: NodeConfig) -> set[Address]:
+    return {address for address in node.cluster_nodes if address != node.witness}
 
 
 def find_changes(running: Config, edited: Config, before: NodeConfig, after: NodeConfig) -> PendingChanges:

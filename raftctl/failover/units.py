@@ -159,7 +159,9 @@ def start_failure(unit: str, status: UnitStatus, error: str) -> Cause | None:
         detail = f"systemd skipped the start because a condition is not met; see: systemctl status {unit}"
     else:
         detail = f"it exited right after starting; see: systemctl status {unit}"
-    return Cause(Reason.RESOURCE_FAILED, unit, detail, error)
+    # If the unit itself has failed, the last line from systemctl only repeats this advice.
+    output = "" if status.active is Activity.FAILED else error
+    return Cause(Reason.RESOURCE_FAILED, unit, detail, output)
 
 
 def _failed_while_stopping(status: UnitStatus) -> bool:

@@ -133,4 +133,4 @@ def _suggest(path: str) -> str:
         return f'; in a list, each argument must be a separate item: ["{program}", "ARGUMENT"]'
     if program is not None:
         return f"; did you mean {program}?"
-    return "; relative paths are resolved from the configuration file's directory"
+    return "; a bare name is looked up in the configuration file's directory, then in PATH"

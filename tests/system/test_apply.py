@@ -126,7 +126,7 @@ def test_an_added_host_needs_only_a_restart(host):
     edit(host, witness="tcp://127.0.0.1:1")
     assert host.raftctl("apply").returncode == 1  # no service runs this daemon
     changes = host.request("changes")
-    assert (changes["restart"], changes["manual"]) == (["clusterNodes"], [])
+    assert (changes["restart"], changes["manual"]) == (["witness"], [])
 
 
 def test_a_list_that_omits_a_member_applies_nothing(host):

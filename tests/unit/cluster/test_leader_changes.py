@@ -19,7 +19,7 @@ from raftctl.cluster.records import encode_record
 from raftctl.cluster.requests import NodeRequest, RequestKind
 from raftctl.cluster.switchover import encode_transfer
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Eligibility, Report, State
+from raftctl.failover.model import Eligibility, Failure, Report, State
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.util.errors import ProtocolError
@@ -209,3 +209,15 @@ def test_p8_cause_or_outage_out_of_range_is_a_protocol_error(at_ms, outage):
     change = LeaderChange(3, "", Cause(Reason.STARTUP), at_ms)
     with pytest.raises(ProtocolError):
         decode_elections(encode_elections((Election("tcp://h1:8089", 0, 0, change, outage=outage),)))
+
+
+def test_a_failed_start_keeps_its_time_if_the_leader_steps_down_later(world):
+    (leader,) = world.leaders()
+    failure = Failure(Cause(Reason.RESOURCE_FAILED, "web"), leader.unix_time())
+    world.run(2000)
+    leader.replica.receive_report(
+        Report(eligibility=Eligibility.INELIGIBLE, cause=failure.cause, failures=(failure,))
+    )
+    leader.tick()
+    world.run(1000)
+    assert recover(world).change.at_ms == int(failure.at * 1000)

@@ -229,3 +229,8 @@ def test_a_member_that_has_been_removed_is_not_restarting():
     assert watch.is_restarting
     watch.observe(2, {"db": db._replace(members=())})
     assert not watch.is_restarting
+
+
+def test_the_message_of_systemctl_is_kept_only_if_the_unit_has_not_failed():
+    assert units.start_failure(WEB, CRASHED, "See the journal").output == ""
+    assert units.start_failure(WEB, INACTIVE, "Access denied").output == "Access denied"

@@ -202,7 +202,7 @@ def test_p9_a_missing_script_is_refused(tmp_path, capfd):
     path = config(tmp_path, events={"leader": "none.sh"})
     assert refused(path, capfd) == (
         f'{path}: "events": "leader": {tmp_path}/none.sh: no such file; '
-        "relative paths are resolved from the configuration file's directory"
+        "a bare name is looked up in the configuration file's directory, then in PATH"
     )
 
 

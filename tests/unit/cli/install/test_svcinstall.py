@@ -602,7 +602,7 @@ def test_unrunnable_script_gets_a_warning(world, capsys):
     assert capsys.readouterr().err.startswith(
         "raftctl: warning: localhost: the leader script cannot run: "
         f"{world.directory}/rolle.sh: no such "
-        "file; relative paths are resolved from the configuration file's directory\n"
+        "file; a bare name is looked up in the configuration file's directory, then in PATH\n"
     )
 
 
