@@ -1,6 +1,6 @@
 """`lead -- CMD`: runs CMD while this node leads, and stops it before another node starts its own (P6).
 
-The supervisor decides when CMD starts and stops (`raftctl.resources.command`), and can stop it without this
+The supervisor decides when CMD starts and stops (`raftctl.resources.lead`), and can stop it without this
 process. This module holds the connection, and stops CMD if that is lost. During a pause it keeps CMD running
 instead, and reconnects to the next supervisor. The process for CMD is forked in advance (`Prefork`), and
 executes CMD at the message GO. Single-threaded.
@@ -24,8 +24,8 @@ from raftctl.config.installed_unit import start_hint
 from raftctl.config.schema import TAKEOVER_DELAY_NS, error_prefix
 from raftctl.ipc import send_nowait
 from raftctl.net import unix_socket
-from raftctl.resources.command_client import WHO_MAY_LEAD, brief
 from raftctl.resources.environment import hook_environment
+from raftctl.resources.lead_process import WHO_MAY_LEAD, brief
 from raftctl.resources.process import GRACE_NS
 from raftctl.resources.settings import kill_after_ns
 from raftctl.util import linux, process_groups, quantities

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Callable
 
-from raftctl.cluster.apply import Applier
+from raftctl.cluster.applier import Applier
 from raftctl.cluster.maintenance import PauseContext, Pauses
 from raftctl.cluster.requests import ClientRequests, NodeRequest, NodeRequestHandler, NodeResponse, refuse
 from raftctl.cluster.switchover import Switchovers

@@ -18,7 +18,7 @@ from typing import Callable, TypeVar
 
 from raftctl.cluster import formation
 from raftctl.cluster.admission import PeerRefusalCode, SeenPeers
-from raftctl.cluster.apply import Applier
+from raftctl.cluster.applier import Applier
 from raftctl.cluster.bootstrap import Bootstrap, Reconnect
 from raftctl.cluster.bootstrap_status import BootstrapRefusal
 from raftctl.cluster.consistency import Digest, StoreComparison

@@ -9,7 +9,7 @@ An unreachable host cannot report that its resources have stopped, so `Takeover`
 (`resources/fence.py`). A successful fence, or `fence confirm`, counts as that report.
 
 If that host ran only VIPs and the election has already outlasted them, the supervisor probes for them
-(`resources/vip_probe.py`), and the wait ends if no host answers (P6.8).
+(`resources/vip/probe.py`), and the wait ends if no host answers (P6.8).
 
 During a pause (`maintenance.py`), no leader starts resources or waits for them to stop. The silence of the
 active host proves nothing during the pause, nor afterward until that host reports that its resources depend

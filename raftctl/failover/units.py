@@ -1,7 +1,8 @@
 """Decides what the states of systemd units mean: has a unit started, has it failed, has it stopped (P6.7)?
 
-`raftctl.resources.systemd` runs systemctl and acts on these decisions. A *group* is a unit of `services` with
-its parts. Times are nanoseconds of CLOCK_MONOTONIC, which is also systemd's clock; 0 means never.
+`raftctl.resources.systemd.driver` runs systemctl and acts on these decisions. A *group* is a unit of
+`services` with its parts. Times are nanoseconds of CLOCK_MONOTONIC, which is also systemd's clock; 0 means
+never.
 """
 
 from __future__ import annotations

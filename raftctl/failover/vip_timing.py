@@ -2,8 +2,8 @@
 
 An address has a short lifetime in the kernel and is renewed only under the lease. It therefore always
 disappears: raftctl removes it when the lease ends, and if no process is left to do that, its lifetime
-expires. The kernel may remove it late (see resources/netlink.py). Pure; resources/vip_process.py executes the
-decisions.
+expires. The kernel may remove it late (see resources/vip/netlink.py). Pure; resources/vip/process.py executes
+the decisions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ RENEW_INTERVAL_NS = 250_000_000
 # The maximum time from checking the lease until the kernel receives the request.
 SEND_LIMIT_NS = 100_000_000
 
-# A margin for late removal by the kernel (see resources/netlink.py), and for delays on a busy host.
+# A margin for late removal by the kernel (see resources/vip/netlink.py), and for delays on a busy host.
 _LATE_NS = 1_100_000_000
 
 # If the previous host is silent, a new leader waits this long after its election before it adds an address.

@@ -23,7 +23,7 @@ from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.observe.problems import SLOW_WRITE_MS, WRITES_REFUSED, Problem, ProblemCode
 from raftctl.observe.report import CauseSummary, ChangeSummary, FailureSummary, ResourceSummary
 from raftctl.observe.summary import counted
-from raftctl.resources.guards import flag_path
+from raftctl.resources.systemd.guards import flag_path
 from raftctl.storage.wal import SEGMENT_SIZE
 from raftctl.util import clock
 from raftctl.util.addresses import abbreviate

@@ -21,17 +21,17 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.journal import encode_journal, parse_journal
 from raftctl.failover.model import Journal, Kind, Now, Report
 from raftctl.failover.notices import encode_notice
-from raftctl.resources.command import CommandDriver
 from raftctl.resources.context import NodeContext
 from raftctl.resources.disk import ProbeDisk, probe_disk
 from raftctl.resources.driver import Driver, Post
+from raftctl.resources.lead import CommandDriver
 from raftctl.resources.lease import LEADER, LeaseWatch
 from raftctl.resources.orphans import OrphanDriver
 from raftctl.resources.script import ScriptDriver
 from raftctl.resources.settings import controller_settings
-from raftctl.resources.systemd import UnitDriver
-from raftctl.resources.vip import VipDriver
-from raftctl.resources.vip_probe import ProbeVips, probe_vips
+from raftctl.resources.systemd.driver import UnitDriver
+from raftctl.resources.vip.driver import VipDriver
+from raftctl.resources.vip.probe import ProbeVips, probe_vips
 from raftctl.storage.datadir import JOURNAL_FILE
 from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.fs import reason, sync_directory, write_atomic

@@ -38,7 +38,7 @@ from raftctl.actions import (
     authorize,
     decode_value,
 )
-from raftctl.cluster.changes import KeyRange
+from raftctl.cluster.key_changes import KeyRange
 from raftctl.cluster.requests import RequestKind
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.kv import command_format, rules

@@ -48,7 +48,7 @@ from raftctl.raft.core import Core
 from raftctl.raft.inputs import Persisted, Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.resources.process import exit_text
-from raftctl.resources.systemctl import shutdown_reason
+from raftctl.resources.systemd.systemctl import shutdown_reason
 from raftctl.server import supervisor_channel
 from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.alert_observer import AlertObserver

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Callable, TypeVar
 
 from raftctl import ipc
-from raftctl.cluster.apply import Copy
+from raftctl.cluster.applier import Copy
 from raftctl.cluster.bootstrap_status import BootstrapRefusal
 from raftctl.cluster.leader_changes import Election, LeaderChange
 from raftctl.cluster.membership import reached_at

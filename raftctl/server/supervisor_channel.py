@@ -30,7 +30,7 @@ from raftctl import ipc
 from raftctl.ipc import send_nowait
 from raftctl.lease_state import LeaseState
 from raftctl.net.permissions import peer_credentials
-from raftctl.resources.netlink import RouteSocket
+from raftctl.resources.vip.netlink import RouteSocket
 from raftctl.util import linux, process_groups
 from raftctl.util.errors import NoLeader
 from raftctl.util.fs import reason

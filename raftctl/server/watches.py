@@ -11,7 +11,7 @@ import time
 from typing import Callable, NamedTuple
 
 from raftctl.actions import TOO_MANY_WATCHERS, WatchRequest
-from raftctl.cluster.changes import Ages, KeyRange
+from raftctl.cluster.key_changes import Ages, KeyRange
 from raftctl.cluster.node import Node
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError

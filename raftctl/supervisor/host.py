@@ -25,17 +25,17 @@ from raftctl.failover.model import (
 from raftctl.lease_state import LeaseState
 from raftctl.resources.alert import AlertCommand
 from raftctl.resources.check import HealthChecks, Monitors
-from raftctl.resources.command import CommandDriver
 from raftctl.resources.context import NodeContext
 from raftctl.resources.disk import DiskCheck
-from raftctl.resources.dropins import DropInWatch
 from raftctl.resources.event_hooks import EventHooks
 from raftctl.resources.fence import Fence
-from raftctl.resources.interfaces import InterfaceWatch
+from raftctl.resources.lead import CommandDriver
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.manager import LINUX, Platform, ResourceManager, load_journal
 from raftctl.resources.settings import controller_settings
-from raftctl.resources.vip_probe import TakeoverProbe
+from raftctl.resources.systemd.dropins import DropInWatch
+from raftctl.resources.vip.interfaces import InterfaceWatch
+from raftctl.resources.vip.probe import TakeoverProbe
 from raftctl.util import clock
 from raftctl.util.instants import Instant
 

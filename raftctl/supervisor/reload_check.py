@@ -14,7 +14,7 @@ from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.schema import NodeConfig
 from raftctl.net.probe import probe
 from raftctl.raft.quorum import is_quorum
-from raftctl.resources import dropins, guards
+from raftctl.resources.systemd import dropins, guards
 from raftctl.supervisor import script_check, services_check, vip_check
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import UsageError

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Statuses
-from raftctl.resources.systemctl import query
+from raftctl.resources.systemd.systemctl import query
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
 from raftctl.util.errors import RaftctlError

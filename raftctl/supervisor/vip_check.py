@@ -15,8 +15,8 @@ import time
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.net.deadlines import resolve_host
-from raftctl.resources.interfaces import NoInterfaceError, find_interface
-from raftctl.resources.netlink import RouteSocket
+from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
+from raftctl.resources.vip.netlink import RouteSocket
 from raftctl.util.addresses import is_loopback
 from raftctl.util.fs import reason
 

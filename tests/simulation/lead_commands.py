@@ -1,4 +1,4 @@
-"""Simulated `lead` commands, driven by the production `resources/command.py`.
+"""Simulated `lead` commands, driven by the production `resources/lead.py`.
 
 Each host runs one `raftctl lead --restart`. CMD starts soon after GO. After SIGTERM it either exits quickly
 or overruns the deadline of a host that has lost its lease, and is killed. During a pause CMD outlives the
@@ -11,8 +11,8 @@ import functools
 from typing import TYPE_CHECKING, Callable
 
 from raftctl.failover.events import HookInput
-from raftctl.resources.command import CommandDriver
-from raftctl.resources.command_client import Phase
+from raftctl.resources.lead import CommandDriver
+from raftctl.resources.lead_process import Phase
 from raftctl.util.process_id import Group
 from simulation.applications import LEAD
 
@@ -29,7 +29,7 @@ GONE_MS = 1000
 
 
 class Command:
-    """Replaces `raftctl.resources.command_client.LeadProcess` and the processes that it controls."""
+    """Replaces `raftctl.resources.lead_process.LeadProcess` and the processes that it controls."""
 
     stuck = False
 

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftctl.raft import disk_health
-from raftctl.resources import systemd
 from raftctl.resources.check import Probe
 from raftctl.resources.process import HookRunner
-from raftctl.resources.vip import VipDriver
+from raftctl.resources.systemd import driver as systemd_driver
+from raftctl.resources.vip.driver import VipDriver
 from raftctl.storage import datadir, wal
 from simulation import units, vips
 from simulation.scripts import ScriptProcess
@@ -29,8 +29,8 @@ PATCHES: list[tuple[Any, str, Any]] = [
     (HookRunner, "process_type", ScriptProcess),
     (VipDriver, "process_type", vips.Process),
     (Probe, "process_type", ScriptProcess),
-    (systemd, "guards", units.GUARDS),
-    (systemd, "parse_statuses", units.parse_statuses),
+    (systemd_driver, "guards", units.GUARDS),
+    (systemd_driver, "parse_statuses", units.parse_statuses),
 ]
 
 

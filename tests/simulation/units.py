@@ -26,7 +26,7 @@ class StopFault(enum.Enum):
 
 
 class Guards:
-    """Replaces `raftctl.resources.guards`. A simulated host's service is named after the host."""
+    """Replaces `raftctl.resources.systemd.guards`. A simulated host's service is named after the host."""
 
     def __init__(self) -> None:
         self.flags: set[str] = set()

@@ -1,8 +1,8 @@
 """Simulated VIPs: kernels that expire them late, the renewal process, and the check for P6.8 (one holder).
 
-The production `resources/vip.py` and `failover/vip_timing.py` decide when to add and remove the VIP. Only
-the probes before a takeover are simulated. The renewal process sends none, so apart from the one exception in
-P6.8, timing alone must keep the VIP unique.
+The production `resources/vip/driver.py` and `failover/vip_timing.py` decide when to add and remove the VIP.
+Only the probes before a takeover are simulated. The renewal process sends none, so apart from the one
+exception in P6.8, timing alone must keep the VIP unique.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftctl.failover.vip_timing import (
     TAKEOVER_PROBES_NS,
     VipSchedule,
 )
-from raftctl.resources.vip_process import KEPT
+from raftctl.resources.vip.process import KEPT
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -35,7 +35,7 @@ START_MS = 40
 SEND_MS = 3
 # Maximum time that the process outlives the supervisor.
 LINGER_MS = 100
-# Maximum delay of the kernel's address expiry; see resources/netlink.py.
+# Maximum delay of the kernel's address expiry; see resources/vip/netlink.py.
 LATE_MS = 1080
 # The `election min` that P6.8 requires for its exception, and what it can shrink to on a fast clock.
 EXCUSED_ELECTION_MIN_MS = 2500
@@ -84,7 +84,7 @@ class Kernels:
         self._world.after(int(span), self._expire, host, address, self._renewals)
 
     def probe(self, loop: Any, vips: Sequence[VirtualAddress], on_done: Callable[[str], None]) -> None:
-        """Replace `raftctl.resources.vip_probe.probe_vips`. Probes and their answers obey partitions."""
+        """Replace `raftctl.resources.vip.probe.probe_vips`. Probes and their answers obey partitions."""
         host = loop.supervisor.host
         addresses = [vip.address for vip in vips]
 
@@ -168,7 +168,7 @@ class Kernels:
 
 
 class Process:
-    """Replaces `raftctl.resources.vip_process.VipProcess` and its child process."""
+    """Replaces `raftctl.resources.vip.process.VipProcess` and its child process."""
 
     pid = 1 << 30  # not a real PID
 

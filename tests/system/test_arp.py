@@ -11,8 +11,8 @@ from support import namespaces
 from support.namespaces import Network, run
 
 from raftctl.config.vips import VirtualAddress
-from raftctl.resources.arp import Neighbors
-from raftctl.resources.vip_probe import why_maybe_in_use
+from raftctl.resources.vip.arp import Neighbors
+from raftctl.resources.vip.probe import why_maybe_in_use
 
 TIMEOUT_S = 20
 INTERFACE = "switch"

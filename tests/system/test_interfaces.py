@@ -11,10 +11,10 @@ from support.namespaces import Network, run
 
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Reason
-from raftctl.resources import interfaces
 from raftctl.resources.context import NodeContext
-from raftctl.resources.interfaces import InterfaceWatch
-from raftctl.resources.netlink import RouteSocket
+from raftctl.resources.vip import interfaces
+from raftctl.resources.vip.interfaces import InterfaceWatch
+from raftctl.resources.vip.netlink import RouteSocket
 from raftctl.util.event_loop import Loop
 
 TIMEOUT_NS = 20_000_000_000

@@ -12,8 +12,8 @@ import pytest
 from support import namespaces
 from support.namespaces import Network, run
 
-from raftctl.resources import netlink
-from raftctl.resources.netlink import (
+from raftctl.resources.vip import netlink
+from raftctl.resources.vip.netlink import (
     AddressRemoved,
     CarrierChanged,
     EventsLost,

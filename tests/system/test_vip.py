@@ -13,7 +13,7 @@ from support import namespaces
 from support.cluster import Cluster, wait_for
 from support.namespaces import Network, run
 
-from raftctl.resources.netlink import RouteSocket
+from raftctl.resources.vip.netlink import RouteSocket
 
 ADDRESS = "10.99.0.50"
 # The second VIP is on an interface that carries no cluster traffic.

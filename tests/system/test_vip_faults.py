@@ -17,10 +17,10 @@ pytestmark = pytest.mark.skipif(bool(namespaces.unavailable_reason()), reason=na
 NETWORK = r'''
 import os, socket, subprocess, sys, time
 from raftctl.config.vips import VirtualAddress
-from raftctl.resources import vip_process
-from raftctl.resources.interfaces import NoInterfaceError, find_interface
+from raftctl.resources.vip import process as vip_process
+from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
 from raftctl.failover import vip_timing as timing
-from raftctl.resources.netlink import RouteSocket
+from raftctl.resources.vip.netlink import RouteSocket
 
 def set_timing(name, value):
     assert hasattr(timing, name), name

@@ -19,8 +19,8 @@ from support.namespaces import Network, run
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
 from raftctl.lease_state import LeaseState, PublishedLease
-from raftctl.resources import vip_process
-from raftctl.resources.netlink import InterfaceAddress, RouteSocket
+from raftctl.resources.vip import process as vip_process
+from raftctl.resources.vip.netlink import InterfaceAddress, RouteSocket
 from raftctl.util import clock
 from raftctl.util.instants import LONG_AGO
 

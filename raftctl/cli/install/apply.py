@@ -33,7 +33,7 @@ from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, join_names
 from raftctl.observe.report import ChangeSummary, StatusReply
-from raftctl.resources import dropins
+from raftctl.resources.systemd import dropins
 from raftctl.supervisor import reload_check
 from raftctl.supervisor.reload_check import EditedNode
 from raftctl.util.error_codes import ErrorCode

@@ -25,7 +25,7 @@ from raftctl.failover.event_names import ALERT, CHECK, FOLLOWER_HOOK, MONITOR
 from raftctl.failover.model import Script
 from raftctl.net import sockets
 from raftctl.observe.host_diagnosis import drop_in_problems
-from raftctl.resources import dropins
+from raftctl.resources.systemd import dropins
 from raftctl.storage.datadir import require_private
 from raftctl.storage.datadir_origin import read_origin
 from raftctl.supervisor import script_check, services_check, vip_check

@@ -33,7 +33,7 @@ from raftctl.config.schema import Config
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import Kind
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
-from raftctl.resources import dropins, guards
+from raftctl.resources.systemd import dropins, guards
 from raftctl.storage.datadir import read_journal, require_private
 from raftctl.storage.datadir_origin import find_orphaned, has_data
 from raftctl.supervisor import script_check, services_check

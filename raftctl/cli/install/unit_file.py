@@ -26,8 +26,8 @@ from raftctl.config.installed_unit import (
 from raftctl.config.locate import SYSTEM_DATA
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.controller import Controller
-from raftctl.resources import guards
 from raftctl.resources.settings import controller_settings
+from raftctl.resources.systemd import guards
 from raftctl.storage.datadir_origin import find_orphaned, find_service_orphan, move_command
 from raftctl.util.errors import UsageError
 from raftctl.util.installation import read_resource

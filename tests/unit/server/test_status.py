@@ -31,7 +31,7 @@ from raftctl.kv.takeover_record import Pause, Record
 from raftctl.net.dialer import SILENT_ELECTIONS, ConnectionStatus
 from raftctl.net.protocol import CommandError
 from raftctl.raft.inputs import FOLLOWER
-from raftctl.resources.command_client import COMMAND_LIMIT
+from raftctl.resources.lead_process import COMMAND_LIMIT
 from raftctl.server.loop import NodePorts
 from raftctl.server.peer_calls import REPORT_LIMIT
 from raftctl.server.status import Status, lead_rows

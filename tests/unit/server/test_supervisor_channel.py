@@ -16,7 +16,7 @@ from support.paths import TOP
 
 from raftctl import ipc
 from raftctl.lease_state import LeaseState
-from raftctl.resources.netlink import AssignedAddress, InterfaceAddress
+from raftctl.resources.vip.netlink import AssignedAddress, InterfaceAddress
 from raftctl.server import supervisor_channel
 from raftctl.server.supervisor_channel import Directive, SupervisorChannel
 from raftctl.util import linux, process_groups

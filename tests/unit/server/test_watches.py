@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl.actions import MAX_WATCH_MS, TOO_MANY_WATCHERS, WatchRequest
-from raftctl.cluster.changes import ChangeTracker, KeyRange
+from raftctl.cluster.key_changes import ChangeTracker, KeyRange
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
 from raftctl.server.watches import MAX_WATCHERS, Watches

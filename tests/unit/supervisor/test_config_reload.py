@@ -20,7 +20,7 @@ from raftctl.config.schema import KEYS, Config, NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.model import Script
 from raftctl.failover.units import UnitStatus
-from raftctl.resources import dropins, guards
+from raftctl.resources.systemd import dropins, guards
 from raftctl.supervisor import config_reload, reload_check, services_check
 from raftctl.supervisor.config_reload import ConfigReload, LoadedNode
 from raftctl.util.addresses import Address

@@ -11,8 +11,8 @@ import pytest
 
 from raftctl.config.loader import load
 from raftctl.config.vips import VirtualAddress
-from raftctl.resources.interfaces import find_interface
-from raftctl.resources.netlink import Route, RouteSocket
+from raftctl.resources.vip.interfaces import find_interface
+from raftctl.resources.vip.netlink import Route, RouteSocket
 from raftctl.supervisor import vip_check
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError

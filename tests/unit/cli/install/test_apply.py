@@ -18,7 +18,7 @@ from raftctl.config.reloading import find_changes, update
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.failover.units import UnitStatus
 from raftctl.observe.report import ChangeSummary, MemberRow, ResourceSummary, StateReply, StatusReply
-from raftctl.resources import dropins
+from raftctl.resources.systemd import dropins
 from raftctl.supervisor import services_check, vip_check
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
 

@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from raftctl.failover.causes import Reason
-from raftctl.resources.systemctl import SHOW, shutdown_reason
+from raftctl.resources.systemd.systemctl import SHOW, shutdown_reason
 
 
 @pytest.mark.parametrize(

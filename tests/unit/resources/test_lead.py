@@ -21,7 +21,7 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.model import Eligibility, Kind, NodeReady, Notice, Signal, State
 from raftctl.lease_state import GROUPS_LIMIT
 from raftctl.net import permissions
-from raftctl.resources import command_client
+from raftctl.resources import lead_process
 from raftctl.storage.datadir import JOURNAL_FILE
 from raftctl.util import linux, process_groups
 from raftctl.util.quantities import SECOND
@@ -318,7 +318,7 @@ def test_a_client_that_the_daemon_cannot_signal_is_refused_at_once(world, monkey
         raise PermissionError(1, "no")
 
     client = world.client(hello=False)
-    monkeypatch.setattr(command_client.os, "kill", forbid)
+    monkeypatch.setattr(lead_process.os, "kill", forbid)
     client.send("lead_hello", command="the test")
     assert "no permission to signal the command" in refusal_reason(client)
 
@@ -381,7 +381,7 @@ def test_p6_a_full_lease_state_has_room_for_a_command_that_replaces_another(worl
 
 
 def test_a_client_that_hangs_does_not_hold_up_the_others(world, monkeypatch):
-    monkeypatch.setattr(command_client, "_OFFER_TIMEOUT_NS", SECOND // 10)
+    monkeypatch.setattr(lead_process, "_OFFER_TIMEOUT_NS", SECOND // 10)
     world.client()
     other = world.client()
     world.lead()
@@ -392,7 +392,7 @@ def test_a_client_that_hangs_does_not_hold_up_the_others(world, monkeypatch):
 
 
 def test_a_silent_client_is_refused(world, monkeypatch):
-    monkeypatch.setattr(command_client, "_HELLO_TIMEOUT_NS", SECOND // 10)
+    monkeypatch.setattr(lead_process, "_HELLO_TIMEOUT_NS", SECOND // 10)
     assert "waiting for hello" in refusal_reason(world.client(hello=False))
 
 

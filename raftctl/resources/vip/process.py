@@ -40,10 +40,10 @@ from raftctl.failover.vip_timing import (
     VipSchedule,
     reset_timeout_ns,
 )
-from raftctl.resources import connections
-from raftctl.resources.arp import Neighbors
-from raftctl.resources.interfaces import NoInterfaceError, find_interface
-from raftctl.resources.netlink import (
+from raftctl.resources.vip import connections
+from raftctl.resources.vip.arp import Neighbors
+from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
+from raftctl.resources.vip.netlink import (
     AddressOrder,
     AddressRemoved,
     CarrierChanged,

@@ -13,8 +13,8 @@ from raftctl.cli.install import check_config, svcinstall
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.failover.units import UnitStatus
-from raftctl.resources import dropins, guards
 from raftctl.resources.context import NodeContext
+from raftctl.resources.systemd import dropins, guards
 from raftctl.supervisor import services_check
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError

@@ -15,7 +15,7 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import HealthChanged
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Post
-from raftctl.resources.netlink import RouteEvents, RouteSocket, family, is_running
+from raftctl.resources.vip.netlink import RouteEvents, RouteSocket, family, is_running
 from raftctl.util.event_loop import READ, Timer
 
 # A problem must last this long to count, so that a network restart or a replugged cable causes no failover.

@@ -1,6 +1,6 @@
 """One `lead` command, as the supervisor sees it: its connection, and the process group that it offers.
 
-`raftctl.resources.command` starts and stops these on behalf of the controller.
+`raftctl.resources.lead` starts and stops these on behalf of the controller.
 
 Texts for `status` and `history` are shortened here, and their control characters are escaped.
 """

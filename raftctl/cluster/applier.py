@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from raftctl.cluster.changes import ChangeTracker
+from raftctl.cluster.key_changes import ChangeTracker
 from raftctl.cluster.requests import ClientRequests
 from raftctl.cluster.snapshot_schedule import LOG_BYTES, SnapshotSchedule
 from raftctl.kv.command_format import decode

@@ -19,10 +19,10 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Call, CommandsChanged, Completed, Exited, HealthChanged, Op, Spawned
 from raftctl.net import permissions
-from raftctl.resources.command_client import WHO_MAY_LEAD, LeadProcess, Peer, Phase
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post, stop_facts
 from raftctl.resources.environment import hook_input
+from raftctl.resources.lead_process import WHO_MAY_LEAD, LeadProcess, Peer, Phase
 from raftctl.resources.lease import LeaseWatch
 from raftctl.util import linux, process_groups
 from raftctl.util.event_loop import READ, Timer

@@ -16,10 +16,10 @@ from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.model import ClusterView
 from raftctl.failover.vip_timing import TAKEOVER_PROBES, TAKEOVER_PROBES_NS
-from raftctl.resources.arp import Neighbors
 from raftctl.resources.context import NodeContext
-from raftctl.resources.interfaces import NoInterfaceError, find_interface
-from raftctl.resources.netlink import RouteSocket, is_running, uses_arp
+from raftctl.resources.vip.arp import Neighbors
+from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
+from raftctl.resources.vip.netlink import RouteSocket, is_running, uses_arp
 from raftctl.util.event_loop import Loop
 from raftctl.util.fs import reason
 

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from raftctl.resources import arp
+from raftctl.resources.vip import arp
 
 
 @pytest.mark.parametrize("byte_order", ["<", ">"])

@@ -10,8 +10,8 @@ from support.lead_commands import World
 
 from raftctl import ipc
 from raftctl.ipc import LeadState
-from raftctl.resources import command_client
-from raftctl.resources.command_client import COMMAND_LIMIT, brief
+from raftctl.resources import lead_process
+from raftctl.resources.lead_process import COMMAND_LIMIT, brief
 
 
 @pytest.fixture
@@ -91,7 +91,7 @@ def test_the_history_records_a_command_that_exits_by_itself(world, tmp_path, scr
 
 
 def test_an_unreadable_exit_status_is_reported_as_unknown(world, tmp_path, monkeypatch):
-    monkeypatch.setattr("raftctl.resources.command.process_groups.exit_status", lambda group: None)
+    monkeypatch.setattr("raftctl.resources.lead.process_groups.exit_status", lambda group: None)
     run_to_exit(world, tmp_path, "exit 0")
     assert world.history[1][1].endswith(": exited on its own; exit status unknown")
 
@@ -129,9 +129,9 @@ def test_arguments_are_hidden_because_they_may_be_secrets(argv, expected):
 
 
 def test_a_command_name_is_shortened_and_escaped():
-    assert command_client.sanitize("a\x1b[2J\nb\udc80") == "a\\x1b[2J\\nb\\udc80"
-    assert command_client.sanitize("\x1b" * 500) == ("\\x1b" * COMMAND_LIMIT)[:COMMAND_LIMIT]
-    assert command_client.sanitize("ü, 1 argument") == "ü, 1 argument"
+    assert lead_process.sanitize("a\x1b[2J\nb\udc80") == "a\\x1b[2J\\nb\\udc80"
+    assert lead_process.sanitize("\x1b" * 500) == ("\\x1b" * COMMAND_LIMIT)[:COMMAND_LIMIT]
+    assert lead_process.sanitize("ü, 1 argument") == "ü, 1 argument"
 
 
 def test_the_largest_report_fits_in_a_message(world):

@@ -18,8 +18,8 @@ from raftctl.failover import controller
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import Journal, Kind, Notice, Resource, Script, State
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
-from raftctl.resources import vip
-from raftctl.resources.vip_process import KEPT, VipProcess
+from raftctl.resources.vip import driver as vip_driver
+from raftctl.resources.vip.process import KEPT, VipProcess
 from raftctl.util.fork import fork
 from raftctl.util.quantities import SECOND
 
@@ -157,7 +157,7 @@ def test_p6_the_vip_starts_first_and_stops_last(make, tmp_path):
 
 
 def test_p6_a_vip_that_cannot_be_set_is_a_failure_and_no_hook_runs(make, tmp_path, monkeypatch):
-    monkeypatch.setattr(vip, "_FAILS_AFTER_NS", SECOND // 10)
+    monkeypatch.setattr(vip_driver, "_FAILS_AFTER_NS", SECOND // 10)
     world = make(leader=f"echo leader >>{tmp_path}/trace")
     world.messages = [NO_INTERFACE]
     world.lead()
@@ -206,7 +206,7 @@ def test_p6_a_leader_does_not_go_on_without_a_vip_that_its_process_has_dropped(m
 def test_a_vip_whose_replacement_process_never_sets_it_has_failed(make, monkeypatch):
     world = make()
     world.run_as_leader()
-    monkeypatch.setattr(vip, "_FAILS_AFTER_NS", SECOND // 5)
+    monkeypatch.setattr(vip_driver, "_FAILS_AFTER_NS", SECOND // 5)
     world.messages = []
     os.kill(world.pids[0], signal.SIGKILL)
     world.until_state(State.STOPPED)

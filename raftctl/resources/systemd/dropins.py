@@ -1,8 +1,8 @@
 """The drop-ins that keep systemd from starting a managed unit on a standby (P6.7, systemd.unit(5)).
 
-A drop-in requires the flag of `raftctl.resources.guards`. It also orders its unit before raftctl, so that at
-shutdown raftctl stops first and stops the units itself. This module decides which drop-ins there should be;
-`svcinstall` writes them. Except for `DropInWatch`, everything here may block.
+A drop-in requires the flag of `raftctl.resources.systemd.guards`. It also orders its unit before raftctl, so
+that at shutdown raftctl stops first and stops the units itself. This module decides which drop-ins there
+should be; `svcinstall` writes them. Except for `DropInWatch`, everything here may block.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from raftctl.config import locate
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.model import Report
 from raftctl.ipc import GuardStatus
-from raftctl.resources import guards
 from raftctl.resources.context import NodeContext
-from raftctl.resources.systemctl import query
+from raftctl.resources.systemd import guards
+from raftctl.resources.systemd.systemctl import query
 from raftctl.util.errors import RaftctlError
 from raftctl.util.event_loop import Timer
 from raftctl.util.quantities import SECOND

@@ -12,8 +12,8 @@ from support.live_resources import PAUSE, RESUME, TIMEOUT_S
 
 from raftctl.failover.model import Notice, Signal, State
 from raftctl.net import permissions
-from raftctl.resources import command_client
-from raftctl.resources.command_client import Peer
+from raftctl.resources import lead_process
+from raftctl.resources.lead_process import Peer
 from raftctl.util import process_groups
 from raftctl.util.quantities import SECOND
 
@@ -140,7 +140,7 @@ def test_p6_a_pause_waits_for_a_command_that_is_starting(world, has_offered):
 
 
 def test_pause_does_not_wait_for_a_hung_client_whose_late_process_never_starts(world, monkeypatch):
-    monkeypatch.setattr(command_client, "_OFFER_TIMEOUT_NS", SECOND // 10)
+    monkeypatch.setattr(lead_process, "_OFFER_TIMEOUT_NS", SECOND // 10)
     client = world.client()
     world.lead()
     world.pause()

@@ -23,9 +23,10 @@ from raftctl.failover.model import (
     StopTimeoutChanged,
 )
 from raftctl.failover.units import Activity
-from raftctl.resources import guards, systemd
 from raftctl.resources.context import NodeContext
-from raftctl.resources.systemctl import parse_statuses
+from raftctl.resources.systemd import driver as systemd_driver
+from raftctl.resources.systemd import guards
+from raftctl.resources.systemd.systemctl import parse_statuses
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 
@@ -42,7 +43,7 @@ class Harness:
         self.lease = SimpleNamespace(left_ns=HOUR)
         self.node = SimpleNamespace(services=(WEB,), service_name="raftctl")
         context = NodeContext(self.loop, logging.getLogger("units"))
-        self.driver = systemd.UnitDriver(context, self.node, self.lease, self.events.append)
+        self.driver = systemd_driver.UnitDriver(context, self.node, self.lease, self.events.append)
         context.reports.attach(self.reports.append)
         self.loop.on_signal = lambda number: self.driver.reap()
         self.loop.catch([signal.SIGCHLD])
@@ -90,7 +91,7 @@ def host(tmp_path, monkeypatch):
     fake = FakeSystemctl(tmp_path / "bin")
     monkeypatch.setenv("PATH", f"{fake.directory}:{os.environ['PATH']}")
     for name in ("ACTIVE_POLL_NS", "STANDBY_POLL_NS"):
-        monkeypatch.setattr(systemd, name, SECOND // 20)
+        monkeypatch.setattr(systemd_driver, name, SECOND // 20)
     for verb in ("allow", "forbid"):
         monkeypatch.setattr(guards, verb, record(verb))
     harness = Harness(fake)
@@ -125,7 +126,7 @@ def test_p2_no_unit_starts_after_the_lease_has_ended(host):
 
 @pytest.mark.parametrize("files", [[f"fails-{WEB}"], [f"ends-{WEB}"], ["unresponsive", "stays-unresponsive"]])
 def test_p5_a_start_fails_unless_the_unit_is_known_to_be_active(host, files, monkeypatch):
-    monkeypatch.setattr(systemd, "RESPONSE_TIMEOUT_NS", 0)
+    monkeypatch.setattr(systemd_driver, "RESPONSE_TIMEOUT_NS", 0)
     for name in files:
         host.fake.write(name)
     assert host.perform(Op.START) is Reason.RESOURCE_FAILED

@@ -11,7 +11,8 @@ import pytest
 
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.vip_timing import TAKEOVER_PROBES
-from raftctl.resources import arp, vip_probe
+from raftctl.resources.vip import arp
+from raftctl.resources.vip import probe as vip_probe
 
 VIPS = [VirtualAddress("10.99.0.50", 32, "lo")]
 

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from raftctl.resources import connections
+from raftctl.resources.vip import connections
 from raftctl.util.quantities import SECOND
 
 LIMIT_S = 20

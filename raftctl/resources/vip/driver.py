@@ -1,6 +1,6 @@
 """The driver for the virtual IP addresses (P6.8).
 
-Each address has a process that sets, renews and removes it (`vip_process.py`), so that adding or removing one
+Each address has a process that sets, renews and removes it (`vip/process.py`), so that adding or removing one
 cannot disturb the others. Only exit status 0 proves that the address is gone; after a crash another process
 takes its place. During a pause there is no process: the last one has given the address a practically
 unlimited lifetime.
@@ -15,12 +15,12 @@ from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Call, Completed, Fault, Op, Resource
-from raftctl.resources import vip_process
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import exit_text
-from raftctl.resources.vip_process import VipProcess
+from raftctl.resources.vip import process as vip_process
+from raftctl.resources.vip.process import VipProcess
 from raftctl.util.event_loop import Timer
 from raftctl.util.fs import reason
 

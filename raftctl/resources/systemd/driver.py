@@ -16,13 +16,13 @@ from raftctl.failover import units
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Call, Completed, Fault, HealthChanged, Op, Restarting, StopTimeoutChanged
 from raftctl.failover.units import Activity, Statuses, StopStep, UnitStatus, UnitStop, UnitWatch
-from raftctl.resources import guards
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookProcess, HookRunner, Outcome
-from raftctl.resources.systemctl import RESPONSE_TIMEOUT_NS, SHOW, find_success, parse_statuses
+from raftctl.resources.systemd import guards
+from raftctl.resources.systemd.systemctl import RESPONSE_TIMEOUT_NS, SHOW, find_success, parse_statuses
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.snapshotting import by_role, three, write
 
-from raftctl.cluster.changes import ChangeTracker, KeyRange
+from raftctl.cluster.key_changes import ChangeTracker, KeyRange
 from raftctl.cluster.requests import RequestKind
 from raftctl.kv import command_format
 from raftctl.kv.locks import LOCK_PREFIX
