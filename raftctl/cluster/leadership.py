@@ -85,7 +85,7 @@ class LeaderRole:
         self._takeover = Takeover(own, delay, self._name, needs_proof=needs_proof, last_ack=core.last_ack)
         self._resign_by: Instant | None = None
         self._confirmations = confirmations
-        self._is_eligible_at_start = core.is_healthy  # applies until the controller's first report
+        self._may_lead_at_start = core.may_lead  # applies until the controller's first report
         self._is_drained = False
         self._preempt_delay_ns = preempt_delay_ns
         self._preempt_at: Instant | None = None
@@ -172,7 +172,7 @@ class LeaderRole:
     def _update_eligibility(self, now: Instant) -> Instant | None:
         """Tell the core whether this host may lead. Return when to call again, or None."""
         rating = self._rate()
-        is_stable = rating.healthy and not rating.penalty and self._core.view().leader is not None
+        is_stable = rating.may_lead and not rating.penalty and self._core.view().leader is not None
         if not is_stable or self._preempt_delay_ns is None:
             self._preempt_at = None
         elif self._preempt_at is None:
@@ -196,7 +196,7 @@ class LeaderRole:
         if self._is_drained:
             return EligibilityChanged(False, "drained by an operator")
         if report is None:
-            return EligibilityChanged(self._is_eligible_at_start, "not checked yet")
+            return EligibilityChanged(self._may_lead_at_start, "not checked yet")
         eligibility = report.eligibility
         may_lead = eligibility is not Eligibility.INELIGIBLE and (
             self._is_incumbent or eligibility is not Eligibility.UNHEALTHY
@@ -290,7 +290,7 @@ class LeaderRole:
         """Start the switchover that the core recommends, unless one is in progress."""
         if not self._switchovers.is_busy:
             rating = self._rating
-            why = rating.cause if rating and not rating.healthy else f"switchover: {move.cause}"
+            why = rating.cause if rating and not rating.may_lead else f"switchover: {move.cause}"
             self._switchovers.request(0, move.successor, why, self._move_cause())
 
     def _move_cause(self) -> Cause | None:
@@ -345,12 +345,12 @@ class LeaderRole:
         view = self._core.view()
         if view.role == LEADER:
             is_ready = self._is_current
-            is_eligible = not stops and now.within(view.lease_end)
+            can_serve = not stops and now.within(view.lease_end)
             leadership = LeaderView(
                 view.term,
                 self._core.led_since,
                 is_ready,
-                is_eligible,
+                can_serve,
                 self._switchovers.reason or yield_reason,
                 self._pause,
                 self._core.silence_before_election(self._record.instance),
@@ -363,7 +363,7 @@ class LeaderRole:
             if plan.blocker
             else None
         )
-        is_leader = leadership is not None and leadership.is_eligible and not plan.blocker
+        is_leader = leadership is not None and leadership.can_serve and not plan.blocker
         self._led_term = view.term if is_leader else self._led_term
         # A `lead` command that connects later opens a record, but does not reset the flag.
         self.has_started = is_leader and (self.has_started or self._runs_under(plan.record))

@@ -110,7 +110,7 @@ class RemoteResources(NamedTuple):
 class LeaderView(NamedTuple):
     """This node's state as Raft leader.
 
-    `since`: when it was elected. `is_ready`: its no-op is applied. `is_eligible`: it holds the lease and is
+    `since`: when it was elected. `is_ready`: its no-op is applied. `can_serve`: it holds the lease and is
     not stopping. `yield_reason`: why it declines promotion, or "". `pause`: the last pause or resume applied.
     `silence_ns`: how long the host of the latest record is known to have been silent before the election.
     """
@@ -118,7 +118,7 @@ class LeaderView(NamedTuple):
     term: int
     since: Instant
     is_ready: bool
-    is_eligible: bool = True
+    can_serve: bool = True
     yield_reason: str = ""
     pause: Pause = Pause()
     silence_ns: int = 0
@@ -126,7 +126,7 @@ class LeaderView(NamedTuple):
     @property
     def is_active(self) -> bool:
         """True if this leader is able and willing to run the resources."""
-        return self.is_ready and self.is_eligible and not self.yield_reason
+        return self.is_ready and self.can_serve and not self.yield_reason
 
 
 class TakeoverPlan(NamedTuple):

@@ -329,8 +329,8 @@ class Core:
         return self._state.transfer is not None
 
     @property
-    def is_healthy(self) -> bool:
-        """True unless the last `EligibilityChanged` input reported a failure."""
+    def may_lead(self) -> bool:
+        """True unless the last `EligibilityChanged` input said otherwise."""
         return self._state.ranking.own.healthy
 
     def better_successor(self, now: Instant) -> Instance | None:

@@ -172,10 +172,11 @@ class Stopping(NamedTuple):
 class EligibilityChanged(NamedTuple):
     """This host has a new rating as a leader, for the reason `cause`.
 
-    The other fields replace those of its own `EligibilityReport`. If `preempt` is None, it is left unchanged.
+    The other fields replace those of its own `EligibilityReport`, where `may_lead` is called `healthy`.
+    If `preempt` is None, it is left unchanged.
     """
 
-    healthy: bool
+    may_lead: bool
     cause: str = ""
     penalty: int = 0
     preempt: bool | None = None

@@ -280,7 +280,7 @@ class EligibilityReport(NamedTuple):
     """How suitable the sender is as leader. The defaults apply to members that have not reported.
 
     - `priority`: 0 to 255. A member with priority 0 is a witness and never reports LEADER.
-    - `healthy`: its health checks pass.
+    - `healthy`: it may lead (`EligibilityChanged.may_lead`), so this is also false for a drained host.
     - `stopping`: it is shutting down and will not campaign.
     - `preempt`: it wants to take over from a leader with a lower priority.
     - `incarnation`: set when sending, so that reports from an earlier process can be ignored.

@@ -120,21 +120,21 @@ class Ranking:
 
 def set_rating(state: RaftState, now: Instant, event: EligibilityChanged) -> None:
     """Update this node's report, and broadcast it if it has changed."""
-    healthy, cause, penalty, preempt, outlook = event
+    may_lead, cause, penalty, preempt, outlook = event
     before = state.ranking.own
     if not state.ranking.change(
-        healthy=healthy,
+        healthy=may_lead,
         penalty=penalty,
         outlook=outlook,
         preempt=before.preempt if preempt is None else preempt,
     ):
         return
-    if healthy != before.healthy:
+    if may_lead != before.healthy:
         state.ranking.next_move = None
         effect = "may lead, but other hosts are preferred" if penalty else "becomes eligible"
         state.decide(
-            cause or ("check passed" if healthy else "check failed"),
-            effect if healthy else "becomes ineligible",
+            cause or ("check passed" if may_lead else "check failed"),
+            effect if may_lead else "becomes ineligible",
         )
     broadcast_report(state, now)
     if state.role == LEADER:

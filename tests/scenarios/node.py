@@ -119,7 +119,7 @@ class Node:
             self._guarded(lambda event=event: core.step(self.now, event))
             self.world.invariants.stepped(self)
             if isinstance(event, EligibilityChanged):
-                self.healthy = event.healthy
+                self.healthy = event.may_lead
         self._carry_out(self._guarded(lambda: core.ready(self.now)))
 
     def _guarded(self, act: Callable[[], T]) -> T:

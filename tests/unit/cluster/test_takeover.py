@@ -598,7 +598,7 @@ def test_p6_leader_with_a_proposed_record_is_not_clear():
 
 def test_ineligible_leader_opens_no_record():
     node = Node()
-    assert node.poll(0, 2, is_eligible=False)[:3] == ("", None, 0)
+    assert node.poll(0, 2, can_serve=False)[:3] == ("", None, 0)
     assert node.log.last == NO_RECORD
 
 
@@ -609,7 +609,7 @@ def test_p6_stopping_leader_is_settled_once_its_stop_is_committed():
     assert node.takeover.is_settled(node.log.last, node.term), "nothing to commit yet"
     node.supervisor(STOPPED, stopped_through=first)
     assert not node.takeover.is_settled(node.log.last, node.term)
-    node.poll(10, 2, is_eligible=False)
+    node.poll(10, 2, can_serve=False)
     assert node.takeover.is_settled(node.log.last, node.term)
 
 

@@ -103,7 +103,7 @@ def test_p6_leader_stall_does_not_count_as_silence_of_the_other_host():
     assert node.poll(10_700, 3, 1000).fence == node.log.last.index
 
 
-@pytest.mark.parametrize("fields", [{"is_eligible": False}, {"yield_reason": "switchover"}])
+@pytest.mark.parametrize("fields", [{"can_serve": False}, {"yield_reason": "switchover"}])
 def test_p6_leader_that_is_stepping_down_does_not_fence(fields):
     assert waiting(needs_proof=True).poll(60_000, 3, 1000, **fields).fence == 0
 
