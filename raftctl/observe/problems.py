@@ -163,7 +163,7 @@ class ProblemCode(enum.Enum):
         "peer_silent",
         _PROBLEM,
         "{detail}",
-        "check whether {host} is hung, and whether it can reach this node",
+        "check whether {host} is hung, and whether it can reach this node (raftctl help firewall)",
     )
     PEER_DOWN = (
         "peer_down",
