@@ -96,15 +96,17 @@ def candidates(before: Sequence[str], prefix: str) -> Iterator[tuple[str, str]]:
             )
 
 
-def _split(before: Sequence[str]) -> tuple[list[str], Argument | None, argparse.Namespace]:
+def _split(before: Sequence[str]) -> tuple[list[str], Argument | None, client.Selection]:
     """Return the positional words, the option that still lacks its value, and the options naming a node."""
-    node = argparse.Namespace(config=None, node=None, timeout=_TIMEOUT_S)
+    node = client.Selection(timeout=_TIMEOUT_S)
     words: list[str] = []
     option: Argument | None = None
     for word in before:
         if option:
-            if option in (CONFIG, NODE):
-                setattr(node, option[0][-1].lstrip("-"), word)
+            if option == CONFIG:
+                node = node._replace(config=word)
+            elif option == NODE:
+                node = node._replace(node=word)
             option = None
         elif word.startswith("-"):
             option = next(
@@ -126,7 +128,7 @@ def _arguments(words: Sequence[str]) -> tuple[Argument, ...]:
     return (*(known.arguments if known else ()), CONFIG, NODE)
 
 
-def _values(settings: dict[str, Any], node: argparse.Namespace, prefix: str) -> Iterable[tuple[str, str]]:
+def _values(settings: dict[str, Any], node: client.Selection, prefix: str) -> Iterable[tuple[str, str]]:
     """Return the possible values of an argument; none if it is a file or free text."""
     if "choices" in settings:
         return [(choice, settings["help"]) for choice in settings["choices"]]
@@ -154,12 +156,12 @@ def _events(*_: object) -> list[tuple[str, str]]:
     return [(event.replace(" ", "-"), "event") for event in (*EVENTS, "check", "monitor", "fence")]
 
 
-def _members(node: argparse.Namespace, _: str) -> list[tuple[str, str]]:
+def _members(node: client.Selection, _: str) -> list[tuple[str, str]]:
     found = client.find_any(node).call(actions.STATUS, StatusRequest(), _TIMEOUT_S).members
     return [(member.name, f"{member.role.value} {member.address}") for member in found]
 
 
-def _conditions(node: argparse.Namespace, prefix: str) -> list[tuple[str, str]]:
+def _conditions(node: client.Selection, prefix: str) -> list[tuple[str, str]]:
     found = [
         ("leader", "this node knows of a leader"),
         ("quorum", "this node has quorum"),
@@ -170,13 +172,13 @@ def _conditions(node: argparse.Namespace, prefix: str) -> list[tuple[str, str]]:
     return found
 
 
-def _keys(node: argparse.Namespace, prefix: str) -> list[tuple[str, str]]:
+def _keys(node: client.Selection, prefix: str) -> list[tuple[str, str]]:
     reply = client.find_any(node).call(actions.KEYS, KeysRequest(prefix, stale=True), _TIMEOUT_S)
     return [(key, "key") for key in reply.keys]
 
 
 # The metavar of an argument → the function that returns its candidates.
-_COMPLETERS: dict[str, Callable[[argparse.Namespace, str], list[tuple[str, str]]]] = {
+_COMPLETERS: dict[str, Callable[[client.Selection, str], list[tuple[str, str]]]] = {
     "TOPIC": _topics,
     "EVENT": _events,
     "S[,S]": _states,

@@ -14,6 +14,8 @@ import shlex
 
 from raftctl.cli import output
 from raftctl.cli.install import check_config, svcinstall
+from raftctl.cli.install.unit_file import Overrides
+from raftctl.client import Selection
 from raftctl.config import installed_unit
 from raftctl.config.installed_unit import raftctl_command
 from raftctl.config.loader import load_for_running, pick
@@ -143,9 +145,9 @@ def _service(loaded: Config, node: NodeConfig) -> Problem:
 
 def _check_unit(loaded: Config, node: NodeConfig, path: str, text: str, *, for_user: bool) -> Problem:
     _, choice = installed_unit.split_origin(installed_unit.origin_of(text))
-    options = argparse.Namespace(config=loaded.path, node=choice and str(node.address), force=False)
+    selection = Selection(loaded.path, choice and str(node.address))
     try:
-        svcinstall.prepare(options, svcinstall.this_host(for_user), for_client=True)
+        svcinstall.prepare(selection, Overrides(), svcinstall.this_host(for_user), for_client=True)
     except NotAllowed as error:
         return Problem(ProblemCode.SERVICE_UNTRUSTED, detail=str(error))
     except RaftctlError as error:

@@ -156,7 +156,7 @@ def run(options: argparse.Namespace) -> int:
     choice = options.node or (service.node if service else None)
     configured = (pick(loaded, choice),) if choice else loaded.nodes
     check_config.check_paths(loaded, configured)
-    nodes = _find_running(argparse.Namespace(config=options.config, node=choice))
+    nodes = _find_running(client.Selection(options.config, choice))
     for node in nodes:
         if node.changes.manual:
             raise UsageError(
@@ -202,7 +202,7 @@ def _load(config: str | None) -> tuple[Config, _Service | None]:
     return loaded, _Service(host, path, text, unit)
 
 
-def _find_running(selection: argparse.Namespace) -> list[_Node]:
+def _find_running(selection: client.Selection) -> list[_Node]:
     """Ask each running node what has changed. Raises `UsageError` if one of them rejects the file."""
     nodes = []
     for daemon in client.find_all(selection):

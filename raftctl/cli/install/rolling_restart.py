@@ -99,7 +99,7 @@ def restart(options: argparse.Namespace, host: svcinstall.SystemdHost | None = N
         hint = f"; {others} uses another copy of raftctl: see raftctl help upgrade" if others else ""
         output.report(f"no service runs {shlex.join(program())}; nothing was restarted{hint}")
     for config, node in chosen:
-        _restart(argparse.Namespace(config=config, node=node, all=options.all), host, options.timeout)
+        _restart(client.Selection(config, node), host, options.timeout, restarts_all=options.all)
     return DONE
 
 
@@ -113,19 +113,21 @@ def load_own(config: str | None, *, as_root: bool) -> Config:
         return load_file(bind_problem=assume_first())
 
 
-def _restart(options: argparse.Namespace, host: svcinstall.SystemdHost, limit_s: float) -> None:
-    loaded = load_own(options.config, as_root=not host.for_user)
+def _restart(
+    selection: client.Selection, host: svcinstall.SystemdHost, limit_s: float, *, restarts_all: bool
+) -> None:
+    loaded = load_own(selection.config, as_root=not host.for_user)
     unit_file.refuse_orphaned_data(loaded)
     try:
         check_config.check_prerequisites(loaded, loaded.nodes)
     except UsageError as error:
-        if not options.all:
+        if not restarts_all:
             raise UsageError(f"{error}; nothing was restarted") from None
         # Package upgrades use --all, and an existing problem must not block a new release.
         output.report(f"warning: {error}")
     svcinstall.sync_dropins(host, loaded)
     unit = f"{loaded.service_name}.service"
-    done = restart_service(host, loaded, options.node, limit_s)
+    done = restart_service(host, loaded, selection.node, limit_s)
     # After a change of "serviceName" the file's service keeps its old name until `svcinstall` runs.
     previous = next((name for name in read_units(host.units, loaded.path) if name != unit), "")
     rename_hint = f"; the service is still named {previous}; to rename it: raftctl svcinstall --now"
@@ -146,12 +148,12 @@ def restart_service(host: svcinstall.SystemdHost, loaded: Config, node: str | No
         # The service stops all nodes of the cluster file at once, so any of them can take the lock.
         together = {str(each.address) for each in loaded.nodes}
         node = str(loaded.nodes[0].address)
-    options = argparse.Namespace(config=loaded.path, node=node)
+    selection = client.Selection(loaded.path, node)
     unit = f"{loaded.service_name}.service"
-    data_dir = client.locate_daemon(options).data_dir
+    data_dir = client.locate_daemon(selection).data_dir
     with _locked(data_dir) as lock:
         return _restart_under_lock(
-            lambda: client.find(options), lock, data_dir, together, unit, host, limit_s
+            lambda: client.find(selection), lock, data_dir, together, unit, host, limit_s
         )
 
 

@@ -24,6 +24,7 @@ from raftctl.cli import completion, output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.install import pyz, unit_file
 from raftctl.cli.install.unit_file import Overrides, Unit
+from raftctl.client import Selection
 from raftctl.config import permissions
 from raftctl.config.installed_unit import data_dirs_of, origin_of, read_units, split_origin
 from raftctl.config.loader import load, pick
@@ -140,7 +141,13 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     changes_nothing = options.dry_run or options.diff
     if not changes_nothing:
         require_host(options, host)
-    loaded, unit, before = prepare(options, host, for_client=changes_nothing)
+    loaded, unit, before = prepare(
+        Selection(options.config, options.node),
+        Overrides(options.run_as, options.hardened),
+        host,
+        for_client=changes_nothing,
+        force=options.force,
+    )
     # Even with --force, because the service would refuse to start.
     hint = unit_file.changed_port_hint(loaded)
     if hint:
@@ -197,31 +204,26 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
 
 
 def prepare(
-    options: argparse.Namespace, host: SystemdHost, *, for_client: bool
+    selection: Selection, overrides: Overrides, host: SystemdHost, *, for_client: bool, force: bool = False
 ) -> tuple[Config, Unit, str | None]:
     """Return the configuration, its freshly rendered unit, and the installed unit's text (None if absent).
 
-    Without --force, raises `NotAllowed` if the installed unit belongs to something else, or if data would be
+    Without `force`, raises `NotAllowed` if the installed unit belongs to something else, or if data would be
     orphaned. Callers that change nothing pass `for_client`, and then need no access to the secret.
     """
-    loaded = _load(options, host, for_client=for_client)
-    unit = _render(options, host, loaded)
+    loaded = _load(selection.config, overrides, host, for_client=for_client)
+    unit = _render(selection.node, overrides, host, loaded)
     before = _read(os.path.join(host.units, unit.file_name))
-    if not options.force:
+    if not force:
         _refuse_foreign(host, before, unit)
         refuse_duplicate_or_orphan(host, unit)
     return loaded, unit, before
 
 
-def _load(options: argparse.Namespace, host: SystemdHost, **flags: Any) -> Config:
+def _load(config: str | None, overrides: Overrides, host: SystemdHost, **flags: Any) -> Config:
     """Return the configuration, with the command's options overriding its keys."""
-    loaded = load(options.config, environ=os.environ, as_root=not host.for_user, **flags)
-    return _override(loaded, host, _overrides(options))
-
-
-def _overrides(options: argparse.Namespace) -> Overrides:
-    # Only svcinstall has these options.
-    return Overrides(getattr(options, "run_as", None), getattr(options, "hardened", False))
+    loaded = load(config, environ=os.environ, as_root=not host.for_user, **flags)
+    return _override(loaded, host, overrides)
 
 
 def _override(loaded: Config, host: SystemdHost, overrides: Overrides) -> Config:
@@ -240,14 +242,14 @@ def _override(loaded: Config, host: SystemdHost, overrides: Overrides) -> Config
     return loaded._replace(user=own)
 
 
-def _render(options: argparse.Namespace, host: SystemdHost, loaded: Config) -> Unit:
-    chosen = pick(loaded, options.node) if options.node is not None else None
+def _render(node: str | None, overrides: Overrides, host: SystemdHost, loaded: Config) -> Unit:
+    chosen = pick(loaded, node) if node is not None else None
     return unit_file.render(
         loaded,
         chosen if loaded.is_cluster else None,
         program(),
         for_user=host.for_user,
-        comments=_overrides(options).comments(),
+        comments=overrides.comments(),
     )
 
 
@@ -582,7 +584,8 @@ def find_installed(host: SystemdHost) -> dict[str, str]:
 def _find_own(options: argparse.Namespace, host: SystemdHost) -> dict[str, str]:
     """Return file name → text for this configuration's unit, if any. A foreign one raises `NotAllowed`."""
     # Resolve no names: the host may have lost its address, or DNS may be down.
-    unit = _render(options, host, _load(options, host, for_client=True, bind_problem=assume_first()))
+    loaded = _load(options.config, Overrides(), host, for_client=True, bind_problem=assume_first())
+    unit = _render(options.node, Overrides(), host, loaded)
     path = os.path.join(host.units, unit.file_name)
     before = _read(path)
     if before is None:

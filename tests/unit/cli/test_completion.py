@@ -85,7 +85,9 @@ def test_names_and_keys_come_from_the_daemon_and_are_shell_safe(tmp_path, capfd,
 def test_timeout_option_does_not_affect_completion(capfd, monkeypatch):
     calls = []
     daemon = SimpleNamespace(call=lambda *_: KeysReply(("motd",), more=False))
-    monkeypatch.setattr(completion.client, "find_any", lambda options: calls.append(vars(options)) or daemon)
+    monkeypatch.setattr(
+        completion.client, "find_any", lambda options: calls.append(options._asdict()) or daemon
+    )
     assert offered(capfd, "get", "--timeout", "60", "--node", "n2", "") == ["motd"]
     assert calls == [{"config": None, "node": "n2", "timeout": completion._TIMEOUT_S}]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import os
@@ -55,7 +54,7 @@ def start(tmp_path, monkeypatch):
 
 
 def found(path, node=None):
-    return Path(client.locate_daemon(argparse.Namespace(config=str(path), node=node)).data_dir).name
+    return Path(client.locate_daemon(client.Selection(str(path), node)).data_dir).name
 
 
 def test_no_edit_hides_the_node_or_leads_to_another_cluster(start):

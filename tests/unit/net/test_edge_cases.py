@@ -18,8 +18,8 @@ from support.fake_network import DEADLINE_S, LONG_NS, EventLog, admit, connect, 
 from support.rpc_server import BlockingNode, exchange, serving
 from support.status_cluster import StatusProbe, roles
 
-from raftctl import actions, client
-from raftctl.client import CommandClient
+from raftctl import actions
+from raftctl.client import CommandClient, transport
 from raftctl.net import dialer, sockets
 from raftctl.net.listener import PeerServer
 from raftctl.net.protocol import CommandError
@@ -101,7 +101,7 @@ def test_client_timeout_covers_all_addresses_of_a_name(monkeypatch):
 def test_client_keeps_the_interface_of_a_link_local_address(monkeypatch):
     dialed = []
     monkeypatch.setattr(socket, "create_connection", lambda sockaddr, timeout: dialed.append(sockaddr))
-    client._dial("fe80::1%1", 8089, time.monotonic() + DEADLINE_S)
+    transport._dial("fe80::1%1", 8089, time.monotonic() + DEADLINE_S)
     assert dialed == [("fe80::1%1", 8089)]
 
 

@@ -12,16 +12,16 @@ import pytest
 from support.fake_daemon import FakeDaemon
 from support.status_replies import HEALTHY, MEMBERS, STATE, STATUS, member, read_status
 
-from raftctl import client
 from raftctl.cli import output
 from raftctl.cli.cluster import status
 from raftctl.cli.main import main
+from raftctl.client import discovery
 
 
 @pytest.fixture(autouse=True)
 def long_probe_timeout(monkeypatch):
     """On a loaded machine, the fake daemons may be slower than the default probe timeout."""
-    monkeypatch.setattr(client, "_PROBE_S", 20.0)
+    monkeypatch.setattr(discovery, "_PROBE_S", 20.0)
 
 
 TWO_VOTERS = "two voters: neither can lead without the other; add a third host: raftctl help witness"
@@ -433,10 +433,10 @@ def test_write_is_refused_if_the_file_spans_two_clusters(tmp_path, capfd):
 
 def test_write_is_refused_if_the_file_spans_two_slow_clusters(tmp_path, capfd, monkeypatch):
     retried = threading.Event()
-    probe = client._probe
+    probe = discovery._probe
 
     def recording_probe(daemon, limit_s):
-        if limit_s != client._PROBE_S:
+        if limit_s != discovery._PROBE_S:
             retried.set()
         return probe(daemon, limit_s)
 
@@ -447,8 +447,8 @@ def test_write_is_refused_if_the_file_spans_two_slow_clusters(tmp_path, capfd, m
             retried.wait(20)
             return super().reply(request)
 
-    monkeypatch.setattr(client, "_PROBE_S", 0.2)
-    monkeypatch.setattr(client, "_probe", recording_probe)
+    monkeypatch.setattr(discovery, "_PROBE_S", 0.2)
+    monkeypatch.setattr(discovery, "_probe", recording_probe)
     one, two = (Busy(state=dict(STATE, clusterId=name), put={"revision": 8}) for name in "ab")
     with one, two:
         assert run(cluster_file(tmp_path, one, two), "put", "k", "v") == 2
@@ -456,7 +456,7 @@ def test_write_is_refused_if_the_file_spans_two_slow_clusters(tmp_path, capfd, m
 
 
 def test_hung_node_delays_a_request_only_briefly(tmp_path, monkeypatch):
-    monkeypatch.setattr(client, "_PROBE_S", 0.5)
+    monkeypatch.setattr(discovery, "_PROBE_S", 0.5)
     healthy = FakeDaemon(state=STATE, put={"revision": 8})
     with socket.create_server(("127.0.0.1", 0)) as listener, healthy:
         hung = SimpleNamespace(port=listener.getsockname()[1])
@@ -479,7 +479,7 @@ def test_nodes_are_probed_in_parallel(tmp_path):
 
 
 def test_slow_node_is_used_if_no_other_is_up(tmp_path, monkeypatch):
-    monkeypatch.setattr(client, "_PROBE_S", 0.2)
+    monkeypatch.setattr(discovery, "_PROBE_S", 0.2)
     requested = threading.Event()
 
     class Busy(FakeDaemon):

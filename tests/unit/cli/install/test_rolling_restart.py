@@ -420,7 +420,7 @@ def test_all_services_of_this_program_are_found_by_their_units(restart, tmp_path
     found = []
     monkeypatch.setattr(svcinstall, "program", lambda: ["/opt/python3", "/usr/bin/raftctl"])
     monkeypatch.setattr(
-        rolling_restart, "_restart", lambda options, *_: found.append((options.config, options.node))
+        rolling_restart, "_restart", lambda chosen, *_, **__: found.append((chosen.config, chosen.node))
     )
     host = svcinstall.SystemdHost(True, units=str(units), booted=str(tmp_path), systemctl=("true",))
     options = argparse.Namespace(all=True, user=False, timeout=1, config=None, node=None)
