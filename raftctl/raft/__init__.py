@@ -20,6 +20,7 @@ its process.
 - `configuration`, `leadership_transfer`: membership changes and leadership transfer
 - `snapshot_transfer`, `disk_health`: compaction, InstallSnapshot, full and hung disks
 - `core_state`, `log`: the state that these modules share
+- `role_state`: the state that only a candidate or a leader has
 - `inputs`, `messages`, `wire_format`: types and their encoding
 
 raftctl/README.md explains where the core departs from the paper, and why that is safe.

@@ -32,7 +32,6 @@ import struct
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import ORIGIN, Instance, Removed, is_id
 from raftctl.util.addresses import is_canonical
 from raftctl.util.errors import Malformed, require
@@ -166,11 +165,12 @@ def why_no_change(state: RaftState, wanted: Configuration) -> RefusalReason | No
     The leader must first commit an entry of its own term, or disjoint majorities could commit two different
     changes (the single-server change bug of 2015). The previous change must be committed too.
     """
-    if state.role != LEADER or state.stopping:
+    leading = state.leading
+    if leading is None or state.stopping:
         return RefusalReason.NO_LEADER
-    if state.commit_index < state.term_start or state.configuration_index > state.commit_index:
+    if state.commit_index < leading.term_start or state.configuration_index > state.commit_index:
         return RefusalReason.BUSY
-    if state.transfer:
+    if leading.transfer:
         return RefusalReason.BUSY  # the successor would never catch up
     before = dict.fromkeys(state.configuration.voters)
     after = dict.fromkeys(wanted.voters)

@@ -99,21 +99,24 @@ class Core:
         self._published: tuple[object, ...] = ()  # the state at the last `Ready`, to detect changes
         self._published_lease = LONG_AGO
         if self._state.configuration.voters == (own,):
-            self._state.election_deadline = now  # there is no other voter to wait for
+            self._state.timer.deadline = now  # there is no other voter to wait for
         else:
             election_timeout.randomize(self._state, now)
 
     def step(self, now: Instant, event: Input) -> None:
         """Process one input. The next `ready` returns its effects."""
         _STEPS[type(event)](self._state, now, event)
-        if self._state.transfer:
-            leadership_transfer.proceed(self._state, now)
+        leading = self._state.leading
+        if leading and leading.transfer:
+            leadership_transfer.proceed(self._state, leading, now)
 
     def ready(self, now: Instant) -> Ready:
         """Replicate new entries, start the next write and return all pending effects."""
         state = self._state
-        if state.role == LEADER:
-            leader.replicate(state, now)
+        effects = state.effects
+        leading = state.leading
+        if leading:
+            leader.replicate(state, leading, now)
         if state.drop_upto > state.log.base.index:
             snapshot_transfer.compact(state)
         write = state.take_write(now)
@@ -123,44 +126,45 @@ class Core:
             state.role,
             state.leader,
             state.hard,
-            state.reports_leader,
+            leading is not None and leading.reports_leader,
             state.configuration,
             state.snapshots,
-            state.room == UNLIMITED,
-            state.hang_watch.is_hung,
+            state.disk.room == UNLIMITED,
+            state.disk.hang_watch.is_hung,
         )
-        changed = summary != self._published or bool(state.decisions)
-        view = self.view() if changed or state.lease_end != self._published_lease else None
+        lease_end = leading.lease_end if leading else LONG_AGO
+        changed = summary != self._published or bool(effects.decisions)
+        view = self.view() if changed or lease_end != self._published_lease else None
         renews_lease = view is not None and not changed and now.within(self._published_lease)
         self._published = summary
-        self._published_lease = state.lease_end
-        installed = state.installed
-        state.installed = None
+        self._published_lease = lease_end
+        installed = effects.installed
+        effects.installed = None
         move = state.ranking.pending_move
         state.ranking.pending_move = None
         ready = Ready(
-            tuple(state.messages),
+            tuple(effects.messages),
             write,
             committed,
             reads,
-            tuple(state.accepted),
-            tuple(state.refused),
-            tuple(state.transferred),
-            tuple(state.decisions),
+            tuple(effects.accepted),
+            tuple(effects.refused),
+            tuple(effects.transferred),
+            tuple(effects.decisions),
             self._deadline(now),
             view,
             installed,
-            tuple(state.chunks),
+            tuple(effects.chunks),
             move if state.role == LEADER else None,
             renews_lease,
         )
         for taken in (
-            state.messages,
-            state.accepted,
-            state.refused,
-            state.transferred,
-            state.decisions,
-            state.chunks,
+            effects.messages,
+            effects.accepted,
+            effects.refused,
+            effects.transferred,
+            effects.decisions,
+            effects.chunks,
         ):
             if taken:
                 taken.clear()
@@ -180,7 +184,8 @@ class Core:
 
     def view(self) -> View:
         state = self._state
-        lease_end = state.lease_end if state.reports_leader else LONG_AGO
+        leading = state.leading
+        lease_end = leading.lease_end if leading and leading.reports_leader else LONG_AGO
         log = state.log
         return View(
             state.role,
@@ -195,9 +200,9 @@ class Core:
             log.last_index - log.base.index,
             log.size,
             self.is_full,
-            state.hang_watch.is_hung,
+            state.disk.hang_watch.is_hung,
             state.released_term,
-            state.lease_end if state.role == LEADER else LONG_AGO,
+            leading.lease_end if leading else LONG_AGO,
         )
 
     @property
@@ -284,7 +289,7 @@ class Core:
     @property
     def is_full(self) -> bool:
         """True if this node's disk is full."""
-        return self._state.room != UNLIMITED
+        return self._state.disk.room != UNLIMITED
 
     def is_full_at(self, member: Instance) -> bool:
         """Return True if `member` last reported a full disk."""
@@ -310,13 +315,15 @@ class Core:
 
     @property
     def term_start(self) -> int:
-        """The index of the no-op that began this term. Valid only on the leader."""
-        return self._state.term_start
+        """The index of the no-op that began this term, or 0 unless this node leads."""
+        leading = self._state.leading
+        return leading.term_start if leading else 0
 
     @property
     def caught_up_index(self) -> int:
         """The index that a peer must reach to count as caught up (dissertation §4.2.1)."""
-        return self._state.caught_up_index
+        leading = self._state.leading
+        return leading.caught_up_index if leading else 0
 
     @property
     def leader_commit(self) -> int:
@@ -326,7 +333,8 @@ class Core:
     @property
     def is_transferring(self) -> bool:
         """True while a leadership transfer is in progress and can still be aborted."""
-        return self._state.transfer is not None
+        leading = self._state.leading
+        return leading is not None and leading.transfer is not None
 
     @property
     def may_lead(self) -> bool:
@@ -359,12 +367,13 @@ class Core:
     def may_change(self) -> bool:
         """True if this node is a leader that can start a membership change now."""
         state = self._state
+        leading = state.leading
         return (
-            state.role == LEADER
+            leading is not None
             and not state.stopping
-            and state.commit_index >= state.term_start
+            and state.commit_index >= leading.term_start
             and self.is_settled
-            and state.transfer is None
+            and leading.transfer is None
         )
 
     def _deadline(self, now: Instant) -> Instant | None:
@@ -372,16 +381,21 @@ class Core:
         if state.applied_index < min(state.commit_index, state.durable_index) and not state.is_installing:
             return now  # there is more to apply
         due: Instant | None
-        if state.role == LEADER:
-            due = state.heartbeat_due
-            due = state.lease_end if state.reports_leader and state.lease_end < due else due
+        leading = state.leading
+        if leading:
+            due = leading.heartbeat_due
+            due = leading.lease_end if leading.reports_leader and leading.lease_end < due else due
         else:
             # `can_campaign` matters only once the timeout has expired, which heartbeats prevent.
-            due = state.election_deadline
+            due = state.timer.deadline
             if now.reached(due):
                 due = election_timeout.campaign_due(state) if state.can_campaign else None
-        pending_write = state.pending_write
-        if pending_write and not state.hang_watch.is_hung and (due is None or pending_write.hangs_at < due):
+        pending_write = state.writes.pending
+        if (
+            pending_write
+            and not state.disk.hang_watch.is_hung
+            and (due is None or pending_write.hangs_at < due)
+        ):
             return pending_write.hangs_at
         return due
 
@@ -406,10 +420,11 @@ def _received(state: RaftState, now: Instant, event: Received) -> None:
 
 
 def _read_requested(state: RaftState, now: Instant, event: ReadRequested) -> None:
-    if state.role != LEADER:
+    leading = state.leading
+    if leading is None:
         state.refuse(event.request, Refusal(RefusalReason.NO_LEADER))
         return
-    state.reads.add(event.request, needs_store=event.needs_store)
+    leading.reads.add(event.request, needs_store=event.needs_store)
 
 
 def _timer_fired(state: RaftState, now: Instant, event: TimerFired) -> None:
@@ -418,27 +433,28 @@ def _timer_fired(state: RaftState, now: Instant, event: TimerFired) -> None:
         priority.disk_hangs(state, now, hang)
     if state.role == LEADER and leadership_transfer.release_if_replaceable(state, now):
         priority.broadcast_report(state, now)
-    if state.role == LEADER:
-        leader.on_timer(state, now)
+    if state.leading:
+        leader.on_timer(state, state.leading, now)
         priority.repeat_report(state, now)
-        if state.role == LEADER:
-            priority.recommend_transfer(state, now)
+        if state.leading:  # it may have stepped down
+            priority.recommend_transfer(state, state.leading, now)
     else:
         election.on_timer(state, now)
 
 
 def _persisted(state: RaftState, now: Instant, event: Persisted) -> None:
-    if state.hang_watch.is_hung and state.pending_write:
-        disk_health.hang_ended(state, now, state.pending_write.since)
+    if state.disk.hang_watch.is_hung and state.writes.pending:
+        disk_health.hang_ended(state, now, state.writes.pending.since)
         priority.broadcast_report(state, now)
     state.persisted(event.number)
     if state.partial:
         snapshot_transfer.persisted(state, now, event)
-    if state.role == LEADER:
+    leading = state.leading
+    if leading:
         if state.durable_index > state.commit_index:
-            leader.advance_commit(state)
-        if not state.reports_leader:
-            lease.renew(state, now)
+            leader.advance_commit(state, leading)
+        if not leading.reports_leader:
+            lease.renew(state, leading, now)
     elif state.role == FOLLOWER:
         follower.acknowledge(state)
     else:
@@ -471,7 +487,7 @@ def _bootstrapped(state: RaftState, now: Instant, event: Bootstrapped) -> None:
 
 def _campaign(state: RaftState, now: Instant, event: Campaign) -> None:
     election_timeout.enable_fast_retries(state, now)
-    state.election_deadline = now
+    state.timer.deadline = now
     election.on_timer(state, now)
 
 
@@ -485,8 +501,8 @@ def _take_committed(state: RaftState, count: int = APPLY_STEP) -> tuple[Entry, .
         return ()
     committed = state.log.between(state.applied_index, min(upto, state.applied_index + count))
     state.applied_index += len(committed)
-    if state.role == LEADER:
-        state.uncommitted_bytes -= leader.size_on_wire(committed)
+    if state.leading:
+        state.leading.uncommitted_bytes -= leader.size_on_wire(committed)
     return committed
 
 

@@ -14,7 +14,6 @@ from raftctl.raft.inputs import (
     LEADER,
     Accepted,
     Decision,
-    Proposed,
     Rejected,
     Restored,
     Timing,
@@ -32,13 +31,12 @@ from raftctl.raft.messages import (
     Instance,
     Message,
     Position,
-    Release,
     SnapshotMark,
     Write,
 )
-from raftctl.raft.read_index import Reads, Rounds
+from raftctl.raft.role_state import CandidateState, LeaderState
 from raftctl.util.errors import not_none, require
-from raftctl.util.instants import LONG_AGO, Instant
+from raftctl.util.instants import Instant
 from raftctl.util.member_names import member_name
 from raftctl.util.quantities import MILLISECOND
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -56,18 +54,6 @@ class Acknowledgment(NamedTuple):
     generation: int
     round: int
     matched: int
-
-
-class PendingTransfer(NamedTuple):
-    """A leadership transfer that is waiting for `successor` to catch up by `deadline`.
-
-    New proposals are `held` meanwhile. `request` is None if no client is waiting for the result.
-    """
-
-    request: int | None
-    successor: Instance
-    deadline: Instant
-    held: list[Proposed]
 
 
 FIRST_BACKOFF_NS = 1_000_000_000
@@ -120,6 +106,34 @@ class _PendingWrite(NamedTuple):
     replaceable_since: Instant | None = None  # see `leadership_transfer.release_if_replaceable`
 
 
+class WriteState:
+    """What has been sent to the disk, and what is waiting for it. Writes are numbered from 1."""
+
+    def __init__(self, now: Instant, persisted_commit: int) -> None:
+        self.number = self.persisted_number = 0  # the last write that was started, and that completed
+        self.pending: _PendingWrite | None = None
+        self.started_at = now  # of the last write
+        self.hard_dirty = False
+        self.hard_number = 0  # the write that contains the current hard state
+        self.persisted_commit = persisted_commit  # the last commit index written to disk
+        self.new_base: Position | None = None  # the `base` of the next write
+        self.dropped_upto = 0  # the last compaction index sent to disk
+        self.held: dict[tuple[Instance, type], tuple[int, Message]] = {}  # messages waiting for a write
+
+
+class PendingEffects:
+    """The effects collected for the next `Ready`, which has fields of the same names."""
+
+    def __init__(self) -> None:
+        self.messages: list[tuple[Instance, Message]] = []
+        self.decisions: list[Decision] = []
+        self.accepted: list[Accepted] = []
+        self.refused: list[Rejected] = []
+        self.transferred: list[Transferred] = []
+        self.chunks: list[tuple[Instance, Install]] = []
+        self.installed: SnapshotMark | None = None
+
+
 class RaftState:
     """All mutable state of one core. Only the thread that steps the core may access it."""
 
@@ -141,79 +155,46 @@ class RaftState:
         self.timing = timing
         self.random = random
         self._given_name = given_name
+        self.writes = WriteState(now, restored.committed)
         self._restore(restored)
         self._take_newest_configuration()
         # As in `View`.
         self.role = FOLLOWER
         self.released_term = 0
         self.leader: Instance | None = None
+        self.candidacy: CandidateState | None = None  # exists only as PRE_CANDIDATE or CANDIDATE
+        self.leading: LeaderState | None = None  # exists only as LEADER
         self.ranking = ranking
         self.connections: dict[Instance, int] = {}  # peer -> generation of our outgoing connection
         self.incarnations: dict[Instance, int] = {}  # peer -> latest incarnation seen in a handshake
         self.released: dict[tuple[Instance, int], int] = {}  # (peer, incarnation) -> released term (P4)
 
-        self.persisted_commit = restored.committed  # the last commit index written to disk
         self.commit_index = max(self.snapshot_index, min(restored.committed, self.log.last_index))
         self.applied_index = self.snapshot_index  # the last entry returned in `Ready.committed`
         self.durable_index = self.log.last_index
         self.submitted_index = self.log.last_index  # the last entry returned in `Ready.write`
         self.durable_term = self.hard.term
-        self.hard_number = 0  # the write that contains the current hard state
-        self.write_number = self.persisted_number = 0
-        self.pending_write: _PendingWrite | None = None
-        self.written_at = now  # when the last write started
-        self.hang_watch = NO_HANG
-        self.room = self.disk_left = UNLIMITED  # see `disk_health.update_disk_space`
-        self._held: dict[tuple[Instance, type], tuple[int, Message]] = {}  # messages waiting for a write
+        self.disk = disk_health.DiskHealth()
 
         self.sticky = Stickiness(None, 0, 0, now.plus(self.hard.sticky_ns))
         self.leader_election_min = 0  # of the leadership in `sticky`; 0 if that is unknown
         self.last_contact = now
-        self.election_deadline = self.election_drawn_at = now
-        self.election_wait = 0  # the current election timeout, in ns
-        self.timer_was_late = False
-        self.fast_retry_end = LONG_AGO  # see `election_timeout.enable_fast_retries`
-        self.votes: dict[Instance, bool] = {}  # replies in the current pre-vote or election
-        self.awaited: dict[Instance, bool] = {}  # voters expected to reply in this election
-        self.requested_at = now  # when the first vote request was sent
-        self.latency_ns = 0  # time from then until the first rejection
+        self.timer = election_timeout.ElectionTimer(now)
         self.grace_end = now  # our candidate may still win until then
-        self.token: Release | None = None  # the RELEASE that named this node as successor
         self.pending_ack: Acknowledgment | None = None
 
-        self.progress: dict[Instance, PeerProgress] = {}  # this block is valid only on the leader
-        self.rounds = Rounds()
-        self.reads = Reads()
-        self.heartbeat_due = LONG_AGO  # read rounds do not postpone it
-        # `caught_up_index` trails the commit index by one or two heartbeats. Under constant writes, a peer
-        # with a slow disk would never reach the commit index itself (dissertation §4.2.1).
-        self.caught_up_index = self.committed_at_heartbeat = 0
-        self.uncommitted_bytes = 0  # unapplied entries and held proposals
-        self.transfer: PendingTransfer | None = None
-        self.term_start = 0  # the index of this term's no-op
-        self.lease_end = now
-        self.reports_leader = self.is_any_full = False  # `is_any_full`: some peer has a full disk
-
-        self.messages: list[tuple[Instance, Message]] = []
-        self.decisions: list[Decision] = []
+        self.effects = PendingEffects()
         self.throttle = DecisionThrottle()
-        self.accepted: list[Accepted] = []
-        self.refused: list[Rejected] = []
-        self.transferred: list[Transferred] = []
-        self.confirmed_reads: list[tuple[int, int]] = []
-        self.chunks: list[tuple[Instance, Install]] = []
+        self.confirmed_reads: list[tuple[int, int]] = []  # (request, index); these outlive the leadership
 
     def _restore(self, restored: Restored) -> None:
         self.log = Log(restored.entries, restored.base)
         self.hard = restored.hard_state
-        self.hard_dirty = False
         self.term = self.hard.term  # shorthand for `hard.term`
         self.snapshots = restored.snapshots  # the latest two, oldest first
         self.partial: Partial | None = None  # the snapshot being received
-        self.installed: SnapshotMark | None = None  # the snapshot for the next `Ready.installed`
-        self.new_base: Position | None = None  # the `base` of the next write
         self.durable_before = restored.base  # see `replace_log`
-        self.drop_upto = self.dropped_upto = 0  # compaction index: wanted, and sent to disk
+        self.drop_upto = 0  # the log may be compacted up to this index
         if len(self.snapshots) == SNAPSHOTS_KEPT:
             self.drop_upto = self.snapshots[0].position.index
         require(
@@ -240,7 +221,7 @@ class RaftState:
     @property
     def sends_reports(self) -> bool:
         """True if this node must send eligibility reports, because `DEFAULT_REPORT` may be wrong."""
-        return self.ranking.must_report or self.hang_watch is not NO_HANG
+        return self.ranking.must_report or self.disk.hang_watch is not NO_HANG
 
     @property
     def can_campaign(self) -> bool:
@@ -250,13 +231,13 @@ class RaftState:
             and not self.stopping
             and not self.is_removed
             and not self.is_installing
-            and not self.hang_watch.is_hung
+            and not self.disk.hang_watch.is_hung
         )
 
     @property
     def is_hung_standby(self) -> bool:
         """True if a hung disk makes this node ineligible. A leader stays eligible until it is replaced."""
-        return self.hang_watch.is_hung and self.role != LEADER
+        return self.disk.hang_watch.is_hung and self.role != LEADER
 
     @property
     def is_removed(self) -> bool:
@@ -280,14 +261,14 @@ class RaftState:
         return member_name(address, members)
 
     def decide(self, cause: str, effect: str) -> None:
-        self.decisions.append(Decision(cause, effect))
+        self.effects.decisions.append(Decision(cause, effect))
 
     def trace(self, cause: str, effect: str) -> None:
         """Like `decide`, for a step that an operator need not see."""
-        self.decisions.append(Decision(cause, effect, is_detail=True))
+        self.effects.decisions.append(Decision(cause, effect, is_detail=True))
 
     def refuse(self, request: int, refusal: Refusal) -> None:
-        self.refused.append(Rejected(request, refusal))
+        self.effects.refused.append(Rejected(request, refusal))
 
     def _take_newest_configuration(self) -> None:
         # The latest configuration in the log applies, committed or not (dissertation §4.1).
@@ -325,7 +306,7 @@ class RaftState:
 
     def _reset_log(self, base: Position) -> None:
         self.log = Log((), base)
-        self.new_base = base
+        self.writes.new_base = base
 
     # --- the log
 
@@ -341,9 +322,9 @@ class RaftState:
         self.log.truncate_from(index)
         self.durable_index = min(self.durable_index, index - 1)
         self.submitted_index = min(self.submitted_index, index - 1)
-        if self.pending_write and self.pending_write.last_index >= index:
+        if self.writes.pending and self.writes.pending.last_index >= index:
             # The write in progress must not make the replacement entries count as durable.
-            self.pending_write = self.pending_write._replace(last_index=index - 1)
+            self.writes.pending = self.writes.pending._replace(last_index=index - 1)
         if self.configuration_index >= index:
             self._take_newest_configuration()
 
@@ -357,9 +338,9 @@ class RaftState:
         self.durable_index = min(self.durable_index, self.commit_index)
         self._reset_log(base)
         self.submitted_index = base.index
-        if self.pending_write:
-            last = min(self.pending_write.last_index, self.commit_index)
-            self.pending_write = self.pending_write._replace(last_index=last)
+        if self.writes.pending:
+            last = min(self.writes.pending.last_index, self.commit_index)
+            self.writes.pending = self.writes.pending._replace(last_index=last)
         self.pending_ack = None
         self._configure()
 
@@ -379,11 +360,11 @@ class RaftState:
             require(changed.term >= self.hard.term, "term decreased", self.hard, changed)
             self.hard = changed
             self.term = changed.term
-            self.hard_dirty = True
+            self.writes.hard_dirty = True
 
     @property
     def hard_is_durable(self) -> bool:
-        return not self.hard_dirty and self.persisted_number >= self.hard_number
+        return not self.writes.hard_dirty and self.writes.persisted_number >= self.writes.hard_number
 
     def _is_idle(self, now: Instant) -> bool:
         """Return True if now is a good time to write only the commit index.
@@ -396,77 +377,82 @@ class RaftState:
                 return True
             if silence > self.timing.heartbeat:
                 return False
-        return now.since(self.written_at) >= IDLE_NS
+        return now.since(self.writes.started_at) >= IDLE_NS
 
     def take_write(self, now: Instant) -> Write | None:
         """Take the next batch to write, or None if there is nothing to write or a write is in progress."""
-        if self.pending_write is not None:
+        if self.writes.pending is not None:
             return None
         entries = disk_health.next_batch(self) if self.submitted_index < self.log.last_index else ()
         # Persist the commit index so that a restarted node can rebuild its store without a quorum.
-        commit_dirty = min(self.commit_index, self.durable_index) > self.persisted_commit
+        commit_dirty = min(self.commit_index, self.durable_index) > self.writes.persisted_commit
         if not (
             entries
-            or self.hard_dirty
+            or self.writes.hard_dirty
             or commit_dirty
             and self._is_idle(now)
             or self.partial
             and self.partial.has_chunk
-            or self.new_base
-            or self.room != UNLIMITED
-            and self.drop_upto > self.dropped_upto
+            or self.writes.new_base
+            or self.disk.room != UNLIMITED
+            and self.drop_upto > self.writes.dropped_upto
         ):
             return None
-        self.write_number += 1
-        chunk = self.partial.take_chunk(self.write_number) if self.partial else None
-        base = self.new_base
-        self.new_base = None
-        drop_upto = self.drop_upto if self.drop_upto > self.dropped_upto else 0
-        self.dropped_upto = self.drop_upto
-        hard = self.hard if self.hard_dirty else None
+        self.writes.number += 1
+        chunk = self.partial.take_chunk(self.writes.number) if self.partial else None
+        base = self.writes.new_base
+        self.writes.new_base = None
+        drop_upto = self.drop_upto if self.drop_upto > self.writes.dropped_upto else 0
+        self.writes.dropped_upto = self.drop_upto
+        hard = self.hard if self.writes.hard_dirty else None
         if hard is not None:
-            self.hard_number = self.write_number
-        self.hard_dirty = False
+            self.writes.hard_number = self.writes.number
+        self.writes.hard_dirty = False
         committed = min(self.commit_index, self.durable_index) if commit_dirty else 0
-        self.persisted_commit = committed or self.persisted_commit
-        self.written_at = now
-        if self.hang_watch is not NO_HANG:
-            self.hang_watch = self.hang_watch.begin(now)
-        self.pending_write = _PendingWrite(
-            self.write_number, self.submitted_index, self.hard.term, now, now.plus(self.hang_watch.span)
+        self.writes.persisted_commit = committed or self.writes.persisted_commit
+        self.writes.started_at = now
+        if self.disk.hang_watch is not NO_HANG:
+            self.disk.hang_watch = self.disk.hang_watch.begin(now)
+        self.writes.pending = _PendingWrite(
+            self.writes.number, self.submitted_index, self.hard.term, now, now.plus(self.disk.hang_watch.span)
         )
-        return Write(self.write_number, hard, entries, None, chunk, base, drop_upto, committed)
+        return Write(self.writes.number, hard, entries, None, chunk, base, drop_upto, committed)
 
     def persisted(self, number: int) -> None:
         """Record that write `number` is durable, and send the messages that were waiting for it."""
-        write = not_none(self.pending_write)
+        write = not_none(self.writes.pending)
         require(write.number == number, "unexpected write completion", number)
         self.durable_index = max(self.durable_index, write.last_index)
         self.durable_term = write.term
-        self.pending_write = None
-        self.persisted_number = number
-        if self._held:
-            due = [held for held, (need, _) in self._held.items() if need <= number]
-            self.messages += [(held[0], self._held.pop(held)[1]) for held in due]
+        self.writes.pending = None
+        self.writes.persisted_number = number
+        if self.writes.held:
+            due = [held for held, (need, _) in self.writes.held.items() if need <= number]
+            self.effects.messages += [(held[0], self.writes.held.pop(held)[1]) for held in due]
 
     # --- messages
 
     def send_now(self, peer: Instance, message: Message) -> None:
         """Send a message without waiting for the disk."""
-        self.messages.append((peer, message))
+        self.effects.messages.append((peer, message))
 
     def send(self, peer: Instance, message: Message) -> None:
         """Send a message once the current hard state is durable (P3).
 
         Only the latest message of each type is held per peer.
         """
-        if not self.hard_dirty and self.persisted_number >= self.hard_number:
-            self.messages.append((peer, message))
+        if not self.writes.hard_dirty and self.writes.persisted_number >= self.writes.hard_number:
+            self.effects.messages.append((peer, message))
             return
-        need = self.write_number + 1 if self.hard_dirty else self.hard_number
-        self._held[peer, type(message)] = need, message
+        need = self.writes.number + 1 if self.writes.hard_dirty else self.writes.hard_number
+        self.writes.held[peer, type(message)] = need, message
 
     # --- roles and terms
+
+    @property
+    def progress(self) -> dict[Instance, PeerProgress]:
+        """The replication progress of each peer, or empty unless this node leads."""
+        return self.leading.progress if self.leading else {}
 
     def become_follower(self, now: Instant, term: int, leader: Instance | None) -> None:
         """Become a follower in `term` (Raft §5.1). A higher term clears the vote."""
@@ -480,19 +466,18 @@ class RaftState:
         self.leader = leader
 
     def _leave_role(self, now: Instant) -> None:
-        if self.role == LEADER:
+        if self.leading:
             self.last_contact = now  # this node was the leader until now
+            self._refuse_pending(self.leading)
         self.role = FOLLOWER
-        self.votes = {}
-        self.lease_end = LONG_AGO
-        self.reports_leader = False
-        self.progress = {}
-        for request in self.reads.drop():
+        self.candidacy = self.leading = None
+        election_timeout.randomize(self, now)
+
+    def _refuse_pending(self, leading: LeaderState) -> None:
+        for request in leading.reads.drop():
             self.refuse(request, Refusal(RefusalReason.NO_LEADER))
-        transfer = self.transfer
-        self.transfer = None
+        transfer = leading.transfer
         for held in transfer.held if transfer else ():
             self.refuse(held.request, Refusal(RefusalReason.NO_LEADER))
         if transfer and transfer.request is not None:
             self.refuse(transfer.request, Refusal(RefusalReason.NO_LEADER))
-        election_timeout.randomize(self, now)

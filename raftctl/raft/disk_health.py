@@ -58,6 +58,15 @@ class HangWatch(NamedTuple):
 NO_HANG = HangWatch()  # no hang in the last `RESET_NS`
 
 
+class DiskHealth:
+    """Whether this node's disk is hung, and how many bytes still fit: `UNLIMITED` unless it is full."""
+
+    def __init__(self) -> None:
+        self.hang_watch = NO_HANG
+        self.room = UNLIMITED  # after the whole log
+        self.write_room = UNLIMITED  # after the submitted entries
+
+
 # Maximum size of a write. If the disk turns out to be full, this write and the next one must still fit.
 WRITE_BYTES = 4 << 20
 # Worst-case overhead of an entry on disk, in bytes.
@@ -65,34 +74,31 @@ ENTRY_COST = 80
 
 
 def update_disk_space(state: RaftState, room: int) -> None:
-    """Record that `room` bytes of entries fit after the durable ones. `UNLIMITED` means not full.
-
-    `state.room` is what remains after the whole log, and `state.disk_left` after the submitted entries.
-    """
-    if (room == UNLIMITED) != (state.room == UNLIMITED):
+    """Record that `room` bytes of entries fit after the durable ones. `UNLIMITED` means not full."""
+    if (room == UNLIMITED) != (state.disk.room == UNLIMITED):
         if room == UNLIMITED:
             state.decide("disk is no longer full", "accepts writes")
         else:
             state.decide("disk is full", "rejects writes")
-    state.room = state.disk_left = room
+    state.disk.room = state.disk.write_room = room
     if room != UNLIMITED:
         durable = max(state.durable_index, state.log.base.index)
-        state.room = max(room - size(state.log.between(durable, state.log.last_index)), 0)
-        state.disk_left = max(room - size(state.log.between(durable, state.submitted_index)), 0)
+        state.disk.room = max(room - size(state.log.between(durable, state.log.last_index)), 0)
+        state.disk.write_room = max(room - size(state.log.between(durable, state.submitted_index)), 0)
 
 
 def next_batch(state: RaftState) -> tuple[Entry, ...]:
     """Take as many entries as fit in the next write, and mark them as submitted."""
     waiting = state.log.between(state.submitted_index, state.log.last_index)
     batch: tuple[Entry, ...]
-    if len(waiting) == 1 and state.disk_left == UNLIMITED:
+    if len(waiting) == 1 and state.disk.write_room == UNLIMITED:
         batch = waiting
     else:
-        batch = trim_to_fit(waiting, min(WRITE_BYTES, state.disk_left))
-    if state.disk_left == UNLIMITED:
+        batch = trim_to_fit(waiting, min(WRITE_BYTES, state.disk.write_room))
+    if state.disk.write_room == UNLIMITED:
         batch = batch or waiting[:1]
     else:
-        state.disk_left -= size(batch)
+        state.disk.write_room -= size(batch)
     if batch:
         state.submitted_index = batch[-1].index
     return batch
@@ -100,7 +106,7 @@ def next_batch(state: RaftState) -> tuple[Entry, ...]:
 
 def why_refused(state: RaftState) -> Refusal | None:
     """Return why this leader refuses new writes, or None if it accepts them."""
-    if state.room != UNLIMITED:
+    if state.disk.room != UNLIMITED:
         return Refusal(RefusalReason.LEADER_DISK_FULL)
     return why_no_quorum(state)
 
@@ -114,7 +120,7 @@ def why_no_quorum(state: RaftState) -> Refusal | None:
     """Return a refusal if too few voters have disk space for new entries."""
     voters = state.configuration.voters
     full = sum(peer in voters and progress.room != UNLIMITED for peer, progress in state.progress.items())
-    full += state.room != UNLIMITED and state.is_voter
+    full += state.disk.room != UNLIMITED and state.is_voter
     if full and len(voters) - full < quorum_size(voters):
         return Refusal(RefusalReason.QUORUM_DISKS_FULL, actual=full, limit=len(voters))
     return None
@@ -122,7 +128,7 @@ def why_no_quorum(state: RaftState) -> Refusal | None:
 
 def should_transfer(state: RaftState) -> bool:
     """Return True if this leader's disk is full but another leader could accept writes."""
-    return state.room != UNLIMITED and not why_no_quorum(state)
+    return state.disk.room != UNLIMITED and not why_no_quorum(state)
 
 
 def trim_to_fit(entries: tuple[Entry, ...], room: int) -> tuple[Entry, ...]:
@@ -145,26 +151,28 @@ def size(entries: Iterable[Entry]) -> int:
 
 def check(state: RaftState, now: Instant) -> str:
     """Detect a hung disk. Return a description for the log if it has just hung, otherwise ""."""
-    pending_write = state.pending_write
-    if pending_write is None or state.hang_watch.is_hung or not now.reached(pending_write.hangs_at):
+    pending_write = state.writes.pending
+    if pending_write is None or state.disk.hang_watch.is_hung or not now.reached(pending_write.hangs_at):
         return ""
     late_ns = pending_write.hangs_at.left_within(now)
     if late_ns > state.timing.heartbeat and not pending_write.was_late:
         # The process was suspended, so the completion may already be in the inbox. Wait for it once.
         state.decide(f"disk check {late_ns // MS} ms late", "waits one more heartbeat")
-        state.pending_write = pending_write._replace(hangs_at=now.plus(state.timing.heartbeat), was_late=True)
+        state.writes.pending = pending_write._replace(
+            hangs_at=now.plus(state.timing.heartbeat), was_late=True
+        )
         return ""
-    state.hang_watch = state.hang_watch._replace(is_hung=True)
+    state.disk.hang_watch = state.disk.hang_watch._replace(is_hung=True)
     return f"disk is hung, write pending for {now.since(pending_write.since) // MS} ms"
 
 
 def hang_ended(state: RaftState, now: Instant, since: Instant) -> None:
     """Allow campaigning again, now that the write started at `since` has completed."""
-    state.hang_watch = state.hang_watch.end(now)
+    state.disk.hang_watch = state.disk.hang_watch.end(now)
     state.decide(
         f"disk recovered after {now.since(since) // MS} ms",
         "keeps leading" if state.role == LEADER else "may campaign",
     )
     election_timeout.randomize(state, now)
     if state.voters == (state.own,):
-        state.election_deadline = now  # there is no other voter to wait for
+        state.timer.deadline = now  # there is no other voter to wait for

@@ -20,6 +20,7 @@ from raftctl.raft.core_state import RaftState
 from raftctl.raft.inputs import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE
 from raftctl.raft.messages import Instance, PreVote, PreVoteReply, Release, Vote, VoteReply
 from raftctl.raft.quorum import is_quorum
+from raftctl.raft.role_state import CandidateState
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import MILLISECOND as MS
 
@@ -46,11 +47,11 @@ def on_timer(state: RaftState, now: Instant) -> None:
         election_timeout.randomize(state, now)
         return
     late_ns = due.left_within(now)  # by the slower clock, as the timer waits for both
-    if late_ns > state.timing.heartbeat and not state.timer_was_late:
+    if late_ns > state.timing.heartbeat and not state.timer.was_late:
         # The process was suspended, so a heartbeat may already be in the inbox. Wait for it once.
         state.decide(f"election timer {late_ns // MS} ms late", "waits one more heartbeat")
-        state.election_deadline = now.plus(state.timing.heartbeat)
-        state.timer_was_late = True
+        state.timer.deadline = now.plus(state.timing.heartbeat)
+        state.timer.was_late = True
         return
     start_pre_vote(state, now)
 
@@ -64,39 +65,47 @@ def start_pre_vote(state: RaftState, now: Instant) -> None:
         if state.leader
         else f"no leader for {silent_ms} ms"
     )
-    denied_by = " ".join(state.name(peer) for peer in others if state.votes.get(peer) is False)
+    previous = state.candidacy
+    replies = previous.votes if previous else {}
+    denied_by = " ".join(state.name(peer) for peer in others if replies.get(peer) is False)
     if denied_by:
         cause += f", denied by {denied_by}"
     if not others:
         cause = "is the only voter"
-    if state.role != PRE_CANDIDATE or now.reached(state.requested_at.plus(state.timing.election_min)):
-        # Not on a retry of the same pre-vote, which can happen several times per round trip.
-        state.requested_at = now
-        state.latency_ns = 0
+    candidacy = CandidateState(now)
+    if (
+        previous
+        and state.role == PRE_CANDIDATE
+        and not now.reached(previous.requested_at.plus(state.timing.election_min))
+    ):
+        # A retry of the same pre-vote, which can happen several times per round trip.
+        candidacy = previous
     # A pre-candidate has given up on its leader.
     state.become_follower(now, state.term, None)
     state.role = PRE_CANDIDATE
-    state.votes = {state.own: True}
+    state.candidacy = candidacy
+    candidacy.votes = {state.own: True}
     election_timeout.randomize_for_pre_vote(state, now)
     voters = " ".join(state.name(peer) for peer in others)
     if state.throttle.is_due(now, "candidacy", (state.term, voters, denied_by)):
         state.decide(cause, f"starts pre-vote for term {state.term + 1}" + (voters and f" with {voters}"))
     for peer in others:
         state.send_now(peer, PreVote(state.term + 1, state.log.last))
-    _count_pre_votes(state, now)
+    _count_pre_votes(state, candidacy, now)
 
 
 def peer_connected(state: RaftState, now: Instant, peer: Instance) -> None:
     """Request the vote of a peer that connects during an election, without waiting for a timeout (P4)."""
-    if peer in state.votes or not state.configuration.is_voter(peer):
+    candidacy = state.candidacy
+    if candidacy is None or peer in candidacy.votes or not state.configuration.is_voter(peer):
         return
     if state.role == PRE_CANDIDATE:
-        if not state.latency_ns:
-            state.requested_at = now
+        if not candidacy.latency_ns:
+            candidacy.requested_at = now
         state.send_now(peer, PreVote(state.term + 1, state.log.last))
     elif state.role == CANDIDATE:
-        state.awaited[peer] = True
-        state.send(peer, Vote(state.term, state.log.last, state.token))
+        candidacy.awaited[peer] = True
+        state.send(peer, Vote(state.term, state.log.last, candidacy.token))
 
 
 def receive_pre_vote(state: RaftState, now: Instant, peer: Instance, message: PreVote) -> None:
@@ -117,12 +126,12 @@ def _check_pre_vote(state: RaftState, now: Instant, peer: Instance, message: Pre
     if message.term <= state.term:
         return _Verdict.STALE_TERM, f"already in term {state.term}"
     if lease.is_held(state, now):
-        return _Verdict.LEASE_HELD, f"holds the lease for {now.left_within(state.lease_end) // MS} ms"
+        return _Verdict.LEASE_HELD, f"holds the lease for {lease.time_left(state, now) // MS} ms"
     if lease.is_sticky(state, now):
         return _Verdict.STICKY, lease.describe_stickiness(state, now)
     if message.last < state.log.last:
         return _Verdict.STALE_LOG, f"candidate log {message.last} is behind {state.log.last}"
-    if state.hang_watch.is_hung:
+    if state.disk.hang_watch.is_hung:
         return _Verdict.DISK_HUNG, "disk is hung"  # the real vote could not be written
     if state.hard.vote not in (None, peer) and not now.reached(state.grace_end):
         return _Verdict.ALREADY_VOTED, f"{state.name(state.hard.vote)} may still win term {state.term}"
@@ -134,20 +143,23 @@ def receive_pre_vote_reply(state: RaftState, now: Instant, peer: Instance, messa
     if not message.granted and message.term > state.term:
         state.become_follower(now, message.term, None)
         return
+    candidacy = state.candidacy
+    if candidacy is None:
+        return
     if state.role == CANDIDATE:
-        state.awaited[peer] = True  # too late, but the peer is alive
+        candidacy.awaited[peer] = True  # too late, but the peer is alive
         return
-    if state.role != PRE_CANDIDATE or (message.granted and message.term != state.term + 1):
+    if message.granted and message.term != state.term + 1:
         return
-    state.votes[peer] = message.granted
+    candidacy.votes[peer] = message.granted
     if message.granted:
-        _count_pre_votes(state, now)
+        _count_pre_votes(state, candidacy, now)
     else:
-        election_timeout.retry_pre_vote(state, now, message.sticky_left)
+        election_timeout.retry_pre_vote(state, candidacy, now, message.sticky_left)
 
 
-def _count_pre_votes(state: RaftState, now: Instant) -> None:
-    granted = {peer: True for peer, vote in state.votes.items() if vote}
+def _count_pre_votes(state: RaftState, candidacy: CandidateState, now: Instant) -> None:
+    granted = {peer: True for peer, vote in candidacy.votes.items() if vote}
     if is_quorum(granted, state.configuration.voters):
         start_election(state, now, f"pre-votes {len(granted)}/{len(state.configuration.voters)}")
 
@@ -156,12 +168,14 @@ def start_election(state: RaftState, now: Instant, cause: str, token: Release | 
     """Become a candidate in the next term. `token` overrides stickiness in this election only (P4)."""
     # Raft §5.2: increment the term and vote for self. The requests are held until that is durable.
     state.set_hard(term=state.term + 1, vote=state.own)
+    candidacy = state.candidacy or CandidateState(now)  # a successor skips the pre-vote
     # Only voters that replied to the pre-vote are known to be alive. A dead host can appear connected for
     # several seconds.
-    state.awaited = dict.fromkeys(state.connections if token else state.votes, True)
+    candidacy.awaited = dict.fromkeys(state.connections if token else candidacy.votes, True)
     state.role = CANDIDATE
-    state.votes = {}
-    state.token = token
+    state.candidacy = candidacy
+    candidacy.votes = {}
+    candidacy.token = token
     _start_grace_period(state, now)
     state.decide(cause, f"becomes candidate in term {state.term}")
     for peer in state.configuration.voters:
@@ -213,14 +227,15 @@ def receive_vote_reply(state: RaftState, now: Instant, peer: Instance, message: 
     if message.term > state.term:
         state.become_follower(now, message.term, None)
         return
-    if state.role != CANDIDATE or message.term < state.term:
+    candidacy = state.candidacy
+    if candidacy is None or state.role != CANDIDATE or message.term < state.term:
         return
-    state.votes[peer] = message.granted
+    candidacy.votes[peer] = message.granted
     if message.granted:
         count_votes(state, now)
-    elif not _can_win(state):
+    elif not _can_win(state, candidacy):
         state.grace_end = now
-        election_timeout.retry_vote(state, now)
+        election_timeout.retry_vote(state, candidacy, now)
 
 
 def _start_grace_period(state: RaftState, now: Instant) -> None:
@@ -229,26 +244,27 @@ def _start_grace_period(state: RaftState, now: Instant) -> None:
     state.grace_end = now.plus(state.timing.election_min)
 
 
-def _can_win(state: RaftState) -> bool:
+def _can_win(state: RaftState, candidacy: CandidateState) -> bool:
     """Return True if the votes granted so far, plus those still expected, would form a quorum."""
     possible = {
         peer: True
         for peer in state.voters
-        if state.votes.get(peer, peer in state.awaited and peer in state.connections)
+        if candidacy.votes.get(peer, peer in candidacy.awaited and peer in state.connections)
     }
     return is_quorum({**possible, state.own: True}, state.voters)
 
 
 def count_votes(state: RaftState, now: Instant) -> None:
     """Become leader if this node's own vote is durable and a quorum has voted for it."""
-    if state.role != CANDIDATE or not state.hard_is_durable:
+    candidacy = state.candidacy
+    if candidacy is None or state.role != CANDIDATE or not state.hard_is_durable:
         return
-    if state.own not in state.votes:
+    if state.own not in candidacy.votes:
         # The vote requests were held until now.
-        state.requested_at = now
-        state.latency_ns = 0
+        candidacy.requested_at = now
+        candidacy.latency_ns = 0
         _start_grace_period(state, now)
-    state.votes[state.own] = True
-    granted = {peer: True for peer, vote in state.votes.items() if vote}
+    candidacy.votes[state.own] = True
+    granted = {peer: True for peer, vote in candidacy.votes.items() if vote}
     if is_quorum(granted, state.configuration.voters):
         leader.become_leader(state, now, len(granted))

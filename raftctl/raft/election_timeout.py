@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 
 from raftctl.raft.inputs import FOLLOWER
 from raftctl.raft.messages import Release
-from raftctl.util.instants import Instant, later
+from raftctl.raft.role_state import CandidateState
+from raftctl.util.instants import LONG_AGO, Instant, later
 from raftctl.util.quantities import MILLISECOND as MS
 
 if TYPE_CHECKING:
@@ -27,15 +28,26 @@ FAST_PRE_VOTE_MS = 10, 12
 RANK_MS = 10
 
 
+class ElectionTimer:
+    """When this node campaigns next, unless `campaign_due` postpones it."""
+
+    def __init__(self, now: Instant) -> None:
+        self.deadline = now
+        self.timeout_ns = 0  # the current election timeout
+        self.drawn_at = now  # when it was chosen
+        self.was_late = False  # see `election.on_timer`
+        self.fast_retry_end = LONG_AGO  # see `enable_fast_retries`
+
+
 def randomize(state: RaftState, now: Instant) -> None:
     """Choose a new random election timeout and restart the timer."""
     low = state.timing.election_min
     high = state.timing.election_max
     rivals = [voter for voter in state.voters if voter not in (state.own, state.leader)]
     fraction = state.ranking.place_in_range(state.random(), rivals)
-    state.election_wait = low + int(fraction * (high - low))
-    state.election_drawn_at = now
-    _set_deadline(state, now.plus(state.election_wait))
+    state.timer.timeout_ns = low + int(fraction * (high - low))
+    state.timer.drawn_at = now
+    _set_deadline(state, now.plus(state.timer.timeout_ns))
 
 
 def restart(state: RaftState, now: Instant) -> None:
@@ -43,47 +55,49 @@ def restart(state: RaftState, now: Instant) -> None:
 
     This can run thousands of times per second, so a new timeout is chosen only once per heartbeat interval.
     """
-    if now.since(state.election_drawn_at) >= state.timing.heartbeat:
+    if now.since(state.timer.drawn_at) >= state.timing.heartbeat:
         randomize(state, now)
     else:
-        _set_deadline(state, now.plus(state.election_wait))
+        _set_deadline(state, now.plus(state.timer.timeout_ns))
 
 
 def randomize_for_pre_vote(state: RaftState, now: Instant) -> None:
     """Schedule the next pre-vote, early if the leader has just been released."""
     randomize(state, now)
-    if not now.reached(state.fast_retry_end):
+    if not now.reached(state.timer.fast_retry_end):
         _shorten(state, now, *FAST_PRE_VOTE_MS)
 
 
-def retry_pre_vote(state: RaftState, now: Instant, sticky_left: int) -> None:
+def retry_pre_vote(state: RaftState, candidacy: CandidateState, now: Instant, sticky_left: int) -> None:
     """Schedule a retry shortly after the rejecting voter's stickiness expires, in `sticky_left` ns."""
-    _retry(state, now, RETRY_MS, sticky_left // MS)
+    _retry(state, candidacy, now, RETRY_MS, sticky_left // MS)
 
 
-def retry_vote(state: RaftState, now: Instant) -> None:
+def retry_vote(state: RaftState, candidacy: CandidateState, now: Instant) -> None:
     """Schedule a retry after a lost election."""
-    _retry(state, now, RETRY_MS if now.reached(state.fast_retry_end) else FAST_RETRY_MS)
+    _retry(state, candidacy, now, RETRY_MS if now.reached(state.timer.fast_retry_end) else FAST_RETRY_MS)
 
 
 def enable_fast_retries(state: RaftState, now: Instant) -> None:
     """Use the shorter retry delays for one election min (P4)."""
-    state.fast_retry_end = now.plus(state.timing.election_min)
+    state.timer.fast_retry_end = now.plus(state.timing.election_min)
 
 
-def _retry(state: RaftState, now: Instant, span_ms: tuple[int, int], wait_ms: int = 0) -> None:
+def _retry(
+    state: RaftState, candidacy: CandidateState, now: Instant, span_ms: tuple[int, int], wait_ms: int = 0
+) -> None:
     # Widen the range in proportion to the measured round trip. Candidates that start within one round trip of
     # each other split the vote, and with a narrow range they would keep doing so.
     min_ms, max_ms = span_ms
-    state.latency_ns = state.latency_ns or now.since(state.requested_at)
-    max_ms = max(max_ms, min_ms + state.latency_ns // MS * len(state.voters))
+    candidacy.latency_ns = candidacy.latency_ns or now.since(candidacy.requested_at)
+    max_ms = max(max_ms, min_ms + candidacy.latency_ns // MS * len(state.voters))
     _shorten(state, now, wait_ms + min_ms, wait_ms + max_ms)
 
 
 def _shorten(state: RaftState, now: Instant, min_ms: int, max_ms: int) -> None:
     """Move the deadline to between `min_ms` and `max_ms` from now, unless it is already sooner."""
     wait = min_ms * MS + int(state.random() * (max_ms - min_ms) * MS)
-    if now.until(state.election_deadline) > wait:
+    if now.until(state.timer.deadline) > wait:
         _set_deadline(state, now.plus(wait))
 
 
@@ -122,12 +136,12 @@ def campaign_due(state: RaftState) -> Instant:
 
     A node that would be an interim leader waits an extra election max, unless it is the only voter.
     """
-    due = state.election_deadline
+    due = state.timer.deadline
     if state.role == FOLLOWER and state.voters != (state.own,) and state.ranking.why_interim(state.own):
         due = due.plus(state.timing.election_max)
     return later(due, state.sticky.until)
 
 
 def _set_deadline(state: RaftState, deadline: Instant) -> None:
-    state.election_deadline = deadline
-    state.timer_was_late = False
+    state.timer.deadline = deadline
+    state.timer.was_late = False

@@ -51,7 +51,7 @@ def receive_append(state: RaftState, now: Instant, peer: Instance, generation: i
     state.leader_commit = message.commit
     if state.partial and state.is_installing:
         # While the log is being replaced, acknowledge the round but no entries.
-        state.send(peer, AppendReply(state.term, generation, message.round, True, 0, ORIGIN, state.room))
+        state.send(peer, AppendReply(state.term, generation, message.round, True, 0, ORIGIN, state.disk.room))
         return
     matched = _take_entries(state, message)
     if matched is None:
@@ -94,8 +94,8 @@ def _take_entries(state: RaftState, message: Append) -> int | None:
                 break
             present += 1
         new = new[present:]
-    if state.room != UNLIMITED:
-        new = disk_health.trim_to_fit(new, state.room)
+    if state.disk.room != UNLIMITED:
+        new = disk_health.trim_to_fit(new, state.disk.room)
     if new and new[0].index <= state.log.last_index:
         state.decide(
             f"{state.log.position(new[0].index)} conflicts with {new[0].position}",
@@ -104,8 +104,8 @@ def _take_entries(state: RaftState, message: Append) -> int | None:
         state.truncate_from(new[0].index)
     for entry in new:
         state.append(entry)
-    if state.room != UNLIMITED:
-        state.room = max(state.room - disk_health.size(new), 0)
+    if state.disk.room != UNLIMITED:
+        state.disk.room = max(state.disk.room - disk_health.size(new), 0)
     return message.previous.index + present + len(new)
 
 
@@ -123,7 +123,7 @@ def acknowledge(state: RaftState) -> None:
     match = min(pending.matched, state.durable_index)
     state.send(
         pending.leader,
-        AppendReply(state.term, pending.generation, pending.round, True, match, ORIGIN, state.room),
+        AppendReply(state.term, pending.generation, pending.round, True, match, ORIGIN, state.disk.room),
     )
     if match >= pending.matched:
         state.pending_ack = None

@@ -27,7 +27,8 @@ from raftctl.raft.messages import (
     Position,
 )
 from raftctl.raft.quorum import quorum_index, quorum_size
-from raftctl.raft.read_index import Reads, Rounds
+from raftctl.raft.role_state import LeaderState
+from raftctl.util.errors import not_none
 from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.quantities import MILLISECOND as MS
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -134,50 +135,44 @@ def become_leader(state: RaftState, now: Instant, votes: int) -> None:
     total = len(state.configuration.voters)
     state.role = LEADER
     state.leader = state.own
-    state.votes = {}
-    state.rounds = Rounds()
-    state.reads = Reads()
-    state.progress = {}
-    state.lease_end = state.last_contact = state.grace_end = now
+    state.candidacy = None
+    state.leading = leading = LeaderState(now, state.log.last_index + 1, state.timing.heartbeat)
+    state.last_contact = state.grace_end = now
     state.throttle.reset()
-    state.term_start = state.log.last_index + 1
-    state.heartbeat_due = now.plus(state.timing.heartbeat)
-    state.caught_up_index = state.committed_at_heartbeat = state.term_start
-    state.append(Entry(state.term, state.term_start, NOOP, b""))
+    state.append(Entry(state.term, leading.term_start, NOOP, b""))
     waiting = state.log.between(state.applied_index, state.log.last_index)
-    state.uncommitted_bytes = sum(entry.size for entry in waiting)
+    leading.uncommitted_bytes = sum(entry.size for entry in waiting)
     # Winning proves that the previous leader's lease has expired, so a restart needs no stickiness (P2).
     state.set_hard(sticky_ns=0)
     role = "interim leader" if state.ranking.why_interim(state.own) else "leader"
     state.decide(
         f"votes {votes}/{total}", f"becomes {role} in term {state.term}, appends no-op {state.log.last}"
     )
-    add_progress(state)
-    state.is_any_full = False
-    start_round(state, now, state.progress)
+    add_progress(state, leading)
+    start_round(state, leading, now, leading.progress)
 
 
-def on_timer(state: RaftState, now: Instant) -> None:
+def on_timer(state: RaftState, leading: LeaderState, now: Instant) -> None:
     """Send a heartbeat if one is due, or step down after election max without a lease (P2)."""
-    lease.update_status(state, now)
-    if now.reached(state.lease_end.plus(state.timing.election_max)):
+    lease.update_status(state, leading, now)
+    if now.reached(leading.lease_end.plus(state.timing.election_max)):
         # A leader that can send but not receive would otherwise keep its followers sticky forever.
-        silence = ", ".join(_describe_last_ack(state, now, peer) for peer in state.progress)
+        silence = ", ".join(_describe_last_ack(state, now, peer) for peer in leading.progress)
         state.decide(
             f"no quorum for {state.timing.election_max // MS} ms" + (silence and f" ({silence})"),
             "steps down",
         )
         state.become_follower(now, state.term, None)
         return
-    if now.reached(state.heartbeat_due):
-        state.heartbeat_due = now.plus(state.timing.heartbeat)
-        state.caught_up_index = state.committed_at_heartbeat
-        state.committed_at_heartbeat = max(state.commit_index, state.committed_at_heartbeat)
+    if now.reached(leading.heartbeat_due):
+        leading.heartbeat_due = now.plus(state.timing.heartbeat)
+        leading.caught_up_index = leading.committed_at_heartbeat
+        leading.committed_at_heartbeat = max(state.commit_index, leading.committed_at_heartbeat)
         snapshot_transfer.abandon_slow(state, now)
-        start_round(state, now, state.progress)
-        is_writing = state.durable_index < state.term_start
+        start_round(state, leading, now, leading.progress)
+        is_writing = state.durable_index < leading.term_start
         if is_writing or len(state.voters) == 1:  # otherwise only a reply can extend the lease
-            lease.renew(state, now, before_commit=is_writing)
+            lease.renew(state, leading, now, before_commit=is_writing)
 
 
 def _describe_last_ack(state: RaftState, now: Instant, peer: str) -> str:
@@ -187,21 +182,22 @@ def _describe_last_ack(state: RaftState, now: Instant, peer: str) -> str:
 
 def propose(state: RaftState, now: Instant, event: Proposed) -> None:
     """Append a proposal, refuse it, or hold it during a leadership transfer."""
-    if state.role != LEADER:
+    leading = state.leading
+    if leading is None:
         state.refuse(event.request, Refusal(RefusalReason.NO_LEADER))
         return
     # Takeover records are exempt from limits: they are small and rare, and failover needs them (P6).
     if event.kind != TAKEOVER:
-        full = disk_health.why_refused(state) if state.is_any_full or state.room != UNLIMITED else None
+        full = disk_health.why_refused(state) if leading.is_any_full or state.disk.room != UNLIMITED else None
         if full:
             state.refuse(event.request, full)
             return
-        if state.uncommitted_bytes >= UNCOMMITTED_LIMIT:
+        if leading.uncommitted_bytes >= UNCOMMITTED_LIMIT:
             state.refuse(event.request, Refusal(RefusalReason.BUSY))
             return
-    state.uncommitted_bytes += ENTRY_OVERHEAD + len(event.body)
-    if state.transfer:
-        state.transfer.held.append(event)  # refused if the transfer succeeds
+    leading.uncommitted_bytes += ENTRY_OVERHEAD + len(event.body)
+    if leading.transfer:
+        leading.transfer.held.append(event)  # refused if the transfer succeeds
     else:
         append_proposal(state, event)
 
@@ -212,10 +208,11 @@ def change_members(state: RaftState, now: Instant, event: ChangeRequested) -> No
     if reason:
         state.refuse(event.request, Refusal(reason))
         return
+    leading = not_none(state.leading)
     body = configurations.encode(event.wanted)
-    state.uncommitted_bytes += ENTRY_OVERHEAD + len(body)
+    leading.uncommitted_bytes += ENTRY_OVERHEAD + len(body)
     append_proposal(state, Proposed(event.request, CONFIGURATION, body))
-    add_progress(state)
+    add_progress(state, leading)
     voters = " ".join(state.name(voter) for voter in event.wanted.voters)
     state.decide("membership change", f"appends configuration {state.log.last}, voters {voters}")
 
@@ -224,60 +221,62 @@ def append_proposal(state: RaftState, event: Proposed) -> None:
     """Append an admitted proposal that is already counted in `uncommitted_bytes`."""
     index = state.log.last_index + 1
     state.append(Entry(state.term, index, event.kind, event.body))
-    state.accepted.append(Accepted(event.request, state.term, index))
+    state.effects.accepted.append(Accepted(event.request, state.term, index))
 
 
 # --- AppendEntries
 
 
-def add_progress(state: RaftState) -> None:
+def add_progress(state: RaftState, leading: LeaderState) -> None:
     """Track exactly the peers of the latest configuration."""
     peers = state.peers
-    state.progress = {peer: state.progress.get(peer) or PeerProgress(state.log.last_index) for peer in peers}
+    leading.progress = {
+        peer: leading.progress.get(peer) or PeerProgress(state.log.last_index) for peer in peers
+    }
 
 
-def _fastest_quorum(state: RaftState) -> Iterable[Instance]:
+def _fastest_quorum(state: RaftState, leading: LeaderState) -> Iterable[Instance]:
     """Return the fastest voters that form a quorum with this node, or all peers if too few respond."""
     found = [
         (progress.latency_ns, peer)
-        for peer, progress in state.progress.items()
+        for peer, progress in leading.progress.items()
         if progress.acked_round >= progress.sent_round and peer in state.connections and peer in state.voters
     ]
     needed = quorum_size(state.voters) - (state.own in state.voters)
-    return [peer for _, peer in sorted(found)[:needed]] if len(found) >= needed else state.progress
+    return [peer for _, peer in sorted(found)[:needed]] if len(found) >= needed else leading.progress
 
 
-def start_round(state: RaftState, now: Instant, peers: Iterable[Instance]) -> None:
+def start_round(state: RaftState, leading: LeaderState, now: Instant, peers: Iterable[Instance]) -> None:
     """Send a new round of heartbeats to `peers`, and bind the waiting reads to it."""
-    number = state.rounds.begin(now)
-    if state.commit_index >= state.term_start:
-        state.reads.join_round(number, state.commit_index)
+    number = leading.rounds.begin(now)
+    if state.commit_index >= leading.term_start:
+        leading.reads.join_round(number, state.commit_index)
     heartbeat: Append | None = None  # shared between peers, so that it is encoded only once
     for peer in peers:
         if peer not in state.connections:
             continue
-        progress = state.progress[peer]
+        progress = leading.progress[peer]
         progress.sent_round = number
         progress.requested_at = now
         previous = progress.next_index - 1
         if progress.probing or previous < state.log.base.index:
-            _send_append(state, peer, progress)
+            _send_append(state, leading, peer, progress)
             continue
         if heartbeat is None or heartbeat.previous.index != previous:
-            heartbeat = _make_append(state, state.log.position(previous), ())
-        state.messages.append((peer, heartbeat))
+            heartbeat = _make_append(state, leading, state.log.position(previous), ())
+        state.effects.messages.append((peer, heartbeat))
 
 
-def replicate(state: RaftState, now: Instant) -> None:
+def replicate(state: RaftState, leading: LeaderState, now: Instant) -> None:
     """Send each peer the entries it lacks. Called once per `Ready`, so that proposals are batched."""
-    if state.reads.waiting and state.commit_index >= state.term_start:
+    if leading.reads.waiting and state.commit_index >= leading.term_start:
         # If one of these voters has just failed, the reads wait for the next heartbeat, which goes to all.
-        start_round(state, now, _fastest_quorum(state))
-        lease.renew(state, now)  # a single voter is its own quorum
+        start_round(state, leading, now, _fastest_quorum(state, leading))
+        lease.renew(state, leading, now)  # a single voter is its own quorum
     last = state.log.last_index
     append = None
     length = 0
-    for peer, progress in state.progress.items():
+    for peer, progress in leading.progress.items():
         if progress.next_index > last or peer not in state.connections:
             continue
         if snapshot_transfer.must_install(state, progress):
@@ -290,15 +289,15 @@ def replicate(state: RaftState, now: Instant) -> None:
                 entries = _next_entries(state, progress)
                 if not entries:
                     break
-                append = _make_append(state, state.log.position(previous), entries)
+                append = _make_append(state, leading, state.log.position(previous), entries)
                 length = size_on_wire(entries)
-            state.messages.append((peer, append))
+            state.effects.messages.append((peer, append))
             if not progress.in_flight_bytes:
                 progress.progressed_at = now
             progress.sent(previous + len(append.entries), length)
 
 
-def _send_append(state: RaftState, peer: Instance, progress: PeerProgress) -> None:
+def _send_append(state: RaftState, leading: LeaderState, peer: Instance, progress: PeerProgress) -> None:
     """Send a probe with entries, or an empty heartbeat.
 
     Heartbeats carry no entries because the reply would wait for the peer's disk, which must not delay the
@@ -307,14 +306,14 @@ def _send_append(state: RaftState, peer: Instance, progress: PeerProgress) -> No
     previous = progress.next_index - 1
     if snapshot_transfer.must_install(state, progress):
         # Keep sending heartbeats. `ORIGIN` matches every log.
-        message = _make_append(state, ORIGIN, ())
+        message = _make_append(state, leading, ORIGIN, ())
     elif progress.probing and progress.may_send:
         entries = _next_entries(state, progress)
-        message = _make_append(state, state.log.position(previous), entries)
+        message = _make_append(state, leading, state.log.position(previous), entries)
         progress.sent(previous + len(entries), size_on_wire(entries))
     else:
-        message = _make_append(state, state.log.position(previous), ())
-    state.messages.append((peer, message))
+        message = _make_append(state, leading, state.log.position(previous), ())
+    state.effects.messages.append((peer, message))
 
 
 def _next_entries(state: RaftState, progress: PeerProgress) -> tuple[Entry, ...]:
@@ -328,12 +327,14 @@ def size_on_wire(entries: tuple[Entry, ...]) -> int:
     return sum([len(entry.body) for entry in entries]) + ENTRY_OVERHEAD * len(entries)
 
 
-def _make_append(state: RaftState, previous: Position, entries: tuple[Entry, ...]) -> Append:
+def _make_append(
+    state: RaftState, leading: LeaderState, previous: Position, entries: tuple[Entry, ...]
+) -> Append:
     return Append(
         state.term,
         state.incarnation,
         state.timing.election_min,
-        state.rounds.current,
+        leading.rounds.current,
         previous,
         state.commit_index,
         entries,
@@ -343,50 +344,53 @@ def _make_append(state: RaftState, previous: Position, entries: tuple[Entry, ...
 def peer_connected(state: RaftState, peer: Instance, generation: int, *, has_restarted: bool) -> None:
     """Probe `peer` on its new connection. Replies to the old connection no longer count (P2)."""
     state.connections[peer] = generation
+    leading = state.leading
     progress = state.progress.get(peer)
-    if progress:
+    if leading and progress:
         progress.restart()
         progress.has_replied &= not has_restarted
-        _send_append(state, peer, progress)
+        _send_append(state, leading, peer, progress)
 
 
 def receive_append_reply(state: RaftState, now: Instant, peer: Instance, message: AppendReply) -> None:
     """Handle the reply to an append or a heartbeat."""
-    known = state.progress.get(peer)
+    leading = state.leading
+    known = leading.progress.get(peer) if leading else None
     round_before = known.acked_round if known else 0
     progress = _record_reply(state, now, peer, message)
-    if progress is None:
+    if leading is None or progress is None:
         return
     progressed = False
     if message.accepted:
         if progress.room != message.room:
             progress.room = message.room
-            state.is_any_full = disk_health.is_any_full(state)
+            leading.is_any_full = disk_health.is_any_full(state)
         progressed = progress.accepted(min(message.match, state.log.last_index))
         if progressed:
             progress.progressed_at = now
             if progress.match_index > state.commit_index:
-                advance_commit(state)
+                advance_commit(state, leading)
         if progress.sending and not snapshot_transfer.must_install(state, progress):
             progress.sending = None
     else:
-        _back_up(state, now, peer, progress, message)
-    if progress.acked_round > round_before or not state.reports_leader:
-        lease.renew(state, now, before_commit=progressed)
-    elif not now.within(state.lease_end):
-        lease.update_status(state, now)  # an old round neither extends the lease nor confirms reads
+        _back_up(state, leading, now, peer, progress, message)
+    if progress.acked_round > round_before or not leading.reports_leader:
+        lease.renew(state, leading, now, before_commit=progressed)
+    elif not now.within(leading.lease_end):
+        lease.update_status(state, leading, now)  # an old round neither extends the lease nor confirms reads
 
 
 def receive_install_reply(state: RaftState, now: Instant, peer: Instance, message: InstallReply) -> None:
     """Handle the reply to a snapshot chunk."""
+    leading = state.leading
     progress = _record_reply(state, now, peer, message)
-    if progress is None:
+    if leading is None or progress is None:
         return
     transfer = progress.sending
     progressed = transfer is not None and snapshot_transfer.received(
         transfer, message.position, message.offset
     )
-    lease.renew(state, now, before_commit=progressed)
+    lease.renew(state, leading, now, before_commit=progressed)
 
 
 def _record_reply(
@@ -397,8 +401,11 @@ def _record_reply(
         state.decide(f"{state.name(peer)} is in term {message.term}", "steps down")
         state.become_follower(now, message.term, None)
         return None
-    progress = state.progress.get(peer)
-    if state.role != LEADER or progress is None or message.term < state.term or not message.round:
+    leading = state.leading
+    if leading is None:
+        return None
+    progress = leading.progress.get(peer)
+    if progress is None or message.term < state.term or not message.round:
         return None
     if message.generation != state.connections.get(peer):
         state.trace(f"ack from {state.name(peer)} on old connection {message.generation}", "ignores it")
@@ -406,13 +413,18 @@ def _record_reply(
     progress.last_ack = now
     progress.has_replied = True
     if message.round > progress.acked_round:
-        progress.acked_round = min(message.round, state.rounds.current)
+        progress.acked_round = min(message.round, leading.rounds.current)
         progress.latency_ns = now.since(progress.requested_at)
     return progress
 
 
 def _back_up(
-    state: RaftState, now: Instant, peer: Instance, progress: PeerProgress, message: AppendReply
+    state: RaftState,
+    leading: LeaderState,
+    now: Instant,
+    peer: Instance,
+    progress: PeerProgress,
+    message: AppendReply,
 ) -> None:
     """Handle a rejected append by probing further back, a whole term at a time (Raft §5.3)."""
     common = state.log.last_not_newer(message.hint.index, message.hint.term)
@@ -432,19 +444,19 @@ def _back_up(
         return  # a heartbeat overtook large entries; resending them every time would never finish
     state.trace(f"{state.name(peer)} rejected append, hint {message.hint}", f"probes at {common}")
     progress.rejected(common + 1)
-    _send_append(state, peer, progress)
+    _send_append(state, leading, peer, progress)
 
 
-def advance_commit(state: RaftState) -> None:
+def advance_commit(state: RaftState, leading: LeaderState) -> None:
     """Commit what a quorum has persisted, if it ends with an entry of this term (Raft §5.4.2).
 
     The leader applies an entry only once it is also durable locally (see `core.py`).
     """
-    matched = {peer: progress.match_index for peer, progress in state.progress.items()}
+    matched = {peer: progress.match_index for peer, progress in leading.progress.items()}
     matched[state.own] = state.durable_index
     index = quorum_index(matched, state.voters)
     if index <= state.commit_index or state.log.term_at(index) != state.term:
         return
-    if state.commit_index < state.term_start:
+    if state.commit_index < leading.term_start:
         state.trace(f"{state.log.position(index)} on a quorum", f"commits {index}")
     state.commit_index = index

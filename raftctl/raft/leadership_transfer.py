@@ -13,11 +13,12 @@ token ends stickiness on voters that have not yet received the RELEASE.
 from __future__ import annotations
 
 from raftctl.raft import election, election_timeout, leader, lease
-from raftctl.raft.core_state import PendingTransfer, RaftState
+from raftctl.raft.core_state import RaftState
 from raftctl.raft.disk_health import HANG_NS
 from raftctl.raft.inputs import LEADER, Transfer, Transferred
 from raftctl.raft.messages import UNLIMITED, Instance, Release, TimeoutNow
 from raftctl.raft.quorum import quorum_size
+from raftctl.raft.role_state import LeaderState, PendingTransfer
 from raftctl.util.errors import not_none
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import MILLISECOND as MS
@@ -35,18 +36,20 @@ def start(state: RaftState, now: Instant, event: Transfer) -> None:
         return
     successor = not_none(event.to or best_successor(state, now))
     deadline = now.plus(state.timing.election_min)
-    state.transfer = PendingTransfer(event.request, successor, deadline, [])
+    leading = not_none(state.leading)
+    leading.transfer = PendingTransfer(event.request, successor, deadline, [])
     name = state.name(successor)
     state.decide(event.cause, f"holds proposals until {name} reaches {state.log.last}")
 
 
 def why_not(state: RaftState, now: Instant, to: Instance | None) -> Refusal | None:
     """Return why a transfer to `to` (None: the best voter) would be refused, or None."""
-    if state.role != LEADER:
+    leading = state.leading
+    if leading is None:
         return Refusal(RefusalReason.NO_LEADER)
     if state.stopping:
         return Refusal(RefusalReason.LEADER_STOPPING)
-    if state.transfer:
+    if leading.transfer:
         return Refusal(RefusalReason.TRANSFER_IN_PROGRESS)
     successor = to or best_successor(state, now)
     if successor is None:
@@ -70,8 +73,11 @@ def best_successor(
     excluded if `with_room` is set. If `above` is given, only voters with `preempt` and a higher priority
     qualify. If `below` is given, only those with a lower penalty and outlook do.
     """
+    leading = state.leading
+    if leading is None:
+        return None
     ranked = []
-    min_index = state.caught_up_index if waits else state.commit_index
+    min_index = leading.caught_up_index if waits else state.commit_index
     for peer, progress in state.progress.items():
         report = state.ranking.of(peer)
         is_full = progress.room != UNLIMITED
@@ -107,26 +113,26 @@ def why_no_successor(state: RaftState, now: Instant, peer: Instance) -> Refusal 
     return Refusal(ineligible.refusal_reason(), name) if ineligible else None
 
 
-def proceed(state: RaftState, now: Instant) -> None:
+def proceed(state: RaftState, leading: LeaderState, now: Instant) -> None:
     """Release the term if the successor has caught up, or abort the transfer if it cannot."""
-    transfer = state.transfer
+    transfer = leading.transfer
     if transfer is None:
         return
     name = state.name(transfer.successor)
     refusal = why_no_successor(state, now, transfer.successor)
     if refusal:
-        _abort(state, transfer, refusal)
+        _abort(state, leading, transfer, refusal)
     elif state.progress[transfer.successor].match_index == state.log.last_index:
         if transfer.request is not None:
-            state.transferred.append(Transferred(transfer.request, transfer.successor))
-        state.transfer = transfer._replace(request=None)  # stepping down must not refuse it as well
+            state.effects.transferred.append(Transferred(transfer.request, transfer.successor))
+        leading.transfer = transfer._replace(request=None)  # stepping down must not refuse it as well
         _release(state, now, f"{name} caught up at {state.log.last}", transfer.successor)
     elif now.reached(transfer.deadline):
-        _abort(state, transfer, Refusal(RefusalReason.SUCCESSOR_BEHIND, name))
+        _abort(state, leading, transfer, Refusal(RefusalReason.SUCCESSOR_BEHIND, name))
 
 
-def _abort(state: RaftState, transfer: PendingTransfer, refusal: Refusal) -> None:
-    state.transfer = None
+def _abort(state: RaftState, leading: LeaderState, transfer: PendingTransfer, refusal: Refusal) -> None:
+    leading.transfer = None
     if transfer.request is not None:
         state.refuse(transfer.request, refusal)
     state.decide(refusal.describe(), "aborts transfer")
@@ -165,7 +171,7 @@ def release_if_replaceable(state: RaftState, now: Instant) -> bool:
     The leader does not wait for its resources to stop, since it could not apply the entry that records the
     stop. Failover proceeds as after a crash (P6).
     """
-    write = state.pending_write
+    write = state.writes.pending
     if write is None:
         return False
     ahead = [
@@ -176,8 +182,8 @@ def release_if_replaceable(state: RaftState, now: Instant) -> bool:
         and now.since(not_none(progress.last_ack)) < state.timing.election_min
     ]
     since = (write.replaceable_since or now) if _can_take_over(state, now, ahead) else None
-    state.pending_write = write._replace(replaceable_since=since)
-    if since is None or now.since(since) < HANG_NS or not state.hang_watch.is_hung:
+    state.writes.pending = write._replace(replaceable_since=since)
+    if since is None or now.since(since) < HANG_NS or not state.disk.hang_watch.is_hung:
         return False
     # A shared stall may have begun just after a peer wrote that entry. It then sits on the next ones.
     writing = [
@@ -201,8 +207,9 @@ def _can_take_over(state: RaftState, now: Instant, voters: list[Instance]) -> bo
 
 def abort_for_stop(state: RaftState) -> None:
     """Abort any transfer because this node is stopping. `resign` will choose a successor."""
-    if state.transfer:
-        _abort(state, state.transfer, Refusal(RefusalReason.LEADER_STOPPING))
+    leading = state.leading
+    if leading and leading.transfer:
+        _abort(state, leading, leading.transfer, Refusal(RefusalReason.LEADER_STOPPING))
 
 
 def resign(state: RaftState, now: Instant, cause: str) -> None:
@@ -240,7 +247,7 @@ def _why_not_lead(state: RaftState, now: Instant, message: TimeoutNow) -> str:
         return ineligible.describe()
     if state.is_installing:
         return "is installing a snapshot"
-    if state.hang_watch.is_hung:
+    if state.disk.hang_watch.is_hung:
         return "has a hung disk"
     if not state.log.holds(message.last):
         return f"lacks entry {message.last}"

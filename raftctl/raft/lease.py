@@ -20,6 +20,7 @@ from raftctl.raft import election_timeout
 from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import Append, Install, Instance, Release
 from raftctl.raft.quorum import quorum_index
+from raftctl.raft.role_state import LeaderState
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import MILLISECOND as MS
 
@@ -30,53 +31,58 @@ if TYPE_CHECKING:
 # --- the leader
 
 
-def renew(state: RaftState, now: Instant, *, before_commit: bool = False) -> None:
+def renew(state: RaftState, leading: LeaderState, now: Instant, *, before_commit: bool = False) -> None:
     """Extend the lease from the latest round that a quorum has acknowledged, and confirm its reads.
 
     With `before_commit`, extend it even if the no-op is not yet committed. This lets a leader keep its role
     while its disk is writing the no-op or a peer is catching up, since a new leader would have to start over.
     It does not report LEADER until the commit.
     """
-    acked = {peer: progress.acked_round for peer, progress in state.progress.items()}
-    acked[state.own] = state.rounds.current  # the leader acknowledges its own rounds immediately (P2)
+    acked = {peer: progress.acked_round for peer, progress in leading.progress.items()}
+    acked[state.own] = leading.rounds.current  # the leader acknowledges its own rounds immediately (P2)
     number = quorum_index(acked, state.voters)
-    state.confirmed_reads += state.reads.take_confirmed(number)
-    sent = state.rounds.sent_at(number)
+    state.confirmed_reads += leading.reads.take_confirmed(number)
+    sent = leading.rounds.sent_at(number)
     if sent is None:
         # The round is too old to extend the lease. This happens when a new voter has acknowledged only old
         # rounds, which lowers the quorum's round.
         return
-    state.rounds.forget_before(number)
+    leading.rounds.forget_before(number)
     end = sent.plus(state.timing.election_min * 9 // 10)
-    is_worthwhile = state.lease_end.until(end) >= state.timing.heartbeat // 2
-    if state.reports_leader and not is_worthwhile and now.within(state.lease_end):
+    is_worthwhile = leading.lease_end.until(end) >= state.timing.heartbeat // 2
+    if leading.reports_leader and not is_worthwhile and now.within(leading.lease_end):
         return  # reads start many rounds, so skip extensions under half a heartbeat
-    if state.commit_index >= state.term_start or before_commit:
-        state.lease_end = max(state.lease_end, end)
-    update_status(state, now)
+    if state.commit_index >= leading.term_start or before_commit:
+        leading.lease_end = max(leading.lease_end, end)
+    update_status(state, leading, now)
 
 
 def is_held(state: RaftState, now: Instant) -> bool:
     """Return True if this node holds the leader lease."""
-    return now.within(state.lease_end)
+    return state.leading is not None and now.within(state.leading.lease_end)
+
+
+def time_left(state: RaftState, now: Instant) -> int:
+    """Return for how many more ns this node holds the leader lease, or 0."""
+    return now.left_within(state.leading.lease_end) if state.leading else 0
 
 
 def may_report_leader(state: RaftState) -> bool:
     return state.role == LEADER and not state.ranking.why_ineligible(state.own)
 
 
-def update_status(state: RaftState, now: Instant) -> None:
-    """Update `state.reports_leader`, and log any change."""
-    reports = may_report_leader(state) and state.commit_index >= state.term_start and is_held(state, now)
-    if reports and not state.reports_leader:
-        state.decide(f"lease acquired for {now.left_within(state.lease_end) // MS} ms", "reports LEADER")
-    elif state.reports_leader and not reports:
+def update_status(state: RaftState, leading: LeaderState, now: Instant) -> None:
+    """Update `leading.reports_leader`, and log any change."""
+    reports = may_report_leader(state) and state.commit_index >= leading.term_start and is_held(state, now)
+    if reports and not leading.reports_leader:
+        state.decide(f"lease acquired for {now.left_within(leading.lease_end) // MS} ms", "reports LEADER")
+    elif leading.reports_leader and not reports:
         reason = state.ranking.why_ineligible(state.own)
         if reason:
             state.decide(f"this node {reason.describe()}", "reports CANDIDATE")
         else:
             state.decide("lease expired", "reports CANDIDATE")
-    state.reports_leader = reports
+    leading.reports_leader = reports
 
 
 # --- the followers
@@ -111,7 +117,7 @@ def is_sticky(state: RaftState, now: Instant) -> bool:
 
 def sticky_left(state: RaftState, now: Instant) -> int:
     """Return how long `is_sticky` will remain true if nothing renews it, in ns."""
-    return max(now.until(state.sticky.until), now.left_within(state.lease_end))
+    return max(now.until(state.sticky.until), time_left(state, now))
 
 
 def silence_before_election(state: RaftState, peer: Instance) -> int:

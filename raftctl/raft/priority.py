@@ -23,6 +23,7 @@ from raftctl.raft.core_state import RaftState
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import FOLLOWER, LEADER, EligibilityChanged, Move
 from raftctl.raft.messages import DEFAULT_REPORT, UNLIMITED, EligibilityReport, Instance
+from raftctl.raft.role_state import LeaderState
 from raftctl.util.instants import Instant
 
 # An eligible leader serves at least this many election max before yielding to a better voter. This prevents
@@ -137,9 +138,9 @@ def set_rating(state: RaftState, now: Instant, event: EligibilityChanged) -> Non
             effect if may_lead else "becomes ineligible",
         )
     broadcast_report(state, now)
-    if state.role == LEADER:
-        lease.update_status(state, now)
-        recommend_transfer(state, now)
+    if state.leading:
+        lease.update_status(state, state.leading, now)
+        recommend_transfer(state, state.leading, now)
 
 
 def disk_hangs(state: RaftState, now: Instant, cause: str) -> None:
@@ -158,7 +159,7 @@ def disk_hangs(state: RaftState, now: Instant, cause: str) -> None:
 
 def update_disk_space(state: RaftState, now: Instant) -> None:
     """Notify all peers when the disk becomes full or has room again."""
-    if state.ranking.change(full=state.room != UNLIMITED):
+    if state.ranking.change(full=state.disk.room != UNLIMITED):
         broadcast_report(state, now)
 
 
@@ -167,15 +168,16 @@ def stop(state: RaftState, now: Instant) -> None:
     state.ranking.change(stopping=True)
     broadcast_report(state, now)
     leadership_transfer.abort_for_stop(state)
-    lease.update_status(state, now)
+    if state.leading:
+        lease.update_status(state, state.leading, now)
 
 
 def receive_report(state: RaftState, now: Instant, peer: Instance, message: EligibilityReport) -> None:
     """Store the report of `peer`, unless it is from a non-member or an earlier incarnation."""
     if state.configuration.find(peer) is None or message.incarnation < state.incarnations.get(peer, 0):
         return
-    if state.ranking.update(peer, message) and state.role == LEADER:
-        recommend_transfer(state, now)
+    if state.ranking.update(peer, message) and state.leading:
+        recommend_transfer(state, state.leading, now)
 
 
 def peer_connected(state: RaftState, now: Instant, peer: Instance) -> None:
@@ -186,7 +188,7 @@ def peer_connected(state: RaftState, now: Instant, peer: Instance) -> None:
 
 def _send_report(state: RaftState, now: Instant, peer: Instance) -> None:
     own = state.ranking.own
-    may_preempt = now.reached(state.hang_watch.reset_at)
+    may_preempt = now.reached(state.disk.hang_watch.reset_at)
     state.send_now(
         peer,
         own._replace(
@@ -213,12 +215,12 @@ def repeat_report(state: RaftState, now: Instant) -> None:
         broadcast_report(state, now)
 
 
-def recommend_transfer(state: RaftState, now: Instant) -> None:
+def recommend_transfer(state: RaftState, leading: LeaderState, now: Instant) -> None:
     """Recommend a leadership transfer if another voter should lead.
 
     Called on each heartbeat, and whenever an eligibility report changes.
     """
-    if state.transfer or state.stopping or state.commit_index < state.term_start:
+    if leading.transfer or state.stopping or state.commit_index < leading.term_start:
         return
     ranking = state.ranking
     if ranking.next_move and not now.reached(ranking.next_move):

@@ -29,7 +29,7 @@ from raftctl.raft.messages import (
     Position,
     SnapshotMark,
 )
-from raftctl.util.errors import require
+from raftctl.util.errors import not_none, require
 from raftctl.util.instants import Instant
 
 if TYPE_CHECKING:
@@ -191,14 +191,14 @@ def send(state: RaftState, now: Instant, peer: Instance, progress: PeerProgress)
     if transfer.requested_at and now.since(transfer.requested_at) < state.timing.election_max:
         return
     transfer.requested_at = now
-    state.chunks.append(
+    state.effects.chunks.append(
         (
             peer,
             Install(
                 state.term,
                 state.incarnation,
                 state.timing.election_min,
-                state.rounds.current,
+                not_none(state.leading).rounds.current,
                 transfer.mark,
                 transfer.offset,
                 b"",
@@ -329,7 +329,7 @@ def _complete(state: RaftState, partial: Partial) -> None:
     state.commit_index = max(state.commit_index, index)
     state.applied_index = index
     state.durable_index = max(state.durable_index, index)
-    state.installed = mark
+    state.effects.installed = mark
     state.decide(f"snapshot {mark.position} is durable", f"resumes after {index}")
     if _still_follows(state, partial):
         state.pending_ack = Acknowledgment(partial.leader, partial.generation, partial.round, index)

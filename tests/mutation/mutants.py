@@ -734,8 +734,8 @@ MUTANTS = (
     Mutant(
         "held_replies_unbounded",
         "raft/core_state.py",
-        "        self._held[peer, type(message)] = need, message",
-        "        self._held[peer, type(message), len(self._held)] = need, message",
+        "        self.writes.held[peer, type(message)] = need, message",
+        "        self.writes.held[peer, type(message), len(self.writes.held)] = need, message",
         ("unit cluster/hung_disk",),
     ),
     Mutant(
@@ -804,21 +804,21 @@ MUTANTS = (
     Mutant(
         "campaigns_while_its_disk_hangs",
         "raft/core_state.py",
-        "not self.is_installing and not self.hang_watch.is_hung",
+        "not self.is_installing and not self.disk.hang_watch.is_hung",
         "not self.is_installing",
         ("scenario hung", "simulation hangs"),
     ),
     Mutant(
         "takes_over_while_its_disk_hangs",
         "raft/leadership_transfer.py",
-        "    if state.hang_watch.is_hung:",
+        "    if state.disk.hang_watch.is_hung:",
         "    if False:",
         ("scenario hung", "unit cluster/hung_disk"),
     ),
     Mutant(
         "grants_a_pre_vote_while_its_disk_hangs",
         "raft/election.py",
-        "    if state.hang_watch.is_hung:",
+        "    if state.disk.hang_watch.is_hung:",
         "    if False:",
         ("scenario hung",),
     ),
@@ -861,7 +861,7 @@ MUTANTS = (
     Mutant(
         "proposals_on_a_full_disk",
         "raft/disk_health.py",
-        "    if state.room != UNLIMITED:\n        return",
+        "    if state.disk.room != UNLIMITED:\n        return",
         "    if False:\n        return",
         ("unit cluster/full_disk",),
     ),
@@ -875,7 +875,7 @@ MUTANTS = (
     Mutant(
         "full_follower_appends_everything",
         "raft/follower.py",
-        "        new = disk_health.trim_to_fit(new, state.room)",
+        "        new = disk_health.trim_to_fit(new, state.disk.room)",
         "        pass",
         ("unit cluster/full_disk",),
     ),
@@ -889,7 +889,7 @@ MUTANTS = (
     Mutant(
         "room_counted_twice",
         "raft/disk_health.py",
-        "        state.room = max(room - size(state.log.between(durable, state.log.last_index)), 0)\n",
+        "        state.disk.room = max(room - size(state.log.between(durable, state.log.last_index)), 0)\n",
         "",
         ("unit cluster/full_disk",),
     ),
@@ -903,7 +903,7 @@ MUTANTS = (
     Mutant(
         "entries_that_do_not_fit_are_written",
         "raft/disk_health.py",
-        "        batch = trim_to_fit(waiting, min(WRITE_BYTES, state.disk_left))",
+        "        batch = trim_to_fit(waiting, min(WRITE_BYTES, state.disk.write_room))",
         "        batch = trim_to_fit(waiting, WRITE_BYTES)",
         ("unit cluster/full_disk",),
     ),
@@ -918,14 +918,14 @@ MUTANTS = (
     Mutant(
         "late_vote_counts_as_pre_vote",
         "raft/election.py",
-        "    if state.role != CANDIDATE or message.term < state.term:",
-        "    if message.term < state.term:",
+        "    if candidacy is None or state.role != CANDIDATE or message.term < state.term:",
+        "    if candidacy is None or message.term < state.term:",
         ("scenario late_vote_does_not_count_as_a_pre_vote",),
     ),
     Mutant(
         "timer_that_is_always_late_never_campaigns",
         "raft/election.py",
-        "        state.timer_was_late = True\n",
+        "        state.timer.was_late = True\n",
         "",
         ("scenario late_timer_twice_campaigns",),
     ),
@@ -960,8 +960,8 @@ MUTANTS = (
     Mutant(
         "entries_accepted_while_installing",
         "raft/follower.py",
-        "message.round, True, 0, ORIGIN, state.room))\n        return\n",
-        "message.round, True, 0, ORIGIN, state.room))\n",
+        "message.round, True, 0, ORIGIN, state.disk.room))\n        return\n",
+        "message.round, True, 0, ORIGIN, state.disk.room))\n",
         ("scenario install_continues_under_a_new_leader",),
     ),
     Mutant(
@@ -974,14 +974,14 @@ MUTANTS = (
     Mutant(
         "overwritten_entries_count_as_uncommitted",
         "raft/leader.py",
-        "    state.uncommitted_bytes = sum(entry.size for entry in waiting)\n",
+        "    leading.uncommitted_bytes = sum(entry.size for entry in waiting)\n",
         "",
         ("unit raft/core_flow",),
     ),
     Mutant(
         "rounds_never_discarded",
         "raft/lease.py",
-        "    state.rounds.forget_before(number)\n",
+        "    leading.rounds.forget_before(number)\n",
         "",
         ("unit raft/core_flow",),
     ),
@@ -1183,14 +1183,14 @@ MUTANTS = (
         "lease_resumes_after_timeout_now",
         "raft/leadership_transfer.py",
         "state.send_now(peer, token)\n    state.become_follower(now, state.term, None)\n",
-        "state.send_now(peer, token)\n    state.transfer = None\n",
+        "state.send_now(peer, token)\n    state.leading.transfer = None\n",
         ("scenario transfer", "simulation transfers"),
     ),
     Mutant(
         "token_kept_for_a_second_campaign",
         "raft/election.py",
-        "state.token = token",
-        "token = state.token = token or state.token",
+        "candidacy.token = token",
+        "token = candidacy.token = state.kept = token or getattr(state, 'kept', None)",
         ("scenario transfer",),
     ),
     Mutant(
@@ -1288,15 +1288,15 @@ MUTANTS = (
     Mutant(
         "full_leader_never_transfers",
         "raft/disk_health.py",
-        "    return state.room != UNLIMITED and not why_no_quorum(state)",
+        "    return state.disk.room != UNLIMITED and not why_no_quorum(state)",
         "    return False",
         ("unit raft/priority", "simulation full"),
     ),
     Mutant(
         "transfer_with_a_full_quorum",
         "raft/disk_health.py",
-        "    return state.room != UNLIMITED and not why_no_quorum(state)",
-        "    return state.room != UNLIMITED",
+        "    return state.disk.room != UNLIMITED and not why_no_quorum(state)",
+        "    return state.disk.room != UNLIMITED",
         ("unit raft/priority",),
     ),
     Mutant(
@@ -1354,15 +1354,15 @@ MUTANTS = (
     Mutant(
         "membership_change_before_no_op_commits",
         "raft/configuration.py",
-        "    if state.commit_index < state.term_start or state.configuration_index > state.commit_index:",
+        "    if state.commit_index < leading.term_start or state.configuration_index > state.commit_index:",
         "    if state.configuration_index > state.commit_index:",
         ("scenario",),
     ),
     Mutant(
         "two_changes_at_a_time",
         "raft/configuration.py",
-        "    if state.commit_index < state.term_start or state.configuration_index > state.commit_index:",
-        "    if state.commit_index < state.term_start:",
+        "    if state.commit_index < leading.term_start or state.configuration_index > state.commit_index:",
+        "    if state.commit_index < leading.term_start:",
         ("scenario",),
     ),
     Mutant(
@@ -1497,7 +1497,7 @@ MUTANTS = (
     Mutant(
         "lease_reported_after_a_suspend",
         "raft/leader.py",
-        "    elif not now.within(state.lease_end):\n",
+        "    elif not now.within(leading.lease_end):\n",
         "    elif False:\n",
         ("unit raft/core_flow",),
     ),
@@ -1505,15 +1505,15 @@ MUTANTS = (
     Mutant(
         "read_confirmed_by_an_earlier_round",
         "raft/leader.py",
-        "        state.reads.join_round(number, state.commit_index)",
-        "        state.reads.join_round(number - 1, state.commit_index)",
+        "        leading.reads.join_round(number, state.commit_index)",
+        "        leading.reads.join_round(number - 1, state.commit_index)",
         ("scenario", "simulation partitions"),
     ),
     Mutant(
         "read_without_a_round",
         "raft/leader.py",
-        "    if state.reads.waiting and state.commit_index >= state.term_start:",
-        "    for token in state.reads.drop():\n"
+        "    if leading.reads.waiting and state.commit_index >= leading.term_start:",
+        "    for token in leading.reads.drop():\n"
         "        state.confirmed_reads.append((token, state.commit_index))\n"
         "    if False:",
         ("scenario", "simulation partitions"),
@@ -1521,51 +1521,52 @@ MUTANTS = (
     Mutant(
         "no_step_down_without_a_lease",
         "raft/leader.py",
-        "    if now.reached(state.lease_end.plus(state.timing.election_max)):",
+        "    if now.reached(leading.lease_end.plus(state.timing.election_max)):",
         "    if False:",
         ("scenario", "simulation partitions"),
     ),
     Mutant(
         "leader_steps_down_while_a_quorum_catches_up",
         "raft/lease.py",
-        "    if state.commit_index >= state.term_start or before_commit:",
-        "    if state.commit_index >= state.term_start:",
+        "    if state.commit_index >= leading.term_start or before_commit:",
+        "    if state.commit_index >= leading.term_start:",
         ("scenario quorum_that_needs_a_snapshot",),
     ),
     Mutant(
         "keeps_leading_without_a_commit",
         "raft/lease.py",
-        "    if state.commit_index >= state.term_start or before_commit:",
+        "    if state.commit_index >= leading.term_start or before_commit:",
         "    if True:",
         ("scenario leader_that_commits_nothing",),
     ),
     Mutant(
         "heartbeats_wait_for_the_disks_of_the_peers",
         "raft/leader.py",
-        "            heartbeat = _make_append(state, state.log.position(previous), ())",
+        "            heartbeat = _make_append(state, leading, state.log.position(previous), ())",
         "            entries = _next_entries(state, progress)\n"
-        "            heartbeat = _make_append(state, state.log.position(previous), entries)",
+        "            heartbeat = _make_append(state, leading, state.log.position(previous), entries)",
         ("unit raft/core_flow",),
     ),
     Mutant(
         "read_rounds_postpone_heartbeats",
         "raft/leader.py",
-        "    number = state.rounds.begin(now)\n",
-        "    number = state.rounds.begin(now)\n    state.heartbeat_due = now.plus(state.timing.heartbeat)\n",
+        "    number = leading.rounds.begin(now)\n",
+        "    number = leading.rounds.begin(now)\n"
+        "    leading.heartbeat_due = now.plus(state.timing.heartbeat)\n",
         ("scenario reads_do_not_delay",),
     ),
     Mutant(
         "caught_up_requires_the_commit_index",
         "raft/leader.py",
-        "        state.caught_up_index = state.committed_at_heartbeat\n",
-        "        state.caught_up_index = state.commit_index\n",
+        "        leading.caught_up_index = leading.committed_at_heartbeat\n",
+        "        leading.caught_up_index = state.commit_index\n",
         ("unit raft/leadership_transfer",),
     ),
     Mutant(
         "slow_no_op_write_ends_leadership",
         "raft/leader.py",
-        "            lease.renew(state, now, before_commit=is_writing)",
-        "            lease.renew(state, now)",
+        "            lease.renew(state, leading, now, before_commit=is_writing)",
+        "            lease.renew(state, leading, now)",
         ("scenario slow_disk",),
     ),
     # --- pre-vote, and when to campaign (pitfalls 1.5, 1.6, 7.3)
@@ -1579,7 +1580,7 @@ MUTANTS = (
     Mutant(
         "slow_vote_write_shortens_the_election",
         "raft/election.py",
-        "    if state.own not in state.votes:\n",
+        "    if state.own not in candidacy.votes:\n",
         "    if False:\n",
         ("scenario slow_disk",),
     ),
@@ -1593,14 +1594,14 @@ MUTANTS = (
     Mutant(
         "first_refusal_ends_a_candidacy",
         "raft/election.py",
-        "    elif not _can_win(state):\n",
+        "    elif not _can_win(state, candidacy):\n",
         "    else:\n",
         ("scenario slow_disks_elect",),
     ),
     Mutant(
         "election_waits_for_dead_voters",
         "raft/election.py",
-        "peer in state.awaited and peer in state.connections)",
+        "peer in candidacy.awaited and peer in state.connections)",
         "True)",
         ("scenario split_vote_of_survivors",),
     ),
@@ -1614,7 +1615,7 @@ MUTANTS = (
     Mutant(
         "retry_range_ignores_latency",
         "raft/election_timeout.py",
-        "    max_ms = max(max_ms, min_ms + state.latency_ns // MS * len(state.voters))\n",
+        "    max_ms = max(max_ms, min_ms + candidacy.latency_ns // MS * len(state.voters))\n",
         "",
         ("scenario split_vote_with_high_latency",),
     ),
@@ -1636,17 +1637,17 @@ MUTANTS = (
     Mutant(
         "pre_vote_counted_as_a_vote",
         "raft/election.py",
-        "    if state.role == CANDIDATE:\n        state.awaited[peer] = True\n",
+        "    if state.role == CANDIDATE:\n        candidacy.awaited[peer] = True\n",
         "    if state.role == CANDIDATE:\n"
-        "        state.awaited[peer] = state.votes[peer] = True\n"
+        "        candidacy.awaited[peer] = candidacy.votes[peer] = True\n"
         "        count_votes(state, now)\n",
         ("scenario late_pre_vote",),
     ),
     Mutant(
         "vote_of_an_older_candidacy_counts",
         "raft/election.py",
-        "    if state.role != CANDIDATE or message.term < state.term:",
-        "    if state.role != CANDIDATE:",
+        "    if candidacy is None or state.role != CANDIDATE or message.term < state.term:",
+        "    if candidacy is None or state.role != CANDIDATE:",
         ("scenario",),
     ),
     Mutant(
@@ -1667,7 +1668,7 @@ MUTANTS = (
     Mutant(
         "late_timer_campaigns_at_once",
         "raft/election.py",
-        "    if late_ns > state.timing.heartbeat and not state.timer_was_late:",
+        "    if late_ns > state.timing.heartbeat and not state.timer.was_late:",
         "    if False:",
         ("scenario",),
     ),
@@ -1800,7 +1801,7 @@ MUTANTS = (
     Mutant(
         "lease_before_no_op_commits",
         "raft/lease.py",
-        "may_report_leader(state) and state.commit_index >= state.term_start and",
+        "may_report_leader(state) and state.commit_index >= leading.term_start and",
         "may_report_leader(state) and",
         ("scenario",),
     ),
@@ -1830,7 +1831,7 @@ MUTANTS = (
         "keeps_leading_after_release",
         "raft/leadership_transfer.py",
         "state.send_now(peer, token)\n    state.become_follower(now, state.term, None)\n",
-        "state.send_now(peer, token)\n    state.transfer = None\n",
+        "state.send_now(peer, token)\n    state.leading.transfer = None\n",
         ("scenario", "simulation release"),
     ),
     Mutant(
@@ -1844,7 +1845,7 @@ MUTANTS = (
     Mutant(
         "late_persisted_of_replaced_entries_counts",
         "raft/core_state.py",
-        "            self.pending_write = self.pending_write._replace(last_index=index - 1)",
+        "            self.writes.pending = self.writes.pending._replace(last_index=index - 1)",
         "            pass",
         ("scenario",),
     ),
@@ -2254,15 +2255,15 @@ MUTANTS = (
     Mutant(
         "read_before_no_op_commits",
         "raft/leader.py",
-        "    if state.reads.waiting and state.commit_index >= state.term_start:",
-        "    if state.reads.waiting:",
+        "    if leading.reads.waiting and state.commit_index >= leading.term_start:",
+        "    if leading.reads.waiting:",
         ("scenario",),
     ),
     Mutant(
         "read_bound_to_a_round_before_the_no_op",
         "raft/leader.py",
-        "    if state.commit_index >= state.term_start:\n        state.reads.join_round",
-        "    if True:\n        state.reads.join_round",
+        "    if state.commit_index >= leading.term_start:\n        leading.reads.join_round",
+        "    if True:\n        leading.reads.join_round",
         ("scenario",),
     ),
     Mutant(
@@ -2311,7 +2312,7 @@ MUTANTS = (
     Mutant(
         "read_unanswered_after_step_down",
         "raft/core_state.py",
-        "        for request in self.reads.drop():\n"
+        "        for request in leading.reads.drop():\n"
         "            self.refuse(request, Refusal(RefusalReason.NO_LEADER))\n",
         "",
         ("scenario",),
@@ -4562,8 +4563,8 @@ MUTANTS = (
     Mutant(
         "newer_round_does_not_renew_the_lease",
         "raft/leader.py",
-        "    if progress.acked_round > round_before or not state.reports_leader:",
-        "    if not state.reports_leader:",
+        "    if progress.acked_round > round_before or not leading.reports_leader:",
+        "    if not leading.reports_leader:",
         ("unit cluster/write_cost", "unit cluster/node"),
     ),
     Mutant(

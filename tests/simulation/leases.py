@@ -78,7 +78,8 @@ class Leases:
                 )
             # An interim leader holds a lease so that its resources can stop, but must not report LEADER.
             is_eligible = holder.host.eligibility.priority and holder.is_healthy
-            if holder.machine.core._state.reports_leader and not is_eligible:
+            leading = holder.machine.core._state.leading
+            if leading and leading.reports_leader and not is_eligible:
                 self._world.fail("interim leader reports LEADER", holder.host.name)
         if holders and not self._is_stale(holders[0]):
             self._covered(holders[0])

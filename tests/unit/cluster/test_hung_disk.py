@@ -242,7 +242,7 @@ def test_7_3_late_timer_gives_the_disk_a_chance_to_complete(leader):
     leader.at(HANG_MS + 101).give(TimerFired(), ack("n2", 3, 16), ack("n3", 3, 16))
     assert leader.role == LEADER and not leader.is_hung
     assert leader.resume().role == LEADER
-    assert HangWatch() == leader.core._state.hang_watch
+    assert HangWatch() == leader.core._state.disk.hang_watch
 
 
 def test_7_3_late_timer_is_excused_only_once(leader):

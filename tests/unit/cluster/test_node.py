@@ -237,7 +237,7 @@ def test_leader_transfers_immediately_to_a_preempting_peer():
     world.run(9000)
     (leader,) = world.leaders()
     better = next(node for node in world.nodes.values() if node is not leader)
-    while leader.replica.core._state.heartbeat_due != world.instant.plus(90 * MS):
+    while leader.replica.core._state.leading.heartbeat_due != world.instant.plus(90 * MS):
         world.run(1)
     report = EligibilityReport(priority=200, preempt=True, incarnation=1)
     leader.replica.receive(world.instant, better.links[leader.address], RAFT, encode_message(report))

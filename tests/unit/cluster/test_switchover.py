@@ -29,7 +29,7 @@ def test_p6_a_leader_with_a_hook_opens_a_record_that_all_apply(three):
 def test_p5_the_leader_hook_may_start_as_soon_as_its_record_is_applied():
     """Waiting for the next heartbeat would lengthen the downtime."""
     three = ThreeNodes(hooked=False)
-    while three.leader.replica.core._state.heartbeat_due != three.world.instant.plus(50_000_000):
+    while three.leader.replica.core._state.leading.heartbeat_due != three.world.instant.plus(50_000_000):
         three.world.run(1)
     three.report(three.leader, STOPPED)
     three.world.run(5)

@@ -77,7 +77,7 @@ def test_entry_has_the_same_encoding_on_disk_and_wire_and_its_body_is_not_copied
 
 def test_write_does_not_trigger_a_reconcile(monkeypatch):
     world, leader = three_nodes()
-    while leader.replica.core._state.heartbeat_due != world.instant.plus(50 * MS):
+    while leader.replica.core._state.leading.heartbeat_due != world.instant.plus(50 * MS):
         world.run(1)  # until halfway between two heartbeats
     reconciles = counted(monkeypatch, Node, "_reconcile")
     views = counted(monkeypatch, Core, "view")
@@ -115,7 +115,7 @@ def test_read_is_confirmed_by_its_own_round():
 @pytest.mark.parametrize("slow", (0, 1))
 def test_read_is_confirmed_by_the_fastest_follower(slow, monkeypatch):
     world, leader = three_nodes()
-    while leader.replica.core._state.heartbeat_due != world.instant.plus(50 * MS):
+    while leader.replica.core._state.leading.heartbeat_due != world.instant.plus(50 * MS):
         world.run(1)
     peers = list(leader.replica.core.progress.items())
     for number, (_, progress) in enumerate(peers):
@@ -129,7 +129,7 @@ def test_read_is_confirmed_by_the_fastest_follower(slow, monkeypatch):
 def test_read_falls_back_to_the_other_follower_at_the_next_heartbeat(monkeypatch):
     world, leader = three_nodes()
     world.call(leader, RequestKind.PROPOSE, PUT)
-    while leader.replica.core._state.heartbeat_due != world.instant.plus(50 * MS):
+    while leader.replica.core._state.leading.heartbeat_due != world.instant.plus(50 * MS):
         world.run(1)
     sent = counted(monkeypatch, leader, "send")
     assert world.call(leader, RequestKind.READ, b"key", 5).value == b"v" * 100

@@ -98,7 +98,7 @@ def test_acknowledged_rounds_are_discarded(leader):
         leader.beat()
         assert leader.sent[-1].round == number
         leader.give(Received("n2", 1, AppendReply(2, 1, number, True, 2, ORIGIN)))
-    assert len(leader.core._state.rounds._sent) == 1
+    assert len(leader.core._state.leading.rounds._sent) == 1
 
 
 @pytest.mark.parametrize("given", [TimerFired(), ReadRequested(7)])
@@ -165,7 +165,7 @@ def test_committed_entries_do_not_count_toward_the_limit(leader):
     leader.give(ChangeRequested(1, leader.core.configuration.replaced(with_member=learner)))
     leader.propose(2)
     leader.acknowledge(leader.core.view().last_index)
-    assert leader.core._state.uncommitted_bytes == 0
+    assert leader.core._state.leading.uncommitted_bytes == 0
 
 
 def test_overwritten_entries_do_not_count_toward_the_limit(leader):

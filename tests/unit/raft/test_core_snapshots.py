@@ -345,7 +345,7 @@ def test_a_lost_chunk_is_resent_and_heartbeats_continue():
     leader.sent.clear()
     for _ in range(9):
         leader.now = leader.now.plus(100 * MS)
-        heartbeat = AppendReply(4, 1, leader.state.rounds.current, True, 0, ORIGIN)
+        heartbeat = AppendReply(4, 1, leader.state.leading.rounds.current, True, 0, ORIGIN)
         leader.give(Received("n2", 1, heartbeat), TimerFired())
     assert len(leader.chunks) == 1 and len(leader.sent) == 9
     leader.now = leader.now.plus(100 * MS)
@@ -361,9 +361,13 @@ def test_p2_a_chunk_reply_renews_the_lease():
         leader.give(TimerFired())
     leader.now = leader.now.plus(10 * MS)
     assert not lease.is_held(leader.state, leader.now)
-    leader.give(Received("n2", 1, InstallReply(4, 2, leader.state.rounds.current, Position(4, 20), 40)))
+    leader.give(
+        Received("n2", 1, InstallReply(4, 2, leader.state.leading.rounds.current, Position(4, 20), 40))
+    )
     assert not lease.is_held(leader.state, leader.now)  # from an old connection
-    leader.give(Received("n2", 1, InstallReply(4, 1, leader.state.rounds.current, Position(4, 20), 40)))
+    leader.give(
+        Received("n2", 1, InstallReply(4, 1, leader.state.leading.rounds.current, Position(4, 20), 40))
+    )
     assert lease.is_held(leader.state, leader.now)
 
 

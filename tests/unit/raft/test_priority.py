@@ -196,7 +196,7 @@ def test_an_interim_leader_retries_every_election_max(leader):
     tries = []
     for ms in range(0, 2000, 100):  # no peer receives the entry
         leader.at(ms).give(TimerFired(), ack("n2", 2, ms // 100), ack("n3", 2, ms // 100))
-        tries.append(leader.core._state.transfer is not None)
+        tries.append(leader.core.is_transferring)
     assert tries == ([True] * 5 + [False] * 5) * 2
 
 
