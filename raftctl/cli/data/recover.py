@@ -201,15 +201,16 @@ def _warn(
 ) -> None:
     own = node.name
     names = " and ".join(name(member.address) for member in lost)
-    up = [
+    refused = [
         name(member.address)
         for member in lost
         if found[member.address].failure is DialFailure.CONNECTION_REFUSED
     ]
-    for host in up:
+    for host in refused:
         output.report(
-            f"{host} is up but not running raftctl; if its disk is intact and was not restored "
-            "from an image, it is not lost: start raftctl on it instead"
+            f"the connection to {host} was refused: raftctl is not listening there, or a firewall rejects "
+            "the connection; if the host's disk is intact and was not restored from an image, it is not "
+            "lost: start raftctl on it or fix the firewall instead"
         )
     last = survivor.last
     for line in (

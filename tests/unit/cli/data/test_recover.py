@@ -187,9 +187,9 @@ def test_recovery_is_confirmed_by_typing_the_address(config, survivor, ports, ca
     assert main(["-c", config, *recover_args(ports)]) == 0
 
 
-def test_lost_host_that_refuses_connections_is_reported_as_up(config, survivor, ports, capfd):
+def test_lost_host_that_refuses_connections_may_be_behind_a_firewall(config, survivor, ports, capfd):
     assert main(["-c", config, *recover_args(ports), "--yes"]) == 0
-    assert " is up but not running raftctl" in capfd.readouterr().err
+    assert "raftctl is not listening there, or a firewall rejects" in capfd.readouterr().err
 
 
 def test_damaged_log_prints_a_command_that_preserves_the_snapshots(config, survivor, ports, capfd):
