@@ -49,7 +49,7 @@ _READ_TIMEOUT_NS = 10_000_000_000
 
 
 def run(options: argparse.Namespace) -> int:
-    """Clean up after all configured nodes, or the one groups by --node; return the exit status."""
+    """Clean up after all configured nodes, or the one named by --node; return the exit status."""
     nodes = _nodes(options)
     published = ((), ()) if options.lease_fd is None else _read_lease_state(options.lease_fd)
     logs: list[Logs] = []

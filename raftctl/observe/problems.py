@@ -1,7 +1,8 @@
 """The problem table: every problem that `status` and `doctor` can report, and its wording.
 
 To add a problem, add a row to `ProblemCode` and return `Problem(code, ...)` from a rule in `diagnosis.py`
-(for both commands) or `doctor.py`. A message states the fact, and its hint the next step.
+(about the cluster), `host_diagnosis.py` (about one host) or `doctor.py` (for `doctor` alone). A message
+states the fact, and its hint the next step.
 """
 
 from __future__ import annotations
