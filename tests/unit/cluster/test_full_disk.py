@@ -9,7 +9,7 @@ from support.raft_leader import MS, Leader
 
 from raftctl.raft.configuration import Member, configuration, encode
 from raftctl.raft.core import Core
-from raftctl.raft.disk_health import ENTRY_COST, trim_to_fit, why_refused
+from raftctl.raft.disk_health import ENTRY_COST, DiskHealth, trim_to_fit, why_refused
 from raftctl.raft.inputs import (
     DiskSpace,
     PeerConnected,
@@ -94,7 +94,7 @@ def test_5_5_leader_refuses_writes_that_no_quorum_has_space_for():
 def test_5_5_two_of_three_voters_need_space_and_learners_do_not_count(full, refuses):
     members = configuration("c", [Member(name, name, name != "l") for name in "abcl"])
     state = SimpleNamespace(
-        room=UNLIMITED,
+        disk=DiskHealth(),
         configuration=members,
         progress={peer: SimpleNamespace(room=0 if peer in full else UNLIMITED) for peer in "bcl"},
     )
