@@ -25,12 +25,17 @@ def milliseconds(duration_ns: int) -> float:
 
 def _vips_as_text(vips: Sequence[VirtualAddress]) -> str:
     return ", ".join(
-        f"{vip.address}/{vip.prefix}" + (f" on {vip.device}" if vip.device else "") for vip in vips
+        f"{vip.address}/{vip.prefix}"
+        + (f" on {vip.device}" if vip.device else "")
+        + (f" label {vip.label}" if vip.label else "")
+        for vip in vips
     )
 
 
 def _vips_as_json(vips: Sequence[VirtualAddress]) -> object:
-    return [{"address": vip.address, "dev": vip.device, "prefix": vip.prefix} for vip in vips]
+    return [
+        {"address": vip.address, "dev": vip.device, "prefix": vip.prefix, "label": vip.label} for vip in vips
+    ]
 
 
 TEXT = ValueFormat(str, str)

@@ -8,11 +8,12 @@ import pickle
 from raftctl.config.loader import load_for_running
 from raftctl.config.pending import PROCEDURES, AddedItems, PendingChanges
 from raftctl.config.schema import KEYS, Applies, Config, NodeConfig, SameOn
+from raftctl.config.vips import VirtualAddress
 from raftctl.util.addresses import Address
 from raftctl.version import __version__
 
 # A pickled `NodeConfig` is read only by a program of the same release, with the same fields.
-_FORM = " ".join((__version__, *NodeConfig._fields)).encode()
+_FORM = " ".join((__version__, *NodeConfig._fields, *VirtualAddress._fields)).encode()
 
 
 def _fields(applies: Applies) -> dict[str, str]:

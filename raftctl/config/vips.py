@@ -1,6 +1,6 @@
 """Parses the "vip" key: the virtual IP addresses that only the leader holds.
 
-Each is written as "10.0.0.50", "10.0.0.50/24", or `{"address": …, "dev": …, "prefix": …}`.
+Each is written as "10.0.0.50", "10.0.0.50/24", or `{"address": …, "dev": …, "prefix": …, "label": …}`.
 """
 
 from __future__ import annotations
@@ -14,17 +14,21 @@ from raftctl.config.spelling import why_unknown
 from raftctl.util.addresses import packed
 from raftctl.util.errors import UsageError, excerpt
 
-_KEYS = ("address", "dev", "prefix")
-# IFNAMSIZ in linux/if.h, less the terminating NUL.
+_KEYS = ("address", "dev", "prefix", "label")
+# IFNAMSIZ in linux/if.h, less the terminating NUL. It applies to labels too.
 _DEVICE_LIMIT = 15
 
 
 class VirtualAddress(NamedTuple):
-    """An IP address in canonical form, its prefix length, and its interface (None: chosen by routing)."""
+    """An IP address in canonical form, its prefix length, and its interface (None: chosen by routing).
+
+    Only an IPv4 address can have a `label`, which always contains a colon.
+    """
 
     address: str
     prefix: int
     device: str | None = None
+    label: str | None = None
 
     def __str__(self) -> str:
         return self.address
@@ -37,8 +41,8 @@ def parse(value: Any) -> VirtualAddress:
         if name not in _KEYS:
             raise UsageError(why_unknown(name, "key", _KEYS))
     written = fields.get("address")
-    if isinstance(written, str) and (keepalived := re.fullmatch(r"(\S+)\s+dev\s+(\S+)(\s.*)?", written)):
-        ours = json.dumps({"address": keepalived[1], "dev": keepalived[2]})
+    if isinstance(written, str) and (options := re.findall(r"\s(dev|label)\s+(\S+)", written)):
+        ours = json.dumps({"address": written.split()[0], **dict(options)})
         raise UsageError(f"{excerpt(written)} is keepalived's notation; use {ours}")
     if isinstance(written, str) and "/" in written:
         if "prefix" in fields:
@@ -64,4 +68,20 @@ def parse(value: Any) -> VirtualAddress:
     if device is not None and not (isinstance(device, str) and 0 < len(device) <= _DEVICE_LIMIT):
         raise UsageError(f'"dev": {excerpt(device)} is not an interface name; see: ip link')
     shortest = socket.inet_ntop(socket.AF_INET6, literal) if is_ipv6 else socket.inet_ntoa(literal)
-    return VirtualAddress(shortest, prefix, device)
+    return VirtualAddress(shortest, prefix, device, _parse_label(fields.get("label"), is_ipv6=is_ipv6))
+
+
+def _parse_label(label: object, *, is_ipv6: bool) -> str | None:
+    if label is None:
+        return None
+    if is_ipv6:
+        raise UsageError('"label": Linux supports labels only on IPv4 addresses; remove it')
+    if isinstance(label, str) and len(label) > _DEVICE_LIMIT:
+        raise UsageError(f'"label": {excerpt(label)} is too long; use at most {_DEVICE_LIMIT} characters')
+    # Without a colon, ifconfig and others take the label for the name of an interface.
+    if not (isinstance(label, str) and re.fullmatch("[!-~]+:[!-~]+", label)):
+        raise UsageError(
+            f'"label": {excerpt(label)} is not an address label; use the interface name, a colon and '
+            'a suffix, such as "eth0:1"'
+        )
+    return label

@@ -74,7 +74,8 @@ class Resource(NamedTuple):
     """Something that must be active on at most one host, with all that is needed to stop it after a crash.
 
     `stop_timeout_ns`: how long a graceful stop may take before the resource is killed. `start` and `stop`
-    are the scripts of a SCRIPT or HOOK. `prefix` and `device` belong to a VIP, whose `name` is its address.
+    are the scripts of a SCRIPT or HOOK. `prefix`, `device` and `label` belong to a VIP, whose `name` is its
+    address.
     """
 
     kind: Kind
@@ -84,6 +85,7 @@ class Resource(NamedTuple):
     stop: Optional[Script] = None
     prefix: int = 0
     device: Optional[str] = None
+    label: Optional[str] = None
 
     @property
     def traits(self) -> Traits:

@@ -22,7 +22,7 @@ def controller_settings(node: NodeConfig) -> Settings:
     leader = hooks.get(LEADER_HOOK)
     follower = hooks.get(FOLLOWER_HOOK)
     resources = [
-        Resource(Kind.VIP, vip.address, GRACE_NS, prefix=vip.prefix, device=vip.device)
+        Resource(Kind.VIP, vip.address, GRACE_NS, prefix=vip.prefix, device=vip.device, label=vip.label)
         for vip in node.virtual_addresses
     ]
     resources += [Resource(Kind.UNIT, unit, _UNIT_STOP_TIMEOUT_NS) for unit in node.services]

@@ -99,7 +99,11 @@ CONFIGURATIONS = tuple(
                 "witness": "tcp://[fd00::3]:8089",
                 "insecure": True,
                 "priorities": {"10.0.0.1": 2},
-                "vip": ["10.0.0.9/24", {"address": "fd00::9/64", "dev": "eth0"}],
+                "vip": [
+                    "10.0.0.9/24",
+                    {"address": "10.0.0.8", "label": "eth0:1"},
+                    {"address": "fd00::9/64", "dev": "eth0"},
+                ],
             },
             {
                 "dataDir": "data",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import select
 import shutil
@@ -266,6 +267,20 @@ def test_p6_kernel_keeps_vips_during_pause_until_next_process_adopts_them(networ
         os.kill(successor.pid, signal.SIGKILL)
         assert successor.status() == -signal.SIGKILL
     wait_until(lambda: not can_bind(wanted), "the VIPs have their normal lifetime again")
+
+
+def test_label_that_changed_during_a_pause_is_replaced(network):
+    for label in ("switch:1", "switch:2", None, "switch:15-chars"):
+        with Process(IPV4._replace(label=label)) as process:
+            assert process.receive() == HELD
+            process.sock.sendall(b"k")
+            assert process.status() == vip_process.KEPT
+        links = json.loads(subprocess.check_output(["ip", "-json", "-4", "address"]))
+        found = [each for link in links for each in link["addr_info"] if each["local"] == IPV4.address]
+        assert [each["label"] for each in found] == [label or "switch"]
+    with Process(lease_s=0) as process:  # removal does not depend on knowing the label
+        assert process.status() == 0
+    assert not can_bind()
 
 
 def test_vips_of_killed_process_are_removed_by_successor_or_kernel(network):

@@ -348,6 +348,10 @@ def _preview_reload(edit: _Edit, node: _Node) -> Iterator[str]:
             yield "the other resources would not be interrupted"
     elif node.status.pause and (changes.stops or changes.starts):
         yield "the cluster is paused, so the resources would change only after: raftctl resume"
+    if changes.additions and (node.is_active or node.status.pause):
+        for vip in changes.additions.vips:
+            if vip in changes.stops:
+                yield f"changing its label, interface or prefix would remove {vip} and add it again"
 
 
 def _reload(node: _Node) -> None:

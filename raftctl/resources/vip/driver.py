@@ -68,7 +68,7 @@ class VipDriver(Driver):
     def _address(self, call: Call) -> _Address:
         resource = call.resource
         if resource not in self._addresses:
-            wanted = VirtualAddress(resource.name, resource.prefix, resource.device)
+            wanted = VirtualAddress(resource.name, resource.prefix, resource.device, resource.label)
             self._addresses[resource] = _Address(
                 self._context, self._lease, self._post, wanted, self.process_type
             )

@@ -66,6 +66,7 @@ _FIB_MATCH = 0x2000
 # linux/if_addr.h, linux/if.h
 _PREFIX_ADDRESS = 1
 _OWN_ADDRESS = 2
+_LABEL = 3
 _LIFETIMES = 6
 _NO_DAD = 0x02
 _PERMANENT = 0x80
@@ -91,11 +92,15 @@ _IP = (socket.AF_INET, socket.AF_INET6)
 
 
 class InterfaceAddress(NamedTuple):
-    """An IP address in canonical form and its prefix length, on the interface with this index."""
+    """An IP address in canonical form and its prefix length, on the interface with this index.
+
+    `label` is an IPv4 alias such as "eth0:1". It is set when the address is added, and not by a renewal.
+    """
 
     interface: int
     address: str
     prefix: int
+    label: str | None = None
 
     @property
     def is_in_network(self) -> bool:
@@ -373,6 +378,8 @@ def _encode_address(
     body += _attribute(_OWN_ADDRESS, packed) + _attribute(_PREFIX_ADDRESS, packed)
     if lifetime_s is None:
         return body
+    if placed.label:
+        body += _attribute(_LABEL, os.fsencode(placed.label) + b"\0")
     return body + _attribute(_LIFETIMES, _LIFE.pack(0 if is_ipv6 else lifetime_s, lifetime_s, 0, 0))
 
 
@@ -381,7 +388,10 @@ def _decode_address(body: bytes) -> AssignedAddress:
     attributes = _attributes(body[_ADDRESS.size :])
     # On a point-to-point link (PPP), `_PREFIX_ADDRESS` is the address of the remote end.
     packed = attributes.get(_OWN_ADDRESS) or attributes[_PREFIX_ADDRESS]
-    placed = InterfaceAddress(interface, socket.inet_ntop(address_family, packed), prefix)
+    # For an address without a label, the kernel reports the interface's name, which cannot contain a colon.
+    name = os.fsdecode(attributes.get(_LABEL, b"").rstrip(b"\0"))
+    label = name if ":" in name else None
+    placed = InterfaceAddress(interface, socket.inet_ntop(address_family, packed), prefix, label)
     if flags & _PERMANENT or _LIFETIMES not in attributes:
         return AssignedAddress(placed, bool(flags & _PERMANENT))
     left_s = _LIFE.unpack(attributes[_LIFETIMES])[1]

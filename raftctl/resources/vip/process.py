@@ -263,7 +263,7 @@ class _Renewal:
         except OSError as error:
             return False, f"{self._wanted.address}: {_reason(error.errno)}"
         # Remove a VIP kept from a pause whose interface or prefix has since been reconfigured, because it
-        # would never expire.
+        # would never expire. Nor can a renewal change its label.
         self._kernel.remove([each for each in self._find_ours() if each != placed])
         self._placed = placed
         self._order = None
@@ -300,7 +300,9 @@ class _Renewal:
                     f"{found.placed.address} was added to {interface} by another program; "
                     "remove it from that program's configuration"
                 )
-        return InterfaceAddress(find_interface(self._kernel, wanted), wanted.address, wanted.prefix)
+        return InterfaceAddress(
+            find_interface(self._kernel, wanted), wanted.address, wanted.prefix, wanted.label
+        )
 
     def _probe(self, placed: InterfaceAddress) -> str | None:
         """Return the hardware address of another host that has the VIP, if any. Raises `OSError`."""

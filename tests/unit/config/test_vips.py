@@ -21,6 +21,7 @@ FORMS = 'use "10.0.0.50", "10.0.0.50/24" or {"address": "10.0.0.50", "dev": "eth
         ("10.0.0.50/24", [("10.0.0.50", 24, None)]),
         (["10.0.0.50", "FD00:0::50"], [("10.0.0.50", 32, None), ("fd00::50", 128, None)]),
         ({"address": "10.0.0.50", "prefix": 24, "dev": "bond0.7"}, [("10.0.0.50", 24, "bond0.7")]),
+        ({"address": "10.0.0.50", "label": "bond0.7:web-vip"}, [("10.0.0.50", 32, None, "bond0.7:web-vip")]),
     ],
 )
 def test_vip_is_a_string_or_object_and_defaults_to_a_host_prefix(written, found):
@@ -39,6 +40,28 @@ def test_vip_is_a_string_or_object_and_defaults_to_a_host_prefix(written, found)
             "10.0.0.60/24 dev eth0",
             """"10.0.0.60/24 dev eth0" is keepalived's notation; """
             'use {"address": "10.0.0.60/24", "dev": "eth0"}',
+        ),
+        (
+            "10.0.0.60 label eth0:1 dev eth0",
+            """"10.0.0.60 label eth0:1 dev eth0" is keepalived's notation; """
+            'use {"address": "10.0.0.60", "label": "eth0:1", "dev": "eth0"}',
+        ),
+        ({"address": "10.0.0.50", "lable": "eth0:1"}, 'unknown key "lable"; did you mean "label"?'),
+        (
+            {"address": "fd00::50", "label": "eth0:1"},
+            '"label": Linux supports labels only on IPv4 addresses; remove it',
+        ),
+        (
+            {"address": "10.0.0.50", "label": "bond0.7:web-vip1"},
+            '"label": "bond0.7:web-vip1" is too long; use at most 15 characters',
+        ),
+        *(
+            (
+                {"address": "10.0.0.50", "label": label},
+                f'"label": {json.dumps(label)} is not an address label; use the interface name, a colon and '
+                'a suffix, such as "eth0:1"',
+            )
+            for label in ("", 1, "eth0.1", "eth0:", "eth0: 1")
         ),
         ([], "expected 1 to 32 addresses, got 0"),
         ([f"10.0.0.{n}" for n in range(LIST_LIMIT + 1)], "expected 1 to 32 addresses, got 33"),

@@ -16,8 +16,10 @@ from raftctl.config.loader import load
 from raftctl.config.pending import PendingChanges
 from raftctl.config.reloading import find_changes, update
 from raftctl.failover.model import ChangeAction, ChangeState, State
+from raftctl.failover.plan import plan_changes
 from raftctl.failover.units import UnitStatus
 from raftctl.observe.report import ChangeSummary, MemberRow, ResourceSummary, StateReply, StatusReply
+from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd import dropins
 from raftctl.supervisor import services_check, vip_check
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
@@ -271,3 +273,15 @@ def test_a_dry_run_promises_no_interruption_only_if_that_is_certain(machine, cap
     machine.changes = changes
     assert machine.apply(dry_run=True) == 0
     assert ("not be interrupted" in capfd.readouterr().out) == promises
+
+
+def test_a_dry_run_says_that_a_new_label_removes_and_adds_the_address(machine, capfd):
+    configs = []
+    for label in ("lo:1", "lo:2"):
+        machine.configure(services=["a"], vip={"address": "192.0.2.50", "dev": "lo", "label": label})
+        configs.append(load(machine.options().config, environ={}))
+    nodes = [config.nodes[0] for config in configs]
+    plan = plan_changes(*(controller_settings(node).resources for node in nodes))
+    machine.changes = find_changes(*configs, *nodes)._replace(stops=tuple(each.name for each in plan.stop))
+    assert machine.apply(dry_run=True) == 0
+    assert "would remove 192.0.2.50 and add it again" in capfd.readouterr().out
