@@ -287,6 +287,12 @@ class VipReport(NamedTuple):
     addresses: tuple[VipStatus, ...] = ()
 
 
+class MissingVips(NamedTuple):
+    """The VIPs that were added to this host and should still be there, but that the kernel no longer has."""
+
+    addresses: tuple[str, ...] = ()
+
+
 class MisplacedUnits(NamedTuple):
     """The managed units that are active although raftctl did not start them, and those enabled at boot."""
 
@@ -339,6 +345,7 @@ ToNode = Union[
     AlertStatus,
     LeadCommandReport,
     VipReport,
+    MissingVips,
     MisplacedUnits,
     GuardStatus,
     ConfigStatus,
@@ -355,6 +362,7 @@ class SupervisorReports(NamedTuple):
     alert: AlertStatus = AlertStatus()
     lead: LeadCommandReport = LeadCommandReport()
     vip: VipReport = VipReport()
+    missing_vips: MissingVips = MissingVips()
     units: MisplacedUnits = MisplacedUnits()
     guards: GuardStatus = GuardStatus()
     config: ConfigStatus = ConfigStatus()

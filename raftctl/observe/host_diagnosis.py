@@ -194,6 +194,8 @@ def _changes(host: HostFacts) -> Iterator[Problem]:
 
 def _vips(host: HostFacts) -> Iterator[Problem]:
     for vip in host.supervisor.vip.addresses:
+        if vip.address in host.supervisor.missing_vips.addresses:
+            yield Problem(ProblemCode.VIP_MISSING, subject=vip.address)
         if vip.problem:
             yield Problem(ProblemCode.VIP_FAILED, detail=vip.problem)
         if vip.also_at:

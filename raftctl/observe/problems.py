@@ -597,6 +597,13 @@ class ProblemCode(enum.Enum):
         "to end it, stop the units, remove any VIP that you added, and run: {command}",
     )
     VIP_FAILED = "vip_failed", _PROBLEM, "{detail}"
+    VIP_MISSING = (
+        "vip_missing",
+        _CRITICAL,
+        "VIP {subject} has disappeared from its interface",
+        "check the interface (ip address); if the cluster is paused, the VIP is not restored until you run: "
+        "raftctl resume",
+    )
     VIP_CONFLICT = (
         "vip_conflict",
         _CRITICAL,

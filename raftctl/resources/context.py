@@ -10,7 +10,7 @@ from __future__ import annotations
 import collections
 import logging
 import time
-from typing import Callable
+from typing import Callable, TypeVar
 
 from raftctl import ipc
 from raftctl.failover.history_entry import HistoryEvent
@@ -22,6 +22,8 @@ from raftctl.util.process_id import Group
 QUEUE_LIMIT = 32
 # The minimum interval between reports that clients or scripts can trigger.
 SOON_NS = 100_000_000
+
+_Report = TypeVar("_Report", bound=ipc.ToNode)
 
 
 class NodeContext:
@@ -74,7 +76,7 @@ class NodeReports:
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        self._sources: dict[type[ipc.ToNode], Callable[[], ipc.ToNode | None]] = {}
+        self._sources: dict[type, Callable[[], ipc.ToNode | None]] = {}
         self._send: Callable[[ipc.ToNode], bool] | None = None
         self._queue: collections.deque[ipc.ToNode] = collections.deque(maxlen=QUEUE_LIMIT)
         self._soon: dict[type[ipc.ToNode], None] = {}  # an ordered set
@@ -83,6 +85,11 @@ class NodeReports:
     def add(self, kind: type[ipc.ToNode], source: Callable[[], ipc.ToNode | None]) -> None:
         """Register `source`, which returns the current report of this `kind`, or None if there is none."""
         self._sources[kind] = source
+
+    def current(self, kind: type[_Report]) -> _Report | None:
+        """Return the current report of this `kind`, or None if there is none."""
+        report = self._sources[kind]() if kind in self._sources else None
+        return report if isinstance(report, kind) else None
 
     def attach(self, send: Callable[[ipc.ToNode], bool] | None) -> None:
         """Send all reports to a node process that has become ready. Pass None once it has exited."""

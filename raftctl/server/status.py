@@ -529,7 +529,7 @@ class Status:
             vips=tuple(
                 VipRow(vip.address, clock.wall_text(vip.since), vip.also_at)
                 for vip in self.supervisor.vip.addresses
-                if vip.since
+                if vip.since and vip.address not in self.supervisor.missing_vips.addresses
             ),
             configured=ConfiguredResources(vips, config.services),
             resources=summarize_resources(self.resources),

@@ -35,6 +35,7 @@ from raftctl.resources.manager import LINUX, Platform, ResourceManager, load_jou
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd.dropins import DropInWatch
 from raftctl.resources.vip.interfaces import InterfaceWatch
+from raftctl.resources.vip.presence import PresenceWatch
 from raftctl.resources.vip.probe import TakeoverProbe
 from raftctl.util import clock
 from raftctl.util.instants import Instant
@@ -44,6 +45,7 @@ class Host:
     """Runs on the event loop. See `ResourceManager` for `notify` and `on_shutdown`."""
 
     interfaces_type = InterfaceWatch
+    presence_type = PresenceWatch
 
     def __init__(
         self,
@@ -64,6 +66,7 @@ class Host:
         self.alert = AlertCommand(context, node, self.lease)
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context, node)
+        self._presence = self.presence_type(context)
         self.resources: ResourceManager = ResourceManager(
             context, node, self.lease, notify, on_shutdown, self._report_changed, platform
         )
@@ -164,6 +167,7 @@ class Host:
             self._monitors,
             self._disk,
             self._dropins,
+            self._presence,
         ):
             part.close()
         for watch in self._interfaces.values():
@@ -175,12 +179,18 @@ class Host:
             self._interfaces.pop(vip).withdraw()
         for vip in [each for each in vips if each not in self._interfaces]:
             self._interfaces[vip] = self.interfaces_type(
-                self._context, vip, lambda: self.lease.is_leader, self.resources.post, may_block=may_block
+                self._context,
+                vip,
+                lambda: self.lease.is_leader,
+                self.resources.post,
+                election_min_ns=self._node.election_min_ns,
+                may_block=may_block,
             )
 
     def _report_changed(self, report: Report) -> None:
         self._dropins.follow(report)
         self._monitors.follow(report)
+        self._presence.wake()
         self.event_hooks.observe_health(report)
 
     def _lease_changed(self) -> None:

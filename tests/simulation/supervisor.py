@@ -116,6 +116,11 @@ class _Parts(real.Host):
         """Simulated interfaces never lose their carrier."""
         return SimpleNamespace(close=_ignore, withdraw=_ignore)
 
+    @staticmethod
+    def presence_type(*_: Any) -> SimpleNamespace:
+        """No other program removes a simulated address."""
+        return SimpleNamespace(close=_ignore, wake=_ignore)
+
     def _report_changed(self, report: Report) -> None:
         self._context.loop.supervisor.host.file.observe(report)
         super()._report_changed(report)

@@ -9,10 +9,12 @@ import pytest
 from support import namespaces
 from support.namespaces import Network, run
 
+from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
+from raftctl.failover.carrier import FLAPPING
 from raftctl.failover.causes import Reason
 from raftctl.resources.context import NodeContext
-from raftctl.resources.vip import interfaces
+from raftctl.resources.vip import interfaces, presence
 from raftctl.resources.vip.interfaces import InterfaceWatch
 from raftctl.resources.vip.netlink import RouteSocket
 from raftctl.util.event_loop import Loop
@@ -38,33 +40,38 @@ def loop():
         created.close()
 
 
+def run_until(loop, read, expected):
+    deadline = loop.now() + TIMEOUT_NS
+    loop.after(TIMEOUT_NS, lambda: None)
+    loop.run(lambda: read() == expected or loop.now() > deadline)
+    assert read() == expected
+
+
 class Watcher:
-    def __init__(self, loop, *, is_leader, device=None):
+    def __init__(self, loop, *, is_leader, device=None, election_min_ns=300_000_000):
         self.loop = loop
         self.problem = None
         context = NodeContext(loop, logging.getLogger("test"))
         vip = VirtualAddress("10.97.0.50", 32, device)
-        self.watch = InterfaceWatch(context, vip, lambda: is_leader, self._post)
+        self.watch = InterfaceWatch(
+            context, vip, lambda: is_leader, self._post, election_min_ns=election_min_ns
+        )
 
     def _post(self, change):
         assert change.required and (change.problem is None or change.problem.reason is Reason.INTERFACE_DOWN)
         self.problem = change.problem and change.problem.detail
 
     def until(self, problem):
-        loop = self.loop
-        deadline = loop.now() + TIMEOUT_NS
-        loop.after(TIMEOUT_NS, lambda: None)
-        loop.run(lambda: self.problem == problem or loop.now() > deadline)
-        assert self.problem == problem
+        run_until(self.loop, lambda: self.problem, problem)
 
 
 def test_lost_carrier_or_subnet_is_debounced_and_the_leader_recovers_at_once(loop):
-    watcher = Watcher(loop, is_leader=True)
+    watcher = Watcher(loop, is_leader=True, election_min_ns=2_600_000_000)
     until = watcher.until
-    run("ip link set far down")
     started = loop.now()
+    run("ip link set far down")
     until("10.97.0.50: nic is down or has no carrier")
-    assert loop.now() - started > 900_000_000
+    assert loop.now() - started >= 2_500_000_000
     run("ip link set far up")
     until(None)
     run("ip address del 10.97.0.1/24 dev nic")
@@ -73,6 +80,32 @@ def test_lost_carrier_or_subnet_is_debounced_and_the_leader_recovers_at_once(loo
     run("ip address add 10.97.0.1/24 dev nic")
     until("10.97.0.50: nic is down or has no carrier")
     watcher.watch.close()
+
+
+def test_three_short_losses_of_carrier_make_the_leader_unhealthy(loop):
+    watcher = Watcher(loop, is_leader=True)
+    for state in ("down", "up") * 3:
+        run(f"ip link set nic {state}")
+    watcher.until(f"10.97.0.50: {FLAPPING}")
+    watcher.until(None)
+    watcher.watch.close()
+
+
+def test_a_held_vip_is_reported_as_missing_while_the_kernel_lacks_it(loop, monkeypatch):
+    monkeypatch.setattr(presence, "_POLL_NS", 10_000_000)
+    context = NodeContext(loop, logging.getLogger("test"))
+    held = ipc.VipStatus("10.97.0.50", 60.0)
+    being_added = ipc.VipStatus("10.97.0.51")
+    watch = presence.PresenceWatch(context)
+    sent = {}
+    context.reports.attach(lambda message: sent.update({type(message): message}) or True)
+    watch.wake()
+    # After a restart during a pause, the driver learns of its addresses only after the controller's report.
+    context.reports.add(ipc.VipReport, lambda: ipc.VipReport((held, being_added)))
+    run_until(loop, lambda: sent[ipc.MissingVips].addresses, (held.address,))
+    run("ip address add 10.97.0.50/32 dev nic")
+    run_until(loop, lambda: sent[ipc.MissingVips].addresses, ())
+    watch.close()
 
 
 def test_leader_left_with_only_the_vip_is_unhealthy(loop):

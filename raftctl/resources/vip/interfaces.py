@@ -11,18 +11,15 @@ import socket
 from typing import Callable
 
 from raftctl.config.vips import VirtualAddress
+from raftctl.failover.carrier import FLAPPING, STABLE_NS, FlapDetector, debounce_ns
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import HealthChanged
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Post
-from raftctl.resources.vip.netlink import RouteEvents, RouteSocket, family, is_running
+from raftctl.resources.vip.netlink import CarrierChanged, RouteEvents, RouteSocket, family, is_running
 from raftctl.util.event_loop import READ, Timer
 
-# A problem must last this long to count, so that a network restart or a replugged cable causes no failover.
-_DEBOUNCE_NS = 1_000_000_000
-# A standby is healthy again after this long without a problem, so that a flapping link does not move the VIPs
-# back and forth. It is short because a witness may have been elected and be waiting for a healthy host.
-_STABLE_NS = 3_000_000_000
+_POLL_NS = 1_000_000_000
 _RECOVERING = "the VIP interface recovered less than 3 s ago"
 # The kernel responds within a millisecond, unless a driver is resetting its interface.
 _REPLY_TIMEOUT_NS = 3_000_000_000
@@ -56,6 +53,7 @@ class InterfaceWatch:
         is_leader: Callable[[], bool],
         post: Post,
         *,
+        election_min_ns: int,
         may_block: bool = True,
     ) -> None:
         """`is_leader` returns True while this host holds the lease, and therefore the VIP.
@@ -68,6 +66,9 @@ class InterfaceWatch:
         self._wanted = wanted
         self._is_leader = is_leader
         self._problem: str | None = None  # why this host cannot hold the VIP
+        self._debounce_ns = debounce_ns(election_min_ns)
+        self._flaps = FlapDetector()
+        self._index: int | None = None  # of the interface that was last found; only the check writes it
         self._was_usable = True
         self._since_ns = self._loop.now()
         # The timer for the next check or, during a check, for its timeout.
@@ -82,7 +83,11 @@ class InterfaceWatch:
             self._check()
 
     def _read(self) -> None:
-        if self._events.read():
+        events = self._events.read()
+        for event in events:
+            if isinstance(event, CarrierChanged) and event.interface == self._index:
+                self._flaps.observe(self._loop.now(), has_carrier=event.has_carrier)
+        if events:
             self._check()
 
     def _check(self) -> None:
@@ -105,15 +110,19 @@ class InterfaceWatch:
             self._was_usable = problem is None
             self._since_ns = now_ns
         elapsed_ns = now_ns - self._since_ns
-        if not problem and self._problem and elapsed_ns < _STABLE_NS and not self._is_leader():
+        if self._flaps.is_flapping(now_ns):
+            self._set_problem(f"{self._wanted.address}: {FLAPPING}")
+        elif not problem and self._problem and elapsed_ns < STABLE_NS and not self._is_leader():
             self._set_problem(_RECOVERING)
-        elif not problem or self._problem or elapsed_ns >= _DEBOUNCE_NS or is_first:
+        elif not problem or self._problem or elapsed_ns >= self._debounce_ns or is_first:
             self._set_problem(problem)
         self._timer.cancel()
         if self._is_queued:
             self._check()
-        elif problem or self._problem:
-            self._timer = self._loop.after(_DEBOUNCE_NS, self._check)
+        elif self._problem:
+            self._timer = self._loop.after(_POLL_NS, self._check)
+        elif problem:
+            self._timer = self._loop.after(min(_POLL_NS, self._debounce_ns - elapsed_ns), self._check)
 
     def _set_problem(self, problem: str | None) -> None:
         before = self._problem or ""
@@ -131,6 +140,7 @@ class InterfaceWatch:
         wanted = self._wanted
         try:
             index = find_interface(self._kernel, wanted)
+            self._index = index
             name = socket.if_indextoname(index)
             if not is_running(name):
                 return f"{wanted.address}: {name} is down or has no carrier"

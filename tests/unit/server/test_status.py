@@ -502,6 +502,15 @@ def test_status_shows_vips_and_conflicts(world, monkeypatch):
     assert problem["critical"] and problem["problem"].endswith("02:00:00:00:00:99")
 
 
+def test_a_vip_that_the_kernel_lacks_is_not_shown_and_is_a_critical_problem(world):
+    probe = StatusProbe(roles(world)[0])
+    probe.deliver(ipc.VipReport((ipc.VipStatus("10.0.0.50", 60.0), ipc.VipStatus("10.0.0.51", 60.0))))
+    probe.deliver(ipc.MissingVips(("10.0.0.50",)))
+    assert [vip["address"] for vip in probe.report()["vips"]] == ["10.0.0.51"]
+    (problem,) = (item for item in probe.json()["problems"] if item["code"] == "vip_missing")
+    assert problem["critical"]
+
+
 def test_leader_that_is_still_starting_resources_is_a_problem(world, monkeypatch):
     """A hung hook can run until its timeout, and nothing else would reveal it."""
     monkeypatch.setattr(Settings, "has_workload", True)
