@@ -43,6 +43,8 @@ COMMAND_LIMIT_S = 60
 SETTLE_LIMIT_S = 15
 # For programs with many elections, which would take much longer with the default timeouts.
 FAST_ELECTIONS = {"election min": "500 ms", "election max": "1 s"}
+# The settings in `raftctl help timeouts`.
+TUNED_TIMEOUTS = {"election min": "300 ms", "election max": "320 ms", "heartbeat": "50 ms"}
 
 
 class Failed(Exception):
