@@ -8,7 +8,7 @@ host (`failover/controller.py`), and planned moves are in `switchover.py`.
 An unreachable host cannot report that its resources have stopped, so `Takeover` passes it to the fence hook
 (`resources/fence.py`). A successful fence, or `fence confirm`, counts as that report.
 
-If that host ran only VIPs and the election has already outlasted them, the supervisor probes for them
+If that host ran only VIPs and was replaced because it fell silent, the supervisor probes for them
 (`resources/vip/probe.py`), and the wait ends if no host answers (P6.8).
 
 During a pause (`maintenance.py`), no leader starts resources or waits for them to stop. The silence of the
@@ -32,7 +32,6 @@ from raftctl.failover.model import (
     failure_notice,
 )
 from raftctl.failover.notices import decode_notice
-from raftctl.failover.vip_timing import SILENCE_BEFORE_PROBES_NS
 from raftctl.kv import takeover_record
 from raftctl.kv.takeover_record import (
     Pause,
@@ -403,7 +402,7 @@ class Takeover:
             self._is_remote(record)
             and not record.allows_processes
             and not self._lacks_proof(record)
-            and leadership.silence_ns >= SILENCE_BEFORE_PROBES_NS
+            and leadership.silence_ns > 0
         )
 
     def _to_fence(self, now: Instant, record: Record, leadership: LeaderView, *, is_late: bool) -> int:

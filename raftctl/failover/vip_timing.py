@@ -30,9 +30,8 @@ TAKEOVER_DELAY_NS = (LIFETIME_S * 1_000_000_000 + SEND_LIMIT_NS + _LATE_NS) * 11
 # responds, because an overloaded kernel may be later still.
 PROBE_TIMEOUT_NS = 1_000_000_000
 
-# A leader that has been silent this long, which exceeds `TAKEOVER_DELAY_NS`, has lost every address that it
-# has not renewed since. Its successor sends this many probes in this time, and waits only if one is answered.
-SILENCE_BEFORE_PROBES_NS = 2_500_000_000
+# The successor of a silent leader sends this many probes in this time, and waits only if one is answered. If
+# `election min` is less than `TAKEOVER_DELAY_NS`, nothing else protects the addresses of a leader that hangs.
 TAKEOVER_PROBES = 5
 TAKEOVER_PROBES_NS = 100_000_000
 

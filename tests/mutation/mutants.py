@@ -3440,10 +3440,10 @@ MUTANTS = (
         ("unit cluster/takeover",),
     ),
     Mutant(
-        "probes_after_a_short_election_min",
+        "probes_without_known_silence",
         "cluster/takeover.py",
-        "leadership.silence_ns >= SILENCE_BEFORE_PROBES_NS",
         "leadership.silence_ns > 0",
+        "True",
         ("unit cluster/takeover",),
     ),
     Mutant(

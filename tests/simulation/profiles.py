@@ -17,6 +17,8 @@ SHORT = "-short"
 TIMING = Timing(60 * MS, 250 * MS, 500 * MS)
 # The production defaults.
 DEFAULT_TIMING = Timing(100 * MS, 500 * MS, 1000 * MS)
+# The settings in `raftctl help timeouts`.
+FAST_TIMING = Timing(50 * MS, 300 * MS, 320 * MS)
 
 
 class Profile(NamedTuple):
@@ -615,6 +617,28 @@ PROFILES = {
             hooks=True,
             vips=True,
             kinds=((), (), (), (HOOKS,)),
+            clocks="random",
+        ),
+        Profile(
+            "fast_vips",
+            {
+                "halt_leader": 6,
+                "cut_off_leader": 6,
+                "cut_off_and_halt_leader": 4,
+                "kill_supervisor": 4,
+                "power": 3,
+                "transfer": 2,
+                "one_way": 2,
+                "pause_leader": 1,
+            },
+            "the election ends before the VIP of a hung leader expires, so only the probes protect it",
+            every_ms=(50, 3600),
+            span_ms=9000,
+            clients=1,
+            timing=FAST_TIMING,
+            hooks=True,
+            vips=True,
+            kinds=((),),
             clocks="random",
         ),
         Profile(

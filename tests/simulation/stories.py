@@ -21,7 +21,7 @@ from raftctl.util.addresses import abbreviate
 from raftctl.util.quantities import SECOND
 from simulation.applications import HOOKS, LEAD, UNIT, UNITS
 from simulation.hosts import Host
-from simulation.profiles import MS, Profile
+from simulation.profiles import FAST_TIMING, MS, Profile
 from simulation.rng import Rng
 from simulation.scale import scaled
 from simulation.units import StopFault
@@ -39,6 +39,7 @@ _MONITOR = schema.Check(("/monitor",), schema.MONITOR_INTERVAL_NS, schema.MONITO
 _OPTIONS: dict[str, dict] = {
     **{word: {} for word in (*_KINDS, "preempt")},
     "vip": {"vips": True},
+    "fast-timeouts": {"timing": FAST_TIMING},
     "fence": {"fences": True},
     "check": {"checks": (_CHECK,)},
     "optional-check": {"checks": (_CHECK._replace(required=False),)},

@@ -37,9 +37,8 @@ SEND_MS = 3
 LINGER_MS = 100
 # Maximum delay of the kernel's address expiry; see resources/vip/netlink.py.
 LATE_MS = 1080
-# The `election min` that P6.8 requires for its exception, and what it can shrink to on a fast clock.
-EXCUSED_ELECTION_MIN_MS = 2500
-EXCUSED_SILENCE_MS = 2250
+# The exception in P6.8 requires silence for `election min`. A fast clock can shrink that to this fraction.
+EXCUSED_SILENCE = 0.9
 
 
 def describe(address: str) -> str:
@@ -116,11 +115,9 @@ class Kernels:
         return not (holder.is_suspended or holder.is_stopped or (is_cut and not holder.is_cut_by_port))
 
     def _has_timed_out(self, holder: Host, prober: Host) -> bool:
-        """Return True if `prober` followed `holder`, and has since waited out a long election timeout."""
+        """Return True if `prober` followed `holder`, and has since waited out its election timeout."""
         silence = self._world.now - self.acknowledged.get((prober, holder), self._world.now)
-        return (
-            holder.timing.election_min >= EXCUSED_ELECTION_MIN_MS * MS and silence >= EXCUSED_SILENCE_MS * MS
-        )
+        return silence >= EXCUSED_SILENCE * holder.timing.election_min
 
     def _is_excused(self, holder: Host, address: str, renewal: int) -> bool:
         """Return True if the probes could not reach this VIP, and no process was left to remove it (P6.8)."""

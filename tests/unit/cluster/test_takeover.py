@@ -259,19 +259,20 @@ def successor_of_vips(limit_ms=0, **options):
     return Node("n2", log=first.log, **options)
 
 
-def test_p6_unanswered_probes_end_the_wait_for_vips():
+@pytest.mark.parametrize("silence_ms", [20, 300, 2600])
+def test_p6_unanswered_probes_end_the_wait_for_vips(silence_ms):
     node = successor_of_vips()
-    plan = node.poll(100, 3, silence_ns=2500 * MS)
+    plan = node.poll(100, 3, silence_ns=silence_ms * MS)
     assert (plan.probe, plan.until) == (20, at(1600))
     node.takeover.confirm_unanswered(3, 20)
-    plan = node.poll(101, 3, silence_ns=2500 * MS)
+    plan = node.poll(101, 3, silence_ns=silence_ms * MS)
     assert (plan.blocker, plan.probe, node.log.last.instance) == ("", 0, "n2")
 
 
 @pytest.mark.parametrize(
     ("options", "changes", "silence_ms"),
     [
-        pytest.param({}, {}, 2499, id="short election min"),
+        pytest.param({}, {}, 0, id="no known silence"),
         pytest.param({"limit_ms": 30_000}, {}, 2500, id="other resources"),
         pytest.param({"needs_proof": True}, {}, 2500, id="required fence"),
         pytest.param({}, {"is_managed": False}, 2500, id="pause"),
