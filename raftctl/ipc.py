@@ -24,11 +24,13 @@ from collections.abc import Sequence
 from typing import Any, Generic, NamedTuple, Optional, TypeVar, Union
 
 from raftctl.config.pending import PendingChanges
+from raftctl.config.vips import VirtualAddress
 from raftctl.failover.alerts import StatusObservation
 from raftctl.failover.checks import CheckReport
 from raftctl.failover.events import FenceTarget, HookInput
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import ClusterView, Report
+from raftctl.failover.vip_timing import VipGoal
 from raftctl.util import codec
 from raftctl.util.errors import ProtocolError, require
 from raftctl.util.strict_json import parse_object
@@ -439,26 +441,53 @@ ToLead = Union[LeadWait, LeadPrepare, LeadGo, LeadPause, LeadTerminating, LeadFi
 TO_LEAD: codec.Tagged[ToLead] = codec.Tagged(ToLead)
 
 
-# --- from the VIP process to the supervisor
+# --- between the supervisor and the VIP process, which is a fork and therefore has the same version
+
+
+class VipJob(NamedTuple):
+    """What to do with one address. Each new job has a higher `number`, starting at 1."""
+
+    number: int
+    vip: VirtualAddress
+    goal: VipGoal
+    is_probed: bool = False  # the probes before a takeover have just gone unanswered
+
+
+class VipJobs(NamedTuple):
+    """All jobs that the supervisor has not seen end."""
+
+    jobs: tuple[VipJob, ...]
+
+
+class VipOutcome(enum.Enum):
+    """Where a job stands. All but the first two end it."""
+
+    HELD = "held"
+    NOT_HELD = "not held"
+    REMOVED = "removed"
+    KEPT = "kept"
+    FAILED = "failed"  # the address could not be removed or kept
 
 
 class VipState(NamedTuple):
-    """`is_held`: the VIP is on this host. `problem`: the kernel's error, "" for none.
+    """The state of job `number`. `problem` is an error message, or "".
 
-    `also_at` is the hardware address of another host that also has it.
+    `also_at` is the hardware address of another host that also has the VIP.
     """
 
-    is_held: bool
-    problem: str
-    also_at: Optional[str]
+    number: int
+    outcome: VipOutcome
+    problem: str = ""
+    also_at: Optional[str] = None
 
 
+TO_VIP: codec.Tagged[VipJobs] = codec.Tagged(VipJobs)
 FROM_VIP: codec.Tagged[VipState] = codec.Tagged(VipState)
 
 
 # --- framing
 
-Message = Union[FromNode, ToNode, FromLead, ToLead, VipState]
+Message = Union[FromNode, ToNode, FromLead, ToLead, VipJobs, VipState]
 _MESSAGES: codec.Tagged[Message] = codec.Tagged(Message)
 # A newer supervisor may use enum values in these that the node does not know. They are then skipped like an
 # unknown kind, because a failover would be worse than a gap in `history` or `status`.

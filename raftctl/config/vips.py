@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import socket
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Optional
 
 from raftctl.config.spelling import why_unknown
 from raftctl.util.addresses import packed
@@ -27,8 +27,8 @@ class VirtualAddress(NamedTuple):
 
     address: str
     prefix: int
-    device: str | None = None
-    label: str | None = None
+    device: Optional[str] = None
+    label: Optional[str] = None
 
     def __str__(self) -> str:
         return self.address

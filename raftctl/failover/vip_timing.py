@@ -8,8 +8,10 @@ the decisions.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import enum
+from collections.abc import Iterable, Mapping
 
+from raftctl.util.errors import require
 from raftctl.util.instants import Instant
 
 LIFETIME_S = 1
@@ -34,53 +36,227 @@ PROBE_TIMEOUT_NS = 1_000_000_000
 # `election min` is less than `TAKEOVER_DELAY_NS`, nothing else protects the addresses of a leader that hangs.
 TAKEOVER_PROBES = 5
 TAKEOVER_PROBES_NS = 100_000_000
+# If the addresses are added within this time, they are not probed again.
+TAKEOVER_PROBES_VALID_NS = 250_000_000
 
-# Like keepalived, send this many announcements at once, and again later: switches may miss the first ones.
-ANNOUNCEMENTS = 5
-_ANNOUNCE_AGAIN_NS = 5_000_000_000
-# Then repeat them indefinitely: a router that has missed them may keep its old ARP entry for hours.
+# Any other check for a second holder sends this many probes, and waits this long after each.
+_PROBES = 2
+_REPLY_TIMEOUT_NS = 15_000_000
+_PROBE_AGAIN_NS = 200_000_000  # while the previous holder answers
+# An address that is held is checked this long after an announcement, because switches limit ARP per second.
+_CHECK_DELAY_NS = 2_000_000_000
+
+# Repeat the first announcement this many times at a short interval: switches may miss it.
+_EARLY_REPEATS = 5
+_ANNOUNCE_AGAIN_NS = 1_000_000_000
+# Then repeat it indefinitely: a router that has missed them all may keep its old ARP entry for hours.
 _ANNOUNCE_INTERVAL_NS = 10_000_000_000
 
-# The maximum time for resetting the connections on an address before it is removed.
-_RESET_LIMIT_NS = 200_000_000
+# The maximum time for resetting the connections on the addresses that are being removed.
+RESET_LIMIT_NS = 1_000_000_000
+_RESET_POLL_NS = 5_000_000
 
 
-def reset_timeout_ns(left_ns: int) -> int:
-    """Return how long resetting connections may delay a removal, given the time left on the lease, or 0."""
-    return max(0, min(_RESET_LIMIT_NS, left_ns - SEND_LIMIT_NS))
+class VipGoal(enum.Enum):
+    """What a job does with its address. Only `HOLD` can change, and the other two end the job."""
+
+    HOLD = "hold"
+    REMOVE = "remove"
+    KEEP = "keep"  # for a pause
 
 
-class VipActions(NamedTuple):
-    """The actions that are due now."""
+class _JobPhase(enum.Enum):
+    UNPLACED = enum.auto()  # its interface is not known
+    PROBING = enum.auto()  # the previous holder may still have the address
+    HELD = enum.auto()
+    RESETTING = enum.auto()  # still renewed, because only an address that exists can send a reset
+    RESET = enum.auto()
 
-    remove: bool = False
-    renew: bool = False
-    announce: bool = False  # and check whether another host also has the addresses
-    wait_ns: int = 0  # the maximum time until the next `VipSchedule.poll`
+
+# A job can also end in any phase.
+_TRANSITIONS = {
+    _JobPhase.UNPLACED: (_JobPhase.PROBING,),
+    _JobPhase.PROBING: (_JobPhase.HELD, _JobPhase.UNPLACED),
+    _JobPhase.HELD: (_JobPhase.RESETTING, _JobPhase.UNPLACED),
+    _JobPhase.RESETTING: (_JobPhase.RESET, _JobPhase.UNPLACED),
+    _JobPhase.RESET: (),
+}
+
+
+class VipActions:
+    """The numbers of the jobs for which each action is due, most urgent first."""
+
+    def __init__(self, wait_ns: int) -> None:
+        self.renew: list[int] = []  # add or renew within `SEND_LIMIT_NS`; call `on_failed` after an error
+        self.remove: list[int] = []
+        self.not_reset: list[int] = []  # those in `remove` whose connections were not reset in time
+        self.keep: list[int] = []
+        self.announce: list[int] = []
+        self.probe: list[int] = []  # send one probe, then call `on_probed`
+        self.reset: list[int] = []  # start resetting connections, and call `on_reset` when that is done
+        self.place: list[int] = []  # find the interface, and call `on_placed` if there is one
+        self.wait_ns = wait_ns  # the maximum time from this `VipSchedule.poll` to the next
+
+    def wake_in(self, wait_ns: int) -> None:
+        self.wait_ns = min(self.wait_ns, wait_ns)
+
+
+class _ScheduledJob:
+    def __init__(self, number: int, goal: VipGoal, now: Instant) -> None:
+        self.number = number
+        self.goal = goal
+        self.phase = _JobPhase.UNPLACED
+        self.entered = now
+        self.due = now  # the next attempt to place the address, or the next step of a check
+        self.probes = 0  # sent in the current check
+        self.answer: str | None = None  # to the current check
+        self.also_at: str | None = None  # the answer to the last complete check
+        self.announcements = 0
+        self.announced = now
+
+    def enter(self, phase: _JobPhase, now: Instant, due_ns: int = 0) -> None:
+        require(phase in _TRANSITIONS[self.phase], "invalid transition", self.phase, phase)
+        self.phase = phase
+        self.entered = now
+        self.due = now.plus(due_ns)
+        self.announcements = 0
+
+    def is_announcement_due(self, now: Instant) -> bool:
+        interval_ns = _ANNOUNCE_AGAIN_NS if self.announcements <= _EARLY_REPEATS else _ANNOUNCE_INTERVAL_NS
+        return not self.announcements or now.since(self.announced) >= interval_ns
 
 
 class VipSchedule:
-    """Schedules VIP operations for one leadership, starting at the first `poll`. Not thread-safe."""
+    """Schedules the operations on all VIPs under one lease. No job waits for another. Not thread-safe.
+
+    A job concerns one address, and ends when `poll` lists it in `remove` or `keep`.
+    """
 
     def __init__(self) -> None:
-        self._renewed: Instant | None = None
-        self._announcements: tuple[Instant, ...] = ()  # when the pending announcements are due
+        self._jobs: dict[int, _ScheduledJob] = {}
+        self._last_number = 0
+        self._renewed: Instant | None = None  # None if a renewal is due at once
 
-    def poll(self, now: Instant, left_ns: int, *, needs_announce: bool = False) -> VipActions:
-        """Return the actions that are due. `left_ns` is the time remaining on the lease.
+    def assign(self, goals: Mapping[int, VipGoal], now: Instant) -> list[int]:
+        """Set goals by job number, and return the new jobs, whose numbers exceed all earlier ones.
 
-        `needs_announce`: an address has disappeared, or its interface has regained carrier. The address is
-        restored at the next renewal rather than immediately, because another program may keep removing it.
+        A job that has ended is ignored: its address must not come back because two messages have crossed.
         """
-        if not left_ns:
-            return VipActions(remove=True)
-        if needs_announce or self._renewed is None:
-            self._announcements = (now, now.plus(_ANNOUNCE_AGAIN_NS))
-        elapsed_ns = RENEW_INTERVAL_NS if self._renewed is None else now.since(self._renewed)
-        if elapsed_ns < RENEW_INTERVAL_NS:
-            return VipActions(wait_ns=min(left_ns, RENEW_INTERVAL_NS - elapsed_ns))
-        self._renewed = now
-        waiting = tuple(at for at in self._announcements if not now.reached(at))
-        announce = waiting != self._announcements
-        self._announcements = waiting or (now.plus(_ANNOUNCE_INTERVAL_NS),)
-        return VipActions(renew=True, announce=announce, wait_ns=min(left_ns, RENEW_INTERVAL_NS))
+        new = [number for number in goals if number > self._last_number]
+        self._last_number = max(new, default=self._last_number)
+        self._jobs.update({number: _ScheduledJob(number, goals[number], now) for number in new})
+        for number, job in self._jobs.items():
+            job.goal = goals.get(number, job.goal)
+        return new
+
+    def skip_probes(self, numbers: Iterable[int]) -> None:
+        """Let the probes before a takeover count as the first check of these new jobs."""
+        for number in numbers:
+            self._jobs[number].probes = _PROBES
+
+    def is_held(self, number: int) -> bool:
+        return self._jobs[number].phase is _JobPhase.HELD
+
+    def also_at(self, number: int) -> str | None:
+        """Return the hardware address of another host that had the address at the last check."""
+        return self._jobs[number].also_at
+
+    def on_placed(self, number: int, now: Instant) -> None:
+        self._jobs[number].enter(_JobPhase.PROBING, now)
+
+    def on_failed(self, number: int, now: Instant) -> None:
+        """Start over after a delay, because the address cannot be set on its interface."""
+        job = self._jobs[number]
+        job.enter(_JobPhase.UNPLACED, now, RENEW_INTERVAL_NS)
+        job.probes = 0
+        job.answer = None
+
+    def on_probed(self, number: int, now: Instant) -> None:
+        job = self._jobs[number]
+        job.probes += 1
+        job.due = now.plus(_REPLY_TIMEOUT_NS)
+
+    def on_answer(self, number: int, hardware_address: str) -> None:
+        """Note a packet from another holder. One that precedes the probes may be out of date."""
+        job = self._jobs[number]
+        if job.probes:
+            job.answer = hardware_address
+
+    def on_reset(self, numbers: Iterable[int], now: Instant) -> None:
+        for job in map(self._jobs.get, numbers):
+            if job and job.phase is _JobPhase.RESETTING:
+                job.enter(_JobPhase.RESET, now)
+
+    def announce_again(self, numbers: Iterable[int]) -> None:
+        """Restart the announcements, because the addresses have disappeared or a carrier has come back.
+
+        They are restored at the next renewal, not at once, because another program may keep removing them.
+        """
+        for number in numbers:
+            self._jobs[number].announcements = 0
+
+    def poll(self, now: Instant, left_ns: int) -> VipActions:
+        """Return the actions that are due. `left_ns` is the time remaining on the lease."""
+        actions = VipActions(left_ns or RENEW_INTERVAL_NS)
+        for job in self._jobs.values():
+            if job.goal is VipGoal.KEEP:
+                actions.keep.append(job.number)
+            elif job.goal is VipGoal.REMOVE or not left_ns:
+                self._release(job, now, left_ns, actions)
+            elif now.reached(job.due):
+                self._advance(job, now, actions)
+                actions.wake_in(0)  # the result decides what is due next
+            else:
+                actions.wake_in(now.until(job.due))
+        for number in actions.remove + actions.keep:
+            del self._jobs[number]
+        self._renew(now, actions)
+        return actions
+
+    @staticmethod
+    def _release(job: _ScheduledJob, now: Instant, left_ns: int, actions: VipActions) -> None:
+        has_time = left_ns > SEND_LIMIT_NS
+        if job.phase is _JobPhase.HELD and has_time:
+            job.enter(_JobPhase.RESETTING, now)
+            actions.reset.append(job.number)
+        if job.phase is _JobPhase.RESETTING and has_time and now.since(job.entered) < RESET_LIMIT_NS:
+            actions.wake_in(_RESET_POLL_NS)
+            return
+        actions.remove.append(job.number)
+        if job.phase is _JobPhase.RESETTING or (job.phase is _JobPhase.HELD and left_ns):
+            actions.not_reset.append(job.number)
+
+    def _advance(self, job: _ScheduledJob, now: Instant, actions: VipActions) -> None:
+        if job.phase is _JobPhase.UNPLACED:
+            job.due = now.plus(RENEW_INTERVAL_NS)
+            actions.place.append(job.number)
+        elif job.probes < _PROBES and not job.answer:
+            actions.probe.append(job.number)
+        else:
+            self._finish_check(job, now)
+
+    def _finish_check(self, job: _ScheduledJob, now: Instant) -> None:
+        job.also_at = job.answer
+        job.answer = None
+        job.probes = 0
+        if job.phase is _JobPhase.HELD:
+            job.due = now.plus(_ANNOUNCE_INTERVAL_NS)
+        elif job.also_at and now.since(job.entered) < PROBE_TIMEOUT_NS:
+            job.due = now.plus(_PROBE_AGAIN_NS)
+        else:
+            # A host that still answers is not a former leader, so take the address anyway.
+            job.enter(_JobPhase.HELD, now, _CHECK_DELAY_NS)
+            self._renewed = None
+
+    def _renew(self, now: Instant, actions: VipActions) -> None:
+        if self._renewed is None or now.since(self._renewed) >= RENEW_INTERVAL_NS:
+            self._renewed = now
+            for job in self._jobs.values():
+                if job.phase in (_JobPhase.HELD, _JobPhase.RESETTING):
+                    actions.renew.append(job.number)
+                if job.phase is _JobPhase.HELD and job.is_announcement_due(now):
+                    job.announcements += 1
+                    job.announced = now
+                    job.due = now.plus(_CHECK_DELAY_NS)
+                    actions.announce.append(job.number)
+        actions.wake_in(RENEW_INTERVAL_NS - now.since(self._renewed))

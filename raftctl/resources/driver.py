@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import abc
+from collections.abc import Sequence
 from typing import Callable
 
 from raftctl.config.schema import NodeConfig
+from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.events import Facts
 from raftctl.failover.model import Call, Completed, Event, Op
@@ -45,6 +47,9 @@ class Driver(abc.ABC):
     def adopt(self, call: Call) -> None:
         """Manage a detached resource again, under the lease of `call.term`."""
         self._post(Completed(call.resource, Op.ADOPT))
+
+    def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
+        """Note that no host has answered the probes for `vips` before a takeover."""
 
     def reload(self, node: NodeConfig) -> None:
         """Apply a new configuration."""

@@ -62,7 +62,9 @@ class Host:
         self.lease = LeaseWatch(context.loop, self._lease_changed, now)
         self.event_hooks = EventHooks(context, node)
         self.fence = Fence(context, node, self.lease)
-        self._probe = TakeoverProbe(context, platform.probe_vips)
+        self._probe = TakeoverProbe(
+            context, platform.probe_vips, lambda vips: self.resources.drivers[Kind.VIP].on_unanswered(vips)
+        )
         self.alert = AlertCommand(context, node, self.lease)
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context, node)

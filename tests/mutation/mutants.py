@@ -3561,15 +3561,15 @@ MUTANTS = (
     Mutant(
         "vips_outlive_the_lease",
         "failover/vip_timing.py",
-        "        if not left_ns:\n",
-        "        if False:\n",
+        "VipGoal.REMOVE or not left_ns:",
+        "VipGoal.REMOVE:",
         ("unit failover/vip_timing",),
     ),
     Mutant(
         "connection_reset_outlasts_the_lease",
         "failover/vip_timing.py",
-        "min(_RESET_LIMIT_NS, left_ns - SEND_LIMIT_NS)",
-        "_RESET_LIMIT_NS",
+        "has_time = left_ns > SEND_LIMIT_NS",
+        "has_time = True",
         ("unit failover/vip_timing",),
     ),
     Mutant(
@@ -3631,8 +3631,43 @@ MUTANTS = (
     Mutant(
         "vip_process_crash_counts_as_removal",
         "resources/vip/driver.py",
-        "if status == 0:",
-        "if status != vip_process.KEPT:",
+        "address.start_job()",
+        "address.job and address.receive(ipc.VipState(address.job.number, VipOutcome.REMOVED))",
+        ("unit resources/vip/driver",),
+    ),
+    Mutant(
+        "ended_vip_job_is_revived",
+        "failover/vip_timing.py",
+        "if number > self._last_number",
+        "if number not in self._jobs",
+        ("unit failover/vip_timing",),
+    ),
+    Mutant(
+        "vip_is_added_despite_an_answer",
+        "failover/vip_timing.py",
+        "elif job.also_at and now",
+        "elif False and now",
+        ("unit failover/vip_timing",),
+    ),
+    Mutant(
+        "failed_vip_removal_counts_as_removal",
+        "resources/vip/driver.py",
+        "if outcome is VipOutcome.REMOVED:",
+        "if outcome is not VipOutcome.KEPT:",
+        ("unit resources/vip/driver",),
+    ),
+    Mutant(
+        "vip_process_reads_an_old_lease",
+        "resources/vip/driver.py",
+        "if jobs and term in (0, self._term):",
+        "if jobs:",
+        ("unit resources/vip/driver",),
+    ),
+    Mutant(
+        "old_takeover_probes_count",
+        "resources/vip/driver.py",
+        "self._context.loop.now() < until_ns",
+        "until_ns",
         ("unit resources/vip/driver",),
     ),
     # --- P6.9: a fence ends the wait
@@ -3930,8 +3965,8 @@ MUTANTS = (
     Mutant(
         "pause_removes_the_vip",
         "resources/vip/driver.py",
-        "            process.keep()\n",
-        "            process.terminate()\n",
+        "Op.DETACH: VipGoal.KEEP",
+        "Op.DETACH: VipGoal.REMOVE",
         ("unit resources/vip/driver",),
     ),
     # --- P6.10: `lead` commands during a pause

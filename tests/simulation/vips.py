@@ -1,7 +1,7 @@
 """Simulated VIPs: kernels that expire them late, the renewal process, and the check for P6.8 (one holder).
 
 The production `resources/vip/driver.py` and `failover/vip_timing.py` decide when to add and remove the VIP.
-Only the probes before a takeover are simulated. The renewal process sends none, so apart from the one
+Only the probes before a takeover are simulated. Nothing answers the later ones, so apart from the one
 exception in P6.8, timing alone must keep the VIP unique.
 """
 
@@ -19,9 +19,11 @@ from raftctl.failover.vip_timing import (
     TAKEOVER_DELAY_NS,
     TAKEOVER_PROBES,
     TAKEOVER_PROBES_NS,
+    VipActions,
+    VipGoal,
     VipSchedule,
 )
-from raftctl.resources.vip.process import KEPT
+from raftctl.ipc import VipOutcome
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -31,7 +33,7 @@ MS = 1_000_000
 # A reload may add the others to the first.
 ADDRESSES = ("10.0.0.50", "10.0.0.51", "10.0.0.52")
 # Maximum delays from process start to the first lease check, and from a check to the kernel.
-START_MS = 40
+START_MS = 10
 SEND_MS = 3
 # Maximum time that the process outlives the supervisor.
 LINGER_MS = 100
@@ -122,7 +124,7 @@ class Kernels:
     def _is_excused(self, holder: Host, address: str, renewal: int) -> bool:
         """Return True if the probes could not reach this VIP, and no process was left to remove it (P6.8)."""
         is_abandoned = holder.is_halted or not any(
-            process.host is holder and process.address == address and process.status is None
+            process.host is holder and address in process.addresses.values() and process.status is None
             for process in self.processes
         )
         has_fence = self._world.applications.needs_proof
@@ -170,53 +172,86 @@ class Process:
     pid = 1 << 30  # not a real PID
 
     def __init__(
-        self,
-        loop: Any,
-        wanted: VirtualAddress,
-        left_ns: Callable[[], int],
-        on_news: Callable[[dict[str, Any]], None],
+        self, loop: Any, left_ns: Callable[[], int], on_message: Callable[[ipc.VipState], None]
     ) -> None:
         self._supervisor = loop.supervisor
-        self.address = wanted.address
+        self.addresses: dict[int, str] = {}  # by job number
         self._left_ns = left_ns
-        self._on_news = on_news
+        self._on_message = on_message
         self.host = self._supervisor.host
         self._world = self._supervisor.world
         self._rng = self._supervisor.rng.child(f"addresses {self._world.now}")
         self._schedule = VipSchedule()
         self.status: int | None = None
-        self.is_keeping = self._should_exit = self._has_reported = False
+        self._inbox: list[ipc.VipJobs] = []
+        self._seen: set[ipc.VipJob] = set()
+        self._held: set[int] = set()
+        self._is_orphaned = self._is_waiting = False
+        self._steps = 0
         self._world.kernels.processes.append(self)
-        self._world.after(self._rng.between(0, START_MS * MS), self._poll)
+        self._next(self._rng.between(0, START_MS * MS), self._poll)
+
+    def _next(self, delay_ns: int, step: Callable[[], None]) -> None:
+        """Replace the next step. Like the real process, this one does one thing at a time."""
+        self._is_waiting = False
+        self._steps += 1
+        number = self._steps
+        self._world.after(delay_ns, lambda: self.status is None and number == self._steps and step())
+
+    def _now(self) -> Any:
+        return self.host.clock.at(self._world.now)
 
     def _poll(self) -> None:
-        if self.status is not None:
-            return
         if self.host.is_halted:
-            self._world.after(10 * MS, self._poll)
+            self._next(10 * MS, self._poll)
             return
-        now = self.host.clock.at(self._world.now)
-        actions = self._schedule.poll(now, 0 if self._should_exit else self._left_ns())
-        if actions.remove:
-            self._world.kernels.remove(self.host, self.address)
-            self._end(0)
-            return
+        for (jobs,) in self._inbox:
+            new = self._schedule.assign({job.number: job.goal for job in jobs}, self._now())
+            self.addresses.update({job.number: job.vip.address for job in jobs if job.number in new})
+            self._schedule.skip_probes(job.number for job in jobs if job.is_probed and job.number in new)
+        self._inbox.clear()
+        actions = self._schedule.poll(self._now(), 0 if self._is_orphaned else self._left_ns())
         if actions.renew:
-            latest = SEND_LIMIT_NS if self._rng.chance(0.1) else SEND_MS * MS
-            self._world.after(self._rng.between(0, latest), self._renew)
-        self._world.after(actions.wait_ns + self._rng.between(0, MS), self._poll)
+            delay_ns = self._rng.between(0, SEND_LIMIT_NS if self._rng.chance(0.1) else SEND_MS * MS)
+            actions.wake_in(max(0, actions.wait_ns - delay_ns))
+            self._next(delay_ns, lambda: self._renew(actions))
+        else:
+            self._perform(actions)
 
-    def _renew(self) -> None:
-        if self.status is not None:
-            return
+    def _renew(self, actions: VipActions) -> None:
         if self.host.is_halted or self._rng.chance(0.01):
             # Stopped since the lease check: SIGALRM is delivered as soon as the process continues.
             self._end(-signal.SIGALRM)
             return
-        self._world.kernels.renew(self.host, self.address)
-        if not self._has_reported:
-            self._has_reported = True
-            self._post(lambda: self._on_news(ipc.VipState(True, "", None)))
+        for number in actions.renew:
+            self._world.kernels.renew(self.host, self.addresses[number])
+            if number not in self._held:
+                self._held.add(number)
+                self._report(number, VipOutcome.HELD)
+        self._perform(actions)
+
+    def _perform(self, actions: VipActions) -> None:
+        for number in actions.remove:
+            self._world.kernels.remove(self.host, self.addresses.pop(number))
+            self._report(number, VipOutcome.REMOVED)
+        for number in actions.keep:
+            self._world.kernels.keep(self.host, self.addresses.pop(number))
+            self._report(number, VipOutcome.KEPT)
+        for number in actions.probe:
+            self._schedule.on_probed(number, self._now())
+        for number in actions.place:
+            self._schedule.on_placed(number, self._now())
+        if actions.reset and not self._rng.chance(0.1):  # otherwise `ss` hangs
+            self._schedule.on_reset(actions.reset, self._now())
+        if self._is_orphaned and not self.addresses:
+            self._end(0)
+            return
+        wait_ns = 0 if self._inbox or self._is_orphaned else actions.wait_ns
+        self._next(wait_ns + self._rng.between(0, MS), self._poll)
+        self._is_waiting = True
+
+    def _report(self, number: int, outcome: VipOutcome) -> None:
+        self._post(lambda: self._on_message(ipc.VipState(number, outcome)))
 
     def _post(self, action: Callable[[], None]) -> None:
         """Run `action` in the supervisor after a short delay, if it is still alive."""
@@ -226,26 +261,23 @@ class Process:
         self.status = status
         self._post(self._supervisor.parts.reap)
 
+    def _wake(self, within_ms: int) -> None:
+        if self._is_waiting:
+            self._next(self._rng.between(0, within_ms * MS), self._poll)
+
     # --- called by the supervisor
 
-    def terminate(self) -> None:
-        self.host.file.check_stop(self.address)
-        self._exit_within(1)
+    def send(self, message: ipc.VipJobs) -> None:
+        for job in message.jobs:
+            if job.goal is VipGoal.REMOVE and job not in self._seen:
+                self.host.file.check_stop(job.vip.address)
+        self._seen.update(message.jobs)
+        self._inbox.append(message)
+        self._wake(1)
 
-    def _exit_within(self, within_ms: int) -> None:
-        if not self._should_exit:
-            self._should_exit = True
-            self._world.after(self._rng.between(0, within_ms * MS), self._poll)
-
-    def keep(self) -> None:
-        self.is_keeping = True
-        self._world.after(self._rng.between(0, SEND_MS * MS), self._keep)
-
-    def _keep(self) -> None:
-        if self.status is None and not self.host.is_halted:
-            if self._has_reported:
-                self._world.kernels.keep(self.host, self.address)
-            self._end(KEPT)
+    def kill(self) -> None:
+        if self.status is None:
+            self._end(-signal.SIGKILL)
 
     def reap(self) -> int | None:
         return self.status
@@ -254,4 +286,5 @@ class Process:
         """Handle the supervisor's exit. Sometimes this process is killed along with it."""
         if self.status is None and self._rng.chance(0.5):
             self.status = -signal.SIGKILL
-        self._exit_within(LINGER_MS)
+        self._is_orphaned = True
+        self._wake(LINGER_MS)

@@ -179,6 +179,7 @@ def test_slow_reader_is_notified_of_lost_events(kernel, events):
     addresses = bridge_addresses(56)
     while not any(isinstance(event, EventsLost) for event in events.read()):
         for _ in range(1000):
+            kernel.remove(addresses)  # renewals cause no events
             kernel.set(addresses, 5)
     kernel.remove(addresses)
     wait_for(events, map(AddressRemoved, addresses))

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.skipif(bool(namespaces.unavailable_reason()), reason=na
 
 NETWORK = r'''
 import os, socket, subprocess, sys, time
+from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
 from raftctl.resources.vip import process as vip_process
 from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
@@ -62,8 +63,12 @@ def wait_for(condition):
         assert time.monotonic() < end_s, ip("address")
         time.sleep(0.01)
 
+def send(sock, goal, vip=VirtualAddress("10.0.0.50", 32)):
+    ipc.send_message(sock, ipc.VipJobs((ipc.VipJob(1, vip, goal),)))
+
 def start_vip(address="10.0.0.50", prefix=32, dev=None):
-    held = vip_process.start(VirtualAddress(address, prefix, dev), lambda: 10**9)
+    held = vip_process.start(lambda: 10**9)
+    send(held[1], timing.VipGoal.HOLD, VirtualAddress(address, prefix, dev))
     wait_for(lambda: address in ip("address"))
     return held
 
@@ -122,7 +127,7 @@ def test_p6_vip_is_announced_when_carrier_appears():
     """The switch boots later than the hosts."""
     assert (
         run("""
-set_timing("_ANNOUNCE_AGAIN_NS", 200_000_000)       # normally 5 s
+set_timing("_EARLY_REPEATS", 0)                     # normally 5
 on_other_host("ip", "link", "set", "far", "down")
 held = start_vip()
 captured = listen(2)
@@ -138,7 +143,7 @@ def test_p6_vip_is_announced_again_after_conflict_ends():
     """A frozen host resumes and briefly answers ARP for the VIP, which misleads its neighbors."""
     assert (
         run("""
-set_timing("_ANNOUNCE_AGAIN_NS", 200_000_000)       # normally 5 s
+set_timing("_EARLY_REPEATS", 0)                     # normally 5
 set_timing("_ANNOUNCE_INTERVAL_NS", 500_000_000)    # normally 10 s
 held = start_vip()
 on_other_host("ip", "address", "add", "10.0.0.50/32", "dev", "far")
@@ -156,6 +161,7 @@ def test_p6_announcement_uses_current_mac_address():
     """Bonding and NetworkManager (cloned-mac-address) can change it."""
     assert (
         run("""
+set_timing("_EARLY_REPEATS", 0)
 held = start_vip()
 captured = listen(2)
 ip("link", "set", "near", "down")
@@ -172,12 +178,13 @@ def test_p6_pause_during_conflict_keeps_vip():
     assert (
         run("""
 on_other_host("ip", "address", "add", "10.0.0.50/32", "dev", "far")
-pid, sock = vip_process.start(VirtualAddress("10.0.0.50", 32), lambda: 10**9)
+pid, sock = vip_process.start(lambda: 10**9)
+send(sock, timing.VipGoal.HOLD)
 time.sleep(0.3)
-sock.send(b"k")                                     # `VipProcess.keep`
-print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), "10.0.0.50" in ip("address", "show", "near"))
+send(sock, timing.VipGoal.KEEP)
+print(stop_vip(pid, sock), "10.0.0.50" in ip("address", "show", "near"))
 """)
-        == "2 True"
+        == "0 True"
     )
 
 

@@ -1,4 +1,4 @@
-"""The VIP process, and every way it can exit, in a private network namespace."""
+"""The VIP process, and every way its jobs can end, in a private network namespace."""
 
 from __future__ import annotations
 
@@ -19,9 +19,17 @@ from support.namespaces import Network, run
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
+from raftctl.failover.vip_timing import VipGoal
+from raftctl.ipc import VipOutcome
 from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.resources.vip import process as vip_process
-from raftctl.resources.vip.netlink import InterfaceAddress, RouteSocket
+from raftctl.resources.vip.netlink import (
+    AddressAdded,
+    AddressRemoved,
+    InterfaceAddress,
+    RouteEvents,
+    RouteSocket,
+)
 from raftctl.util import clock
 from raftctl.util.instants import LONG_AGO
 
@@ -50,10 +58,12 @@ class Process:
         self.lease_state = LeaseState.create()
         self.lease(lease_s)
         self.pid, self.sock = vip_process.start(
-            wanted, left_ns or (lambda: self.lease_state.left_ns(TERM, clock.now))
+            left_ns or (lambda: self.lease_state.left_ns(TERM, clock.now))
         )
         self.sock.settimeout(LIMIT_S)
         self._reader = ipc.MessageReader(ipc.FROM_VIP)
+        self._received = []
+        self.send(VipGoal.HOLD)
 
     def __enter__(self):
         return self
@@ -69,12 +79,18 @@ class Process:
         end = clock.now().plus(int(duration_s * 1e9)) if duration_s else LONG_AGO
         self.lease_state.publish(PublishedLease(1, TERM, bool(duration_s), end))
 
+    def send(self, goal, number=1, wanted=None):
+        assert ipc.send_message(self.sock, ipc.VipJobs((ipc.VipJob(number, wanted or self.wanted, goal),)))
+
     def receive(self):
-        while True:
+        while not self._received:
             data = self.sock.recv(4096)
             assert data, "the process has exited"
-            for message in self._reader.receive(data):
-                return message
+            self._received += self._reader.receive(data)
+        return self._received.pop(0)
+
+    def outcome(self):
+        return self.receive().outcome
 
     def status(self):
         """Wait for the process to exit. Return its exit status, or the negative signal number."""
@@ -88,7 +104,7 @@ class Process:
         raise AssertionError("the process did not exit")
 
 
-HELD = ipc.VipState(is_held=True, problem="", also_at=None)
+HELD = ipc.VipState(1, VipOutcome.HELD)
 
 
 def can_bind(wanted=IPV4):
@@ -112,11 +128,11 @@ def test_the_vip_of_another_process_is_not_mistaken_for_an_address_of_the_host(n
     run("ip link set bare up")
     first, second = (VirtualAddress(f"10.96.0.{number}", 24, "bare") for number in (50, 51))
     with Process(first) as one, contextlib.closing(RouteSocket()) as kernel:
-        assert one.receive().is_held
+        assert one.outcome() is VipOutcome.HELD
         with Process(second) as other:
-            assert other.receive().is_held
+            assert other.outcome() is VipOutcome.HELD
             placed = InterfaceAddress(socket.if_nametoindex("bare"), first.address, 24)
-            assert kernel.order(placed).misplaced == ()
+            assert kernel.order([placed]).misplaced == ()
 
 
 @both_families
@@ -125,7 +141,7 @@ def test_vips_are_held_until_lease_expires(network, wanted):
         assert process.receive() == HELD
         time.sleep(2)  # longer than the lifetime of an address that is not renewed
         assert can_bind(wanted)
-        assert process.status() == 0
+        assert process.outcome() is VipOutcome.REMOVED
         assert not can_bind(wanted)
         assert process.lease_state.left_ns(TERM, clock.now) == 0
 
@@ -142,9 +158,36 @@ def test_vip_with_subnet_prefix_is_not_used_as_source(network):
 def test_vips_are_removed_on_request(network, wanted):
     with Process(wanted) as process:
         assert process.receive() == HELD
-        process.sock.shutdown(socket.SHUT_WR)
-        assert process.status() == 0
+        process.send(VipGoal.REMOVE)
+        assert process.outcome() is VipOutcome.REMOVED
         assert not can_bind(wanted)
+
+
+def test_other_addresses_come_go_and_fail_without_disturbing_a_vip(network, tmp_path, monkeypatch):
+    (tmp_path / "ss").write_text(f"#!/bin/sh\nexec sleep {LIMIT_S}\n")
+    (tmp_path / "ss").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    with Process() as process:
+        assert process.receive() == HELD
+        with contextlib.closing(RouteEvents()) as events:
+            process.send(VipGoal.HOLD, 2, VirtualAddress("10.99.0.51", 32, "missing"))
+            assert process.receive()[:2] == (2, VipOutcome.NOT_HELD)
+            process.send(VipGoal.HOLD, 3, IPV6)
+            assert process.receive()[:2] == (3, VipOutcome.HELD)
+            process.send(VipGoal.REMOVE, 3, IPV6)
+            state = process.receive()
+            assert state[:2] == (3, VipOutcome.REMOVED) and "timed out" in state.problem
+            removed = [each.placed.address for each in events.read() if isinstance(each, AddressRemoved)]
+        assert IPV6.address in removed and IPV4.address not in removed
+        process.lease(0)
+        assert [process.outcome(), process.outcome()] == [VipOutcome.REMOVED] * 2
+        assert not can_bind()
+
+
+def test_renewals_do_not_wake_the_supervisor(network):
+    with contextlib.closing(RouteEvents()) as events, Process() as process:
+        assert process.receive() == HELD
+        assert not any(isinstance(event, AddressAdded) for event in events.read())
 
 
 PORT = 7000
@@ -195,8 +238,8 @@ def test_client_that_reconnects_at_once_after_a_planned_move_reaches_the_next_ho
             client = connect(wanted.address)
             with server.accept()[0]:
                 reconnected = pool.submit(reconnect, client)
-                process.sock.shutdown(socket.SHUT_WR)
-                assert process.status() == 0
+                process.send(VipGoal.REMOVE)
+                assert process.outcome() is VipOutcome.REMOVED
             assert not select.select([server], [], [], 0)[0], "the old holder accepted a connection"
             with Process(wanted) as successor:
                 assert successor.receive() == HELD
@@ -213,8 +256,8 @@ def test_planned_move_spares_connections_to_other_addresses_in_the_subnet(connec
         assert process.receive() == HELD
         client = connect(own)
         with server.accept()[0] as accepted:
-            process.sock.shutdown(socket.SHUT_WR)
-            assert process.status() == 0
+            process.send(VipGoal.REMOVE)
+            assert process.outcome() is VipOutcome.REMOVED
             assert is_open(client, accepted)
 
 
@@ -223,7 +266,7 @@ def test_planned_move_spares_connections_to_other_addresses_in_the_subnet(connec
     [
         lambda process: process.lease(0),
         lambda process: process.sock.close(),
-        lambda process: process.sock.send(b"k"),
+        lambda process: process.send(VipGoal.KEEP),
     ],
     ids=["lease expired", "supervisor died", "paused"],
 )
@@ -233,12 +276,15 @@ def test_connections_survive_unless_the_move_is_planned(connect, end):
         client = connect(IPV4.address)
         with server.accept()[0] as accepted:
             end(process)
-            assert process.status() in (0, vip_process.KEPT)
+            if process.sock.fileno() < 0:
+                assert process.status() == 0
+            else:
+                assert process.outcome() in (VipOutcome.REMOVED, VipOutcome.KEPT)
             with Process() as successor:
                 assert successor.receive() == HELD
                 assert is_open(client, accepted)
                 successor.lease(0)
-                assert successor.status() == 0
+                assert successor.outcome() is VipOutcome.REMOVED
 
 
 def test_vips_briefly_outlive_dead_supervisor(network):
@@ -258,8 +304,8 @@ def test_vips_briefly_outlive_dead_supervisor(network):
 def test_p6_kernel_keeps_vips_during_pause_until_next_process_adopts_them(network, wanted, after):
     with Process(wanted) as process:
         assert process.receive() == HELD
-        process.sock.sendall(b"k")
-        assert process.status() == vip_process.KEPT
+        process.send(VipGoal.KEEP)
+        assert process.outcome() is VipOutcome.KEPT
     time.sleep(2.5)  # longer than the normal lifetime
     assert can_bind(wanted)
     with Process(after) as successor:
@@ -273,13 +319,13 @@ def test_label_that_changed_during_a_pause_is_replaced(network):
     for label in ("switch:1", "switch:2", None, "switch:15-chars"):
         with Process(IPV4._replace(label=label)) as process:
             assert process.receive() == HELD
-            process.sock.sendall(b"k")
-            assert process.status() == vip_process.KEPT
+            process.send(VipGoal.KEEP)
+            assert process.outcome() is VipOutcome.KEPT
         links = json.loads(subprocess.check_output(["ip", "-json", "-4", "address"]))
         found = [each for link in links for each in link["addr_info"] if each["local"] == IPV4.address]
         assert [each["label"] for each in found] == [label or "switch"]
     with Process(lease_s=0) as process:  # removal does not depend on knowing the label
-        assert process.status() == 0
+        assert process.outcome() is VipOutcome.REMOVED
     assert not can_bind()
 
 
@@ -290,7 +336,7 @@ def test_vips_of_killed_process_are_removed_by_successor_or_kernel(network):
         assert process.status() == -signal.SIGKILL
         assert can_bind()
     with Process(lease_s=0) as process:
-        assert process.status() == 0
+        assert process.outcome() is VipOutcome.REMOVED
         assert not can_bind()
     with Process() as process:
         assert process.receive() == HELD
@@ -299,11 +345,10 @@ def test_vips_of_killed_process_are_removed_by_successor_or_kernel(network):
 
 def test_p6_process_frozen_after_lease_check_does_not_restore_vips(network):
     """The process is stopped between checking the lease and sending the netlink request."""
-    checks = []
+    wait_until(lambda: not can_bind(), "no earlier VIP is left")
 
     def left_ns():
-        checks.append(1)
-        if len(checks) == 3:
+        if can_bind():
             os.kill(os.getpid(), signal.SIGSTOP)
         return LIMIT_S * 1_000_000_000
 
@@ -346,7 +391,7 @@ def test_vip_held_by_another_host_is_taken_after_a_wait(network):
             if time.monotonic() - started < 0.5:
                 assert not can_bind(wanted)
         state = process.receive()
-        assert state.is_held and state.also_at
+        assert state.outcome is VipOutcome.HELD and state.also_at
         assert can_bind(wanted)
     subprocess.run([*network.inside(0), "ip", "address", "del", "10.99.0.50/32", "dev", "eth0"], check=True)
 
@@ -355,8 +400,8 @@ def test_address_added_by_another_program_is_left_alone(network):
     run("ip address add 10.99.0.50/24 dev switch")
     with Process() as process:
         state = process.receive()
-        assert not state.is_held and not state.also_at and "10.99.0.50" in state.problem
-        process.sock.shutdown(socket.SHUT_WR)
-        assert process.status() == 0
+        assert state.outcome is VipOutcome.NOT_HELD and not state.also_at and "10.99.0.50" in state.problem
+        process.send(VipGoal.REMOVE)
+        assert process.outcome() is VipOutcome.REMOVED
         assert can_bind()
         run("ip address del 10.99.0.50/24 dev switch")

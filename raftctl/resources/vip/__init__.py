@@ -1,6 +1,6 @@
 """Virtual IP addresses (P6.8).
 
-- `driver`, `process`: the driver, and the process that holds each address
+- `driver`, `process`: the driver, and the process that holds the addresses
 - `interfaces`, `probe`: whether this host can hold a VIP, and whether another host still does
 - `netlink`, `arp`, `connections`: setting addresses, announcing them, and resetting their TCP connections
 """

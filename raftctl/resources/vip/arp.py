@@ -15,7 +15,7 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping
 
 _ETHERNET = 1  # linux/if_arp.h
 _ARP = 0x0806
@@ -46,6 +46,8 @@ _FILTER_WORDS = struct.Struct("=8I")
 # linux/sockios.h: SIOCGIFHWADDR, and its ifreq: name, kind, address.
 _SIOCGIFHWADDR = 0x8927
 _IFREQ = struct.Struct("=16s2x6s16x")
+# More packets than a socket buffers by default. A flood must not keep the reader from its other work.
+_READ_LIMIT = 512
 _ROUTER_SETTING = "/proc/sys/net/ipv6/conf/{}/forwarding"
 
 
@@ -68,12 +70,6 @@ class _PacketSocket:
         """The interface's current Ethernet address, or b""."""
         _, _, _, kind, address = self.socket.getsockname()
         return address if kind == _ETHERNET else b""
-
-    def drain(self) -> None:
-        """Discard all packets received so far."""
-        with contextlib.suppress(BlockingIOError):
-            while True:
-                self.socket.recv(1)
 
     def send(self, protocol: int, receiver: bytes, packet: bytes) -> None:
         self.socket.sendto(packet, (self.interface, protocol, 0, 0, receiver))
@@ -104,11 +100,14 @@ class Neighbors:
 
     def __init__(self) -> None:
         self._sockets: dict[str, _PacketSocket] = {}
+        self._advertisements: socket.socket | None = None
 
     def _open(self, interface: str) -> _PacketSocket:
         if interface not in self._sockets:
             self._sockets[interface] = _PacketSocket(interface)
         sock = self._sockets[interface]
+        if sock.socket.getsockname()[0] != interface:  # it has been replaced under the same name
+            sock.socket.bind((interface, _ARP))
         # Clear any pending error, or the next send would fail after the interface has been down.
         sock.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         return sock
@@ -135,32 +134,65 @@ class Neighbors:
         """Return True if announcements and probes can be sent on `interface`. Raises `OSError`."""
         return bool(self._open(interface).own)
 
+    def send_probe(self, interface: str, address: str) -> None:
+        """Ask once who has `address`, without waiting for an answer. Raises `OSError`.
+
+        Probes carry no sender IP address, so they do not alter neighbor caches (RFC 5227 §2.1.1,
+        RFC 4862 §5.4.2).
+        """
+        sock = self._open(interface)
+        if ":" in address and not self._advertisements:
+            self._advertisements = _open_advertisements()
+        if sock.own:
+            _send_probe(sock, address)
+
+    def read_answers(self, wanted: Container[str]) -> dict[str, str]:
+        """Return the MAC address for each of `wanted` that another host has claimed since the last call.
+
+        Never waits. Raises `OSError`, for example once after an interface has gone down.
+        """
+        claims = []
+        for listener in self._listeners():
+            parse = _read_arp if listener.family == socket.AF_PACKET else _read_advertised
+            with contextlib.suppress(BlockingIOError):
+                for _ in range(_READ_LIMIT):
+                    address, mac = parse(listener.recv(2048, socket.MSG_DONTWAIT))
+                    if address in wanted:
+                        claims.append((address, mac))
+        own = _own_hardware_addresses() if claims else []
+        return {address: mac.hex(":") for address, mac in claims if mac not in own}
+
+    def clear_errors(self) -> None:
+        """Keep an interface that has gone down from failing the next `read_answers` for all the others."""
+        for listener in self._listeners():
+            listener.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+
     def probe(self, wanted: Mapping[str, str], wait_s: float, count: int = 2) -> dict[str, str]:
         """Probe `count` times in `wait_s` seconds for the addresses in `wanted` (address to interface).
 
-        Returns the MAC address for each one that another host uses. Probes carry no sender IP address, so
-        they do not alter neighbor caches (RFC 5227 §2.1.1, RFC 4862 §5.4.2). Raises `OSError`.
+        Returns the MAC address for each one that another host uses. Raises `OSError`.
         """
-        sockets = {address: self._open(interface) for address, interface in wanted.items()}
         found: dict[str, str] = {}
-        own = _own_hardware_addresses()
-        with contextlib.ExitStack() as held:
-            listeners = [sock.socket for sock in self._sockets.values()]
-            for sock in self._sockets.values():
-                sock.drain()
-            if any(":" in address for address in wanted):
-                listeners.append(held.enter_context(_open_advertisements()))
-            for _ in range(count):
-                for address, sock in sockets.items():
-                    if sock.own:
-                        _send_probe(sock, address)
-                _collect_replies(listeners, wanted, own, found, time.monotonic() + wait_s / count)
+        self.clear_errors()
+        self.read_answers(())
+        for _ in range(count):
+            for address, interface in wanted.items():
+                self.send_probe(interface, address)
+            deadline_s = time.monotonic() + wait_s / count
+            while len(found) < len(wanted) and (left_s := deadline_s - time.monotonic()) > 0:
+                select.select(self._listeners(), [], [], left_s)
+                found.update(self.read_answers(wanted))
         return found
 
+    def _listeners(self) -> list[socket.socket]:
+        listeners = [sock.socket for sock in self._sockets.values()]
+        return [*listeners, self._advertisements] if self._advertisements else listeners
+
     def close(self) -> None:
-        for sock in self._sockets.values():
-            sock.socket.close()
+        for listener in self._listeners():
+            listener.close()
         self._sockets.clear()
+        self._advertisements = None
 
 
 def _is_router(interface: str) -> bool:
@@ -198,29 +230,6 @@ def _send_probe(sock: _PacketSocket, address: str) -> None:
     packed = socket.inet_pton(socket.AF_INET6, address)
     message = _MESSAGE.pack(_SOLICITATION, 0, 0, 0, packed)
     sock.send_icmpv6(bytes(16), _SOLICITED_NODE[:13] + packed[13:], message)
-
-
-def _collect_replies(
-    listeners: Sequence[socket.socket],
-    wanted: Mapping[str, str],
-    own: Sequence[bytes],
-    found: dict[str, str],
-    deadline_s: float,
-) -> None:
-    """Collect replies for `wanted` in `found` until all are in or the deadline passes.
-
-    Replies from the MAC addresses in `own` are ignored.
-    """
-    while len(found) < len(wanted):
-        left_s = deadline_s - time.monotonic()
-        ready = select.select(listeners, [], [], left_s)[0] if left_s > 0 else []
-        if not ready:
-            return
-        for listener in ready:
-            data = listener.recv(2048)
-            address, mac = _read_arp(data) if listener.family == socket.AF_PACKET else _read_advertised(data)
-            if address in wanted and mac not in own:
-                found[address] = ":".join(f"{byte:02x}" for byte in mac)
 
 
 def _read_arp(data: bytes) -> tuple[str, bytes]:

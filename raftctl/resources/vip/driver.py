@@ -1,37 +1,42 @@
 """The driver for the virtual IP addresses (P6.8).
 
-Each address has a process that sets, renews and removes it (`vip/process.py`), so that adding or removing one
-cannot disturb the others. Only exit status 0 proves that the address is gone; after a crash another process
-takes its place. During a pause there is no process: the last one has given the address a practically
-unlimited lifetime.
+One process sets, renews and removes all addresses (`vip/process.py`), with a separate job for each. Only its
+report proves that an address is gone; after a crash another process takes over the jobs. There is no process
+without a job, as during a pause: the last one has given the addresses a practically unlimited lifetime.
 """
 
 from __future__ import annotations
 
+import itertools
 import time
+from collections.abc import Iterator, Sequence
+from typing import Callable
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Call, Completed, Fault, Op, Resource
+from raftctl.failover.vip_timing import TAKEOVER_PROBES_VALID_NS, VipGoal
+from raftctl.ipc import VipOutcome
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import exit_text
-from raftctl.resources.vip import process as vip_process
 from raftctl.resources.vip.process import VipProcess
 from raftctl.util.event_loop import Timer
 from raftctl.util.fs import reason
 
-_RESPAWN_NS = 100_000_000
+_RETRY_NS = 100_000_000
+# The process is replaced if it has not removed an address in this time.
+_REMOVAL_TIMEOUT_NS = 2_000_000_000
 # An address that cannot be set for this long has failed. A network restart takes less.
 _FAILS_AFTER_NS = 3_000_000_000
-_HOLDING = Op.START, Op.ADOPT
+_GOALS = {Op.START: VipGoal.HOLD, Op.ADOPT: VipGoal.HOLD, Op.STOP: VipGoal.REMOVE, Op.DETACH: VipGoal.KEEP}
 
 
 class VipDriver(Driver):
-    """Passes each call on to the `_Address` of its resource."""
+    """Passes each call on to the `_Address` of its resource, and runs the process for their jobs."""
 
     process_type = VipProcess
 
@@ -40,12 +45,18 @@ class VipDriver(Driver):
         self._lease = lease
         self._post = post
         self._addresses: dict[Resource, _Address] = {}
+        self._numbers = itertools.count(1)
+        self._process: VipProcess | None = None
+        self._term = 0  # of the lease that the process reads; 0 for none
+        self._is_retired = False  # the process has been killed on purpose
+        self._sync_timer = Timer()
+        self._probed_until_ns: dict[VirtualAddress, int] = {}
         context.reports.add(
             ipc.VipReport, lambda: ipc.VipReport(tuple(each.status for each in self._addresses.values()))
         )
 
     def start(self, call: Call) -> None:
-        self._address(call).hold(call)
+        self._address(call).begin(call)
 
     def stop(self, call: Call) -> None:
         self._address(call).begin(call)
@@ -56,46 +67,114 @@ class VipDriver(Driver):
     def adopt(self, call: Call) -> None:
         self.start(call)
 
+    def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
+        self._probed_until_ns = dict.fromkeys(vips, self._context.loop.now() + TAKEOVER_PROBES_VALID_NS)
+
     def reap(self) -> None:
-        for address in list(self._addresses.values()):
-            address.reap()
-        self._addresses = {key: each for key, each in self._addresses.items() if each.is_in_use}
+        status = self._process.reap() if self._process else None
+        if status is None:
+            return
+        self._close_process()
+        if not self._is_retired:
+            self._context.log.warning("the VIP process exited with %s; restarting it", exit_text(status))
+            self._sync_soon(_RETRY_NS)
+        for address in self._addresses.values():
+            address.start_job()
 
     def close(self) -> None:
+        """Close the socket, which makes the process remove the addresses and exit."""
+        self._sync_timer.cancel()
         for address in self._addresses.values():
             address.close()
+        self._close_process()
+
+    def _sync_soon(self, delay_ns: int = 0) -> None:
+        """Send the jobs later, so that calls which arrive together share their probes and their `ss`."""
+        if not self._sync_timer.is_set:
+            self._sync_timer = self._context.loop.after(delay_ns, self._sync)
+
+    def _sync(self) -> None:
+        self._sync_timer.cancel()
+        self._addresses = {key: each for key, each in self._addresses.items() if each.is_in_use}
+        probed = [
+            vip for vip, until_ns in self._probed_until_ns.items() if self._context.loop.now() < until_ns
+        ]
+        jobs = tuple(
+            each.job._replace(is_probed=each.job.vip in probed)
+            for each in self._addresses.values()
+            if each.job
+        )
+        term = max((each.term for each in self._addresses.values()), default=0)
+        if jobs and not self._process:
+            self._spawn(term)
+        if not self._process or self._is_retired:
+            return
+        # A fork cannot read the lease of a node that was started after it.
+        if jobs and term in (0, self._term):
+            self._process.send(ipc.VipJobs(jobs))
+        else:
+            self._is_retired = True
+            self._process.kill()
+
+    def _spawn(self, term: int) -> None:
+        try:
+            self._process = self.process_type(self._context.loop, self._lease.reader(term), self._receive)
+        except OSError as error:
+            self._context.log.error("cannot start the VIP process: %s", reason(error))
+            self._sync_soon(_RETRY_NS)
+            return
+        self._term = term
+        self._is_retired = False
+        self._context.groups.register(f"VIP {self._process.pid}", self._process.pid, is_resource=True)
+
+    def _kill(self) -> None:
+        if self._process:
+            self._process.kill()
+
+    def _close_process(self) -> None:
+        if self._process:
+            self._context.groups.register(f"VIP {self._process.pid}", None, is_resource=True)
+            self._process.close()
+            self._process = None
+
+    def _receive(self, message: ipc.VipState) -> None:
+        for address in list(self._addresses.values()):
+            address.receive(message)
 
     def _address(self, call: Call) -> _Address:
         resource = call.resource
         if resource not in self._addresses:
             wanted = VirtualAddress(resource.name, resource.prefix, resource.device, resource.label)
             self._addresses[resource] = _Address(
-                self._context, self._lease, self._post, wanted, self.process_type
+                self._context, self._post, wanted, self._numbers, self._sync_soon, self._kill
             )
         return self._addresses[resource]
 
 
 class _Address:
-    """Keeps a process running for one VIP, for as long as the latest call needs one."""
+    """Keeps a job going for one VIP, for as long as the latest call needs one."""
 
     def __init__(
         self,
         context: NodeContext,
-        lease: LeaseWatch,
         post: Post,
         wanted: VirtualAddress,
-        process_type: type[VipProcess],
+        numbers: Iterator[int],
+        on_change: Callable[[], None],
+        on_hang: Callable[[], None],
     ) -> None:
         self._context = context
         self._loop = context.loop
-        self._lease = lease
         self._post = post
         self._wanted = wanted
-        self._process_type = process_type
-        self._call: Call | None = None  # the latest one, until no process is needed for it any more
+        self._numbers = numbers
+        self._on_change = on_change
+        self._on_hang = on_hang
+        self._call: Call | None = None  # the latest one, until no job is needed for it any more
         self._is_pending = False
-        self._process: VipProcess | None = None
-        self._respawn = Timer()
+        self.job: ipc.VipJob | None = None
+        self._retry = Timer()
+        self._hang = Timer()
         self._failure = Timer()
         # For `status`: when the VIP was added, and any problems with it.
         self._since = 0.0
@@ -110,9 +189,10 @@ class _Address:
     def status(self) -> ipc.VipStatus:
         return ipc.VipStatus(self._wanted.address, self._since, self._problem, self._also_at)
 
-    def hold(self, call: Call) -> None:
-        self.begin(call)
-        self._expect_address()
+    @property
+    def term(self) -> int:
+        """The term whose lease the address needs, or 0."""
+        return self._call.term if self._call and _GOALS[self._call.op] is VipGoal.HOLD else 0
 
     def detach(self, call: Call) -> None:
         # Keep retrying a pending removal, because another host may have the address by now.
@@ -122,71 +202,66 @@ class _Address:
             self._since = call.since
             self._post(Completed(call.resource, Op.DETACH))
 
-    def reap(self) -> None:
-        status = self._process.reap() if self._process else None
-        if status is None or self._call is None:
-            return
-        self._close_process()
-        call = self._call
-        if status == 0:
-            self._removed(call)
-        elif status == vip_process.KEPT and call.op is Op.DETACH:
-            self._forget()
-            self._complete(call)
-        elif status == vip_process.KEPT:
-            self._spawn()  # the pause is already over
-        else:
-            self._context.log.warning("the VIP process exited with %s; restarting it", exit_text(status))
-            if call.op in _HOLDING:
-                self._expect_address()
-            self._respawn = self._loop.after(_RESPAWN_NS, self._spawn)
-
     def close(self) -> None:
-        """Close the socket, which makes the process remove the address and exit."""
-        self._respawn.cancel()
-        self._failure.cancel()
-        self._close_process()
+        for timer in self._retry, self._hang, self._failure:
+            timer.cancel()
 
     def begin(self, call: Call) -> None:
         self._call = call
         self._is_pending = True
         self._failure.cancel()
-        if self._process:
-            self._send_op(self._process, call.op)
-        else:
-            self._spawn()
+        if self.job is None:
+            self.start_job()
+            return
+        # Any other job runs to its end first, even if the pause is already over.
+        if self.job.goal is VipGoal.HOLD:
+            self._set_job(self.job._replace(goal=_GOALS[call.op]))
+        self._set_deadline(call)
 
-    def _spawn(self) -> None:
-        self._respawn.cancel()
+    def start_job(self) -> None:
+        """Start a job for the latest call, if any. The previous job must have ended, or its process."""
+        if self._call:
+            self._set_job(ipc.VipJob(next(self._numbers), self._wanted, _GOALS[self._call.op]))
+            self._set_deadline(self._call)
+
+    def _set_job(self, job: ipc.VipJob | None) -> None:
+        self._retry.cancel()
+        self._hang.cancel()
+        self.job = job
+        self._on_change()
+
+    def _set_deadline(self, call: Call) -> None:
+        if _GOALS[call.op] is VipGoal.HOLD:
+            self._expect_address()
+        elif call.op is Op.STOP and not self._hang.is_set:
+            self._hang = self._loop.after(_REMOVAL_TIMEOUT_NS, self._on_hang)
+
+    def receive(self, message: ipc.VipState) -> None:
+        """Handle a report from the process, unless it is about another job."""
         call = self._call
-        if call is None:
+        if not (call and self.job and self.job.number == message.number):
             return
-        # A process that is to keep the address must not remove it first for lack of a lease.
-        fixed_leases = {Op.STOP: lambda: 0, Op.DETACH: lambda: _RESPAWN_NS}
-        lease_ns = fixed_leases.get(call.op) or self._lease.reader(call.term)
-        try:
-            self._process = self._process_type(self._loop, self._wanted, lease_ns, self._receive)
-        except OSError as error:
-            self._context.log.error("cannot start the VIP process: %s", reason(error))
-            self._respawn = self._loop.after(_RESPAWN_NS, self._spawn)
-            return
-        self._context.groups.register(f"VIP {self._process.pid}", self._process.pid, is_resource=True)
-        self._send_op(self._process, call.op)
+        self._note_problems(message)
+        if message.outcome not in (VipOutcome.HELD, VipOutcome.NOT_HELD):
+            self._job_ended(call, message.outcome)
+        elif self.job.goal is VipGoal.HOLD and message.outcome is VipOutcome.HELD:
+            self._held(call)
+        elif self.job.goal is VipGoal.HOLD:
+            self._expect_address()
 
-    @staticmethod
-    def _send_op(process: VipProcess, op: Op) -> None:
-        if op is Op.STOP:
-            process.terminate()
-        elif op is Op.DETACH:
-            process.keep()
+    def _job_ended(self, call: Call, outcome: VipOutcome) -> None:
+        self._set_job(None)
+        if outcome is VipOutcome.REMOVED:
+            self._removed(call)
+        elif outcome is VipOutcome.FAILED:
+            self._retry = self._loop.after(_RETRY_NS, self.start_job)
+        elif call.op is Op.DETACH:
+            self._forget()
+            self._complete(call)
+        else:
+            self.start_job()  # the pause is already over
 
-    def _close_process(self) -> None:
-        if self._process:
-            self._context.groups.register(f"VIP {self._process.pid}", None, is_resource=True)
-            self._process.close()
-            self._process = None
-
-    def _receive(self, message: ipc.VipState) -> None:
+    def _note_problems(self, message: ipc.VipState) -> None:
         known = self._problems()
         self._problem = message.problem
         self._also_at = message.also_at
@@ -195,13 +270,8 @@ class _Address:
                 self._context.log.error("VIP: %s", problem)
                 self._context.reports.add_to_history(HistoryEvent.VIP_PROBLEM, problem)
         self._context.reports.send_soon(ipc.VipReport)
-        call = self._call
-        # A process that was told to keep the address will do so even if the pause is already over.
-        if call is None or call.op not in _HOLDING or (self._process and self._process.is_keeping):
-            return
-        if not message.is_held:
-            self._expect_address()
-            return
+
+    def _held(self, call: Call) -> None:
         self._failure.cancel()
         if not self._since:
             self._since = time.time()
@@ -229,7 +299,7 @@ class _Address:
             self._post(Completed(call.resource, call.op))
 
     def _forget(self) -> None:
-        """Drop the call and the problems, which no process is left to confirm or clear."""
+        """Drop the call and the problems, which no job is left to confirm or clear."""
         self._call = None
         self._problem = ""
         self._also_at = None

@@ -13,6 +13,7 @@ failover/vip_timing.py decides when addresses are renewed.
 
 from __future__ import annotations
 
+import array
 import errno
 import fcntl
 import itertools
@@ -79,6 +80,11 @@ _PROMOTE_SECONDARIES = 20
 _GET_FLAGS = 0x8913
 _UP_AND_RUNNING = 0x41
 _NO_ARP = 0x80
+# asm-generic/socket.h, linux/filter.h: SO_ATTACH_FILTER, and classic BPF instructions
+_ATTACH_FILTER = 26
+_LOAD_HALFWORD = 0x28
+_JUMP_IF_EQUAL = 0x15
+_RETURN = 0x06
 
 _HEADER = struct.Struct("=IHHII")  # nlmsghdr: size, type, flags, number, port
 _ATTRIBUTE = struct.Struct("=HH")  # rtattr: size, type
@@ -280,13 +286,13 @@ class RouteSocket:
         bodies = self._query(_GET_ADDRESS, _DUMP, _ADDRESS.pack(0, 0, 0, 0, 0))
         return [_decode_address(body) for body in bodies if body[0] in _IP]
 
-    def order(self, virtual: InterfaceAddress | None) -> AddressOrder:
-        """Return the position of the `virtual` address among this host's IPv4 addresses."""
+    def order(self, virtual: Container[InterfaceAddress]) -> AddressOrder:
+        """Return the position of the `virtual` addresses among this host's IPv4 addresses."""
         numbered = set()
         leading = []
         for body in self._query(_GET_ADDRESS, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
             placed, _, is_vip = _decode_address(body)
-            if placed == virtual:
+            if placed in virtual:
                 if placed.interface not in numbered:
                     leading.append(placed)
             elif _ADDRESS.unpack_from(body)[3] == _SCOPE_GLOBAL and not is_vip:
@@ -326,8 +332,9 @@ class RouteEvents:
 
     def __init__(self, *, additions: bool = False) -> None:
         """`additions` enables `AddressAdded`, which fires on every VIP renewal."""
-        self._additions = additions
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+        if not additions:
+            _drop_messages(self._socket, _NEW_ADDRESS)
         self._socket.bind((0, _LINK_EVENTS | _IPV4_EVENTS | _IPV6_EVENTS))
         self._socket.setblocking(False)
 
@@ -351,7 +358,7 @@ class RouteEvents:
             for kind, _, _, body in _messages(data):
                 if kind == _DELETE_ADDRESS:
                     events.append(AddressRemoved(_decode_address(body).placed))
-                elif kind == _NEW_ADDRESS and self._additions:
+                elif kind == _NEW_ADDRESS:
                     events.append(AddressAdded(_decode_address(body).placed))
                 elif kind in (_NEW_LINK, _DELETE_LINK):
                     _, _, interface, flags, _ = _LINK.unpack_from(body)
@@ -359,6 +366,18 @@ class RouteEvents:
 
     def close(self) -> None:
         self._socket.close()
+
+
+def _drop_messages(sock: socket.socket, kind: int) -> None:
+    """Have the kernel discard messages of type `kind`, so that they do not wake this process (socket(7))."""
+    program = (
+        (_LOAD_HALFWORD, 0, 0, 4),  # the type in `_HEADER`, read in network byte order
+        (_JUMP_IF_EQUAL, 0, 1, socket.htons(kind)),
+        (_RETURN, 0, 0, 0),
+        (_RETURN, 0, 0, _BUFFER),
+    )
+    code = array.array("B", b"".join(struct.pack("HBBI", *instruction) for instruction in program))
+    sock.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, struct.pack("HP", len(program), code.buffer_info()[0]))
 
 
 # --- messages

@@ -50,9 +50,15 @@ def why_maybe_in_use(vips: Sequence[VirtualAddress]) -> str:
 class TakeoverProbe:
     """Probes once for each takeover that the node asks about. Runs on the event loop."""
 
-    def __init__(self, context: NodeContext, probe: ProbeVips) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        probe: ProbeVips,
+        on_unanswered: Callable[[Sequence[VirtualAddress]], None],
+    ) -> None:
         self._context = context
         self._probe = probe
+        self._on_unanswered = on_unanswered
         self._asked: ipc.VipsUnanswered | None = None
         self._result: ipc.VipsUnanswered | None = None
         context.reports.add(ipc.VipsUnanswered, lambda: self._result if self._result == self._asked else None)
@@ -62,14 +68,15 @@ class TakeoverProbe:
         previous = self._asked
         self._asked = ipc.VipsUnanswered(view.term, view.probe) if view.probe and vips else None
         if self._asked and self._asked != previous:
-            self._probe(self._context.loop, vips, functools.partial(self._finished, self._asked))
+            self._probe(self._context.loop, vips, functools.partial(self._finished, self._asked, vips))
 
-    def _finished(self, asked: ipc.VipsUnanswered, objection: str) -> None:
+    def _finished(self, asked: ipc.VipsUnanswered, vips: Sequence[VirtualAddress], objection: str) -> None:
         if objection:
             self._context.log.info(
                 "VIP: %s; waiting for the previous leader's addresses to expire", objection
             )
             return
         self._context.log.info("VIP: no other host answers probes")
+        self._on_unanswered(vips)
         self._result = asked
         self._context.reports.send(ipc.VipsUnanswered)

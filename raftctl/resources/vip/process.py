@@ -1,19 +1,18 @@
-"""The process that holds one of the leader's VIPs, forked from the supervisor (P6).
+"""The process that holds the leader's VIPs, forked from the supervisor (P6).
 
 A separate process is needed because a netlink request may block on a network driver, and the supervisor must
-never block. The process reads the lease state, so it removes the VIP when the lease expires even if the node
+never block. The process reads the lease state, so it removes them when the lease expires even if the node
 and the supervisor hang. failover/vip_timing.py decides what to do when.
 
-The process exits at EOF on its socket, which means that the supervisor has closed it or died. Exit status 0
-means that the VIP has been removed. After any other exit it may remain for a while, so the supervisor starts
-a new process, which removes it if the lease has expired. For a pause, the supervisor instructs the process to
-keep the VIP: it gives it a practically unlimited lifetime and exits with status `KEPT`.
+The supervisor sends a job for each address: to hold it, to remove it, or to keep it for a pause, with a
+practically unlimited lifetime. The process waits in one place only, never for a probe or for `ss`, and an
+error concerns only its own job.
 
-If the supervisor asks for the removal while the lease holds, the move is planned and the services have
+If the supervisor asks for a removal while the lease holds, the move is planned and the services have
 stopped, so the process first resets the TCP connections that remain on the VIP.
 
-If the supervisor has died, the process waits `KILLED_WITHIN_S` before removing the VIP. systemd kills it
-within that time, so the VIP stays and clients are served while the next leader waits for `after-stop`.
+At EOF on its socket the supervisor is gone, and the process waits `KILLED_WITHIN_S`, removes the VIPs and
+exits. systemd kills it within that time, so clients are served while the next leader waits for `after-stop`.
 """
 
 from __future__ import annotations
@@ -26,26 +25,27 @@ import select
 import signal
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Callable
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.vip_timing import (
-    ANNOUNCEMENTS,
     LIFETIME_S,
     PAUSED_LIFETIME_S,
-    PROBE_TIMEOUT_NS,
+    RESET_LIMIT_NS,
     SEND_LIMIT_NS,
+    VipActions,
     VipSchedule,
-    reset_timeout_ns,
 )
+from raftctl.ipc import VipOutcome
 from raftctl.resources.vip import connections
 from raftctl.resources.vip.arp import Neighbors
 from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
 from raftctl.resources.vip.netlink import (
     AddressOrder,
     AddressRemoved,
+    AssignedAddress,
     CarrierChanged,
     EventsLost,
     InterfaceAddress,
@@ -54,16 +54,9 @@ from raftctl.resources.vip.netlink import (
     is_running,
 )
 from raftctl.util import clock
-from raftctl.util.event_loop import READ, Loop, Timer
+from raftctl.util.event_loop import READ, Loop
 from raftctl.util.fork import fork
 
-# How long another host may take to answer a probe.
-_REPLY_TIMEOUT_S = 0.03
-_NOT_REMOVED = 1
-KEPT = 2
-_KEEP = b"k"
-# The process is killed if it has not exited this long after `terminate`.
-_EXIT_TIMEOUT_NS = 2_000_000_000
 # Unless it is busy, systemd kills a service's remaining processes within a few ms of the main one's death.
 KILLED_WITHIN_S = 0.1
 _REASONS = {
@@ -72,7 +65,7 @@ _REASONS = {
 }
 
 
-def start(wanted: VirtualAddress, left_ns: Callable[[], int]) -> tuple[int, socket.socket]:
+def start(left_ns: Callable[[], int]) -> tuple[int, socket.socket]:
     """Fork the process, and return its pid and its control socket. Raises `OSError`. Main thread.
 
     `left_ns` is called in the child, and returns the nanoseconds remaining on the lease.
@@ -85,7 +78,7 @@ def start(wanted: VirtualAddress, left_ns: Callable[[], int]) -> tuple[int, sock
         os.closerange(sock.fileno() + 1, max(map(int, os.listdir("/proc/self/fd"))) + 1)
         # An orphaned node sends SIGTERM, but this process learns of the supervisor's death from EOF.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        return _Renewal(sock, wanted, left_ns).run()
+        return _Renewal(sock, left_ns).run()
 
     return fork(child_main)
 
@@ -98,17 +91,14 @@ class VipProcess:
     def __init__(
         self,
         loop: Loop,
-        wanted: VirtualAddress,
         left_ns: Callable[[], int],
         on_message: Callable[[ipc.VipState], None],
     ) -> None:
         """Start the process. Raises `OSError`."""
         self._loop = loop
         self._on_message = on_message
-        self._kill_timer = Timer()
-        self.is_keeping = False
         self._reader = ipc.MessageReader(ipc.FROM_VIP)
-        self.pid, self._socket = self.start(wanted, left_ns)
+        self.pid, self._socket = self.start(left_ns)
         self._socket.setblocking(False)
         loop.watch(self._socket, READ, self._read)
 
@@ -119,20 +109,13 @@ class VipProcess:
         for message in messages or ():
             self._on_message(message)
 
-    def terminate(self) -> None:
-        """Tell the process to remove the address and exit; kill it after `_EXIT_TIMEOUT_NS`. Idempotent."""
-        if not self._kill_timer.is_set:
-            self._socket.shutdown(socket.SHUT_WR)
-            self._kill_timer = self._loop.after(_EXIT_TIMEOUT_NS, self._kill)
+    def send(self, jobs: ipc.VipJobs) -> None:
+        """Send the jobs without blocking. A process that does not read them is killed, and `reap` follows."""
+        if not ipc.send_message(self._socket, jobs):
+            self.kill()
 
-    def keep(self) -> None:
-        """Tell the process to leave the address in place and exit with status `KEPT`."""
-        self.is_keeping = True
-        # Either the process has exited and `reap` follows, or it is hung and its socket is full.
-        with contextlib.suppress(BrokenPipeError, ConnectionResetError, BlockingIOError):
-            ipc.send_nowait(self._socket, _KEEP)
-
-    def _kill(self) -> None:
+    def kill(self) -> None:
+        """Kill the process, which leaves the addresses as they are."""
         os.kill(self.pid, signal.SIGKILL)
 
     def reap(self) -> int | None:
@@ -142,13 +125,12 @@ class VipProcess:
         """
         pid, status = os.waitpid(self.pid, os.WNOHANG | os.WUNTRACED)
         if pid and os.WIFSTOPPED(status):
-            self._kill()
+            self.kill()
             return None
         return os.waitstatus_to_exitcode(status) if pid else None
 
     def close(self) -> None:
-        """Close the socket. If the process still runs, it removes the address and exits by itself."""
-        self._kill_timer.cancel()
+        """Close the socket. If the process still runs, it removes the addresses and exits by itself."""
         self._loop.forget(self._socket)
         self._socket.close()
 
@@ -173,201 +155,268 @@ def _reason(number: int | None) -> str:
     return _REASONS.get(number or 0) or os.strerror(number or 0).lower()
 
 
-class _Renewal:
-    """Adds the address, renews it while the lease is held, and removes it."""
+def _find_ours(assigned: Sequence[AssignedAddress], wanted: VirtualAddress) -> list[InterfaceAddress]:
+    """Return where a VIP is on this host, whether added by this process or a previous one."""
+    return [
+        each.placed for each in assigned if each.placed.address == wanted.address and not each.is_permanent
+    ]
 
-    def __init__(self, sock: socket.socket, wanted: VirtualAddress, left_ns: Callable[[], int]) -> None:
+
+class _Renewal:
+    """Performs the actions of a `VipSchedule`, and reports the results."""
+
+    def __init__(self, sock: socket.socket, left_ns: Callable[[], int]) -> None:
         self._socket = sock
-        self._wanted = wanted
+        self._reader = ipc.MessageReader(ipc.TO_VIP)
         self._left_ns = left_ns
+        self._schedule = VipSchedule()
         self._kernel = RouteSocket()
         self._neighbors = Neighbors()
         self._events = RouteEvents(additions=True)
-        self._placed: InterfaceAddress | None = None  # None until the interface is found
         self._order: AddressOrder | None = None  # None if it must be reread
         self._without_carrier: dict[int, None] = {}  # an ordered set of interface indexes
-        self._also_at: str | None = None
-        self._announce_error = ""  # why announcing or probing failed
-        self._last_report: ipc.VipState | None = None
-        self._is_keeping = False
-        self._planned_left_ns: Callable[[], int] = lambda: 0  # the lease, once a removal has been requested
+        self._resets: dict[int, list[int]] = {}  # the pid of an `ss` → its jobs
+        # By job number:
+        self._wanted: dict[int, VirtualAddress] = {}
+        self._placed: dict[int, InterfaceAddress] = {}  # once the interface is found
+        self._send_errors: dict[int, str] = {}  # why announcing or probing failed
+        self._states: dict[int, ipc.VipState] = {}
+        self._unsent: dict[int, ipc.VipState] = {}
 
     def run(self) -> int:
-        """Return the exit status: 0 if the address was removed, `KEPT` if it was kept, otherwise 1."""
-        schedule = VipSchedule()
-        while not self._is_keeping:
-            needs_announce, problem = self._prepare()
-            if self._is_keeping:
-                break
-            problem = problem or self._read_order()
-            with _deadline():
-                actions = schedule.poll(clock.now(), self._left_ns(), needs_announce=needs_announce)
-                error = self._renew() if actions.renew else 0
-            if actions.remove:
-                self._reset_connections()
-                return self._remove()
-            if actions.renew:
-                problem = problem or self._check(error)
-                if self._placed and not problem and actions.announce:
-                    self._announce_error = self._announce(self._placed)
-                self._report(problem or self._announce_error)
-            self._wait(actions.wait_ns / 1e9)
-        has_failed = self._placed and any(self._kernel.set([self._placed], PAUSED_LIFETIME_S))
-        return _NOT_REMOVED if has_failed else KEPT
+        """Work until the supervisor is gone, and return the exit status."""
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        while (messages := ipc.receive_messages(self._socket, self._reader, [])) is not None:
+            for message in messages:
+                new = self._schedule.assign({job.number: job.goal for job in message.jobs}, clock.now())
+                self._schedule.skip_probes(
+                    job.number for job in message.jobs if job.is_probed and job.number in new
+                )
+                self._wanted.update({job.number: job.vip for job in message.jobs if job.number in new})
+            poller.poll(self._step() / 1e6)
+        time.sleep(KILLED_WITHIN_S)
+        self._remove(self._schedule.poll(clock.now(), 0))
+        return 0
+
+    def _step(self) -> int:
+        """Do what is due, and return the nanoseconds until the next step."""
+        # Read before the answers, so that a delay here does not count as time in which no host answered.
+        now = clock.now()
+        self._read_events()
+        self._reap_resets()
+        problems = self._read_answers(), self._read_order()
+        with _deadline():
+            actions = self._schedule.poll(now, self._left_ns())
+            errors = self._renew(actions.renew)
+        self._remove(actions)
+        self._keep(actions.keep)
+        self._announce([number for number in actions.announce if not errors[number]])
+        self._probe(actions.probe)
+        for number, error in errors.items():
+            self._check(number, error, "; ".join(filter(None, problems)))
+        self._start_reset([number for number in actions.reset if number in self._placed])
+        for number in self._place(actions.place):
+            self._schedule.on_placed(number, now)
+        # What a hung supervisor does not accept is sent at a later step.
+        self._unsent = {
+            number: state
+            for number, state in self._unsent.items()
+            if not ipc.send_message(self._socket, state)
+        }
+        return max(0, actions.wait_ns - clock.now().since(now))
+
+    def _read_events(self) -> None:
+        """Announce a VIP again if it has disappeared or a carrier has come back."""
+        numbers = {placed: number for number, placed in self._placed.items()}
+        for event in self._events.read():
+            if isinstance(event, EventsLost):
+                self._order = None
+                self._schedule.announce_again(self._placed)
+            elif isinstance(event, CarrierChanged):
+                self._follow_carrier(event)
+            elif event.placed not in numbers:
+                self._order = None
+            elif isinstance(event, AddressRemoved):
+                self._schedule.announce_again([numbers[event.placed]])
+
+    def _follow_carrier(self, event: CarrierChanged) -> None:
+        if not event.has_carrier:
+            self._without_carrier[event.interface] = None
+        elif event.interface in self._without_carrier:
+            del self._without_carrier[event.interface]
+            self._schedule.announce_again(self._placed)
+
+    def _read_answers(self) -> str:
+        """Pass on the answers to probes. Return an error message, if any."""
+        numbers = {placed.address: number for number, placed in self._placed.items()}
+        self._neighbors.clear_errors()
+        try:
+            answers = self._neighbors.read_answers(numbers)
+        except OSError as error:
+            return f"cannot receive answers to probes: {_reason(error.errno)}"
+        for address, hardware_address in answers.items():
+            self._schedule.on_answer(numbers[address], hardware_address)
+        return ""
 
     def _read_order(self) -> str:
         """Reread the order of the host's addresses if they have changed. Return an error message, if any."""
         try:
-            self._order = self._order or self._kernel.order(self._placed)
+            self._order = self._order or self._kernel.order(self._placed.values())
         except OSError as error:
             return f"cannot list this host's IP addresses: {_reason(error.errno)}"
         return ""
 
-    def _renew(self) -> int:
-        """Add or renew the VIP, ordered after the host's own addresses. Return an errno, or 0."""
-        if self._placed is None:
-            return 0
+    def _renew(self, numbers: Sequence[int]) -> dict[int, int]:
+        """Add or renew VIPs, ordered after the host's own addresses. Return an errno or 0 for each job."""
+        addresses = [self._placed[number] for number in numbers]
         numbered, misplaced = self._order or AddressOrder()
-        if misplaced:
-            self._kernel.remove(misplaced)
+        if to_move := [each for each in misplaced if each in addresses]:
+            self._kernel.remove(to_move)
             self._order = None
-        return self._kernel.set([self._placed], LIFETIME_S, numbered)[0]
+        return dict(zip(numbers, self._kernel.set(addresses, LIFETIME_S, numbered)))
 
-    def _wait(self, timeout_s: float) -> None:
-        """Sleep for `timeout_s`. Stop using the lease if the supervisor writes, closes its end or dies."""
-        poller = select.poll()
-        poller.register(self._socket, select.POLLIN)
-        for _, event in poller.poll(1000 * timeout_s):
-            with contextlib.suppress(ConnectionResetError):
-                self._is_keeping = self._socket.recv(1) == _KEEP
-            if event & select.POLLHUP:  # closed in both directions: the supervisor is gone
-                time.sleep(KILLED_WITHIN_S)
-            else:
-                self._planned_left_ns = self._left_ns
-            self._left_ns = lambda: 0
+    def _check(self, number: int, error: int, problem: str) -> None:
+        """Report the result of a renewal."""
+        if error:
+            self._start_over(number, f"cannot add {self._wanted[number]}: {_reason(error)}")
+            return
+        problem = problem or self._send_errors.get(number, "")
+        self._report(ipc.VipState(number, VipOutcome.HELD, problem, self._schedule.also_at(number)))
 
-    def _prepare(self) -> tuple[bool, str]:
-        """Find the interface if necessary. Return whether to announce again, and any error message."""
-        needs_announce = self._needs_announce()
-        if self._placed or not self._left_ns():
-            return needs_announce, ""
-        self._neighbors.close()  # an interface may have been replaced under the same name
-        try:
-            placed = self._resolve_interface()
-            if placed.is_in_network:
-                # Otherwise removing the VIP may also remove the host's own address.
-                self._kernel.promote_secondaries(placed.interface)
-            self._wait_for_previous_owner(placed)
-        except NoInterfaceError as error:
-            return False, str(error)
-        except OSError as error:
-            return False, f"{self._wanted.address}: {_reason(error.errno)}"
-        # Remove a VIP kept from a pause whose interface or prefix has since been reconfigured, because it
-        # would never expire. Nor can a renewal change its label.
-        self._kernel.remove([each for each in self._find_ours() if each != placed])
-        self._placed = placed
-        self._order = None
-        # Record an interface that already lacks a carrier, because no event will report that.
-        if not is_running(socket.if_indextoname(placed.interface)):
-            self._without_carrier[placed.interface] = None
-        return True, ""
+    def _start_over(self, number: int, problem: str) -> None:
+        del self._placed[number]
+        self._schedule.on_failed(number, clock.now())
+        self._report(ipc.VipState(number, VipOutcome.NOT_HELD, problem))
 
-    def _needs_announce(self) -> bool:
-        """Read netlink events. Return True if the VIP has disappeared or a carrier has come back."""
-        needs_announce = False
-        for event in self._events.read():
-            if isinstance(event, EventsLost) or (
-                not isinstance(event, CarrierChanged) and event.placed != self._placed
-            ):
-                self._order = None
-            if isinstance(event, EventsLost) or (
-                isinstance(event, AddressRemoved) and event.placed == self._placed
-            ):
-                needs_announce = True
-            elif isinstance(event, CarrierChanged) and not event.has_carrier:
-                self._without_carrier[event.interface] = None
-            elif isinstance(event, CarrierChanged) and event.interface in self._without_carrier:
-                del self._without_carrier[event.interface]
-                needs_announce = True
-        return needs_announce
+    def _place(self, numbers: Sequence[int]) -> list[int]:
+        """Find the interfaces. Return the jobs that have one now, and report the others."""
+        assigned: list[AssignedAddress] = []
+        for number in numbers:
+            wanted = self._wanted[number]
+            try:
+                assigned = assigned or self._kernel.addresses()
+                self._placed[number] = self._prepare_interface(wanted, assigned)
+            except NoInterfaceError as error:
+                self._report(ipc.VipState(number, VipOutcome.NOT_HELD, str(error)))
+            except OSError as error:
+                self._report(ipc.VipState(number, VipOutcome.NOT_HELD, f"{wanted}: {_reason(error.errno)}"))
+        return [number for number in numbers if number in self._placed]
 
-    def _resolve_interface(self) -> InterfaceAddress:
-        wanted = self._wanted
-        for found in self._kernel.addresses():
+    def _prepare_interface(
+        self, wanted: VirtualAddress, assigned: Sequence[AssignedAddress]
+    ) -> InterfaceAddress:
+        for found in assigned:
             if found.is_permanent and found.placed.address == wanted.address:
                 interface = socket.if_indextoname(found.placed.interface)
                 raise NoInterfaceError(
                     f"{found.placed.address} was added to {interface} by another program; "
                     "remove it from that program's configuration"
                 )
-        return InterfaceAddress(
+        placed = InterfaceAddress(
             find_interface(self._kernel, wanted), wanted.address, wanted.prefix, wanted.label
         )
+        if placed.is_in_network:
+            # Otherwise removing the VIP may also remove the host's own address.
+            self._kernel.promote_secondaries(placed.interface)
+        # Remove a VIP kept from a pause whose interface or prefix has since been reconfigured, because it
+        # would never expire. Nor can a renewal change its label.
+        self._kernel.remove([each for each in _find_ours(assigned, wanted) if each != placed])
+        self._order = None
+        # Record an interface that already lacks a carrier, because no event will report that.
+        if not is_running(socket.if_indextoname(placed.interface)):
+            self._without_carrier[placed.interface] = None
+        return placed
 
-    def _probe(self, placed: InterfaceAddress) -> str | None:
-        """Return the hardware address of another host that has the VIP, if any. Raises `OSError`."""
-        interface = socket.if_indextoname(placed.interface)
-        return self._neighbors.probe({placed.address: interface}, _REPLY_TIMEOUT_S).get(placed.address)
+    def _announce(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self._send_errors[number] = self._send(self._neighbors.announce, number, "announce")
 
-    def _wait_for_previous_owner(self, placed: InterfaceAddress) -> None:
-        """Wait while another host answers for the VIP, as the previous leader's kernel may expire it late.
+    def _probe(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self._send_errors[number] = self._send(self._neighbors.send_probe, number, "probe for")
+        now = clock.now()
+        for number in numbers:
+            if self._send_errors[number] and not self._schedule.is_held(number):
+                self._start_over(number, self._send_errors[number])
+            else:
+                self._schedule.on_probed(number, now)
 
-        A host that still answers after `PROBE_TIMEOUT_NS` is not a former leader; take the VIP anyway.
-        """
-        until = clock.now().plus(PROBE_TIMEOUT_NS)
-        while True:
-            self._also_at = self._probe(placed)
-            if not self._also_at or clock.now().reached(until) or not self._left_ns():
-                return
-            self._wait(_REPLY_TIMEOUT_S)
-
-    def _check(self, error: int) -> str:
-        """Describe the kernel's error, if any. After an error the interface is looked up again."""
-        if not error:
-            return ""
-        self._placed = None
-        return f"cannot add {self._wanted.address}: {_reason(error)}"
-
-    def _announce(self, placed: InterfaceAddress) -> str:
-        """Announce the address, and probe for other holders; return any error."""
+    def _send(self, send: Callable[[str, str], None], number: int, verb: str) -> str:
+        placed = self._placed[number]
         try:
-            interface = socket.if_indextoname(placed.interface)
-            for _ in range(ANNOUNCEMENTS):
-                self._neighbors.announce(interface, placed.address)
-            self._also_at = self._probe(placed)
+            send(socket.if_indextoname(placed.interface), placed.address)
         except OSError as error:
-            return f"cannot announce {placed.address}: {_reason(error.errno)}"
+            return f"cannot {verb} {placed.address}: {_reason(error.errno)}"
         return ""
 
-    def _report(self, problem: str) -> None:
-        """Send the state of the address to the supervisor, if it has changed."""
-        report = ipc.VipState(self._placed is not None, problem, self._also_at)
-        # If the supervisor has just exited, the send fails, and `_wait` sees the closed socket.
-        if report != self._last_report and ipc.send_message(self._socket, report):
-            self._last_report = report
-
-    def _reset_connections(self) -> None:
+    def _start_reset(self, numbers: list[int]) -> None:
         """In a planned move, tell the clients to reconnect. An idle one would otherwise wait forever.
 
         The kernel cannot send a reset from an address that has been removed. But while the address receives,
         a client that reconnects at once gets a new connection to this host, and hangs on that one instead.
         """
-        if not (self._placed and self._planned_left_ns()):
+        if not numbers:
             return
-        # This is a courtesy to clients, and its failure must not delay the removal.
-        with contextlib.suppress(OSError):
-            self._kernel.stop_receiving(self._placed)
-            if timeout_ns := reset_timeout_ns(self._planned_left_ns()):
-                connections.reset(self._placed.address, timeout_ns)
+        addresses = [self._placed[number] for number in numbers]
+        try:
+            for placed in addresses:
+                self._kernel.stop_receiving(placed)
+            pid = connections.start_reset([each.address for each in addresses], RESET_LIMIT_NS)
+        except OSError as error:
+            # This is a courtesy to clients, and its failure must not delay the removal.
+            self._schedule.on_reset(numbers, clock.now())
+            for number in numbers:
+                problem = f"cannot reset the connections to {self._wanted[number]}: {_reason(error.errno)}"
+                self._report(ipc.VipState(number, VipOutcome.HELD, problem))
+        else:
+            self._resets[pid] = numbers
 
-    def _remove(self) -> int:
-        """Remove the VIP, even if a previous process added it. Return the exit status."""
-        return _NOT_REMOVED if any(self._kernel.remove(self._find_ours())) else 0
+    def _reap_resets(self) -> None:
+        for pid, numbers in list(self._resets.items()):
+            has_exited, status = os.waitpid(pid, os.WNOHANG)
+            if has_exited:
+                del self._resets[pid]
+                if os.waitstatus_to_exitcode(status) != -signal.SIGALRM:
+                    self._schedule.on_reset(numbers, clock.now())
 
-    def _find_ours(self) -> list[InterfaceAddress]:
-        """Return where the VIP is on this host, whether added by this process or a previous one."""
-        return [
-            found.placed
-            for found in self._kernel.addresses()
-            if found.placed.address == self._wanted.address and not found.is_permanent
-        ]
+    def _remove(self, actions: VipActions) -> None:
+        """Remove VIPs, even if a previous process added them."""
+        assigned: list[AssignedAddress] = []
+        for number in actions.remove:
+            wanted = self._wanted[number]
+            try:
+                assigned = assigned or self._kernel.addresses()
+                error = max(self._kernel.remove(_find_ours(assigned, wanted)), default=0)
+            except OSError as failure:
+                error = failure.errno or errno.ETIMEDOUT
+            if error:
+                self._end(number, VipOutcome.FAILED, f"cannot remove {wanted}: {_reason(error)}")
+            elif number in actions.not_reset:
+                problem = (
+                    f"timed out resetting the connections to {wanted}; idle clients may need to reconnect"
+                )
+                self._end(number, VipOutcome.REMOVED, problem)
+            else:
+                self._end(number, VipOutcome.REMOVED)
+        for pid, numbers in self._resets.items():
+            if self._wanted.keys().isdisjoint(numbers):
+                os.kill(pid, signal.SIGKILL)  # the addresses may come back, with new connections
+
+    def _keep(self, numbers: Sequence[int]) -> None:
+        self._place([number for number in numbers if number not in self._placed])
+        for number in numbers:
+            placed = self._placed.get(number)
+            if placed and (error := self._kernel.set([placed], PAUSED_LIFETIME_S)[0]):
+                self._end(number, VipOutcome.FAILED, f"cannot keep {placed.address}: {_reason(error)}")
+            else:
+                self._end(number, VipOutcome.KEPT)
+
+    def _report(self, state: ipc.VipState) -> None:
+        if state != self._states.get(state.number):
+            self._states[state.number] = self._unsent[state.number] = state
+
+    def _end(self, number: int, outcome: VipOutcome, problem: str = "") -> None:
+        self._unsent[number] = ipc.VipState(number, outcome, problem)
+        for table in self._wanted, self._placed, self._send_errors, self._states:
+            table.pop(number, None)

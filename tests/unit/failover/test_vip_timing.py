@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import collections
+
 import pytest
 
 from raftctl.failover.vip_timing import (
     LIFETIME_S,
     SEND_LIMIT_NS,
     TAKEOVER_DELAY_NS,
-    VipActions,
+    VipGoal,
     VipSchedule,
-    reset_timeout_ns,
 )
 from raftctl.util.instants import Instant
 
@@ -24,42 +25,101 @@ def at(ms):
     return Instant(ms * MS, ms * MS)
 
 
-def poll_at(schedule, *times_ms, **more):
-    return [schedule.poll(at(ms), LEASE, **more) for ms in times_ms]
+class Host:
+    """Polls a schedule with the jobs 1 and 2 when it asks for that, and records when each action is due."""
+
+    def __init__(self, answered=(), missing=()):
+        self.schedule = VipSchedule()
+        self.ms = 0
+        self.times = collections.defaultdict(list)
+        self._answered = answered
+        self._missing = missing
+        self.assign(VipGoal.HOLD, 1, 2)
+
+    def assign(self, goal, *numbers):
+        self.schedule.assign(dict.fromkeys(numbers, goal), at(self.ms))
+
+    def run(self, until_ms, lease_end_ms=10**6):
+        while self.ms < until_ms:
+            now = at(self.ms)
+            actions = self.schedule.poll(now, max(0, min(LEASE, (lease_end_ms - self.ms) * MS)))
+            for name in "renew", "remove", "not_reset", "keep", "announce", "probe", "reset":
+                for number in getattr(actions, name):
+                    self.times[name, number].append(self.ms)
+            for number in set(actions.place).difference(self._missing):
+                self.schedule.on_placed(number, now)
+            for number in actions.probe:
+                self.schedule.on_probed(number, now)
+                if number in self._answered:
+                    self.schedule.on_answer(number, "02:99")
+            self.ms = min(until_ms, self.ms + actions.wait_ns // MS)
+        return self.times
 
 
-def test_addresses_are_renewed_at_every_interval():
-    schedule = VipSchedule()
-    assert poll_at(schedule, 1000, 1100, 1250) == [
-        VipActions(renew=True, announce=True, wait_ns=250 * MS),
-        VipActions(wait_ns=150 * MS),
-        VipActions(renew=True, wait_ns=250 * MS),
-    ]
+@pytest.fixture
+def host():
+    """A host that has held both addresses since 30 ms, at 100 ms."""
+    host = Host()
+    host.run(100)
+    return host
 
 
-def test_announcements_are_repeated_for_as_long_as_the_address_is_held():
-    schedule = VipSchedule()
-    announced = [ms for ms in range(0, 60_000, 250) if schedule.poll(at(ms), LEASE).announce]
-    assert announced == [0, *range(5000, 60_000, 10_000)]
+@pytest.mark.parametrize("trouble", [{}, {"answered": [2]}, {"missing": [2]}])
+def test_an_address_is_renewed_at_every_interval_whatever_happens_to_another(trouble):
+    assert Host(**trouble).run(1000)["renew", 1] == [30, 280, 530, 780]
 
 
-def test_restored_address_is_announced_again():
-    schedule = VipSchedule()
-    poll_at(schedule, 1000, 6000)
-    assert schedule.poll(at(6100), LEASE, needs_announce=True) == VipActions(wait_ns=150 * MS)
-    assert [ms for ms in range(6250, 20_000, 250) if schedule.poll(at(ms), LEASE).announce] == [6250, 11_250]
+def test_p6_an_address_for_which_a_host_answers_is_taken_after_a_second_and_few_probes():
+    times = Host(answered=[2]).run(2000)
+    assert 1000 <= times["renew", 2][0] < 1100 and len(times["probe", 2]) == 6
 
 
-def test_addresses_are_removed_as_soon_as_the_lease_ends():
-    schedule = VipSchedule()
-    assert schedule.poll(at(1000), 30 * MS).wait_ns == 30 * MS
-    assert schedule.poll(at(1030), 0) == VipActions(remove=True)
-    assert VipSchedule().poll(at(1000), 0) == VipActions(remove=True), "including leftover addresses"
+def test_announcements_slow_down_and_share_no_second_with_later_probes(host):
+    times = host.run(26_000)
+    assert times["announce", 1] == [30, 1030, 2030, 3030, 4030, 5030, 15_030, 25_030]
+    assert times["probe", 1] == [0, 15, 7030, 7045, 17_030, 17_045]
 
 
-@pytest.mark.parametrize("left_ms, timeout_ms", [(2000, 200), (250, 150), (100, 0), (0, 0)])
-def test_p6_resetting_connections_does_not_delay_removal_past_the_lease(left_ms, timeout_ms):
-    assert reset_timeout_ns(left_ms * MS) == timeout_ms * MS
+def test_the_probes_before_a_takeover_are_not_repeated():
+    host = Host()
+    host.schedule.skip_probes([1])
+    times = host.run(100)
+    assert (times["probe", 1], times["announce", 1], times["probe", 2]) == ([], [0], [0, 15])
+
+
+def test_restored_address_is_announced_again(host):
+    host.run(6100).clear()
+    host.schedule.announce_again([1])
+    times = host.run(8000)
+    assert (times["announce", 1], times["announce", 2]) == ([6280, 7280], [])
+
+
+@pytest.mark.parametrize("end_ms, renewals", [(0, []), (20, []), (280, [30]), (281, [30, 280])])
+def test_addresses_are_removed_as_soon_as_the_lease_ends(end_ms, renewals):
+    times = Host().run(1000, end_ms)
+    assert (times["remove", 1], times["renew", 1], times["reset", 1]) == ([end_ms], renewals, [])
+
+
+def test_p6_a_job_that_has_ended_is_not_revived_by_a_late_message(host):
+    host.run(200, lease_end_ms=150)
+    host.assign(VipGoal.KEEP, 1)
+    assert host.run(1000)["keep", 1] == []
+
+
+@pytest.mark.parametrize("end_ms, removed_ms", [(5000, 1100), (350, 250), (200, 100)])
+def test_p6_resetting_connections_does_not_delay_removal_past_the_lease(host, end_ms, removed_ms):
+    host.assign(VipGoal.REMOVE, 1, 2)
+    times = host.run(2000, end_ms)
+    assert times["remove", 1] == times["remove", 2] == times["not_reset", 1] == [removed_ms]
+
+
+def test_addresses_are_renewed_until_their_connections_are_reset(host):
+    host.assign(VipGoal.REMOVE, 1)
+    host.run(600)
+    host.schedule.on_reset([1], at(600))
+    times = host.run(1000)
+    assert (times["renew", 1], times["remove", 1], times["not_reset", 1]) == ([30, 280, 530], [600], [])
+    assert times["renew", 2] == [30, 280, 530, 780]
 
 
 def gone_at(renewed, other=None):
@@ -86,7 +146,6 @@ def test_p6_takeover_delay_outlasts_the_previous_address(other):
     A new leader is elected at that moment, and its clock runs 10% fast.
     """
     for lease_end in range(10_000, 11_000):
-        assert VipSchedule().poll(at(lease_end - 1), 1 * MS).renew
         renewed = lease_end - 1 + SEND_LIMIT_NS // MS
         gone = gone_at(renewed, None if other is None else renewed + other)
         assert gone <= lease_end + TAKEOVER_DELAY_NS / MS / 1.1, lease_end

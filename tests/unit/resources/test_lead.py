@@ -15,7 +15,6 @@ from support.lead_commands import world  # noqa: F401 (fixtures)
 from support.live_resources import TIMEOUT_S
 
 from raftctl import ipc
-from raftctl.config.schema import LIST_LIMIT
 from raftctl.failover import controller
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import Eligibility, Kind, NodeReady, Notice, Signal, State
@@ -422,8 +421,8 @@ def test_a_second_stop_signal_kills_at_once(world):
 
 
 def test_the_lease_state_has_room_for_all_commands():
-    """Besides them: the VIP processes, a script, an event hook, a check and the separator."""
-    assert ipc.LEAD_LIMIT + LIST_LIMIT + 4 <= GROUPS_LIMIT
+    """Besides them: the VIP process, a script, an event hook, a check and the separator."""
+    assert ipc.LEAD_LIMIT + 5 <= GROUPS_LIMIT
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import select
 import shutil
-import time
+import signal
 
 import pytest
 
@@ -29,28 +28,22 @@ def install_ss(tmp_path, monkeypatch):
     return install
 
 
-@pytest.mark.parametrize("address, source", [("10.0.0.50", "10.0.0.50"), ("fd00::50", "[fd00::50]")])
-def test_only_the_address_is_selected_and_nothing_is_printed(install_ss, tmp_path, capfd, address, source):
+def reset(addresses, timeout_ns=LIMIT_S * SECOND):
+    return os.waitstatus_to_exitcode(os.waitpid(connections.start_reset(addresses, timeout_ns), 0)[1])
+
+
+def test_only_the_addresses_are_selected_and_nothing_is_printed(install_ss, tmp_path, capfd):
     install_ss('echo "$*" > arguments; echo a connection')
-    connections.reset(address, LIMIT_S * SECOND)
-    assert (tmp_path / "arguments").read_text() == f"-K -t -n src {source}\n"
+    reset(["10.0.0.50", "fd00::50"])
+    assert (tmp_path / "arguments").read_text() == "-K -t -n src 10.0.0.50 or src [fd00::50]\n"
     assert capfd.readouterr() == ("", "")
 
 
 def test_missing_ss_is_skipped_silently(install_ss, capfd):
-    connections.reset("10.0.0.50", LIMIT_S * SECOND)
+    reset(["10.0.0.50"])
     assert capfd.readouterr() == ("", "")
 
 
 def test_hung_ss_is_killed_at_the_timeout(install_ss):
-    install_ss(f'exec "$SLEEP" {2 * LIMIT_S}')
-    ours, inherited = os.pipe()
-    os.set_inheritable(inherited, True)
-    with open(ours, "rb") as pipe:
-        started = time.monotonic()
-        connections.reset("10.0.0.50", SECOND // 10)
-        assert time.monotonic() - started < LIMIT_S
-        os.close(inherited)
-        poller = select.poll()
-        poller.register(pipe, select.POLLIN)
-        assert poller.poll(1000 * LIMIT_S)
+    install_ss(f'exec "$SLEEP" {LIMIT_S}')
+    assert reset(["10.0.0.50"], SECOND // 10) == -signal.SIGALRM

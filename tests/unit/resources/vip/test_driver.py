@@ -17,14 +17,15 @@ from raftctl.config.vips import VirtualAddress
 from raftctl.failover import controller
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import Journal, Kind, Notice, Resource, Script, State
-from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
+from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS, VipGoal
+from raftctl.ipc import VipOutcome
 from raftctl.resources.vip import driver as vip_driver
-from raftctl.resources.vip.process import KEPT, VipProcess
+from raftctl.resources.vip.process import VipProcess
 from raftctl.util.fork import fork
 from raftctl.util.quantities import SECOND
 
-HELD = ipc.VipState(True, "", None)
-NO_INTERFACE = HELD._replace(is_held=False, problem="no device")
+HELD = ipc.VipState(0, VipOutcome.HELD)
+NO_INTERFACE = HELD._replace(outcome=VipOutcome.NOT_HELD, problem="no device")
 OLD = "10.0.0.50"
 NEW = "10.0.0.51"
 
@@ -32,7 +33,8 @@ NEW = "10.0.0.51"
 class World(LiveResources):
     """Uses a real VIP process that adds no addresses.
 
-    The process sends `messages`, and exits with `exit_status` at EOF, or immediately if there is no lease.
+    The process answers a job to hold an address with `messages`, and a removal with `removal`. If that is
+    None, it hangs instead.
     """
 
     def __init__(self, directory, addresses, events):
@@ -42,32 +44,42 @@ class World(LiveResources):
         self._trace = directory / "trace"
         self._trace.touch()
         self.messages = [HELD]
-        self.exit_status = 0
+        self.removal = VipOutcome.REMOVED
         self.pids = []
-        self.addresses = []
         driver = self.manager.drivers[Kind.VIP]
         driver.process_type = type("Process", (VipProcess,), {"start": self._start})
 
-    def _start(self, wanted, left_ns):
+    def _start(self, left_ns):
         def child_main(sock):
-            if not left_ns():
-                self._record("removed")
-                return self.exit_status
-            self._record("set")
-            sock.sendall(b"".join(ipc.encode(each) for each in self.messages))
-            keeps = sock.recv(1) == b"k"
-            self._record("kept" if keeps else "removed")
-            return KEPT if keeps else self.exit_status
+            reader = ipc.MessageReader(ipc.TO_VIP)
+            seen = set()
+            while data := sock.recv(65536):
+                for job in (job for message in reader.receive(data) for job in message.jobs):
+                    if (job.number, job.goal) not in seen:
+                        seen.add((job.number, job.goal))
+                        what, states = self._perform(job, left_ns())
+                        self._record(f"{what} {job.number} {job.vip}")
+                        sock.sendall(
+                            b"".join(ipc.encode(each._replace(number=job.number)) for each in states)
+                        )
+            return 0
 
-        pid, sock = fork(child_main)
-        self._socket = sock
+        pid, self._socket = fork(child_main)
         self.pids.append(pid)
-        self.addresses.append(wanted.address)
-        return pid, sock
+        return pid, self._socket
+
+    def _perform(self, job, left_ns):
+        if job.goal is VipGoal.KEEP:
+            return "kept", [HELD._replace(outcome=VipOutcome.KEPT)]
+        if job.goal is VipGoal.HOLD and left_ns:
+            return "set-at-once" if job.is_probed else "set", self.messages
+        return "removed", [HELD._replace(outcome=self.removal)] if self.removal else []
 
     def drop_addresses(self):
-        """Make the latest process remove the addresses and exit, although the driver has not asked it to."""
-        self._socket.shutdown(socket.SHUT_WR)
+        """Make the latest process remove the first address, although the driver has not asked it to."""
+        number = int(self._trace.read_text().split()[1])
+        job = ipc.VipJob(number, VirtualAddress(OLD, 32), VipGoal.REMOVE)
+        ipc.send_message(self._socket, ipc.VipJobs((job,)))
 
     def _record(self, what):
         with open(self._trace, "a", encoding="ascii") as file:
@@ -75,7 +87,11 @@ class World(LiveResources):
 
     @property
     def trace(self):
-        return self._trace.read_text().split()
+        return [line.split()[0] for line in self._trace.read_text().splitlines()]
+
+    @property
+    def addresses(self):
+        return list(dict.fromkeys(line.split()[-1] for line in self._trace.read_text().splitlines()))
 
     @property
     def vip_status(self):
@@ -98,7 +114,7 @@ def make(tmp_path):
         if journal is None:
             world.until_state(State.STOPPED)
             (tmp_path / "trace").write_text("")
-            del world.pids[:], world.addresses[:]
+            del world.pids[:]
         return world
 
     yield build
@@ -176,18 +192,19 @@ def test_p6_no_hook_runs_under_a_record_that_covers_only_the_vip(make, tmp_path)
     assert world.trace == ["set", "leader"]
 
 
-def test_p6_a_crashed_process_is_replaced_until_one_confirms_the_removal(make):
+def test_p6_a_crashed_process_is_replaced_until_one_confirms_the_removal(make, monkeypatch):
     world = make()
+    monkeypatch.setattr(vip_driver, "_REMOVAL_TIMEOUT_NS", SECOND // 2)
     world.run_as_leader()
     os.kill(world.pids[0], signal.SIGSTOP)
     world.until(lambda: len(world.pids) == 2, "a stopped process is killed and replaced")
-    world.exit_status = 1
+    world.removal = None
     os.kill(world.pids[1], signal.SIGKILL)
     world.until(lambda: len(world.pids) == 3, "a killed process is replaced")
     assert world.report.state is State.RUNNING
-    world.exit_status = 0
+    world.removal = VipOutcome.REMOVED
     world.demote()
-    world.until(lambda: len(world.pids) == 4, "a process that could not remove the VIP is replaced")
+    world.until(lambda: len(world.pids) == 4, "a process that does not remove the VIP is replaced")
     assert not world.has_sent(Notice.STOPPED)
     world.until(lambda: world.has_sent(Notice.STOPPED))
 
@@ -218,7 +235,7 @@ def test_p6_recovery_removes_the_journaled_and_the_configured_addresses(make, jo
     world = make((NEW,), journal)
     assert not world.report.idle
     world.until_state(State.STOPPED)
-    assert world.addresses == removed and world.trace == ["removed"] * len(removed)
+    assert sorted(world.addresses) == removed and world.trace == ["removed"] * len(removed)
 
 
 @pytest.mark.slow
@@ -246,10 +263,10 @@ def test_p6_a_process_that_dies_as_a_pause_begins_is_replaced_by_one_that_keeps_
     world.pause()
     world.lose()
     world.until_applied(PAUSE)
-    assert world.trace == ["set", "set", "kept"] and not world.report.interrupted
+    assert world.trace == ["set", "kept"] and not world.report.interrupted
 
 
-def test_p6_a_resume_waits_for_a_new_process_if_the_old_one_was_told_to_keep_the_vip(make):
+def test_p6_a_resume_waits_for_a_new_job_if_the_old_one_was_told_to_keep_the_vip(make):
     world = make()
     world.run_as_leader()
     os.kill(world.pids[0], signal.SIGKILL)
@@ -264,7 +281,7 @@ def test_p6_a_resume_waits_for_a_new_process_if_the_old_one_was_told_to_keep_the
 def test_p6_a_pause_does_not_bring_back_a_vip_that_failed_to_stop(make, monkeypatch):
     monkeypatch.setattr(controller, "KILL_WAIT_NS", 0)
     world = make()
-    world.exit_status = 1
+    world.removal = VipOutcome.FAILED
     world.run_as_leader()
     world.lose()
     world.until_state(State.STOP_FAILED)
@@ -275,12 +292,41 @@ def test_p6_a_pause_does_not_bring_back_a_vip_that_failed_to_stop(make, monkeypa
     assert set(world.trace[1:]) == {"removed"}
 
 
-def test_p6_telling_a_hung_process_to_keep_the_vip_never_blocks():
+def test_p6_a_process_that_does_not_read_its_jobs_is_killed_without_blocking():
     ours, theirs = socket.socketpair()
+    kills = []
     with ours, theirs:
-        for _ in range(1000):
-            VipProcess.keep(SimpleNamespace(_socket=ours))
-        assert theirs.recv(10) == b"k" * 10
+        for _ in range(10_000):
+            VipProcess.send(SimpleNamespace(_socket=ours, kill=lambda: kills.append(1)), ipc.VipJobs(()))
+    assert kills
+
+
+def test_one_process_serves_all_addresses_and_ends_with_the_last(make):
+    world = make((OLD, NEW))
+    world.run_as_leader()
+    world.demote()
+    world.until_state(State.STOPPED)
+    assert world.trace == ["set", "set", "removed", "removed"] and len(world.pids) == 1
+    world.until(lambda: not os.path.exists(f"/proc/{world.pids[0]}"))
+
+
+def test_p6_a_new_term_gets_a_process_that_reads_its_lease(make):
+    world = make()
+    world.run_as_leader()
+    world.pause()
+    world.lead(term=8)
+    world.resume()
+    world.until_applied(RESUME)
+    assert len(world.pids) == 2 and "removed" not in world.trace
+
+
+@pytest.mark.parametrize("valid_ns, first", [(60 * SECOND, "set-at-once"), (0, "set")])
+def test_p6_only_recent_probes_for_the_same_address_count(make, monkeypatch, valid_ns, first):
+    monkeypatch.setattr(vip_driver, "TAKEOVER_PROBES_VALID_NS", valid_ns)
+    world = make((OLD, NEW))
+    world.manager.drivers[Kind.VIP].on_unanswered([VirtualAddress(OLD, 32)])
+    world.run_as_leader()
+    assert dict(zip(world.addresses, world.trace)) == {OLD: first, NEW: "set"}
 
 
 def test_p6_the_next_supervisor_adopts_the_vip_after_the_pause(make):

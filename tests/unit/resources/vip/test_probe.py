@@ -20,9 +20,9 @@ VIPS = [VirtualAddress("10.99.0.50", 32, "lo")]
 @pytest.fixture
 def link(monkeypatch):
     """The packet socket of an Ethernet interface on which nobody answers."""
-    fake = mock.Mock(own=bytes(6))
+    fake = mock.MagicMock(own=bytes(6))
     monkeypatch.setattr(arp, "_PacketSocket", lambda interface: fake)
-    monkeypatch.setattr(arp, "_collect_replies", lambda *_: None)
+    monkeypatch.setattr(arp.Neighbors, "_listeners", lambda _: [])
     monkeypatch.setattr(vip_probe, "RouteSocket", mock.Mock)
     monkeypatch.setattr(vip_probe, "find_interface", lambda *_: socket.if_nametoindex("lo"))
     monkeypatch.setattr(vip_probe, "is_running", lambda interface: True)
