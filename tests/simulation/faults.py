@@ -398,7 +398,8 @@ def _cut_off_and_halt(world: World, rng: Rng, host: Host) -> None:
     host.is_cut_by_port = rng.chance(0.5)
     others = [other.address for other in world.hosts if other is not host]
     _cut(world, rng, _both([host.address], others), min_ms=3000, max_ms=6000)
-    world.after(rng.between(0, 2400) * MS, _halt, world, rng, host)
+    latest_ms = (host.timing.election_min - host.timing.heartbeat) // MS
+    world.after(rng.between(0, latest_ms) * MS, _halt, world, rng, host)
 
 
 def _one_way(world: World, rng: Rng, host: Host) -> None:
