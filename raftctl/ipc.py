@@ -305,7 +305,7 @@ class MisplacedUnits(NamedTuple):
 class GuardStatus(NamedTuple):
     """The units whose drop-in is missing or outdated, and those that have one but are no longer managed.
 
-    `forced`: the flag was created by the emergency command.
+    `forced`: the flag was created by hand.
     """
 
     missing: tuple[str, ...] = ()

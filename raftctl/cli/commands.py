@@ -872,6 +872,21 @@ COMMANDS: dict[str, Command] = {
             _timeout("with --into-running: how long to wait for each reply (default: 5 s)", None),
         ),
     ),
+    "emergency": Command(
+        CommandGroup.RECOVERY,
+        "cluster.emergency:run",
+        "run the VIPs and units here without a quorum",
+        "This bypasses split-brain protection, so first make sure that the other hosts are off. It needs "
+        "root, and works while the daemon is down. Hooks and monitors do not run.\n"
+        "The emergency also ends when this host reboots, becomes the leader and adopts the resources, or "
+        "stops them because another host takes over.\n"
+        "Exit status 1: refused, or a resource failed to start or stop.",
+        ("emergency start", "emergency stop"),
+        (
+            _argument("action", metavar="ACTION", choices=("start", "stop"), help="start or stop"),
+            _YES,
+        ),
+    ),
     "recover": Command(
         CommandGroup.RECOVERY,
         "data.recover:run",

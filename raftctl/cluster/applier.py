@@ -46,6 +46,7 @@ class Applier:
         self.snapshots = SnapshotSchedule(log_bytes)
         self.changes = ChangeTracker()
         self.store = store
+        self.applied_term = 0  # of the last entry that this process has applied
         self.applied = core.view().snapshot_index
         self._loader: Loader | None = None
         self._loading: SnapshotMark | None = None
@@ -107,6 +108,7 @@ class Applier:
                 self.changes.changed.append(decode(entry.body).key)
             self.snapshots.applied(len(entry.body) + ENTRY_COST)
             self.applied = entry.index
+            self.applied_term = entry.term
             if entry.kind == COMPARISON:
                 self._compared = entry.index, self.store.image()
             has_other_kinds = has_other_kinds or entry.kind != COMMAND
@@ -125,6 +127,7 @@ class Applier:
             mark.position,
         )
         self.store = Store(self._loaded)
+        self.applied_term = mark.position.term
         self.applied = mark.position.index
         self._loader = self._loading = self._loaded = None
         self.snapshots.restart()

@@ -391,6 +391,14 @@ class LeaderRole:
         member = self._core.configuration.find(instance)
         return self._core.name(instance) if member else f"a former member, {instance[:8]}"
 
+    def must_yield(self, view: View) -> bool:
+        """Return True if this host must end its emergency start, because another takes over (P6.13)."""
+        if view.leader is None or view.leader == self._own or self._core.why_ineligible(view.leader):
+            return False
+        # Until an entry of this term is applied, a pause or a record may be missing.
+        is_current = view.term in (self._applier.applied_term, self._record.term)
+        return is_current and self._takeover.must_yield(self._record, self._pause, view.leader)
+
     @property
     def runs_at(self) -> str:
         """The host whose resources may be running (see `SilentHost.key`), or ""."""

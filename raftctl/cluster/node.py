@@ -658,6 +658,7 @@ class Node:
             record=leadership.index,
             has_started=leadership.has_started,
             runs_at=leadership.runs_at,
+            must_yield=leadership.must_yield(view),
             last_record=store.takeover,
             pause=store.pause,
             key_count=store.count,

@@ -387,6 +387,19 @@ class Takeover:
     def _is_remote(self, record: Record) -> bool:
         return not record.done and record.instance != self._own
 
+    def must_yield(self, record: Record, pause: Pause, leader: Instance) -> bool:
+        """Return True if this host's emergency start must end for `leader`, an eligible peer (P6.13).
+
+        That is so if it runs the resources, or will without any proof. `record` and `pause` must be current.
+        """
+        if not (self.local_report and self.local_report.emergency.resources) or pause.is_on:
+            return False
+        if record.done:
+            return True
+        if record.instance == leader:
+            return not record.stop_failures
+        return self.is_own(record) or not self._lacks_proof(record)
+
     def awaits(self, record: Record, term: int) -> bool:
         """Return True if the leader of `term` is waiting for another host's resources under `record`."""
         is_cleared = self._state is TakeoverState.CLEARED and term == self._term
@@ -456,15 +469,18 @@ class Takeover:
         return orphaned_end if end is None else later(end, orphaned_end)
 
     def _orphaned_elsewhere(self, now: Instant, record: Record) -> tuple[Instant, Instance] | None:
-        """Return (until, host) for resources that may still be running under an earlier record, or None.
+        """Return (until, host) for resources that may still be running outside `record`, or None.
 
-        This happens if a leader that had just started missed their notices and opened the next record.
+        This happens if a leader that had just started missed their notices and opened the next record, and
+        during an emergency start, whose notices name a record that does not exist yet (P6.13).
         """
         return max(
             [
                 (remote.until, instance)
                 for instance, remote in self._remote.items()
-                if instance != self._own and not now.reached(remote.until) and instance != record.instance
+                if instance != self._own
+                and not now.reached(remote.until)
+                and (instance != record.instance or remote.record > record.index)
             ],
             default=None,
         )

@@ -92,6 +92,7 @@ class NodeStatus(NamedTuple):
     restart_lock: tuple[bytes, int] | None = None  # the value and revision of `RESTART_LOCK_KEY`
     elections: tuple[Election, ...] = ()  # the latest ones, ending with the current leader's; () if unknown
     is_configuration_committed: bool = False
+    must_yield: bool = False  # as in `ClusterView`
 
     def renewed(self, view: View) -> NodeStatus:
         """Return a copy with `view` if that renews the current lease; otherwise return `self`."""
@@ -133,6 +134,7 @@ class NodeStatus(NamedTuple):
             pause_index=self.pause.index,
             paused=self.pause.is_on,
             probe=self.wait.probe if self.wait else 0,
+            must_yield=self.must_yield,
         )
         last = self.last_record
         if last is None:

@@ -9,6 +9,7 @@ through `raftctl.resources.manager`. It upholds this host's half of P5 and P6:
 - "Stopped" is reported only when every resource has verifiably stopped.
 - After a reload, the running resources follow the configuration one change at a time (`changes.py`).
 - During a pause nothing is started or stopped.
+- The resources of an emergency start are left alone until some host takes over (`emergency.py`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Any, Callable
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.changes import ChangePhase, InPlaceChanges
+from raftctl.failover.emergency import EmergencyPhase, EmergencyTracker, EmergencyTrigger
 from raftctl.failover.health import HealthTracker
 from raftctl.failover.journal import JournalSync
 from raftctl.failover.model import (
@@ -200,6 +202,8 @@ class Controller:
         self._hooks = NodeHooks()
         self._changes = InPlaceChanges()
         self._journal = JournalSync()
+        self._emergency = EmergencyTracker()
+        self._emergency_notice_at_ns = 0
         self._run = _Activation(Journal())
         self._instance = ""
         self._view = ClusterView()
@@ -232,6 +236,7 @@ class Controller:
             _ADVANCE[self.state](self)
         if self.state in (State.STOPPED, State.STOP_FAILED, State.UNMANAGED) and self._run.is_settled:
             self._actions += self._hooks.advance_shutdown(self._settings, self.state)
+        self._delay_successor()
         write = self._journal.next_write(now.ns, self._wanted_journal())
         if write:
             self._actions.append(write)
@@ -278,6 +283,7 @@ class Controller:
             restarts=sum(run.restarts.values()),
             changes=self._report_changes(),
             untested_monitors=self._untested_monitors,
+            emergency=self._emergency.current,
         )
 
     def plan(self, wanted: tuple[Resource, ...]) -> Plan:
@@ -308,6 +314,8 @@ class Controller:
                 groups=(), stop_error=None, stop_failures=0, intact=False, started_ns=0, known_stopped=True
             )
         run = self._run = _Activation(journal)
+        if journal.started_ns > self._emergency.current.started_ns:
+            self._emergency.fire(EmergencyTrigger.STARTING)  # the previous run had begun to adopt it
         if journal.pause:
             self._pause_index = journal.pause
             self._paused = True
@@ -342,6 +350,9 @@ class Controller:
             self._paused = view.paused
         if view.last_stop_failed and view.last_record == self._run.record:
             self._run.blocks_cluster = True
+
+    def _on_emergency(self, event: model.Emergency) -> None:
+        self._emergency.observe(event)
 
     def _on_reload(self, event: model.Reload) -> None:
         run = self._run
@@ -467,13 +478,16 @@ class Controller:
                 Journal(
                     record=view.record,
                     term=view.term,
-                    resources=() if self._is_serving else self._settings.resources,
+                    resources=self._emergency.added_to(() if self._is_serving else self._settings.resources),
                     started_at=self._now.unix_time,
                     started_ns=self._now.ns,
                 )
             )
             self._changes.on_activation()
             self._fire(Trigger.START)
+        elif self._emergency.phase is EmergencyPhase.UNMANAGED:
+            if view.must_yield:
+                self._yield_emergency()
         elif view.role is Role.STANDBY:
             workload = _workload(self._settings.resources)
             self._run.resources = workload if self._needs_initial_stop else self._changes.new_units
@@ -483,6 +497,7 @@ class Controller:
                 self._stop_all(Cause(Reason.STANDBY))
 
     def _advance_starting(self) -> None:
+        self._emergency.fire(EmergencyTrigger.STARTING)
         if self._stop_if_required():
             return
         self._open_gates()
@@ -506,6 +521,7 @@ class Controller:
 
     def _advance_running(self) -> None:
         run = self._run
+        self._end_emergency(EmergencyTrigger.RUNNING)
         if self._stop_if_required():
             return
         self._open_gates()
@@ -706,6 +722,12 @@ class Controller:
         run.intact = False
         run.failed_to_stop = []
         run.gated.clear()
+        self._emergency.fire(EmergencyTrigger.STOPPING)
+        for resource in run.resources:
+            if self._emergency.has(resource, EmergencyPhase.UNMANAGED):
+                run.tasks.pop(resource, None)
+            elif self._emergency.has(resource, EmergencyPhase.STOPPING):
+                run.tasks.setdefault(resource, _presumed_running(resource))
         self._changes.abort()
         if run.stop_error and run.stop_error.reason is not Reason.STOP_UNVERIFIABLE:
             run.stop_error = None  # this attempt decides again
@@ -725,6 +747,8 @@ class Controller:
         Commands stop alongside the workload, because all of them have to meet the same deadline. The VIPs
         go last so that the service can disconnect its clients, but they cannot outlast the lease.
         """
+        if self._is_yielding and _expiring(self._run.tasks):
+            return resource.traits.expires_with_lease  # another host may have them already
         resources = self._run.resources
         later = [each for each in resources[resources.index(resource) + 1 :] if each in self._run.tasks]
         if resource.traits.expires_with_lease:
@@ -779,6 +803,7 @@ class Controller:
 
     def _finish(self, trigger: Trigger) -> None:
         self._fire(trigger)
+        self._end_emergency(EmergencyTrigger.STOPPED)
         self._close_record()
 
     def _close_record(self) -> None:
@@ -810,6 +835,31 @@ class Controller:
         """Return the longest time that stopping a resource or running a hook can take, with retries."""
         attempts = 1 + resource.retries(op)
         return attempts * (self._stop_timeout_ns(resource) + KILL_WAIT_NS + RETRY_DELAY_NS)
+
+    # --- emergency start (P6.13)
+
+    @property
+    def _is_yielding(self) -> bool:
+        return self._emergency.phase is EmergencyPhase.STOPPING
+
+    def _yield_emergency(self) -> None:
+        emergency = self._emergency.current
+        self._emergency.fire(EmergencyTrigger.YIELD)
+        self._run = _Activation(Journal(resources=emergency.resources, started_ns=emergency.started_ns))
+        self._stop_all(Cause(Reason.STANDBY))
+
+    def _end_emergency(self, trigger: EmergencyTrigger) -> None:
+        if self._emergency.fire(trigger):
+            self._actions.append(model.EndEmergency())
+
+    def _delay_successor(self) -> None:
+        """Make the next leader wait (P6.3). It needs a recent notice at the moment of its election."""
+        if not (self._emergency.current.resources and self._hooks.is_node_up) or self._holds_lease:
+            return
+        if self._is_due(self._emergency_notice_at_ns):
+            self._emergency_notice_at_ns = self._now.ns + model.NOTICE_INTERVAL_NS
+            self._wake_at(self._emergency_notice_at_ns)
+            self._actions.append(model.Notify(Notice.STOPPING, self._view.last_record + 1))
 
     # --- pause
 
@@ -889,7 +939,7 @@ class Controller:
         )
         task = _Task(call, self._now.ns + self._stop_timeout_ns(resource))
         run.tasks[resource] = task
-        if resource.traits.is_workload:
+        if resource.traits.is_workload and not self._is_yielding:
             self._needs_initial_stop = False
         if op is Op.STOP:
             self._wake_at(task.due_ns)
@@ -915,6 +965,7 @@ _HANDLERS: dict[type, Callable[[Controller, Any], None]] = {
     model.Recover: Controller._on_recover,
     model.NodeReady: Controller._on_node_ready,
     model.ClusterView: Controller._on_view,
+    model.Emergency: Controller._on_emergency,
     model.Reload: Controller._on_reload,
     model.Shutdown: Controller._on_shutdown,
     model.Signal: Controller._on_signal,

@@ -209,7 +209,8 @@ class ClusterView(NamedTuple):
     `record`: the open takeover record under which this host may start resources, 0 for none. `delay_ns` and
     `stop_limit_ns` are its limits. `pause_index`: the log index of the last pause or resume.
     `last_*`: the latest takeover record, of whichever host. `probe`: its index if this leader wants to know
-    whether another host answers for the VIPs, otherwise 0.
+    whether another host answers for the VIPs, otherwise 0. `must_yield`: this host has reported an emergency
+    start, and another one runs the resources or is about to.
     """
 
     role: Role = Role.UNKNOWN
@@ -223,6 +224,22 @@ class ClusterView(NamedTuple):
     last_closed: bool = False
     last_stop_failed: bool = False
     probe: int = 0
+    must_yield: bool = False
+
+
+class Emergency(NamedTuple):
+    """The VIPs and units of an emergency start, in start order; none if there is no emergency (P6.13).
+
+    If there is one, this event precedes even `Recover`.
+    """
+
+    resources: tuple[Resource, ...] = ()
+    started_at: float = 0.0
+    started_ns: int = 0
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(each.name for each in self.resources)
 
 
 class Recover(NamedTuple):
@@ -338,6 +355,7 @@ class JournalWritten(NamedTuple):
 
 Event = Union[
     ClusterView,
+    Emergency,
     Recover,
     NodeReady,
     Reload,
@@ -410,7 +428,11 @@ class ShutdownComplete(NamedTuple):
     state: State
 
 
-Action = Union[Call, WriteJournal, Notify, Transition, Alert, ShutdownComplete]
+class EndEmergency(NamedTuple):
+    """Delete the file of the emergency start, whose resources have been adopted or have stopped."""
+
+
+Action = Union[EndEmergency, Call, WriteJournal, Notify, Transition, Alert, ShutdownComplete]
 
 
 # --- the report
@@ -491,3 +513,5 @@ class Report(NamedTuple):
     """What is left to do after a reload. A resource is listed until it has started or verifiably stopped."""
     untested_monitors: tuple[Change, ...] = ()
     """The monitors that a reload has added or changed under running resources, until they have passed."""
+    emergency: Emergency = Emergency()
+    """What runs without a record. The other fields disregard it until it is being adopted or stopped."""

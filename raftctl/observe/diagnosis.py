@@ -397,6 +397,8 @@ def _describe_outage(cluster: ClusterFacts) -> str:
     are_stopped = all(report.resources.state is State.STOPPED for report in reports)
     if cluster.status.pause.is_on or not (has_resources and are_stopped):
         return ""
+    if any(problem.code is ProblemCode.EMERGENCY_START for report in reports for problem in report.problems):
+        return ""
     # This host cannot tell whether the others are down or it is cut off from them, nor whether an operator
     # has started something by hand.
     return "; raftctl runs no resources here, nor anywhere else unless the other hosts have a leader"

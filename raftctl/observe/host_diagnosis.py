@@ -20,7 +20,7 @@ from raftctl.failover.health import FAILURE_WINDOW_NS
 from raftctl.failover.model import ChangeAction, ChangeState, Eligibility, Failure, Report, State
 from raftctl.failover.units import STOPPED_GRACE_NS
 from raftctl.kv.rules import RESTART_LOCK_KEY
-from raftctl.observe.problems import SLOW_WRITE_MS, WRITES_REFUSED, Problem, ProblemCode
+from raftctl.observe.problems import SLOW_WRITE_MS, WRITES_REFUSED, Problem, ProblemCode, emergency_problem
 from raftctl.observe.report import CauseSummary, ChangeSummary, FailureSummary, ResourceSummary
 from raftctl.observe.summary import counted
 from raftctl.resources.systemd.guards import flag_path
@@ -219,7 +219,12 @@ def _units(host: HostFacts) -> Iterator[Problem]:
     units = host.supervisor.units
     # The supervisor polls only every few seconds; a node that leads by now has started the units itself.
     active = () if host.is_leader else units.active
-    # Without a leader, an emergency start is the only copy, and is reported as a problem of its own.
+    emergency = host.resources.emergency
+    if emergency.resources:
+        since = clock.readable_time(emergency.started_at)
+        yield emergency_problem(emergency.names, since, raftctl_command(host.config.path))
+        active = tuple(unit for unit in active if unit not in emergency.names)
+    # Without a leader, a start by hand is the only copy, and is reported as a problem of its own.
     if host.status.leader_address is not None or not host.supervisor.guards.forced:
         yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
     yield from (
@@ -234,7 +239,9 @@ def drop_in_problems(service_name: str, guards: ipc.GuardStatus) -> Iterator[Pro
     if guards.leftover:
         yield Problem(ProblemCode.DROP_IN_LEFTOVER, names=guards.leftover)
     if guards.forced:
-        yield Problem(ProblemCode.EMERGENCY_START, command=f"rm {shlex.quote(flag_path(service_name))}")
+        flag = shlex.quote(flag_path(service_name))
+        undo = f"stop the units, remove any VIP that you added, and run: rm {flag}"
+        yield Problem(ProblemCode.EMERGENCY_START, names=("managed units",), command=undo)
 
 
 def _configuration(host: HostFacts) -> Iterator[Problem]:

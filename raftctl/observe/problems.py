@@ -592,9 +592,9 @@ class ProblemCode(enum.Enum):
     )
     EMERGENCY_START = (
         "emergency_start",
-        _PROBLEM,
-        "an emergency start is in effect, so managed units can run on two hosts",
-        "to end it, stop the units, remove any VIP that you added, and run: {command}",
+        _CRITICAL,
+        "an emergency start is running {names} without split-brain protection{detail}",
+        "to end it, {command}",
     )
     VIP_FAILED = "vip_failed", _PROBLEM, "{detail}"
     VIP_MISSING = (
@@ -954,6 +954,16 @@ class Problem(NamedTuple):
             self.reason,
             self.host or None,
         )
+
+
+def emergency_problem(names: tuple[str, ...], since: str, program: str) -> Problem:
+    """Return the problem for `raftctl emergency start`. `program` is "raftctl", with any --config."""
+    return Problem(
+        ProblemCode.EMERGENCY_START,
+        names=names,
+        detail=f", since {since}",
+        command=f"run: {program} emergency stop",
+    )
 
 
 def join_names(names: Iterable[str]) -> str:

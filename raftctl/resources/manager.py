@@ -24,6 +24,7 @@ from raftctl.failover.notices import encode_notice
 from raftctl.resources.context import NodeContext
 from raftctl.resources.disk import ProbeDisk, probe_disk
 from raftctl.resources.driver import Driver, Post
+from raftctl.resources.emergency import EmergencyFile
 from raftctl.resources.lead import CommandDriver
 from raftctl.resources.lease import LEADER, LeaseWatch
 from raftctl.resources.orphans import OrphanDriver
@@ -99,6 +100,8 @@ class ResourceManager:
     `Shutdown` event. `on_report` is called with each new report, before the actions that go with it.
     """
 
+    emergency_type = EmergencyFile
+
     def __init__(
         self,
         context: NodeContext,
@@ -125,10 +128,13 @@ class ResourceManager:
         self._timer = Timer()
         self._timer_ns = 0
         context.reports.add(Report, lambda: self.report)
+        self._emergency = self.emergency_type(context, node.data_dir, self.post)
         self.drivers = platform.make_drivers(context, node, lease, self.post)
 
     def post(self, event: model.Event) -> None:
         """Step the controller with `event`. An event posted during a step is handled right after it."""
+        if isinstance(event, (model.Recover, model.ClusterView)):
+            self._emergency.refresh()  # these start or stop resources, so they cannot wait for the next poll
         self._events.append(event)
         if self._is_stepping:
             return
@@ -150,6 +156,7 @@ class ResourceManager:
     def close(self) -> None:
         """Kill the drivers' processes and do nothing more."""
         self._is_closed = True
+        self._emergency.close()
         self._timer.cancel()
         for driver in self._distinct_drivers():
             driver.close()
@@ -185,6 +192,8 @@ class ResourceManager:
             self._platform.save_journal(self._context.loop, self._data_dir, action.journal, self._saved)
         elif isinstance(action, model.Notify):
             self._notify(encode_notice(action.notice, action.record))
+        elif isinstance(action, model.EndEmergency):
+            self._emergency.end()
         elif isinstance(action, model.Transition):
             why = f" ({self._explain(action.cause)})" if action.cause else ""
             log.info("resources: %s%s", action.state.value.replace("_", " "), why)

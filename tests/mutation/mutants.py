@@ -2333,6 +2333,20 @@ MUTANTS = (
         ("unit failover/controller", "unit supervisor/host"),
     ),
     Mutant(
+        "emergency_yields_to_any_leader",
+        "failover/controller.py",
+        "if view.must_yield:",
+        "if view.role is Role.STANDBY:",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "emergency_outlives_failed_adoption",
+        "failover/controller.py",
+        "run.tasks.setdefault(resource, _presumed_running(resource))",
+        "pass",
+        ("unit failover/controller",),
+    ),
+    Mutant(
         "follower_overlaps_leader_hook",
         "resources/script.py",
         "if call is None or self._running:",

@@ -10,7 +10,7 @@ from support.fake_disk import Died, FakeDisk
 from raftctl.cluster.hello import RAFT, SUPERVISOR, VERSION, Hello
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.journal import peek_journal
-from raftctl.failover.model import Eligibility, Report
+from raftctl.failover.model import Eligibility, Emergency, Report
 from raftctl.raft.messages import EligibilityReport, Release
 from raftctl.raft.wire_format import encode_message
 from raftctl.util.errors import DiskError, DiskFull
@@ -86,6 +86,7 @@ class Host:
         self.file = ConfigFile(self)
         self.lead_group: Group | None = None  # process group of the latest `lead` command
         self._groups = 0
+        self.emergency = Emergency()
         self.has_rebooted = False  # since its last process ran
         self.has_broken_hook = False  # its `leader` hook fails, before or after starting the application
         self.takeover_delay = self.rng.child("delay").choice(profile.delays_ms) * MS
@@ -246,6 +247,7 @@ class Host:
         if self.orphan:
             self.orphan.lose_power()
         self.has_rebooted = True
+        self.emergency = Emergency()
         for unit in self.units.values():
             unit.lose_power()
         self.world.applications.stop(self)

@@ -12,11 +12,12 @@ from typing import Any
 
 from raftctl.raft import disk_health
 from raftctl.resources.check import Probe
+from raftctl.resources.manager import ResourceManager
 from raftctl.resources.process import HookRunner
 from raftctl.resources.systemd import driver as systemd_driver
 from raftctl.resources.vip.driver import VipDriver
 from raftctl.storage import datadir, wal
-from simulation import units, vips
+from simulation import emergencies, units, vips
 from simulation.scripts import ScriptProcess
 
 # Zeroing 16 MiB segments would dominate the run time. The share reserved for votes is larger because a
@@ -28,6 +29,7 @@ PATCHES: list[tuple[Any, str, Any]] = [
     (datadir, "read_journal", lambda path: None),
     (HookRunner, "process_type", ScriptProcess),
     (VipDriver, "process_type", vips.Process),
+    (ResourceManager, "emergency_type", emergencies.File),
     (Probe, "process_type", ScriptProcess),
     (systemd_driver, "guards", units.GUARDS),
     (systemd_driver, "parse_statuses", units.parse_statuses),

@@ -19,6 +19,7 @@ from raftctl.raft.inputs import Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.util.addresses import abbreviate
 from raftctl.util.quantities import SECOND
+from simulation import emergencies
 from simulation.applications import HOOKS, LEAD, UNIT, UNITS
 from simulation.hosts import Host
 from simulation.profiles import FAST_TIMING, MS, Profile
@@ -235,6 +236,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator reruns the hooks on HOST": lambda host: host.world.transfers.request(
         host.process, "", RequestKind.RERUN
     ),
+    "operator starts an emergency on HOST": emergencies.start,
     "operator transfers to HOST": _transfer,
     "operator confirms that HOST has stopped": lambda host: host.world.transfers.request(
         _leader(host.world).process, host.address, RequestKind.FENCED

@@ -102,6 +102,8 @@ class Unit:
         if "start" in argv:
             self._applications.check_start(host, self._name)
             self.record = host.supervisor.report.record
+            if self._name in host.emergency.names and self._status.is_active:
+                return MS
             return self.start() + MS
         if "stop" in argv:
             self._world.pauses.check_not_paused(host, "the unit is stopped")

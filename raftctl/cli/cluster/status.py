@@ -17,12 +17,12 @@ from raftctl.cli.cluster import history
 from raftctl.failover.history_entry import LEADERSHIP_EVENTS
 from raftctl.net.protocol import CommandError
 from raftctl.observe import summary
-from raftctl.observe.problems import Problem, ProblemCode
+from raftctl.observe.problems import Problem, ProblemCode, emergency_problem
 from raftctl.observe.report import CheckSummary, HookRow, LeadRow, MemberRow, StatusReply
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util import clock, codec
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.errors import RaftctlError, Unreachable, UsageError
 from raftctl.util.exit_status import DONE, NOT_ALLOWED, USAGE
 from raftctl.util.quantities import render_age, render_size
 
@@ -69,6 +69,7 @@ def query(options: argparse.Namespace, *, with_output: bool = True) -> list[Stat
             )
         except RaftctlError as error:
             if not replies:
+                _raise_if_emergency(options, daemon, error)
                 raise  # `find_all` lists responsive daemons first, so there are none
             problem = Problem(ProblemCode.NO_DAEMON, replies[0].name(daemon.node), detail=str(error)).render()
             replies[0] = replies[0]._replace(problems=(*replies[0].problems, problem))
@@ -76,6 +77,19 @@ def query(options: argparse.Namespace, *, with_output: bool = True) -> list[Stat
             replies.append(status)
             covered.update([status.state.address], (row.address for row in status.members))
     return replies
+
+
+def _raise_if_emergency(options: argparse.Namespace, daemon: client.Daemon, error: RaftctlError) -> None:
+    """Add an emergency start to `error`, because the daemon cannot report it."""
+    # Imported lazily: `status` is run often, and rarely gets here.
+    from raftctl.config.installed_unit import raftctl_command
+    from raftctl.resources import emergency
+
+    for found in map(emergency.read, daemon.data_dirs):
+        if found.resources and isinstance(error, Unreachable):
+            program = raftctl_command(options.config) if options.config else "raftctl"
+            report = emergency_problem(found.names, clock.readable_time(found.started_at), program).render()
+            raise Unreachable(f"{report.problem}; {report.hint}; {error}") from None
 
 
 def _watch_screen(options: argparse.Namespace) -> list[str]:

@@ -14,7 +14,7 @@ import os
 from raftctl.config import locate
 from raftctl.util.fs import reason
 
-# The emergency command creates an empty flag, which is how `is_forced` tells the two apart.
+# The manual procedure creates an empty flag, which is how `is_forced` tells the two apart.
 _CONTENT = "raftctl runs its units on this host\n"
 
 
@@ -64,7 +64,7 @@ def forbid(service_name: str, unit: str) -> str:
 
 
 def is_forced(service_name: str) -> bool:
-    """Return True if an operator has created the flag with the emergency command."""
+    """Return True if an operator has created the flag by hand."""
     try:
         return os.stat(flag_path(service_name)).st_size == 0
     except (FileNotFoundError, PermissionError):

@@ -6,8 +6,8 @@ import pytest
 from support.reports import RUNNING, STOP_FAILED, STOPPED, report
 from support.takeover_node import MS, Log, Node, at, log_with_open_record, next_record
 
-from raftctl.cluster.takeover import NO_RECORD, LeaderView
-from raftctl.failover.model import Notice, State
+from raftctl.cluster.takeover import NO_RECORD, LeaderView, Takeover
+from raftctl.failover.model import Emergency, Kind, Notice, Report, Resource, State
 from raftctl.failover.notices import decode_notice, encode_notice
 from raftctl.kv.takeover_record import (
     Pause,
@@ -643,3 +643,21 @@ def test_p6_stall_beyond_the_record_limit_adds_no_wait():
     assert node.poll(400, 3).blocker
     node.polled_ms = 8990
     assert not node.poll(9000, 3).blocker
+
+
+@pytest.mark.parametrize(
+    ("record", "is_paused", "needs_proof", "expected"),
+    [
+        (NO_RECORD, False, True, True),
+        (NO_RECORD, True, False, False),
+        (Record(7, 2, "own", S, S), False, True, True),
+        (Record(7, 2, "leader", S, S), False, True, True),
+        (Record(7, 2, "lost", S, S), False, False, True),
+        (Record(7, 2, "lost", S, S), False, True, False),
+        (Record(7, 2, "lost", S, S, stop_failures=1), False, False, False),
+    ],
+)
+def test_p6_an_emergency_yields_unless_the_leader_is_held_up(record, is_paused, needs_proof, expected):
+    takeover = Takeover("own", S, str, needs_proof=needs_proof)
+    takeover.local_report = Report(emergency=Emergency((Resource(Kind.UNIT, "db"),)))
+    assert takeover.must_yield(record, Pause(9, is_paused), "leader") is expected

@@ -865,3 +865,37 @@ def test_a_pause_ends_when_the_node_joins_another_cluster():
     host.see()
     host.post(model.NodeReady("i2"))
     assert host.take() == ["stop db"]
+
+
+# --- emergency start
+
+
+def in_emergency(*configured):
+    host = Host(*configured)
+    host.settle()
+    host.post(model.Emergency((VIP, DB, WEB), 1.0, host.ns))
+    return host
+
+
+def test_p6_an_emergency_yields_its_vips_first_and_only_to_a_host_that_takes_over():
+    host = in_emergency(VIP, DB, WEB)
+    host.see(role=Role.STANDBY)
+    assert host.settle() == []
+    host.see(must_yield=True)
+    assert host.take() == ["stop vip"]
+    assert host.settle()[:2] == ["stop web", "stop db"]
+    assert not host.report.emergency.resources
+
+
+def test_p6_an_interrupted_adoption_stops_all_resources_of_the_emergency():
+    host = in_emergency(VIP, DB, WEB)
+    host.lead()
+    host.demote(lease=False)
+    assert host.settle() == ["start vip", "stop vip", "stop web", "stop db"]
+    assert not host.report.emergency.resources
+
+
+def test_adoption_stops_what_is_no_longer_configured():
+    host = in_emergency(VIP, DB)
+    host.lead()
+    assert [call for call in host.settle() if call.startswith("stop")] == ["stop web"]

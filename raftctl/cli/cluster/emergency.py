@@ -1,0 +1,260 @@
+"""`emergency start` and `emergency stop`: run the VIPs and units on this host without a quorum (P6.13).
+
+The command does the work itself, because the daemon may be down. Its file exists from before the first start
+until after the last stop, so either action can finish what an interrupted one has left.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import logging
+import os
+import signal
+import time
+from collections.abc import Iterator, Sequence
+
+from raftctl import actions, client, ipc
+from raftctl.cli import output
+from raftctl.cli.data.offline import LOCK_S, find_node, with_hints
+from raftctl.config.installed_unit import raftctl_command
+from raftctl.config.schema import NodeConfig
+from raftctl.config.vips import VirtualAddress
+from raftctl.failover.causes import describe
+from raftctl.failover.journal import peek_journal
+from raftctl.failover.model import (
+    Call,
+    Completed,
+    Emergency,
+    Event,
+    Kind,
+    Op,
+    Resource,
+    State,
+    StopTimeoutChanged,
+)
+from raftctl.observe.problems import ProblemCode, join_names
+from raftctl.observe.report import StatusReply
+from raftctl.resources import emergency as emergency_file
+from raftctl.resources.context import NodeContext
+from raftctl.resources.lease import LeaseWatch
+from raftctl.resources.settings import controller_settings
+from raftctl.resources.systemd import guards
+from raftctl.resources.systemd.driver import UnitDriver
+from raftctl.resources.vip import unmanaged
+from raftctl.resources.vip.interfaces import NoInterfaceError
+from raftctl.storage.datadir import locked_directory, read_journal
+from raftctl.util.errors import NotAllowed, RaftctlError, Unreachable, UsageError
+from raftctl.util.event_loop import Loop
+from raftctl.util.exit_status import DONE
+from raftctl.util.fs import make_parents, reason
+from raftctl.util.quantities import HOUR
+
+_STATUS_TIMEOUT_S = 5.0
+_STATUS_POLL_S = 0.2
+_STOPPING = "this host's resources are still stopping; retry when they have stopped"
+_STOP_FAILED = "this host's resources have failed to stop ({}); fix that first, or reboot"
+
+
+def run(options: argparse.Namespace) -> int:
+    if os.geteuid() != 0:
+        raise NotAllowed(f"emergency {options.action} requires root; use sudo")
+    node = find_node(options)
+    with _as_command_error():
+        if options.action == "start":
+            _start(options, node)
+        else:
+            _stop(options, node)
+    return DONE
+
+
+@contextlib.contextmanager
+def _as_command_error() -> Iterator[None]:
+    try:
+        yield
+    except NoInterfaceError as error:
+        raise RaftctlError(f"VIP: {error}") from None
+    except OSError as error:
+        raise RaftctlError(f"{error.filename or 'VIP'}: {reason(error)}") from None
+
+
+def _start(options: argparse.Namespace, node: NodeConfig) -> None:
+    if not node.priority:
+        raise RaftctlError("this host is a witness, which runs no resources; use another host")
+    previous = emergency_file.read(node.data_dir)
+    resources = previous.resources or tuple(
+        each for each in controller_settings(node).resources if each.kind in (Kind.VIP, Kind.UNIT)
+    )
+    if not resources:
+        raise UsageError(f'{node.path} has neither "vip" nor "services", so there is nothing to start')
+    names = join_names(each.name for each in resources)
+    _require_safe(options, node, resources)
+    if not options.yes:
+        warning = (
+            f"this starts {names} without split-brain protection; if another host is running them, data may "
+            "be corrupted, so make sure that the other hosts are off"
+        )
+        output.confirm(warning, "yes", is_given=False)
+        _require_safe(options, node, resources)  # the operator may have taken minutes
+    emergency = previous if previous.resources else Emergency(resources, time.time(), time.monotonic_ns())
+    emergency_file.write(node.data_dir, emergency)
+    try:
+        with _as_command_error():
+            _start_resources(node, emergency)
+    except RaftctlError as error:
+        output.report(str(error))
+        _stop_resources(node, emergency)
+        raise RaftctlError("the emergency start has failed, and was undone") from None
+    _wait_for_daemon(options, node)
+    _require_in_effect(node, emergency)
+    output.line(f"started {names}; to stop, run: {raftctl_command(node.path)} emergency stop")
+
+
+def _stop(options: argparse.Namespace, node: NodeConfig) -> None:
+    emergency = emergency_file.read(node.data_dir)
+    if emergency.resources:
+        _stop_resources(node, emergency)
+        _wait_for_daemon(options, node)
+        output.line(f"stopped {join_names(emergency.names)}")
+    elif guards.is_forced(node.service_name):
+        raise RaftctlError("the resources were started by hand; to undo that, see: raftctl help emergency")
+    else:
+        output.line("no emergency start is in effect; nothing was changed")
+
+
+def _query(options: argparse.Namespace) -> StatusReply | None:
+    try:
+        return client.find(options).call(actions.STATUS, actions.StatusRequest(), _STATUS_TIMEOUT_S)
+    except Unreachable:
+        return None
+
+
+def _require_safe(options: argparse.Namespace, node: NodeConfig, resources: Sequence[Resource]) -> None:
+    status = _query(options)
+    if status is None:
+        _require_stopped(node)
+    elif status.state.leader:
+        raise RaftctlError(
+            f"the cluster has a leader, {status.name(status.state.leader)}; see: raftctl status"
+        )
+    elif status.resources.stop_error:
+        raise RaftctlError(_STOP_FAILED.format(status.resources.stop_error.text))
+    elif status.resources.state not in (State.STOPPED, State.UNMANAGED):
+        raise RaftctlError(_STOPPING)
+    if holders := unmanaged.find_holders(_vips(resources)):
+        found = join_names(f"{vip} (MAC address {mac})" for vip, mac in holders.items())
+        raise RaftctlError(f"another host answers for {found}; stop its resources or power it off first")
+
+
+def _require_stopped(node: NodeConfig) -> None:
+    """Consult the journal, because the daemon does not answer."""
+    journal = peek_journal(read_journal(node.data_dir))
+    if not journal.stop_error and (journal.pause or not journal.resources):
+        return
+    if not journal.stop_error and ipc.has_supervisor(node.data_dir):
+        raise RaftctlError(_STOPPING)
+    # `after-stop` holds the lock while it works. `has_exited` is False if the host has rebooted since.
+    with with_hints(node), locked_directory(node.data_dir, deadline_s=LOCK_S) as last:
+        if journal.stop_error and last.has_exited:
+            raise RaftctlError(_STOP_FAILED.format(describe(journal.stop_error)))
+
+
+def _require_in_effect(node: NodeConfig, emergency: Emergency) -> None:
+    """Keep this command away from resources that the daemon has adopted or stopped in the meantime."""
+    if emergency_file.read(node.data_dir) != emergency:
+        raise RaftctlError("the emergency has ended in the meantime; see: raftctl status")
+
+
+def _wait_for_daemon(options: argparse.Namespace, node: NodeConfig) -> None:
+    """Wait until a running daemon agrees with the file. Release 1.0 never does."""
+    deadline_ns = time.monotonic_ns() + 3 * emergency_file.POLL_NS
+    while status := _query(options):
+        is_reported = any(problem.code is ProblemCode.EMERGENCY_START for problem in status.problems)
+        if is_reported == bool(emergency_file.read(node.data_dir).resources):
+            return
+        if time.monotonic_ns() >= deadline_ns:
+            output.report("warning: status does not show this change; if the daemon is outdated, restart it")
+            return
+        time.sleep(_STATUS_POLL_S)
+
+
+def _vips(resources: Sequence[Resource]) -> list[VirtualAddress]:
+    return [
+        VirtualAddress(each.name, each.prefix, each.device, each.label)
+        for each in resources
+        if each.kind is Kind.VIP
+    ]
+
+
+def _start_resources(node: NodeConfig, emergency: Emergency) -> None:
+    if vips := _vips(emergency.resources):
+        unmanaged.add(vips)
+    make_parents(guards.flag_path(node.service_name))
+    for unit in (each for each in emergency.resources if each.kind is Kind.UNIT):
+        _require_in_effect(node, emergency)
+        if error := _operate(node, Call(Op.START, unit)):
+            raise RaftctlError(error)
+
+
+def _stop_resources(node: NodeConfig, emergency: Emergency) -> None:
+    errors = []
+    for resource in reversed(emergency.resources):
+        _require_in_effect(node, emergency)
+        if resource.kind is Kind.VIP:
+            unmanaged.remove(_vips([resource]))
+        elif error := _operate(node, Call(Op.STOP, resource, started_ns=emergency.started_ns)):
+            errors.append(error)
+    if errors:
+        raise RaftctlError(
+            f"{'; '.join(errors)}; fix that, and run: {raftctl_command(node.path)} emergency stop"
+        )
+    emergency_file.delete(node.data_dir)
+
+
+class _AssumedLease(LeaseWatch):
+    """The operator's confirmation takes the place of the lease."""
+
+    @property
+    def left_ns(self) -> int:
+        return HOUR
+
+
+class _StandardError(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        output.report(record.getMessage())
+
+
+def _operate(node: NodeConfig, call: Call) -> str:
+    """Start or stop a unit, and verify that as the daemon would. Return an error message, or ""."""
+    results: list[Completed] = []
+    unit = call.resource.name
+    loop = Loop()
+    began_ns = loop.now()
+
+    def kill() -> None:
+        driver.kill(call)  # has no effect on a start
+
+    timer = loop.after(call.resource.stop_timeout_ns, kill)
+
+    def receive(event: Event) -> None:
+        nonlocal timer
+        if isinstance(event, Completed):
+            results.append(event)
+        elif isinstance(event, StopTimeoutChanged) and timer.is_set:
+            timer.cancel()
+            timer = loop.at(began_ns + event.timeout_ns, kill)
+
+    log = logging.getLogger("emergency")
+    log.setLevel(logging.INFO)
+    log.handlers = [_StandardError()]
+    lease = _AssumedLease(loop, lambda: None)
+    driver = UnitDriver(NodeContext(loop, log), node._replace(services=(unit,)), lease, receive)
+    with contextlib.closing(loop), contextlib.closing(driver):
+        loop.on_signal = lambda number: driver.reap()
+        loop.catch((signal.SIGCHLD,))
+        if call.op is Op.START:
+            driver.start(call)
+        else:
+            driver.stop(call)
+        loop.run(lambda: bool(results))
+    return describe(results[0].error, with_output=True) if results[0].error else ""

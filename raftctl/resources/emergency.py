@@ -1,0 +1,96 @@
+"""The file by which `raftctl emergency` tells the daemon and `status` about an emergency start (P6.13).
+
+It is on tmpfs, so these functions do not block and a reboot removes it. Only root can write there. Its name
+is derived from the data directory, which identifies a node to the daemon, `after-stop` and clients alike.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import zlib
+from typing import Callable
+
+from raftctl.config import locate
+from raftctl.failover.model import Emergency
+from raftctl.resources.context import NodeContext
+from raftctl.util import codec
+from raftctl.util.errors import RaftctlError
+from raftctl.util.fs import make_parents, reason, write_atomic
+from raftctl.util.quantities import SECOND
+
+POLL_NS = 2 * SECOND
+
+
+def path_of(data_dir: str) -> str:
+    return os.path.join(locate.SYSTEM_RUNTIME, f"emergency-{zlib.crc32(os.fsencode(data_dir)):08x}.json")
+
+
+def read(data_dir: str) -> Emergency:
+    """Return the node's emergency start, or an empty one. Raises `RaftctlError`."""
+    path = path_of(data_dir)
+    if not os.path.exists(path):
+        return Emergency()
+    try:
+        with open(path, encoding="ascii") as file:
+            return codec.decode(Emergency, json.load(file))
+    except FileNotFoundError:
+        return Emergency()
+    except OSError as error:
+        raise RaftctlError(f"cannot read {path}: {reason(error)}") from None
+    except ValueError:
+        raise RaftctlError(f"{path} is damaged; delete it, and see: raftctl help emergency") from None
+
+
+def write(data_dir: str, emergency: Emergency) -> None:
+    """Create the file, which every user may read. Raises `OSError`."""
+    make_parents(path_of(data_dir))
+    write_atomic(path_of(data_dir), json.dumps(codec.encode(emergency)).encode("ascii"), 0o644)
+
+
+def delete(data_dir: str) -> None:
+    """Delete the file if it exists. Raises `OSError`."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path_of(data_dir))
+
+
+class EmergencyFile:
+    """Passes each change of the file to `post`. Runs on the event loop."""
+
+    def __init__(self, context: NodeContext, data_dir: str, post: Callable[[Emergency], None]) -> None:
+        self._context = context
+        self._data_dir = data_dir
+        self._post = post
+        self._last = Emergency()
+        self._error = ""
+        self._timer = context.loop.after(POLL_NS, self._poll)
+
+    def refresh(self) -> None:
+        try:
+            found = read(self._data_dir)
+        except RaftctlError as error:
+            if str(error) != self._error:
+                self._context.log.error("%s", error)
+            self._error = str(error)
+            return
+        if found != self._last:
+            self._last = found
+            if found.resources:
+                self._context.log.warning("an emergency start is in effect: %s", ", ".join(found.names))
+            else:
+                self._context.log.info("the emergency start has ended")
+            self._post(found)
+
+    def end(self) -> None:
+        try:
+            delete(self._data_dir)
+        except OSError as error:
+            self._context.log.error("cannot delete %s: %s", path_of(self._data_dir), reason(error))
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _poll(self) -> None:
+        self._timer = self._context.loop.after(POLL_NS, self._poll)
+        self.refresh()
