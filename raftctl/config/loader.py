@@ -18,6 +18,7 @@ from raftctl.config.json_file import read_object
 from raftctl.config.own_address import BindProblem, HostNotListed
 from raftctl.config.schema import Check, Config, NodeConfig, Scope, error_prefix
 from raftctl.config.spelling import fold, why_unknown
+from raftctl.failover import watchdog_timing
 from raftctl.failover.model import Script
 from raftctl.util import quantities
 from raftctl.util.addresses import Address, is_loopback, is_wildcard
@@ -90,12 +91,19 @@ def build(fields: Fields, context: Context) -> NodeConfig:
             secrets=secret_list,
         )
     )
+    _reject_long_watchdog_timeout(node)
     node = _resolve_resources(node, fields, context)
     listeners = _listeners(node)
     for position, listener in enumerate(listeners):
         _reject_port_conflict(listener, listeners[:position], '"%s"')
     _reject_open_listeners(node, context)
     return node
+
+
+def _reject_long_watchdog_timeout(node: NodeConfig) -> None:
+    longest_s = watchdog_timing.LONGEST_TIMEOUT_S - watchdog_timing.MARGIN_S
+    if node.watchdog and node.takeover_delay_ns > longest_s * quantities.SECOND:
+        raise UsageError(f'"takeover delay": must be at most {longest_s}s with "watchdog"; lower it')
 
 
 def _resolve_resources(node: NodeConfig, fields: Fields, context: Context) -> NodeConfig:
@@ -120,6 +128,7 @@ def _resolve_resources(node: NodeConfig, fields: Fields, context: Context) -> No
             virtual_addresses=(),
             checks=(),
             monitors=(),
+            watchdog=None,
             fence=None,
             fence_is_required=is_required,
         )
@@ -340,6 +349,10 @@ def reject_collisions(nodes: Sequence[NodeConfig]) -> None:
                     "each node its own"
                 )
         with error_prefix(f"node {position}: "):
+            if node.watchdog:
+                raise UsageError(
+                    '"watchdog" resets the whole host, so it cannot be used with several "nodes"; remove it'
+                )
             for unit in node.services:
                 if unit in other.services:
                     raise UsageError(

@@ -49,6 +49,7 @@ LOG_LEVEL = "info"
 PRIORITY = 100
 PREEMPT_DELAY_NS = 30 * quantities.SECOND
 STORE_LIMIT = 64 << 20
+WATCHDOG_DEVICE = "/dev/watchdog"
 # Defaults for hooks and for the health check.
 HOOK_TIMEOUT_NS = 30 * quantities.SECOND
 CHECK_INTERVAL_NS = 2 * quantities.SECOND
@@ -127,6 +128,8 @@ class NodeConfig(NamedTuple):
     witness: Address | None = None
     """Also in `cluster_nodes`."""
     alert: Script | None = None
+    watchdog: str | None = None
+    """The path of the watchdog device; None if it is off, and on a node that never leads."""
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
@@ -181,6 +184,7 @@ _UNIT_TYPES = ("service", "socket", "target", "mount", "automount", "swap", "tim
 LIST_LIMIT = 32
 # The maximum number of scripts in `check` or `monitor`.
 CHECK_LIMIT = 8
+_DEVICE = re.compile(r"/dev/[A-Za-z0-9_.:/-]{1,59}\Z")
 _USER = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,30}\$?\Z")
 
 
@@ -243,6 +247,15 @@ def list_of(value: Any, example: str) -> list[Any]:
     """Return `value` if it is a list. `example` is a valid value, for error messages."""
     if not isinstance(value, list):
         raise _expected(f"a list such as {example}", value)
+    return value
+
+
+def watchdog(value: Any) -> str | None:
+    """Parse true, false or the path of a device. Return the path, or None for false."""
+    if isinstance(value, bool):
+        return WATCHDOG_DEVICE if value else None
+    if not isinstance(value, str) or not _DEVICE.match(value):
+        raise _expected('true, false or a device such as "/dev/watchdog1"', value)
     return value
 
 
@@ -635,6 +648,7 @@ KEYS = (
     Key("check", Scope.ANY, parse_checks, "checks", applies=Applies.ON_RELOAD),
     Key("monitor", Scope.ANY, parse_monitors, "monitors", applies=Applies.ON_RELOAD),
     Key("fence", Scope.ANY, parse_fence, "fence", applies=Applies.ON_RELOAD, same_on=SameOn.CANDIDATES),
+    Key("watchdog", Scope.ANY, watchdog, "watchdog", TEXT),
     Key("alert", Scope.ANY, parse_alert, "alert", applies=Applies.ON_RELOAD),
     Key(
         "vip",

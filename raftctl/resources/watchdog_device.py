@@ -1,0 +1,163 @@
+"""The kernel's watchdog device (Documentation/watchdog/watchdog-api.rst in Linux).
+
+Opening the device starts or restarts its timer, so `inspect` reads sysfs instead. Any thread may call these
+functions; they wait only for the driver.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import stat
+import struct
+
+from raftctl.failover.watchdog_timing import LONGEST_TIMEOUT_S
+
+_SYSFS = "/sys"
+# /dev/watchdog, an alias of /dev/watchdog0 that has no attributes of its own.
+_ALIAS = os.makedev(10, 130)
+
+# From linux/watchdog.h. Some architectures encode _IOR differently; _IOWR has the same value on all.
+_IOR = 0x40000000 if os.uname().machine.startswith(("ppc", "mips", "sparc")) else 0x80000000
+_WDIOC_GETSUPPORT = _IOR | 0x00285700
+_WDIOC_SETOPTIONS = _IOR | 0x00045704
+_WDIOC_SETTIMEOUT = 0xC0045706
+_WDIOF_MAGICCLOSE = 0x100
+_WDIOS_DISABLECARD = 1
+_INFO = struct.Struct("II32s")
+_INT = struct.Struct("i")
+
+_USE_ANOTHER = 'set "watchdog" to another device'
+_BUSY = f"is in use; stop what holds it (RuntimeWatchdogSec, another cluster), or {_USE_ANOTHER}"
+_NO_MAGIC_CLOSE = f"does not support magic close; {_USE_ANOTHER}, such as softdog's"
+
+
+class WatchdogError(Exception):
+    """The device cannot be used. The message is one line, which names the device."""
+
+
+def inspect(path: str, *, is_ours: bool = False) -> str | None:
+    """Return why the device cannot be armed and how to fix that, or None. Does not open it.
+
+    With `is_ours`, this node has armed it, so a running timer is expected. Older kernels do not show whether
+    a device supports magic close, and no kernel shows every limit on its timeout: `arm` can still fail.
+    """
+    try:
+        problem = _find_problem(path, is_ours)
+    except OSError as error:
+        problem = _explain(error)
+    return problem and f"{path} {problem}"
+
+
+def _find_problem(path: str, is_ours: bool) -> str | None:
+    found = os.stat(path)
+    directory = f"{_SYSFS}/dev/char/{os.major(found.st_rdev)}:{os.minor(found.st_rdev)}"
+    if found.st_rdev == _ALIAS:
+        directory = f"{_SYSFS}/class/watchdog/watchdog0"
+    nowayout = _read_attribute(directory, "nowayout") if stat.S_ISCHR(found.st_mode) else None
+    if nowayout is None:
+        # The only other test for nowayout is to open the device, which would then reset the host.
+        return f"is not a watchdog that sysfs describes (CONFIG_WATCHDOG_SYSFS); {_USE_ANOTHER}"
+    if nowayout != "0":
+        return "cannot be disarmed; load its driver with nowayout=0"
+    options = _read_attribute(directory, "options")
+    if options is not None and not int(options, 16) & _WDIOF_MAGICCLOSE:
+        return _NO_MAGIC_CLOSE
+    if not is_ours and _read_attribute(directory, "state") != "inactive":
+        return _BUSY
+    if not os.access(path, os.W_OK):
+        raise PermissionError
+    return None
+
+
+def _read_attribute(directory: str, name: str) -> str | None:
+    try:
+        with open(f"{directory}/{name}", encoding="ascii") as file:
+            return file.read().strip()
+    except FileNotFoundError:
+        return None
+
+
+def _explain(error: OSError) -> str:
+    if isinstance(error, FileNotFoundError):
+        return "does not exist; load its driver, for example: modprobe softdog"
+    if isinstance(error, PermissionError):
+        return "is not writable by the service; see: raftctl help watchdog"
+    if error.errno == errno.EBUSY:
+        return _BUSY
+    return f"failed: {error.strerror}; check the kernel log, or {_USE_ANOTHER}"
+
+
+class ArmedDevice:
+    """An open device, from `arm`. `timeout_s` is the timeout that its driver reported."""
+
+    def __init__(self, path: str, descriptor: int, timeout_s: int) -> None:
+        self.timeout_s = timeout_s
+        self._path = path
+        self._descriptor = descriptor
+
+    def feed(self) -> None:
+        """Restart the timer. Raises `WatchdogError`."""
+        try:
+            os.write(self._descriptor, b"\0")
+        except OSError as error:
+            raise WatchdogError(f"{self._path} {_explain(error)}") from error
+
+    def disarm(self) -> None:
+        """Stop the timer and close the device. It is closed even if this raises `WatchdogError`."""
+        _stop_and_close(self._path, self._descriptor)
+
+
+def arm(path: str, timeout_s: int) -> ArmedDevice:
+    """Start the timer with a timeout of at least `timeout_s`, whose wait fits in a takeover record.
+
+    Raises `WatchdogError`, after disarming the device if it was opened. A running timer is never touched.
+    """
+    problem = inspect(path)
+    if problem:
+        raise WatchdogError(problem)
+    descriptor = _open(path)
+    try:
+        return ArmedDevice(path, descriptor, _configure(path, descriptor, timeout_s))
+    except WatchdogError:
+        _stop_and_close(path, descriptor)
+        raise
+
+
+def disarm(path: str) -> None:
+    """Stop a timer that a dead supervisor left running. Raises `WatchdogError`."""
+    _stop_and_close(path, _open(path))
+
+
+def _open(path: str) -> int:
+    try:
+        return os.open(path, os.O_WRONLY)
+    except OSError as error:
+        raise WatchdogError(f"{path} {_explain(error)}") from error
+
+
+def _configure(path: str, descriptor: int, timeout_s: int) -> int:
+    refusal = f"{path} does not accept a timeout of {timeout_s} s"
+    advice = f'change "takeover delay", or {_USE_ANOTHER}'
+    try:
+        options, _, _ = _INFO.unpack(fcntl.ioctl(descriptor, _WDIOC_GETSUPPORT, bytes(_INFO.size)))
+        if not options & _WDIOF_MAGICCLOSE:
+            raise WatchdogError(f"{path} {_NO_MAGIC_CLOSE}")
+        actual_s: int = _INT.unpack(fcntl.ioctl(descriptor, _WDIOC_SETTIMEOUT, _INT.pack(timeout_s)))[0]
+    except OSError as error:
+        raise WatchdogError(f"{refusal} ({error.strerror}); {advice}") from error
+    if not timeout_s <= actual_s <= LONGEST_TIMEOUT_S:
+        raise WatchdogError(f"{refusal} (it chose {actual_s} s); {advice}")
+    return actual_s
+
+
+def _stop_and_close(path: str, descriptor: int) -> None:
+    try:
+        os.write(descriptor, b"V")
+        # Magic close alone would stop the timer, but close(2) does not report a failure to do so.
+        fcntl.ioctl(descriptor, _WDIOC_SETOPTIONS, _INT.pack(_WDIOS_DISABLECARD))
+    except OSError as error:
+        raise WatchdogError(f"{path} could not be disarmed: {error.strerror}; the host may reset") from error
+    finally:
+        os.close(descriptor)
