@@ -392,7 +392,7 @@ class LeaderRole:
         return self._core.name(instance) if member else f"a former member, {instance[:8]}"
 
     def must_yield(self, view: View) -> bool:
-        """Return True if this host must end its emergency start, because another takes over (P6.13)."""
+        """Return True if this host must end its emergency start, because another takes over (P6.14)."""
         if view.leader is None or view.leader == self._own or self._core.why_ineligible(view.leader):
             return False
         # Until an entry of this term is applied, a pause or a record may be missing.

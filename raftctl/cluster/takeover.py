@@ -364,12 +364,17 @@ class Takeover:
     def _open_entry(self, report: Report) -> bytes:
         """Return an entry that opens a record for this host."""
         own_ns = self._delay if takeover_record.allows_processes(report.stop_limit_ns) else 0
-        return encode_open(self._own, max(own_ns, report.vip_expiry_ns), report.stop_limit_ns)
+        delay_ns = max(own_ns, report.vip_expiry_ns, report.watchdog_delay_ns)
+        return encode_open(self._own, delay_ns, report.stop_limit_ns)
 
     def _extend_entry(self, record: Record) -> bytes | None:
         """Return an entry that extends this host's open record if it no longer covers the resources."""
         report = self.local_report
-        if report and (report.stop_limit_ns > record.stop_limit_ns or report.vip_expiry_ns > record.delay_ns):
+        if report and (
+            report.stop_limit_ns > record.stop_limit_ns
+            or report.vip_expiry_ns > record.delay_ns
+            or report.watchdog_delay_ns > record.delay_ns
+        ):
             return self._open_entry(report)
         return None
 
@@ -388,7 +393,7 @@ class Takeover:
         return not record.done and record.instance != self._own
 
     def must_yield(self, record: Record, pause: Pause, leader: Instance) -> bool:
-        """Return True if this host's emergency start must end for `leader`, an eligible peer (P6.13).
+        """Return True if this host's emergency start must end for `leader`, an eligible peer (P6.14).
 
         That is so if it runs the resources, or will without any proof. `record` and `pause` must be current.
         """
@@ -472,7 +477,7 @@ class Takeover:
         """Return (until, host) for resources that may still be running outside `record`, or None.
 
         This happens if a leader that had just started missed their notices and opened the next record, and
-        during an emergency start, whose notices name a record that does not exist yet (P6.13).
+        during an emergency start, whose notices name a record that does not exist yet (P6.14).
         """
         return max(
             [

@@ -8,6 +8,7 @@ through `raftctl.resources.manager`. It upholds this host's half of P5 and P6:
 - A stop is graceful while the lease holds. After that it has a deadline.
 - "Stopped" is reported only when every resource has verifiably stopped.
 - After a reload, the running resources follow the configuration one change at a time (`changes.py`).
+- A configured watchdog is armed while anything but a VIP may be running (`watchdog.py`).
 - During a pause nothing is started or stopped.
 - The resources of an emergency start are left alone until some host takes over (`emergency.py`).
 """
@@ -44,6 +45,7 @@ from raftctl.failover.model import (
 from raftctl.failover.node_hooks import NodeHooks
 from raftctl.failover.plan import Plan, plan_changes
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
+from raftctl.failover.watchdog import WatchdogState
 from raftctl.util.errors import require
 from raftctl.util.process_id import Group
 from raftctl.util.quantities import SECOND
@@ -118,6 +120,10 @@ def _presumed_running(resource: Resource, due_ns: int = 0) -> _Task:
 
 def _expiring(resources: Iterable[Resource]) -> tuple[Resource, ...]:
     return tuple(each for each in resources if each.traits.expires_with_lease)
+
+
+def _needs_watchdog(resources: Iterable[Resource]) -> bool:
+    return not all(each.traits.expires_with_lease for each in resources)
 
 
 def _workload(resources: Iterable[Resource]) -> tuple[Resource, ...]:
@@ -204,6 +210,7 @@ class Controller:
         self._journal = JournalSync()
         self._emergency = EmergencyTracker()
         self._emergency_notice_at_ns = 0
+        self._watchdog = WatchdogState(settings)
         self._run = _Activation(Journal())
         self._instance = ""
         self._view = ClusterView()
@@ -234,6 +241,10 @@ class Controller:
             self._actions += self._hooks.advance(now.ns, self._settings, self.state)
             self._wake_at(self._hooks.retry_at_ns)
             _ADVANCE[self.state](self)
+            self._advance_watchdog()
+        # The feed goes first, so that no other action separates it from the reading of the lease.
+        self._actions = [*self._watchdog.feed(now), *self._actions]
+        self._wake_at(self._watchdog.feed_at_ns)
         if self.state in (State.STOPPED, State.STOP_FAILED, State.UNMANAGED) and self._run.is_settled:
             self._actions += self._hooks.advance_shutdown(self._settings, self.state)
         self._delay_successor()
@@ -255,6 +266,7 @@ class Controller:
         if stop_error:
             eligibility = Eligibility.INELIGIBLE
             cause = stop_error
+        saved = self._journal.saved
         return Report(
             self.state,
             self._is_idle,
@@ -284,6 +296,8 @@ class Controller:
             changes=self._report_changes(),
             untested_monitors=self._untested_monitors,
             emergency=self._emergency.current,
+            watchdog_delay_ns=self._watchdog.delay_ns if _needs_watchdog(resources) else 0,
+            is_watchdog_armed=bool(self._watchdog.device or (saved and saved.watchdog)),
         )
 
     def plan(self, wanted: tuple[Resource, ...]) -> Plan:
@@ -313,6 +327,8 @@ class Controller:
             journal = journal._replace(
                 groups=(), stop_error=None, stop_failures=0, intact=False, started_ns=0, known_stopped=True
             )
+        if journal.watchdog and event.same_boot:
+            self._watchdog.inherit(journal.watchdog)
         run = self._run = _Activation(journal)
         if journal.started_ns > self._emergency.current.started_ns:
             self._emergency.fire(EmergencyTrigger.STARTING)  # the previous run had begun to adopt it
@@ -460,6 +476,17 @@ class Controller:
         if run.gated or (self.state is State.STARTING and not all(map(self._is_journaled, run.resources))):
             self._on_fault(model.Fault(cause))
 
+    def _on_watchdog_armed(self, event: model.WatchdogArmed) -> None:
+        if not event.error:
+            self._watchdog.on_armed(event.timeout_s)
+            return
+        self._watchdog.on_failed()
+        cause = Cause(Reason.RESOURCE_FAILED, "watchdog", event.error)
+        if self.state is State.UNMANAGED:
+            self._actions.append(model.Alert(cause))
+        adding = self._changes.adding
+        self._on_fault(model.Fault(cause, adding.name if adding else ""))
+
     # --- states
 
     def _advance_stopped(self) -> None:
@@ -577,6 +604,8 @@ class Controller:
         if self._is_idle:
             self._fire(Trigger.RESUME)
         elif run.intact and self._holds_lease and view.record == run.record and self._hooks.is_node_up:
+            if not all(map(self._is_guarded, self._established)):
+                return
             run.term = view.term
             self._fire(Trigger.ADOPT)
             for resource in self._established:
@@ -621,6 +650,8 @@ class Controller:
         return self._view.stop_limit_ns >= self._stop_limit_ns
 
     def _start_if_allowed(self, resource: Resource) -> None:
+        if not self._is_guarded(resource):
+            return
         if self._is_covered(resource) and self._is_journaled(resource) and not self._hooks.call:
             self._changes.on_managed(resource)
             self._call(Op.START, resource)
@@ -631,6 +662,23 @@ class Controller:
             if saved and group in saved.groups:
                 del self._run.gated[group]
                 self._actions.append(Call(Op.PROCEED, resource, self._run.term, groups=(group,)))
+
+    # --- the watchdog (P6.13)
+
+    def _is_guarded(self, resource: Resource) -> bool:
+        return resource.traits.expires_with_lease or self._watchdog.allows_start(self._view.delay_ns)
+
+    def _advance_watchdog(self) -> None:
+        run = self._run
+        saved = self._journal.saved
+        if not (_needs_watchdog(run.resources) or run.stop_error):
+            self._actions += self._watchdog.disarm()
+        elif self._pause_in_effect:
+            if saved and saved.pause == self._pause_in_effect:
+                self._actions += self._watchdog.disarm()
+        elif self.state in (State.STARTING, State.RUNNING, State.UNMANAGED):
+            is_current = self._journal.is_at(self._wanted_journal())
+            self._actions += self._watchdog.arm(is_journal_current=is_current)
 
     # --- changes in place (P6.12)
 
@@ -836,7 +884,7 @@ class Controller:
         attempts = 1 + resource.retries(op)
         return attempts * (self._stop_timeout_ns(resource) + KILL_WAIT_NS + RETRY_DELAY_NS)
 
-    # --- emergency start (P6.13)
+    # --- emergency start (P6.14)
 
     @property
     def _is_yielding(self) -> bool:
@@ -862,6 +910,11 @@ class Controller:
             self._actions.append(model.Notify(Notice.STOPPING, self._view.last_record + 1))
 
     # --- pause
+
+    @property
+    def _pause_in_effect(self) -> int:
+        """The index of the pause, or 0. After a resume, the state is UNMANAGED until the watchdog is ready."""
+        return self._pause_index if self._paused and self.state is State.UNMANAGED else 0
 
     def _detach(self) -> None:
         self._fire(Trigger.PAUSE)
@@ -900,7 +953,7 @@ class Controller:
 
     def _wanted_journal(self) -> Journal | None:
         run = self._run
-        pause = self._pause_index if self.state is State.UNMANAGED else 0
+        pause = self._pause_in_effect
         # Cleaning up after a run that left no journal needs none either.
         if not (pause or run.stop_error or (run.resources and (run.record or self._journal.saved))):
             return None
@@ -918,6 +971,7 @@ class Controller:
             run.started_ns,
             run.known_stopped,
             run.blocks_cluster,
+            self._watchdog.device,
         )
 
     def _fire(self, trigger: Trigger, cause: Cause | None = None) -> None:
@@ -979,6 +1033,7 @@ _HANDLERS: dict[type, Callable[[Controller, Any], None]] = {
     model.CommandsChanged: Controller._on_commands,
     model.StopTimeoutChanged: Controller._on_stop_timeout,
     model.JournalWritten: Controller._on_journal_written,
+    model.WatchdogArmed: Controller._on_watchdog_armed,
 }
 
 _ADVANCE: dict[State, Callable[[Controller], None]] = {

@@ -1,4 +1,4 @@
-"""The states of an emergency start, as the resource controller sees it (P6.13).
+"""The states of an emergency start, as the resource controller sees it (P6.14).
 
 The command starts the resources. The controller leaves them alone until it adopts them or has to stop them.
 """

@@ -28,8 +28,8 @@ class Traits(NamedTuple):
     """How the controller treats a `Kind`. The defaults give every guarantee; an exception needs a reason."""
 
     expires_with_lease: bool = False
-    """The kernel removes it soon after the lease ends, whatever happens to raftctl. So it needs neither the
-    journal nor a record that covers processes, and without the lease it stops out of turn."""
+    """The kernel removes it soon after the lease ends, whatever happens to raftctl. So it needs no journal,
+    watchdog or record that covers processes, and without the lease it stops out of turn."""
     is_killed_at_deadline: bool = True
     """`Settings.kill_after_ns` after the end of the lease it is killed, even out of turn (P6.4)."""
     is_workload: bool = True
@@ -101,7 +101,8 @@ class Settings(NamedTuple):
     """The controller's part of the configuration.
 
     `resources` is in start order. `commands` joins it while a `lead` command is connected. `kill_after_ns`:
-    how long after the end of the lease resources are killed (P6.4).
+    how long after the end of the lease resources are killed (P6.4). `watchdog` is the path of the device,
+    and `watchdog_timeout_s` the timeout to request from it; a reload changes neither.
     """
 
     resources: tuple[Resource, ...]
@@ -109,6 +110,8 @@ class Settings(NamedTuple):
     kill_after_ns: int
     start_hook: Optional[Resource] = None
     stop_hook: Optional[Resource] = None
+    watchdog: Optional[str] = None
+    watchdog_timeout_s: int = 0
 
 
 class State(enum.Enum):
@@ -187,6 +190,8 @@ class Journal(NamedTuple):
     """Nothing that raftctl started can be running (after a reboot), so a failing script is harmless."""
     blocks_cluster: bool = False
     """The cluster has committed the failed stop, so it closes the record only on proof."""
+    watchdog: Optional[str] = None
+    """The watchdog device that this node may have armed (P6.13)."""
 
 
 class Op(enum.Enum):
@@ -228,7 +233,7 @@ class ClusterView(NamedTuple):
 
 
 class Emergency(NamedTuple):
-    """The VIPs and units of an emergency start, in start order; none if there is no emergency (P6.13).
+    """The VIPs and units of an emergency start, in start order; none if there is no emergency (P6.14).
 
     If there is one, this event precedes even `Recover`.
     """
@@ -353,6 +358,13 @@ class JournalWritten(NamedTuple):
     error: str = ""
 
 
+class WatchdogArmed(NamedTuple):
+    """The watchdog is armed, and its driver reports `timeout_s`; or arming it has failed with `error`."""
+
+    timeout_s: int = 0
+    error: str = ""
+
+
 Event = Union[
     ClusterView,
     Emergency,
@@ -371,6 +383,7 @@ Event = Union[
     StopTimeoutChanged,
     JournalWritten,
     Restarting,
+    WatchdogArmed,
 ]
 
 
@@ -399,6 +412,20 @@ class WriteJournal(NamedTuple):
     """Replace the journal, or delete it if None, and answer with `JournalWritten`."""
 
     journal: Optional[Journal]
+
+
+class WatchdogOp(enum.Enum):
+    ARM = "arm"
+    FEED = "feed"
+    DISARM = "disarm"
+
+
+class WatchdogCall(NamedTuple):
+    """Perform `op` on the watchdog `device` now. ARM requests `timeout_s`, and expects `WatchdogArmed`."""
+
+    op: WatchdogOp
+    device: str
+    timeout_s: int = 0
 
 
 class Notify(NamedTuple):
@@ -432,7 +459,7 @@ class EndEmergency(NamedTuple):
     """Delete the file of the emergency start, whose resources have been adopted or have stopped."""
 
 
-Action = Union[EndEmergency, Call, WriteJournal, Notify, Transition, Alert, ShutdownComplete]
+Action = Union[EndEmergency, Call, WriteJournal, WatchdogCall, Notify, Transition, Alert, ShutdownComplete]
 
 
 # --- the report
@@ -515,3 +542,7 @@ class Report(NamedTuple):
     """The monitors that a reload has added or changed under running resources, until they have passed."""
     emergency: Emergency = Emergency()
     """What runs without a record. The other fields disregard it until it is being adopted or stopped."""
+    watchdog_delay_ns: int = 0
+    """How long after the lease the watchdog may take to reset this host; 0 if no resource needs it."""
+    is_watchdog_armed: bool = False
+    """This node may have armed the watchdog: its journal says so, or is about to."""

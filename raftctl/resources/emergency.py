@@ -1,4 +1,4 @@
-"""The file by which `raftctl emergency` tells the daemon and `status` about an emergency start (P6.13).
+"""The file by which `raftctl emergency` tells the daemon and `status` about an emergency start (P6.14).
 
 It is on tmpfs, so these functions do not block and a reboot removes it. Only root can write there. Its name
 is derived from the data directory, which identifies a node to the daemon, `after-stop` and clients alike.

@@ -1,4 +1,4 @@
-"""Connects the resource controller to its drivers, the journal file, the node and the peers.
+"""Connects the resource controller to its drivers, the journal, the watchdog, the node and the peers.
 
 This module makes no decisions. The supervisor, `after-stop` and the simulator each create a manager.
 """
@@ -21,6 +21,7 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.journal import encode_journal, parse_journal
 from raftctl.failover.model import Journal, Kind, Now, Report
 from raftctl.failover.notices import encode_notice
+from raftctl.resources import watchdog_device
 from raftctl.resources.context import NodeContext
 from raftctl.resources.disk import ProbeDisk, probe_disk
 from raftctl.resources.driver import Driver, Post
@@ -34,6 +35,7 @@ from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.vip.driver import VipDriver
 from raftctl.resources.vip.probe import ProbeVips, probe_vips
 from raftctl.storage.datadir import JOURNAL_FILE
+from raftctl.util.errors import not_none
 from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.fs import reason, sync_directory, write_atomic
 
@@ -88,6 +90,8 @@ class Platform(NamedTuple):
     save_journal: Callable[[Loop, str, Journal | None, Callable[[str], None]], None] = save_journal
     probe_disk: ProbeDisk = probe_disk
     probe_vips: ProbeVips = probe_vips
+    arm_watchdog: Callable[[str, int], watchdog_device.ArmedDevice] = watchdog_device.arm
+    disarm_watchdog: Callable[[str], None] = watchdog_device.disarm
 
 
 LINUX = Platform()
@@ -123,6 +127,7 @@ class ResourceManager:
         self.report = self.controller.report()
         self.is_saving = False
         self._journal_error = ""
+        self._watchdog: watchdog_device.ArmedDevice | None = None
         self._events: collections.deque[model.Event] = collections.deque()
         self._is_stepping = self._is_closed = False
         self._timer = Timer()
@@ -190,6 +195,8 @@ class ResourceManager:
         elif isinstance(action, model.WriteJournal):
             self.is_saving = True
             self._platform.save_journal(self._context.loop, self._data_dir, action.journal, self._saved)
+        elif isinstance(action, model.WatchdogCall):
+            self._operate_watchdog(action)
         elif isinstance(action, model.Notify):
             self._notify(encode_notice(action.notice, action.record))
         elif isinstance(action, model.EndEmergency):
@@ -205,6 +212,32 @@ class ResourceManager:
                 self._context.reports.add_to_history(event, describe(action.cause, with_output=True))
         else:
             self._on_shutdown()
+
+    def _operate_watchdog(self, call: model.WatchdogCall) -> None:
+        log = self._context.log
+        try:
+            if call.op is model.WatchdogOp.ARM:
+                self._watchdog = self._platform.arm_watchdog(call.device, call.timeout_s)
+                log.info("watchdog armed: %s, timeout %d s", call.device, self._watchdog.timeout_s)
+                self.post(model.WatchdogArmed(self._watchdog.timeout_s))
+            elif call.op is model.WatchdogOp.FEED:
+                not_none(self._watchdog).feed()
+            else:
+                self._disarm_watchdog(call.device)
+                log.info("watchdog disarmed")
+        except watchdog_device.WatchdogError as error:
+            if call.op is model.WatchdogOp.ARM:
+                self.post(model.WatchdogArmed(error=str(error)))
+            else:
+                log.error("cannot %s the watchdog: %s", call.op.value, error)
+
+    def _disarm_watchdog(self, device: str) -> None:
+        armed = self._watchdog
+        self._watchdog = None
+        if armed:
+            armed.disarm()
+        else:
+            self._platform.disarm_watchdog(device)
 
     def _explain(self, cause: Cause) -> str:
         """Describe `cause`. The controller knows only that the node was demoted; the node reports why."""

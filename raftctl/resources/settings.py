@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftctl.config.schema import HOOK_TIMEOUT_NS, NodeConfig
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, START_HOOK, STOP_HOOK
 from raftctl.failover.model import COMMANDS, Kind, Resource, Script, Settings
+from raftctl.failover.watchdog_timing import timeout_s
 from raftctl.resources.process import GRACE_NS
 from raftctl.util.quantities import SECOND
 
@@ -39,7 +40,9 @@ def controller_settings(node: NodeConfig) -> Settings:
         Resource(Kind.HOOK, name, _run_limit_ns(hooks[name]), hooks[name]) if name in hooks else None
         for name in (START_HOOK, STOP_HOOK)
     )
-    return Settings(tuple(resources), commands, kill_ns, start, stop)
+    return Settings(
+        tuple(resources), commands, kill_ns, start, stop, node.watchdog, timeout_s(node.takeover_delay_ns)
+    )
 
 
 def _run_limit_ns(script: Script | None) -> int:

@@ -1,4 +1,4 @@
-"""`emergency start` and `emergency stop`: run the VIPs and units on this host without a quorum (P6.13).
+"""`emergency start` and `emergency stop`: run the VIPs and units on this host without a quorum (P6.14).
 
 The command does the work itself, because the daemon may be down. Its file exists from before the first start
 until after the last stop, so either action can finish what an interrupted one has left.

@@ -1,0 +1,112 @@
+"""When to arm, feed and disarm the watchdog, which resets a host that fails to stop in time (P6.13)."""
+
+from __future__ import annotations
+
+import enum
+
+from raftctl.failover.model import Now, Settings, WatchdogCall, WatchdogOp
+from raftctl.failover.watchdog_timing import record_delay_ns
+from raftctl.util.errors import require
+from raftctl.util.quantities import SECOND
+
+FEED_INTERVAL_NS = SECOND // 2
+
+
+class WatchdogPhase(enum.Enum):
+    DISARMED = "disarmed"
+    JOURNALING = "journaling"  # the journal comes first, or nobody would disarm the device after a crash
+    ARMING = "arming"
+    ARMED = "armed"
+    INHERITED = "inherited"  # from a dead supervisor; opening the device would postpone the reset
+
+
+class WatchdogTrigger(enum.Enum):
+    REQUEST = "request"
+    SUCCEED = "succeed"
+    FAIL = "fail"
+    INHERIT = "inherit"
+    RELEASE = "release"
+
+
+TRANSITIONS = {
+    (WatchdogPhase.DISARMED, WatchdogTrigger.REQUEST): WatchdogPhase.JOURNALING,
+    (WatchdogPhase.DISARMED, WatchdogTrigger.INHERIT): WatchdogPhase.INHERITED,
+    (WatchdogPhase.JOURNALING, WatchdogTrigger.SUCCEED): WatchdogPhase.ARMING,
+    (WatchdogPhase.JOURNALING, WatchdogTrigger.RELEASE): WatchdogPhase.DISARMED,
+    (WatchdogPhase.ARMING, WatchdogTrigger.SUCCEED): WatchdogPhase.ARMED,
+    (WatchdogPhase.ARMING, WatchdogTrigger.FAIL): WatchdogPhase.DISARMED,
+    (WatchdogPhase.ARMED, WatchdogTrigger.RELEASE): WatchdogPhase.DISARMED,
+    (WatchdogPhase.INHERITED, WatchdogTrigger.RELEASE): WatchdogPhase.DISARMED,
+}
+
+
+class WatchdogState:
+    """The state of this host's watchdog device. Part of the controller; not thread-safe.
+
+    `device` is the path that the journal must name, or None. `delay_ns` is the least delay of a takeover
+    record for resources that need the watchdog, or 0 if none is configured. `feed_at_ns` is when to call
+    `feed` again, or None.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._configured = settings.watchdog
+        self._timeout_s = settings.watchdog_timeout_s
+        self._phase = WatchdogPhase.DISARMED
+        self.device: str | None = None
+        # Most drivers accept the timeout as it is, and then the first record needs no extension.
+        self.delay_ns = record_delay_ns(self._timeout_s) if self._configured else 0
+        self.feed_at_ns: int | None = None
+
+    def allows_start(self, committed_delay_ns: int) -> bool:
+        """Return True if the reset would come before a successor starts, or no watchdog is configured."""
+        if not self._configured:
+            return True
+        return self._phase is WatchdogPhase.ARMED and committed_delay_ns >= self.delay_ns
+
+    def inherit(self, device: str) -> None:
+        """Note that an earlier supervisor may have armed `device` during this boot."""
+        self.device = device
+        self._fire(WatchdogTrigger.INHERIT)
+
+    def arm(self, *, is_journal_current: bool) -> list[WatchdogCall]:
+        """Take the next step toward an armed device, if one is configured."""
+        if self._configured and self._phase is WatchdogPhase.DISARMED:
+            self.device = self._configured
+            self._fire(WatchdogTrigger.REQUEST)
+        elif self.device and self._phase is WatchdogPhase.JOURNALING and is_journal_current:
+            self._fire(WatchdogTrigger.SUCCEED)
+            return [WatchdogCall(WatchdogOp.ARM, self.device, self._timeout_s)]
+        return []
+
+    def on_armed(self, timeout_s: int) -> None:
+        self.delay_ns = record_delay_ns(timeout_s)
+        self._fire(WatchdogTrigger.SUCCEED)
+
+    def on_failed(self) -> None:
+        self._fire(WatchdogTrigger.FAIL)
+
+    def disarm(self) -> list[WatchdogCall]:
+        """Give up the device. While it is being armed, that waits for the step that brings the result."""
+        device = self.device
+        phase = self._phase
+        if device is None or phase is WatchdogPhase.ARMING:
+            return []
+        self._fire(WatchdogTrigger.RELEASE)
+        return [] if phase is WatchdogPhase.JOURNALING else [WatchdogCall(WatchdogOp.DISARM, device)]
+
+    def feed(self, now: Now) -> list[WatchdogCall]:
+        """Return the feed that is due, if any."""
+        if not self.device or self._phase is not WatchdogPhase.ARMED:
+            self.feed_at_ns = None
+        elif self.feed_at_ns is None or now.ns >= self.feed_at_ns:
+            # Keep polling without the lease: during a switchover, no event announces its return.
+            self.feed_at_ns = now.ns + FEED_INTERVAL_NS
+            if now.lease_ns:
+                return [WatchdogCall(WatchdogOp.FEED, self.device)]
+        return []
+
+    def _fire(self, trigger: WatchdogTrigger) -> None:
+        require((self._phase, trigger) in TRANSITIONS, "invalid transition", self._phase, trigger)
+        self._phase = TRANSITIONS[self._phase, trigger]
+        if self._phase is WatchdogPhase.DISARMED:
+            self.device = None
