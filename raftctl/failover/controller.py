@@ -913,7 +913,7 @@ class Controller:
 
     @property
     def _pause_in_effect(self) -> int:
-        """The index of the pause, or 0. After a resume, the state is UNMANAGED until the watchdog is ready."""
+        """The index of the pause, or 0. UNMANAGED outlasts a resume until the watchdog is ready."""
         return self._pause_index if self._paused and self.state is State.UNMANAGED else 0
 
     def _detach(self) -> None:

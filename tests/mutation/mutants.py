@@ -25,6 +25,105 @@ class Mutant(NamedTuple):
 
 
 MUTANTS = (
+    # --- P6.13: the watchdog
+    Mutant(
+        "watchdog_armed_before_journal",
+        "failover/watchdog.py",
+        " and is_journal_current",
+        "",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_not_armed_before_start",
+        "failover/watchdog.py",
+        "self._phase is WatchdogPhase.ARMED and committed_delay_ns",
+        "committed_delay_ns",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_not_covered_by_record",
+        "failover/watchdog.py",
+        " and committed_delay_ns >= self.delay_ns",
+        "",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_timeout_not_read_back",
+        "failover/watchdog.py",
+        "record_delay_ns(timeout_s)",
+        "record_delay_ns(self._timeout_s)",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_fed_without_lease",
+        "failover/watchdog.py",
+        "if now.lease_ns:",
+        "if True:",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_fed_by_later_supervisor",
+        "failover/watchdog.py",
+        " or self._phase is not WatchdogPhase.ARMED",
+        "",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_inherited_across_reboot",
+        "failover/controller.py",
+        "journal.watchdog and event.same_boot",
+        "journal.watchdog",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_not_inherited",
+        "failover/controller.py",
+        "journal.watchdog and event.same_boot",
+        "False",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_feed_not_scheduled",
+        "failover/controller.py",
+        "self._wake_at(self._watchdog.feed_at_ns)",
+        "pass",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_disarmed_after_failed_stop",
+        "failover/controller.py",
+        "_needs_watchdog(run.resources) or run.stop_error",
+        "_needs_watchdog(run.resources)",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_disarmed_before_pause_is_saved",
+        "failover/controller.py",
+        "saved and saved.pause == self._pause_in_effect",
+        "True",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_not_armed_before_adoption",
+        "failover/controller.py",
+        "all(map(self._is_guarded, self._established))",
+        "True",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "watchdog_does_not_extend_record",
+        "cluster/takeover.py",
+        " or report.watchdog_delay_ns > record.delay_ns",
+        "",
+        ("unit cluster/takeover",),
+    ),
+    Mutant(
+        "watchdog_wait_ignores_restart_of_timer",
+        "failover/watchdog_timing.py",
+        "2 * SECOND * 11 // 10",
+        "SECOND * 11 // 10",
+        ("unit failover/controller",),
+    ),
     # --- P3: persist before replying
     Mutant(
         "vote_reply_before_sync",

@@ -60,11 +60,11 @@ class Applications:
     def _must_stop_first(self, other: Host, kind: str, host: Host) -> bool:
         """Return True if P6 guarantees that `kind` stops on `other` before anything starts on `host`.
 
-        The guarantee always holds with required fencing, and during a pause that `other` has journaled. It
-        does not hold if the unit cannot be stopped, if all processes on `other` were halted, or if its
-        supervisor was killed and `host` was never notified.
+        The guarantee always holds with required fencing or a watchdog, and during a pause that `other` has
+        journaled. Otherwise it does not hold if the unit cannot be stopped, if all processes on `other` were
+        halted, or if its supervisor was killed and `host` was never notified.
         """
-        if self.needs_proof:
+        if self.needs_proof or self._world.profile.watchdog:
             return True
         if kind in UNITS and other.units[kind].survived_stop:
             return False

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
 MS = 1_000_000
 KEYS = (b"a", b"b", b"c")
-THINK_MS = (5, 150)
 TIMEOUT_MS = (200, 1500)
 GRACE_MS = 500
 
@@ -176,7 +175,8 @@ class Clients:
         self._think(pending.client)
 
     def _think(self, client: int) -> None:
-        low, high = self._world.profile.healed_think_ms if self._members_only else THINK_MS
+        profile = self._world.profile
+        low, high = profile.healed_think_ms if self._members_only else profile.think_ms
         self._world.after(self._rng.between(low * MS, high * MS), self._send_request, client)
 
 

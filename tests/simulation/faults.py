@@ -402,6 +402,40 @@ def _cut_off_and_halt(world: World, rng: Rng, host: Host) -> None:
     world.after(rng.between(0, latest_ms) * MS, _halt, world, rng, host)
 
 
+def _strand(world: World, rng: Rng, host: Host) -> None:
+    """Isolate the host for longer than its watchdog's timeout, and usually than the next leader's wait."""
+    others = [other.address for other in world.hosts if other is not host]
+    _cut(world, rng, _both([host.address], others), min_ms=12_000, max_ms=24_000)
+
+
+def _hang_supervisor(world: World, rng: Rng, host: Host) -> None:
+    """Stop all processes indefinitely."""
+    world.trace(host.name, "hangs")
+    host.halt()
+    _postpone_reset(world, rng, host)
+
+
+def _hang_stop(world: World, rng: Rng, host: Host) -> None:
+    """Make the unit unstoppable on a host that cannot report it."""
+    host.unit.stop_fault = StopFault.STUCK
+    _strand(world, rng, host)
+    _postpone_reset(world, rng, host)
+
+
+def _postpone_reset(world: World, rng: Rng, host: Host) -> None:
+    """Usually kill the supervisor shortly before the reset, and sometimes its successor as well."""
+    for attempt in range(1, rng.choice((1, 2, 2, 3))):
+        span_ms = attempt * rng.between(700, 1000) * host.watchdog.timeout_s
+        world.after(span_ms * MS, lambda: host.process and host.kill_supervisor())
+
+
+def _stop_slowly(world: World, rng: Rng, host: Host) -> None:
+    """Begin a switchover or a shutdown, in which the unit takes longer than the watchdog's timeout."""
+    host.unit.stop_ms = (7000, 11_000)
+    world.after(1000 * MS, setattr, host.unit, "stop_ms", world.profile.stop_ms)
+    rng.choice((_transfer, _stop))(world, rng, host)
+
+
 def _one_way(world: World, rng: Rng, host: Host) -> None:
     """Drop only outgoing or only incoming traffic, for some or all peers."""
     others = [other.address for other in world.hosts if other is not host]
@@ -717,6 +751,10 @@ _INJECTORS: dict[str, Callable[[World, Rng], None]] = {
     "stop_leader": _on(_leader, _stop),
     "halt_leader": _on(_leader, _halt),
     "cut_off_and_halt_leader": _on(_leader, _cut_off_and_halt),
+    "strand_leader": _on(_leader, _strand),
+    "hang_supervisor": _on(_leader, _hang_supervisor),
+    "hang_stop": _on(_leader, _hang_stop),
+    "stop_slowly": _on(_leader, _stop_slowly),
     "retime": _on(_any, _retime),
     "transfer": _on(_leader, _transfer),
     "transfer_anywhere": _on(_any, _transfer),

@@ -23,6 +23,7 @@ from simulation.orphans import EXIT_MS, Orphan
 from simulation.reloads import ConfigFile
 from simulation.supervisor import Supervisor
 from simulation.units import Unit
+from simulation.watchdogs import Device
 
 if TYPE_CHECKING:
     from simulation.world import World
@@ -84,6 +85,7 @@ class Host:
         self.units = {name: Unit(self, name) for name in UNITS}
         self.unit = self.units[UNIT]
         self.file = ConfigFile(self)
+        self.watchdog = Device(self)
         self.lead_group: Group | None = None  # process group of the latest `lead` command
         self._groups = 0
         self.emergency = Emergency()
@@ -248,6 +250,7 @@ class Host:
             self.orphan.lose_power()
         self.has_rebooted = True
         self.emergency = Emergency()
+        self.watchdog.lose_power()
         for unit in self.units.values():
             unit.lose_power()
         self.world.applications.stop(self)

@@ -16,6 +16,7 @@ from raftctl.failover.model import Notice, Recover
 from raftctl.raft.messages import Message, Release, TimeoutNow
 from raftctl.raft.wire_format import encode_message
 from simulation.supervisor import Supervisor
+from simulation.watchdogs import Resets
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -55,7 +56,8 @@ class Orphan:
         """Schedule `after-stop` if the node released its term, or otherwise the next start."""
         if not self.is_awaited:
             return
-        late = LATE_ARRIVAL_MS if self._rng.chance(0.5) else ARRIVAL_MS
+        may_be_late = self.world.profile.watchdog is not Resets.FORBIDDEN
+        late = LATE_ARRIVAL_MS if may_be_late and self._rng.chance(0.5) else ARRIVAL_MS
         span = self._rng.between(late[0] * MS, late[1] * MS)
         runs = process.machine.leadership.has_resigned and self._rng.chance(0.7)
         self.world.left_behind_until = max(self.world.left_behind_until, self.world.now + span)

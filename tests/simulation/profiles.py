@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftctl.config.schema import Check
 from raftctl.raft.inputs import Timing
 from simulation.applications import HOOKS, LEAD, UNIT
+from simulation.watchdogs import Resets
 
 if TYPE_CHECKING:
     from simulation.rng import Rng
@@ -19,6 +20,8 @@ TIMING = Timing(60 * MS, 250 * MS, 500 * MS)
 DEFAULT_TIMING = Timing(100 * MS, 500 * MS, 1000 * MS)
 # The settings in `raftctl help timeouts`.
 FAST_TIMING = Timing(50 * MS, 300 * MS, 320 * MS)
+# Few heartbeats keep long runs cheap.
+SLOW_TIMING = Timing(200 * MS, 800 * MS, 1200 * MS)
 
 
 class Profile(NamedTuple):
@@ -50,6 +53,7 @@ class Profile(NamedTuple):
     slow: float = 0.02
     disk_ms: tuple[float, float] = (0.2, 3.0)
     clients: int = 2
+    think_ms: tuple[int, int] = (5, 150)  # client think time during faults
     healed_think_ms: tuple[int, int] = (5, 150)  # client think time after healing
     responses: int = 4  # responses required after healing
     priorities: tuple[int, ...] = (100,)
@@ -64,6 +68,7 @@ class Profile(NamedTuple):
     vips: bool = False  # hosts have a VIP, with or without hooks (vips.py)
     fences: bool = False  # hosts have a fence hook
     required_fence: float = 0.8  # probability that fencing is required
+    watchdog: Resets | None = None  # hosts have a watchdog device (watchdogs.py)
     checks: tuple[Check, ...] = ()
     monitors: tuple[Check, ...] = ()
     delays_ms: tuple[int, ...] = (3000,)  # `takeover delay`
@@ -664,6 +669,57 @@ PROFILES = {
             fences=True,
             delays_ms=(1000, 1200, 2000),
             failing_hooks=0.1,
+        ),
+        Profile(
+            "watchdog",
+            {
+                "hang_supervisor": 4,
+                "hang_stop": 6,
+                "strand_leader": 1,
+                "partition": 1,
+                "pause_cluster": 2,
+                "kill_supervisor": 1,
+            },
+            "a host with a hung supervisor or a hung stop is reset before the application starts elsewhere",
+            sizes=(3,),
+            every_ms=(500, 18000),
+            span_ms=30000,
+            clients=1,
+            think_ms=(500, 2500),
+            timing=SLOW_TIMING,
+            hooks=True,
+            kinds=_UNITS,
+            watchdog=Resets.ALLOWED,
+            clocks="opposed",
+            delays_ms=(1000,),
+        ),
+        Profile(
+            "quiet_watchdog",
+            {
+                "stop_slowly": 4,
+                "transfer": 2,
+                "stop_leader": 2,
+                "stop_all": 1,
+                "kill_leader": 2,
+                "kill_supervisor": 3,
+                "strand_leader": 1,
+                "partition": 2,
+                "pause_cluster": 4,
+                "power": 1,
+            },
+            "slow stops under the lease, and prompt stops without it, never reset a host",
+            sizes=(3,),
+            every_ms=(50, 6000),
+            span_ms=20000,
+            clients=1,
+            think_ms=(500, 2500),
+            timing=SLOW_TIMING,
+            hooks=True,
+            kinds=(*_UNITS, *_COMMANDS),
+            vips=True,
+            watchdog=Resets.FORBIDDEN,
+            clocks="random",
+            delays_ms=(1000, 2000),
         ),
         Profile(
             "maintenance",

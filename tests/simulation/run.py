@@ -15,6 +15,7 @@ from simulation.hosts import Host
 from simulation.profiles import MS, PROFILES, SHORT_PROFILES
 from simulation.reloads import follow_advice
 from simulation.scale import scaled
+from simulation.watchdogs import Resets
 from simulation.world import Violation, World
 
 # Polling interval while waiting for the cluster to recover.
@@ -118,6 +119,7 @@ def _execute(world: World, plan: tuple[Fault, ...]) -> int:
     _must_detect_corruption(world)
     world.clients.stop()
     _must_not_leak_requests(world)
+    _must_not_reset(world)
     for operations in world.checkers.clusters.histories(world.clients.history):
         found = history.find_violation(operations)
         if found:
@@ -253,6 +255,12 @@ def _must_catch_up(world: World) -> None:
         if world.now >= latest:
             world.fail("member does not catch up", f"{behind()} of {target}")
         world.run_until(world.now + POLL_MS * MS)
+
+
+def _must_not_reset(world: World) -> None:
+    """Check that no watchdog has been left running without a supervisor to feed it (P6.13)."""
+    if world.profile.watchdog is Resets.FORBIDDEN:
+        world.run_until(world.now + max(host.watchdog.timeout_s for host in world.hosts) * 1100 * MS)
 
 
 def _must_detect_corruption(world: World) -> None:

@@ -28,6 +28,7 @@ from raftctl.util.addresses import parse
 from raftctl.util.event_loop import Timer
 from simulation.applications import HOOKS, LEAD
 from simulation.lead_commands import Commands
+from simulation.watchdogs import DEVICE
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -166,6 +167,7 @@ def _configuration(host: Host) -> NodeConfig:
         monitors=host.file.monitors,
         virtual_addresses=tuple(VirtualAddress(address, 32) for address in host.file.vips),
         fence=Script(("/fence",), HOOK_TIMEOUT_NS) if profile.fences else None,
+        watchdog=DEVICE if profile.watchdog else None,
     )
 
 
@@ -196,6 +198,8 @@ class Supervisor:
             self._save,
             lambda loop, path, done: done(host.disk_problem),
             self.world.kernels.probe,
+            arm_watchdog=host.watchdog.arm,
+            disarm_watchdog=host.watchdog.disarm,
         )
         self.parts = _Parts(
             context,
@@ -332,6 +336,7 @@ class Supervisor:
             self._finish_write()
         self.is_alive = False
         self.parts.close()
+        self.host.watchdog.close()
 
     # --- outgoing messages
 

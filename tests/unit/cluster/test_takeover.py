@@ -252,6 +252,15 @@ def test_p6_a_record_is_extended_for_an_added_vip_and_never_shrinks():
     assert node.log.last == Record(index, 2, "n1", 4 * S, 30 * S)
 
 
+def test_p6_a_record_is_opened_and_extended_with_the_delay_of_the_watchdog():
+    node = Node()
+    for delay_ns in (18 * S, 22 * S):
+        node.takeover.local_report = report(STOPPED, 0, 0, True, 5 * S, watchdog_delay_ns=delay_ns)
+        node.poll(0, 2)
+        assert node.log.last.delay_ns == delay_ns
+    assert Node("n2", log=node.log).poll(1000, 3, 1000).until == at(23_000)
+
+
 def successor_of_vips(limit_ms=0, **options):
     first = Node()
     use_vips(first, limit_ms)

@@ -59,6 +59,7 @@ class Host:
         self.calls = []
         self.pending = {}
         self.notices = []
+        self.feeds = 0
         self.is_down = False
         self.view = ClusterView()
         self.post(model.Recover("i1", journal, same_boot))
@@ -76,6 +77,10 @@ class Host:
                     self.pending[action.resource] = action.op
             elif isinstance(action, model.WriteJournal):
                 self.write = action
+            elif isinstance(action, model.WatchdogCall) and action.op is model.WatchdogOp.FEED:
+                self.feeds += 1
+            elif isinstance(action, model.WatchdogCall):
+                self.calls.append(action.op.value)
             elif isinstance(action, model.Notify):
                 self.notices.append(action)
             self.is_down = self.is_down or isinstance(action, model.ShutdownComplete)
@@ -899,3 +904,140 @@ def test_adoption_stops_what_is_no_longer_configured():
     host = in_emergency(VIP, DB)
     host.lead()
     assert [call for call in host.settle() if call.startswith("stop")] == ["stop web"]
+
+
+# --- the watchdog (P6.13)
+
+WATCHDOG = {"watchdog": "/dev/watchdog", "watchdog_timeout_s": 8}
+NO_DEVICE = model.WatchdogArmed(error="/dev/watchdog does not exist")
+
+
+def guarded(*resources):
+    host = Host(*resources, **WATCHDOG)
+    host.settle()
+    host.lead()
+    host.see(delay_ns=host.report.watchdog_delay_ns)
+    host.post(model.WatchdogArmed(8))
+    host.settle()
+    assert host.report.state is State.RUNNING and host.report.is_watchdog_armed
+    host.feeds = 0
+    return host
+
+
+@every_kind(but=[Kind.VIP])
+def test_p6_the_watchdog_is_journaled_and_then_armed_before_a_start(resource):
+    host = Host(resource, **WATCHDOG)
+    host.disk_is_slow = True
+    host.lead()
+    host.see(delay_ns=18 * S)
+    assert host.take() == []
+    host.sync()
+    assert host.take() == ["arm"] and host.journal.watchdog == "/dev/watchdog"
+    host.post(model.WatchdogArmed(8))
+    assert host.take() == ["start it"]
+
+
+def test_p6_the_record_must_cover_the_timeout_that_the_watchdog_reports():
+    host = Host(DB, **WATCHDOG)
+    host.lead()
+    host.see(delay_ns=22 * S - 1)
+    host.post(model.WatchdogArmed(10))
+    assert host.take() == ["arm"] and host.report.watchdog_delay_ns == 22 * S
+    host.see(delay_ns=22 * S)
+    assert host.take() == ["start db"]
+
+
+def test_vips_need_no_watchdog_until_a_command_connects():
+    host = running(VIP, **WATCHDOG)
+    assert not host.report.is_watchdog_armed and host.report.watchdog_delay_ns == 0
+    host.post(model.CommandsChanged(1))
+    assert host.take() == ["arm"]
+
+
+def test_removing_the_last_unit_disarms_the_watchdog():
+    host = guarded(VIP, DB)
+    host.reload(VIP)
+    assert host.take() == ["stop db"]
+    assert host.settle() == ["disarm"]
+
+
+def test_a_watchdog_that_cannot_be_armed_fails_the_start():
+    host = Host(DB, **WATCHDOG)
+    host.lead()
+    host.post(NO_DEVICE)
+    assert host.take() == ["arm"] and host.journal is None
+    assert host.report.eligibility is Eligibility.INELIGIBLE
+
+
+def test_a_watchdog_that_cannot_be_armed_for_an_added_unit_moves_nothing():
+    host = running(VIP, **WATCHDOG)
+    host.reload(VIP, DB)
+    host.post(NO_DEVICE)
+    assert host.wait(60) == ["arm"] and host.changes == ["add db: failed"]
+
+
+def test_a_running_host_feeds_the_watchdog_without_any_event():
+    host = guarded(DB)
+    assert host.wait(10) == [] and host.feeds == 20
+
+
+@pytest.mark.parametrize("lease, feeds", [(True, 20), (False, 0)])
+def test_p6_a_stopping_host_feeds_the_watchdog_only_under_the_lease(lease, feeds):
+    host = guarded(DB)
+    host.demote(lease=lease)
+    assert "disarm" not in host.wait(10) and host.feeds == feeds
+    assert host.settle() == ["disarm"] and not host.report.is_watchdog_armed
+
+
+def test_p6_an_unverifiable_stop_leaves_the_watchdog_armed():
+    host = guarded(DB)
+    host.demote(lease=False)
+    host.complete(DB, UNVERIFIABLE)
+    assert "disarm" not in host.wait(6) + host.settle()
+
+
+@pytest.mark.parametrize("settings", [WATCHDOG, {}])
+@pytest.mark.parametrize("same_boot, calls", [(True, ["disarm"]), (False, [])])
+def test_p6_a_later_supervisor_only_disarms_the_watchdog_of_this_boot(settings, same_boot, calls):
+    host = Host(DB, journal=guarded(DB).journal, same_boot=same_boot, **settings)
+    host.lease_ns = S
+    assert host.wait(1) == ["stop db"]
+    host.post(model.Signal.TICK)
+    assert host.settle() == calls and host.feeds == 0
+
+
+def test_p6_the_watchdog_is_disarmed_once_a_pause_is_on_disk():
+    host = guarded(DB)
+    host.disk_is_slow = True
+    host.see(pause_index=20, paused=True)
+    assert host.settle() == ["detach db"]
+    host.sync()
+    assert host.take() == ["disarm"]
+    assert Host(DB, journal=host.journal).take() == ["detach db", "disarm"]
+    host.sync()
+    assert Host(DB, journal=host.journal, **WATCHDOG).take() == ["detach db"]
+
+
+def resuming():
+    """Return a host on which the watchdog was turned on during a pause."""
+    host = Host(DB, journal=paused(DB).journal, **WATCHDOG)
+    host.settle()
+    host.lead()
+    host.see(pause_index=21, paused=False)
+    assert host.take() == ["arm"]
+    return host
+
+
+def test_p6_adoption_waits_for_the_watchdog_and_its_record():
+    host = resuming()
+    host.post(model.WatchdogArmed(8))
+    assert host.settle() == [] and host.report.pause_index == 0
+    assert not host.journal.pause, "the next supervisor would mistake the resume for a pause"
+    host.see(delay_ns=18 * S)
+    assert host.settle() == ["adopt db"] and host.report.pause_index == 21
+
+
+def test_p6_resources_are_not_adopted_if_the_watchdog_cannot_be_armed():
+    host = resuming()
+    host.post(NO_DEVICE)
+    assert host.take() == ["stop db"]
