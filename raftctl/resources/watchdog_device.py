@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import pwd
 import stat
 import struct
 
@@ -30,6 +31,7 @@ _INT = struct.Struct("i")
 
 _USE_ANOTHER = 'set "watchdog" to another device'
 _BUSY = f"is in use; stop what holds it (RuntimeWatchdogSec, another cluster), or {_USE_ANOTHER}"
+_NOT_WRITABLE = "is not writable by the service; give its user access, or restart it if it is hardened"
 _NO_MAGIC_CLOSE = f"does not support magic close; {_USE_ANOTHER}, such as softdog's"
 
 
@@ -37,20 +39,21 @@ class WatchdogError(Exception):
     """The device cannot be used. The message is one line, which names the device."""
 
 
-def inspect(path: str, *, is_ours: bool = False) -> str | None:
+def inspect(path: str, *, is_ours: bool = False, user: pwd.struct_passwd | None = None) -> str | None:
     """Return why the device cannot be armed and how to fix that, or None. Does not open it.
 
     With `is_ours`, this node has armed it, so a running timer is expected. Older kernels do not show whether
     a device supports magic close, and no kernel shows every limit on its timeout: `arm` can still fail.
+    Permissions are checked for `user`, or else for this process.
     """
     try:
-        problem = _find_problem(path, is_ours)
+        problem = _find_problem(path, is_ours, user)
     except OSError as error:
         problem = _explain(error)
     return problem and f"{path} {problem}"
 
 
-def _find_problem(path: str, is_ours: bool) -> str | None:
+def _find_problem(path: str, is_ours: bool, user: pwd.struct_passwd | None) -> str | None:
     found = os.stat(path)
     directory = f"{_SYSFS}/dev/char/{os.major(found.st_rdev)}:{os.minor(found.st_rdev)}"
     if found.st_rdev == _ALIAS:
@@ -66,9 +69,15 @@ def _find_problem(path: str, is_ours: bool) -> str | None:
         return _NO_MAGIC_CLOSE
     if not is_ours and _read_attribute(directory, "state") != "inactive":
         return _BUSY
-    if not os.access(path, os.W_OK):
-        raise PermissionError
-    return None
+    is_writable = _may_write(user, found) if user else os.access(path, os.W_OK)
+    return None if is_writable else _NOT_WRITABLE
+
+
+def _may_write(user: pwd.struct_passwd, device: os.stat_result) -> bool:
+    if user.pw_uid in (0, device.st_uid):
+        return True
+    is_in_group = device.st_gid in os.getgrouplist(user.pw_name, user.pw_gid)
+    return bool(device.st_mode & (stat.S_IWGRP if is_in_group else stat.S_IWOTH))
 
 
 def _read_attribute(directory: str, name: str) -> str | None:
@@ -83,7 +92,7 @@ def _explain(error: OSError) -> str:
     if isinstance(error, FileNotFoundError):
         return "does not exist; load its driver, for example: modprobe softdog"
     if isinstance(error, PermissionError):
-        return "is not writable by the service; see: raftctl help watchdog"
+        return _NOT_WRITABLE
     if error.errno == errno.EBUSY:
         return _BUSY
     return f"failed: {error.strerror}; check the kernel log, or {_USE_ANOTHER}"

@@ -37,6 +37,7 @@ from raftctl.resources.systemd.dropins import DropInWatch
 from raftctl.resources.vip.interfaces import InterfaceWatch
 from raftctl.resources.vip.presence import PresenceWatch
 from raftctl.resources.vip.probe import TakeoverProbe
+from raftctl.resources.watchdog_health import WatchdogCheck
 from raftctl.util import clock
 from raftctl.util.instants import Instant
 
@@ -75,6 +76,7 @@ class Host:
         post = self.resources.post
         self.check = HealthChecks(context, node, self.lease, post)
         self._disk = DiskCheck(context, node.data_dir, platform.probe_disk, post)
+        self._watchdog = WatchdogCheck(context, node.watchdog, platform.inspect_watchdog, self.resources)
         self._interfaces: dict[VirtualAddress, InterfaceWatch] = {}
         self._watch_interfaces(may_block=True)
 
@@ -96,6 +98,7 @@ class Host:
             # The journal comes from another host, where the same paths may refer to different scripts.
             journal = Journal(resources=controller_settings(self._node).resources)
         self.resources.post(Recover(opened.instance, journal, same_boot))
+        self._watchdog.poll()
 
     def attach(self, lease_state: LeaseState) -> None:
         """Use the lease state of a new node process."""
@@ -168,6 +171,7 @@ class Host:
             self.check,
             self._monitors,
             self._disk,
+            self._watchdog,
             self._dropins,
             self._presence,
         ):

@@ -15,7 +15,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.net.probe import probe
 from raftctl.raft.quorum import is_quorum
 from raftctl.resources.systemd import dropins, guards
-from raftctl.supervisor import script_check, services_check, vip_check
+from raftctl.supervisor import script_check, services_check, vip_check, watchdog_check
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import UsageError
 
@@ -50,6 +50,7 @@ def require_usable(nodes: Sequence[EditedNode]) -> None:
             _why_units_fail(node)
             or vip_check.why_unusable(config._replace(virtual_addresses=vips))
             or script_check.why_unusable(config, scripts)
+            or _why_watchdog_fails(node)
             or _why_quorum_is_lost(node, [each.config for each in nodes])
         )
         if why:
@@ -79,6 +80,14 @@ def _why_units_fail(node: EditedNode) -> str:
         return not_allowed or services_check.why_unavailable(config, only=node.additions.units)
     # A listed target may still start a unit that was removed from the list.
     return services_check.why_unsafe(config) if "services" in node.changes.reload else ""
+
+
+def _why_watchdog_fails(node: EditedNode) -> str:
+    # A host that had only VIPs has not needed its device so far.
+    may_add = node.additions.units or "events" in node.changes.reload
+    if may_add and "watchdog" not in node.changes.restart:
+        return watchdog_check.why_unusable(node.config, is_ours=True)
+    return ""
 
 
 def _why_quorum_is_lost(node: EditedNode, together: Sequence[NodeConfig]) -> str:

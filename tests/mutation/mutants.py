@@ -27,6 +27,13 @@ class Mutant(NamedTuple):
 MUTANTS = (
     # --- P6.13: the watchdog
     Mutant(
+        "watchdog_with_nowayout_armed",
+        "resources/watchdog_device.py",
+        'if nowayout != "0":',
+        "if False:",
+        ("unit resources/watchdog_device",),
+    ),
+    Mutant(
         "watchdog_armed_before_journal",
         "failover/watchdog.py",
         " and is_journal_current",

@@ -200,6 +200,7 @@ class Supervisor:
             self.world.kernels.probe,
             arm_watchdog=host.watchdog.arm,
             disarm_watchdog=host.watchdog.disarm,
+            inspect_watchdog=host.watchdog.inspect,
         )
         self.parts = _Parts(
             context,

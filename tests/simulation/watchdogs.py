@@ -32,6 +32,9 @@ class Device:
         self._fires_at: int | None = None
         self.timeout_s = 0
 
+    def inspect(self, path: str) -> str | None:
+        return None if self._fires_at is None else f"{path} is in use"
+
     def arm(self, path: str, timeout_s: int) -> Device:
         if self._fires_at is not None:
             self._world.fail("P6.13: a running watchdog is armed again", self._host.name)

@@ -34,7 +34,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, join_names
 from raftctl.observe.report import ChangeSummary, StatusReply
 from raftctl.resources.systemd import dropins
-from raftctl.supervisor import reload_check
+from raftctl.supervisor import reload_check, watchdog_check
 from raftctl.supervisor.reload_check import EditedNode
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, Unreachable, UsageError
@@ -166,6 +166,7 @@ def run(options: argparse.Namespace) -> int:
     edit = _Edit(loaded, service, nodes, options.timeout)
     if edit.needs_restart or not nodes:  # a start needs everything, not only what has changed
         check_config.check_prerequisites(loaded, configured)
+    _check_watchdog(edit)
     _check_members(edit)
     _check_reload(edit)
     _check_service(edit)
@@ -243,6 +244,14 @@ def _status(daemon: Daemon) -> StatusReply:
 
 def _pending(node: _Node) -> PendingChanges:
     return node.daemon.call(actions.CHANGES, Empty(), _REQUEST_TIMEOUT_S)
+
+
+def _check_watchdog(edit: _Edit) -> None:
+    """Raise `UsageError` if the next start would turn on a watchdog that this host cannot use."""
+    if "watchdog" in edit.restart_keys or not edit.nodes:
+        why = watchdog_check.why_unusable(edit.loaded.nodes[0])
+        if why:
+            raise UsageError(f"nothing was changed: {edit.loaded.path}: {why}")
 
 
 def _check_members(edit: _Edit) -> None:

@@ -184,8 +184,14 @@ def _value_warnings(node: NodeConfig) -> list[str]:
     if 0 < node.takeover_delay_ns < quantities.SECOND // 2:
         found.append(f'"takeover delay" is {delay}, too short for resources to stop; raise it')
     follower_ns = _excess_follower_timeout_ns(node)
+    if follower_ns and node.watchdog:
+        found.append(
+            f'"follower" may take {quantities.render_duration(follower_ns)}, but without a quorum the '
+            f'watchdog may reset this host if a stop takes over {delay}; raise "takeover delay", or lower '
+            'the "timeout"'
+        )
     # The default timeout gets no warning, because the user did not choose it. `_remarks` mentions it.
-    if follower_ns not in (0, schema.HOOK_TIMEOUT_NS):
+    elif follower_ns not in (0, schema.HOOK_TIMEOUT_NS):
         found.append(
             f'"follower" may take {quantities.render_duration(follower_ns)}, but a new leader waits '
             f'only {delay} for an unreachable host; raise "takeover delay", or lower the "timeout"'
@@ -207,7 +213,8 @@ def _excess_follower_timeout_ns(node: NodeConfig) -> int:
     running when resources start there.
     """
     follower = dict(node.events).get("follower")
-    is_longer = node.has_workload and follower and follower.timeout_ns > node.takeover_delay_ns
+    matters = node.has_workload or node.watchdog  # a `lead` command arms the watchdog too
+    is_longer = matters and follower and follower.timeout_ns > node.takeover_delay_ns
     return follower.timeout_ns if follower and is_longer else 0
 
 

@@ -48,8 +48,6 @@ _RUN_AS = "# option: --run-as "
 
 # The restrictions that `--hardened` applies to every service.
 _ALWAYS = (
-    "NoNewPrivileges=yes",
-    "PrivateDevices=yes",
     "ProtectKernelTunables=yes",
     "ProtectKernelModules=yes",
     "ProtectKernelLogs=yes",
@@ -392,6 +390,8 @@ def _sandbox(
     bounding_set = " ".join(filter(None, (capabilities, *(_MAIL_CAPABILITIES if sends_mail else ()))))
     lines = [
         "# The sandbox also applies to scripts. If it breaks one, see: raftctl help svcinstall",
+        "NoNewPrivileges=yes",
+        *_device_access(nodes[0].watchdog),
         *_ALWAYS,
         # `strict` makes /run read-only, where scripts may write files.
         f"ProtectSystem={'full' if scripts else 'strict'}",
@@ -432,6 +432,13 @@ def _sandbox(
             f"home directories, and {lost}; to avoid that, use curl instead (raftctl help webhook)"
         )
     return list(filter(None, lines)), list(filter(None, warnings))
+
+
+def _device_access(watchdog: str | None) -> list[str]:
+    if watchdog is None:
+        return ["PrivateDevices=yes"]
+    # A private /dev would hide the watchdog. This policy denies the same devices, without hiding them.
+    return ["DevicePolicy=closed", f"DeviceAllow={watchdog} rw"]
 
 
 def _below(paths: Sequence[str], directories: Sequence[str]) -> list[str]:

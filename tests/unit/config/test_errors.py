@@ -146,9 +146,9 @@ MALFORMED = [
         one(xyzzy=1),
         'unknown key "xyzzy"; expected one of: address, listen, command_port, command_host, http, '
         "httpHosts, name, clusterNodes, witness, heartbeat, election min, election max, takeover delay, "
-        "join, dataDir, logFile, logLevel, services, events, check, monitor, fence, alert, vip, priority, "
-        "priorities, preempt, preempt delay, storeLimit, secretFile, insecure, serviceName, description, "
-        "user, hardened, nodes",
+        "join, dataDir, logFile, logLevel, services, events, check, monitor, fence, watchdog, alert, vip, "
+        "priority, priorities, preempt, preempt delay, storeLimit, secretFile, insecure, serviceName, "
+        "description, user, hardened, nodes",
     ),
     ("key twice", '{"name": "a", "name": "a"}', '"name" appears twice; remove one'),
     (

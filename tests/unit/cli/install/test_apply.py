@@ -285,3 +285,27 @@ def test_a_dry_run_says_that_a_new_label_removes_and_adds_the_address(machine, c
     machine.changes = find_changes(*configs, *nodes)._replace(stops=tuple(each.name for each in plan.stop))
     assert machine.apply(dry_run=True) == 0
     assert "would remove 192.0.2.50 and add it again" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        PendingChanges(restart=("watchdog",)),
+        PendingChanges(reload=("services",), starts=("b.service",)),
+        None,
+    ],
+)
+def test_an_unusable_watchdog_changes_nothing(machine, changes):
+    machine.configure(services=["b"], watchdog="/dev/no-such-watchdog")
+    machine.changes = changes
+    machine.is_running = changes is not None
+    with pytest.raises(UsageError, match="modprobe"):
+        machine.apply()
+    assert (machine.guarded(), machine.restarts) == (["a.service"], 0)
+
+
+def test_a_host_with_only_vips_needs_no_watchdog_device(machine):
+    machine.configure(vip="192.0.2.50", watchdog="/dev/no-such-watchdog")
+    machine.changes = PendingChanges(restart=("watchdog",))
+    assert machine.apply() == 0
+    assert machine.restarts == 1

@@ -518,3 +518,11 @@ def test_a_fence_that_would_not_run_is_refused(tmp_path, capfd):
         problem.partition(": ")[0]
         for problem in script_check.problems(load(str(path), environ={}).nodes[0], as_root=False)
     ] == ["the fence script cannot run"]
+
+
+@pytest.mark.parametrize("delay, warns", [("3s", True), ("30s", False)])
+def test_with_a_watchdog_even_the_default_follower_timeout_gets_a_warning(tmp_path, script, delay, warns):
+    events = {"leader": str(script), "follower": str(script)}
+    path = config(tmp_path, watchdog=True, events=events, **{"takeover delay": delay})
+    warnings = check_config.config_warnings(load(str(path), environ={}).nodes[0])
+    assert any('"follower"' in warning for warning in warnings) == warns
