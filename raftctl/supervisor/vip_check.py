@@ -61,6 +61,7 @@ def warnings(node: NodeConfig) -> list[str]:
     if conflicts:
         return conflicts  # the other warnings would advise removing a host's own address
     found = [*_local_warnings(node.virtual_addresses), *_file_warnings(node.virtual_addresses)]
+    found += _label_warnings(node.virtual_addresses)
     return found if "leader" in dict(node.events) else found + _cloud_warnings()
 
 
@@ -99,6 +100,19 @@ def _cluster_interfaces(kernel: RouteSocket, node: NodeConfig) -> set[int]:
     addresses = {info[4][0] for host in hosts for info in resolve_host(host, 0, deadline_s)}
     routes = (kernel.route_to(address) for address in addresses if not is_loopback(address))
     return {route.interface for route in routes if route}
+
+
+def _label_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:
+    """Warn about a likely typo. The kernel accepts any label."""
+    found = []
+    for vip in wanted:
+        if vip.label:
+            interface = vip.label.partition(":")[0]
+            try:
+                socket.if_nametoindex(interface)
+            except OSError:
+                found.append(f'"vip": this host has no interface {interface}; check the label {vip.label}')
+    return found
 
 
 def _node_conflicts(node: NodeConfig) -> list[str]:

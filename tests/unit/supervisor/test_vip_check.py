@@ -68,6 +68,11 @@ def test_p9_vip_without_an_interface_is_reported(files, monkeypatch):
     ]
 
 
+@pytest.mark.parametrize("label, count", [("lo:web", 0), ("ol:web", 1)])
+def test_label_that_names_no_interface_is_reported(files, label, count):
+    assert len(vip_check.warnings(node(files, {"address": "10.0.0.50", "label": label}))) == count
+
+
 def test_cloud_hosts_get_a_warning(files):
     (files / "vendor").write_text("Amazon EC2\n")
     (warning,) = vip_check.warnings(node(files, "10.0.0.50"))
