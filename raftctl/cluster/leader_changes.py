@@ -262,6 +262,8 @@ class LeaderChanges:
         Its next write ends the process (P3.2), even that of a switchover, and would look like a crash.
         """
         self._report = report
+        if report.emergency.resources:
+            self._ran_term = 0  # they run outside any term, so the length of the outage is unknown
         cause = next((each for each in report.problems if each.reason is Reason.DISK_READ_ONLY), None)
         if cause and view.role == LEADER and view.term > self._step_down.term:
             self._step_down = LeaderChange(view.term, self._address, public(cause), self._now_ms())

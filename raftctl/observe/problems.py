@@ -593,7 +593,7 @@ class ProblemCode(enum.Enum):
     EMERGENCY_START = (
         "emergency_start",
         _CRITICAL,
-        "an emergency start is running {names} without split-brain protection{detail}",
+        "an emergency start of {names} is in effect, without monitoring or split-brain protection{detail}",
         "to end it, {command}",
     )
     VIP_FAILED = "vip_failed", _PROBLEM, "{detail}"

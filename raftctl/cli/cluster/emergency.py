@@ -17,7 +17,9 @@ from collections.abc import Iterator, Sequence
 from raftctl import actions, client, ipc
 from raftctl.cli import output
 from raftctl.cli.data.offline import LOCK_S, find_node, with_hints
+from raftctl.config import running
 from raftctl.config.installed_unit import raftctl_command
+from raftctl.config.loader import default_node
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import describe
@@ -59,13 +61,26 @@ _STOP_FAILED = "this host's resources have failed to stop ({}); fix that first, 
 def run(options: argparse.Namespace) -> int:
     if os.geteuid() != 0:
         raise NotAllowed(f"emergency {options.action} requires root; use sudo")
-    node = find_node(options)
+    node = find_node(options) if options.action == "start" else _find_node_to_stop(options)
     with _as_command_error():
         if options.action == "start":
             _start(options, node)
         else:
             _stop(options, node)
     return DONE
+
+
+def _find_node_to_stop(options: argparse.Namespace) -> NodeConfig:
+    """Fall back on the running node if its file is broken: the emergency's own file names the resources."""
+    try:
+        return find_node(options)
+    except UsageError:
+        found = running.find(options.config, os.environ, options.node)
+        if not (found and found.address and emergency_file.read(found.data_dir).resources):
+            raise
+        return default_node(found.path, found.address, found.data_dir)._replace(
+            service_name=found.service_name
+        )
 
 
 @contextlib.contextmanager

@@ -19,7 +19,7 @@ from raftctl.cluster.records import encode_record
 from raftctl.cluster.requests import NodeRequest, RequestKind
 from raftctl.cluster.switchover import encode_transfer
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Eligibility, Failure, Report, State
+from raftctl.failover.model import Eligibility, Emergency, Failure, Kind, Report, Resource, State
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.util.errors import ProtocolError
@@ -221,3 +221,13 @@ def test_a_failed_start_keeps_its_time_if_the_leader_steps_down_later(world):
     leader.tick()
     world.run(1000)
     assert recover(world).change.at_ms == int(failure.at * 1000)
+
+
+def test_the_time_of_an_emergency_start_is_not_reported_as_an_outage(world):
+    (leader,) = world.leaders()
+    recover(world)
+    set_resources(world, leader, State.STOPPED)
+    emergency = Emergency((Resource(Kind.UNIT, "web", 0),))
+    leader.replica.receive_report(Report(has_resources=True, emergency=emergency))
+    world.run(1000)
+    assert recover(world).outage is None

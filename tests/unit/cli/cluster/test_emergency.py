@@ -12,7 +12,7 @@ from raftctl.config.loader import default_node
 from raftctl.failover.model import State
 from raftctl.observe.report import CauseSummary, ResourceSummary, StateReply, StatusReply
 from raftctl.resources import emergency as emergency_file
-from raftctl.util.errors import RaftctlError
+from raftctl.util.errors import RaftctlError, UsageError
 
 
 class Host:
@@ -37,7 +37,7 @@ class Host:
 def host(monkeypatch, tmp_path):
     host = Host(str(tmp_path))
     monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path))
-    monkeypatch.setattr(emergency, "os", argparse.Namespace(geteuid=lambda: 0))
+    monkeypatch.setattr(emergency, "os", argparse.Namespace(geteuid=lambda: 0, environ={}))
     monkeypatch.setattr(emergency, "find_node", lambda options: host.node)
     monkeypatch.setattr(emergency, "_query", lambda options: host.status)
     monkeypatch.setattr(emergency, "_operate", host.operate)
@@ -45,7 +45,7 @@ def host(monkeypatch, tmp_path):
 
 
 def run(action, *, yes=True):
-    return emergency.run(argparse.Namespace(action=action, yes=yes))
+    return emergency.run(argparse.Namespace(action=action, yes=yes, config=None, node=None))
 
 
 @pytest.mark.parametrize(
@@ -80,3 +80,15 @@ def test_the_emergency_lasts_until_a_stop_succeeds(host):
     host.failing = ()
     run("stop")
     assert host.running == ()
+
+
+def test_a_broken_file_does_not_prevent_the_stop(host, monkeypatch):
+    def refuse(options):
+        raise UsageError("syntax error")
+
+    run("start")
+    location = locate.Location(host.node.path, locate.keys_of(host.node), (host.node.data_dir,))
+    monkeypatch.setattr(emergency, "find_node", refuse)
+    monkeypatch.setattr(emergency.running, "find", lambda *args: location)
+    run("stop")
+    assert (host.calls[2:], host.running) == (["stop web", "stop db"], ())
