@@ -12,7 +12,9 @@ import os
 import re
 import select
 import shutil
+import signal
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -152,11 +154,7 @@ def boot(platform, files, *, limit_s, modules=(), qemu_options=()):
         _copy_modules(base / "kernel", modules, root / "modules")
         program = "/lib/systemd/systemd" if platform.systemd else "/console"
         init = INIT.format(program=program), 0o755
-        for name, (text, mode) in {**SYSTEM_FILES, "init": init, **files}.items():
-            path = root / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(text, encoding="utf-8")
-            path.chmod(mode)
+        write_files(root, {**SYSTEM_FILES, "init": init, **files})
         # Whatever the umask, raftctl must not find files that other users can modify.
         _run("chmod", "-R", "go-w", root)
         initrd = Path(directory, "initrd")
@@ -177,6 +175,42 @@ def boot(platform, files, *, limit_s, modules=(), qemu_options=()):
                 yield guest
             finally:
                 process.kill()
+
+
+def write_files(directory, files):
+    """Create `files`, which maps paths relative to `directory` to (text, mode)."""
+    for name, (text, mode) in files.items():
+        path = directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, encoding="utf-8")
+        path.chmod(mode)
+
+
+@contextlib.contextmanager
+def timed(name):
+    """Announce a part of a test, and print its duration if it passes."""
+    print(f"{name}: starting", flush=True)
+    start = time.monotonic()
+    yield
+    print(f"{name}: passed in {time.monotonic() - start:.0f} s", flush=True)
+
+
+def run_checks(program, check):
+    """Call `check`, print the verdict, and return the exit status of `program`. Main thread."""
+    # Treat SIGTERM like Ctrl-C, so that the guest is powered off.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        check()
+    except CannotRun as reason:
+        print(f"{program}: cannot run: {reason}", file=sys.stderr)
+        return 2
+    except Failed as failure:
+        print(f"{program}: FAILED: {failure}")
+        return 1
+    except KeyboardInterrupt:
+        return 130
+    print(f"{program}: passed")
+    return 0
 
 
 def _run(*argv, cwd=None):
