@@ -190,7 +190,7 @@ def test_total_reports_a_part_that_did_not_finish(tree, body, status, errors):
     total = last_line(done.stdout)
     assert done.returncode == status, done.stdout
     assert total.startswith(f"FAILED: 1 passed, 0 failed, {errors} errors")
-    assert total.endswith("1 of 2 parts did not finish")
+    assert total.endswith("1 of 3 parts did not finish")
 
 
 def test_option_value_is_not_treated_as_a_path(tmp_path, monkeypatch):
