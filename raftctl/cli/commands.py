@@ -951,7 +951,7 @@ COMMANDS: dict[str, Command] = {
         "build a single-file executable or a Debian package",
         "The single file runs on any host with Python 3.9 or newer: python3 raftctl.pyz. The Debian package "
         "also contains the manual pages and shell completions.",
-        ("pack -o /usr/local/bin/raftctl", "pack --deb"),
+        ("pack --compile -o /usr/local/bin/raftctl", "pack --deb"),
         (
             _argument(
                 "-o", "--output", metavar="FILE", type=non_empty, help="output file (default: raftctl.pyz)"

@@ -127,6 +127,12 @@ class Lab:
         """Copy raftctl.pyz to a host."""
         self("push", os.path.join(self.directory, "raftctl.pyz"), f"{host}:/opt/")
 
+    def expect_bytecode(self, host):
+        """Expect the host's Python to load /usr/local/bin/raftctl from bytecode."""
+        probe = "import raftctl; print(raftctl.__file__)"
+        path = self.run(host, f"PYTHONPATH=/usr/local/bin/raftctl python3 -c '{probe}'", quiet=True).strip()
+        expect(path.endswith(".pyc"), f"{host} runs raftctl from source: {path}")
+
     def state(self, host, options=""):
         """Return the state of the host's node, or "-" if the daemon does not respond."""
         output = self.run(host, f"{RAFTCTL} {options} state", status=None, quiet=True).strip()
