@@ -166,7 +166,7 @@ METRICS = (
     Metric(
         "problems",
         "gauge",
-        "Number of problems detected without querying other members, by severity.",
+        "Number of problems that raftctl status shows on this node, by severity.",
         lambda src: [
             Sample(
                 sum(problem.critical is critical for problem in src.status.problems), (("severity", label),)

@@ -271,7 +271,7 @@ class Pages:
         status = self._status
         jobs = self._handlers.watches.observe(KeyRange(JOB_PREFIX.encode(), is_prefix=True), TIMEOUT_S)
         sources = metrics.MetricSources(
-            status.cluster(status.state(), TIMEOUT_S),
+            self._handlers.cluster_status(TIMEOUT_S),
             status.counters,
             status.supervisor.hooks.failures,
             status.free_bytes(),

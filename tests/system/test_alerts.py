@@ -33,6 +33,17 @@ def snapshot(hosts):
     return found
 
 
+def snapshot_when_healthy(hosts):
+    """Return a snapshot without problems, since `firing` would make a brief one last for minutes."""
+
+    def attempt():
+        found = snapshot(hosts)
+        counts = {value for name, value in found.items() if name.startswith("raftctl_problems")}
+        return found if counts == {"0"} else None
+
+    return wait_for(attempt, "no host reports a problem")
+
+
 def firing(directory, before, after):
     """Return the alerts that fire ten minutes after the metrics change from `before` to `after`."""
     series = [
@@ -108,27 +119,8 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
     ):
         leader = cluster.start().leader()
         wait_for(lambda: all(metric(host, "check_ok") for host in cluster.hosts), "each check passes")
-        healthy = snapshot(cluster.hosts)
+        healthy = snapshot_when_healthy(cluster.hosts)
         assert firing(tmp_path, healthy, healthy) == set()
-
-        for _ in range(6):
-            assert leader.raftctl("transfer").returncode == 0
-        assert firing(tmp_path, healthy, snapshot(cluster.hosts)) == set(), "planned transfers must not alert"
-        witness = cluster.hosts[0]
-        while metric(witness, "leaders_lost_total") < 6:
-            leader = cluster.leader()
-            if leader is witness:
-                assert leader.raftctl("transfer").returncode == 0
-            else:
-                leader.kill_node()
-        leader = cluster.leader()
-        wait_for(
-            lambda: all(
-                metric(host, "check_ok") and metric(host, "voters_reachable") == 3 for host in cluster.hosts
-            ),
-            "all are back",
-        )
-        assert firing(tmp_path, healthy, snapshot(cluster.hosts)) == {"RaftctlLeaderFlapping"}
 
         # The hook fails first, because a transfer needs a host whose check passes.
         hook_fails.touch()
@@ -138,7 +130,7 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
         check_fails.touch()
         wait_for(lambda: not any(metric(host, "check_ok") for host in cluster.hosts), "the checks fail")
         found = firing(tmp_path, healthy, snapshot(cluster.hosts))
-        assert {"RaftctlCheckFailing", "RaftctlHookFailed"} <= found
+        assert {"RaftctlWarning", "RaftctlHookFailed"} <= found
         check_fails.unlink()
         wait_for(lambda: all(metric(host, "check_ok") for host in cluster.hosts), "each check passes")
 
@@ -147,13 +139,13 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
         disks.hang(first)
         assert leader.raftctl("put", "key", "value").returncode == 0
         wait_for(lambda: metric(first, "sync_in_flight_seconds") > 1, "a write hangs")
-        assert "RaftctlDiskHung" in firing(tmp_path, healthy, snapshot(cluster.hosts))
+        assert "RaftctlWarning" in firing(tmp_path, healthy, snapshot(cluster.hosts))
         disks.release_all()
 
         first.kill()
         wait_for(lambda: metric(leader, "voters_reachable") == 2, "the loss is seen")
         found = firing(tmp_path, healthy, snapshot(cluster.hosts))
-        assert {"RaftctlDown", "RaftctlPeerDisconnected"} <= found
+        assert {"RaftctlDown", "RaftctlWarning"} <= found
         second.kill()
         wait_for(
             lambda: metric(leader, 'problems{severity="critical"}') and not metric(leader, "is_leader"),
@@ -163,12 +155,36 @@ def test_each_alert_fires_on_its_fault_and_none_on_a_healthy_cluster(tmp_path, m
         assert {"RaftctlCritical", "RaftctlNoLeader", "RaftctlNoQuorum"} <= found
 
 
+def test_lost_leaders_fire_an_alert_but_transfers_do_not(tmp_path):
+    with web_cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+        leader = cluster.start().leader()
+        healthy = snapshot_when_healthy(cluster.hosts)
+        for _ in range(6):
+            assert leader.raftctl("transfer").returncode == 0
+        found = snapshot_when_healthy(cluster.hosts)
+        assert firing(tmp_path, healthy, found) == set(), "planned transfers must not alert"
+        witness = cluster.hosts[0]
+        while metric(witness, "leaders_lost_total") < 6:
+            leader = cluster.leader()
+            if leader is witness:
+                assert leader.raftctl("transfer").returncode == 0
+            else:
+                leader.kill_node()
+        cluster.leader()
+        wait_for(
+            lambda: all(metric(host, "voters_reachable") == 3 for host in cluster.hosts),
+            "all are back",
+        )
+        found = firing(tmp_path, healthy, snapshot(cluster.hosts))
+        assert found == {"RaftctlLeaderFlapping", "RaftctlWarning"}
+
+
 def test_nearly_full_disk_fires_an_alert(tmp_path):
     with web_cluster(tmp_path, 1) as cluster, small_disks(cluster.hosts):
         cluster.start().leader()
-        wait_for(lambda: metric(cluster.hosts[0], "disk_free_bytes") is not None, "free space is measured")
+        wait_for(lambda: "disk_nearly_full" in cluster.hosts[0].problem_codes(), "free space is measured")
         found = snapshot(cluster.hosts)
-        assert firing(tmp_path, found, found) == {"RaftctlDiskFull"}
+        assert firing(tmp_path, found, found) == {"RaftctlDiskFull", "RaftctlWarning"}
         cluster.hosts[0].stop()
 
 
@@ -178,7 +194,29 @@ def test_nearly_full_store_fires_an_alert(tmp_path):
         for key in "abcd":
             assert host.request("put", key=key, value="x" * 220_000)["ok"]
         found = snapshot([host])
-        assert firing(tmp_path, found, found) == {"RaftctlStoreFull"}
+        assert firing(tmp_path, found, found) == {"RaftctlWarning"}
+        assert host.raftctl("pause").returncode == 0
+        assert firing(tmp_path, found, snapshot([host])) == {"RaftctlWarning"}, "a pause must not hide it"
+
+
+def test_drained_standby_fires_an_alert(tmp_path):
+    with web_cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+        leader = cluster.start().leader()
+        (standby,) = (host for host in cluster.hosts if host is not leader)
+        assert standby.raftctl("drain").returncode == 0
+        wait_for(lambda: leader.problem_codes() == ["no_standby"], "no host could take over")
+        found = snapshot(cluster.hosts)
+        assert firing(tmp_path, found, found) == {"RaftctlWarning"}
+
+
+def test_difference_between_hosts_fires_an_alert(tmp_path):
+    with web_cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+        cluster.hosts[0].settings["storeLimit"] = "1 MiB"
+        cluster.hosts[0].write_config()
+        leader = cluster.start().leader()
+        wait_for(lambda: leader.problem_codes() == ["store_limits_differ"], "the hosts are compared")
+        found = snapshot(cluster.hosts)
+        assert firing(tmp_path, found, found) == {"RaftctlWarning"}
 
 
 def test_forgotten_pause_fires_an_alert(tmp_path):
