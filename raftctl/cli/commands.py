@@ -67,7 +67,7 @@ exit status:
 more help:
   raftctl help COMMAND
   raftctl help config | hooks | failover | maintenance | faq
-  raftctl help                      list all topics"""
+  raftctl help topics               list all topics"""
 
 # The positional and keyword arguments of `ArgumentParser.add_argument`.
 Argument = tuple[tuple[str, ...], dict[str, Any]]
@@ -928,9 +928,9 @@ COMMANDS: dict[str, Command] = {
         CommandGroup.OTHER,
         "manual:run",
         "show help for a command or topic",
-        "Without an argument, lists all commands and topics. The topics come from the manual pages. Name one "
-        "by its title, or by any words from its title.",
-        ("help config", "help replace a dead host", "help --example haproxy"),
+        'Without an argument, lists the commands. "help topics" lists the topics, which come from the '
+        "manual pages. Name one by its title, or by any words from its title.",
+        ("help topics", "help config", "help replace a dead host", "help --example haproxy"),
         (
             _argument("topic", metavar="TOPIC", nargs="*", help="a command, or words from a topic's title"),
             _flag("--example", "print only the topic's example, ready to be saved to a file"),
@@ -1129,7 +1129,8 @@ def require_command(name: str, topics: Sequence[str] = ()) -> None:
     from raftctl.config.spelling import nearest
 
     suggestion = _SYNONYMS.get(name) or nearest(name, [*VISIBLE_COMMANDS, *topics])
-    hint = f'did you mean "{suggestion}"?' if suggestion else "see: raftctl help"
+    listing = "raftctl help topics" if topics else "raftctl help"
+    hint = f'did you mean "{suggestion}"?' if suggestion else f"see: {listing}"
     raise UsageError(f'"{name}" is not a command; {hint}')
 
 

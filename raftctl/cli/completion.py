@@ -145,7 +145,8 @@ def _commands(*_: object) -> list[tuple[str, str]]:
 
 def _topics(*_: object) -> list[tuple[str, str]]:
     guides = [(name, guide.summary) for name, guide in manual.GUIDES.items()]
-    return _commands() + guides + [(title.split()[0].lower(), title) for title in manual.topics()]
+    titles = [(title.split()[0].lower(), title) for title in manual.topics()]
+    return [*_commands(), ("topics", "list all topics"), *guides, *titles]
 
 
 def _states(*_: object) -> list[tuple[str, str]]:

@@ -71,7 +71,7 @@ _CLOSING = "[.,;:)?!]"
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the overview, a guide, or a command's usage and the topics that match the arguments."""
+    """Print the overview, the list of topics, a guide, or a command's usage and the matching topics."""
     query = " ".join(options.topic).lower()
     matches = _find_topics(query)
     if options.example:
@@ -80,13 +80,15 @@ def run(options: argparse.Namespace) -> int:
     parts = [f"{title}\n\n{_render(source)}" for title, source in matches.items()]
     command = query.partition(" ")[0]
     if not query:
-        parts = [build(None)[0].help_text(), _list_topics()]
+        parts = [build(None)[0].help_text()]
+    elif query == "topics":
+        parts = [_list_topics()]
     elif query in GUIDES:
         parts = [_render(_guide_source(GUIDES[query]))]
     elif command in COMMANDS and (query == command or not matches):  # "hook", but also "hook rerun"
         parts.insert(0, build(command)[1].help_text())
     elif not matches:
-        require_command(query, [*GUIDES, *(_split_words(title)[0] for title in topics())])
+        require_command(query, ["topics", *GUIDES, *(_split_words(title)[0] for title in topics())])
     output.write("\n".join(parts).encode())
     return DONE
 
@@ -141,7 +143,7 @@ def _guide_source(guide: Guide) -> str:
 
 def _example(matches: dict[str, str]) -> str:
     if len(matches) != 1:
-        raise UsageError("--example needs a topic; for a list, run: raftctl help")
+        raise UsageError("--example needs a topic; for a list, run: raftctl help topics")
     ((title, source),) = matches.items()
     blocks = re.findall(r"^\.Bd .*\n((?:(?!\.Ed).*\n)*)", source, re.MULTILINE)
     if not blocks:

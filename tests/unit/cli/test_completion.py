@@ -50,6 +50,7 @@ def offered(capfd, *words):
         (["hook", "test", "f"], ["follower", "fence"]),
         (["completion", ""], ["bash", "zsh", "fish"]),
         (["help", "repl"], ["replace"]),
+        (["help", "top"], ["topics"]),
         (["svcinstall", "--dr"], ["--dry-run"]),
         (["status", "--j"], ["--json"]),
         # Files, or a program with its arguments: the shell offers them.

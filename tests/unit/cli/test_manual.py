@@ -16,9 +16,31 @@ def explained(capfd, *words):
     return capfd.readouterr().out
 
 
-def test_without_a_topic_commands_and_topics_are_listed(capfd):
+def test_without_a_topic_only_commands_are_listed(capfd):
     text = explained(capfd)
-    assert all(f"\n  {name} " in text for name in (*VISIBLE_COMMANDS, *manual.GUIDES))
+    assert all(f"\n  {name} " in text for name in VISIBLE_COMMANDS)
+    assert "raftctl help topics" in text
+    assert not any(title in text for title in manual.topics())
+
+
+@pytest.mark.parametrize(
+    "word, passage",
+    [
+        ("nagios", "raftctl status --check"),
+        ("logs", "journalctl -u raftctl"),
+        ("renumber", "clusterNodes"),
+        ("failback", '"preempt": true'),
+        ("dist-upgrade", "raftctl drain"),
+        ("vrrp_script", "track_script"),
+    ],
+)
+def test_common_search_terms_find_their_passage(capfd, word, passage):
+    assert passage in explained(capfd, word)
+
+
+def test_help_topics_lists_guides_and_topics(capfd):
+    text = explained(capfd, "topics")
+    assert all(f"\n  {name} " in text for name in manual.GUIDES)
     assert all(f"\n  {title}\n" in text for title in manual.topics())
 
 
