@@ -22,7 +22,7 @@ SECTION_WITH_SOURCE = re.compile(
 def source_lines():
     """Yield ("file:number", line) for all code, tests and documentation except this file."""
     paths = [path for directory in ("raftctl", "tests", "man") for path in (TOP / directory).rglob("*")]
-    paths = [path for path in paths if path.suffix not in (".bin", ".gz")]  # recordings of binary formats
+    paths = [path for path in paths if path.suffix not in (".bin", ".gz", ".png")]  # binary files
     for path in (TOP / "README.md", *sorted(paths)):
         if path.is_file() and "__pycache__" not in path.parts and path != Path(__file__).resolve():
             for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):

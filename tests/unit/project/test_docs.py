@@ -237,6 +237,10 @@ def test_readme_mentions_only_existing_commands_and_options():
     assert set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) <= known | {"--config", "--node"}
 
 
+def test_readme_is_short():
+    assert len(README.splitlines()) <= 220
+
+
 def test_readme_configuration_matches_the_manual():
     (text,) = re.findall(r"echo '(\{.*\})' > config\.json", README)
     assert text == example_configurations()[0].strip()
@@ -287,7 +291,7 @@ def test_groff_renders_page_without_warnings(name):
 
 
 def test_every_page_refers_to_all_others():
-    assert sorted(path.name for path in (TOP / "man").iterdir()) == sorted(PAGES)
+    assert sorted(path.name for path in TOP.glob("man/*.[1-9]")) == sorted(PAGES)
     for name in PAGES:
         others = {tuple(other.rsplit(".", 1)) for other in PAGES if other != name}
         assert set(re.findall(r"^\.Xr (\S+) ([1-9])", section(name, "SEE ALSO"), re.MULTILINE)) == others

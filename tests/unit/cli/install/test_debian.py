@@ -52,7 +52,7 @@ def test_package_contains_program_pages_and_completions(package):
     files = unpack(parts["data.tar.gz"])
     assert files.pop("./usr/bin/raftctl") == (0o755, pyz.archive(compiled=False))
     assert {mode for mode, _ in files.values()} == {0o644}
-    for path in (TOP / "man").iterdir():
+    for path in TOP.glob("man/*.[1-9]"):
         name = f"./usr/share/man/man{path.name[-1]}/{path.name}.gz"
         assert gzip.decompress(files[name][1]) == path.read_bytes()
     assert {
