@@ -20,6 +20,7 @@ from raftctl.actions import ACTIONS, TOO_MANY_WATCHERS
 from raftctl.cli.commands import COMMANDS, CONFIG, NODE
 from raftctl.cli.jobs import lock, once
 from raftctl.client import KeySnapshot
+from raftctl.config import vips
 from raftctl.config.schema import KEYS
 from raftctl.failover import event_names
 from raftctl.failover.alerts import AlertSeverity
@@ -62,6 +63,7 @@ def command_line():
 
 def configuration():
     yield from (f"config-key {key.name}" for key in KEYS)
+    yield from (f"config-key vip.{key}" for key in vips._KEYS)
     yield from (f"hook-event {name}" for name in (*event_names.EVENTS, *event_names.LEGACY_NAMES))
 
 
