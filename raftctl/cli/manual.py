@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from raftctl.cli import output
 from raftctl.cli.commands import COMMANDS, build, require_command
+from raftctl.config.schema import KEYS
 from raftctl.util.errors import UsageError, require
 from raftctl.util.exit_status import DONE
 from raftctl.util.installation import read_resource
@@ -39,6 +40,7 @@ GUIDES = {
     "membership": Guide(
         "adding, removing and moving hosts", "raftctl-operations.7", ("MEMBERSHIP AND ADDRESSES",)
     ),
+    "monitoring": Guide("Nagios, Icinga and Prometheus", "raftctl-operations.7", ("MONITORING",)),
     "secret": Guide(
         "creating the secret, fixing a wrong key, turning on TLS",
         "raftctl-operations.7",
@@ -88,6 +90,8 @@ def run(options: argparse.Namespace) -> int:
     elif command in COMMANDS and (query == command or not matches):  # "hook", but also "hook rerun"
         parts.insert(0, build(command)[1].help_text())
     elif not matches:
+        if any(query == key.name.lower() for key in KEYS):
+            raise UsageError(f'"{query}" is a configuration key; see: raftctl help config')
         require_command(query, ["topics", *GUIDES, *(_split_words(title)[0] for title in topics())])
     output.write("\n".join(parts).encode())
     return DONE
@@ -100,13 +104,13 @@ def topics() -> dict[str, str]:
 
 
 def _find_topics(query: str) -> dict[str, str]:
-    """Return the topic whose title is `query`, or else all whose titles contain its words."""
+    """Return the topic whose title is `query`, or else all whose titles contain its words.
+
+    Titles that begin with the first word come first.
+    """
     words = _split_words(query)
-    matches = {
-        title: source
-        for title, source in topics().items()
-        if words and set(words) <= set(_split_words(title))
-    }
+    ranked = sorted(topics().items(), key=lambda topic: _split_words(topic[0])[:1] != words[:1])
+    matches = {title: source for title, source in ranked if words and set(words) <= set(_split_words(title))}
     return {title: source for title, source in matches.items() if _split_words(title) == words} or matches
 
 

@@ -237,7 +237,8 @@ def _read_options(options: argparse.Namespace) -> dict[str, str]:
 
 
 def _serve(path: str, held: contextlib.ExitStack, count: int, events: dict[str, str]) -> int:
-    pairs = [(_reserve_port(held), _reserve_port(held)) for _ in range(count)]
+    # `status` lists members by address, which should be the order of their names.
+    pairs = sorted((_reserve_port(held), _reserve_port(held)) for _ in range(count))
     directory = os.path.dirname(path)
     try:
         os.mkdir(directory, 0o700)

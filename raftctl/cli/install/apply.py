@@ -481,8 +481,8 @@ def _conclude(edit: _Edit, steps: Sequence[_Step], unfinished: Sequence[ChangeSu
     for node in edit.nodes:
         if node.changes.new_monitor and (edit.skips_reload(node) or not node.is_active):
             output.report(
-                f"the new monitor is untested on {node.status.state.name}, and can cause a failover once the "
-                "resources start there; only raftctl apply on the host that runs them tests it"
+                f"the new monitor is untested on {node.status.state.name}; if it fails once the resources "
+                "start there, it causes a failover, so check raftctl status then"
             )
     if not edit.nodes:
         command = installed_unit.start_command(edit.loaded.nodes[0])

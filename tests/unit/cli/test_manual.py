@@ -32,10 +32,23 @@ def test_without_a_topic_only_commands_are_listed(capfd):
         ("failback", '"preempt": true'),
         ("dist-upgrade", "raftctl drain"),
         ("vrrp_script", "track_script"),
+        ("monitoring", "raftctl status --check"),
+        ("metrics", "raftctl_problems"),
     ],
 )
 def test_common_search_terms_find_their_passage(capfd, word, passage):
     assert passage in explained(capfd, word)
+
+
+def test_titles_that_begin_with_the_word_come_first(capfd):
+    text = explained(capfd, "upgrade")
+    assert text.index("\nUpgrade raftctl\n") < text.index("dist-upgrade")
+
+
+@pytest.mark.parametrize("key", ["alert", "monitor", "clusterNodes", "election min"])
+def test_a_key_without_a_topic_leads_to_the_configuration_guide(capfd, key):
+    assert main(["help", *key.split()]) == 2
+    assert "raftctl help config" in capfd.readouterr().err
 
 
 def test_help_topics_lists_guides_and_topics(capfd):

@@ -343,6 +343,7 @@ def test_local_cluster_has_distinct_free_ports_and_its_own_directory(supervisor,
         assert len(loaded.nodes) == count and len(set(ports)) == 2 * count
         assert all(node.data_dir.startswith(str(tmpdir_root)) for node in loaded.nodes)
         assert len(loaded.nodes[0].cluster_nodes) == count
+        assert ports[::2] == sorted(ports[::2])
         return 0
 
     supervisor.during = check
