@@ -21,6 +21,7 @@ on the lease again (`Record.is_managed`).
 from __future__ import annotations
 
 import enum
+import functools
 from typing import Callable, NamedTuple
 
 from raftctl.failover.model import (
@@ -106,6 +107,24 @@ class RemoteResources(NamedTuple):
     orphaned_at: Instant | None = None
 
 
+class HoldReason(enum.Enum):
+    """Why a leader may not start yet. The values describe the wait; `host` is the one that is waited for."""
+
+    PAUSED = "the cluster is paused, and its resources are on {host}"
+    STOP_FAILED = "{host} failed to stop its resources"
+    UNCONFIRMED = "waiting for confirmation that {host} is off"
+    STOPPING = "waiting for {host} to stop its resources"
+    STOPPING_HERE = "waiting for this host's previous resources to stop"
+
+
+class Hold(NamedTuple):
+    """One reason to wait for `instance`. It ends at `until`, or only with proof if that is None."""
+
+    reason: HoldReason
+    instance: Instance
+    until: Instant | None = None
+
+
 class LeaderView(NamedTuple):
     """This node's state as Raft leader.
 
@@ -141,6 +160,12 @@ class TakeoverPlan(NamedTuple):
     fence: int = 0  # the open record whose host should be fenced
     notice: Notice = Notice.STOPPED
     probe: int = 0  # the open record whose VIPs should be probed for
+
+
+def _hold(now: Instant, reason: HoldReason, instance: Instance, end: Instant, limit: Instant) -> list[Hold]:
+    """Return a hold until `end` but not beyond `limit`, or none if that time has come."""
+    until = min(end, limit, key=now.until)
+    return [] if now.reached(until) else [Hold(reason, instance, until)]
 
 
 class Takeover:
@@ -304,22 +329,25 @@ class Takeover:
 
     def _wait(self, now: Instant, record: Record, leadership: LeaderView) -> TakeoverPlan | TakeoverTrigger:
         """WAITING: block promotion until the previous resources count as stopped, and fence if necessary."""
-        end = self._wait_deadline(now, record, leadership)
-        lacks_proof = self._is_remote(record) and self._lacks_proof(record)
-        if end is None and not lacks_proof:
+        self._observe_stall(now)
+        timed = [
+            *self._holds_elsewhere(now, record, leadership),
+            *self._time_to_stop(now, record, leadership),
+        ]
+        fence = self._to_fence(now, record, leadership, is_late=not timed)
+        proof = self._need_for_proof(record, leadership, is_silent=fence > 0)
+        holds = [*proof, *timed]
+        if not holds:
             return TakeoverTrigger.WAIT_ENDED
-        may_fence = leadership.is_active and not leadership.pause.is_on
-        fence = self._to_fence(now, record, leadership, is_late=end is None) if may_fence else 0
+        ends = [hold.until for hold in timed if hold.until]
+        end = functools.reduce(later, ends) if ends else None
         poll_at = now.plus(_POLL_INTERVAL_NS)
-        why = self._describe_wait(
-            now, record, is_paused=lacks_proof and leadership.pause.is_on, is_silent=fence > 0
-        )
         return TakeoverPlan(
-            why,
-            None if lacks_proof else end,
+            holds[0].reason.value.format(host=self._name(holds[0].instance)),
+            None if proof else end,
             propose=self._once(leadership, record, self._stop_entry(record)),
             due=poll_at if end is None else min(end, poll_at, key=now.until),
-            needs_proof=lacks_proof,
+            needs_proof=bool(proof),
             fence=fence,
             probe=record.index if self._may_probe(record, leadership) else 0,
         )
@@ -428,7 +456,8 @@ class Takeover:
 
         `is_late`: the host has used up its time to stop, so signs of life no longer protect it.
         """
-        if not self._is_remote(record) or self._has_stopped(record):
+        may_fence = leadership.is_active and not leadership.pause.is_on
+        if not may_fence or not self._is_remote(record) or self._has_stopped(record):
             return 0
         instance = record.instance
         index = record.index
@@ -436,7 +465,7 @@ class Takeover:
         ack = self._last_ack(instance)
         is_stopping = remote is not None and remote.record == index and not now.reached(remote.until)
         is_responsive = ack is not None and not now.reached(ack.plus(SILENT_NS))
-        is_silent = now.reached(self._silence_start(now, leadership, SILENT_NS))
+        is_silent = now.reached(self._silence_start(leadership, SILENT_NS))
         failures = self._stop_failures(record)
         if failures:
             is_late = failures >= FENCE_AFTER_FAILURES  # a responsive host gets one retry
@@ -463,74 +492,64 @@ class Takeover:
             and report.state not in (State.STOPPING, State.STOP_FAILED)
         )
 
-    def _wait_deadline(self, now: Instant, record: Record, leadership: LeaderView) -> Instant | None:
-        """Return when the wait for other hosts' resources ends at the latest, or None if there is no wait."""
-        end = self._record_deadline(now, record, leadership)
-        orphaned = self._orphaned_elsewhere(now, record)
-        deadline = leadership.since.plus(max(self._delay, ORPHANED_TTL_NS))
-        if orphaned is None or now.reached(deadline):
-            return end
-        orphaned_end = min(orphaned[0], deadline)
-        return orphaned_end if end is None else later(end, orphaned_end)
+    def _need_for_proof(self, record: Record, leadership: LeaderView, *, is_silent: bool) -> list[Hold]:
+        """Return the hold of another host's `record` that time does not end, if there is one."""
+        if not (self._is_remote(record) and self._lacks_proof(record)):
+            return []
+        if leadership.pause.is_on:
+            reason = HoldReason.PAUSED
+        elif self._stop_failures(record):
+            reason = HoldReason.STOP_FAILED
+        else:
+            reason = HoldReason.UNCONFIRMED if is_silent else HoldReason.STOPPING
+        return [Hold(reason, record.instance)]
 
-    def _orphaned_elsewhere(self, now: Instant, record: Record) -> tuple[Instant, Instance] | None:
-        """Return (until, host) for resources that may still be running outside `record`, or None.
+    def _time_to_stop(self, now: Instant, record: Record, leadership: LeaderView) -> list[Hold]:
+        """Return the hold that gives the host of `record` time to stop, unless that time is over (P6.3)."""
+        if record.done or (self.is_own(record) and self._may_have_started(record)):
+            return []
+        delay = max(record.delay_ns, self._delay) if record.allows_processes else record.delay_ns
+        limit = leadership.since.plus(max(record.stop_limit_ns, delay))
+        delay_end = self._silence_start(leadership, delay)
+        is_gone = self._may_probe(record, leadership) and self._unanswered == (self._term, record.index)
+        remote = self._remote.get(record.instance)
+        if not now.reached(delay_end) and not is_gone:
+            end = delay_end
+        elif self.is_own(record) and self.local_report and not self.local_report.idle:
+            end = limit
+        elif remote and remote.record == record.index:
+            end = remote.until
+        else:
+            return []
+        reason = HoldReason.STOPPING_HERE if self.is_own(record) else HoldReason.STOPPING
+        return _hold(now, reason, record.instance, end, limit)
+
+    def _holds_elsewhere(self, now: Instant, record: Record, leadership: LeaderView) -> list[Hold]:
+        """Return a hold for each host that reports resources outside `record`, the longest first.
 
         This happens if a leader that had just started missed their notices and opened the next record, and
         during an emergency start, whose notices name a record that does not exist yet (P6.14).
         """
-        return max(
-            [
-                (remote.until, instance)
-                for instance, remote in self._remote.items()
-                if instance != self._own
-                and not now.reached(remote.until)
-                and (instance != record.instance or remote.record > record.index)
-            ],
-            default=None,
-        )
+        limit = leadership.since.plus(max(self._delay, ORPHANED_TTL_NS))
+        holds = []
+        for instance, remote in sorted(self._remote.items(), key=lambda item: item[1].until, reverse=True):
+            if instance != self._own and (instance != record.instance or remote.record > record.index):
+                holds += _hold(now, HoldReason.STOPPING, instance, remote.until, limit)
+        return holds
 
-    def _record_deadline(self, now: Instant, record: Record, leadership: LeaderView) -> Instant | None:
-        """Return when the wait for the resources under `record` ends at the latest, or None."""
-        if record.done or (record.instance == self._own and self._may_have_started(record)):
-            return None
-        delay = max(record.delay_ns, self._delay) if record.allows_processes else record.delay_ns
-        deadline = leadership.since.plus(max(record.stop_limit_ns, delay))
-        end = min(self._silence_start(now, leadership, delay), deadline, key=now.until)
-        is_gone = self._may_probe(record, leadership) and self._unanswered == (self._term, record.index)
-        if not now.reached(end) and not is_gone:
-            return end
-        if record.instance == self._own and self.local_report and not self.local_report.idle:
-            return None if now.reached(deadline) else deadline  # the supervisor reports them as running
-        index, until, _ = self._remote.get(record.instance, RemoteResources(0, now))
-        if index != record.index or now.reached(until) or now.reached(deadline):
-            return None
-        return until if now.until(until) < now.until(deadline) else deadline
+    def _observe_stall(self, now: Instant) -> None:
+        if now.since(self._polled_at) > STALL_NS:
+            self._resumed_at = now
+        self._polled_at = now
 
-    def _silence_start(self, now: Instant, leadership: LeaderView, delay: int) -> Instant:
+    def _silence_start(self, leadership: LeaderView, delay: int) -> Instant:
         """Return when a host's silence starts to count as evidence that its resources have stopped.
 
         That is `delay` after the election, or later if this node stalled for more than `STALL_NS`.
         """
-        if now.since(self._polled_at) > STALL_NS:
-            self._resumed_at = now
-        self._polled_at = now
         end = leadership.since.plus(delay)
         has_stalled = self._resumed_at != leadership.since
         return later(end, self._resumed_at.plus(STALL_GRACE_NS)) if has_stalled else end
-
-    def _describe_wait(self, now: Instant, record: Record, *, is_paused: bool, is_silent: bool) -> str:
-        if is_paused:
-            return f"the cluster is paused, and its resources are on {self._name(record.instance)}"
-        if self._stop_failures(record) and not self.is_own(record):
-            return f"{self._name(record.instance)} failed to stop its resources"
-        if is_silent and self._lacks_proof(record):
-            return f"waiting for confirmation that {self._name(record.instance)} is off"
-        orphaned = self._orphaned_elsewhere(now, record)
-        instance = orphaned[1] if orphaned else record.instance
-        if instance == self._own:
-            return "waiting for this host's previous resources to stop"
-        return f"waiting for {self._name(instance)} to stop its resources"
 
     def _once(self, leadership: LeaderView, record: Record, body: bytes | None) -> bytes | None:
         """Return `body`, or None if this leader has already proposed it."""

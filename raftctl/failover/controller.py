@@ -7,10 +7,22 @@ through `raftctl.resources.manager`. It upholds this host's half of P5 and P6:
 - Resources start in order and stop in reverse order.
 - A stop is graceful while the lease holds. After that it has a deadline.
 - "Stopped" is reported only when every resource has verifiably stopped.
-- After a reload, the running resources follow the configuration one change at a time (`changes.py`).
-- A configured watchdog is armed while anything but a VIP may be running (`watchdog.py`).
 - During a pause nothing is started or stopped.
-- The resources of an emergency start are left alone until some host takes over (`emergency.py`).
+
+Its own `State` says what the resources as a whole are doing, and `activation.py` keeps the details. It also
+drives four smaller machines. They never call each other, and each is coupled only to that state:
+
+- The node (`node_hooks.py`). Resources start and run only while the node is up. A shutdown completes only
+  once they have stopped, have failed to stop, or are unmanaged.
+- Changes in place (`changes.py`). After a reload, the running resources follow the configuration one change
+  at a time. A stop aborts the change. A pause waits for it, unless it is a removal that has failed.
+- The emergency start (`emergency.py`). Its resources are left alone until some host takes over. Starting
+  adopts them, so that they are ordinary ones when RUNNING. Only a stop of the whole can stop them.
+- The watchdog (`watchdog.py`). It is armed while anything but a VIP may be running, except during a pause.
+  A device that a dead supervisor has left armed is disarmed before anything starts again.
+
+A step applies one event, and then advances all of them until the state no longer changes. `COMBINATIONS`
+lists the phases that may accompany each state after that, and the simulator checks it at every step.
 """
 
 from __future__ import annotations
@@ -20,6 +32,7 @@ from collections.abc import Iterable
 from typing import Any, Callable
 
 from raftctl.failover import model
+from raftctl.failover.activation import Activation, Progress, Task, presumed_running
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.changes import ChangePhase, InPlaceChanges
 from raftctl.failover.emergency import EmergencyPhase, EmergencyTracker, EmergencyTrigger
@@ -42,12 +55,11 @@ from raftctl.failover.model import (
     Settings,
     State,
 )
-from raftctl.failover.node_hooks import NodeHooks
+from raftctl.failover.node_hooks import HookPhase, NodeHooks
 from raftctl.failover.plan import Plan, plan_changes
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
-from raftctl.failover.watchdog import WatchdogState
+from raftctl.failover.watchdog import WatchdogPhase, WatchdogState
 from raftctl.util.errors import require
-from raftctl.util.process_id import Group
 from raftctl.util.quantities import SECOND
 
 # The delay between attempts to repeat a failed stop.
@@ -92,30 +104,25 @@ TRANSITIONS = {
     (State.UNMANAGED, Trigger.STOP): State.STOPPING,
 }
 
+_NODE_UP = (HookPhase.STARTING, HookPhase.UP)
+_NOT_ADDING = (ChangePhase.IDLE, ChangePhase.REMOVING, ChangePhase.REMOVAL_FAILED)
+_NOT_ADOPTING = (EmergencyPhase.NONE, EmergencyPhase.UNMANAGED, EmergencyPhase.STOPPING)
+_NOT_INHERITED = tuple(each for each in WatchdogPhase if each is not WatchdogPhase.INHERITED)
 
-class Progress(enum.Enum):
-    PENDING = "pending"
-    KILLED = "killed"
-    BACKOFF = "backoff"  # the script failed and will run again
-    PROBATION = "probation"  # an added unit has started, but may yet turn out to be broken
-    DONE = "done"
-
-
-class _Task:
-    """The latest operation on one resource. `due_ns` is when to kill, abandon, retry or accept it."""
-
-    def __init__(self, call: Call, due_ns: int, progress: Progress = Progress.PENDING) -> None:
-        self.call = call
-        self.due_ns = due_ns
-        self.progress = progress
-
-    @property
-    def is_done(self) -> bool:
-        return self.progress is Progress.DONE
-
-
-def _presumed_running(resource: Resource, due_ns: int = 0) -> _Task:
-    return _Task(Call(Op.START, resource), due_ns, Progress.DONE)
+COMBINATIONS: dict[State, tuple[enum.Enum, ...]] = {
+    State.STOPPED: (
+        *HookPhase,
+        ChangePhase.IDLE,
+        *(EmergencyPhase.NONE, EmergencyPhase.UNMANAGED),
+        *(WatchdogPhase.DISARMED, WatchdogPhase.ARMING),  # it is disarmed as soon as the result is known
+    ),
+    # A `lead` command that connects during a change leads back to STARTING.
+    State.STARTING: (*_NODE_UP, *ChangePhase, EmergencyPhase.NONE, EmergencyPhase.ADOPTING, *_NOT_INHERITED),
+    State.RUNNING: (*_NODE_UP, *ChangePhase, EmergencyPhase.NONE, *_NOT_INHERITED),
+    State.STOPPING: (*HookPhase, ChangePhase.IDLE, *_NOT_ADOPTING, *WatchdogPhase),
+    State.STOP_FAILED: (*HookPhase, ChangePhase.IDLE, *_NOT_ADOPTING, *WatchdogPhase),
+    State.UNMANAGED: (*HookPhase, *_NOT_ADDING, *EmergencyPhase, *WatchdogPhase),
+}
 
 
 def _expiring(resources: Iterable[Resource]) -> tuple[Resource, ...]:
@@ -151,46 +158,6 @@ def _insert(
     return (*resources[:position], new, *resources[position:])
 
 
-class _Activation:
-    """One period during which resources may be running here: from a start or a recovery to a verified stop.
-
-    It keeps its own list of resources, because a reloaded `follower` script may not know what the old
-    `leader` script started. They stay in start order, also in the journal. `tasks` has an entry for each
-    resource that may be running.
-    """
-
-    def __init__(self, journal: Journal) -> None:
-        self.record = journal.record
-        self.term = journal.term
-        self.started_at = journal.started_at
-        self.started_ns = journal.started_ns
-        self.resources = journal.resources
-        self.groups = list(journal.groups)
-        self.gated: dict[Group, Resource] = {}
-        self.tasks: dict[Resource, _Task] = {}
-        self.restarting: dict[str, bool] = {}
-        self.restarts: dict[str, int] = {}
-        self.intact = journal.intact
-        self.stop_cause: Cause | None = None
-        self.stop_error = journal.stop_error
-        self.stop_failures = journal.stop_failures
-        self.failed_to_stop: list[Resource] = []
-        self.known_stopped = journal.known_stopped
-        self.blocks_cluster = journal.blocks_cluster
-
-    @property
-    def is_worth_retrying(self) -> bool:
-        """False once the only thing left is a stop that no retry can verify, and the fence may run."""
-        is_unverifiable = self.stop_error is not None and self.stop_error.reason is Reason.STOP_UNVERIFIABLE
-        return not (
-            is_unverifiable and len(self.resources) <= 1 and self.stop_failures >= model.FENCE_AFTER_FAILURES
-        )
-
-    @property
-    def is_settled(self) -> bool:
-        return not self.gated and all(task.is_done for task in self.tasks.values())
-
-
 class Controller:
     """The resource controller of one node, across restarts of the node process. Not thread-safe.
 
@@ -211,7 +178,7 @@ class Controller:
         self._emergency = EmergencyTracker()
         self._emergency_notice_at_ns = 0
         self._watchdog = WatchdogState(settings)
-        self._run = _Activation(Journal())
+        self._run = Activation(Journal())
         self._instance = ""
         self._view = ClusterView()
         self._pause_index = 0
@@ -308,6 +275,11 @@ class Controller:
         return plan_changes(self._established if self._is_serving else self._settings.resources, wanted)
 
     @property
+    def phases(self) -> tuple[enum.Enum, ...]:
+        """The phase of each of the four smaller machines; see `COMBINATIONS`."""
+        return self._hooks.phase, self._changes.phase, self._emergency.phase, self._watchdog.phase
+
+    @property
     def shutdown_limit_ns(self) -> int:
         """The longest time from `Shutdown` to `ShutdownComplete`, unless a hook survives SIGKILL."""
         hooks = filter(None, (self._settings.start_hook, self._settings.stop_hook))
@@ -329,7 +301,7 @@ class Controller:
             )
         if journal.watchdog and event.same_boot:
             self._watchdog.inherit(journal.watchdog)
-        run = self._run = _Activation(journal)
+        run = self._run = Activation(journal)
         if journal.started_ns > self._emergency.current.started_ns:
             self._emergency.fire(EmergencyTrigger.STARTING)  # the previous run had begun to adopt it
         if journal.pause:
@@ -501,7 +473,7 @@ class Controller:
         elif not self._hooks.is_node_up or self._hooks.call or self._journal.may_be_paused:
             return
         elif self._holds_lease and view.record > self._stopped_through and not self._health.is_backing_off:
-            self._run = _Activation(
+            self._run = Activation(
                 Journal(
                     record=view.record,
                     term=view.term,
@@ -752,7 +724,7 @@ class Controller:
         if self._changes.phase is ChangePhase.REMOVING:
             self._actions.append(model.Alert(error, stop_failed=True))
         self._changes.fail(error)
-        run.tasks[resource] = _presumed_running(resource, self._now.ns + STOP_RETRY_NS)
+        run.tasks[resource] = presumed_running(resource, self._now.ns + STOP_RETRY_NS)
 
     def _report_changes(self) -> tuple[Change, ...]:
         if self._is_serving:
@@ -766,26 +738,21 @@ class Controller:
     def _stop(self, cause: Cause) -> None:
         """Stop the resources that were started."""
         run = self._run
-        run.stop_cause = cause
-        run.intact = False
-        run.failed_to_stop = []
-        run.gated.clear()
+        run.begin_stop(cause)
         self._emergency.fire(EmergencyTrigger.STOPPING)
         for resource in run.resources:
             if self._emergency.has(resource, EmergencyPhase.UNMANAGED):
                 run.tasks.pop(resource, None)
             elif self._emergency.has(resource, EmergencyPhase.STOPPING):
-                run.tasks.setdefault(resource, _presumed_running(resource))
+                run.tasks.setdefault(resource, presumed_running(resource))
         self._changes.abort()
-        if run.stop_error and run.stop_error.reason is not Reason.STOP_UNVERIFIABLE:
-            run.stop_error = None  # this attempt decides again
         # Two notices must reach a new leader within its takeover delay.
         self._notify_at_ns = self._now.ns + min(model.NOTICE_INTERVAL_NS, self._settings.kill_after_ns // 3)
         self._fire(Trigger.STOP, cause)
 
     def _stop_all(self, cause: Cause) -> None:
         """Stop every resource of the activation, without knowing which of them are running."""
-        self._run.tasks = {each: _presumed_running(each) for each in self._run.resources}
+        self._run.tasks = {each: presumed_running(each) for each in self._run.resources}
         self._kill_at_ns = self._now.ns + self._now.lease_ns + self._settings.kill_after_ns
         self._stop(cause)
 
@@ -805,7 +772,7 @@ class Controller:
             return False
         return all(each.traits.is_on_demand for each in later)
 
-    def _supervise_stop(self, task: _Task, is_urgent: bool) -> None:
+    def _supervise_stop(self, task: Task, is_urgent: bool) -> None:
         resource = task.call.resource
         if task.progress is Progress.BACKOFF:
             self._retry_if_due(task)
@@ -821,30 +788,18 @@ class Controller:
         run = self._run
         del run.tasks[resource]
         self._changes.on_managed(resource)
-        if error and self._is_harmless(resource, error):
+        if error and run.is_harmless(resource, error):
             error = None
         if resource == self._changes.removing:
             self._complete_removal(resource, error)
         elif error:
-            run.failed_to_stop.append(resource)
-            if run.stop_error is None or error.reason is Reason.STOP_UNVERIFIABLE:
-                run.stop_error = error
-
-    def _is_harmless(self, resource: Resource, error: Cause) -> bool:
-        run = self._run
-        is_optional = error.reason is Reason.SCRIPT_FAILED and not (resource.stop and resource.stop.required)
-        # Without a record, a failed ExecStop is left over from an activation that has been dealt with.
-        is_moot = error.reason is Reason.SCRIPT_FAILED or (
-            error.reason is Reason.STOP_UNVERIFIABLE and not run.record
-        )
-        return is_optional or (run.known_stopped and is_moot)
+            run.add_stop_error(resource, error)
 
     def _fail_stop(self, error: Cause) -> None:
         run = self._run
         if not run.stop_failures:
             self._actions.append(model.Alert(error, stop_failed=True))
-        run.resources = tuple(each for each in run.resources if each in run.failed_to_stop)
-        run.stop_failures = min(run.stop_failures + 1, model.FENCE_AFTER_FAILURES)
+        run.fail_stop()
         self._retry_at_ns = self._now.ns + STOP_RETRY_NS
         self._fire(Trigger.FAIL, error)
         self._notify(model.failure_notice(run.stop_failures))
@@ -857,7 +812,7 @@ class Controller:
     def _close_record(self) -> None:
         self._notify(Notice.STOPPED)
         self._stopped_through = max(self._stopped_through, self._run.record)
-        self._run = _Activation(Journal())
+        self._run = Activation(Journal())
         self._changes.abort()
 
     def _notify(self, notice: Notice) -> None:
@@ -893,7 +848,7 @@ class Controller:
     def _yield_emergency(self) -> None:
         emergency = self._emergency.current
         self._emergency.fire(EmergencyTrigger.YIELD)
-        self._run = _Activation(Journal(resources=emergency.resources, started_ns=emergency.started_ns))
+        self._run = Activation(Journal(resources=emergency.resources, started_ns=emergency.started_ns))
         self._stop_all(Cause(Reason.STANDBY))
 
     def _end_emergency(self, trigger: EmergencyTrigger) -> None:
@@ -957,29 +912,14 @@ class Controller:
         # Cleaning up after a run that left no journal needs none either.
         if not (pause or run.stop_error or (run.resources and (run.record or self._journal.saved))):
             return None
-        return Journal(
-            self._instance,
-            run.record,
-            run.term,
-            run.started_at,
-            run.resources,
-            tuple(run.groups),
-            run.stop_error,
-            run.stop_failures,
-            pause,
-            bool(pause) and run.intact,
-            run.started_ns,
-            run.known_stopped,
-            run.blocks_cluster,
-            self._watchdog.device,
-        )
+        return run.to_journal(self._instance, pause, self._watchdog.device)
 
     def _fire(self, trigger: Trigger, cause: Cause | None = None) -> None:
         require((self.state, trigger) in TRANSITIONS, "invalid transition", self.state, trigger)
         self.state = TRANSITIONS[self.state, trigger]
         self._actions.append(model.Transition(self.state, cause))
 
-    def _call(self, op: Op, resource: Resource, attempt: int = 1) -> _Task:
+    def _call(self, op: Op, resource: Resource, attempt: int = 1) -> Task:
         run = self._run
         call = Call(
             op,
@@ -991,7 +931,7 @@ class Controller:
             run.started_at if run.intact else 0.0,
             run.started_ns,
         )
-        task = _Task(call, self._now.ns + self._stop_timeout_ns(resource))
+        task = Task(call, self._now.ns + self._stop_timeout_ns(resource))
         run.tasks[resource] = task
         if resource.traits.is_workload and not self._is_yielding:
             self._needs_initial_stop = False
@@ -1000,7 +940,7 @@ class Controller:
         self._actions.append(call)
         return task
 
-    def _retry_if_due(self, task: _Task) -> None:
+    def _retry_if_due(self, task: Task) -> None:
         if task.progress is Progress.BACKOFF and self._is_due(task.due_ns):
             self._call(task.call.op, task.call.resource, task.call.attempt + 1)
 

@@ -49,14 +49,14 @@ class NodeHooks:
         self.call: Call | None = None
         self.retry_at_ns: int | None = None
         self.is_forced = False
-        self._phase = HookPhase.DOWN
+        self.phase = HookPhase.DOWN
         # Not a phase, because it outlasts a node that crashes: `stop` runs once, and only after a `start`.
         self._owes_stop_hook = False
 
     @property
     def is_node_up(self) -> bool:
         """True from `NodeReady` to `Shutdown`. Resources may run only then."""
-        return self._phase in (HookPhase.STARTING, HookPhase.UP)
+        return self.phase in (HookPhase.STARTING, HookPhase.UP)
 
     def on_node_ready(self) -> None:
         self._fire(HookTrigger.READY)
@@ -85,7 +85,7 @@ class NodeHooks:
                 self._end_hook()
             elif now_ns >= self.retry_at_ns:
                 return [self._run(self.call.resource, self.call.attempt + 1)]
-        if self._phase is not HookPhase.STARTING or self.call or state in (State.STARTING, State.STOPPING):
+        if self.phase is not HookPhase.STARTING or self.call or state in (State.STARTING, State.STOPPING):
             return []
         self._fire(HookTrigger.COMPLETE)
         self._owes_stop_hook = True
@@ -93,9 +93,9 @@ class NodeHooks:
 
     def advance_shutdown(self, settings: Settings, state: State) -> list[Call | ShutdownComplete]:
         """Return the next step of a shutdown, if any. Call it only while the resources are at rest."""
-        if self._phase not in (HookPhase.STOPPING, HookPhase.ABORTING) or self.call:
+        if self.phase not in (HookPhase.STOPPING, HookPhase.ABORTING) or self.call:
             return []
-        if self._phase is HookPhase.STOPPING and self._owes_stop_hook and settings.stop_hook:
+        if self.phase is HookPhase.STOPPING and self._owes_stop_hook and settings.stop_hook:
             self._owes_stop_hook = False
             return [self._run(settings.stop_hook)]
         self._fire(HookTrigger.COMPLETE)
@@ -111,5 +111,5 @@ class NodeHooks:
         self.retry_at_ns = None
 
     def _fire(self, trigger: HookTrigger) -> None:
-        require((self._phase, trigger) in TRANSITIONS, "invalid transition", self._phase, trigger)
-        self._phase = TRANSITIONS[self._phase, trigger]
+        require((self.phase, trigger) in TRANSITIONS, "invalid transition", self.phase, trigger)
+        self.phase = TRANSITIONS[self.phase, trigger]

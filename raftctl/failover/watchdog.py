@@ -51,7 +51,7 @@ class WatchdogState:
     def __init__(self, settings: Settings) -> None:
         self._configured = settings.watchdog
         self._timeout_s = settings.watchdog_timeout_s
-        self._phase = WatchdogPhase.DISARMED
+        self.phase = WatchdogPhase.DISARMED
         self.device: str | None = None
         # Most drivers accept the timeout as it is, and then the first record needs no extension.
         self.delay_ns = record_delay_ns(self._timeout_s) if self._configured else 0
@@ -61,7 +61,7 @@ class WatchdogState:
         """Return True if the reset would come before a successor starts, or no watchdog is configured."""
         if not self._configured:
             return True
-        return self._phase is WatchdogPhase.ARMED and committed_delay_ns >= self.delay_ns
+        return self.phase is WatchdogPhase.ARMED and committed_delay_ns >= self.delay_ns
 
     def inherit(self, device: str) -> None:
         """Note that an earlier supervisor may have armed `device` during this boot."""
@@ -70,10 +70,10 @@ class WatchdogState:
 
     def arm(self, *, is_journal_current: bool) -> list[WatchdogCall]:
         """Take the next step toward an armed device, if one is configured."""
-        if self._configured and self._phase is WatchdogPhase.DISARMED:
+        if self._configured and self.phase is WatchdogPhase.DISARMED:
             self.device = self._configured
             self._fire(WatchdogTrigger.REQUEST)
-        elif self.device and self._phase is WatchdogPhase.JOURNALING and is_journal_current:
+        elif self.device and self.phase is WatchdogPhase.JOURNALING and is_journal_current:
             self._fire(WatchdogTrigger.SUCCEED)
             return [WatchdogCall(WatchdogOp.ARM, self.device, self._timeout_s)]
         return []
@@ -88,7 +88,7 @@ class WatchdogState:
     def disarm(self) -> list[WatchdogCall]:
         """Give up the device. While it is being armed, that waits for the step that brings the result."""
         device = self.device
-        phase = self._phase
+        phase = self.phase
         if device is None or phase is WatchdogPhase.ARMING:
             return []
         self._fire(WatchdogTrigger.RELEASE)
@@ -96,7 +96,7 @@ class WatchdogState:
 
     def feed(self, now: Now) -> list[WatchdogCall]:
         """Return the feed that is due, if any."""
-        if not self.device or self._phase is not WatchdogPhase.ARMED:
+        if not self.device or self.phase is not WatchdogPhase.ARMED:
             self.feed_at_ns = None
         elif self.feed_at_ns is None or now.ns >= self.feed_at_ns:
             # Keep polling without the lease: during a switchover, no event announces its return.
@@ -106,7 +106,7 @@ class WatchdogState:
         return []
 
     def _fire(self, trigger: WatchdogTrigger) -> None:
-        require((self._phase, trigger) in TRANSITIONS, "invalid transition", self._phase, trigger)
-        self._phase = TRANSITIONS[self._phase, trigger]
-        if self._phase is WatchdogPhase.DISARMED:
+        require((self.phase, trigger) in TRANSITIONS, "invalid transition", self.phase, trigger)
+        self.phase = TRANSITIONS[self.phase, trigger]
+        if self.phase is WatchdogPhase.DISARMED:
             self.device = None

@@ -43,7 +43,7 @@ MUTANTS = (
     Mutant(
         "watchdog_not_armed_before_start",
         "failover/watchdog.py",
-        "self._phase is WatchdogPhase.ARMED and committed_delay_ns",
+        "self.phase is WatchdogPhase.ARMED and committed_delay_ns",
         "committed_delay_ns",
         ("unit failover/controller",),
     ),
@@ -71,7 +71,7 @@ MUTANTS = (
     Mutant(
         "watchdog_fed_by_later_supervisor",
         "failover/watchdog.py",
-        " or self._phase is not WatchdogPhase.ARMED",
+        " or self.phase is not WatchdogPhase.ARMED",
         "",
         ("unit failover/controller",),
     ),
@@ -2448,7 +2448,7 @@ MUTANTS = (
     Mutant(
         "emergency_outlives_failed_adoption",
         "failover/controller.py",
-        "run.tasks.setdefault(resource, _presumed_running(resource))",
+        "run.tasks.setdefault(resource, presumed_running(resource))",
         "pass",
         ("unit failover/controller",),
     ),
@@ -3036,8 +3036,8 @@ MUTANTS = (
     Mutant(
         "record_opened_before_the_wait",
         "cluster/takeover.py",
-        "        if end is None and not lacks_proof:\n",
-        "        if end is None or self._proposed[0] != leadership.term:\n",
+        "if not holds:",
+        "if not timed or self._proposed[0] != leadership.term:",
         ("unit cluster/takeover",),
     ),
     # --- P6.2: only a verified stop closes a record
@@ -3122,8 +3122,8 @@ MUTANTS = (
     Mutant(
         "orphans_of_earlier_record_ignored",
         "cluster/takeover.py",
-        "        if orphaned is None or now.reached(deadline):\n            return end\n",
-        "        return end\n",
+        "instance != record.instance or remote.record > record.index",
+        "remote.record > record.index",
         ("unit cluster/takeover",),
     ),
     Mutant(
@@ -3136,15 +3136,15 @@ MUTANTS = (
     Mutant(
         "stopping_notice_ignored",
         "cluster/takeover.py",
-        "        if index != record.index or now.reached(until) or now.reached(deadline):",
-        "        if True:",
+        "remote and remote.record == record.index",
+        "False",
         ("simulation slow_hooks", "unit cluster/takeover"),
     ),
     Mutant(
         "stopping_notices_extend_wait_forever",
         "cluster/takeover.py",
-        "or now.reached(until) or now.reached(deadline):",
-        "or now.reached(until):",
+        "min(end, limit, key=now.until)",
+        "end",
         ("unit cluster/takeover",),
     ),
     Mutant(
@@ -3171,8 +3171,8 @@ MUTANTS = (
     Mutant(
         "wait_for_local_resources_ends_at_delay",
         "cluster/takeover.py",
-        "        if record.instance == self._own and self.local_report and not self.local_report.idle:",
-        "        if False:",
+        "self.is_own(record) and self.local_report and not self.local_report.idle",
+        "False",
         ("unit cluster/takeover",),
     ),
     Mutant(
@@ -3213,9 +3213,9 @@ MUTANTS = (
     ),
     Mutant(
         "failed_stops_are_retried_out_of_order",
-        "failover/controller.py",
-        "tuple(each for each in run.resources if each in run.failed_to_stop)",
-        "tuple(reversed(run.failed_to_stop))",
+        "failover/activation.py",
+        "tuple(each for each in self.resources if each in self.failed_to_stop)",
+        "tuple(reversed(self.failed_to_stop))",
         ("unit failover/controller",),
     ),
     Mutant(
@@ -3794,8 +3794,8 @@ MUTANTS = (
     Mutant(
         "silence_is_proof",
         "cluster/takeover.py",
-        "        lacks_proof = self._is_remote(record) and self._lacks_proof(record)\n",
-        "        lacks_proof = False\n",
+        "not (self._is_remote(record) and self._lacks_proof(record))",
+        "True",
         ("unit resources/fence", "simulation fences"),
     ),
     Mutant(
@@ -3822,8 +3822,8 @@ MUTANTS = (
     Mutant(
         "stopped_host_is_fenced",
         "cluster/takeover.py",
-        "        if not self._is_remote(record) or self._has_stopped(record):",
-        "        if not self._is_remote(record):",
+        " or not self._is_remote(record) or self._has_stopped(record):",
+        " or not self._is_remote(record):",
         ("unit resources/fence",),
     ),
     Mutant(
@@ -4171,16 +4171,16 @@ MUTANTS = (
     ),
     Mutant(
         "required_follower_hook_failure_ignored",
-        "failover/controller.py",
+        "failover/activation.py",
         " and not (resource.stop and resource.stop.required)",
         "",
         ("unit failover/controller",),
     ),
     Mutant(
         "failed_stop_is_not_journaled",
-        "failover/controller.py",
-        "run.stop_error, run.stop_failures, pause,",
-        "None, 0, pause,",
+        "failover/activation.py",
+        "stop_error=self.stop_error, stop_failures=self.stop_failures,",
+        "",
         ("unit failover/controller",),
     ),
     Mutant(
@@ -4192,8 +4192,8 @@ MUTANTS = (
     ),
     Mutant(
         "retry_clears_an_unverifiable_stop",
-        "failover/controller.py",
-        " and run.stop_error.reason is not Reason.STOP_UNVERIFIABLE",
+        "failover/activation.py",
+        " and self.stop_error.reason is not Reason.STOP_UNVERIFIABLE",
         "",
         ("unit failover/controller",),
     ),

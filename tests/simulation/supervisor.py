@@ -15,9 +15,10 @@ from raftctl.cluster.hello import NOTICE, SUPERVISOR, VERSION, Hello
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
+from raftctl.failover.controller import COMBINATIONS
 from raftctl.failover.events import FenceTarget
 from raftctl.failover.journal import encode_journal
-from raftctl.failover.model import Action, Call, Completed, Journal, Kind, Report, Script, Transition
+from raftctl.failover.model import Action, Call, Completed, Event, Journal, Kind, Report, Script, Transition
 from raftctl.lease_state import LeaseState
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post
@@ -211,6 +212,16 @@ class Supervisor:
             platform,
         )
         self.parts.resources._perform = functools.partial(log.perform, self.parts.resources._perform)
+        self.parts.resources._step = functools.partial(self._check_step, self.parts.resources._step)
+
+    def _check_step(self, step: Callable[[Event], None], event: Event) -> None:
+        step(event)
+        controller = self.parts.resources.controller
+        for phase in controller.phases:
+            if phase not in COMBINATIONS[controller.state]:
+                self.world.fail(
+                    "illegal combination of states", f"{self.host.name}: {controller.state}, {phase}"
+                )
 
     def _make_drivers(
         self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post

@@ -1,0 +1,125 @@
+"""What may be running on this host, the operations in progress, and the outcome of its stops.
+
+The controller decides when to start and stop. An `Activation` keeps the books, and is what the journal saves.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.model import FENCE_AFTER_FAILURES, Call, Journal, Op, Resource
+from raftctl.util.process_id import Group
+
+
+class Progress(enum.Enum):
+    PENDING = "pending"
+    KILLED = "killed"
+    BACKOFF = "backoff"  # the script failed and will run again
+    PROBATION = "probation"  # an added unit has started, but may yet turn out to be broken
+    DONE = "done"
+
+
+class Task:
+    """The latest operation on one resource. `due_ns` is when to kill, abandon, retry or accept it."""
+
+    def __init__(self, call: Call, due_ns: int, progress: Progress = Progress.PENDING) -> None:
+        self.call = call
+        self.due_ns = due_ns
+        self.progress = progress
+
+    @property
+    def is_done(self) -> bool:
+        return self.progress is Progress.DONE
+
+
+def presumed_running(resource: Resource, due_ns: int = 0) -> Task:
+    return Task(Call(Op.START, resource), due_ns, Progress.DONE)
+
+
+class Activation:
+    """One period during which resources may be running here: from a start or a recovery to a verified stop.
+
+    It keeps its own list of resources, because a reloaded `follower` script may not know what the old
+    `leader` script started. They stay in start order, also in the journal. `tasks` has an entry for each
+    resource that may be running.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self.record = journal.record
+        self.term = journal.term
+        self.started_at = journal.started_at
+        self.started_ns = journal.started_ns
+        self.resources = journal.resources
+        self.groups = list(journal.groups)
+        self.gated: dict[Group, Resource] = {}
+        self.tasks: dict[Resource, Task] = {}
+        self.restarting: dict[str, bool] = {}
+        self.restarts: dict[str, int] = {}
+        self.intact = journal.intact
+        self.stop_cause: Cause | None = None
+        self.stop_error = journal.stop_error
+        self.stop_failures = journal.stop_failures
+        self.failed_to_stop: list[Resource] = []
+        self.known_stopped = journal.known_stopped
+        self.blocks_cluster = journal.blocks_cluster
+
+    @property
+    def is_worth_retrying(self) -> bool:
+        """False once the only thing left is a stop that no retry can verify, and the fence may run."""
+        is_unverifiable = self.stop_error is not None and self.stop_error.reason is Reason.STOP_UNVERIFIABLE
+        return not (
+            is_unverifiable and len(self.resources) <= 1 and self.stop_failures >= FENCE_AFTER_FAILURES
+        )
+
+    @property
+    def is_settled(self) -> bool:
+        return not self.gated and all(task.is_done for task in self.tasks.values())
+
+    def begin_stop(self, cause: Cause) -> None:
+        """Begin an attempt to stop everything. It decides again, except about a stop that is unverifiable."""
+        self.stop_cause = cause
+        self.intact = False
+        self.failed_to_stop = []
+        self.gated.clear()
+        if self.stop_error and self.stop_error.reason is not Reason.STOP_UNVERIFIABLE:
+            self.stop_error = None
+
+    def is_harmless(self, resource: Resource, error: Cause) -> bool:
+        """Return True if `resource` counts as stopped although its stop has ended with `error`."""
+        is_optional = error.reason is Reason.SCRIPT_FAILED and not (resource.stop and resource.stop.required)
+        # Without a record, a failed ExecStop is left over from an activation that has been dealt with.
+        is_moot = error.reason is Reason.SCRIPT_FAILED or (
+            error.reason is Reason.STOP_UNVERIFIABLE and not self.record
+        )
+        return is_optional or (self.known_stopped and is_moot)
+
+    def add_stop_error(self, resource: Resource, error: Cause) -> None:
+        """Note that the current attempt has failed to stop `resource`."""
+        self.failed_to_stop.append(resource)
+        if self.stop_error is None or error.reason is Reason.STOP_UNVERIFIABLE:
+            self.stop_error = error
+
+    def fail_stop(self) -> None:
+        """End an attempt that had errors. Only the resources that it failed to stop are left."""
+        self.resources = tuple(each for each in self.resources if each in self.failed_to_stop)
+        self.stop_failures = min(self.stop_failures + 1, FENCE_AFTER_FAILURES)
+
+    def to_journal(self, instance: str, pause: int, watchdog: str | None) -> Journal:
+        """Return the journal from which the next run can rebuild this; see `Journal` for the arguments."""
+        return Journal(
+            instance=instance,
+            record=self.record,
+            term=self.term,
+            started_at=self.started_at,
+            resources=self.resources,
+            groups=tuple(self.groups),
+            stop_error=self.stop_error,
+            stop_failures=self.stop_failures,
+            pause=pause,
+            intact=bool(pause) and self.intact,
+            started_ns=self.started_ns,
+            known_stopped=self.known_stopped,
+            blocks_cluster=self.blocks_cluster,
+            watchdog=watchdog,
+        )
