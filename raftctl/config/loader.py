@@ -118,7 +118,8 @@ def _resolve_resources(node: NodeConfig, fields: Fields, context: Context) -> No
     for vip in node.virtual_addresses:
         if vip.address in (member.host for member in (node.address, *node.cluster_nodes)):
             raise UsageError(f'"vip": {vip.address} is the address of a node; choose an unused address')
-    events = tuple((event, context.resolve_script(event, hook)) for event, hook in node.events)
+    hooks, omits_required = fields.get("events", ((), False))
+    events = tuple((event, context.resolve_script(event, hook)) for event, hook in hooks)
     node = node._replace(alert=node.alert and context.resolve_script("alert", node.alert))
     fence, is_required = fields.get("fence", (None, False))
     if not node.priority:
@@ -134,6 +135,7 @@ def _resolve_resources(node: NodeConfig, fields: Fields, context: Context) -> No
         )
     return node._replace(
         events=events,
+        follower_omits_required=omits_required,
         checks=tuple(context.resolve_script("check", check) for check in node.checks),
         monitors=tuple(context.resolve_script("monitor", check) for check in node.monitors),
         fence=fence and context.resolve_script("fence", fence),

@@ -130,6 +130,8 @@ class NodeConfig(NamedTuple):
     alert: Script | None = None
     watchdog: str | None = None
     """The path of the watchdog device; None if it is off, and on a node that never leads."""
+    follower_omits_required: bool = False
+    """The file has a `follower` hook that does not set "required". Only for warnings; not reloaded."""
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
@@ -448,13 +450,17 @@ _MONITOR_KEYS = {
     "fall": _CHECK_KEYS["fall"],
     "startPeriod": (duration_between(0, quantities.DAY), 0),
 }
-_FOLLOWER_KEYS = {**_HOOK_KEYS, "required": (flag, False)}
+_FOLLOWER_KEYS = {**_HOOK_KEYS, "required": (flag, None)}
 _ALERT_KEYS = {"timeout": _HOOK_KEYS["timeout"]}
 _FENCE_KEYS = {"timeout": _HOOK_KEYS["timeout"], "required": (flag, False)}
 
 
-def parse_events(value: Any) -> tuple[tuple[str, Script], ...]:
-    """Return (event, hook) pairs in the order of `EVENTS`; the paths of the scripts are still as written."""
+def parse_events(value: Any) -> tuple[tuple[tuple[str, Script], ...], bool]:
+    """Return (event, hook) pairs in the order of `EVENTS`, and whether `follower` omits "required".
+
+    The paths of the scripts are still as written.
+    """
+    omits_required = False
     found: dict[str, Script] = {}
     written: dict[str, str] = {}
     for name, spec in object_of(value, '{"leader": "/etc/raftctl/leader.sh"}').items():
@@ -464,8 +470,10 @@ def parse_events(value: Any) -> tuple[tuple[str, Script], ...]:
         written[event] = name
         with error_prefix(f'"{name}": '):
             allowed = _FOLLOWER_KEYS if event == FOLLOWER_HOOK else _HOOK_KEYS
-            found[event] = Script(*_read_script(spec, "/etc/raftctl/leader.sh", allowed))
-    return tuple((event, found[event]) for event in EVENTS if event in found)
+            hook = Script(*_read_script(spec, "/etc/raftctl/leader.sh", allowed))
+        omits_required |= hook.required is None
+        found[event] = hook._replace(required=bool(hook.required))
+    return tuple((event, found[event]) for event in EVENTS if event in found), omits_required
 
 
 def parse_checks(value: Any) -> tuple[Check, ...]:

@@ -183,12 +183,17 @@ def _value_warnings(node: NodeConfig) -> list[str]:
     delay = quantities.render_duration(node.takeover_delay_ns)
     if 0 < node.takeover_delay_ns < quantities.SECOND // 2:
         found.append(f'"takeover delay" is {delay}, too short for resources to stop; raise it')
+    if node.watchdog and node.follower_omits_required:
+        found.append(
+            '"follower" counts as stopped even if it fails or times out, which disarms the watchdog; set its '
+            '"required" to true if it stops a service, or to false if it only notifies'
+        )
     follower_ns = _excess_follower_timeout_ns(node)
     if follower_ns and node.watchdog:
         found.append(
             f'"follower" may take {quantities.render_duration(follower_ns)}, but without a quorum the '
             f'watchdog may reset this host if a stop takes over {delay}; raise "takeover delay", or lower '
-            'the "timeout"'
+            'the "timeout" if the hook never needs that long; see: raftctl help watchdog'
         )
     # The default timeout gets no warning, because the user did not choose it. `_remarks` mentions it.
     elif follower_ns not in (0, schema.HOOK_TIMEOUT_NS):

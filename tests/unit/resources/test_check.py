@@ -371,7 +371,7 @@ def test_a_list_of_strings_is_one_command_and_a_list_of_objects_several():
     assert [(each.argv, each.required) for each in checks] == [(("/a",), True), (("/b", "c"), False)]
     assert schema.parse_monitors("/a") == (Check(("/a",), 5000 * MS, 10_000 * MS, 3),)
     assert schema.parse_monitors([{"run": "/a", "start period": "1 s"}])[0].start_period_ns == 1000 * MS
-    assert schema.parse_events({"follower": {"run": "/a", "required": True}})[0][1].required
+    assert schema.parse_events({"follower": {"run": "/a", "required": True}})[0][0][1].required
 
 
 @pytest.mark.parametrize(

@@ -325,7 +325,14 @@ HOOKS = (("leader", Script(("/x",), 1, 0)),)
 
 
 def test_every_field_belongs_to_a_key_or_is_derived():
-    derived = {"path", "data_dir_is_default", "secrets", "fence_is_required", "witness"}
+    derived = {
+        "path",
+        "data_dir_is_default",
+        "secrets",
+        "fence_is_required",
+        "follower_omits_required",
+        "witness",
+    }
     assert set(NodeConfig._fields) - {key.field for key in KEYS} == derived
 
 

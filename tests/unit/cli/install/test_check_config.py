@@ -522,7 +522,31 @@ def test_a_fence_that_would_not_run_is_refused(tmp_path, capfd):
 
 @pytest.mark.parametrize("delay, warns", [("3s", True), ("30s", False)])
 def test_with_a_watchdog_even_the_default_follower_timeout_gets_a_warning(tmp_path, script, delay, warns):
-    events = {"leader": str(script), "follower": str(script)}
+    events = {"leader": str(script), "follower": {"run": str(script), "required": True}}
     path = config(tmp_path, watchdog=True, events=events, **{"takeover delay": delay})
     warnings = check_config.config_warnings(load(str(path), environ={}).nodes[0])
     assert any('"follower"' in warning for warning in warnings) == warns
+
+
+@pytest.mark.parametrize(
+    "keys, hook, warns",
+    [
+        ({"watchdog": True}, {}, True),
+        ({"watchdog": True}, {"required": True}, False),
+        ({"watchdog": True}, {"required": False}, False),
+        ({"watchdog": True, "priority": 0}, {}, False),
+        ({}, {}, False),
+    ],
+)
+def test_with_a_watchdog_a_follower_hook_should_set_required(tmp_path, script, keys, hook, warns):
+    events = {"leader": str(script), "follower": {"run": str(script), "timeout": "3 s", **hook}}
+    node = load(str(config(tmp_path, events=events, **keys)), environ={}).nodes[0]
+    assert any('"required"' in warning for warning in check_config.config_warnings(node)) == warns
+
+
+def test_setting_required_to_false_changes_nothing_for_the_daemon(tmp_path, script):
+    before, after = (
+        load(str(config(tmp_path, events={"follower": {"run": str(script), **hook}})), environ={}).nodes[0]
+        for hook in ({}, {"required": False})
+    )
+    assert before.events == after.events
