@@ -92,7 +92,7 @@ class Platform(NamedTuple):
     probe_vips: ProbeVips = probe_vips
     arm_watchdog: Callable[[str, int], watchdog_device.ArmedDevice] = watchdog_device.arm
     disarm_watchdog: Callable[[str], None] = watchdog_device.disarm
-    inspect_watchdog: Callable[[str], str | None] = watchdog_device.inspect
+    inspect_watchdog: Callable[[str, int], str | None] = watchdog_device.inspect
 
 
 LINUX = Platform()

@@ -13,7 +13,7 @@ import pwd
 import stat
 import struct
 
-from raftctl.failover.watchdog_timing import LONGEST_TIMEOUT_S
+from raftctl.failover.watchdog_timing import LONGEST_TIMEOUT_S, MARGIN_S
 
 _SYSFS = "/sys"
 # /dev/watchdog, an alias of /dev/watchdog0 that has no attributes of its own.
@@ -39,21 +39,23 @@ class WatchdogError(Exception):
     """The device cannot be used. The message is one line, which names the device."""
 
 
-def inspect(path: str, *, is_ours: bool = False, user: pwd.struct_passwd | None = None) -> str | None:
-    """Return why the device cannot be armed and how to fix that, or None. Does not open it.
+def inspect(
+    path: str, timeout_s: int, *, is_ours: bool = False, user: pwd.struct_passwd | None = None
+) -> str | None:
+    """Return why the device cannot be armed with `timeout_s` and how to fix that, or None. Does not open it.
 
     With `is_ours`, this node has armed it, so a running timer is expected. Older kernels do not show whether
     a device supports magic close, and no kernel shows every limit on its timeout: `arm` can still fail.
     Permissions are checked for `user`, or else for this process.
     """
     try:
-        problem = _find_problem(path, is_ours, user)
+        problem = _find_problem(path, timeout_s, is_ours, user)
     except OSError as error:
         problem = _explain(error)
     return problem and f"{path} {problem}"
 
 
-def _find_problem(path: str, is_ours: bool, user: pwd.struct_passwd | None) -> str | None:
+def _find_problem(path: str, timeout_s: int, is_ours: bool, user: pwd.struct_passwd | None) -> str | None:
     found = os.stat(path)
     directory = f"{_SYSFS}/dev/char/{os.major(found.st_rdev)}:{os.minor(found.st_rdev)}"
     if found.st_rdev == _ALIAS:
@@ -67,10 +69,32 @@ def _find_problem(path: str, is_ours: bool, user: pwd.struct_passwd | None) -> s
     options = _read_attribute(directory, "options")
     if options is not None and not int(options, 16) & _WDIOF_MAGICCLOSE:
         return _NO_MAGIC_CLOSE
+    problem = _check_timeout(directory, timeout_s)
+    if problem:
+        return problem
     if not is_ours and _read_attribute(directory, "state") != "inactive":
         return _BUSY
     is_writable = _may_write(user, found) if user else os.access(path, os.W_OK)
     return None if is_writable else _NOT_WRITABLE
+
+
+def _check_timeout(directory: str, timeout_s: int) -> str | None:
+    needed = f'but "takeover delay" plus {MARGIN_S} s is {timeout_s} s'
+    shortest_s = _read_limit(directory, "min_timeout")
+    if timeout_s < shortest_s:
+        return f"needs a timeout of at least {shortest_s} s, {needed}; raise the delay, or {_USE_ANOTHER}"
+    longest_s = _read_limit(directory, "max_timeout")
+    if 0 < longest_s < timeout_s:
+        return f"accepts a timeout of at most {longest_s} s, {needed}; lower the delay, or {_USE_ANOTHER}"
+    return None
+
+
+def _read_limit(directory: str, name: str) -> int:
+    """Return a limit in seconds, or 0 if there is none. If it cannot be read, `arm` will find out."""
+    try:
+        return int(_read_attribute(directory, name) or 0)
+    except (OSError, ValueError):
+        return 0
 
 
 def _may_write(user: pwd.struct_passwd, device: os.stat_result) -> bool:
@@ -123,7 +147,7 @@ def arm(path: str, timeout_s: int) -> ArmedDevice:
 
     Raises `WatchdogError`, after disarming the device if it was opened. A running timer is never touched.
     """
-    problem = inspect(path)
+    problem = inspect(path, timeout_s)
     if problem:
         raise WatchdogError(problem)
     descriptor = _open(path)

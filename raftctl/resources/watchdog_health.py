@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Callable
 
+from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.model import HealthChanged
+from raftctl.failover.watchdog_timing import timeout_s
 from raftctl.resources.context import NodeContext
 from raftctl.resources.manager import ResourceManager
 from raftctl.util.event_loop import Timer
@@ -13,17 +15,18 @@ from raftctl.util.quantities import SECOND
 
 
 class WatchdogCheck:
-    """Inspects `device`, if there is one, every second. Runs on the event loop: sysfs does not block."""
+    """Inspects the node's device, if any, every second. Runs on the event loop: sysfs does not block."""
 
     def __init__(
         self,
         context: NodeContext,
-        device: str | None,
-        inspect: Callable[[str], str | None],
+        node: NodeConfig,
+        inspect: Callable[[str, int], str | None],
         resources: ResourceManager,
     ) -> None:
         self._context = context
-        self._device = device
+        self._device = node.watchdog
+        self._timeout_s = timeout_s(node.takeover_delay_ns)
         self._inspect = inspect
         self._resources = resources
         self._problem: Cause | None = None
@@ -37,7 +40,7 @@ class WatchdogCheck:
         self._timer = self._context.loop.after(SECOND, self.poll)
         report = self._resources.report
         would_arm = report.watchdog_delay_ns > 0 and not report.is_watchdog_armed
-        why = self._inspect(self._device) if would_arm else None
+        why = self._inspect(self._device, self._timeout_s) if would_arm else None
         # Members that run 1.0.0 could not display a new reason.
         problem = Cause(Reason.RESOURCE_FAILED, "watchdog", why) if why else None
         if problem == self._problem:

@@ -76,7 +76,7 @@ class Host:
         post = self.resources.post
         self.check = HealthChecks(context, node, self.lease, post)
         self._disk = DiskCheck(context, node.data_dir, platform.probe_disk, post)
-        self._watchdog = WatchdogCheck(context, node.watchdog, platform.inspect_watchdog, self.resources)
+        self._watchdog = WatchdogCheck(context, node, platform.inspect_watchdog, self.resources)
         self._interfaces: dict[VirtualAddress, InterfaceWatch] = {}
         self._watch_interfaces(may_block=True)
 

@@ -14,7 +14,8 @@ def why_unusable(node: NodeConfig, *, is_ours: bool = False) -> str:
 
     With `is_ours`, the daemon may have armed it already. Raises `UsageError` for an unknown user.
     """
-    resources = controller_settings(node).resources
+    settings = controller_settings(node)
+    resources = settings.resources
     # Without any resources in the file, the key can only be meant for `lead` commands.
     has_only_vips = resources and all(each.traits.expires_with_lease for each in resources)
     if node.watchdog is None or has_only_vips:
@@ -22,5 +23,5 @@ def why_unusable(node: NodeConfig, *, is_ours: bool = False) -> str:
     user = None
     if installed_unit.unit_of(node.path, node.service_name):
         user = find_user(installed_unit.service_user(node) or "root")
-    why = watchdog_device.inspect(node.watchdog, is_ours=is_ours, user=user)
+    why = watchdog_device.inspect(node.watchdog, settings.watchdog_timeout_s, is_ours=is_ours, user=user)
     return f'"watchdog": {why}; see: raftctl help watchdog' if why else ""

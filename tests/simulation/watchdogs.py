@@ -32,7 +32,7 @@ class Device:
         self._fires_at: int | None = None
         self.timeout_s = 0
 
-    def inspect(self, path: str) -> str | None:
+    def inspect(self, path: str, timeout_s: int) -> str | None:
         return None if self._fires_at is None else f"{path} is in use"
 
     def arm(self, path: str, timeout_s: int) -> Device:

@@ -247,9 +247,10 @@ def _pending(node: _Node) -> PendingChanges:
 
 
 def _check_watchdog(edit: _Edit) -> None:
-    """Raise `UsageError` if the next start would turn on a watchdog that this host cannot use."""
-    if "watchdog" in edit.restart_keys or not edit.nodes:
-        why = watchdog_check.why_unusable(edit.loaded.nodes[0])
+    """Raise `UsageError` if the next start would need a watchdog device that this host cannot use."""
+    is_new = "watchdog" in edit.restart_keys or not edit.nodes
+    if is_new or "takeover delay" in edit.restart_keys:  # the delay sets the device's timeout
+        why = watchdog_check.why_unusable(edit.loaded.nodes[0], is_ours=not is_new)
         if why:
             raise UsageError(f"nothing was changed: {edit.loaded.path}: {why}")
 

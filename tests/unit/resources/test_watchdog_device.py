@@ -63,7 +63,26 @@ def test_a_device_that_sysfs_does_not_show_to_be_usable_is_not_armed(driver, nam
     with pytest.raises(WatchdogError):
         arm(os.devnull, 8)
     assert not driver.calls
-    assert (inspect(os.devnull, is_ours=True) is None) == (name == "state")
+    assert (inspect(os.devnull, 8, is_ours=True) is None) == (name == "state")
+
+
+@pytest.mark.parametrize("name, limit", [("min_timeout", "9\n"), ("max_timeout", "7\n")])
+def test_a_timeout_beyond_the_limits_in_sysfs_is_refused_without_opening_the_device(driver, name, limit):
+    (driver.sysfs / name).write_text(limit)
+    assert inspect(os.devnull, 8, is_ours=True)
+    with pytest.raises(WatchdogError):
+        arm(os.devnull, 8)
+    assert not driver.calls
+
+
+@pytest.mark.parametrize("name", ["min_timeout", "max_timeout"])
+@pytest.mark.parametrize("limit", [b"8\n", b"0\n", b"", b"\xff", None])
+def test_a_limit_that_is_met_or_zero_or_unreadable_is_no_obstacle(driver, name, limit):
+    if limit is None:
+        (driver.sysfs / name).mkdir()  # unreadable even for root
+    else:
+        (driver.sysfs / name).write_bytes(limit)
+    assert inspect(os.devnull, 8) is None
 
 
 @pytest.mark.parametrize(
@@ -81,5 +100,5 @@ def test_the_user_of_the_service_needs_write_access(driver, monkeypatch, uid, gi
     device = os.stat_result((0o20660, 0, 0, 1, 5, 6, 0, 0, 0, 0), {"st_rdev": os.makedev(1, 3)})
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", lambda path: device)
-        problem = inspect(os.devnull, user=pwd.struct_passwd(("someone", "", uid, gid, "", "", "")))
+        problem = inspect(os.devnull, 8, user=pwd.struct_passwd(("someone", "", uid, gid, "", "", "")))
     assert (problem is None) == is_usable

@@ -19,6 +19,7 @@ from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.failover.plan import plan_changes
 from raftctl.failover.units import UnitStatus
 from raftctl.observe.report import ChangeSummary, MemberRow, ResourceSummary, StateReply, StatusReply
+from raftctl.resources import watchdog_device
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd import dropins
 from raftctl.supervisor import services_check, vip_check
@@ -302,6 +303,23 @@ def test_an_unusable_watchdog_changes_nothing(machine, changes):
     with pytest.raises(UsageError, match="modprobe"):
         machine.apply()
     assert (machine.guarded(), machine.restarts) == (["a.service"], 0)
+
+
+@pytest.mark.parametrize("key, state", [("watchdog", "inactive"), ("takeover delay", "active")])
+def test_the_takeover_delay_must_fit_the_watchdog_device(machine, tmp_path, monkeypatch, key, state):
+    sysfs = tmp_path / "dev/char/1:3"
+    sysfs.mkdir(parents=True)
+    for name, value in {"nowayout": "0", "state": state, "max_timeout": "15"}.items():
+        (sysfs / name).write_text(value)
+    monkeypatch.setattr(watchdog_device, "_SYSFS", str(tmp_path))
+    machine.changes = PendingChanges(restart=(key,))
+    machine.configure(services=["a"], watchdog=os.devnull, **{"takeover delay": "11 s"})
+    with pytest.raises(UsageError, match="takeover delay"):
+        machine.apply()
+    assert machine.restarts == 0
+    machine.configure(services=["a"], watchdog=os.devnull, **{"takeover delay": "10 s"})
+    assert machine.apply() == 0
+    assert machine.restarts == 1
 
 
 def test_a_host_with_only_vips_needs_no_watchdog_device(machine):
