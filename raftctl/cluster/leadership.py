@@ -358,8 +358,10 @@ class LeaderRole:
         plan = self._takeover.decide(now, self._record, leadership)
         self.index = plan.record
         silent = self._host_of(self._record) if plan.fence else None
+        member = self._core.configuration.find(plan.emergency)
+        emergency = member.address if member else ""
         self.wait = (
-            Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent, plan.probe)
+            Wait(plan.blocker, plan.until, is_ready, plan.needs_proof, silent, plan.probe, emergency)
             if plan.blocker
             else None
         )
@@ -419,7 +421,7 @@ class LeaderRole:
         if self.wait and self.wait.is_long and (before is None or before.reason != self.wait.reason):
             return [Decision(self.wait.reason, "starts no resources for now")]
         if before and before.is_long and not self.wait and self._core.role == LEADER:
-            was_waiting = before.until or before.needs_proof
+            was_waiting = before.until or before.needs_proof or before.emergency
             why = "the previous resources stopped or timed out" if was_waiting else "no other leader exists"
             return [Decision(why, "no longer waits")]
         return []

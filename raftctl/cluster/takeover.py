@@ -11,6 +11,9 @@ An unreachable host cannot report that its resources have stopped, so `Takeover`
 If that host ran only VIPs and was replaced because it fell silent, the supervisor probes for them
 (`resources/vip/probe.py`), and the wait ends if no host answers (P6.8).
 
+Other hosts may report resources outside that record, above all those of an emergency start (P6.14). The leader
+waits for them last, when nothing else keeps it from starting, because only then does such a host stop them.
+
 During a pause (`maintenance.py`), no leader starts resources or waits for them to stop. The silence of the
 active host proves nothing during the pause, nor afterward until that host reports that its resources depend
 on the lease again (`Record.is_managed`).
@@ -21,7 +24,6 @@ on the lease again (`Record.is_managed`).
 from __future__ import annotations
 
 import enum
-import functools
 from typing import Callable, NamedTuple
 
 from raftctl.failover.model import (
@@ -81,6 +83,7 @@ class TakeoverTrigger(enum.Enum):
     CAUGHT_UP = "caught up"
     WAIT_ENDED = "wait ended"
     STOP_FAILED = "stop failed"
+    RUNNING_ELSEWHERE = "running elsewhere"
     DEPOSED = "deposed"
 
 
@@ -92,6 +95,8 @@ TRANSITIONS = {
     (TakeoverState.WAITING, TakeoverTrigger.DEPOSED): TakeoverState.FOLLOWING,
     # A failed stop may be reported after the takeover delay has expired.
     (TakeoverState.CLEARED, TakeoverTrigger.STOP_FAILED): TakeoverState.WAITING,
+    # A leader that was paused or ineligible is about to start, and another host reports resources.
+    (TakeoverState.CLEARED, TakeoverTrigger.RUNNING_ELSEWHERE): TakeoverState.WAITING,
     (TakeoverState.CLEARED, TakeoverTrigger.DEPOSED): TakeoverState.FOLLOWING,
 }
 
@@ -115,10 +120,11 @@ class HoldReason(enum.Enum):
     UNCONFIRMED = "waiting for confirmation that {host} is off"
     STOPPING = "waiting for {host} to stop its resources"
     STOPPING_HERE = "waiting for this host's previous resources to stop"
+    EMERGENCY = "waiting for {host} to end its emergency start"
 
 
 class Hold(NamedTuple):
-    """One reason to wait for `instance`. It ends at `until`, or only with proof if that is None."""
+    """One reason to wait for `instance`. It ends at `until`; if that is None, time alone does not end it."""
 
     reason: HoldReason
     instance: Instance
@@ -146,6 +152,11 @@ class LeaderView(NamedTuple):
         """True if this leader is able and willing to run the resources."""
         return self.is_ready and self.can_serve and not self.yield_reason
 
+    @property
+    def may_start(self) -> bool:
+        """True if only another host's resources can keep this leader from starting its own."""
+        return self.is_active and not self.pause.is_on
+
 
 class TakeoverPlan(NamedTuple):
     """The result of `Takeover.decide`. For the record indexes, 0 means none."""
@@ -160,12 +171,7 @@ class TakeoverPlan(NamedTuple):
     fence: int = 0  # the open record whose host should be fenced
     notice: Notice = Notice.STOPPED
     probe: int = 0  # the open record whose VIPs should be probed for
-
-
-def _hold(now: Instant, reason: HoldReason, instance: Instance, end: Instant, limit: Instant) -> list[Hold]:
-    """Return a hold until `end` but not beyond `limit`, or none if that time has come."""
-    until = min(end, limit, key=now.until)
-    return [] if now.reached(until) else [Hold(reason, instance, until)]
+    emergency: Instance = ""  # the host whose emergency start is waited for
 
 
 class Takeover:
@@ -206,6 +212,9 @@ class Takeover:
         # The last poll of the wait, and the end of the last stall. Both start at the election.
         self._polled_at = LONG_AGO
         self._resumed_at = LONG_AGO
+        # Since when only resources outside the latest record can block the takeover; None while others do.
+        self._unblocked_at: Instant | None = None
+        self._started_term = 0  # the last term in which this leader started its resources
 
     def receive_notice(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a stop notice from a member or its supervisor; may raise `ProtocolError`."""
@@ -274,8 +283,14 @@ class Takeover:
         if leadership.is_active and record.term == leadership.term:
             # The record has just been opened: its resources have yet to start.
             self._authorized = max(self._authorized, record.index)
-        if self._state is TakeoverState.CLEARED and self._stop_failures(record):
-            self._transition(TakeoverTrigger.STOP_FAILED)
+        if self._has_started(record):
+            self._started_term = leadership.term
+        if self._state is TakeoverState.CLEARED:
+            self._observe_blockers(now, is_blocked=not leadership.may_start)
+            if self._stop_failures(record):
+                self._transition(TakeoverTrigger.STOP_FAILED)
+            elif self._holds_elsewhere(now, record):
+                self._transition(TakeoverTrigger.RUNNING_ELSEWHERE)
         # Each returns its plan, or the trigger that leads to a later state.
         steps: dict[
             TakeoverState, Callable[[Instant, Record, LeaderView], TakeoverPlan | TakeoverTrigger]
@@ -304,6 +319,7 @@ class Takeover:
             self._transition(TakeoverTrigger.ELECTED)
             self._polled_at = leadership.since
             self._resumed_at = leadership.since
+            self._unblocked_at = None
 
     def _follow(self, now: Instant, record: Record) -> TakeoverPlan:
         """FOLLOWING: keep reporting the result of this host's stop until the record reflects it."""
@@ -330,26 +346,24 @@ class Takeover:
     def _wait(self, now: Instant, record: Record, leadership: LeaderView) -> TakeoverPlan | TakeoverTrigger:
         """WAITING: block promotion until the previous resources count as stopped, and fence if necessary."""
         self._observe_stall(now)
-        timed = [
-            *self._holds_elsewhere(now, record, leadership),
-            *self._time_to_stop(now, record, leadership),
-        ]
-        fence = self._to_fence(now, record, leadership, is_late=not timed)
+        time_to_stop = self._time_to_stop(now, record, leadership)
+        fence = self._to_fence(now, record, leadership, is_late=not time_to_stop)
         proof = self._need_for_proof(record, leadership, is_silent=fence > 0)
-        holds = [*proof, *timed]
+        self._observe_blockers(now, is_blocked=bool(proof or time_to_stop) or not leadership.may_start)
+        holds = [*proof, *time_to_stop, *self._holds_elsewhere(now, record)]
         if not holds:
             return TakeoverTrigger.WAIT_ENDED
-        ends = [hold.until for hold in timed if hold.until]
-        end = functools.reduce(later, ends) if ends else None
+        first = holds[0]
         poll_at = now.plus(_POLL_INTERVAL_NS)
         return TakeoverPlan(
-            holds[0].reason.value.format(host=self._name(holds[0].instance)),
-            None if proof else end,
+            first.reason.value.format(host=self._name(first.instance)),
+            first.until,
             propose=self._once(leadership, record, self._stop_entry(record)),
-            due=poll_at if end is None else min(end, poll_at, key=now.until),
+            due=min([*(hold.until for hold in holds if hold.until), poll_at], key=now.until),
             needs_proof=bool(proof),
             fence=fence,
             probe=record.index if self._may_probe(record, leadership) else 0,
+            emergency=first.instance if first.reason is HoldReason.EMERGENCY else "",
         )
 
     def _lead(self, now: Instant, record: Record, leadership: LeaderView) -> TakeoverPlan:
@@ -456,8 +470,7 @@ class Takeover:
 
         `is_late`: the host has used up its time to stop, so signs of life no longer protect it.
         """
-        may_fence = leadership.is_active and not leadership.pause.is_on
-        if not may_fence or not self._is_remote(record) or self._has_stopped(record):
+        if not leadership.may_start or not self._is_remote(record) or self._has_stopped(record):
             return 0
         instance = record.instance
         index = record.index
@@ -484,8 +497,11 @@ class Takeover:
 
     def _may_have_started(self, record: Record) -> bool:
         """Return True if this host's open record is in use, other than by a previous run's leftovers."""
+        return self._authorized == record.index or self._is_running_under(record)
+
+    def _is_running_under(self, record: Record) -> bool:
         report = self.local_report
-        return self._authorized == record.index or (
+        return (
             report is not None
             and not report.idle
             and report.record == record.index
@@ -522,24 +538,48 @@ class Takeover:
         else:
             return []
         reason = HoldReason.STOPPING_HERE if self.is_own(record) else HoldReason.STOPPING
-        return _hold(now, reason, record.instance, end, limit)
+        until = min(end, limit, key=now.until)
+        return [] if now.reached(until) else [Hold(reason, record.instance, until)]
 
-    def _holds_elsewhere(self, now: Instant, record: Record, leadership: LeaderView) -> list[Hold]:
+    def _holds_elsewhere(self, now: Instant, record: Record) -> list[Hold]:
         """Return a hold for each host that reports resources outside `record`, the longest first.
 
         This happens if a leader that had just started missed their notices and opened the next record, and
         during an emergency start, whose notices name a record that does not exist yet (P6.14).
         """
-        limit = leadership.since.plus(max(self._delay, ORPHANED_TTL_NS))
+        if self._unblocked_at is None or self._started_term == self._term:
+            return []
+        limit = None if self._needs_proof else self._unblocked_at.plus(max(self._delay, ORPHANED_TTL_NS))
+        if limit and now.reached(limit):
+            return []
         holds = []
         for instance, remote in sorted(self._remote.items(), key=lambda item: item[1].until, reverse=True):
-            if instance != self._own and (instance != record.instance or remote.record > record.index):
-                holds += _hold(now, HoldReason.STOPPING, instance, remote.until, limit)
+            if instance == self._own or now.reached(remote.until):
+                continue
+            if remote.record > record.index:
+                holds.append(Hold(HoldReason.EMERGENCY, instance, limit))
+            elif instance != record.instance:
+                until = min(remote.until, limit or remote.until, key=now.until)
+                holds.append(Hold(HoldReason.STOPPING, instance, until))
         return holds
+
+    def _has_started(self, record: Record) -> bool:
+        """Return True if this leader has opened `record`, or has kept its resources intact through a pause."""
+        is_interrupted = self.local_report is not None and self.local_report.interrupted
+        is_intact = self._is_running_under(record) and not is_interrupted
+        return self.is_own(record) and (record.term == self._term or is_intact)
+
+    def _observe_blockers(self, now: Instant, *, is_blocked: bool) -> None:
+        self._unblocked_at = None if is_blocked else self._unblocked_at or now
 
     def _observe_stall(self, now: Instant) -> None:
         if now.since(self._polled_at) > STALL_NS:
             self._resumed_at = now
+            # The notices that would have renewed these may still be queued.
+            for instance, remote in self._remote.items():
+                if not self._polled_at.reached(remote.until):
+                    until = later(remote.until, now.plus(STALL_GRACE_NS))
+                    self._remote[instance] = remote._replace(until=until)
         self._polled_at = now
 
     def _silence_start(self, leadership: LeaderView, delay: int) -> Instant:

@@ -48,7 +48,8 @@ class Wait(NamedTuple):
 
     `is_long` means that it is waiting for a host to stop its resources, not just for an entry to be applied.
     With `needs_proof`, only proof that they have stopped ends the wait. `silent` is the host to fence.
-    `probe` is the takeover record whose VIPs should be probed for, or 0.
+    `probe` is the takeover record whose VIPs should be probed for, or 0. `emergency` is the address of the
+    host whose emergency start it is waiting for, or "".
     """
 
     reason: str
@@ -57,6 +58,7 @@ class Wait(NamedTuple):
     needs_proof: bool = False
     silent: SilentHost | None = None
     probe: int = 0
+    emergency: str = ""
 
 
 class NodeStatus(NamedTuple):

@@ -63,6 +63,7 @@ class Activation:
         self.failed_to_stop: list[Resource] = []
         self.known_stopped = journal.known_stopped
         self.blocks_cluster = journal.blocks_cluster
+        self.is_confirmed = False  # something else has verified the stop, so that a failure no longer counts
 
     @property
     def is_worth_retrying(self) -> bool:

@@ -340,7 +340,12 @@ class Controller:
             self._run.blocks_cluster = True
 
     def _on_emergency(self, event: model.Emergency) -> None:
+        run = self._run
+        before = self._emergency.current
         self._emergency.observe(event)
+        # `emergency stop` has verified the stop that this run was to make.
+        if before.resources and not event.resources and run.started_ns == before.started_ns:
+            run.is_confirmed = True
 
     def _on_reload(self, event: model.Reload) -> None:
         run = self._run
@@ -557,7 +562,7 @@ class Controller:
 
     def _advance_stop_failed(self) -> None:
         run = self._run
-        if run.blocks_cluster and self._is_record_closed:
+        if run.is_confirmed or (run.blocks_cluster and self._is_record_closed):
             self._finish(Trigger.CONFIRM)
         elif self._paused:
             self._detach()

@@ -37,6 +37,7 @@ TRANSITIONS = {
     (EmergencyPhase.UNMANAGED, EmergencyTrigger.RUNNING): EmergencyPhase.NONE,
     (EmergencyPhase.ADOPTING, EmergencyTrigger.RUNNING): EmergencyPhase.NONE,
     (EmergencyPhase.ADOPTING, EmergencyTrigger.STOPPING): EmergencyPhase.STOPPING,
+    (EmergencyPhase.STOPPING, EmergencyTrigger.WITHDRAW): EmergencyPhase.NONE,
     (EmergencyPhase.STOPPING, EmergencyTrigger.STOPPED): EmergencyPhase.NONE,
 }
 

@@ -215,6 +215,12 @@ def _fencing(host: HostFacts) -> Iterator[Problem]:
         yield Problem(ProblemCode.AWAITING_FENCE, subject=host.name(wait.silent.key), detail=failure)
 
 
+def _emergency_elsewhere(host: HostFacts) -> Iterator[Problem]:
+    wait = host.status.wait
+    if wait and wait.emergency:
+        yield Problem(ProblemCode.AWAITING_EMERGENCY, subject=host.name(wait.emergency))
+
+
 def _units(host: HostFacts) -> Iterator[Problem]:
     units = host.supervisor.units
     # The supervisor polls only every few seconds; a node that leads by now has started the units itself.
@@ -289,6 +295,7 @@ _RULES = (
     _changes,
     _vips,
     _fencing,
+    _emergency_elsewhere,
     _units,
     _configuration,
     _alert,

@@ -17,6 +17,7 @@ from raftctl.raft.ineligibility import IneligibleReason
 _HOOK = "leader hook"
 _UNCONTROLLED = (
     ProblemCode.EMERGENCY_START,
+    ProblemCode.AWAITING_EMERGENCY,
     ProblemCode.UNIT_ACTIVE_ON_STANDBY,
     ProblemCode.FOLLOWER_HOOK_FAILED,
 )

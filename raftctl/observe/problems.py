@@ -141,7 +141,7 @@ class ProblemCode(enum.Enum):
     NO_ELIGIBLE_HOST = (
         "no_eligible_host",
         _CRITICAL,
-        "no resources are running because no host is eligible to lead ({detail})",
+        "the cluster cannot run its resources because no host is eligible to lead ({detail})",
         "{command}",
     )
     NO_STANDBY = "no_standby", _PROBLEM, "no other host could take over ({detail})", "{command}"
@@ -559,8 +559,15 @@ class ProblemCode(enum.Enum):
     AWAITING_FENCE = (
         "awaiting_fence",
         _CRITICAL,
-        "no resources are running: waiting for confirmation that {subject} is off{detail}",
+        "cannot take over: waiting for confirmation that {subject} is off{detail}",
         "make sure that {subject} is powered off, then run: raftctl fence confirm {subject}",
+    )
+    AWAITING_EMERGENCY = (
+        "awaiting_emergency",
+        _CRITICAL,
+        "cannot take over: waiting for {subject} to end its emergency start",
+        "wait for {subject} to stop its resources; if it does not, log in to {subject} and run: raftctl "
+        "emergency stop",
     )
     UNIT_ACTIVE_ON_STANDBY = (
         "unit_active_on_standby",
@@ -668,7 +675,7 @@ class ProblemCode(enum.Enum):
     PAUSED_STOPPED = (
         "paused_stopped",
         _CRITICAL,
-        "the cluster is paused{detail}, and no resources are running",
+        "the cluster is paused{detail}, and will not start its resources",
         "start them with: raftctl resume; until then, systemctl start of a managed unit succeeds but "
         "starts nothing, on every host",
     )

@@ -22,7 +22,7 @@ def paused(status: StatusReply) -> str | None:
     if pause is None:
         return None
     host = status.name(pause.runs_at or "")
-    where = f"resources stay on {host}" if host else "no resources are running"
+    where = f"resources stay on {host}" if host else "no host is active"
     return f"paused since {readable(pause.since)}, {where}"
 
 

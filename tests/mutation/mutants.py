@@ -2439,6 +2439,20 @@ MUTANTS = (
         ("unit failover/controller", "unit supervisor/host"),
     ),
     Mutant(
+        "emergency_is_not_awaited_after_a_pause",
+        "cluster/takeover.py",
+        "elif self._holds_elsewhere(now, record):",
+        "elif False:",
+        ("unit cluster/takeover",),
+    ),
+    Mutant(
+        "required_fence_gives_up_on_an_emergency",
+        "cluster/takeover.py",
+        "limit = None if self._needs_proof else",
+        "limit = None if False else",
+        ("unit cluster/takeover",),
+    ),
+    Mutant(
         "emergency_yields_to_any_leader",
         "failover/controller.py",
         "if view.must_yield:",
@@ -3037,7 +3051,7 @@ MUTANTS = (
         "record_opened_before_the_wait",
         "cluster/takeover.py",
         "if not holds:",
-        "if not timed or self._proposed[0] != leadership.term:",
+        "if not time_to_stop or self._proposed[0] != leadership.term:",
         ("unit cluster/takeover",),
     ),
     # --- P6.2: only a verified stop closes a record
@@ -3122,8 +3136,8 @@ MUTANTS = (
     Mutant(
         "orphans_of_earlier_record_ignored",
         "cluster/takeover.py",
-        "instance != record.instance or remote.record > record.index",
-        "remote.record > record.index",
+        "elif instance != record.instance:",
+        "elif False:",
         ("unit cluster/takeover",),
     ),
     Mutant(
@@ -3829,8 +3843,8 @@ MUTANTS = (
     Mutant(
         "departing_leader_fences",
         "cluster/takeover.py",
-        "        may_fence = leadership.is_active and not leadership.pause.is_on\n",
-        "        may_fence = not leadership.pause.is_on\n",
+        "if not leadership.may_start or not self._is_remote",
+        "if leadership.pause.is_on or not self._is_remote",
         ("unit resources/fence",),
     ),
     Mutant(
@@ -3987,8 +4001,8 @@ MUTANTS = (
     Mutant(
         "host_is_fenced_during_pause",
         "cluster/takeover.py",
-        "is_active and not leadership.pause.is_on",
-        "is_active",
+        "if not leadership.may_start or not self._is_remote",
+        "if not leadership.is_active or not self._is_remote",
         ("unit cluster/maintenance",),
     ),
     Mutant(
@@ -4228,8 +4242,8 @@ MUTANTS = (
     Mutant(
         "late_stop_failure_does_not_block",
         "cluster/takeover.py",
-        "        if self._state is TakeoverState.CLEARED and self._stop_failures(record):\n",
-        "        if False:\n",
+        "if self._stop_failures(record):\n                self._transition(",
+        "if False:\n                self._transition(",
         ("unit cluster/leadership_eligibility",),
     ),
     Mutant(

@@ -64,6 +64,8 @@ class Applications:
         journaled. Otherwise it does not hold if the unit cannot be stopped, if all processes on `other` were
         halted, or if its supervisor was killed and `host` was never notified.
         """
+        if other.is_missed_by(host, kind):
+            return False
         if self.needs_proof or self._world.profile.watchdog:
             return True
         if kind in UNITS and other.units[kind].survived_stop:

@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Callable
 
-from raftctl.failover.model import Emergency, Kind, Resource
-from raftctl.util.quantities import SECOND
-from simulation.units import GUARDS
+from raftctl.cluster.requests import RequestKind
+from raftctl.failover.model import Emergency, Kind, Resource, State
+from raftctl.util.quantities import MILLISECOND, SECOND
+from simulation.units import GUARDS, StopFault
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
+    from simulation.rng import Rng
+    from simulation.world import World
+
+# Longer than a leader waits for an emergency, so that a limit that counts from its election would expire.
+_LONGEST_DELAY_MS = 20_000
 
 
 class File:
@@ -37,9 +43,79 @@ def start(host: Host) -> None:
     vips = [Resource(Kind.VIP, address, 2 * SECOND, prefix=32) for address in host.file.vips]
     units = [Resource(Kind.UNIT, name, 90 * SECOND) for name in host.file.services]
     host.emergency = Emergency((*vips, *units), 1.0, host.supervisor.loop.now())
+    host.is_emergency_missed = False
     for vip in vips:
         host.world.kernels.keep(host, vip.name)
     for unit in units:
         GUARDS.allow(host.name, unit.name)
         host.units[unit.name].start()
     host.supervisor.parts.lease.refresh()
+
+
+def stop(host: Host) -> None:
+    """Finish an `emergency stop`, which deletes the file only if no unit is left running."""
+    units = [host.units[name] for name in host.emergency.names if name in host.units]
+    if not host.emergency.resources or any(unit.is_running for unit in units):
+        return
+    for unit in units:
+        unit.reset_failed()
+    for address in host.world.kernels.addresses_at(host):
+        host.world.kernels.remove(host, address)
+    GUARDS.forbid(host.name, "")
+    host.emergency = Emergency()
+    host.supervisor.parts.resources._emergency.refresh()
+
+
+def leave_alone(world: World, rng: Rng, survivor: Host) -> None:
+    """Power off all other hosts, start an emergency on `survivor`, and bring the others back one by one."""
+    if any(host.is_down or host.emergency.resources for host in world.hosts):
+        return
+    others = rng.shuffled([host for host in world.hosts if host is not survivor])
+    for host in others:
+        host.is_down = host.is_unplugged = True
+        host.lose_power()
+    when_ms = rng.between(4000, 6000)
+    world.after(when_ms * MILLISECOND, _start_unless_refused, survivor, rng)
+    for host in others:
+        when_ms += rng.between(0, rng.choice((500, 2 * _LONGEST_DELAY_MS)))
+        world.after(when_ms * MILLISECOND, plug_in, host)
+        world.after((when_ms + rng.between(0, _LONGEST_DELAY_MS)) * MILLISECOND, _confirm_off, world)
+
+
+def _start_unless_refused(host: Host, rng: Rng) -> None:
+    if not all(other.is_unplugged for other in host.world.hosts if other is not host):
+        return  # healed in the meantime
+    report = host.supervisor.report if host.supervisor and host.process else None
+    if report is None or report.stop_error or report.state not in (State.STOPPED, State.UNMANAGED):
+        return
+    start(host)
+    if rng.chance(0.5):  # otherwise it is likely to adopt the resources
+        host.set_check(passes=False)
+        host.world.after(rng.between(1000, 3 * _LONGEST_DELAY_MS) * MILLISECOND, _heal_check, host)
+    if rng.chance(0.2):
+        host.unit.stop_fault = rng.choice(list(StopFault))
+        host.world.after(rng.between(1000, 3 * _LONGEST_DELAY_MS) * MILLISECOND, _repair, host)
+
+
+def _repair(host: Host) -> None:
+    host.unit.repair()
+    stop(host)
+
+
+def plug_in(host: Host) -> None:
+    if host.is_unplugged:
+        host.is_unplugged = False
+        host.bring_up()
+
+
+def _heal_check(host: Host) -> None:
+    host.set_check(passes=True)
+
+
+def _confirm_off(world: World) -> None:
+    """Run `fence confirm` for the hosts that are still off."""
+    for host in world.hosts:
+        if host.process and host.process.lease_state.leading:
+            for other in world.hosts:
+                if other.is_unplugged:
+                    world.transfers.request(host.process, other.address, RequestKind.FENCED)

@@ -14,7 +14,7 @@ from raftctl.raft.configuration import decode
 from raftctl.raft.inputs import LEADER, ChangeRequested, Timing
 from raftctl.raft.quorum import is_quorum
 from raftctl.storage.snapshots import name_of
-from simulation import intruders, moves, reloads
+from simulation import emergencies, intruders, moves, reloads
 from simulation.rng import Rng
 from simulation.units import StopFault
 
@@ -77,6 +77,7 @@ def heal(world: World) -> None:
             host.join = None
             host.has_wrong_list = False
             host.end_process("is restarted with the right list")
+        emergencies.plug_in(host)
         host.start()
         host.set_check(passes=not rng.chance(world.profile.failing_checks))
         host.journal_fails = False
@@ -700,6 +701,11 @@ def _pause_cluster(world: World, rng: Rng, host: Host) -> None:
     world.after(rng.between(300, 4000) * MS, _resume_cluster, world, rng)
 
 
+def _pause_at_length(world: World, rng: Rng, host: Host) -> None:
+    world.pauses.request(host.process, is_on=True)
+    world.after(rng.between(10_000, 50_000) * MS, _resume_cluster, world, rng)
+
+
 def _resume_cluster(world: World, rng: Rng) -> None:
     host = _any(world, rng)
     if host:
@@ -743,6 +749,8 @@ _INJECTORS: dict[str, Callable[[World, Rng], None]] = {
     "kill": _on(_any, _kill),
     "kill_leader": _on(_leader, _kill),
     "kill_all": _kill_all,
+    "pause_at_length": _on(_any, _pause_at_length),
+    "emergency": _on(_any, emergencies.leave_alone),
     "crash": _on(_any, _crash),
     "power": _on(_any, _power),
     "power_all": _all_lose_power,

@@ -89,10 +89,13 @@ class Host:
         self.lead_group: Group | None = None  # process group of the latest `lead` command
         self._groups = 0
         self.emergency = Emergency()
+        self.is_emergency_missed = False  # a leader has started without having heard of it
+        self.started_at = 0  # when its node last started
         self.has_rebooted = False  # since its last process ran
         self.has_broken_hook = False  # its `leader` hook fails, before or after starting the application
         self.takeover_delay = self.rng.child("delay").choice(profile.delays_ms) * MS
         self.is_down = False  # not restarted automatically
+        self.is_unplugged = False  # down, and not even the fence can reach it
         self.supervisor_alive = True
         self.was_halted = False  # since its application started, which may therefore stop late
         self.orphan: Orphan | None = None  # set when its supervisor is killed
@@ -107,6 +110,13 @@ class Host:
     @property
     def has_journaled_pause(self) -> bool:
         return bool(peek_journal(self.journal).pause)
+
+    def is_missed_by(self, starter: Host, name: str) -> bool:
+        """Return True if `name` runs here in an emergency that a leader was too new to hear of (P6.14)."""
+        if name not in self.emergency.names:
+            return False
+        self.is_emergency_missed |= self.world.now - starter.started_at < 1000 * MS
+        return self.is_emergency_missed
 
     def new_group(self) -> Group:
         self._groups += 1
@@ -133,6 +143,7 @@ class Host:
             self.world.after(50 * MS, self.start)
             return
         self.starts += 1
+        self.started_at = self.world.now
         self.supervisor_alive = True
         if not self.is_running_application:
             self.orphan = None

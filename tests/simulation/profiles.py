@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftctl.config.schema import Check
+from raftctl.config.schema import ELECTION_MAX_NS, ELECTION_MIN_NS, HEARTBEAT_NS, Check
 from raftctl.raft.inputs import Timing
 from simulation.applications import HOOKS, LEAD, UNIT
 from simulation.watchdogs import Resets
@@ -16,7 +16,7 @@ MS = 1_000_000
 # Name suffix that selects a profile's short form.
 SHORT = "-short"
 TIMING = Timing(60 * MS, 250 * MS, 500 * MS)
-# The production defaults.
+# Long enough for slow disks and networks.
 DEFAULT_TIMING = Timing(100 * MS, 500 * MS, 1000 * MS)
 # The settings in `raftctl help timeouts`.
 FAST_TIMING = Timing(50 * MS, 300 * MS, 320 * MS)
@@ -861,6 +861,24 @@ PROFILES = {
             monitors=_PROBES,
             vips=True,
             delays_ms=(1000, 1200, 2000),
+        ),
+        Profile(
+            "emergencies",
+            {"emergency": 4, "pause_cluster": 4, "pause_at_length": 2, "transfer": 1, "health_flap": 2},
+            "emergency starts, with maintenance mode and a fence that cannot reach the lost hosts",
+            sizes=(3,),
+            every_ms=(500, 9000),
+            begin_ms=5000,
+            span_ms=70000,
+            clients=1,
+            think_ms=(500, 3000),
+            timing=Timing(HEARTBEAT_NS, ELECTION_MIN_NS, ELECTION_MAX_NS),
+            hooks=True,
+            kinds=((UNIT,),),
+            vips=True,
+            fences=True,
+            required_fence=0.6,
+            stop_ms=(5, 2000),
         ),
         Profile(
             "reloads",

@@ -98,11 +98,12 @@ class ScriptProcess:
 
     def _switch_off(self, *, has_slept: bool) -> None:
         fails = self._supervisor.fence_failures_left > 0 and self._rng.chance(0.3)
-        if fails or has_slept:  # a script is killed when its frozen host resumes
+        member = self._input.member
+        # A script is killed when its frozen host resumes.
+        if fails or has_slept or self._world.host_at(member).is_unplugged:
             self._supervisor.fence_failures_left -= fails
             self._finish(FAILED)
             return
-        member = self._input.member
         if not self._supervisor.parts.lease.left_ns:
             self._world.fail("P6.9: fencing without the lease", f"{member} by {self._host.name}")
         self._world.host_at(member).switch_off()

@@ -42,6 +42,7 @@ _OPTIONS: dict[str, dict] = {
     "vip": {"vips": True},
     "fast-timeouts": {"timing": FAST_TIMING},
     "fence": {"fences": True},
+    "required-fence": {"fences": True, "required_fence": 1.0},
     "check": {"checks": (_CHECK,)},
     "optional-check": {"checks": (_CHECK._replace(required=False),)},
     "monitor": {"monitors": (_MONITOR,)},
@@ -237,6 +238,8 @@ SENTENCES: dict[str, Callable[..., object]] = {
         host.process, "", RequestKind.RERUN
     ),
     "operator starts an emergency on HOST": emergencies.start,
+    "operator ends the emergency on HOST": emergencies.stop,
+    "the fence cannot reach HOST": _set("is_unplugged", True),
     "operator transfers to HOST": _transfer,
     "operator confirms that HOST has stopped": lambda host: host.world.transfers.request(
         _leader(host.world).process, host.address, RequestKind.FENCED

@@ -72,7 +72,8 @@ class Kernels:
             others = " and ".join(
                 other.name
                 for (other, held), renewal in self.holders.items()
-                if held == address and not self._is_excused(other, address, renewal)
+                if held == address
+                and not (self._is_excused(other, address, renewal) or other.is_missed_by(host, address))
             )
             if others:
                 self._world.fail("P6.8: VIP on two hosts", f"{host.name} and {others}")

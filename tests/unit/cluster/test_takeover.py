@@ -670,3 +670,66 @@ def test_p6_an_emergency_yields_unless_the_leader_is_held_up(record, is_paused, 
     takeover = Takeover("own", S, str, needs_proof=needs_proof)
     takeover.local_report = Report(emergency=Emergency((Resource(Kind.UNIT, "db"),)))
     assert takeover.must_yield(record, Pause(9, is_paused), "leader") is expected
+
+
+# --- an emergency start on another host
+
+
+def wait_for_emergency(node, from_ms, to_ms, **fields):
+    """Let n3 send its notices while `node` leads in term 3, and return the last plan."""
+    index = node.log.last.index + 1
+    for ms in range(from_ms, to_ms + 1, 500):
+        node.takeover.receive_notice(at(ms), "n3", encode_notice(Notice.STOPPING, index))
+        plan = node.poll(ms, 3, **fields)
+    return plan
+
+
+@pytest.mark.parametrize(
+    "blocker", [{"pause": Pause(9, True)}, {"can_serve": False}, {"yield_reason": "another cluster"}]
+)
+def test_p6_the_wait_for_an_emergency_counts_from_when_nothing_else_blocks(blocker):
+    node = Node("n2")
+    assert not wait_for_emergency(node, 0, 60_000, **blocker).emergency
+    plan = wait_for_emergency(node, 60_000, 74_500)
+    assert (plan.emergency, plan.until, plan.record) == ("n3", at(75_000), 0)
+    assert wait_for_emergency(node, 75_000, 75_000).record
+
+
+def test_p6_with_a_required_fence_the_leader_closes_the_record_and_waits_while_the_notices_last():
+    node = Node("n2", log=log_with_open_record(), needs_proof=True)
+    old = node.log.last.index
+    assert wait_for_emergency(node, 0, 30_000).fence == old
+    node.takeover.confirm_fenced(3, old)
+    plan = wait_for_emergency(node, 30_000, 300_000)
+    assert node.log.last.done and (plan.emergency, plan.until, plan.record) == ("n3", None, 0)
+    assert node.poll(301_700, 3).record > old
+
+
+def test_p6_an_emergency_does_not_delay_the_fence_of_a_late_host():
+    node = Node("n2", log=log_with_open_record(), needs_proof=True)
+    node.acks["n1"] = at(3000)
+    assert wait_for_emergency(node, 0, 3000).fence == node.log.last.index
+
+
+def test_p6_a_stall_does_not_end_the_wait_for_an_emergency():
+    node = Node("n2", needs_proof=True)
+    wait_for_emergency(node, 0, 1000)
+    assert node.takeover.decide(at(3000), NO_RECORD, LeaderView(3, at(0), True)).emergency == "n3"
+
+
+def test_p6_a_leader_whose_resources_have_started_does_not_wait_for_an_emergency():
+    node = Node("n2", needs_proof=True)
+    first = node.poll(0, 3).record
+    node.supervisor(RUNNING, first)
+    assert wait_for_emergency(node, 500, 2000).record == first
+    node.supervisor(STOPPED, stopped_through=first)
+    assert wait_for_emergency(node, 2500, 3000).record > first
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_p6_after_a_pause_the_active_host_waits_for_an_emergency_unless_it_is_intact(is_interrupted):
+    node = Node("n1", log=log_with_open_record())
+    unmanaged = report(State.UNMANAGED, node.log.last.index)
+    node.takeover.local_report = unmanaged._replace(interrupted=is_interrupted)
+    wait_for_emergency(node, 0, 30_000, pause=Pause(9, True))
+    assert bool(wait_for_emergency(node, 30_000, 30_000).emergency) is is_interrupted

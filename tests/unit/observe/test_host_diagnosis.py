@@ -92,3 +92,10 @@ def test_waiting_for_a_fence_is_critical_and_names_the_host_to_confirm():
     removed = wait._replace(silent=SilentHost(20, "0123456789ab", ""))
     assert render(removed, ipc.FenceResult())[0].hint.endswith("raftctl fence confirm 01234567")
     assert render(wait._replace(needs_proof=False), failed) == []
+
+
+def test_a_leader_names_the_host_whose_emergency_it_waits_for():
+    wait = Wait("", None, True, emergency="tcp://h3:8089")
+    (problem,) = (each.render() for each in diagnose_host(host_facts(status=node_status(wait=wait))))
+    assert problem.code.value == "awaiting_emergency" and problem.critical
+    assert "h3" in problem.problem and "raftctl emergency stop" in problem.hint

@@ -87,6 +87,7 @@ def test_leader_hook_stands_for_what_it_starts():
         pytest.param(host("h2"), {"last_record": Record(5, 1, "h3", 0, 0)}, id="open record"),
         pytest.param(host("h2", State.STOP_FAILED, stop_error=CauseSummary()), {}, id="failed stop"),
         pytest.param(host("h2", problems=[Code.EMERGENCY_START]), {}, id="emergency start"),
+        pytest.param(host("h2", problems=[Code.AWAITING_EMERGENCY]), {}, id="emergency on a silent host"),
         pytest.param(
             host("h2", State.UNMANAGED),
             {"last_record": Record(5, 1, "h2", 0, 0), "pause": Pause(9, True)},

@@ -243,7 +243,7 @@ def test_pause_is_shown_first():
         "h2 leads, 2 of 2 voters, 1 problem",
     ]
     assert evaluate(dict(STATUS, pause=pause))[1].startswith(f"{lines[0]}; {lines[1]}")
-    assert describe(dict(STATUS, pause=dict(pause, runsAt=None)))[0].endswith(", no resources are running")
+    assert describe(dict(STATUS, pause=dict(pause, runsAt=None)))[0].endswith(", no host is active")
 
 
 DATA = "voters={};2:;2:;0;2 problems={};0;;0 behind=1;;;0 term=7c"
