@@ -96,8 +96,7 @@ def _as_command_error() -> Iterator[None]:
 def _start(options: argparse.Namespace, node: NodeConfig) -> None:
     if not node.priority:
         raise RaftctlError("this host is a witness, which runs no resources; use another host")
-    previous = emergency_file.read(node.data_dir)
-    resources = previous.resources or tuple(
+    resources = emergency_file.read(node.data_dir).resources or tuple(
         each for each in controller_settings(node).resources if each.kind in (Kind.VIP, Kind.UNIT)
     )
     if not resources:
@@ -111,7 +110,7 @@ def _start(options: argparse.Namespace, node: NodeConfig) -> None:
         )
         output.confirm(warning, "yes", is_given=False)
         _require_safe(options, node, resources)  # the operator may have taken minutes
-    emergency = previous if previous.resources else Emergency(resources, time.time(), time.monotonic_ns())
+    emergency = Emergency(resources, time.time(), time.monotonic_ns())
     emergency_file.write(node.data_dir, emergency)
     try:
         with _as_command_error():

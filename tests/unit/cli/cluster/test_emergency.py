@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import errno
+import logging
+import os
 
 import pytest
 
@@ -12,7 +16,9 @@ from raftctl.config.loader import default_node
 from raftctl.failover.model import State
 from raftctl.observe.report import CauseSummary, ResourceSummary, StateReply, StatusReply
 from raftctl.resources import emergency as emergency_file
+from raftctl.resources.context import NodeContext
 from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.event_loop import Loop
 
 
 class Host:
@@ -92,3 +98,44 @@ def test_a_broken_file_does_not_prevent_the_stop(host, monkeypatch):
     monkeypatch.setattr(emergency.running, "find", lambda *args: location)
     run("stop")
     assert (host.calls[2:], host.running) == (["stop web", "stop db"], ())
+
+
+@contextlib.contextmanager
+def unprivileged_daemon(host):
+    """Yield the file as a daemon sees it that may not delete it, and the emergencies that it posts."""
+
+    def refuse(data_dir):
+        raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+
+    posted = []
+    with contextlib.closing(Loop()) as loop, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(emergency_file, "delete", refuse)
+        context = NodeContext(loop, logging.getLogger("daemon"))
+        file = emergency_file.EmergencyFile(context, host.node.data_dir, posted.append)
+        with contextlib.closing(file):
+            file.refresh()
+            yield file, posted
+
+
+def test_an_ended_emergency_whose_file_remains_is_absent_for_every_reader(host):
+    run("start")
+    with unprivileged_daemon(host) as (file, _):
+        file.end()
+    with unprivileged_daemon(host) as (_, posted):
+        assert posted == []
+    run("stop")
+    assert (host.calls, host.running) == (["start db", "start web"], ())
+
+
+@pytest.mark.parametrize("has_data_directory", [True, False])
+def test_a_daemon_that_cannot_delete_the_file_notices_the_next_emergency(host, tmp_path, has_data_directory):
+    if not has_data_directory:
+        host.node = host.node._replace(data_dir=str(tmp_path / "missing"))
+    run("start")
+    with unprivileged_daemon(host) as (file, posted):
+        file.end()
+        file.refresh()
+        run("start")
+        file.refresh()
+    assert [each.names for each in posted] == [("db", "web"), (), ("db", "web")]
+    assert host.running == ("db", "web")
