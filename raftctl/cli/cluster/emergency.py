@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from raftctl import actions, client, ipc
 from raftctl.cli import output
 from raftctl.cli.data.offline import LOCK_S, find_node, with_hints
+from raftctl.cluster.hello import ClusterState
 from raftctl.config import running
 from raftctl.config.installed_unit import raftctl_command
 from raftctl.config.loader import default_node
@@ -35,6 +36,7 @@ from raftctl.failover.model import (
     State,
     StopTimeoutChanged,
 )
+from raftctl.net.probe import probe
 from raftctl.observe.problems import ProblemCode, join_names
 from raftctl.observe.report import StatusReply
 from raftctl.resources import emergency as emergency_file
@@ -46,6 +48,8 @@ from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.vip import unmanaged
 from raftctl.resources.vip.interfaces import NoInterfaceError
 from raftctl.storage.datadir import locked_directory, read_journal
+from raftctl.storage.side_files import read_peers
+from raftctl.util.addresses import Address, abbreviate, parse
 from raftctl.util.errors import NotAllowed, RaftctlError, Unreachable, UsageError
 from raftctl.util.event_loop import Loop
 from raftctl.util.exit_status import DONE
@@ -54,6 +58,7 @@ from raftctl.util.quantities import HOUR
 
 _STATUS_TIMEOUT_S = 5.0
 _STATUS_POLL_S = 0.2
+_PROBE_S = 2.5
 _STOPPING = "this host's resources are still stopping; retry when they have stopped"
 _STOP_FAILED = "this host's resources have failed to stop ({}); fix that first, or reboot"
 
@@ -146,6 +151,7 @@ def _query(options: argparse.Namespace) -> StatusReply | None:
 def _require_safe(options: argparse.Namespace, node: NodeConfig, resources: Sequence[Resource]) -> None:
     status = _query(options)
     if status is None:
+        _require_no_leader_elsewhere(node)
         _require_stopped(node)
     elif status.state.leader:
         raise RaftctlError(
@@ -158,6 +164,27 @@ def _require_safe(options: argparse.Namespace, node: NodeConfig, resources: Sequ
     if holders := unmanaged.find_holders(_vips(resources)):
         found = join_names(f"{vip} (MAC address {mac})" for vip, mac in holders.items())
         raise RaftctlError(f"another host answers for {found}; stop its resources or power it off first")
+
+
+def _require_no_leader_elsewhere(node: NodeConfig) -> None:
+    """Ask the other members, because the daemon does not answer. Those that do not answer are ignored."""
+    for address, result in probe(_other_members(node), node.address, node.secrets, _PROBE_S).items():
+        if result.hello and result.hello.cluster_state is not ClusterState.NO_LEADER:
+            # A hello goes on reporting a lost leader for a while; see `split_brain.LEADERLESS_NS`.
+            raise RaftctlError(
+                f"{result.hello.name or abbreviate(address)} reports that the cluster has a leader; run "
+                "raftctl status there, and retry shortly if the leader has only just failed"
+            )
+
+
+def _other_members(node: NodeConfig) -> list[Address]:
+    """Return the configured hosts, and the members that the daemon last knew."""
+    members = {*node.cluster_nodes, *filter(None, [node.join])}
+    try:
+        members.update(parse(peer["address"]) for peer in read_peers(node.data_dir))
+    except RaftctlError as error:
+        output.report(f"warning: asking only the configured hosts for a leader: {error}")
+    return sorted(members - {node.address})
 
 
 def _require_stopped(node: NodeConfig) -> None:

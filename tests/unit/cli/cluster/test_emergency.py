@@ -5,18 +5,22 @@ from __future__ import annotations
 import argparse
 import contextlib
 import errno
+import json
 import logging
 import os
 
 import pytest
 
 from raftctl.cli.cluster import emergency
+from raftctl.cluster.hello import PEER, VERSION, ClusterState, Hello
 from raftctl.config import locate
 from raftctl.config.loader import default_node
 from raftctl.failover.model import State
+from raftctl.net.probe import ProbeResult
 from raftctl.observe.report import CauseSummary, ResourceSummary, StateReply, StatusReply
 from raftctl.resources import emergency as emergency_file
 from raftctl.resources.context import NodeContext
+from raftctl.util.addresses import parse
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Loop
 
@@ -29,6 +33,14 @@ class Host:
         self.status = None
         self.failing = ()
         self.calls = []
+        self.members = {}  # address → the state in its hello; the others do not answer
+
+    def probe(self, addresses, own, secrets, timeout_s):
+        hellos = {
+            address: Hello(VERSION, PEER, "", address, "", "", 1, "", cluster_state=state)
+            for address, state in self.members.items()
+        }
+        return {str(address): ProbeResult(hellos.get(str(address))) for address in addresses}
 
     def operate(self, node, call):
         self.calls.append(f"{call.op.value} {call.resource.name}")
@@ -47,6 +59,7 @@ def host(monkeypatch, tmp_path):
     monkeypatch.setattr(emergency, "find_node", lambda options: host.node)
     monkeypatch.setattr(emergency, "_query", lambda options: host.status)
     monkeypatch.setattr(emergency, "_operate", host.operate)
+    monkeypatch.setattr(emergency, "probe", host.probe)
     return host
 
 
@@ -68,6 +81,25 @@ def test_a_refused_start_changes_nothing(host, leader, resources, yes):
     with pytest.raises(RaftctlError):
         run("start", yes=yes)
     assert (host.calls, host.running) == ([], ())
+
+
+@pytest.mark.parametrize("state", [ClusterState.LEADS, ClusterState.WOULD_LEAD])
+@pytest.mark.parametrize("member", ["tcp://listed:8089", "tcp://joined:8089"])
+def test_without_a_daemon_a_member_that_knows_a_leader_prevents_the_start(host, tmp_path, member, state):
+    host.node = host.node._replace(cluster_nodes=(host.node.address, parse("tcp://listed:8089")))
+    (tmp_path / "peers").write_text(json.dumps([{"address": "tcp://joined:8089", "port": 8089, "ip": []}]))
+    host.members = {member: state}
+    with pytest.raises(RaftctlError, match="has a leader"):
+        run("start")
+    assert (host.calls, host.running) == ([], ())
+
+
+def test_silent_and_leaderless_members_do_not_prevent_the_start(host, tmp_path):
+    host.node = host.node._replace(cluster_nodes=(parse("tcp://h2:8089"), parse("tcp://h3:8089")))
+    (tmp_path / "peers").mkdir()  # unreadable
+    host.members = {"tcp://h2:8089": ClusterState.NO_LEADER}
+    run("start")
+    assert host.running == ("db", "web")
 
 
 def test_a_failed_start_is_undone_in_reverse_order(host):
