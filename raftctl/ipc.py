@@ -296,10 +296,14 @@ class MissingVips(NamedTuple):
 
 
 class MisplacedUnits(NamedTuple):
-    """The managed units that are active although raftctl did not start them, and those enabled at boot."""
+    """The managed units that are active although raftctl did not start them, and those enabled at boot.
+
+    `down` are the units of an emergency start that are not running.
+    """
 
     active: tuple[str, ...] = ()
     enabled: tuple[str, ...] = ()
+    down: tuple[str, ...] = ()
 
 
 class GuardStatus(NamedTuple):

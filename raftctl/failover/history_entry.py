@@ -40,6 +40,8 @@ class HistoryEvent(enum.Enum):
     VIP_PROBLEM = "vip-problem"
     LEAD_STARTED = "lead-started"
     LEAD_EXITED = "lead-exited"
+    EMERGENCY_STARTED = "emergency-started"
+    EMERGENCY_ENDED = "emergency-ended"
 
 
 LEADERSHIP_EVENTS = (

@@ -246,6 +246,10 @@ class Emergency(NamedTuple):
     def names(self) -> tuple[str, ...]:
         return tuple(each.name for each in self.resources)
 
+    @property
+    def units(self) -> tuple[str, ...]:
+        return tuple(each.name for each in self.resources if each.kind is Kind.UNIT)
+
 
 class Recover(NamedTuple):
     """The first event: what the previous run left. `orphans` are process groups missing from the journal."""

@@ -16,7 +16,14 @@ from typing import Callable, NamedTuple
 from raftctl.cluster.leader_changes import Downtime, Election, LeaderChange
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.failover.causes import Cause, Reason, describe, summarize
-from raftctl.failover.history_entry import ANNOUNCED_EVENTS, PROGRAM_EVENTS, HistoryEntry, HistoryEvent
+from raftctl.failover.history_entry import (
+    ANNOUNCED_EVENTS,
+    BY_SUPERVISOR,
+    PROGRAM_EVENTS,
+    HistoryEntry,
+    HistoryEvent,
+)
+from raftctl.failover.model import Emergency, Report, State
 from raftctl.observe.leaderships import Leaderships, Tenure
 from raftctl.observe.summary import describe_downtime
 from raftctl.raft.configuration import Configuration
@@ -39,6 +46,7 @@ BY_LIMIT = 256
 _KNOWN_LEADERS_LIMIT = 8
 # More entries than the file can hold.
 _ALL = 10_000
+_EMERGENCY_EVENTS = (HistoryEvent.EMERGENCY_STARTED, HistoryEvent.EMERGENCY_ENDED)
 
 _log = logging.getLogger(__name__)
 
@@ -90,6 +98,7 @@ class History:
         self._elected_term = 0  # of the latest election that this process has seen
         self._outage: Downtime | None = None  # the latest one that this process has seen
         self._inherited_term = term  # the file already has the elections up to this term
+        self._emergency: Emergency | None = None  # None until the first report
         self._leaderships: Leaderships | None = None
         # The newest entries, including those of the previous process but no `PROGRAM_EVENTS`. Any thread may
         # read them without disk access.
@@ -204,6 +213,23 @@ class History:
         else:
             self.record(HistoryEvent.RESUMED, "failover is enabled again", pause.by, at_s)
 
+    def observe_emergency(self, report: Report) -> None:
+        """Record the start or the end of an emergency (P6.14). Call from one thread, with each report."""
+        before = self._emergency
+        emergency = self._emergency = report.emergency
+        if emergency == before:
+            return
+        if emergency.resources:
+            names = ", ".join(emergency.names)
+            self.record(HistoryEvent.EMERGENCY_STARTED, names, BY_SUPERVISOR, emergency.started_at)
+        elif before is None:
+            # `_is_redundant` drops this unless the previous process left an emergency open.
+            text = "it ended while the daemon was down"
+            self.record(HistoryEvent.EMERGENCY_ENDED, text, BY_SUPERVISOR, time_unknown=True)
+        else:
+            outcome = "adopted" if report.state is State.RUNNING else "stopped"
+            self.record(HistoryEvent.EMERGENCY_ENDED, f"{outcome} {', '.join(before.names)}", BY_SUPERVISOR)
+
     def record(
         self,
         event: HistoryEvent,
@@ -252,7 +278,7 @@ class History:
     def _write(self, entry: HistoryEntry) -> None:
         if not self.recent:
             self._read_recent()
-        if entry.event in ANNOUNCED_EVENTS and entry.term <= self._inherited_term:
+        if self._is_redundant(entry):
             return
         if self._leaderships:
             self._leaderships.add(entry)
@@ -268,6 +294,16 @@ class History:
             self._failed = True
         else:
             self._failed = False
+
+    def _is_redundant(self, entry: HistoryEntry) -> bool:
+        """Return True if the entries of the previous process already say what `entry` does."""
+        if entry.event not in _EMERGENCY_EVENTS:
+            return entry.event in ANNOUNCED_EVENTS and entry.term <= self._inherited_term
+        last = next((each for each in reversed(self.recent) if each.event in _EMERGENCY_EVENTS), None)
+        open_since = last.time if last and last.event is HistoryEvent.EMERGENCY_STARTED else None
+        if entry.event is HistoryEvent.EMERGENCY_STARTED:
+            return entry.time == open_since
+        return entry.time_unknown and open_since is None
 
     def _read_recent(self) -> None:
         with contextlib.suppress(OSError):  # the next append fails too, and logs it

@@ -20,7 +20,14 @@ from raftctl.failover.health import FAILURE_WINDOW_NS
 from raftctl.failover.model import ChangeAction, ChangeState, Eligibility, Failure, Report, State
 from raftctl.failover.units import STOPPED_GRACE_NS
 from raftctl.kv.rules import RESTART_LOCK_KEY
-from raftctl.observe.problems import SLOW_WRITE_MS, WRITES_REFUSED, Problem, ProblemCode, emergency_problem
+from raftctl.observe.problems import (
+    SLOW_WRITE_MS,
+    WRITES_REFUSED,
+    Problem,
+    ProblemCode,
+    emergency_problem,
+    emergency_unit_problem,
+)
 from raftctl.observe.report import CauseSummary, ChangeSummary, FailureSummary, ResourceSummary
 from raftctl.observe.summary import counted
 from raftctl.resources.systemd.guards import flag_path
@@ -164,8 +171,9 @@ def _resources(host: HostFacts) -> Iterator[Problem]:
             reason=last.cause.reason,
         )
     if report.state is State.RUNNING:
+        hint = f"wait if it is restarting; otherwise it fails over after {STOPPED_GRACE_NS // SECOND} s"
         yield from (
-            Problem(ProblemCode.UNIT_INACTIVE, subject=unit, limit=STOPPED_GRACE_NS // SECOND)
+            Problem(ProblemCode.UNIT_INACTIVE, subject=unit, command=hint)
             for unit in report.waiting_for
             if unit in report.units and not any(change.name == unit for change in report.changes)
         )
@@ -230,8 +238,11 @@ def _units(host: HostFacts) -> Iterator[Problem]:
         since = clock.readable_time(emergency.started_at)
         yield emergency_problem(emergency.names, since, raftctl_command(host.config.path))
         active = tuple(unit for unit in active if unit not in emergency.names)
-    # Without a leader, a start by hand is the only copy, and is reported as a problem of its own.
-    if host.status.leader_address is not None or not host.supervisor.guards.forced:
+        # In any other state, the controller is adopting or stopping the units.
+        if host.resources.state in (State.STOPPED, State.UNMANAGED):
+            yield from map(emergency_unit_problem, units.down)
+    # Without a leader, a unit that was started by hand in an emergency is the only copy.
+    if host.status.leader_address is not None or not (emergency.resources or host.supervisor.guards.forced):
         yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
     yield from (
         Problem(ProblemCode.UNIT_ENABLED, subject=unit) for unit in units.enabled if unit not in active

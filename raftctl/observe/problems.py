@@ -8,6 +8,7 @@ states the fact, and its hint the next step.
 from __future__ import annotations
 
 import enum
+import shlex
 from collections.abc import Iterable
 from typing import NamedTuple, Optional
 
@@ -475,7 +476,7 @@ class ProblemCode(enum.Enum):
         "unit_inactive",
         _PROBLEM,
         "{subject} or one of its parts is not active",
-        "wait if it is restarting; otherwise it fails over after {limit} s",
+        "{command}",
     )
     CHANGE_IN_PROGRESS = (
         "change_in_progress",
@@ -971,6 +972,13 @@ def emergency_problem(names: tuple[str, ...], since: str, program: str) -> Probl
         detail=f", since {since}",
         command=f"run: {program} emergency stop",
     )
+
+
+def emergency_unit_problem(unit: str) -> Problem:
+    """Return the problem for a unit of an emergency start that is not running."""
+    quoted = shlex.quote(unit)
+    hint = f"raftctl does not restart it in an emergency; fix the cause, then run: systemctl start {quoted}"
+    return Problem(ProblemCode.UNIT_INACTIVE, subject=unit, command=hint)
 
 
 def join_names(names: Iterable[str]) -> str:

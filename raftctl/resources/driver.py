@@ -10,7 +10,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.events import Facts
-from raftctl.failover.model import Call, Completed, Event, Op
+from raftctl.failover.model import Call, Completed, Emergency, Event, Op
 from raftctl.resources.lease import LEADER, LeaseWatch
 
 Post = Callable[[Event], None]
@@ -50,6 +50,9 @@ class Driver(abc.ABC):
 
     def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
         """Note that no host has answered the probes for `vips` before a takeover."""
+
+    def on_emergency(self, emergency: Emergency) -> None:
+        """Note that the emergency start has changed. Its resources may be observed, but not touched."""
 
     def reload(self, node: NodeConfig) -> None:
         """Apply a new configuration."""

@@ -181,6 +181,9 @@ class ResourceManager:
             self._timer = loop.at(deadline_ns, lambda: self.post(model.Signal.TICK))
             self._timer_ns = deadline_ns
         report = self.controller.report()
+        if report.emergency != self.report.emergency:
+            for driver in self._distinct_drivers():
+                driver.on_emergency(report.emergency)
         if report != self.report:
             # The node must know that something may run before it does, in case this process dies (P6.5).
             self.report = report

@@ -720,6 +720,7 @@ class RunningNode:
 
     def _on_report(self, report: Report) -> None:
         self._status.resources = report
+        self._history.observe_emergency(report)
         self._inbox.post(NodeCall(lambda node, now: node.receive_report(report)))
 
     def _on_check(self, report: CheckReport) -> None:

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Statuses
+from raftctl.resources import emergency
+from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.systemctl import query
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
@@ -98,7 +100,10 @@ def warnings(node: NodeConfig) -> list[str]:
         mounted = fstab_warnings(node.services)
     except RaftctlError:
         return []  # `why_unavailable` reports the error
-    has_started = _has_started_resources(node)
+    # In an emergency, the only copy runs here. Even stopping a trigger stops a unit that requires it.
+    is_emergency = _is_emergency(node)
+    disable = "systemctl disable" if is_emergency else "systemctl disable --now"
+    has_started = is_emergency or _has_started_resources(node)
     rogue = [unit for unit, state in states.items() if state.is_active and not has_started]
     return [
         *(
@@ -112,7 +117,7 @@ def warnings(node: NodeConfig) -> list[str]:
         ),
         *(
             f'{trigger} may start {unit}, but only raftctl should; add it to "services", and run: '
-            f"systemctl disable --now {trigger}"
+            f"{disable} {trigger}"
             for trigger, unit in triggers.items()
         ),
         *(
@@ -157,11 +162,24 @@ def _mount_unit(mount_point: str) -> str:
 def _has_started_resources(node: NodeConfig) -> bool:
     """Return whether the journal says that raftctl has started resources on this host."""
     try:
-        # A node whose port changed in the file uses its previous data directory until it stops.
-        previous = find_orphaned(node.data_dir, node.path, ())
+        return any(peek_journal(read_journal(path)).resources for path in _data_directories(node))
     except (OSError, RaftctlError):
         return True  # unknown: the directory belongs to another user
-    return any(peek_journal(read_journal(path)).resources for path in (node.data_dir, *previous))
+
+
+def _is_emergency(node: NodeConfig) -> bool:
+    """Return whether an emergency start, by the command or by hand, may be in effect on this host."""
+    try:
+        return guards.is_forced(node.service_name) or any(
+            emergency.read(path).resources for path in _data_directories(node)
+        )
+    except (OSError, RaftctlError):
+        return True  # unknown: the file is damaged, or the directory belongs to another user
+
+
+def _data_directories(node: NodeConfig) -> tuple[str, ...]:
+    # A node whose port changed in the file uses its previous data directory until it stops.
+    return (node.data_dir, *find_orphaned(node.data_dir, node.path, ()))
 
 
 def _triggers(states: Statuses) -> dict[str, str]:

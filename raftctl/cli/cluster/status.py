@@ -17,7 +17,7 @@ from raftctl.cli.cluster import history
 from raftctl.failover.history_entry import LEADERSHIP_EVENTS
 from raftctl.net.protocol import CommandError
 from raftctl.observe import summary
-from raftctl.observe.problems import Problem, ProblemCode, emergency_problem
+from raftctl.observe.problems import Problem, ProblemCode, emergency_problem, emergency_unit_problem
 from raftctl.observe.report import CheckSummary, HookRow, LeadRow, MemberRow, StatusReply
 from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.util import clock, codec
@@ -84,12 +84,21 @@ def _raise_if_emergency(options: argparse.Namespace, daemon: client.Daemon, erro
     # Imported lazily: `status` is run often, and rarely gets here.
     from raftctl.config.installed_unit import raftctl_command
     from raftctl.resources import emergency
+    from raftctl.resources.systemd import systemctl
 
     for found in map(emergency.read, daemon.data_dirs):
         if found.resources and isinstance(error, Unreachable):
             program = raftctl_command(options.config) if options.config else "raftctl"
             report = emergency_problem(found.names, clock.readable_time(found.started_at), program).render()
-            raise Unreachable(f"{report.problem}; {report.hint}; {error}") from None
+            texts = [f"{report.problem}; {report.hint}"]
+            try:
+                for unit, status in systemctl.query(found.units).items():
+                    if status.is_down:
+                        report = emergency_unit_problem(unit).render()
+                        texts.append(f"{report.problem}; {report.hint}")
+            except RaftctlError as query_error:
+                texts.append(str(query_error))
+            raise Unreachable("; ".join((*texts, str(error)))) from None
 
 
 def _watch_screen(options: argparse.Namespace) -> list[str]:

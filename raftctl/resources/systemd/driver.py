@@ -14,7 +14,16 @@ from raftctl import ipc
 from raftctl.config.schema import NodeConfig
 from raftctl.failover import units
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Call, Completed, Fault, HealthChanged, Op, Restarting, StopTimeoutChanged
+from raftctl.failover.model import (
+    Call,
+    Completed,
+    Emergency,
+    Fault,
+    HealthChanged,
+    Op,
+    Restarting,
+    StopTimeoutChanged,
+)
 from raftctl.failover.units import Activity, Statuses, StopStep, UnitStatus, UnitStop, UnitWatch
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post
@@ -124,6 +133,7 @@ class UnitDriver(Driver):
         self._stops: dict[str, UnitStop] = {}
         # The units that may be active here: from their start until a verified stop.
         self._owned: set[str] = set()
+        self._emergency_units: tuple[str, ...] = ()
         self._misplaced = ipc.MisplacedUnits()
         self._query_error = ""
         context.reports.add(ipc.MisplacedUnits, lambda: self._misplaced)
@@ -163,6 +173,10 @@ class UnitDriver(Driver):
         self._watch(unit, UnitWatch(unit, self._loop.now()))
         super().adopt(call)
 
+    def on_emergency(self, emergency: Emergency) -> None:
+        self._emergency_units = emergency.units
+        self._poll_now()
+
     def reload(self, node: NodeConfig) -> None:
         removed = [unit for unit in self._node.services if unit not in node.services]
         self._node = node
@@ -190,7 +204,8 @@ class UnitDriver(Driver):
         self._watches.pop(unit, None)
         self._stops.pop(unit, None)
         self._owned.add(unit)
-        self._report([each for each in self._misplaced.active if each != unit], [*self._misplaced.enabled])
+        active = tuple(each for each in self._misplaced.active if each != unit)
+        self._report(self._misplaced._replace(active=active))
 
     def _watch(self, unit: str, watch: UnitWatch) -> None:
         self._watches[unit] = watch
@@ -204,8 +219,7 @@ class UnitDriver(Driver):
         if error:
             self._context.log.warning("%s", error)
 
-    def _report(self, active: list[str], enabled: list[str]) -> None:
-        misplaced = ipc.MisplacedUnits(tuple(active), tuple(enabled))
+    def _report(self, misplaced: ipc.MisplacedUnits) -> None:
         if misplaced != self._misplaced:
             self._misplaced = misplaced
             self._context.reports.send_soon(ipc.MisplacedUnits)
@@ -315,11 +329,11 @@ class UnitDriver(Driver):
         return stop.advance(self._loop.now(), found, has_lease=self._lease.left_ns > 0, exiting=exiting)
 
     def _poll(self) -> _Steps[None]:
-        while self._node.services or self._watches:
+        while self._node.services or self._watches or self._emergency_units:
             # An operation may begin or finish while the query runs, which makes the response stale.
             watches = dict(self._watches)
             owned = set(self._owned)
-            found = yield from self._query((*self._node.services, *watches))
+            found = yield from self._query((*self._node.services, *watches, *self._emergency_units))
             if found is not None:
                 self._survey(found, owned | self._owned)
                 for unit, watch in watches.items():
@@ -329,14 +343,17 @@ class UnitDriver(Driver):
                             self._post(Fault(cause, unit))
                     if self._watches.get(unit) is watch:
                         self._post(Restarting(unit, watch.is_restarting, watch.restarts))
-            yield ACTIVE_POLL_NS if self._watches else STANDBY_POLL_NS
-        self._report([], [])
+            yield ACTIVE_POLL_NS if self._watches or self._emergency_units else STANDBY_POLL_NS
+        self._report(ipc.MisplacedUnits())
 
     def _survey(self, found: Statuses, owned: set[str]) -> None:
         configured = self._node.services
         self._report(
-            [unit for unit in configured if found[unit].is_active and unit not in owned],
-            [unit for unit in configured if found[unit].starts_at_boot],
+            ipc.MisplacedUnits(
+                tuple(unit for unit in configured if found[unit].is_active and unit not in owned),
+                tuple(unit for unit in configured if found[unit].starts_at_boot),
+                tuple(unit for unit in self._emergency_units if found[unit].is_down),
+            )
         )
         for unit in configured:
             problem = units.load_problem(unit, found[unit])

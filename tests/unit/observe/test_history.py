@@ -13,6 +13,7 @@ from raftctl.cluster.hello import PEER, RAFT, SUPERVISOR
 from raftctl.cluster.leader_changes import Downtime, Election, LeaderChange
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
+from raftctl.failover.model import Emergency, Kind, Report, Resource, State
 from raftctl.kv.takeover_record import Pause
 from raftctl.observe import history as history_module
 from raftctl.observe.history import History
@@ -441,3 +442,26 @@ def test_leaderships_include_those_of_the_previous_process(tmp_path, status):
         ("tcp://h1:1", 1),
         ("tcp://h2:1", 2),
     ]
+
+
+EMERGENCY = Report(emergency=Emergency((Resource(Kind.UNIT, "web"),), 60.0))
+
+
+@pytest.mark.parametrize(
+    ("processes", "end"),
+    [
+        ([[Report(), EMERGENCY, EMERGENCY, Report()], [Report()]], "stopped web"),
+        ([[EMERGENCY], [EMERGENCY, Report(State.RUNNING)]], "adopted web"),
+        ([[EMERGENCY], [Report()], [Report()]], "it ended while the daemon was down"),
+    ],
+)
+def test_an_emergency_has_one_start_and_one_end_across_restarts(tmp_path, processes, end):
+    for reports in processes:
+        history = History(str(tmp_path / "history"), str)
+        history.start()
+        for report in reports:
+            history.observe_emergency(report)
+        history.stop(TIMEOUT_S)
+    started, ended = history.read(10)
+    assert (started.event, started.time) == (HistoryEvent.EMERGENCY_STARTED, clock.wall_text(60.0))
+    assert (ended.event, ended.cause) == (HistoryEvent.EMERGENCY_ENDED, end)

@@ -8,7 +8,7 @@ from support.facts import host_facts, node_status
 from raftctl import ipc
 from raftctl.cluster.visible_state import SilentHost, Wait
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Change, ChangeAction, ChangeState, Report, State
+from raftctl.failover.model import Change, ChangeAction, ChangeState, Emergency, Kind, Report, Resource, State
 from raftctl.observe.host_diagnosis import diagnose_host
 
 
@@ -70,6 +70,23 @@ def test_units_started_in_an_emergency_are_duplicates_only_once_there_is_a_leade
     reports = ipc.MisplacedUnits(active=("web.service",)), ipc.GuardStatus((), (), True)
     assert codes(*reports, status=node_status(leader_address=None)) == ["emergency_start"]
     assert codes(*reports) == ["unit_active_on_standby", "emergency_start"]
+
+
+EMERGENCY = Emergency((Resource(Kind.UNIT, "web.service"),))
+
+
+@pytest.mark.parametrize(
+    "state, expected",
+    [(State.STOPPED, ["unit_inactive"]), (State.UNMANAGED, ["unit_inactive"]), (State.STOPPING, [])],
+)
+def test_a_dead_unit_of_an_emergency_is_a_problem_unless_the_daemon_is_stopping_it(state, expected):
+    found = codes(ipc.MisplacedUnits(down=("web.service",)), resources=Report(state, emergency=EMERGENCY))
+    assert found == ["emergency_start", *expected]
+
+
+def test_a_unit_that_was_added_to_an_emergency_by_hand_is_no_duplicate_without_a_leader():
+    facts = {"resources": Report(emergency=EMERGENCY), "status": node_status(leader_address=None)}
+    assert codes(ipc.MisplacedUnits(active=("db.service",)), **facts) == ["emergency_start"]
 
 
 def test_a_lost_alert_is_reported():

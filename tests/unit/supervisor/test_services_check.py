@@ -10,11 +10,15 @@ from support.fake_systemctl import FakeSystemctl
 from support.journal_file import write_journal
 
 from raftctl.cli.main import main
+from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.failover.journal import encode_journal
-from raftctl.failover.model import Journal, Kind, Resource
+from raftctl.failover.model import Emergency, Journal, Kind, Resource
+from raftctl.resources import emergency
+from raftctl.resources.systemd import guards
 from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.supervisor import services_check
+from raftctl.util.fs import make_parents, write_atomic
 
 STARTED = encode_journal(Journal(resources=(Resource(Kind.UNIT, "a.service"),)))
 
@@ -83,6 +87,23 @@ def test_a_socket_that_starts_a_service_on_each_host_is_named(host):
     write_journal(host.path.parent, STARTED)
     (warning,) = services_check.warnings(node)
     assert "systemctl disable --now a.socket" in warning
+
+
+@pytest.mark.parametrize("is_by_hand", [False, True])
+def test_no_warning_advises_stopping_a_unit_in_an_emergency(host, tmp_path, monkeypatch, is_by_hand):
+    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run"))
+    node = host.configure()
+    host.write("a.service", "active")
+    host.write("file-a.service", "enabled")
+    host.write("triggered-a.service", "a.socket")
+    host.write("a.socket", "active")
+    if is_by_hand:
+        make_parents(guards.flag_path(node.service_name))
+        write_atomic(guards.flag_path(node.service_name), b"")
+    else:
+        emergency.write(node.data_dir, Emergency((Resource(Kind.UNIT, "a.service"),)))
+    commands = [warning.rpartition("run: ")[2] for warning in services_check.warnings(node)]
+    assert commands == ["systemctl disable a.service", "systemctl disable a.socket"]
 
 
 def test_unit_started_by_raftctl_gets_no_warning(host, tmp_path):

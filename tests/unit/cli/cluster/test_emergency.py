@@ -10,8 +10,12 @@ import logging
 import os
 
 import pytest
+from support.fake_systemctl import FakeSystemctl
+from support.live_resources import LiveResources
 
+from raftctl import ipc
 from raftctl.cli.cluster import emergency
+from raftctl.cli.main import main
 from raftctl.cluster.hello import PEER, VERSION, ClusterState, Hello
 from raftctl.config import locate
 from raftctl.config.loader import default_node
@@ -171,3 +175,27 @@ def test_a_daemon_that_cannot_delete_the_file_notices_the_next_emergency(host, t
         file.refresh()
     assert [each.names for each in posted] == [("db", "web"), (), ("db", "web")]
     assert host.running == ("db", "web")
+
+
+@pytest.fixture
+def dead_unit(host, tmp_path, monkeypatch):
+    """Start an emergency, in which db runs and web has failed."""
+    systemctl = FakeSystemctl(tmp_path / "bin")
+    monkeypatch.setenv("PATH", f"{systemctl.directory}:{os.environ['PATH']}")
+    run("start")
+    systemctl.write("db", "active")
+    systemctl.write("web", "failed")
+
+
+def test_the_daemon_reports_a_dead_unit(dead_unit, tmp_path):
+    with contextlib.closing(LiveResources(tmp_path)) as daemon:
+        daemon.boot()
+        daemon.until(lambda: daemon.status(ipc.MisplacedUnits).down == ("web",))
+
+
+def test_status_names_a_dead_unit_while_the_daemon_is_down(dead_unit, tmp_path, capfd):
+    config = tmp_path / "config.json"
+    config.write_text(json.dumps({"address": "tcp://localhost:8089", "dataDir": str(tmp_path)}))
+    assert main(["-c", str(config), "status", "--check"]) == 2
+    shown = capfd.readouterr().out
+    assert "systemctl start web" in shown and "systemctl start db" not in shown

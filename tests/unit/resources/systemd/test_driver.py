@@ -15,6 +15,7 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import (
     Call,
     Completed,
+    Emergency,
     Fault,
     HealthChanged,
     Kind,
@@ -227,6 +228,16 @@ def test_p6_a_unit_is_reported_while_it_is_active_without_raftctl(host):
     host.run_until(lambda: host.reports[-1] == ipc.MisplacedUnits((WEB,), (WEB,)))
     assert host.perform(Op.START) is None
     host.run_until(lambda: host.reports[-1] == ipc.MisplacedUnits((), (WEB,)))
+
+
+def test_a_unit_of_an_emergency_is_reported_when_it_dies(host):
+    host.fake.write(WEB, "active")
+    host.driver.on_emergency(Emergency((RESOURCE,)))
+    host.run_until(lambda: host.reports[-1] == ipc.MisplacedUnits(active=(WEB,)))
+    host.fake.write(WEB, "failed")
+    host.run_until(lambda: host.reports[-1] == ipc.MisplacedUnits(down=(WEB,)))
+    host.driver.on_emergency(Emergency())
+    host.run_until(lambda: host.reports[-1] == ipc.MisplacedUnits())
 
 
 def parse(*lines):
