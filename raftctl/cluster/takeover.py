@@ -11,8 +11,8 @@ An unreachable host cannot report that its resources have stopped, so `Takeover`
 If that host ran only VIPs and was replaced because it fell silent, the supervisor probes for them
 (`resources/vip/probe.py`), and the wait ends if no host answers (P6.8).
 
-Other hosts may report resources outside that record, above all those of an emergency start (P6.14). The leader
-waits for them last, when nothing else keeps it from starting, because only then does such a host stop them.
+Other hosts may report resources outside that record, above all those of an emergency start (P6.14). The
+leader waits for them last, when nothing else blocks it, because only then does such a host stop them.
 
 During a pause (`maintenance.py`), no leader starts resources or waits for them to stop. The silence of the
 active host proves nothing during the pause, nor afterward until that host reports that its resources depend
@@ -564,7 +564,7 @@ class Takeover:
         return holds
 
     def _has_started(self, record: Record) -> bool:
-        """Return True if this leader has opened `record`, or has kept its resources intact through a pause."""
+        """Return True if this leader has opened `record`, or its resources under it are still intact."""
         is_interrupted = self.local_report is not None and self.local_report.interrupted
         is_intact = self._is_running_under(record) and not is_interrupted
         return self.is_own(record) and (record.term == self._term or is_intact)

@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import logging
 import os
+import shlex
 import signal
 import time
 from collections.abc import Iterator, Sequence
@@ -23,7 +24,7 @@ from raftctl.config.installed_unit import raftctl_command
 from raftctl.config.loader import default_node
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
-from raftctl.failover.causes import describe
+from raftctl.failover.causes import Reason, describe
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import (
     Call,
@@ -298,4 +299,11 @@ def _operate(node: NodeConfig, call: Call) -> str:
         else:
             driver.stop(call)
         loop.run(lambda: bool(results))
-    return describe(results[0].error, with_output=True) if results[0].error else ""
+    error = results[0].error
+    if error is None:
+        return ""
+    text = describe(error, with_output=True)
+    if error.reason is Reason.STOP_UNVERIFIABLE:
+        # systemd remembers the failure, so that every further attempt would end the same way.
+        text += f" (once it has stopped, run: systemctl reset-failed {shlex.quote(error.subject)})"
+    return text
