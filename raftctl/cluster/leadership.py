@@ -402,6 +402,11 @@ class LeaderRole:
         return is_current and self._takeover.must_yield(self._record, self._pause, view.leader)
 
     @property
+    def is_stop_requested(self) -> bool:
+        """Whether this leader is in a switchover that an operator has asked for."""
+        return self._switchovers.is_requested
+
+    @property
     def runs_at(self) -> str:
         """The host whose resources may be running (see `SilentHost.key`), or ""."""
         return "" if self._record.done else self._host_of(self._record).key

@@ -659,6 +659,7 @@ class Node:
             has_started=leadership.has_started,
             runs_at=leadership.runs_at,
             must_yield=leadership.must_yield(view),
+            is_stop_requested=leadership.is_stop_requested,
             last_record=store.takeover,
             pause=store.pause,
             key_count=store.count,

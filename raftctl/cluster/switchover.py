@@ -137,6 +137,12 @@ class Switchovers(NodeRequestHandler):
         """The reason for the switchover in progress, or "" if there is none."""
         return self._current.why if self._current else ""
 
+    @property
+    def is_requested(self) -> bool:
+        """Whether an operator has asked for the switchover in progress, directly or by draining this host."""
+        is_drain = self.cause is not None and self.cause.reason is Reason.DRAINED
+        return self._current is not None and (self._current.token != 0 or is_drain)
+
     def advance(
         self, now: Instant, core: Core, takeover: Takeover, record: Record, pause: Pause
     ) -> list[Rejected]:

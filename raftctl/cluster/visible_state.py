@@ -95,6 +95,7 @@ class NodeStatus(NamedTuple):
     elections: tuple[Election, ...] = ()  # the latest ones, ending with the current leader's; () if unknown
     is_configuration_committed: bool = False
     must_yield: bool = False  # as in `ClusterView`
+    is_stop_requested: bool = False  # as in `ClusterView`
 
     def renewed(self, view: View) -> NodeStatus:
         """Return a copy with `view` if that renews the current lease; otherwise return `self`."""
@@ -137,6 +138,7 @@ class NodeStatus(NamedTuple):
             paused=self.pause.is_on,
             probe=self.wait.probe if self.wait else 0,
             must_yield=self.must_yield,
+            is_stop_requested=self.is_stop_requested,
         )
         last = self.last_record
         if last is None:

@@ -64,6 +64,7 @@ class Activation:
         self.known_stopped = journal.known_stopped
         self.blocks_cluster = journal.blocks_cluster
         self.is_confirmed = False  # something else has verified the stop, so that a failure no longer counts
+        self.is_stop_requested = journal.is_stop_requested
 
     @property
     def is_worth_retrying(self) -> bool:
@@ -123,4 +124,5 @@ class Activation:
             known_stopped=self.known_stopped,
             blocks_cluster=self.blocks_cluster,
             watchdog=watchdog,
+            is_stop_requested=self.is_stop_requested,
         )

@@ -18,8 +18,9 @@ drives four smaller machines. They never call each other, and each is coupled on
   at a time. A stop aborts the change. A pause waits for it, unless it is a removal that has failed.
 - The emergency start (`emergency.py`). Its resources are left alone until some host takes over. Starting
   adopts them, so that they are ordinary ones when RUNNING. Only a stop of the whole can stop them.
-- The watchdog (`watchdog.py`). It is armed while anything but a VIP may be running, except during a pause.
-  A device that a dead supervisor has left armed is disarmed before anything starts again.
+- The watchdog (`watchdog.py`). It is armed while anything but a VIP may be running, except during a pause,
+  and after a committed failure to stop for which a reset is needless. A device that a dead supervisor has
+  left armed is disarmed before anything starts again.
 
 A step applies one event, and then advances all of them until the state no longer changes. `COMBINATIONS`
 lists the phases that may accompany each state after that, and the simulator checks it at every step.
@@ -58,7 +59,7 @@ from raftctl.failover.model import (
 from raftctl.failover.node_hooks import HookPhase, NodeHooks
 from raftctl.failover.plan import Plan, plan_changes
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
-from raftctl.failover.watchdog import WatchdogPhase, WatchdogState
+from raftctl.failover.watchdog import WatchdogPhase, WatchdogState, is_reset_needless
 from raftctl.util.errors import require
 from raftctl.util.quantities import SECOND
 
@@ -71,6 +72,8 @@ KILL_WAIT_NS = 10 * SECOND
 PROBATION_NS = 3 * SECOND
 
 _ORPHANS = Resource(Kind.ORPHANS, "leftover processes", 2 * SECOND)
+# The journal of a host that has nothing else to record.
+_FOLLOWS_FAILED_STOP = Journal(follows_failed_stop=True)
 
 
 class Trigger(enum.Enum):
@@ -210,7 +213,7 @@ class Controller:
             _ADVANCE[self.state](self)
             self._advance_watchdog()
         # The feed goes first, so that no other action separates it from the reading of the lease.
-        self._actions = [*self._watchdog.feed(now), *self._actions]
+        self._actions = [*self._watchdog.feed(now), *self._actions, *self._watchdog.warn_if_unfed(now)]
         self._wake_at(self._watchdog.feed_at_ns)
         if self.state in (State.STOPPED, State.STOP_FAILED, State.UNMANAGED) and self._run.is_settled:
             self._actions += self._hooks.advance_shutdown(self._settings, self.state)
@@ -293,14 +296,13 @@ class Controller:
         self._instance = event.instance
         self._journal = JournalSync(event.journal)
         journal = event.journal or Journal()
+        self._watchdog.recover(journal, same_boot=event.same_boot)
         if journal.instance != event.instance:
             journal = journal._replace(record=0, term=0, pause=0)  # its indexes refer to another log
         if not event.same_boot:
             journal = journal._replace(
                 groups=(), stop_error=None, stop_failures=0, intact=False, started_ns=0, known_stopped=True
             )
-        if journal.watchdog and event.same_boot:
-            self._watchdog.inherit(journal.watchdog)
         run = self._run = Activation(journal)
         if journal.started_ns > self._emergency.current.started_ns:
             self._emergency.fire(EmergencyTrigger.STARTING)  # the previous run had begun to adopt it
@@ -338,6 +340,8 @@ class Controller:
             self._paused = view.paused
         if view.last_stop_failed and view.last_record == self._run.record:
             self._run.blocks_cluster = True
+        if view.is_stop_requested:
+            self._note_stop_request()
 
     def _on_emergency(self, event: model.Emergency) -> None:
         run = self._run
@@ -367,6 +371,8 @@ class Controller:
 
     def _on_shutdown(self, event: model.Shutdown) -> None:
         self._hooks.on_shutdown(orderly=event.orderly)
+        if event.orderly:
+            self._note_stop_request()
 
     def _on_signal(self, signal: model.Signal) -> None:
         if signal is not model.Signal.FORCE_STOP:
@@ -455,7 +461,7 @@ class Controller:
 
     def _on_watchdog_armed(self, event: model.WatchdogArmed) -> None:
         if not event.error:
-            self._watchdog.on_armed(event.timeout_s)
+            self._watchdog.on_armed(self._now.ns, event.timeout_s)
             return
         self._watchdog.on_failed()
         cause = Cause(Reason.RESOURCE_FAILED, "watchdog", event.error)
@@ -656,6 +662,13 @@ class Controller:
         elif self.state in (State.STARTING, State.RUNNING, State.UNMANAGED):
             is_current = self._journal.is_at(self._wanted_journal())
             self._actions += self._watchdog.arm(is_journal_current=is_current)
+        elif saved and is_reset_needless(saved):
+            self._actions += self._watchdog.disarm()
+
+    def _note_stop_request(self) -> None:
+        # Unmanaged resources keep running, and may be adopted again.
+        if self.state is not State.UNMANAGED:
+            self._run.is_stop_requested = True
 
     # --- changes in place (P6.12)
 
@@ -915,9 +928,11 @@ class Controller:
         run = self._run
         pause = self._pause_in_effect
         # Cleaning up after a run that left no journal needs none either.
-        if not (pause or run.stop_error or (run.resources and (run.record or self._journal.saved))):
-            return None
-        return run.to_journal(self._instance, pause, self._watchdog.device)
+        has_journal = self._journal.saved not in (None, _FOLLOWS_FAILED_STOP)
+        if not (pause or run.stop_error or (run.resources and (run.record or has_journal))):
+            return _FOLLOWS_FAILED_STOP if self._watchdog.follows_failed_stop else None
+        journal = run.to_journal(self._instance, pause, self._watchdog.device)
+        return journal._replace(follows_failed_stop=self._watchdog.follows_failed_stop)
 
     def _fire(self, trigger: Trigger, cause: Cause | None = None) -> None:
         require((self.state, trigger) in TRANSITIONS, "invalid transition", self.state, trigger)

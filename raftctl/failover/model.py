@@ -192,6 +192,10 @@ class Journal(NamedTuple):
     """The cluster has committed the failed stop, so it closes the record only on proof."""
     watchdog: Optional[str] = None
     """The watchdog device that this node may have armed (P6.13)."""
+    is_stop_requested: bool = False
+    """An operator has asked for these resources to stop."""
+    follows_failed_stop: bool = False
+    """The previous boot ended with a failed stop and an armed watchdog. It is kept for this whole boot."""
 
 
 class Op(enum.Enum):
@@ -215,7 +219,8 @@ class ClusterView(NamedTuple):
     `stop_limit_ns` are its limits. `pause_index`: the log index of the last pause or resume.
     `last_*`: the latest takeover record, of whichever host. `probe`: its index if this leader wants to know
     whether another host answers for the VIPs, otherwise 0. `must_yield`: this host has reported an emergency
-    start, and another one runs the resources or is about to.
+    start, and another one runs the resources or is about to. `is_stop_requested`: this leader is in a
+    switchover that an operator has asked for.
     """
 
     role: Role = Role.UNKNOWN
@@ -230,6 +235,7 @@ class ClusterView(NamedTuple):
     last_stop_failed: bool = False
     probe: int = 0
     must_yield: bool = False
+    is_stop_requested: bool = False
 
 
 class Emergency(NamedTuple):
@@ -432,6 +438,12 @@ class WatchdogCall(NamedTuple):
     timeout_s: int = 0
 
 
+class WatchdogUnfed(NamedTuple):
+    """Log that the armed watchdog is no longer fed. It fires in `left_ns`, or None if that is unknown."""
+
+    left_ns: Optional[int] = None
+
+
 class Notify(NamedTuple):
     """Send `notice` about the takeover record `record` to all peers."""
 
@@ -463,7 +475,9 @@ class EndEmergency(NamedTuple):
     """Delete the file of the emergency start, whose resources have been adopted or have stopped."""
 
 
-Action = Union[EndEmergency, Call, WriteJournal, WatchdogCall, Notify, Transition, Alert, ShutdownComplete]
+Action = Union[
+    EndEmergency, Call, WriteJournal, WatchdogCall, WatchdogUnfed, Notify, Transition, Alert, ShutdownComplete
+]
 
 
 # --- the report

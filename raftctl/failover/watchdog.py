@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from raftctl.failover.model import Now, Settings, WatchdogCall, WatchdogOp
+from raftctl.failover.model import Journal, Now, Settings, WatchdogCall, WatchdogOp, WatchdogUnfed
 from raftctl.failover.watchdog_timing import record_delay_ns
 from raftctl.util.errors import require
 from raftctl.util.quantities import SECOND
@@ -40,12 +40,21 @@ TRANSITIONS = {
 }
 
 
+def is_reset_needless(saved: Journal) -> bool:
+    """Return True if the failed stop in `saved`, the journal on disk, should not reset the host.
+
+    Once the cluster has committed the failure, it blocks every takeover (P6.11), and a reset only serves to
+    end that block. An operator who asked for the stop does not expect one, and a second one would not help.
+    """
+    return saved.blocks_cluster and (saved.is_stop_requested or saved.follows_failed_stop)
+
+
 class WatchdogState:
     """The state of this host's watchdog device. Part of the controller; not thread-safe.
 
     `device` is the path that the journal must name, or None. `delay_ns` is the least delay of a takeover
     record for resources that need the watchdog, or 0 if none is configured. `feed_at_ns` is when to call
-    `feed` again, or None.
+    `feed` again, or None. `follows_failed_stop` is as in `Journal`.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -56,6 +65,9 @@ class WatchdogState:
         # Most drivers accept the timeout as it is, and then the first record needs no extension.
         self.delay_ns = record_delay_ns(self._timeout_s) if self._configured else 0
         self.feed_at_ns: int | None = None
+        self.follows_failed_stop = False
+        self._actual_timeout_ns = self._fires_at_ns = 0
+        self._is_unfed = False
 
     def allows_start(self, committed_delay_ns: int) -> bool:
         """Return True if the reset would come before a successor starts, or no watchdog is configured."""
@@ -63,10 +75,15 @@ class WatchdogState:
             return True
         return self.phase is WatchdogPhase.ARMED and committed_delay_ns >= self.delay_ns
 
-    def inherit(self, device: str) -> None:
-        """Note that an earlier supervisor may have armed `device` during this boot."""
-        self.device = device
-        self._fire(WatchdogTrigger.INHERIT)
+    def recover(self, journal: Journal, *, same_boot: bool) -> None:
+        """Take over from the supervisor that wrote `journal`, and may have left the device armed."""
+        if not same_boot:
+            self.follows_failed_stop = bool(journal.watchdog and journal.stop_failures)
+            return
+        self.follows_failed_stop = journal.follows_failed_stop
+        if journal.watchdog:
+            self.device = journal.watchdog
+            self._fire(WatchdogTrigger.INHERIT)
 
     def arm(self, *, is_journal_current: bool) -> list[WatchdogCall]:
         """Take the next step toward an armed device, if one is configured."""
@@ -78,7 +95,9 @@ class WatchdogState:
             return [WatchdogCall(WatchdogOp.ARM, self.device, self._timeout_s)]
         return []
 
-    def on_armed(self, timeout_s: int) -> None:
+    def on_armed(self, now_ns: int, timeout_s: int) -> None:
+        self._actual_timeout_ns = timeout_s * SECOND
+        self._restart_timer(now_ns)
         self.delay_ns = record_delay_ns(timeout_s)
         self._fire(WatchdogTrigger.SUCCEED)
 
@@ -102,8 +121,26 @@ class WatchdogState:
             # Keep polling without the lease: during a switchover, no event announces its return.
             self.feed_at_ns = now.ns + FEED_INTERVAL_NS
             if now.lease_ns:
+                self._restart_timer(now.ns)
                 return [WatchdogCall(WatchdogOp.FEED, self.device)]
         return []
+
+    def warn_if_unfed(self, now: Now) -> list[WatchdogUnfed]:
+        """Return a warning if the feeding has stopped since the last call."""
+        if self._is_unfed:
+            return []
+        if self.phase is WatchdogPhase.INHERITED:
+            warning = WatchdogUnfed()
+        elif self.phase is WatchdogPhase.ARMED and not now.lease_ns:
+            warning = WatchdogUnfed(max(self._fires_at_ns - now.ns, 0))
+        else:
+            return []
+        self._is_unfed = True
+        return [warning]
+
+    def _restart_timer(self, now_ns: int) -> None:
+        self._fires_at_ns = now_ns + self._actual_timeout_ns
+        self._is_unfed = False
 
     def _fire(self, trigger: WatchdogTrigger) -> None:
         require((self.phase, trigger) in TRANSITIONS, "invalid transition", self.phase, trigger)

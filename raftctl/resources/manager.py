@@ -38,6 +38,7 @@ from raftctl.storage.datadir import JOURNAL_FILE
 from raftctl.util.errors import not_none
 from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.fs import reason, sync_directory, write_atomic
+from raftctl.util.quantities import SECOND
 
 
 def make_drivers(context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> dict[Kind, Driver]:
@@ -201,6 +202,9 @@ class ResourceManager:
             self._platform.save_journal(self._context.loop, self._data_dir, action.journal, self._saved)
         elif isinstance(action, model.WatchdogCall):
             self._operate_watchdog(action)
+        elif isinstance(action, model.WatchdogUnfed):
+            when = "soon" if action.left_ns is None else f"in {action.left_ns / SECOND:.1f} s"
+            log.warning("the watchdog is no longer fed; it resets this host %s unless it is disarmed", when)
         elif isinstance(action, model.Notify):
             self._notify(encode_notice(action.notice, action.record))
         elif isinstance(action, model.EndEmergency):

@@ -430,6 +430,27 @@ def _postpone_reset(world: World, rng: Rng, host: Host) -> None:
         world.after(span_ms * MS, lambda: host.process and host.kill_supervisor())
 
 
+def _fail_stop(world: World, rng: Rng, host: Host) -> None:
+    """Make the unit unstoppable, also after a reboot, and have an operator or a fault stop it."""
+    host.unit.stop_fault = rng.choice(list(StopFault))
+    world.trace(host.name, f"unit cannot stop: {host.unit.stop_fault.value}")
+    world.after(rng.between(10_000, 40_000) * MS, host.unit.repair)
+    rng.choice((_transfer, _stop, _kill, _kill_supervisor, _fail_monitor, _strand))(world, rng, host)
+
+
+def _fail_stop_again(world: World, rng: Rng, host: Host) -> None:
+    """Make a fault end in a failed stop on this host twice: now, and once it has had time to reboot."""
+
+    def fail() -> None:
+        host.unit.stop_fault = StopFault.STUCK
+        _fail_monitor(world, rng, host)
+
+    fail()
+    world.after(10_000 * MS, _lead_again, world, rng, host)
+    world.after(12_000 * MS, fail)
+    world.after(24_000 * MS, host.unit.repair)
+
+
 def _stop_slowly(world: World, rng: Rng, host: Host) -> None:
     """Begin a switchover or a shutdown, in which the unit takes longer than the watchdog's timeout."""
     host.unit.stop_ms = (7000, 11_000)
@@ -762,6 +783,8 @@ _INJECTORS: dict[str, Callable[[World, Rng], None]] = {
     "strand_leader": _on(_leader, _strand),
     "hang_supervisor": _on(_leader, _hang_supervisor),
     "hang_stop": _on(_leader, _hang_stop),
+    "fail_stop": _on(_leader, _fail_stop),
+    "fail_stop_again": _on(_leader, _fail_stop_again),
     "stop_slowly": _on(_leader, _stop_slowly),
     "retime": _on(_any, _retime),
     "transfer": _on(_leader, _transfer),

@@ -27,6 +27,7 @@ from simulation.rng import Rng
 from simulation.scale import scaled
 from simulation.units import StopFault
 from simulation.vips import describe
+from simulation.watchdogs import Resets
 from simulation.world import World
 
 DIRECTORY = Path(__file__).resolve().parent.parent / "stories"
@@ -43,6 +44,7 @@ _OPTIONS: dict[str, dict] = {
     "fast-timeouts": {"timing": FAST_TIMING},
     "fence": {"fences": True},
     "required-fence": {"fences": True, "required_fence": 1.0},
+    "watchdog": {"watchdog": Resets.ALLOWED},
     "check": {"checks": (_CHECK,)},
     "optional-check": {"checks": (_CHECK._replace(required=False),)},
     "monitor": {"monitors": (_MONITOR,)},

@@ -6,19 +6,32 @@ code.
 
 from __future__ import annotations
 
+import collections
 import functools
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Callable
 
 from raftctl import ipc
 from raftctl.cluster.hello import NOTICE, SUPERVISOR, VERSION, Hello
+from raftctl.cluster.switchover import _BY_OPERATOR
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.controller import COMBINATIONS
 from raftctl.failover.events import FenceTarget
 from raftctl.failover.journal import encode_journal
-from raftctl.failover.model import Action, Call, Completed, Event, Journal, Kind, Report, Script, Transition
+from raftctl.failover.model import (
+    Action,
+    Call,
+    Completed,
+    Event,
+    Journal,
+    Kind,
+    Report,
+    Script,
+    State,
+    Transition,
+)
 from raftctl.lease_state import LeaseState
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post
@@ -187,8 +200,9 @@ class Supervisor:
         self._known: Process | None = None
         self._last_state: tuple = ()
         self._fence = FenceTarget()
+        self._unread: collections.deque[Callable[[], object]] = collections.deque()
         self._on_shutdown: Callable[[], None] = _ignore
-        self._finish_write: Callable[[], None] = _ignore
+        self._finish_write: Callable[[], None] | None = None
         self.loop = Loop(self)
         log = _Log(host)
         context = NodeContext(self.loop, log)
@@ -252,7 +266,7 @@ class Supervisor:
             )
 
         def fail() -> None:
-            self._finish_write = _ignore
+            self._finish_write = None
             on_done("I/O error")
 
         def rename() -> None:
@@ -260,15 +274,12 @@ class Supervisor:
             host.journal = text
             later(sync)
 
-        def write() -> None:
-            host.journal = host.durable_journal = text
-            self._finish_write = _ignore
-
         def sync() -> None:
-            write()
+            host.journal = host.durable_journal = text
+            self._finish_write = None
             on_done("")
 
-        self._finish_write = write
+        self._finish_write = sync
         later(rename)
 
     # --- the node process
@@ -314,14 +325,20 @@ class Supervisor:
             self.world.announce(self.host.name, "is the leader")
         self._later(
             process,
-            self.parts.receive_state,
+            self._receive_state,
             ipc.StateChanged(
                 state, previous, status.view.term, status.leader_address, status.cause, (), "", output[2]
             ),
         )
 
+    def _receive_state(self, message: ipc.StateChanged) -> None:
+        if message.reason == _BY_OPERATOR and self.report.state is not State.UNMANAGED:
+            self.host.watchdog.requested_record = self.report.record
+        self.parts.receive_state(message)
+
     def _later(self, process: Process, receive: Callable[[Any], None], message: ipc.FromNode) -> None:
-        self.world.after(SOCKET_NS, lambda: self.is_alive and process is self.process and receive(message))
+        self._unread.append(lambda: self.is_alive and process is self.process and receive(message))
+        self.world.after(SOCKET_NS, lambda: self._unread and self._unread.popleft()())
 
     def reaped(self, process: Process) -> None:
         if self.is_alive and process is self.process:
@@ -336,16 +353,21 @@ class Supervisor:
     def stop(self, done: Callable[[], None], *, orderly: bool = True) -> None:
         """Stop the resources, then call `done`."""
         self._on_shutdown = done
+        if orderly and self.report.state is not State.UNMANAGED:
+            self.host.watchdog.requested_record = self.report.record
         self.parts.shut_down(orderly=orderly)
 
     def _shut_down(self) -> None:
         self.has_shut_down = True
-        self.loop.after(0, self._on_shutdown)
+        self.loop.after(SOCKET_NS, self._on_shutdown)  # it must not overtake the last report
 
     def end(self, *, is_killed: bool = False) -> None:
-        """Exit. Unless it is killed, the supervisor waits for the last write of the journal."""
+        """Exit. Unless it is killed, it first reads the last messages and updates the journal."""
+        while self._unread and not is_killed:
+            self._unread.popleft()()
         if self.is_alive and not (is_killed or self.host.disk_hangs or self.host.journal_fails):
-            self._finish_write()
+            while self._finish_write:
+                self._finish_write()
         self.is_alive = False
         self.parts.close()
         self.host.watchdog.close()

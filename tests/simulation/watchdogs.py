@@ -31,6 +31,9 @@ class Device:
         self._is_open = False
         self._fires_at: int | None = None
         self.timeout_s = 0
+        # The last takeover record whose stop an operator asked for, as far as the supervisor was told.
+        self.requested_record = 0
+        self._was_reset_for_failed_stop = False
 
     def inspect(self, path: str, timeout_s: int) -> str | None:
         return None if self._fires_at is None else f"{path} is in use"
@@ -51,9 +54,11 @@ class Device:
 
     def disarm(self, path: str = DEVICE) -> None:
         host = self._host
-        if host.is_running_application and not host.has_journaled_pause and self._fires_at is not None:
+        is_blocked = peek_journal(host.durable_journal).record in self._world.applications.failed_records
+        is_needed = host.is_running_application and not (host.has_journaled_pause or is_blocked)
+        if is_needed and self._fires_at is not None:
             self._world.fail("P6.13: disarmed while the application runs", host.name)
-        self.lose_power()
+        self._stop()
 
     def close(self) -> None:
         """Handle the exit of a supervisor. Closing an armed device restarts its timer."""
@@ -62,6 +67,10 @@ class Device:
             self.feed()
 
     def lose_power(self) -> None:
+        self._was_reset_for_failed_stop = False
+        self._stop()
+
+    def _stop(self) -> None:
         self._is_open = False
         self._fires_at = None
 
@@ -70,6 +79,14 @@ class Device:
             return
         if self._world.profile.watchdog is Resets.FORBIDDEN:
             self._world.fail("P6.13: needless reset", self._host.name)
+        journal = peek_journal(self._host.durable_journal)
+        if journal.blocks_cluster and journal.record == self.requested_record:
+            self._world.fail(
+                "P6.13: reset after a requested stop whose failure was committed", self._host.name
+            )
+        if journal.blocks_cluster and self._was_reset_for_failed_stop:
+            self._world.fail("P6.13: reset loop", self._host.name)
         self._world.announce(self._host.name, "is reset by its watchdog")
         self._host.lose_power()
+        self._was_reset_for_failed_stop = journal.stop_failures > 0
         self._host.resume()

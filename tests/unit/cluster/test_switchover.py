@@ -371,6 +371,24 @@ def prefer(three, **eligibility):
     return other
 
 
+@pytest.mark.parametrize(
+    "begin, is_requested",
+    [
+        (ThreeNodes.submit, True),
+        (lambda three: three.submit(RequestKind.RERUN), True),
+        (drain_leader, True),
+        (prefer, False),
+    ],
+    ids=["transfer", "rerun", "drain", "preemption"],
+)
+def test_the_supervisor_learns_whether_an_operator_asked_for_the_stop(three, begin, is_requested):
+    three.start_resources()
+    begin(three)
+    three.world.run(8000)
+    assert three.leader.state == "CANDIDATE"
+    assert three.leader.published.cluster_view("CANDIDATE").is_stop_requested == is_requested
+
+
 def test_p6_preempted_leader_stops_its_resources_before_the_transfer(three):
     index = three.start_resources()
     other = prefer(three)

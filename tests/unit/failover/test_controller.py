@@ -60,6 +60,7 @@ class Host:
         self.pending = {}
         self.notices = []
         self.feeds = 0
+        self.unfed = []
         self.is_down = False
         self.view = ClusterView()
         self.post(model.Recover("i1", journal, same_boot))
@@ -81,6 +82,8 @@ class Host:
                 self.feeds += 1
             elif isinstance(action, model.WatchdogCall):
                 self.calls.append(action.op.value)
+            elif isinstance(action, model.WatchdogUnfed):
+                self.unfed.append(action.left_ns)
             elif isinstance(action, model.Notify):
                 self.notices.append(action)
             self.is_down = self.is_down or isinstance(action, model.ShutdownComplete)
@@ -912,8 +915,8 @@ WATCHDOG = {"watchdog": "/dev/watchdog", "watchdog_timeout_s": 8}
 NO_DEVICE = model.WatchdogArmed(error="/dev/watchdog does not exist")
 
 
-def guarded(*resources):
-    host = Host(*resources, **WATCHDOG)
+def guarded(*resources, journal=None):
+    host = Host(*resources, journal=journal, **WATCHDOG)
     host.settle()
     host.lead()
     host.see(delay_ns=host.report.watchdog_delay_ns)
@@ -994,6 +997,93 @@ def test_p6_an_unverifiable_stop_leaves_the_watchdog_armed():
     host.demote(lease=False)
     host.complete(DB, UNVERIFIABLE)
     assert "disarm" not in host.wait(6) + host.settle()
+
+
+def ask_for_switchover(host):
+    host.see(role=Role.UNKNOWN, record=0, is_stop_requested=True)
+    host.see(is_stop_requested=False)
+
+
+def ask_for_shutdown(host):
+    host.demote(lease=True)
+    host.post(model.Shutdown(orderly=True))
+
+
+def crash_node(host):
+    host.post(model.Shutdown(orderly=False))
+
+
+def fail_resource(host):
+    host.post(model.Fault(Cause(Reason.RESOURCE_FAILED, "db"), "db"))
+
+
+def fail_stop(host, begin=fail_resource):
+    begin(host)
+    host.complete(DB, BUSY)
+    assert "disarm" not in host.take()
+    return host
+
+
+def disarms_on_commit(host):
+    host.see(last_stop_failed=True)
+    return "disarm" in host.take()
+
+
+@pytest.mark.parametrize(
+    "begin, disarms",
+    [(ask_for_switchover, True), (ask_for_shutdown, True), (crash_node, False), (fail_resource, False)],
+)
+def test_p6_a_committed_failed_stop_disarms_the_watchdog_if_an_operator_asked_for_it(begin, disarms):
+    host = fail_stop(guarded(DB), begin)
+    assert disarms_on_commit(host) == disarms
+    assert "arm" not in host.wait(60) and host.report.is_watchdog_armed != disarms
+
+
+def test_p6_the_watchdog_stays_armed_until_the_commit_is_journaled():
+    host = fail_stop(guarded(DB), ask_for_shutdown)
+    host.disk_is_slow = True
+    assert not disarms_on_commit(host)
+    host.sync()
+    assert host.take() == ["disarm"]
+    assert Host(DB, journal=host.journal).take() == ["stop db", "disarm"], "as in after-stop"
+
+
+def test_the_next_supervisor_knows_that_an_operator_asked_for_the_stop():
+    host = Host(DB, journal=fail_stop(guarded(DB), ask_for_shutdown).journal)
+    assert host.take() == ["stop db"]
+    host.see(last_record=10)
+    assert disarms_on_commit(host)
+
+
+def test_a_restart_during_a_pause_does_not_ask_for_a_stop():
+    host = paused(DB)
+    host.post(model.Shutdown(orderly=True))
+    assert not host.journal.is_stop_requested
+
+
+@pytest.mark.parametrize(
+    "has_failed, later_boots, disarms", [(True, 0, True), (False, 0, False), (True, 1, False)]
+)
+def test_a_failed_stop_does_not_reset_a_host_in_two_consecutive_boots(has_failed, later_boots, disarms):
+    host = fail_stop(guarded(DB)) if has_failed else guarded(DB)
+    for _ in range(1 + later_boots):
+        host = Host(DB, journal=host.journal, same_boot=False, **WATCHDOG)
+        host.settle()
+    assert disarms_on_commit(fail_stop(guarded(DB, journal=host.journal))) == disarms
+
+
+def test_each_end_of_the_feeding_is_logged_once_with_the_time_that_is_left():
+    host = guarded(DB)
+    host.ns += S
+    host.demote(lease=False)
+    host.wait(2)
+    assert host.unfed == [7 * S]
+    host.lease_ns = S
+    host.wait(1)
+    host.lease_ns = 0
+    host.wait(2)
+    assert len(host.unfed) == 2
+    assert Host(DB, journal=host.journal).unfed == [None]
 
 
 @pytest.mark.parametrize("settings", [WATCHDOG, {}])
