@@ -215,6 +215,7 @@ class Controller:
         # The feed goes first, so that no other action separates it from the reading of the lease.
         self._actions = [*self._watchdog.feed(now), *self._actions, *self._watchdog.warn_if_unfed(now)]
         self._wake_at(self._watchdog.feed_at_ns)
+        self._wake_at(self._watchdog.expire_reboot(now.ns))
         if self.state in (State.STOPPED, State.STOP_FAILED, State.UNMANAGED) and self._run.is_settled:
             self._actions += self._hooks.advance_shutdown(self._settings, self.state)
         self._delay_successor()
@@ -236,7 +237,6 @@ class Controller:
         if stop_error:
             eligibility = Eligibility.INELIGIBLE
             cause = stop_error
-        saved = self._journal.saved
         return Report(
             self.state,
             self._is_idle,
@@ -267,7 +267,8 @@ class Controller:
             untested_monitors=self._untested_monitors,
             emergency=self._emergency.current,
             watchdog_delay_ns=self._watchdog.delay_ns if _needs_watchdog(resources) else 0,
-            is_watchdog_armed=bool(self._watchdog.device or (saved and saved.watchdog)),
+            is_watchdog_armed=self._watchdog.device is not None,
+            armed_reboot=self._watchdog.reboot,
         )
 
     def plan(self, wanted: tuple[Resource, ...]) -> Plan:
@@ -296,7 +297,7 @@ class Controller:
         self._instance = event.instance
         self._journal = JournalSync(event.journal)
         journal = event.journal or Journal()
-        self._watchdog.recover(journal, same_boot=event.same_boot)
+        self._actions += self._watchdog.recover(self._now.ns, event)
         if journal.instance != event.instance:
             journal = journal._replace(record=0, term=0, pause=0)  # its indexes refer to another log
         if not event.same_boot:
@@ -356,6 +357,7 @@ class Controller:
         self._changes.on_reload(self._settings.resources, event.settings.resources, run.resources)
         self._settings = event.settings
         self._health.clear_failures()
+        self._watchdog.reboot = None
         removing = self._changes.removing
         if removing and run.tasks[removing].is_done:
             run.tasks[removing].due_ns = self._now.ns

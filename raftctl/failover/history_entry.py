@@ -33,6 +33,7 @@ class HistoryEvent(enum.Enum):
     HOOK_FAILED = "hook-failed"
     RESOURCE_FAILED = "resource-failed"
     STOP_FAILED = "stop-failed"
+    WATCHDOG = "watchdog"  # the last boot ended with the device armed
     FENCED = "fenced"
     FENCE_FAILED = "fence-failed"
     VIP_ADDED = "vip-added"

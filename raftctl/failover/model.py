@@ -258,12 +258,16 @@ class Emergency(NamedTuple):
 
 
 class Recover(NamedTuple):
-    """The first event: what the previous run left. `orphans` are process groups missing from the journal."""
+    """The first event: what the previous run left. `orphans` are process groups missing from the journal.
+
+    `was_reset`: the watchdog device that the journal names says that it caused the last reboot.
+    """
 
     instance: str
     journal: Optional[Journal]
     same_boot: bool = True
     orphans: tuple[Group, ...] = ()
+    was_reset: bool = False
 
 
 class NodeReady(NamedTuple):
@@ -444,6 +448,17 @@ class WatchdogUnfed(NamedTuple):
     left_ns: Optional[int] = None
 
 
+class ArmedReboot(NamedTuple):
+    """The last boot ended with the watchdog `device` armed. As an action: log that and add it to the history.
+
+    Unless `was_reset`, the host may also have lost power.
+    """
+
+    device: str
+    was_reset: bool
+    had_failed_stop: bool
+
+
 class Notify(NamedTuple):
     """Send `notice` about the takeover record `record` to all peers."""
 
@@ -476,7 +491,16 @@ class EndEmergency(NamedTuple):
 
 
 Action = Union[
-    EndEmergency, Call, WriteJournal, WatchdogCall, WatchdogUnfed, Notify, Transition, Alert, ShutdownComplete
+    EndEmergency,
+    Call,
+    WriteJournal,
+    WatchdogCall,
+    ArmedReboot,
+    WatchdogUnfed,
+    Notify,
+    Transition,
+    Alert,
+    ShutdownComplete,
 ]
 
 
@@ -563,4 +587,6 @@ class Report(NamedTuple):
     watchdog_delay_ns: int = 0
     """How long after the lease the watchdog may take to reset this host; 0 if no resource needs it."""
     is_watchdog_armed: bool = False
-    """This node may have armed the watchdog: its journal says so, or is about to."""
+    """This node or an earlier supervisor has armed the watchdog, or is about to."""
+    armed_reboot: Optional[ArmedReboot] = None
+    """How the last boot ended, until that expires or is cleared like a failure."""

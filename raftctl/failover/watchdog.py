@@ -4,7 +4,17 @@ from __future__ import annotations
 
 import enum
 
-from raftctl.failover.model import Journal, Now, Settings, WatchdogCall, WatchdogOp, WatchdogUnfed
+from raftctl.failover.health import FAILURE_WINDOW_NS
+from raftctl.failover.model import (
+    ArmedReboot,
+    Journal,
+    Now,
+    Recover,
+    Settings,
+    WatchdogCall,
+    WatchdogOp,
+    WatchdogUnfed,
+)
 from raftctl.failover.watchdog_timing import record_delay_ns
 from raftctl.util.errors import require
 from raftctl.util.quantities import SECOND
@@ -49,12 +59,23 @@ def is_reset_needless(saved: Journal) -> bool:
     return saved.blocks_cluster and (saved.is_stop_requested or saved.follows_failed_stop)
 
 
+def describe_reboot(reboot: ArmedReboot) -> str:
+    """Explain how the last boot ended. Not every driver can tell a reset from a power loss."""
+    after = " after a failed stop" if reboot.had_failed_stop else ""
+    if reboot.was_reset:
+        return f"the watchdog {reboot.device} reset this host{after}"
+    return (
+        f"the last boot ended{after} with the watchdog {reboot.device} armed; "
+        "this host may have been reset or lost power"
+    )
+
+
 class WatchdogState:
     """The state of this host's watchdog device. Part of the controller; not thread-safe.
 
     `device` is the path that the journal must name, or None. `delay_ns` is the least delay of a takeover
     record for resources that need the watchdog, or 0 if none is configured. `feed_at_ns` is when to call
-    `feed` again, or None. `follows_failed_stop` is as in `Journal`.
+    `feed` again, or None. `follows_failed_stop` is as in `Journal`, and `reboot` as in `Report`.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -66,6 +87,8 @@ class WatchdogState:
         self.delay_ns = record_delay_ns(self._timeout_s) if self._configured else 0
         self.feed_at_ns: int | None = None
         self.follows_failed_stop = False
+        self.reboot: ArmedReboot | None = None
+        self._reboot_expires_ns = 0
         self._actual_timeout_ns = self._fires_at_ns = 0
         self._is_unfed = False
 
@@ -75,15 +98,26 @@ class WatchdogState:
             return True
         return self.phase is WatchdogPhase.ARMED and committed_delay_ns >= self.delay_ns
 
-    def recover(self, journal: Journal, *, same_boot: bool) -> None:
-        """Take over from the supervisor that wrote `journal`, and may have left the device armed."""
-        if not same_boot:
-            self.follows_failed_stop = bool(journal.watchdog and journal.stop_failures)
-            return
-        self.follows_failed_stop = journal.follows_failed_stop
-        if journal.watchdog:
+    def recover(self, now_ns: int, event: Recover) -> list[ArmedReboot]:
+        """Take over from the previous supervisor, which may have left the device armed."""
+        journal = event.journal or Journal()
+        self.follows_failed_stop = event.same_boot and journal.follows_failed_stop
+        if not journal.watchdog:
+            return []
+        if event.same_boot:
             self.device = journal.watchdog
             self._fire(WatchdogTrigger.INHERIT)
+            return []
+        self.follows_failed_stop = journal.stop_failures > 0
+        self.reboot = ArmedReboot(journal.watchdog, event.was_reset, self.follows_failed_stop)
+        self._reboot_expires_ns = now_ns + FAILURE_WINDOW_NS
+        return [self.reboot]
+
+    def expire_reboot(self, now_ns: int) -> int | None:
+        """Forget `reboot` once it has expired. Return when to call again, or None."""
+        if now_ns >= self._reboot_expires_ns:
+            self.reboot = None
+        return self._reboot_expires_ns if self.reboot else None
 
     def arm(self, *, is_journal_current: bool) -> list[WatchdogCall]:
         """Take the next step toward an armed device, if one is configured."""

@@ -19,6 +19,7 @@ from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.health import FAILURE_WINDOW_NS
 from raftctl.failover.model import ChangeAction, ChangeState, Eligibility, Failure, Report, State
 from raftctl.failover.units import STOPPED_GRACE_NS
+from raftctl.failover.watchdog import describe_reboot
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.observe.problems import (
     SLOW_WRITE_MS,
@@ -181,6 +182,16 @@ def _resources(host: HostFacts) -> Iterator[Problem]:
         yield Problem(ProblemCode.PAUSED_INTERRUPTED)
 
 
+def _armed_reboot(host: HostFacts) -> Iterator[Problem]:
+    if host.resources.armed_reboot:
+        yield Problem(
+            ProblemCode.WATCHDOG_REBOOT,
+            detail=describe_reboot(host.resources.armed_reboot),
+            limit=FAILURE_WINDOW_NS // (60 * SECOND),
+            command=host.reload_command,
+        )
+
+
 def _changes(host: HostFacts) -> Iterator[Problem]:
     changes = (*host.resources.changes, *host.resources.untested_monitors)
     for state, code in _PENDING_CODES.items():
@@ -303,6 +314,7 @@ _RULES = (
     _failed_stop,
     _health,
     _resources,
+    _armed_reboot,
     _changes,
     _vips,
     _fencing,

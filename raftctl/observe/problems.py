@@ -472,6 +472,13 @@ class ProblemCode(enum.Enum):
         "{detail}",
         "fix the cause; failures expire after {limit} minutes, or clear them with: {command}",
     )
+    WATCHDOG_REBOOT = (
+        "watchdog_reboot",
+        _PROBLEM,
+        "{detail}",
+        "check the log of the last boot (journalctl -b -1); this problem expires after {limit} minutes, or "
+        "clear it with: {command}",
+    )
     UNIT_INACTIVE = (
         "unit_inactive",
         _PROBLEM,

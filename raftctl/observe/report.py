@@ -278,6 +278,7 @@ class StatusReply(NamedTuple):
     resources_down: tuple[str, ...] = ()
     """The configured VIPs, units or "leader hook" that are known to run nowhere, even if only for a
     switchover; an outage also has the problem RESOURCES_DOWN. It is empty too if this node cannot tell."""
+    watchdog_armed: Optional[bool] = None  # None if this host has no watchdog
 
     @property
     def voters(self) -> int:

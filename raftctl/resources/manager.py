@@ -21,6 +21,7 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.journal import encode_journal, parse_journal
 from raftctl.failover.model import Journal, Kind, Now, Report
 from raftctl.failover.notices import encode_notice
+from raftctl.failover.watchdog import describe_reboot
 from raftctl.resources import watchdog_device
 from raftctl.resources.context import NodeContext
 from raftctl.resources.disk import ProbeDisk, probe_disk
@@ -94,6 +95,7 @@ class Platform(NamedTuple):
     arm_watchdog: Callable[[str, int], watchdog_device.ArmedDevice] = watchdog_device.arm
     disarm_watchdog: Callable[[str], None] = watchdog_device.disarm
     inspect_watchdog: Callable[[str, int], str | None] = watchdog_device.inspect
+    has_watchdog_fired: Callable[[str], bool] = watchdog_device.has_fired
 
 
 LINUX = Platform()
@@ -205,6 +207,9 @@ class ResourceManager:
         elif isinstance(action, model.WatchdogUnfed):
             when = "soon" if action.left_ns is None else f"in {action.left_ns / SECOND:.1f} s"
             log.warning("the watchdog is no longer fed; it resets this host %s unless it is disarmed", when)
+        elif isinstance(action, model.ArmedReboot):
+            log.warning("%s", describe_reboot(action))
+            self._context.reports.add_to_history(HistoryEvent.WATCHDOG, describe_reboot(action))
         elif isinstance(action, model.Notify):
             self._notify(encode_notice(action.notice, action.record))
         elif isinstance(action, model.EndEmergency):

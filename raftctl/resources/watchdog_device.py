@@ -24,6 +24,7 @@ _IOR = 0x40000000 if os.uname().machine.startswith(("ppc", "mips", "sparc")) els
 _WDIOC_GETSUPPORT = _IOR | 0x00285700
 _WDIOC_SETOPTIONS = _IOR | 0x00045704
 _WDIOC_SETTIMEOUT = 0xC0045706
+_WDIOF_CARDRESET = 0x20
 _WDIOF_MAGICCLOSE = 0x100
 _WDIOS_DISABLECARD = 1
 _INFO = struct.Struct("II32s")
@@ -57,9 +58,7 @@ def inspect(
 
 def _find_problem(path: str, timeout_s: int, is_ours: bool, user: pwd.struct_passwd | None) -> str | None:
     found = os.stat(path)
-    directory = f"{_SYSFS}/dev/char/{os.major(found.st_rdev)}:{os.minor(found.st_rdev)}"
-    if found.st_rdev == _ALIAS:
-        directory = f"{_SYSFS}/class/watchdog/watchdog0"
+    directory = _sysfs_directory(found)
     nowayout = _read_attribute(directory, "nowayout") if stat.S_ISCHR(found.st_mode) else None
     if nowayout is None:
         # The only other test for nowayout is to open the device, which would then reset the host.
@@ -95,6 +94,21 @@ def _read_limit(directory: str, name: str) -> int:
         return int(_read_attribute(directory, name) or 0)
     except (OSError, ValueError):
         return 0
+
+
+def has_fired(path: str) -> bool:
+    """Return True if the device says that it caused the last reboot. Many, such as softdog, cannot tell."""
+    try:
+        status = _read_attribute(_sysfs_directory(os.stat(path)), "bootstatus")
+        return bool(int(status or "0") & _WDIOF_CARDRESET)
+    except (OSError, ValueError):
+        return False  # the caller then names both a reset and a power loss
+
+
+def _sysfs_directory(device: os.stat_result) -> str:
+    if device.st_rdev == _ALIAS:
+        return f"{_SYSFS}/class/watchdog/watchdog0"
+    return f"{_SYSFS}/dev/char/{os.major(device.st_rdev)}:{os.minor(device.st_rdev)}"
 
 
 def _may_write(user: pwd.struct_passwd, device: os.stat_result) -> bool:

@@ -473,6 +473,7 @@ class Status:
             failed_hooks=(failed_hook,) if failed_hook else (),
             last_hook=_hook_row(hooks.last, with_output=with_output),
             resources=summarize_resources(self.resources, with_output=with_output),
+            watchdog_armed=self.resources.is_watchdog_armed if self.config.watchdog else None,
         )
 
     def _leader_change(self, election: Election) -> LeaderChangeSummary:

@@ -59,6 +59,7 @@ class Host:
     ) -> None:
         self._context = context
         self._node = node
+        self._platform = platform
         self._view = ClusterView()
         self.lease = LeaseWatch(context.loop, self._lease_changed, now)
         self.event_hooks = EventHooks(context, node)
@@ -97,7 +98,8 @@ class Host:
         if journal and not same_lock:
             # The journal comes from another host, where the same paths may refer to different scripts.
             journal = Journal(resources=controller_settings(self._node).resources)
-        self.resources.post(Recover(opened.instance, journal, same_boot))
+        was_reset = bool(journal and journal.watchdog and self._platform.has_watchdog_fired(journal.watchdog))
+        self.resources.post(Recover(opened.instance, journal, same_boot, was_reset=was_reset))
         self._watchdog.poll()
 
     def attach(self, lease_state: LeaseState) -> None:

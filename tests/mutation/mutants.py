@@ -78,14 +78,14 @@ MUTANTS = (
     Mutant(
         "watchdog_inherited_across_reboot",
         "failover/watchdog.py",
-        "if not same_boot:",
-        "if False:",
+        "if event.same_boot:",
+        "if True:",
         ("unit failover/controller",),
     ),
     Mutant(
         "watchdog_not_inherited",
         "failover/watchdog.py",
-        "if journal.watchdog:",
+        "if event.same_boot:",
         "if False:",
         ("unit failover/controller",),
     ),

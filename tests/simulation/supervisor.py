@@ -216,6 +216,7 @@ class Supervisor:
             arm_watchdog=host.watchdog.arm,
             disarm_watchdog=host.watchdog.disarm,
             inspect_watchdog=host.watchdog.inspect,
+            has_watchdog_fired=lambda path: False,
         )
         self.parts = _Parts(
             context,

@@ -40,6 +40,7 @@ class Settings:
     events = ()
     checks = ()
     store_limit = 1000
+    watchdog = None
 
 
 class StatusProbe:

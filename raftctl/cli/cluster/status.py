@@ -152,6 +152,8 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
     yield "not promoted", summary.why_not_promoted(status) or ""
     yield from (("resources", text) for text in summary.running_resources(status))
     yield from summary.stopped_resources(status)
+    if status.watchdog_armed is not None:
+        yield "watchdog", f"{'armed' if status.watchdog_armed else 'not armed'} on this host"
     if status.voters == 2:
         yield "two voters", "neither can lead without the other; add a third host: raftctl help witness"
     if status.next_format_level:

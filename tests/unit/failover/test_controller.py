@@ -1072,6 +1072,19 @@ def test_a_failed_stop_does_not_reset_a_host_in_two_consecutive_boots(has_failed
     assert disarms_on_commit(fail_stop(guarded(DB, journal=host.journal))) == disarms
 
 
+@pytest.mark.parametrize("clear", [lambda host: host.wait(300), lambda host: host.reload(DB)])
+def test_a_boot_that_ended_armed_is_reported_until_it_expires_or_a_reload_clears_it(clear):
+    journal = fail_stop(guarded(DB)).journal
+    assert Host(DB, journal=journal).report.armed_reboot is None
+    host = Host(DB, journal=journal, same_boot=False)
+    host.settle()
+    host.wait(299)
+    assert host.report.armed_reboot == ("/dev/watchdog", False, True)
+    assert host.report.eligibility is Eligibility.ELIGIBLE and not host.report.is_watchdog_armed
+    clear(host)
+    assert host.report.armed_reboot is None
+
+
 def test_each_end_of_the_feeding_is_logged_once_with_the_time_that_is_left():
     host = guarded(DB)
     host.ns += S

@@ -8,8 +8,19 @@ from support.facts import host_facts, node_status
 from raftctl import ipc
 from raftctl.cluster.visible_state import SilentHost, Wait
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.model import Change, ChangeAction, ChangeState, Emergency, Kind, Report, Resource, State
+from raftctl.failover.model import (
+    ArmedReboot,
+    Change,
+    ChangeAction,
+    ChangeState,
+    Emergency,
+    Kind,
+    Report,
+    Resource,
+    State,
+)
 from raftctl.observe.host_diagnosis import diagnose_host
+from raftctl.observe.problems import Alerting
 
 
 def codes(*reports, **fields):
@@ -38,6 +49,12 @@ def test_an_unfinished_change_is_one_problem_and_is_critical_if_it_has_failed(ac
     report = Report(State.RUNNING, units=("web",), waiting_for=("web",), changes=(change,))
     (problem,) = (each.render() for each in diagnose_host(host_facts(resources=report)))
     assert (problem.code.value, problem.critical) == (code, reason is not None)
+
+
+def test_a_boot_that_ended_with_an_armed_watchdog_triggers_an_alert():
+    report = Report(armed_reboot=ArmedReboot("/dev/watchdog", was_reset=True, had_failed_stop=True))
+    (problem,) = (each.render() for each in diagnose_host(host_facts(resources=report)))
+    assert (problem.code.value, problem.code.alerting) == ("watchdog_reboot", Alerting.PROMPT)
 
 
 def test_slow_and_full_disks_are_reported():

@@ -45,6 +45,14 @@ def driver(tmp_path, monkeypatch):
     return made
 
 
+@pytest.mark.parametrize("status, expected", [("32", True), ("48", True), ("16", False), (None, False)])
+def test_only_the_boot_status_proves_a_reset(driver, status, expected):
+    if status:
+        (driver.sysfs / "bootstatus").write_text(status + "\n")
+    assert watchdog_device.has_fired(os.devnull) == expected
+    assert not watchdog_device.has_fired(str(driver.sysfs / "missing"))
+
+
 def test_the_timeout_is_read_back(driver):
     device = arm(os.devnull, 8)
     device.feed()

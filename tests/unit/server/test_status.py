@@ -526,6 +526,21 @@ def test_leader_that_is_still_starting_resources_is_a_problem(world, monkeypatch
     assert probe.messages() == []
 
 
+@pytest.mark.parametrize(
+    "device, is_armed, expected",
+    [
+        (None, False, []),
+        ("/dev/watchdog", False, ["watchdog: not armed on this host"]),
+        ("/dev/watchdog", True, ["watchdog: armed on this host"]),
+    ],
+)
+def test_status_shows_whether_a_configured_watchdog_is_armed(world, monkeypatch, device, is_armed, expected):
+    monkeypatch.setattr(Settings, "watchdog", device)
+    probe = StatusProbe(roles(world)[0])
+    probe.status.resources = Report(is_watchdog_armed=is_armed)
+    assert [line for line in describe(probe.reply()) if line.startswith("watchdog")] == expected
+
+
 def test_resources_that_stopped_during_a_pause_are_critical(world):
     probe = StatusProbe(roles(world)[0])
     probe.node.published = probe.node.published._replace(pause=Pause(21, True))
