@@ -25,6 +25,7 @@ from raftctl.config.loader import default_node
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Reason, describe
+from raftctl.failover.event_names import LEADER_HOOK
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import (
     Call,
@@ -105,14 +106,17 @@ def _start(options: argparse.Namespace, node: NodeConfig) -> None:
     resources = emergency_file.read(node.data_dir).resources or tuple(
         each for each in controller_settings(node).resources if each.kind in (Kind.VIP, Kind.UNIT)
     )
+    skipped = _describe_skipped_hook(node)
     if not resources:
-        raise UsageError(f'{node.path} has neither "vip" nor "services", so there is nothing to start')
+        raise UsageError(
+            f'{node.path} has neither "vip" nor "services", so there is nothing to start{skipped}'
+        )
     names = join_names(each.name for each in resources)
     _require_safe(options, node, resources)
     if not options.yes:
         warning = (
             f"this starts {names} without split-brain protection; if another host is running them, data may "
-            "be corrupted, so make sure that the other hosts are off"
+            f"be corrupted, so make sure that the other hosts are off{skipped}"
         )
         output.confirm(warning, "yes", is_given=False)
         _require_safe(options, node, resources)  # the operator may have taken minutes
@@ -127,7 +131,18 @@ def _start(options: argparse.Namespace, node: NodeConfig) -> None:
         raise RaftctlError("the emergency start has failed, and was undone") from None
     _wait_for_daemon(options, node)
     _require_in_effect(node, emergency)
-    output.line(f"started {names}; to stop, run: {raftctl_command(node.path)} emergency stop")
+    output.line(f"started {names}{skipped}; to stop, run: {raftctl_command(node.path)} emergency stop")
+
+
+def _describe_skipped_hook(node: NodeConfig) -> str:
+    """Return a clause to append to a message, or "" if there is no `leader` hook."""
+    hook = dict(node.events).get(LEADER_HOOK)
+    if not hook:
+        return ""
+    return (
+        f"; the leader hook ({hook.argv[0]}) is skipped, and nothing will undo what you start by hand "
+        "(see: raftctl help emergency)"
+    )
 
 
 def _stop(options: argparse.Namespace, node: NodeConfig) -> None:

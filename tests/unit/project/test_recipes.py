@@ -10,7 +10,7 @@ from raftctl.cli.main import main
 
 TIMEOUT_S = 60
 # The only real programs in PATH, so that a recipe cannot change this machine.
-HARMLESS = ("cat", "grep", "ls")
+HARMLESS = ("cat", "cut", "date", "grep", "ls", "sort", "tail")
 IN_SYNC = "master_link_status:up"
 
 
@@ -96,6 +96,32 @@ def test_postgresql_is_copied_only_if_no_server_uses_its_directory(tmp_path, cap
     assert bool(done.returncode) == is_running
 
 
+def expect_redis_verdict(root, script, event, may_lead, **environment):
+    """Run the recipe's hook on the host with the ID "this". The last regular promotion was at time 100."""
+    (hook,) = re.findall(r"redis\.sh <<'END'\n(.*?)^END$", script, re.MULTILINE | re.DOTALL)
+    create(root, {"etc/raftctl/redis.password": "password", "var/lib/redis/raftctl.id": "this"})
+    fakes = """
+        raftctl() {
+            case $* in
+            get*redis.promoted) echo 100; return "${GET_STATUS:-0}" ;;
+            *) [ "$PRIMARY" ] && echo "$PRIMARY" ;;
+            esac
+        }
+        timeout() { shift; "$@"; }
+        redis_cli() {
+            echo "$*" >> commands
+            case $* in
+            "-h h1 acl users") printf '%s\\n' default $THIS_USERS ;;
+            "-h h2 acl users") printf '%s\\n' default $OTHER_USERS ;;
+            *) printf '%s\\r\\n' "$REPLICATION" ;;
+            esac
+        }
+    """
+    done = run(root, fakes + hook.replace("redis-cli", "redis_cli"), RAFTCTL_EVENT=event, **environment)
+    assert (done.returncode == 0) == may_lead
+    assert ("replicaof no one" in (root / "commands").read_text()) == (may_lead and event == "leader")
+
+
 @pytest.mark.parametrize("event", ["check", "leader"])
 @pytest.mark.parametrize(
     "primary, replication, may_lead",
@@ -111,18 +137,23 @@ def test_postgresql_is_copied_only_if_no_server_uses_its_directory(tmp_path, cap
     ],
 )
 def test_redis_is_promoted_only_with_current_data(tmp_path, recipe, event, primary, replication, may_lead):
-    (hook,) = re.findall(r"redis\.sh <<'END'\n(.*?)^END$", recipe("redis"), re.MULTILINE | re.DOTALL)
-    create(tmp_path, {"etc/raftctl/redis.password": "password", "var/lib/redis/raftctl.id": "this"})
-    fakes = """
-        raftctl() { [ "$PRIMARY" ] && echo "$PRIMARY"; }
-        redis_cli() { echo "$*" >> commands; printf '%s\\r\\n' "$REPLICATION"; }
-    """
-    done = run(
-        tmp_path,
-        fakes + hook.replace("redis-cli", "redis_cli"),
-        RAFTCTL_EVENT=event,
-        PRIMARY=primary,
-        REPLICATION=replication,
-    )
-    assert (done.returncode == 0) == may_lead
-    assert ("replicaof no one" in (tmp_path / "commands").read_text()) == (may_lead and event == "leader")
+    expect_redis_verdict(tmp_path, recipe("redis"), event, may_lead, PRIMARY=primary, REPLICATION=replication)
+
+
+@pytest.mark.parametrize("event", ["check", "leader"])
+@pytest.mark.parametrize(
+    "situation, may_lead",
+    [
+        pytest.param({"THIS_USERS": "raftctl:200:this"}, True, id="the survivor"),
+        pytest.param({"OTHER_USERS": "raftctl:200:other", "PRIMARY": "this"}, False, id="the old primary"),
+        pytest.param({"OTHER_USERS": "raftctl:200:other", "REPLICATION": IN_SYNC}, False, id="a replica"),
+        pytest.param({"THIS_USERS": "raftctl:99:this"}, False, id="its own marker has expired"),
+        pytest.param(
+            {"OTHER_USERS": "raftctl:99:other", "PRIMARY": "this"}, True, id="the other has expired"
+        ),
+        pytest.param({"THIS_USERS": "raftctl:200:this", "OTHER_USERS": "raftctl:300:other"}, False, id="two"),
+        pytest.param({"THIS_USERS": "raftctl:200:this", "GET_STATUS": "3"}, False, id="the store is down"),
+    ],
+)
+def test_only_the_redis_of_the_latest_emergency_is_promoted(tmp_path, recipe, event, situation, may_lead):
+    expect_redis_verdict(tmp_path, recipe("redis"), event, may_lead, **{"PRIMARY": "other", **situation})

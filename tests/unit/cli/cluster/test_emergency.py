@@ -19,7 +19,7 @@ from raftctl.cli.main import main
 from raftctl.cluster.hello import PEER, VERSION, ClusterState, Hello
 from raftctl.config import locate
 from raftctl.config.loader import default_node
-from raftctl.failover.model import State
+from raftctl.failover.model import Script, State
 from raftctl.net.probe import ProbeResult
 from raftctl.observe.report import CauseSummary, ResourceSummary, StateReply, StatusReply
 from raftctl.resources import emergency as emergency_file
@@ -104,6 +104,21 @@ def test_silent_and_leaderless_members_do_not_prevent_the_start(host, tmp_path):
     host.members = {"tcp://h2:8089": ClusterState.NO_LEADER}
     run("start")
     assert host.running == ("db", "web")
+
+
+@pytest.mark.parametrize("hook", ["leader", "follower"])
+def test_the_prompt_the_result_and_a_refusal_name_a_skipped_leader_hook(host, capfd, hook):
+    host.node = host.node._replace(events=((hook, Script(("/etc/role.sh",), timeout_ns=1)),))
+    with pytest.raises(UsageError) as prompt:
+        run("start", yes=False)
+    run("start")
+    result = capfd.readouterr().out
+    run("stop")
+    host.node = host.node._replace(services=())
+    with pytest.raises(UsageError) as refusal:
+        run("start")
+    for message in (str(prompt.value), result, str(refusal.value)):
+        assert ("/etc/role.sh" in message) == ("nothing will undo" in message) == (hook == "leader")
 
 
 def test_a_failed_start_is_undone_in_reverse_order(host):
