@@ -111,6 +111,13 @@ class RemoteResources(NamedTuple):
     until: Instant
     orphaned_at: Instant | None = None
 
+    def is_covered_by(self, index: int) -> bool:
+        """Return True if these resources stop with those under their host's record `index`.
+
+        An earlier STOPPING notice may be about an emergency start that the host has not adopted (P6.14).
+        """
+        return self.record == index or (self.record < index and self.orphaned_at is not None)
+
 
 class HoldReason(enum.Enum):
     """Why a leader may not start yet. The values describe the wait; `host` is the one that is waited for."""
@@ -248,7 +255,7 @@ class Takeover:
         self._unanswered = (term, index)
 
     def _forget(self, instance: Instance, index: int) -> None:
-        if instance in self._remote and self._remote[instance].record <= index:
+        if instance in self._remote and self._remote[instance].is_covered_by(index):
             del self._remote[instance]
 
     def has_failed(self, record: Record) -> bool:
@@ -558,7 +565,7 @@ class Takeover:
                 continue
             if remote.record > record.index:
                 holds.append(Hold(HoldReason.EMERGENCY, instance, limit))
-            elif instance != record.instance:
+            elif instance != record.instance or not remote.is_covered_by(record.index):
                 until = min(remote.until, limit or remote.until, key=now.until)
                 holds.append(Hold(HoldReason.STOPPING, instance, until))
         return holds

@@ -877,7 +877,7 @@ class Controller:
 
     def _delay_successor(self) -> None:
         """Make the next leader wait (P6.3). It needs a recent notice at the moment of its election."""
-        if not (self._emergency.current.resources and self._hooks.is_node_up) or self._holds_lease:
+        if not (self._emergency.current.resources and self._hooks.is_node_up) or self._view.record:
             return
         if self._is_due(self._emergency_notice_at_ns):
             self._emergency_notice_at_ns = self._now.ns + model.NOTICE_INTERVAL_NS

@@ -3143,8 +3143,8 @@ MUTANTS = (
     Mutant(
         "orphans_of_earlier_record_ignored",
         "cluster/takeover.py",
-        "elif instance != record.instance:",
-        "elif False:",
+        "elif instance != record.instance or not",
+        "elif not",
         ("unit cluster/takeover",),
     ),
     Mutant(
@@ -3363,7 +3363,7 @@ MUTANTS = (
     Mutant(
         "earlier_stop_clears_orphan_notice",
         "cluster/takeover.py",
-        " and self._remote[instance].record <= index:",
+        " and self._remote[instance].is_covered_by(index):",
         ":",
         ("unit cluster/takeover",),
     ),

@@ -733,3 +733,11 @@ def test_p6_after_a_pause_the_active_host_waits_for_an_emergency_unless_it_is_in
     node.takeover.local_report = unmanaged._replace(interrupted=is_interrupted)
     wait_for_emergency(node, 0, 30_000, pause=Pause(9, True))
     assert bool(wait_for_emergency(node, 30_000, 30_000).emergency) is is_interrupted
+
+
+def test_p6_a_record_that_its_host_closed_without_adopting_the_emergency_does_not_end_the_wait():
+    node = Node("n2")
+    node.takeover.receive_notice(at(0), "n3", encode_notice(Notice.STOPPING, 1))
+    node.log.append(2, encode_open("n3", S, S))
+    node.log.append(2, encode_done(node.log.last.index))
+    assert node.poll(100, 3).blocker

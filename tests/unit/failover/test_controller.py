@@ -903,6 +903,13 @@ def test_p6_an_interrupted_adoption_stops_all_resources_of_the_emergency():
     assert not host.report.emergency.resources
 
 
+def test_p6_a_leader_without_a_record_keeps_announcing_its_emergency():
+    host = in_emergency(VIP, DB)
+    host.see(role=Role.LEADER, pause_index=5, paused=True)
+    now = model.Now(host.ns + 2 * model.NOTICE_INTERVAL_NS, lease_ns=model.NOTICE_INTERVAL_NS)
+    assert model.Notify(model.Notice.STOPPING, 1) in host.controller.step(now, model.Signal.TICK)
+
+
 def test_adoption_stops_what_is_no_longer_configured():
     host = in_emergency(VIP, DB)
     host.lead()
