@@ -984,7 +984,12 @@ def emergency_problem(names: tuple[str, ...], since: str, program: str) -> Probl
 def emergency_unit_problem(unit: str) -> Problem:
     """Return the problem for a unit of an emergency start that is not running."""
     quoted = shlex.quote(unit)
-    hint = f"raftctl does not restart it in an emergency; fix the cause, then run: systemctl start {quoted}"
+    # A failed `emergency stop` looks the same, and may have left processes running.
+    hint = (
+        "raftctl does not restart it in an emergency; look for the cause and for leftover processes "
+        f"(systemctl status {quoted}), then repeat a failed emergency stop, or else run: "
+        f"systemctl start {quoted}"
+    )
     return Problem(ProblemCode.UNIT_INACTIVE, subject=unit, command=hint)
 
 
