@@ -16,7 +16,7 @@ class Progress(enum.Enum):
     PENDING = "pending"
     KILLED = "killed"
     BACKOFF = "backoff"  # the script failed and will run again
-    PROBATION = "probation"  # an added unit has started, but may yet turn out to be broken
+    SETTLING = "settling"  # an added unit has started, but may exit again at once
     DONE = "done"
 
 

@@ -12,11 +12,15 @@ from raftctl.failover.causes import Cause
 from raftctl.failover.model import Change, ChangeAction, ChangeState, ClusterView, Resource, Role
 from raftctl.failover.plan import Plan
 from raftctl.util.errors import not_none, require
+from raftctl.util.quantities import MINUTE
+
+# For this long after its addition, a unit's failure is more likely a mistake in the edit than in the host.
+PROBATION_NS = 5 * MINUTE
 
 
 class ChangePhase(enum.Enum):
     IDLE = "idle"
-    ADDING = "adding"  # waiting for the record and the journal, starting, or on probation
+    ADDING = "adding"  # waiting for the record and the journal, starting, or settling
     REMOVING = "removing"
     REMOVAL_FAILED = "removal_failed"  # the stop is being retried, and blocks all other changes
 
@@ -58,8 +62,9 @@ class InPlaceChanges:
         self.resource: Resource | None = None
         self.new_units: tuple[Resource, ...] = ()
         self._removal_error: Cause | None = None
-        # Not a phase, because it outlasts removals: it blocks only additions, until the next reload.
-        self._failed_addition: Change | None = None
+        # Not a phase, because they outlast removals: they block only additions, until the next reload.
+        self._failed_additions: dict[str, Change] = {}
+        self._probation_ends_ns: dict[str, int] = {}
         self._empty_term: int | None = None
 
     @property
@@ -70,33 +75,51 @@ class InPlaceChanges:
     def removing(self) -> Resource | None:
         return None if self.phase is ChangePhase.ADDING else self.resource
 
-    def begin_next(self, plan: Plan) -> None:
-        """Leave IDLE for the first step of `plan`, unless there is none or it is blocked."""
-        if plan.stop:
+    def begin_next(self, plan: Plan, running: tuple[Resource, ...]) -> None:
+        """Leave IDLE to stop a failed addition or for the first step of `plan`, unless that is blocked."""
+        stop = [*(each for each in reversed(running) if self.has_failed(each.name)), *plan.stop]
+        if stop:
             self._fire(ChangeTrigger.REMOVE)
-            self.resource = plan.stop[0]
-        elif plan.start and not self._failed_addition:
+            self.resource = stop[0]
+            self._probation_ends_ns.pop(stop[0].name, None)
+        elif plan.start and not self._failed_additions:
             self._fire(ChangeTrigger.ADD)
             self.resource = plan.start[0]
+
+    def complete_addition(self, now_ns: int) -> None:
+        """Return to IDLE, and begin the probation if the resource is a unit."""
+        resource = not_none(self.adding)
+        if resource.traits.is_systemd_unit:
+            self._probation_ends_ns[resource.name] = now_ns + PROBATION_NS
+        self._fire(ChangeTrigger.SUCCEED)
+
+    def on_probation(self, now_ns: int) -> list[str]:
+        """Return the names of the units whose addition is complete, but that would still fail alone."""
+        return [name for name, end_ns in self._probation_ends_ns.items() if now_ns < end_ns]
+
+    def has_failed(self, name: str) -> bool:
+        return name in self._failed_additions
+
+    def fail_addition(self, name: str, cause: Cause) -> None:
+        """Record that `name` has failed during its addition or probation. It has yet to be stopped."""
+        self._failed_additions[name] = Change(name, ChangeAction.ADD, ChangeState.FAILED, cause)
+        if self.adding and self.adding.name == name:
+            self._fire(ChangeTrigger.FAIL)
 
     def cancel_addition(self) -> None:
         self._fire(ChangeTrigger.REMOVE)
 
-    def succeed(self) -> None:
+    def complete_removal(self) -> None:
         self._fire(ChangeTrigger.SUCCEED)
 
-    def fail(self, cause: Cause) -> None:
-        """Record that the change in progress has failed. Either way, its resource has yet to be stopped."""
-        if self.phase is ChangePhase.ADDING:
-            name = not_none(self.resource).name
-            self._failed_addition = Change(name, ChangeAction.ADD, ChangeState.FAILED, cause)
-        else:
-            self._removal_error = cause
+    def fail_removal(self, cause: Cause) -> None:
+        self._removal_error = cause
         self._fire(ChangeTrigger.FAIL)
 
     def abort(self) -> None:
-        """Drop the change and any failure, because the next start uses the configuration as a whole."""
-        self._failed_addition = None
+        """Drop the change, failures and probations: the next start uses the configuration as a whole."""
+        self._failed_additions.clear()
+        self._probation_ends_ns.clear()
         self._fire(ChangeTrigger.ABORT)
 
     def on_reload(
@@ -105,7 +128,7 @@ class InPlaceChanges:
         """Note the units that are new since the configuration `before`, and retry failed changes."""
         known = (*(each for each in before if each not in self.new_units), *running)
         self.new_units = tuple(each for each in wanted if each.traits.is_systemd_unit and each not in known)
-        self._failed_addition = None
+        self._failed_additions.clear()
         if self.phase is ChangePhase.REMOVAL_FAILED:
             self._fire(ChangeTrigger.RELOAD)
 
@@ -135,14 +158,14 @@ class InPlaceChanges:
         elif self.removing:
             changes.append(Change(self.removing.name, ChangeAction.REMOVE, state))
         changes += [Change(each.name, ChangeAction.REMOVE, state) for each in plan.stop]
-        failed = self._failed_addition
-        changes += [
-            failed
-            if failed and failed.name == each.name
-            else Change(each.name, ChangeAction.ADD, ChangeState.BLOCKED if failed else state)
-            for each in plan.start
-        ]
-        return (*changes, *plan.deferred)
+        added = ChangeState.BLOCKED if self._failed_additions else state
+        waiting = [*(Change(each.name, ChangeAction.ADD, added) for each in plan.start), *plan.deferred]
+        # A unit that has failed before a later one cannot be added in place, so the plan defers it.
+        return (
+            *changes,
+            *self._failed_additions.values(),
+            *(change for change in waiting if not self.has_failed(change.name)),
+        )
 
     def report_standby(self, *, is_paused: bool) -> tuple[Change, ...]:
         """Return what is left to do on a standby."""

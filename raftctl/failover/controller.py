@@ -67,9 +67,9 @@ from raftctl.util.quantities import SECOND
 STOP_RETRY_NS = 5 * SECOND
 # A resource that has not stopped this long after it was killed has failed to stop.
 KILL_WAIT_NS = 10 * SECOND
-# An added unit must stay up this long. systemd considers most services started as soon as it has forked them,
-# and a typo in the new service's configuration must not move the others.
-PROBATION_NS = 3 * SECOND
+# An addition is complete once its unit has stayed up this long. systemd considers most services started as
+# soon as it has forked them.
+SETTLE_NS = 3 * SECOND
 
 _ORPHANS = Resource(Kind.ORPHANS, "leftover processes", 2 * SECOND)
 # The journal of a host that has nothing else to record.
@@ -232,7 +232,8 @@ class Controller:
         active = self.state in (State.STARTING, State.RUNNING)
         # A unit that is not installed, or a VIP without an interface, is a failed addition and moves nothing.
         unused = _without(self._settings.resources, *self._established) if self._is_serving else ()
-        eligibility, cause = self._health.rate(active=active, unused=[each.name for each in unused])
+        on_trial = [*(each.name for each in unused), *self._changes.on_probation(self._now.ns)]
+        eligibility, cause = self._health.rate(active=active, unused=on_trial)
         stop_error = run.stop_error if run.stop_failures else None
         if stop_error:
             eligibility = Eligibility.INELIGIBLE
@@ -402,8 +403,8 @@ class Controller:
             task.progress = Progress.DONE
             self._on_fault(model.Fault(error, resource.name))
         elif resource == self._changes.adding and resource.traits.is_systemd_unit:
-            task.progress = Progress.PROBATION
-            task.due_ns = self._now.ns + PROBATION_NS
+            task.progress = Progress.SETTLING
+            task.due_ns = self._now.ns + SETTLE_NS
         else:
             task.progress = Progress.DONE
 
@@ -416,11 +417,15 @@ class Controller:
         if cause.reason is Reason.LEASE_EXPIRED:  # a driver saw a lapse that is over again
             self._stop(cause)
             return
+        if self._changes.has_failed(event.source):
+            return  # it is waiting for its turn to be stopped
         self._actions.append(model.Alert(cause))
         adding = self._changes.adding
         if adding and adding.name == event.source:
-            self._changes.fail(cause)
+            self._changes.fail_addition(adding.name, cause)
             self._remove(adding)
+        elif event.source in self._changes.on_probation(self._now.ns) and not self._health.tolerates(cause):
+            self._changes.fail_addition(event.source, cause)
         elif self._health.record(self._now, cause):
             self._stop(cause)
 
@@ -695,7 +700,7 @@ class Controller:
             self._advance_removal(changes.removing)
         if changes.phase is not ChangePhase.IDLE or self._paused or not run.is_settled:
             return
-        changes.begin_next(plan_changes(run.resources, self._settings.resources))
+        changes.begin_next(plan_changes(run.resources, self._settings.resources), run.resources)
         if changes.removing:
             self._remove(changes.removing)
         elif changes.adding:
@@ -712,9 +717,9 @@ class Controller:
             # The saved journal may name it from an earlier time, while the write in flight does not.
             if self._journal.is_at(self._wanted_journal()):
                 self._start_if_allowed(resource)
-        elif task.is_done or (task.progress is Progress.PROBATION and self._is_due(task.due_ns)):
+        elif task.is_done or (task.progress is Progress.SETTLING and self._is_due(task.due_ns)):
             task.progress = Progress.DONE
-            self._changes.succeed()
+            self._changes.complete_addition(self._now.ns)
         else:
             self._retry_if_due(task)
 
@@ -739,11 +744,11 @@ class Controller:
         if error is None:
             run.resources = _without(run.resources, resource)
             run.restarting.pop(resource.name, None)
-            self._changes.succeed()
+            self._changes.complete_removal()
             return
         if self._changes.phase is ChangePhase.REMOVING:
             self._actions.append(model.Alert(error, stop_failed=True))
-        self._changes.fail(error)
+        self._changes.fail_removal(error)
         run.tasks[resource] = presumed_running(resource, self._now.ns + STOP_RETRY_NS)
 
     def _report_changes(self) -> tuple[Change, ...]:

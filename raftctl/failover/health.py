@@ -64,13 +64,18 @@ class HealthTracker:
                 if self._backoff_cause and self._backoff_cause.subject == solved.subject:
                     self._backoff_cause = self._backoff_until_ns = None
 
+    def tolerates(self, cause: Cause) -> bool:
+        """Return True if the resources may stay on this host after one more failure with `cause`."""
+        repeats = 1 + sum(failure.cause.subject == cause.subject for failure in self.failures)
+        return cause.reason is Reason.RESTARTED and repeats < RESTART_LIMIT
+
     def record(self, now: Now, cause: Cause) -> bool:
         """Count a failure, and return whether the resources must leave this host because of it."""
+        is_tolerated = self.tolerates(cause)
         if cause.reason is not Reason.STOPPED_EXTERNALLY:
             self._failures.append((now.ns + FAILURE_WINDOW_NS, Failure(cause, now.unix_time)))
             del self._failures[:-_FAILURE_LIMIT]
-        repeats = sum(failure.cause.subject == cause.subject for failure in self.failures)
-        if cause.reason is Reason.RESTARTED and repeats < RESTART_LIMIT:
+        if is_tolerated:
             return False
         self._backoff_cause = cause
         self._backoff_until_ns = None

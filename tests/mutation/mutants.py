@@ -2966,14 +2966,14 @@ MUTANTS = (
     Mutant(
         "added_unit_has_no_probation",
         "failover/controller.py",
-        "task.due_ns = self._now.ns + PROBATION_NS",
-        "task.due_ns = self._now.ns",
+        "event.source in self._changes.on_probation(self._now.ns)",
+        "False",
         ("unit failover/controller",),
     ),
     Mutant(
         "unloadable_addition_makes_the_leader_unhealthy",
         "failover/controller.py",
-        "unused=[each.name for each in unused]",
+        "unused=on_trial",
         "unused=[]",
         ("unit failover/controller",),
     ),

@@ -63,6 +63,8 @@ class ConfigFile:
             self._untouched = [name for name in (*report.vips, *report.units) if name in self.names]
         elif report.state not in (*_ACTIVE, State.UNMANAGED):
             self._untouched = []
+        failed = [change.name for change in report.changes if change.state is ChangeState.FAILED]
+        self._untouched = [name for name in self._untouched if name not in failed]
         added = [
             change.name
             for change in before.changes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Callable, NamedTuple
 
-from raftctl.failover.controller import PROBATION_NS, STOP_RETRY_NS
+from raftctl.failover.controller import SETTLE_NS, STOP_RETRY_NS
 from raftctl.failover.health import backoff_ns
 from raftctl.raft.inputs import LEADER
 from raftctl.util.errors import InvariantError
@@ -175,8 +175,8 @@ def _must_progress(world: World) -> None:
     timeout += 60_000 * MS if profile.fences else 0
     # Failed stops are retried at intervals, and a host whose unit has failed backs off.
     timeout += STOP_RETRY_NS + backoff_ns(4) if UNIT in world.applications.kinds else 0
-    # Each added unit is on probation, and a deferred change takes a restart of the resources.
-    timeout += 2 * len(UNITS) * PROBATION_NS if "reconfigure" in profile.faults else 0
+    # Each added unit has to settle, and a deferred change takes a restart of the resources.
+    timeout += 2 * len(UNITS) * SETTLE_NS if "reconfigure" in profile.faults else 0
     before = world.checkers.committed
     begin = world.clients.done
 

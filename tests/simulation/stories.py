@@ -232,6 +232,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator configures RESOURCES on HOST": lambda host, *names: host.file.apply(names),
     "operator configures no resources on HOST": lambda host: host.file.apply(()),
     "RESOURCES cannot start on HOST": lambda host, name: setattr(host.units[name], "is_broken", True),
+    "RESOURCES crashes on HOST": lambda host, name: host.units[name].crash(restarts=False),
     "RESOURCES cannot be killed on HOST": lambda host, name: setattr(
         host.units[name], "stop_fault", StopFault.STUCK
     ),

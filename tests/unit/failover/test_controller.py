@@ -1151,3 +1151,65 @@ def test_p6_resources_are_not_adopted_if_the_watchdog_cannot_be_armed():
     host = resuming()
     host.post(NO_DEVICE)
     assert host.take() == ["stop db"]
+
+
+# --- the probation of an added unit (P6.12)
+
+MAIL = Resource(Kind.UNIT, "mail", 90 * S)
+
+
+def with_additions(*units):
+    host = Host(DB)
+    host.settle()
+    host.lead()
+    host.settle()
+    host.reload(DB, *units)
+    for _ in units:
+        host.settle()
+        host.wait(3)
+    assert host.take() == [] and host.changes == []
+    return host
+
+
+def crash(host, unit, reason=Reason.RESOURCE_FAILED):
+    host.post(model.Fault(Cause(reason, unit.name), unit.name))
+
+
+@pytest.mark.parametrize(("seconds", "stops"), [(299, ["stop web"]), (300, ["stop web", "stop db"])])
+def test_p6_an_added_unit_fails_alone_for_five_minutes(seconds, stops):
+    host = with_additions(WEB)
+    host.wait(seconds)
+    crash(host, WEB)
+    assert host.settle() == stops
+
+
+def test_p6_a_unit_on_probation_gets_the_usual_restarts_and_then_fails_alone():
+    host = with_additions(WEB)
+    for _ in range(2):
+        crash(host, WEB, Reason.RESTARTED)
+    assert host.settle() == []
+    crash(host, WEB, Reason.RESTARTED)
+    assert host.settle() == ["stop web"] and host.changes == ["add web: failed"]
+    assert host.report.eligibility is Eligibility.ELIGIBLE
+
+
+def test_p6_a_unit_that_fails_during_another_change_is_reported_at_once_and_stopped_after_it():
+    host = with_additions(WEB)
+    host.reload(DB, WEB, MAIL)
+    crash(host, WEB)
+    assert "add web: failed" in host.changes
+    assert host.settle() == ["start mail"]
+    assert host.wait(3) == ["stop web"]
+    assert host.settle() == [] and host.changes == ["add web: failed", "restart mail: deferred"]
+    host.reload(DB, MAIL)
+    assert host.settle() == [] and host.changes == []
+
+
+def test_p6_the_probation_ends_when_the_resources_start_again():
+    host = with_additions(WEB)
+    host.demote(lease=True)
+    host.settle()
+    host.lead(record=20, term=3)
+    host.settle()
+    crash(host, WEB)
+    assert host.settle() == ["stop web", "stop db"]
