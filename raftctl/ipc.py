@@ -455,6 +455,7 @@ class VipJob(NamedTuple):
     vip: VirtualAddress
     goal: VipGoal
     is_probed: bool = False  # the probes before a takeover have just gone unanswered
+    is_new: bool = False  # a reload has added the address, so leave it alone if it is in use
 
 
 class VipJobs(NamedTuple):
@@ -471,6 +472,7 @@ class VipOutcome(enum.Enum):
     REMOVED = "removed"
     KEPT = "kept"
     FAILED = "failed"  # the address could not be removed or kept
+    IN_USE = "in use"  # the address is new and has an owner, so it was neither added nor announced
 
 
 class VipState(NamedTuple):

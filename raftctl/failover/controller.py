@@ -957,6 +957,7 @@ class Controller:
             run.stop_cause,
             run.started_at if run.intact else 0.0,
             run.started_ns,
+            is_addition=resource == self._changes.adding,
         )
         task = Task(call, self._now.ns + self._stop_timeout_ns(resource))
         run.tasks[resource] = task

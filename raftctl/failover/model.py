@@ -420,6 +420,8 @@ class Call(NamedTuple):
     since: float = 0.0
     started_ns: int = 0
     """When the resources began to start, 0 if unknown. An older failure of a unit is not theirs."""
+    is_addition: bool = False
+    """A reload has added the resource, and it is being started on its own (P6.12)."""
 
 
 class WriteJournal(NamedTuple):

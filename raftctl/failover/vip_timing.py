@@ -39,6 +39,10 @@ TAKEOVER_PROBES_NS = 100_000_000
 # If the addresses are added within this time, they are not probed again.
 TAKEOVER_PROBES_VALID_NS = 250_000_000
 
+# An address that a reload has added is not urgent, and its owner may be a router that is slow to answer.
+_NEW_PROBES = 4
+_NEW_REPLY_TIMEOUT_NS = 50_000_000
+
 # Any other check for a second holder sends this many probes, and waits this long after each.
 _PROBES = 2
 _REPLY_TIMEOUT_NS = 15_000_000
@@ -91,6 +95,7 @@ class VipActions:
         self.remove: list[int] = []
         self.not_reset: list[int] = []  # those in `remove` whose connections were not reset in time
         self.keep: list[int] = []
+        self.in_use: dict[int, str] = {}  # new addresses, each with the hardware address that answered
         self.announce: list[int] = []
         self.probe: list[int] = []  # send one probe, then call `on_probed`
         self.reset: list[int] = []  # start resetting connections, and call `on_reset` when that is done
@@ -106,6 +111,7 @@ class _ScheduledJob:
         self.number = number
         self.goal = goal
         self.phase = _JobPhase.UNPLACED
+        self.is_new = False  # any answer ends the job, until the address has been held
         self.entered = now
         self.due = now  # the next attempt to place the address, or the next step of a check
         self.probes = 0  # sent in the current check
@@ -129,7 +135,7 @@ class _ScheduledJob:
 class VipSchedule:
     """Schedules the operations on all VIPs under one lease. No job waits for another. Not thread-safe.
 
-    A job concerns one address, and ends when `poll` lists it in `remove` or `keep`.
+    A job concerns one address, and ends when `poll` lists it in `remove`, `keep` or `in_use`.
     """
 
     def __init__(self) -> None:
@@ -154,6 +160,11 @@ class VipSchedule:
         for number in numbers:
             self._jobs[number].probes = _PROBES
 
+    def mark_new(self, numbers: Iterable[int]) -> None:
+        """Make these new jobs give up if another host answers, instead of taking the address from it."""
+        for number in numbers:
+            self._jobs[number].is_new = True
+
     def is_held(self, number: int) -> bool:
         return self._jobs[number].phase is _JobPhase.HELD
 
@@ -163,6 +174,10 @@ class VipSchedule:
 
     def on_placed(self, number: int, now: Instant) -> None:
         self._jobs[number].enter(_JobPhase.PROBING, now)
+
+    def on_in_use(self, number: int) -> None:
+        """End a job instead of placing it, because its new address is one of this host's own."""
+        del self._jobs[number]
 
     def on_failed(self, number: int, now: Instant) -> None:
         """Start over after a delay, because the address cannot be set on its interface."""
@@ -174,7 +189,7 @@ class VipSchedule:
     def on_probed(self, number: int, now: Instant) -> None:
         job = self._jobs[number]
         job.probes += 1
-        job.due = now.plus(_REPLY_TIMEOUT_NS)
+        job.due = now.plus(_NEW_REPLY_TIMEOUT_NS if job.is_new else _REPLY_TIMEOUT_NS)
 
     def on_answer(self, number: int, hardware_address: str) -> None:
         """Note a packet from another holder. One that precedes the probes may be out of date."""
@@ -208,7 +223,7 @@ class VipSchedule:
                 actions.wake_in(0)  # the result decides what is due next
             else:
                 actions.wake_in(now.until(job.due))
-        for number in actions.remove + actions.keep:
+        for number in (*actions.remove, *actions.keep, *actions.in_use):
             del self._jobs[number]
         self._renew(now, actions)
         return actions
@@ -230,7 +245,9 @@ class VipSchedule:
         if job.phase is _JobPhase.UNPLACED:
             job.due = now.plus(RENEW_INTERVAL_NS)
             actions.place.append(job.number)
-        elif job.probes < _PROBES and not job.answer:
+        elif job.is_new and job.answer:
+            actions.in_use[job.number] = job.answer
+        elif job.probes < (_NEW_PROBES if job.is_new else _PROBES) and not job.answer:
             actions.probe.append(job.number)
         else:
             self._finish_check(job, now)
@@ -246,6 +263,7 @@ class VipSchedule:
         else:
             # A host that still answers is not a former leader, so take the address anyway.
             job.enter(_JobPhase.HELD, now, _CHECK_DELAY_NS)
+            job.is_new = False
             self._renewed = None
 
     def _renew(self, now: Instant, actions: VipActions) -> None:

@@ -512,7 +512,7 @@ class ProblemCode(enum.Enum):
     ADDITION_FAILED = (
         "addition_failed",
         _CRITICAL,
-        "cannot add {subject}, so the next failover will fail: {detail}",
+        "cannot add {subject}, so the next failover is at risk: {detail}",
         "fix the cause or remove it from the configuration, then run: raftctl apply",
     )
     REMOVAL_FAILED = (
@@ -623,8 +623,9 @@ class ProblemCode(enum.Enum):
         "vip_conflict",
         _CRITICAL,
         "{subject} is also on another host, with MAC address {detail}",
-        "keep the address here; look for that MAC address on the other members (ip link), or in your "
-        "switch's MAC table, and run on that host: ip address flush to {subject}",
+        "look for that MAC address on the other members (ip link), or in your switch's MAC table; if the "
+        'address belongs to that machine, correct "vip" on every host and run: raftctl apply; if it is a '
+        "leftover copy of the VIP, run on that machine: ip address flush to {subject}",
     )
     LEADER_LACKS_RESOURCES = (
         "leader_lacks_resources",

@@ -210,6 +210,7 @@ class Process:
             new = self._schedule.assign({job.number: job.goal for job in jobs}, self._now())
             self.addresses.update({job.number: job.vip.address for job in jobs if job.number in new})
             self._schedule.skip_probes(job.number for job in jobs if job.is_probed and job.number in new)
+            self._schedule.mark_new(job.number for job in jobs if job.is_new and job.number in new)
         self._inbox.clear()
         actions = self._schedule.poll(self._now(), 0 if self._is_orphaned else self._left_ns())
         if actions.renew:

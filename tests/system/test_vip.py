@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+import subprocess
 import threading
 import time
 
@@ -124,3 +125,74 @@ def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):
         cluster.hosts[leader].supervisor.kill()
         wait_for(lambda: is_elsewhere(leader), "the VIP has moved")
         wait_on_leader("killed supervisor")
+
+
+@pytest.fixture
+def network():
+    """Host 0 is for a cluster of one. Host 1 is a machine outside the cluster."""
+    reason = namespaces.unavailable_reason()
+    if reason:
+        pytest.skip(reason)
+    with Network(2) as made:
+        yield made
+
+
+def ip(network, number, command):
+    argv = [*network.inside(number), "ip", *command.split()]
+    return subprocess.run(argv, capture_output=True, text=True, check=True).stdout
+
+
+def apply_vips(host, *vips):
+    host.settings["vip"] = list(vips)
+    host.write_config()
+    return host.raftctl("apply")
+
+
+@pytest.mark.parametrize(
+    "owner, address, options, running",
+    [
+        (1, "10.99.0.60", "", [ADDRESS]),
+        (1, "fd00::60", "nodad", [ADDRESS]),
+        (1, "10.99.0.60", "", []),
+        (0, "10.99.0.60", "valid_lft 3600 preferred_lft 3600", [ADDRESS]),
+    ],
+    ids=["IPv4", "IPv6", "first resource", "own DHCP lease"],
+)
+def test_an_added_vip_that_is_in_use_fails_alone(tmp_path, network, owner, address, options, running):
+    ip(network, owner, f"address add {address} dev eth0 {options}")
+    added = {"address": address, "dev": "eth0"}
+    with Cluster(tmp_path, 1, network, **({"vip": running} if running else {})) as cluster:
+        host = cluster.start().leader()
+        applied = apply_vips(host, *running, added)
+        assert applied.returncode == 1 and b"next takeover would take it" in applied.stderr
+        problems = {each["code"]: each for each in host.request("status")["problems"]}
+        assert "next takeover would take it" in problems["addition_failed"]["problem"]
+        assert problems["addition_failed"]["critical"] and "vip_conflict" not in problems
+        wait_for(lambda: "vip_failed" not in host.problem_codes(), "the addition is undone")
+        assert [number for number in range(2) if address in ip(network, number, "address")] == [owner]
+        assert all(each in ip(network, 0, "address") for each in running)
+
+        ip(network, owner, f"address flush to {address}")
+        assert host.raftctl("apply").returncode == 0
+        assert address in ip(network, 0, "address")
+
+
+def test_a_vip_that_is_in_use_is_taken_at_a_takeover_and_kept_when_its_label_changes(tmp_path, network):
+    ip(network, 1, f"address add {ADDRESS} dev eth0")
+    with Cluster(tmp_path, 1, network, vip=ADDRESS) as cluster:
+        host = cluster.start().leader()
+        wait_for(lambda: "vip_conflict" in host.problem_codes(), "status reports the other machine")
+        assert apply_vips(host, {"address": ADDRESS, "label": "eth0:1"}).returncode == 0
+        assert "eth0:1" in ip(network, 0, f"address show to {ADDRESS}")
+
+
+def test_a_vip_that_was_added_during_a_pause_is_probed_after_it(tmp_path, network):
+    ip(network, 1, "address add 10.99.0.60 dev eth0")
+    with Cluster(tmp_path, 1, network, vip=ADDRESS) as cluster:
+        host = cluster.start().leader()
+        assert host.raftctl("pause").returncode == 0
+        apply_vips(host, ADDRESS, "10.99.0.60")
+        host.raftctl("resume")
+        wait_for(lambda: "addition_failed" in host.problem_codes(), "the addition fails")
+        addresses = ip(network, 0, "address")
+        assert ADDRESS in addresses and "10.99.0.60" not in addresses

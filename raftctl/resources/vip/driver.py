@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Callable
 
 from raftctl import ipc
+from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
@@ -51,12 +52,18 @@ class VipDriver(Driver):
         self._is_retired = False  # the process has been killed on purpose
         self._sync_timer = Timer()
         self._probed_until_ns: dict[VirtualAddress, int] = {}
+        # The addresses and devices that were held here at a reload, and have been configured ever since. A
+        # new label or prefix adds such a VIP again, but must not give it up to another host that answers.
+        self._established: set[tuple[str, str | None]] = set()
         context.reports.add(
             ipc.VipReport, lambda: ipc.VipReport(tuple(each.status for each in self._addresses.values()))
         )
 
     def start(self, call: Call) -> None:
-        self._address(call).begin(call)
+        address = self._address(call)
+        resource = call.resource
+        address.is_new = call.is_addition and (resource.name, resource.device) not in self._established
+        address.begin(call)
 
     def stop(self, call: Call) -> None:
         self._address(call).begin(call)
@@ -66,6 +73,14 @@ class VipDriver(Driver):
 
     def adopt(self, call: Call) -> None:
         self.start(call)
+
+    def reload(self, node: NodeConfig) -> None:
+        self._established.update(
+            (resource.name, resource.device)
+            for resource, each in self._addresses.items()
+            if each.status.since
+        )
+        self._established &= {(vip.address, vip.device) for vip in node.virtual_addresses}
 
     def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
         self._probed_until_ns = dict.fromkeys(vips, self._context.loop.now() + TAKEOVER_PROBES_VALID_NS)
@@ -172,6 +187,7 @@ class _Address:
         self._on_hang = on_hang
         self._call: Call | None = None  # the latest one, until no job is needed for it any more
         self._is_pending = False
+        self.is_new = False  # a reload has added it, and it has not been held yet
         self.job: ipc.VipJob | None = None
         self._retry = Timer()
         self._hang = Timer()
@@ -221,7 +237,8 @@ class _Address:
     def start_job(self) -> None:
         """Start a job for the latest call, if any. The previous job must have ended, or its process."""
         if self._call:
-            self._set_job(ipc.VipJob(next(self._numbers), self._wanted, _GOALS[self._call.op]))
+            goal = _GOALS[self._call.op]
+            self._set_job(ipc.VipJob(next(self._numbers), self._wanted, goal, is_new=self.is_new))
             self._set_deadline(self._call)
 
     def _set_job(self, job: ipc.VipJob | None) -> None:
@@ -255,11 +272,14 @@ class _Address:
             self._removed(call)
         elif outcome is VipOutcome.FAILED:
             self._retry = self._loop.after(_RETRY_NS, self.start_job)
+        elif outcome is VipOutcome.IN_USE and call.op is Op.START:
+            self._failure.cancel()
+            self._fail()
         elif call.op is Op.DETACH:
             self._forget()
             self._complete(call)
         else:
-            self.start_job()  # the pause is already over
+            self.start_job()  # for a later call, as when the pause is already over
 
     def _note_problems(self, message: ipc.VipState) -> None:
         known = self._problems()
@@ -273,6 +293,7 @@ class _Address:
 
     def _held(self, call: Call) -> None:
         self._failure.cancel()
+        self.is_new = False
         if not self._since:
             self._since = time.time()
             self._context.reports.add_to_history(HistoryEvent.VIP_ADDED, call.resource.name)

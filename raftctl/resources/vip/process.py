@@ -162,6 +162,11 @@ def _find_ours(assigned: Sequence[AssignedAddress], wanted: VirtualAddress) -> l
     ]
 
 
+def _is_leased(assigned: Sequence[AssignedAddress], wanted: VirtualAddress) -> bool:
+    """Return True if this host has the address with a lifetime that raftctl does not use."""
+    return bool(_find_ours([each for each in assigned if not each.is_vip], wanted))
+
+
 class _Renewal:
     """Performs the actions of a `VipSchedule`, and reports the results."""
 
@@ -176,6 +181,7 @@ class _Renewal:
         self._order: AddressOrder | None = None  # None if it must be reread
         self._without_carrier: dict[int, None] = {}  # an ordered set of interface indexes
         self._resets: dict[int, list[int]] = {}  # the pid of an `ss` → its jobs
+        self._new: set[int] = set()  # the jobs for addresses that a reload has added
         # By job number:
         self._wanted: dict[int, VirtualAddress] = {}
         self._placed: dict[int, InterfaceAddress] = {}  # once the interface is found
@@ -193,6 +199,9 @@ class _Renewal:
                 self._schedule.skip_probes(
                     job.number for job in message.jobs if job.is_probed and job.number in new
                 )
+                added = [job.number for job in message.jobs if job.is_new and job.number in new]
+                self._schedule.mark_new(added)
+                self._new.update(added)
                 self._wanted.update({job.number: job.vip for job in message.jobs if job.number in new})
             poller.poll(self._step() / 1e6)
         time.sleep(KILLED_WITHIN_S)
@@ -211,6 +220,8 @@ class _Renewal:
             errors = self._renew(actions.renew)
         self._remove(actions)
         self._keep(actions.keep)
+        for number, hardware_address in actions.in_use.items():
+            self._refuse(number, f"another machine (MAC address {hardware_address})")
         self._announce([number for number in actions.announce if not errors[number]])
         self._probe(actions.probe)
         for number, error in errors.items():
@@ -281,6 +292,7 @@ class _Renewal:
         if error:
             self._start_over(number, f"cannot add {self._wanted[number]}: {_reason(error)}")
             return
+        self._new.discard(number)
         problem = problem or self._send_errors.get(number, "")
         self._report(ipc.VipState(number, VipOutcome.HELD, problem, self._schedule.also_at(number)))
 
@@ -296,7 +308,11 @@ class _Renewal:
             wanted = self._wanted[number]
             try:
                 assigned = assigned or self._kernel.addresses()
-                self._placed[number] = self._prepare_interface(wanted, assigned)
+                if number in self._new and _is_leased(assigned, wanted):
+                    self._schedule.on_in_use(number)
+                    self._refuse(number, "this host (from DHCP or autoconfiguration)")
+                else:
+                    self._placed[number] = self._prepare_interface(wanted, assigned)
             except NoInterfaceError as error:
                 self._report(ipc.VipState(number, VipOutcome.NOT_HELD, str(error)))
             except OSError as error:
@@ -387,7 +403,8 @@ class _Renewal:
             wanted = self._wanted[number]
             try:
                 assigned = assigned or self._kernel.addresses()
-                error = max(self._kernel.remove(_find_ours(assigned, wanted)), default=0)
+                removable = [each for each in assigned if each.is_vip or number not in self._new]
+                error = max(self._kernel.remove(_find_ours(removable, wanted)), default=0)
             except OSError as failure:
                 error = failure.errno or errno.ETIMEDOUT
             if error:
@@ -412,11 +429,17 @@ class _Renewal:
             else:
                 self._end(number, VipOutcome.KEPT)
 
+    def _refuse(self, number: int, owner: str) -> None:
+        address = self._wanted[number].address
+        problem = f"{address} is in use by {owner}, and the next takeover would take it anyway"
+        self._end(number, VipOutcome.IN_USE, problem)
+
     def _report(self, state: ipc.VipState) -> None:
         if state != self._states.get(state.number):
             self._states[state.number] = self._unsent[state.number] = state
 
     def _end(self, number: int, outcome: VipOutcome, problem: str = "") -> None:
         self._unsent[number] = ipc.VipState(number, outcome, problem)
+        self._new.discard(number)
         for table in self._wanted, self._placed, self._send_errors, self._states:
             table.pop(number, None)

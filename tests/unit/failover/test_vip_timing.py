@@ -43,7 +43,7 @@ class Host:
         while self.ms < until_ms:
             now = at(self.ms)
             actions = self.schedule.poll(now, max(0, min(LEASE, (lease_end_ms - self.ms) * MS)))
-            for name in "renew", "remove", "not_reset", "keep", "announce", "probe", "reset":
+            for name in "renew", "remove", "not_reset", "keep", "in_use", "announce", "probe", "reset":
                 for number in getattr(actions, name):
                     self.times[name, number].append(self.ms)
             for number in set(actions.place).difference(self._missing):
@@ -153,3 +153,21 @@ def test_p6_takeover_delay_outlasts_the_previous_address(other):
 
 def test_p6_takeover_delay_is_under_two_and_a_half_seconds():
     assert TAKEOVER_DELAY_NS < 2500 * MS
+
+
+def test_a_new_address_that_is_answered_for_is_neither_added_nor_announced():
+    host = Host(answered=[2])
+    host.schedule.mark_new([1, 2])
+    times = host.run(2000)
+    assert times["in_use", 2] == [50] and not times["renew", 2] and not times["announce", 2]
+    assert times["probe", 1] == [0, 50, 100, 150] and times["announce", 1][0] == 200
+
+
+def test_a_new_address_is_not_given_up_once_it_is_held():
+    answered = []
+    host = Host(answered=answered)
+    host.schedule.mark_new([1])
+    host.run(1000)
+    answered.append(1)
+    assert not host.run(20_000)["in_use", 1]
+    assert host.schedule.is_held(1) and host.schedule.also_at(1) == "02:99"
