@@ -3758,8 +3758,8 @@ MUTANTS = (
     Mutant(
         "unconfigured_vip_is_not_removed",
         "failover/changes.py",
-        "if plan.stop:",
-        "if any(each.traits.is_workload for each in plan.stop):",
+        "if stop:",
+        "if any(each.traits.is_workload for each in stop):",
         ("unit resources/vip/driver",),
     ),
     Mutant(
