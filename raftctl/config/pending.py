@@ -31,6 +31,7 @@ class PendingChanges(NamedTuple):
     was rewritten, and that takes effect at a restart. `new_key`: after a restart, the node would present
     a key that it has not loaded, or none. On the active host, a reload would stop the resources `stops`,
     start `starts`, and leave the changes to `defers` for later. `new_monitor`: one is added or changed.
+    `new_check` says that of a check; it is None up to 1.1.0, which puts no check on trial.
     1.0.0 does not report `additions`.
     """
 
@@ -45,6 +46,7 @@ class PendingChanges(NamedTuple):
     defers: tuple[str, ...] = ()
     new_monitor: bool = False
     additions: Optional[AddedItems] = None
+    new_check: Optional[bool] = None
 
     @property
     def edits_members(self) -> bool:
@@ -57,9 +59,9 @@ class PendingChanges(NamedTuple):
         return "secretFile" in self.reload
 
     @property
-    def reloads_checks(self) -> bool:
-        """Whether a reload would change the health checks, which can move the resources."""
-        return "check" in self.reload
+    def may_add_check(self) -> bool:
+        """Whether a reload may add or change a check."""
+        return "check" in self.reload if self.new_check is None else self.new_check
 
     @property
     def procedure(self) -> str:

@@ -70,6 +70,10 @@ class CheckStatus(NamedTuple):
             return Cause(reason, self.name, f"{self.name} {ending}", self.failure.output)
         return Cause(Reason.CHECK_PENDING, self.name) if self.verdict is Verdict.UNKNOWN else None
 
+    def last_problem(self) -> Cause | None:
+        """Return what would count against the host if the last run were the verdict."""
+        return self._replace(failure=self.last).problem() if self.last and not self.last.passed else None
+
     def explain(self, *, with_output: bool) -> str:
         """Return the verdict of a check as a phrase."""
         problem = self.problem()

@@ -188,7 +188,7 @@ class Controller:
         self._paused = False
         self._offered_record = self._stopped_through = 0
         self._commands = 0
-        self._untested_monitors: tuple[Change, ...] = ()
+        self._trials: dict[str, tuple[Change, ...]] = {}
         self._stop_timeouts_ns: dict[str, int] = {}
         self._kill_at_ns = self._notify_at_ns = self._retry_at_ns = 0
         # A standby stops its resources once after startup, in case something else has started them.
@@ -265,7 +265,7 @@ class Controller:
             ),
             restarts=sum(run.restarts.values()),
             changes=self._report_changes(),
-            untested_monitors=self._untested_monitors,
+            trials=tuple(each for trials in self._trials.values() for each in trials),
             emergency=self._emergency.current,
             watchdog_delay_ns=self._watchdog.delay_ns if _needs_watchdog(resources) else 0,
             is_watchdog_armed=self._watchdog.device is not None,
@@ -436,8 +436,8 @@ class Controller:
     def _on_health(self, event: model.HealthChanged) -> None:
         self._health.update(event)
 
-    def _on_monitors(self, event: model.MonitorsChanged) -> None:
-        self._untested_monitors = event.untested
+    def _on_trials(self, event: model.TrialsChanged) -> None:
+        self._trials[event.key] = event.trials
 
     def _on_spawned(self, event: model.Spawned) -> None:
         if event.resource in self._run.tasks:
@@ -995,7 +995,7 @@ _HANDLERS: dict[type, Callable[[Controller, Any], None]] = {
     model.Fault: Controller._on_fault,
     model.Restarting: Controller._on_restarting,
     model.HealthChanged: Controller._on_health,
-    model.MonitorsChanged: Controller._on_monitors,
+    model.TrialsChanged: Controller._on_trials,
     model.Spawned: Controller._on_spawned,
     model.Exited: Controller._on_exited,
     model.CommandsChanged: Controller._on_commands,

@@ -336,10 +336,11 @@ class HealthChanged(NamedTuple):
     is_changing: bool = False
 
 
-class MonitorsChanged(NamedTuple):
-    """The new value of `Report.untested_monitors`."""
+class TrialsChanged(NamedTuple):
+    """The new entries of `Report.trials` for the configuration `key`."""
 
-    untested: tuple[Change, ...]
+    key: str
+    trials: tuple[Change, ...]
 
 
 class Spawned(NamedTuple):
@@ -390,7 +391,7 @@ Event = Union[
     Completed,
     Fault,
     HealthChanged,
-    MonitorsChanged,
+    TrialsChanged,
     Spawned,
     Exited,
     CommandsChanged,
@@ -582,8 +583,8 @@ class Report(NamedTuple):
     """Changes whenever systemd or an administrator has restarted a running resource."""
     changes: tuple[Change, ...] = ()
     """What is left to do after a reload. A resource is listed until it has started or verifiably stopped."""
-    untested_monitors: tuple[Change, ...] = ()
-    """The monitors that a reload has added or changed under running resources, until they have passed."""
+    trials: tuple[Change, ...] = ()
+    """The checks and monitors that a reload has added or changed under running resources, until they pass."""
     emergency: Emergency = Emergency()
     """What runs without a record. The other fields disregard it until it is being adopted or stopped."""
     watchdog_delay_ns: int = 0

@@ -193,7 +193,7 @@ def _armed_reboot(host: HostFacts) -> Iterator[Problem]:
 
 
 def _changes(host: HostFacts) -> Iterator[Problem]:
-    changes = (*host.resources.changes, *host.resources.untested_monitors)
+    changes = (*host.resources.changes, *host.resources.trials)
     for state, code in _PENDING_CODES.items():
         names = tuple(f"{change.action.value} {change.name}" for change in changes if change.state is state)
         if names:
@@ -346,7 +346,7 @@ def summarize_resources(report: Report, *, with_output: bool = False) -> Resourc
         report.units,
         tuple(
             ChangeSummary(each.name, each.action, each.state, _summarize(each.cause, with_output=with_output))
-            for each in (*report.changes, *report.untested_monitors)
+            for each in (*report.changes, *report.trials)
         ),
     )
 

@@ -38,7 +38,7 @@ class MemberRole(enum.Enum):
 
 
 class CheckSummary(NamedTuple):
-    """The health check that matters most to a host's eligibility."""
+    """One health check. A `StateReply` has the one that matters most to the host's eligibility."""
 
     state: Verdict = Verdict.UNKNOWN
     since: str = ""
@@ -48,6 +48,7 @@ class CheckSummary(NamedTuple):
     in_a_row: int = 0
     last_status: Optional[str] = None
     last_line: Optional[str] = None
+    name: str = ""
 
 
 class StateReply(NamedTuple):
@@ -279,6 +280,7 @@ class StatusReply(NamedTuple):
     """The configured VIPs, units or "leader hook" that are known to run nowhere, even if only for a
     switchover; an outage also has the problem RESOURCES_DOWN. It is empty too if this node cannot tell."""
     watchdog_armed: Optional[bool] = None  # None if this host has no watchdog
+    checks: tuple[CheckSummary, ...] = ()
 
     @property
     def voters(self) -> int:

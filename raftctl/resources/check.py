@@ -1,8 +1,8 @@
 """Runs the `check` and `monitor` scripts of one node and reports their verdicts to the resource controller.
 
 Checks run on every host, also while the node process restarts, and affect the host's eligibility. Monitors
-run only while the resources do, and their failure is a resource failure. `failover.checks` and
-`failover.monitors` have the rules.
+run only while the resources do, and their failure is a resource failure. `failover.checks`,
+`failover.monitors` and `failover.trials` have the rules.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from typing import Callable
 
 from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover import monitors
+from raftctl.failover.causes import Reason
 from raftctl.failover.checks import CheckReport, CheckStatus, Result, Verdict
 from raftctl.failover.event_names import CHECK, MONITOR
-from raftctl.failover.model import Change, Fault, HealthChanged, MonitorsChanged, Report, State
+from raftctl.failover.model import Change, ChangeState, Fault, HealthChanged, Report, State, TrialsChanged
+from raftctl.failover.trials import Trials
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Post
 from raftctl.resources.environment import hook_environment, hook_input
@@ -44,7 +46,7 @@ class Probe:
         context: NodeContext,
         node: NodeConfig,
         lease: LeaseWatch,
-        event: str,
+        trials: Trials,
         number: int,
         on_result: Callable[[Probe], None],
     ) -> None:
@@ -52,9 +54,10 @@ class Probe:
         self._loop = context.loop
         self._node = node
         self._lease = lease
-        self._event = event
+        self._trials = trials
+        self._event = trials.key
         self._on_result = on_result
-        self.label = f"{event} {number}"
+        self.label = f"{trials.key} {number}"
         self.check: Check | None = None
         self.status = CheckStatus("")
         self.has_passed = False  # since the last `configure`
@@ -164,7 +167,9 @@ class Probe:
     def _record(self, check: Check, result: Result) -> None:
         self.has_passed |= result.passed
         before = self.status
-        status = self.status = before.after(result, fall=check.fall, rise=check.rise, unix_time=time.time())
+        # The pass that ends a trial must not leave a failing verdict behind, which would then count.
+        rise = 1 if self.label in self._trials else check.rise
+        status = self.status = before.after(result, fall=check.fall, rise=rise, unix_time=time.time())
         log = self._context.log
         tag = self._event.title()
         text = ": ".join(filter(None, (result.status, "" if result.passed else result.output)))
@@ -185,8 +190,12 @@ class Probe:
 class _ProbeSet:
     """The probes for one configuration key. A probe without a script is kept for reuse, and to be reaped."""
 
-    def __init__(self, make_probe: Callable[[int], Probe]) -> None:
+    def __init__(self, key: str, post: Post, make_probe: Callable[[int], Probe]) -> None:
+        self._post = post
         self._make_probe = make_probe
+        self._report = Report()
+        self._trials = Trials(key)
+        self._published: tuple[Change, ...] = ()
         self._probes: list[Probe] = []
         self._is_started = False
 
@@ -212,8 +221,11 @@ class _ProbeSet:
         for probe in self._probes:
             probe.close()
 
-    def _configure(self, checks: Sequence[Check], initial: Verdict) -> None:
-        """Leave unchanged scripts running. A changed one keeps its verdict, and a new one gets `initial`."""
+    def _configure(self, checks: Sequence[Check], initial: Verdict) -> list[Probe]:
+        """Leave unchanged scripts running, and return the probes of the others, which go on trial.
+
+        A changed script keeps its verdict, and a new one gets `initial`.
+        """
         changed = list(checks)
         free = []
         for probe in self._probes:
@@ -224,6 +236,7 @@ class _ProbeSet:
         while len(free) < len(changed):
             self._probes.append(self._make_probe(len(self._probes) + 1))
             free.append(self._probes[-1])
+        reconfigured = list(free)
         for check in changed:
             probe = max(
                 free, key=lambda each: (bool(each.check and each.check.argv == check.argv), bool(each.check))
@@ -232,17 +245,31 @@ class _ProbeSet:
             probe.configure(check, probe.status if probe.check else CheckStatus("", initial, time.time()))
         for probe in free:
             probe.configure(None, probe.status)
+        self._trials.on_reload(
+            {each.label: each.status.name if each.check else None for each in reconfigured}
+        )
         if self._is_started:
             self.start()
+        return reconfigured
+
+    def _advance_trials(self, waiting: ChangeState) -> bool:
+        """Tell the controller if the trials have changed, and return whether they have."""
+        trials = self._trials.advance(self._report, waiting)
+        if trials == self._published:
+            return False
+        self._published = trials
+        self._post(TrialsChanged(self._trials.key, trials))
+        return True
 
 
 class HealthChecks(_ProbeSet):
     """The `check` scripts. Runs on the event loop."""
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
-        super().__init__(lambda number: Probe(context, node, lease, CHECK, number, self._publish))
+        super().__init__(
+            CHECK, post, lambda number: Probe(context, node, lease, self._trials, number, self._on_result)
+        )
         self._reports = context.reports
-        self._post = post
         context.reports.add(CheckReport, lambda: self.report)
         self._configure(node.checks, Verdict.UNKNOWN)
         self._publish(*self._probes)
@@ -252,13 +279,31 @@ class HealthChecks(_ProbeSet):
         return CheckReport(tuple(probe.status for probe in self._probes if probe.check))
 
     def reload(self, node: NodeConfig) -> None:
-        """Use the checks of `node`. A new one starts out as passing, so that a reload alone moves nothing."""
+        """Use the checks of `node`. A new one starts out as passing, so that a reload alone moves nothing.
+
+        On the active host, a new or changed one does not count until it has passed (P6.12).
+        """
+        for probe in self._probes:
+            if probe.label in self._trials:
+                probe.configure(probe.check, probe.status)  # retry now, because its interval may be long
         self._configure(node.checks, Verdict.PASSING)
         self._publish(*self._probes)
 
+    def follow(self, report: Report) -> None:
+        """End the trials once the controller's `report` says that this is not the active host."""
+        self._report = report
+        if self._advance_trials(ChangeState.IN_PROGRESS):
+            self._publish(*self._probes)
+
+    def _on_result(self, probe: Probe) -> None:
+        self._trials.on_result(probe.label, probe.status.last_problem(), has_passed=probe.has_passed)
+        self._publish(probe)
+
     def _publish(self, *probes: Probe) -> None:
+        self._advance_trials(ChangeState.IN_PROGRESS)  # checks also run during a pause
         for probe in probes:
-            status = probe.status if probe.check else CheckStatus("", Verdict.PASSING)
+            counts = probe.check and probe.label not in self._trials
+            status = probe.status if counts else CheckStatus("", Verdict.PASSING)
             self._post(HealthChanged(probe.label, status.problem(), status.required, status.is_changing))
         self._reports.send(CheckReport)
 
@@ -267,21 +312,15 @@ class Monitors(_ProbeSet):
     """The `monitor` scripts. Runs on the event loop."""
 
     def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
-        super().__init__(lambda number: Probe(context, node, lease, MONITOR, number, self._on_result))
-        self._post = post
-        self._report = Report()
-        self._untested = monitors.UntestedMonitors()
-        self._published: tuple[Change, ...] = ()
+        super().__init__(
+            MONITOR, post, lambda number: Probe(context, node, lease, self._trials, number, self._on_result)
+        )
         self.reload(node)
 
     def reload(self, node: NodeConfig) -> None:
         """Use the monitors of `node`. A new or changed one moves nothing until it has passed (P6.12)."""
-        before = {probe: probe.check for probe in self._probes}
-        self._configure(node.monitors, Verdict.PASSING)
-        changed = [probe for probe in self._probes if probe.check != before.get(probe)]
-        for probe in changed:
+        for probe in self._configure(node.monitors, Verdict.PASSING):
             probe.status = CheckStatus(probe.status.name, Verdict.PASSING)  # not its predecessor's verdict
-        self._untested.on_reload({each.label: each.status.name if each.check else None for each in changed})
         self._publish()
 
     def follow(self, report: Report) -> None:
@@ -297,13 +336,11 @@ class Monitors(_ProbeSet):
         self._publish()
 
     def _on_result(self, probe: Probe) -> None:
-        cause = self._untested.on_result(probe.label, probe.status)
-        if cause:
+        cause = probe.status.problem(Reason.MONITOR_FAILED)
+        self._trials.on_result(probe.label, cause, has_passed=probe.has_passed)
+        if cause and probe.label not in self._trials:
             self._post(Fault(cause))
         self._publish()
 
     def _publish(self) -> None:
-        untested = self._untested.advance(self._report)
-        if untested != self._published:
-            self._published = untested
-            self._post(MonitorsChanged(untested))
+        self._advance_trials(monitors.waiting_state(self._report))

@@ -237,12 +237,13 @@ class Status:
         member = view.configuration.find(self.instance)
         reason, takeover_ms = self._reason(status, now, state)
         commit_index, last_applied = self._indexes()
+        check = self.checks.worst
         return StateReply(
             state=state,
             reason=reason,
             takeover_ms=takeover_ms,
             drained=self.drain.is_on,
-            check=self._check(with_output=with_output),
+            check=_summarize_check(check, with_output=with_output) if check else None,
             join_problem=status.join_refusal or None,
             joining=status.joining.target if status.joining else None,
             address=self.address,
@@ -285,25 +286,6 @@ class Status:
             # Leave out `cause`, which usually describes the same obstacle.
             return f"not eligible to lead: {obstacles}", None
         return status.cause, None
-
-    def _check(self, *, with_output: bool) -> CheckSummary | None:
-        check = self.checks.worst
-        if check is None:
-            return None
-        summary = CheckSummary(
-            check.verdict,
-            clock.wall_text(check.since),
-            check.required,
-            check.explain(with_output=with_output),
-            in_a_row=check.streak,
-        )
-        if check.last is None:
-            return summary
-        return summary._replace(
-            last_passed=check.last.passed,
-            last_status=check.last.status,
-            last_line=(check.last.output or None) if with_output else None,
-        )
 
     def member(
         self, name: str, timeout_s: float, is_ready: Callable[[MemberRow], bool] = lambda row: True
@@ -474,6 +456,7 @@ class Status:
             last_hook=_hook_row(hooks.last, with_output=with_output),
             resources=summarize_resources(self.resources, with_output=with_output),
             watchdog_armed=self.resources.is_watchdog_armed if self.config.watchdog else None,
+            checks=tuple(_summarize_check(each, with_output=with_output) for each in self.checks.checks),
         )
 
     def _leader_change(self, election: Election) -> LeaderChangeSummary:
@@ -694,6 +677,24 @@ def lead_rows(report: ipc.LeadCommandReport) -> tuple[LeadRow, ...]:
             each.restart,
         )
         for each in report.commands
+    )
+
+
+def _summarize_check(check: CheckStatus, *, with_output: bool) -> CheckSummary:
+    summary = CheckSummary(
+        check.verdict,
+        clock.wall_text(check.since),
+        check.required,
+        check.explain(with_output=with_output),
+        in_a_row=check.streak,
+        name=check.name,
+    )
+    if check.last is None:
+        return summary
+    return summary._replace(
+        last_passed=check.last.passed,
+        last_status=check.last.status,
+        last_line=(check.last.output or None) if with_output else None,
     )
 
 

@@ -70,12 +70,14 @@ class Host:
         self.alert = AlertCommand(context, node, self.lease)
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context, node)
+        self._followers = [self._dropins.follow, self._monitors.follow]
         self._presence = self.presence_type(context)
         self.resources: ResourceManager = ResourceManager(
             context, node, self.lease, notify, on_shutdown, self._report_changed, platform
         )
         post = self.resources.post
         self.check = HealthChecks(context, node, self.lease, post)
+        self._followers.append(self.check.follow)  # only now, because creating it causes a report
         self._disk = DiskCheck(context, node.data_dir, platform.probe_disk, post)
         self._watchdog = WatchdogCheck(context, node, platform.inspect_watchdog, self.resources)
         self._interfaces: dict[VirtualAddress, InterfaceWatch] = {}
@@ -196,8 +198,8 @@ class Host:
             )
 
     def _report_changed(self, report: Report) -> None:
-        self._dropins.follow(report)
-        self._monitors.follow(report)
+        for follow in self._followers:
+            follow(report)
         self._presence.wake()
         self.event_hooks.observe_health(report)
 

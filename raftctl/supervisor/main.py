@@ -189,6 +189,7 @@ class Supervisor:
                 starts=tuple(resource.name for resource in plan.start),
                 defers=tuple(change.name for change in plan.deferred),
                 new_monitor=any(each not in before.monitors for each in update(before, after).monitors),
+                new_check=any(each not in before.checks for each in update(before, after).checks),
             )
             node.report_config(ipc.ConfigStatus(started_ns, "", changes))
 

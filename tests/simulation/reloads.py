@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 MS = 1_000_000
 _ACTIVE = State.STARTING, State.RUNNING
+MISTYPED_CHECK = Check(("/mistyped",), 200 * MS, 100 * MS, fall=1)
 
 
 class ConfigFile:
@@ -28,10 +29,12 @@ class ConfigFile:
         world = host.world
         self._host = host
         self.names = ADDRESSES[:1] * world.profile.vips + (UNIT,) * (UNIT in world.applications.kinds)
+        self.checks = world.profile.checks
         self.monitors = world.profile.monitors
         self._report = Report()
         # The resources that have started here, and have been in the file ever since.
         self._untouched: list[str] = []
+        self._predates_mistyped_check = False  # the resources ran before the file had it
 
     @property
     def vips(self) -> tuple[str, ...]:
@@ -50,6 +53,11 @@ class ConfigFile:
         if host.supervisor:
             host.supervisor.loop.after(0, host.supervisor.reload)
 
+    def apply_checks(self, *checks: Check) -> None:
+        """Replace the checks, and reload like `apply`."""
+        self.checks = checks
+        self.apply(self.names)
+
     def apply_monitors(self, *monitors: Check) -> None:
         """Replace the monitors, and reload like `apply`."""
         self.monitors = monitors
@@ -63,6 +71,11 @@ class ConfigFile:
             self._untouched = [name for name in (*report.vips, *report.units) if name in self.names]
         elif report.state not in (*_ACTIVE, State.UNMANAGED):
             self._untouched = []
+            self._predates_mistyped_check = False
+        if report.state is State.RUNNING and MISTYPED_CHECK not in self.checks and not report.problems:
+            self._predates_mistyped_check = True
+        if self._predates_mistyped_check and report.cause and report.cause.subject == "mistyped":
+            self._host.world.fail("P6.12: a check on trial counts against the host", self._host.name)
         failed = [change.name for change in report.changes if change.state is ChangeState.FAILED]
         self._untouched = [name for name in self._untouched if name not in failed]
         added = [
@@ -108,9 +121,19 @@ def reconfigure(world: World, rng: Rng, leader: Host) -> None:
             else:
                 unit.stop_fault = rng.choice(list(StopFault))
             world.after(rng.between(200, 4000) * MS, unit.repair)
+    if rng.chance(0.1):
+        _mistype_check(world, rng)
     for host in world.hosts:
         if rng.chance(0.9):
             world.after(rng.between(0, rng.choice((5, 800))) * MS, host.file.apply, (*vips, *services))
+
+
+def _mistype_check(world: World, rng: Rng) -> None:
+    """Give every host a check that always fails, and undo that a little later."""
+    undo_ms = rng.between(300, 1500)
+    for host in world.hosts:
+        world.after(rng.between(0, 200) * MS, host.file.apply_checks, MISTYPED_CHECK)
+        world.after(undo_ms * MS, host.file.apply_checks, *world.profile.checks)
 
 
 def follow_advice(world: World) -> None:

@@ -12,6 +12,7 @@ from raftctl.failover.events import HookInput
 from raftctl.resources.process import Outcome
 from raftctl.util.process_id import Group
 from simulation.applications import HOOKS
+from simulation.reloads import MISTYPED_CHECK
 from simulation.units import systemctl
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ class ScriptProcess:
         self._rng = loop.supervisor.rng
         self._on_line = on_line
         self._input: HookInput | None = None
-        self._is_finished = self._is_ending = False
+        self._is_finished = self._is_ending = self._is_mistyped = False
 
     def start(
         self,
@@ -55,6 +56,7 @@ class ScriptProcess:
         on_spawn: Callable[[Group], None],
     ) -> None:
         self._input = hook_input
+        self._is_mistyped = script == MISTYPED_CHECK.argv
         self._after(5, lambda: on_spawn(self._host.new_group()))
 
     def start_program(self, argv: Sequence[str], environment: Any, timeout_ns: int | None) -> None:
@@ -68,7 +70,7 @@ class ScriptProcess:
         self._loop.after(self._rng.between(0, max_ms * MS), lambda: self._is_finished or action())
 
     def _run_check(self) -> None:
-        self._finish(OK if self._host.check_passes else FAILED)
+        self._finish(OK if self._host.check_passes and not self._is_mistyped else FAILED)
 
     def _run_monitor(self) -> None:
         self._finish(OK if self._host.monitor_passes else FAILED)

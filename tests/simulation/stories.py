@@ -145,7 +145,7 @@ def _status(host: Host) -> str:
         parts.append(f"{report.eligibility.value.replace('_', ' ')} ({summarize(report.cause)})")
     if report and report.failures:
         parts.append(f"failures: {len(report.failures)}")
-    for change in (*report.changes, *report.untested_monitors) if report else ():
+    for change in (*report.changes, *report.trials) if report else ():
         parts.append(f"{change.action.value} {change.name}: {change.state.value.replace('_', ' ')}")
     return ", ".join(parts)
 
@@ -226,6 +226,9 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator stops the unit for N s on HOST": _restart_unit,
     "operator sets a new monitor on HOST": lambda host: host.file.apply_monitors(
         _MONITOR._replace(argv=("/curl",))
+    ),
+    "operator sets a new check on HOST": lambda host: host.file.apply_checks(
+        _CHECK._replace(argv=("/ping",))
     ),
     "operator removes the monitor on HOST": lambda host: host.file.apply_monitors(),
     "operator reloads HOST": lambda host: host.supervisor.reload(),

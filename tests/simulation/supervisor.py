@@ -177,7 +177,7 @@ def _configuration(host: Host) -> NodeConfig:
         service_name=host.name,
         takeover_delay_ns=host.takeover_delay,
         services=host.file.services,
-        checks=profile.checks,
+        checks=host.file.checks,
         monitors=host.file.monitors,
         virtual_addresses=tuple(VirtualAddress(address, 32) for address in host.file.vips),
         fence=Script(("/fence",), HOOK_TIMEOUT_NS) if profile.fences else None,

@@ -135,14 +135,15 @@ def test_a_list_that_omits_a_member_applies_nothing(host):
     assert host.request("changes")["reload"] == ["logLevel"]
 
 
-def test_p6_a_failing_new_monitor_fails_apply_with_its_output_until_it_passes(tmp_path):
+@pytest.mark.parametrize(("key", "interval"), [("monitor", "200ms"), ("check", "1 h")])
+def test_p6_a_failing_new_script_fails_apply_with_its_output_until_it_passes(tmp_path, key, interval):
     page = tmp_path / "helth"
     with Cluster(tmp_path, 1) as cluster:
         host = cluster.hosts[0]
         edit(host, events={"leader": "/bin/true", "follower": "/bin/true"})
         cluster.start().leader()
         wait_for(lambda: host.request("status")["resources"]["state"] == "running", "the hook has run")
-        edit(host, monitor={"run": ["/bin/cat", str(page)], "interval": "200ms"})
+        edit(host, **{key: {"run": ["/bin/cat", str(page)], "interval": interval}})
         applied = host.raftctl("apply")
         assert applied.returncode == 1 and b"helth" in applied.stderr, applied.stderr
         assert host.problem_codes() == ["addition_failed"]

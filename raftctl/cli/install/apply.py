@@ -29,10 +29,11 @@ from raftctl.config import installed_unit, locate
 from raftctl.config.loader import pick
 from raftctl.config.pending import PendingChanges, quote_keys
 from raftctl.config.schema import Config
+from raftctl.failover.causes import Reason
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, join_names
-from raftctl.observe.report import ChangeSummary, StatusReply
+from raftctl.observe.report import ChangeSummary, CheckSummary, StatusReply
 from raftctl.resources.systemd import dropins
 from raftctl.supervisor import reload_check, watchdog_check
 from raftctl.supervisor.reload_check import EditedNode
@@ -303,6 +304,8 @@ def _plan(edit: _Edit) -> Iterator[_Step]:
     for node in edit.nodes:
         if (node.changes.reload or node.failed) and not edit.skips_reload(node):
             yield _Step(list(_preview_reload(edit, node)), partial(_reload, node))
+            if node.changes.may_add_check:
+                yield _Step([_preview_check(node)], partial(_show_checks, edit, node))
     if service and edit.needs_restart:
         yield _Step(list(_preview_restart(edit, service)), partial(_restart, edit, service))
     if service and _unused_dropins(edit, service, running=()):
@@ -350,11 +353,9 @@ def _preview_reload(edit: _Edit, node: _Node) -> Iterator[str]:
             yield f"would defer the change to {name} until the next failover or: raftctl hook rerun"
         if changes.new_monitor:
             yield "would test the new monitor; if it fails, apply fails and the resources keep running"
-        if changes.reloads_checks:
-            yield "the service would be interrupted if a new or changed check fails on this host"
         if changes.stops:
             yield "the other resources would keep running, unless they or a monitor need what is stopped"
-        if not (edit.needs_restart or changes.reloads_checks or changes.stops):
+        if not (edit.needs_restart or changes.stops or (changes.may_add_check and not changes.new_check)):
             yield "the other resources would not be interrupted"
     elif node.status.pause and (changes.stops or changes.starts):
         yield "the cluster is paused, so the resources would change only after: raftctl resume"
@@ -378,6 +379,50 @@ def _reload(node: _Node) -> None:
             output.line(f"starting {name}")
         if node.changes.new_monitor:
             output.line("waiting for the new monitor to pass")
+
+
+def _preview_check(node: _Node) -> str:
+    if node.status.pause:
+        return "would run the new check and show its result"
+    if not node.is_active:
+        return "would run the new check; if it keeps failing, it counts against this host as a leader"
+    if node.changes.new_check:
+        return "would test the new check; if it fails, apply fails and the resources keep running"
+    return "the service would be interrupted if a new or changed check fails on this host"
+
+
+def _show_checks(edit: _Edit, node: _Node) -> None:
+    """Wait until every check has run, and show the results. `_raise_failure` shows those of failed trials."""
+    end_s = time.monotonic() + edit.limit_s
+    status = _status(node.daemon)
+    while any(each.last_passed is None for each in _checks(status)) and time.monotonic() < end_s:
+        time.sleep(_POLL_INTERVAL_S)
+        status = _status(node.daemon)
+    causes = [each.cause for each in status.resources.changes if each.cause]
+    failed_trials = [cause.subject for cause in causes if cause.code is Reason.CHECK_FAILED]
+    for check in _checks(status):
+        name = f"check {check.name}".rstrip()
+        last_line = f": {check.last_line}" if check.last_line else ""
+        if check.last_passed:
+            output.line(f"{name} passed{last_line}")
+        elif check.last_passed is None:
+            output.report(f"warning: {name} has not finished yet; see: raftctl status")
+        elif check.name not in failed_trials:
+            effect = _check_effect(status, check)
+            output.report(
+                f"warning: {name} failed ({check.last_status}){last_line}; if it keeps failing, {effect}"
+            )
+
+
+def _check_effect(status: StatusReply, check: CheckSummary) -> str:
+    if status.resources.state is State.RUNNING:
+        return "the resources move to a healthy host"
+    return "this host is not promoted" if check.required else "this host leads only if no healthy host can"
+
+
+def _checks(status: StatusReply) -> tuple[CheckSummary, ...]:
+    # Up to 1.1.0, the daemon reports only the check that matters most.
+    return status.checks or tuple(filter(None, [status.state.check]))
 
 
 def _preview_restart(edit: _Edit, service: _Service) -> Iterator[str]:
@@ -432,7 +477,7 @@ def _wait_for_quorum(edit: _Edit, service: _Service) -> None:
 
 
 def _wait_for_resources(edit: _Edit) -> list[ChangeSummary]:
-    """Wait for starts, stops and new monitors; return the changes that failed or were deferred."""
+    """Wait for starts, stops and trials; return the changes that failed or were deferred."""
     end_s = time.monotonic() + edit.limit_s
     while True:
         changes = [each for node in edit.nodes for each in _status(node.daemon).resources.changes]

@@ -28,6 +28,7 @@ from raftctl.failover.model import (
     Fault,
     Report,
     State,
+    TrialsChanged,
 )
 from raftctl.lease_state import LeaseState
 from raftctl.resources.check import HealthChecks, Monitors, Probe
@@ -125,8 +126,15 @@ class Checks(HealthChecks):
         self.context = NodeContext(loop, LOG)
         self.health = HealthTracker()
         self.sent = []
-        super().__init__(self.context, node, LEASE, self.health.update)
+        self.trials = []
+        super().__init__(self.context, node, LEASE, self._receive)
         self.context.reports.attach(self.sent.append)
+
+    def _receive(self, event):
+        if isinstance(event, TrialsChanged):
+            self.trials = [change.state for change in event.trials]
+        else:
+            self.health.update(event)
 
     def start(self):
         super().start()
@@ -414,9 +422,68 @@ def test_unhealthy_and_healthy_alternate_and_never_carry_a_scripts_output():
     assert "password" not in str(events)
 
 
-# --- monitors
+# --- checks on trial
 
 RUNNING = Report(State.RUNNING, record=5)
+
+
+def change_check(check, clock, new, report=RUNNING, previous=0):
+    """Replace the check with `new` under `report`, after a run that exited with `previous`."""
+    check.start()
+    FakeProcess.runs[-1].end(previous)
+    check.follow(report)
+    check.reload(NODE._replace(checks=(new,)))
+    clock.run(0)
+
+
+@pytest.mark.parametrize("state", [State.RUNNING, State.UNMANAGED])
+@pytest.mark.parametrize("required", [True, False])
+@pytest.mark.parametrize("previous", [0, 1])
+def test_p6_a_changed_check_counts_only_after_it_has_passed_once(check, clock, state, required, previous):
+    change_check(check, clock, OTHER._replace(required=required), RUNNING._replace(state=state), previous)
+    assert check.trials == [ChangeState.IN_PROGRESS]
+    for status in (1, 1, 1, 1, 0):
+        finish_runs(clock, status)
+        assert check.trials == [ChangeState.FAILED] * status
+        assert check.eligibility is check.health.outlook is Eligibility.ELIGIBLE
+    finish_runs(clock, 1, 1, 1)
+    assert check.eligibility is (Eligibility.UNHEALTHY if required else Eligibility.DEGRADED)
+
+
+def test_a_check_on_trial_counts_as_soon_as_the_resources_stop(check, clock):
+    change_check(check, clock, OTHER)
+    finish_runs(clock, 1, 1, 1)
+    check.follow(RUNNING._replace(state=State.STOPPING))
+    assert (check.trials, check.eligibility) == ([], Eligibility.UNHEALTHY)
+
+
+@pytest.mark.parametrize("report", [Report(), Report(State.UNMANAGED)], ids=["standby", "paused standby"])
+def test_a_standby_has_no_trial(check, clock, report):
+    change_check(check, clock, OTHER, report)
+    finish_runs(clock, 1, 1, 1)
+    assert (check.trials, check.eligibility) == ([], Eligibility.UNHEALTHY)
+
+
+def test_a_reload_retries_a_failed_trial_without_waiting_for_the_interval(check, clock):
+    hourly = OTHER._replace(interval_ns=3_600_000 * MS)
+    change_check(check, clock, hourly)
+    finish_runs(clock, 1)
+    check.reload(NODE._replace(checks=(hourly,)))
+    assert check.trials == [ChangeState.IN_PROGRESS]
+    clock.run(0)
+    assert FakeProcess.runs[-1].alive
+    finish_runs(clock, 0)
+    assert check.trials == []
+
+
+def test_removing_a_check_ends_its_trial(check, clock):
+    change_check(check, clock, OTHER)
+    finish_runs(clock, 1)
+    check.reload(NODE._replace(checks=()))
+    assert check.trials == []
+
+
+# --- monitors
 
 
 @pytest.fixture
@@ -557,7 +624,7 @@ def test_p6_a_changed_monitor_that_never_passed_counts_only_after_a_stop(monitor
 def test_a_changed_monitor_that_cannot_run_is_not_in_progress(monitors, report, state):
     monitors.follow(report)
     monitors.reload(EDITED)
-    assert [change.state for change in monitors.faults[-1].untested] == [state]
+    assert [change.state for change in monitors.faults[-1].trials] == [state]
 
 
 # --- with real_check processes

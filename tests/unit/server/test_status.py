@@ -381,6 +381,7 @@ def test_state_includes_the_failing_check(world):
         "lastPassed": False,
         "cause": "check failed: web.sh exited with status 7: no route",
         "inARow": 4,
+        "name": "web.sh",
         "lastStatus": "status 7",
         "lastLine": "no route",
     }

@@ -15,10 +15,19 @@ from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.config.pending import PendingChanges
 from raftctl.config.reloading import find_changes, update
+from raftctl.failover.causes import Reason
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.failover.plan import plan_changes
 from raftctl.failover.units import UnitStatus
-from raftctl.observe.report import ChangeSummary, MemberRow, ResourceSummary, StateReply, StatusReply
+from raftctl.observe.report import (
+    CauseSummary,
+    ChangeSummary,
+    CheckSummary,
+    MemberRow,
+    ResourceSummary,
+    StateReply,
+    StatusReply,
+)
 from raftctl.resources import watchdog_device
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd import dropins
@@ -36,6 +45,8 @@ class Machine(World):
         self.resources = ResourceSummary(State.RUNNING)
         self.reloaded = self.resources
         self.voters_reachable = 1
+        self.checks = ()
+        self.worst_check = None
         self.guarded_at_reload = None
         self.restarts = 0
 
@@ -53,11 +64,12 @@ class Machine(World):
             self.resources = self.reloaded
             return Empty()
         return StatusReply(
-            StateReply("LEADER", address=SINGLE["address"]),
+            StateReply("LEADER", address=SINGLE["address"], check=self.worst_check),
             (MemberRow(SINGLE["address"]),),
             voters_reachable=self.voters_reachable,
             voters_needed=1,
             resources=self.resources,
+            checks=self.checks,
         )
 
     def restart(self, *args):
@@ -264,7 +276,9 @@ def test_a_new_monitor_is_called_untested_only_where_it_does_not_run(machine, ca
     ("state", "changes", "promises"),
     [
         (State.RUNNING, PendingChanges(reload=("monitor",), new_monitor=True), True),
-        (State.RUNNING, PendingChanges(reload=("check",)), False),
+        (State.RUNNING, PendingChanges(reload=("check",), new_check=True), True),
+        (State.RUNNING, PendingChanges(reload=("check",), new_check=False), True),
+        (State.RUNNING, PendingChanges(reload=("check",)), False),  # 1.1.0 has no trial
         (State.RUNNING, PendingChanges(reload=("services",), stops=("b.service",)), False),
         (State.STOPPED, PendingChanges(restart=("priority",)), False),  # the quorum needs this host
     ],
@@ -274,6 +288,37 @@ def test_a_dry_run_promises_no_interruption_only_if_that_is_certain(machine, cap
     machine.changes = changes
     assert machine.apply(dry_run=True) == 0
     assert ("not be interrupted" in capfd.readouterr().out) == promises
+
+
+FAILED_CHECK = CheckSummary(last_passed=False, last_status="status 1", last_line="no route", name="web.sh")
+
+
+def test_a_new_check_that_fails_on_a_standby_is_a_warning_with_its_output(machine, capfd, monkeypatch):
+    machine.resources = machine.reloaded = ResourceSummary(State.STOPPED)
+    machine.changes = PendingChanges(reload=("check",), new_check=True)
+    other = FAILED_CHECK._replace(name="other.sh", last_line=None)
+    machine.checks = (other, CheckSummary(name="web.sh"))
+    monkeypatch.setattr(apply.time, "sleep", lambda _: setattr(machine, "checks", (other, FAILED_CHECK)))
+    assert machine.apply() == 0
+    assert "no route" in capfd.readouterr().err
+
+
+def test_a_daemon_without_trials_gets_a_warning_about_its_failed_check(machine, capfd):
+    machine.changes = PendingChanges(reload=("check",))
+    machine.worst_check = FAILED_CHECK._replace(name="")
+    assert machine.apply() == 0
+    assert "no route" in capfd.readouterr().err
+
+
+def test_a_check_that_fails_its_trial_is_an_error_and_prevents_the_restart(machine, capfd):
+    cause = CauseSummary(Reason.CHECK_FAILED, "web.sh", "no route")
+    failed = ChangeSummary("check web.sh", ChangeAction.ADD, ChangeState.FAILED, cause)
+    machine.changes = PendingChanges(reload=("check",), restart=("priority",), new_check=True)
+    machine.reloaded = ResourceSummary(State.RUNNING, changes=(failed,))
+    machine.checks = (FAILED_CHECK,)
+    with pytest.raises(RaftctlError, match="no route"):
+        machine.apply()
+    assert machine.restarts == 0 and "no route" not in capfd.readouterr().err
 
 
 def test_a_dry_run_says_that_a_new_label_removes_and_adds_the_address(machine, capfd):
