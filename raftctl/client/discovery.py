@@ -224,8 +224,11 @@ def _can_run_node(location: Location, uid: int) -> bool:
 
     If the directory cannot be opened, the configured "user" stands in for its owner.
     """
-    if uid in (0, os.geteuid(), os.stat(location.path).st_uid):
+    if uid in (0, os.geteuid()):
         return True
+    with contextlib.suppress(OSError):  # the file may have been removed since the node started
+        if uid == os.stat(location.path).st_uid:
+            return True
     try:
         directory = os.open(location.data_dir, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError:

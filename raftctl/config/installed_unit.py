@@ -10,9 +10,12 @@ import shlex
 
 from raftctl.config import locate
 from raftctl.config.locate import Location
+from raftctl.util.errors import UsageError
 
 TYPE_CHECKING = False  # avoids importing `typing`; see util/errors.py
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftctl.config.schema import NodeConfig
 
 # A generated unit starts with two lines: the marker, then its origin. The origin is the configuration file,
@@ -79,6 +82,24 @@ def find_unit(config: str) -> tuple[str, str]:
         for name, text in read_units(directory, config).items():
             return os.path.join(directory, name), text
     return "", ""
+
+
+def configs_using(data_dirs: Sequence[str]) -> list[str]:
+    """Return the configuration files of the services whose data is in one of `data_dirs`."""
+    return [
+        split_origin(origin_of(text))[0]
+        for directory in unit_directories()
+        for text in read_units(directory).values()
+        if set(data_dirs_of(text)) & set(data_dirs)
+    ]
+
+
+def other_file_error(given: str, used: str) -> UsageError:
+    """Return the error for a command that was `given` one file, but would act on the file `used`."""
+    return UsageError(
+        f"the service uses {used}, not {given}; nothing was changed; make the edit in {used}, and repeat "
+        f"the command with: -c {shlex.quote(used)}"
+    )
 
 
 def process_settings(text: str) -> list[str]:

@@ -30,30 +30,29 @@ COMMAND_HOST = "127.0.0.1"
 SERVICE_NAME = "raftctl"
 
 
-def config_path(path: str | None, environ: Mapping[str, str]) -> str:
+def config_name(path: str | None, environ: Mapping[str, str]) -> str:
     """Return the configuration file to use: `path` (--config), RAFTCTL_CONFIG, or the default."""
+    return path if path is not None else environ.get("RAFTCTL_CONFIG") or DEFAULT_CONFIG
+
+
+def config_path(path: str | None, environ: Mapping[str, str]) -> str:
+    """Like `config_name`, but raises `UsageError` if the file is missing."""
+    chosen = config_name(path, environ)
+    if not chosen:
+        raise UsageError("the configuration file name is empty; use --config FILE")
+    if not _is_missing(chosen):
+        return chosen
     if path is not None:
-        return _existing(path, "check the path")
-    named = environ.get("RAFTCTL_CONFIG")
-    if named:
-        return _existing(named, "check RAFTCTL_CONFIG, or use --config FILE")
-    if _is_missing(DEFAULT_CONFIG):
-        raise NoConfiguration(
-            f"{DEFAULT_CONFIG}: no such file; create it (see: raftctl help config), or use --config FILE"
-        )
-    return DEFAULT_CONFIG
+        raise UsageError(f"{chosen}: no such file; check the path")
+    if environ.get("RAFTCTL_CONFIG"):
+        raise UsageError(f"{chosen}: no such file; check RAFTCTL_CONFIG, or use --config FILE")
+    raise NoConfiguration(
+        f"{chosen}: no such file; create it (see: raftctl help config), or use --config FILE"
+    )
 
 
 class NoConfiguration(UsageError):
     """No configuration file was given, and the default one does not exist."""
-
-
-def _existing(chosen: str, hint: str) -> str:
-    if not chosen:
-        raise UsageError("the configuration file name is empty; use --config FILE")
-    if _is_missing(chosen):
-        raise UsageError(f"{chosen}: no such file; {hint}")
-    return chosen
 
 
 def _is_missing(path: str) -> bool:
@@ -107,7 +106,7 @@ def data_of_owner(config: str) -> str | None:
     """Return the `data_parent` of the owner of the file `config`; None if that is root or unknown."""
     try:
         owner = os.stat(config).st_uid
-    except OSError:
+    except (OSError, ValueError):
         return None
     if owner == 0:
         return None

@@ -1,4 +1,4 @@
-"""Finds the nodes that were started from a configuration file, whatever the file contains now.
+"""Finds the nodes that were started from a configuration file, even if the file has changed or is gone.
 
 Each node keeps a record next to its command socket (`server/node_record.py`): its own keys as it is running
 them, under their folded names, and "config", the path of its file. A record counts only while the node holds
@@ -16,7 +16,7 @@ from raftctl.util.strict_json import parse_object
 
 TYPE_CHECKING = False  # avoids importing `typing`; see util/errors.py
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
 _RECORD_LIMIT = 1 << 16
 
@@ -33,7 +33,7 @@ def index_directory(environ: Mapping[str, str]) -> str | None:
 
 def find(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> Location | None:
     """Like `locate.locate`, but a node that was started from the file takes precedence over its contents."""
-    config = os.path.abspath(locate.config_path(path, environ))
+    config = os.path.abspath(locate.config_name(path, environ))
     try:
         written = locate.locate(path, environ, choice)
     except UsageError:
@@ -55,8 +55,30 @@ def choices(path: str | None, environ: Mapping[str, str]) -> list[str | None]:
     listed = locate.choices(path, environ)
     if len(listed) > 1 or find(path, environ):
         return listed
-    config = os.path.abspath(locate.config_path(path, environ))
+    config = os.path.abspath(locate.config_name(path, environ))
     return [node.address for node in _search(config, environ)] or listed
+
+
+def require_same_file(config: str, data_dirs: Sequence[str]) -> None:
+    """Raise `UsageError` if the node in one of `data_dirs` uses another file than `config`.
+
+    A copy of a file leads to the same node, which would ignore it. A stopped node uses its service's file.
+    """
+    from raftctl.config import installed_unit  # slow to import
+
+    used = _recorded_files(data_dirs) or installed_unit.configs_using(data_dirs)
+    if used and os.path.realpath(config) not in map(os.path.realpath, used):
+        raise installed_unit.other_file_error(config, used[0])
+
+
+def _recorded_files(data_dirs: Sequence[str]) -> list[str]:
+    """Return the file of the first node that runs in `data_dirs`, which is the one that clients reach."""
+    for socket in (socket for data_dir in data_dirs for socket in locate.sockets_of(data_dir)):
+        try:
+            return [str(parse_object(_read_locked(record_path(socket), None))["config"])]
+        except (OSError, KeyError, ValueError):
+            continue  # no node that this user could reach
+    return []
 
 
 def _has_no_record(socket: str) -> bool:

@@ -28,6 +28,7 @@ from raftctl.client import Daemon
 from raftctl.config import installed_unit, locate
 from raftctl.config.loader import pick
 from raftctl.config.pending import PendingChanges, quote_keys
+from raftctl.config.running import require_same_file
 from raftctl.config.schema import Config
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import ChangeAction, ChangeState, State
@@ -205,9 +206,11 @@ def _load(config: str | None) -> tuple[Config, _Service | None]:
 
 
 def _find_running(selection: client.Selection) -> list[_Node]:
-    """Ask each running node what has changed. Raises `UsageError` if one of them rejects the file."""
+    """Ask each running node what has changed. Raises `UsageError` if one rejects or ignores the file."""
+    config = os.path.abspath(locate.config_name(selection.config, os.environ))
     nodes = []
     for daemon in client.find_all(selection):
+        require_same_file(config, daemon.data_dirs)
         try:
             changes = daemon.call(actions.CHANGES, Empty(), _REQUEST_TIMEOUT_S)
             nodes.append(_Node(daemon, changes, _status(daemon)))

@@ -42,7 +42,8 @@ from raftctl.cli.commands import reject_options
 from raftctl.cli.data.offline import find_as_started
 from raftctl.cli.install import check_config, svcinstall, unit_file
 from raftctl.client import Daemon
-from raftctl.config.installed_unit import origin_of, read_units, split_origin
+from raftctl.config import running
+from raftctl.config.installed_unit import origin_of, other_file_error, read_unit, read_units, split_origin
 from raftctl.config.loader import load
 from raftctl.config.own_address import HostNotListed, assume_first
 from raftctl.config.schema import Config
@@ -117,6 +118,7 @@ def _restart(
     selection: client.Selection, host: svcinstall.SystemdHost, limit_s: float, *, restarts_all: bool
 ) -> None:
     loaded = load_own(selection.config, as_root=not host.for_user)
+    _refuse_other_file(host, loaded)
     unit_file.refuse_orphaned_data(loaded)
     try:
         check_config.check_prerequisites(loaded, loaded.nodes)
@@ -136,6 +138,16 @@ def _restart(
         if done
         else f"{unit} is not running, and was not started{rename_hint if previous else ''}"
     )
+
+
+def _refuse_other_file(host: svcinstall.SystemdHost, loaded: Config) -> None:
+    """Raise `UsageError` if the restarted service would read another file than `loaded`."""
+    # The unit decides, not the daemon: after `svcinstall --force`, a restart switches to the unit's file.
+    used, _ = split_origin(origin_of(read_unit(os.path.join(host.units, f"{loaded.service_name}.service"))))
+    if not used:
+        running.require_same_file(loaded.path, [node.data_dir for node in loaded.nodes])
+    elif os.path.realpath(used) != os.path.realpath(loaded.path):
+        raise other_file_error(loaded.path, used)
 
 
 def restart_service(host: svcinstall.SystemdHost, loaded: Config, node: str | None, limit_s: float) -> bool:

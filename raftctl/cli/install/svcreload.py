@@ -9,6 +9,7 @@ import signal
 from raftctl import actions, client
 from raftctl.actions import Empty
 from raftctl.cli.data.offline import load_as_started
+from raftctl.config import locate, running
 from raftctl.net.protocol import CommandError
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import Unreachable
@@ -19,9 +20,11 @@ RELOAD_TIMEOUT_S = 15.0
 
 
 def run(options: argparse.Namespace) -> int:
-    """Reload the daemon; raise `RaftctlError` if the configuration is invalid."""
+    """Reload the daemon; raise `RaftctlError` if the configuration is invalid, or is not the daemon's."""
+    daemon = client.find_all(options)[0]
+    running.require_same_file(locate.config_name(options.config, os.environ), daemon.data_dirs)
     try:
-        client.find_all(options)[0].call(actions.RELOAD, Empty(), RELOAD_TIMEOUT_S)
+        daemon.call(actions.RELOAD, Empty(), RELOAD_TIMEOUT_S)
     except (Unreachable, CommandError) as error:
         is_answer = isinstance(error, CommandError) and error.code is not ErrorCode.UNKNOWN_ACTION
         if is_answer or "MAINPID" not in os.environ:

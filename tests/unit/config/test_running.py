@@ -14,6 +14,7 @@ import pytest
 import raftctl
 from raftctl import client
 from raftctl.cli.install.unit_file import render
+from raftctl.cli.main import main
 from raftctl.config import locate, running
 from raftctl.config.loader import load
 from raftctl.util.errors import UsageError
@@ -104,3 +105,33 @@ def test_record_that_another_user_put_behind_a_link_is_ignored(start, tmp_path):
     os.chown(tmp_path / "ours" / "command.json", 65534, -1)
     path.write_text("{")
     assert running.find(str(path), os.environ) is None
+
+
+def test_missing_file_is_an_error_only_once_its_node_is_dead(start):
+    path, process = start({**OURS, "command_port": 18090})
+    path.unlink()
+    assert found(path) == "ours"
+    (daemon,) = client.find_all(client.Selection(str(path)))
+    assert not daemon.is_trusted_uid(os.geteuid() + 1)
+    process.kill()
+    process.wait()
+    with pytest.raises(UsageError, match="no such file"):
+        found(path)
+
+
+@pytest.mark.parametrize("command", [["apply"], ["apply", "--dry-run"], ["svcreload"]])
+def test_copy_of_the_file_of_a_running_node_is_refused(start, tmp_path, capfd, command):
+    path, _ = start(OURS)
+    copy = tmp_path / "copy.json"
+    copy.write_text(path.read_text())
+    assert main(["-c", str(copy), *command]) == 2
+    assert f"uses {path}," in capfd.readouterr().err
+
+
+def test_link_to_the_file_is_not_a_copy(start, tmp_path):
+    path, _ = start(OURS)
+    (tmp_path / "link.json").symlink_to(path)
+    data_dirs = [str(tmp_path / "ours")]
+    running.require_same_file(str(tmp_path / "link.json"), data_dirs)
+    with pytest.raises(UsageError):
+        running.require_same_file(str(tmp_path / "copy.json"), data_dirs)

@@ -41,6 +41,7 @@ class Machine(World):
     def __init__(self, directory):
         super().__init__(directory)
         self.is_running = True
+        self.data_dirs = (str(directory / "data"),)
         self.changes = PendingChanges()
         self.resources = ResourceSummary(State.RUNNING)
         self.reloaded = self.resources
@@ -110,6 +111,13 @@ def test_p6_a_unit_is_guarded_from_before_the_reload_until_it_has_stopped(machin
     assert machine.apply() == 0
     assert machine.guarded_at_reload == ["a.service", "b.service"]
     assert machine.guarded() == [*still_running, "b.service"]
+
+
+def test_a_copy_of_the_services_file_is_refused(machine, tmp_path):
+    copy = tmp_path / "copy.json"
+    copy.write_text(pathlib.Path(machine.config).read_text())
+    with pytest.raises(UsageError, match=f"uses {machine.config},"):
+        machine.apply(config=str(copy))
 
 
 def test_a_dry_run_changes_nothing(machine, capfd):
@@ -249,6 +257,7 @@ def test_a_demo_cluster_is_not_told_to_start_from_its_deleted_file(machine):
     path = pathlib.Path(locate.new_demo_config(str(machine.directory)))
     path.parent.mkdir(0o700)
     write_config(path.parent, {**SINGLE, "dataDir": "data", "serviceName": "demo"}, path.name)
+    machine.data_dirs = (str(path.parent / "data"),)
     machine.changes = PendingChanges(restart=("priority",))
     with pytest.raises(RaftctlError, match="start --local"):
         machine.apply(config=str(path))

@@ -123,7 +123,7 @@ def restart(tmp_path, monkeypatch):
         script.chmod(0o755)
         monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
         (tmp_path / "data").mkdir(0o711, exist_ok=True)
-        host = svcinstall.SystemdHost(True, booted=str(tmp_path))
+        host = svcinstall.SystemdHost(True, str(tmp_path), booted=str(tmp_path))
         with daemon:
             config = daemon.config(tmp_path, with_socket=True)
             if more:
@@ -406,6 +406,13 @@ def test_service_with_a_missing_program_is_not_restarted(restart, tmp_path, monk
         f"# written by raftctl svcinstall\n# for {tmp_path}/node.json\nExecStart=/bin/sh /gone/raftctl -c\n"
     )
     with pytest.raises(UsageError, match="runs /gone/raftctl, which does not exist; .* nothing was restar"):
+        restart(Store())
+    assert restart.calls == []
+
+
+def test_service_of_another_file_is_not_restarted(restart, tmp_path):
+    (tmp_path / "raftctl.service").write_text("# written by raftctl svcinstall\n# for /etc/other.json\n")
+    with pytest.raises(UsageError, match="uses /etc/other.json,"):
         restart(Store())
     assert restart.calls == []
 
