@@ -669,13 +669,14 @@ def _missing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
         leads = report.state == "LEADER"
         if configured:
             code = ProblemCode.LEADER_LACKS_RESOURCES if leads else ProblemCode.STANDBY_LACKS_RESOURCES
-            yield Problem(code, row.name, names=configured)
+            target = _find_successor(cluster, configured) if leads else ""
+            yield Problem(code, row.name, names=configured, transfer_to=target)
         elif leads and waiting:
             yield Problem(ProblemCode.LEADER_LACKS_COMMAND, row.name, waiting[0], names=waiting)
 
 
 def _differing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
-    values: dict[ProblemCode, dict[str, str]] = {}
+    values: dict[ProblemCode, dict[str, Sequence[str]]] = {}
     for row, report in cluster.candidates:
         if report.configured:
             commands = sorted(lead.command for lead in report.lead_commands if lead.restart)
@@ -684,9 +685,20 @@ def _differing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
                 (ProblemCode.SERVICES_DIFFER, report.configured.services),
                 (ProblemCode.COMMANDS_DIFFER, commands),
             ):
-                values.setdefault(code, {})[row.name] = ", ".join(items) or "none"
+                values.setdefault(code, {})[row.name] = items
+    leader = next((row.name for row, report in cluster.candidates if report.state == "LEADER"), "")
     for code, by_host in values.items():
-        yield from _if_different(code, by_host)
+        with_more = [name for name, items in by_host.items() if len(items) > len(by_host.get(leader, items))]
+        texts = {name: ", ".join(items) or "none" for name, items in by_host.items()}
+        for problem in _if_different(code, texts):
+            yield problem._replace(transfer_to=_find_successor(cluster, with_more))
+
+
+def _find_successor(cluster: ClusterFacts, names: Sequence[str]) -> str:
+    """Return the first of the hosts `names` that a transfer could move the resources to, or ""."""
+    if cluster.status.pause.is_on:
+        return ""
+    return next((row.name for row, _ in cluster.candidates if row.name in names and not row.ineligible), "")
 
 
 def _if_different(code: ProblemCode, by_host: Mapping[str, str]) -> Iterator[Problem]:

@@ -955,6 +955,7 @@ class Problem(NamedTuple):
     service: str = ""  # the name of raftctl's systemd service
     reason: Optional[Reason] = None  # the resource controller's reason code
     if_lost: str = ""  # what to run if the host is permanently lost
+    transfer_to: str = ""  # a standby that has resources which the leader lacks
 
     def render(self) -> ProblemReport:
         fields = {**self._asdict(), "names": join_names(self.names), "size": render_size(self.size)}
@@ -962,6 +963,9 @@ class Problem(NamedTuple):
         hint = self.code.hint.format_map(fields)
         if self.if_lost:
             hint += f"; if that host is permanently lost, reinstall it or run: {self.if_lost}"
+        if self.transfer_to:
+            name = self.transfer_to
+            hint += f"; or, to run the resources of {name} now: raftctl transfer {name}"
         return ProblemReport(
             f"{self.host}: {message}" if self.host else message,
             hint or None,

@@ -89,6 +89,28 @@ def test_member_without_the_shared_resources_is_reported_before_it_leads():
     assert codes(row("h1", report=bare._replace(state="LEADER"))) == []
 
 
+@pytest.mark.parametrize(
+    "on_leader, on_standby, ineligible, hints",
+    [
+        ((), ("a",), None, 2),
+        (("a",), ("a", "b"), None, 1),
+        (("a", "b"), ("a",), None, 0),
+        (("a",), ("b",), None, 0),
+        ((), ("a",), UNHEALTHY, 0),
+    ],
+)
+def test_transfer_is_suggested_if_the_leader_has_fewer_resources(on_leader, on_standby, ineligible, hints):
+    def having(services):
+        return report(has_workload=bool(services), configured=ConfiguredResources((), services))
+
+    found = problems(
+        row("h1", report=having(on_leader)._replace(state="LEADER")),
+        row("h2", report=having(on_standby), ineligible=ineligible),
+    )
+    assert Code.SERVICES_DIFFER in [problem.code for problem in found]
+    assert sum("raftctl transfer h2" in (problem.hint or "") for problem in found) == hints
+
+
 def test_members_not_dialed_yet_do_not_count_as_lost():
     new = [row(name, Code.CONNECTING) for name in ("h2", "h3")]
     assert codes(row("h1"), *new, status=LEADERLESS) == [Code.CONNECTING]
