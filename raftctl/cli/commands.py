@@ -592,8 +592,9 @@ COMMANDS: dict[str, Command] = {
         "Takes a cluster-wide restart lock, waits until the cluster can spare this host, restarts the "
         "service, and releases the lock once the node has caught up. It is safe to run on all hosts at once. "
         "If the node fails to start, it keeps the lock, so the other hosts do not restart. If the command is "
-        "killed during the restart, the node releases the lock itself.\n"
-        "Exit status 4: timed out.",
+        "killed during the restart, the node releases the lock itself. It refuses to restart the active "
+        "host if no other can take over and a required check fails.\n"
+        "Exit status: 1 refused, 4 timed out.",
         ("svcrestart",),
         (
             _flag("--all", "restart every service that runs this program"),

@@ -73,6 +73,19 @@ def can_spare(own: set[str], members: Sequence[MemberRow], voters_needed: int) -
     return len(connected) >= min(voters_needed, len(others))
 
 
+def find_sole_host(own: set[str], status: StatusReply) -> MemberRow | None:
+    """Return the node among `own` whose restart would stop resources that no other host can take over."""
+    others = [row for row in status.members if row.address not in own and row.is_voter]
+    if status.pause or any(map(can_take_over, others)):
+        return None
+    active = (row for row in status.members if row.address in own and row.resources.state is State.RUNNING)
+    return next((row for row in active if row.report and row.report.has_resources), None)
+
+
+def can_take_over(row: MemberRow) -> bool:
+    return not (row.ineligible or row.problem)
+
+
 def runs_resources(row: MemberRow) -> bool:
     # `lead` commands alone do not count: they come and go by themselves.
     return row.report is not None and row.report.has_workload and row.resources.state is State.RUNNING

@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import argparse
 import enum
+import json
 import os
 import signal
+import subprocess
 import time
 from typing import Any, Callable, NamedTuple
 
@@ -40,6 +42,7 @@ from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.event_loop import Loop
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import reason
+from raftctl.util.installation import program
 
 # systemd.exec(5): the PATH of a system service that sets none with Environment=.
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -48,6 +51,8 @@ _SERVICE_DIRECTORY = "/"
 _SERVICE_UMASK = 0o022
 _STATUS_TIMEOUT_S = 2.0
 _RERUN_TIMEOUT_S = 60.0
+# What `hook test` may need besides the time for its scripts.
+_OVERHEAD_S = 30.0
 _RERUN_HINT = "it reruns the leader's own hooks"
 
 
@@ -131,6 +136,33 @@ def run(options: argparse.Namespace) -> int:
     adopt(account)
     statuses = [_test(event, hook, account, environment, document, as_json=options.json) for hook in hooks]
     return NO if NO in statuses else DONE
+
+
+def find_failing_check(node: NodeConfig) -> str:
+    """Run the checks of `node` once, as its service would; describe the first required one that fails.
+
+    Returns "" if none does or, after a warning, if they cannot be run. They run in a `hook test` process,
+    because that gives up its privileges.
+    """
+    if not any(check.required for check in node.checks):
+        return ""
+    argv = [*program(), "-c", node.path, "--node", str(node.address), "hook", "test", CHECK, "--json"]
+    limit_s = _OVERHEAD_S + sum(check.timeout_ns for check in node.checks) / quantities.SECOND
+    try:
+        done = subprocess.run(
+            argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=limit_s, check=False
+        )
+        results = [json.loads(line) for line in done.stdout.splitlines()]
+    except (OSError, ValueError, subprocess.TimeoutExpired):
+        results = []
+    for check, result in zip(node.checks, results):
+        if check.required and not result["succeeded"]:
+            detail = ": ".join([result["outcome"], *result["output"][-1:]])
+            return f"the check `{' '.join(check.argv)}` fails ({detail})"
+    if len(results) != len(node.checks):
+        command = installed_unit.raftctl_command(node.path)
+        output.report(f"warning: cannot run the checks; see: {command} hook test check")
+    return ""
 
 
 def _test_message(status: StatusReply | None, node: NodeConfig) -> AlertMessage:

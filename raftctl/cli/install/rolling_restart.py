@@ -10,7 +10,7 @@ or gives up, the restarted node uses that record to release the lock itself (`se
 
 Only starting the resources proves that a host's new configuration works. The host that runs them therefore
 moves them away before it restarts, and does not restart if they fail on the other host: it may have the last
-working configuration.
+working configuration. If no other host can take over, it restarts only if the file's required checks pass.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raftctl.cli import output
 from raftctl.cli.cluster.maintenance import showing_pending_stops
 from raftctl.cli.commands import reject_options
 from raftctl.cli.data.offline import find_as_started
-from raftctl.cli.install import check_config, svcinstall, unit_file
+from raftctl.cli.install import check_config, hook_test, svcinstall, unit_file
 from raftctl.client import Daemon
 from raftctl.config import running
 from raftctl.config.installed_unit import origin_of, other_file_error, read_unit, read_units, split_origin
@@ -54,6 +54,8 @@ from raftctl.observe.restart_recovery import (
     RecoveryStep,
     RestartRecovery,
     can_spare,
+    can_take_over,
+    find_sole_host,
     first_failure,
     health_problem,
     is_serving,
@@ -161,11 +163,10 @@ def restart_service(host: svcinstall.SystemdHost, loaded: Config, node: str | No
         together = {str(each.address) for each in loaded.nodes}
         node = str(loaded.nodes[0].address)
     selection = client.Selection(loaded.path, node)
-    unit = f"{loaded.service_name}.service"
     data_dir = client.locate_daemon(selection).data_dir
     with _locked(data_dir) as lock:
         return _restart_under_lock(
-            lambda: client.find(selection), lock, data_dir, together, unit, host, limit_s
+            lambda: client.find(selection), lock, data_dir, together, loaded, host, limit_s
         )
 
 
@@ -193,14 +194,16 @@ def _restart_under_lock(
     lock_host: Callable[[], bool],
     data_dir: str,
     together: set[str],
-    unit: str,
+    loaded: Config,
     host: svcinstall.SystemdHost,
     limit_s: float,
 ) -> bool:
     """Restart the service while holding the restart lock. Return False if it was not running.
 
     Raises `NoLeader` if a step times out, and `UsageError` if this release cannot read the data.
+    Raises `RaftctlError` if the resources would stay down.
     """
+    unit = f"{loaded.service_name}.service"
     command = shlex.join([*host.systemctl, "restart", unit])
     end_s = time.monotonic() + limit_s
     try:
@@ -229,6 +232,13 @@ def _restart_under_lock(
             lock.acquire({lock.name, *together}, end_s)
     except NoLeader as error:
         raise NoLeader(f"{unit} was not restarted: {error}; to restart it anyway, run: {command}") from None
+    failure = _find_blocking_check(lock, {lock.name, *together}, loaded, limit_s) if lock else ""
+    if failure:
+        raise RaftctlError(
+            f"{unit} was not restarted, because no other host can take over, and its resources would not "
+            f"start here again: {failure}; fix the check or undo the edit, then repeat the command; to "
+            f"restart it anyway, run: {command}"
+        )
     try:
         if lock:
             lock.move_resources({lock.name, *together}, time.monotonic() + limit_s)
@@ -253,6 +263,26 @@ def _restart_under_lock(
             f"release the lock anyway, run: raftctl del {LOCK_KEY}"
         ) from None
     return True
+
+
+def _find_blocking_check(lock: _RestartLock, own: set[str], loaded: Config, limit_s: float) -> str:
+    """Describe the check of `loaded` that would turn a restart of the nodes `own` into an outage, if any.
+
+    Gives up the lock unless it returns "".
+    """
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(lock.cancel)
+        active = find_sole_host(own, retry(lock.status, time.monotonic() + limit_s, "no reply"))
+        failure = ""
+        if active:
+            # The file may give the node a new address.
+            node = next(
+                (each for each in loaded.nodes if str(each.address) == active.address), loaded.nodes[0]
+            )
+            failure = hook_test.find_failing_check(node)
+        if not failure:
+            cleanup.pop_all()
+        return failure
 
 
 def _refuse_new_key(daemon: Daemon, unit: str) -> None:
@@ -289,25 +319,32 @@ class _RestartLock:
         """Block until the cluster can spare the nodes `own` and this node has the lock. Raises `NoLeader`."""
         retry(lambda: self._try_acquire(own), end_s, "another host took the restart lock first")
 
+    def cancel(self) -> None:
+        """Release the lock without a restart. A failure is only a warning."""
+        try:
+            retry(self._remove, time.monotonic() + _REQUEST_TIMEOUT_S, "")
+        except RaftctlError as error:
+            output.report(f"warning: cannot release the restart lock: {error}; run: raftctl del {LOCK_KEY}")
+
     def move_resources(self, own: set[str], end_s: float) -> None:
         """If the resources run on one of the nodes `own`, and another host can lead, get them running there.
 
         Raises `RaftctlError` if they do not start there.
         """
-        members = retry(self._status, end_s, "no reply").members
+        members = retry(self.status, end_s, "no reply").members
         self._had_resources = any(runs_resources(row) for row in members if row.address in own)
         if self._had_resources:
             with showing_pending_stops(self._find()):
                 retry(lambda: self._try_move(own, end_s), end_s, "the resources have not moved yet")
 
     def _try_move(self, own: set[str], end_s: float) -> bool:
-        members = self._status().members
+        members = self.status().members
         others = [row for row in members if row.address not in own and row.is_voter]
         if any(map(is_serving, others)):
             return True
         if not any(runs_resources(row) for row in members if row.address in own):
             return False
-        if self._has_transferred or all(row.ineligible or row.problem for row in others):
+        if self._has_transferred or not any(map(can_take_over, others)):
             # A host that is backing off after a failure looks like one that is drained.
             failure = next(filter(None, map(first_failure, others)), "")
             if failure or self._has_transferred:
@@ -341,7 +378,7 @@ class _RestartLock:
         recovery = RestartRecovery(self._record)
 
         def is_past(*steps: RecoveryStep) -> bool:
-            obstacle = recovery.find_obstacle(self._status())
+            obstacle = recovery.find_obstacle(self.status())
             if obstacle and obstacle.step is RecoveryStep.NO_FAILURE:
                 raise RaftctlError(obstacle.text)
             if obstacle and obstacle.step in steps:
@@ -362,7 +399,7 @@ class _RestartLock:
                 f"(see raftctl status); if it is permanently lost, run: raftctl del {LOCK_KEY}"
             )
         # All waiting precedes the write, so that a command that is killed meanwhile leaves nothing behind.
-        status = self._status()
+        status = self.status()
         if not can_spare(own, status.members, status.voters_needed):
             raise NoLeader("too few of the other voters are connected")
         if holder == self.name:
@@ -413,7 +450,7 @@ class _RestartLock:
                 raise
             return None
 
-    def _status(self) -> StatusReply:
+    def status(self) -> StatusReply:
         return self._find().call(actions.STATUS, StatusRequest(), _REQUEST_TIMEOUT_S)
 
 

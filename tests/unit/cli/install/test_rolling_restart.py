@@ -12,7 +12,7 @@ from raftctl.config import locate, own_address
 from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.side_files import read_restart_record
-from raftctl.util.errors import NoLeader, UsageError
+from raftctl.util.errors import NoLeader, RaftctlError, UsageError
 from raftctl.util.fs import open_directory
 from raftctl.version import FORMAT_LEVEL
 
@@ -503,3 +503,63 @@ def test_resource_failure_on_a_single_host_keeps_the_lock(restart):
     with pytest.raises(NoLeader, match="web.service failed"):
         restart(daemon)
     assert (restart.calls, daemon.holder) == (RESTARTED, OWN)
+
+
+class Alone(Serving):
+    """Only this host is eligible. It has a VIP and no services. `status` overrides fields of the reply."""
+
+    def __init__(self, ineligible="unhealthy", **status):
+        super().__init__()
+        self.ineligible = ineligible
+        self.status = status
+
+    def report(self, address):
+        configured = {"vip": ["192.0.2.50"], "services": []}
+        return {**super().report(address), "hasWorkload": False, "configured": configured}
+
+    def on_status(self, request):
+        status = super().on_status(request)
+        for member in status["members"][1:]:
+            # The others fail while this host waits for the lock.
+            member["ineligible"] = self.ineligible if self.holder else None
+        return {**status, **self.status}
+
+
+OPTIONAL_CHECK = {"run": "/bin/false", "required": False}
+
+
+def test_restart_into_an_outage_is_refused_and_releases_the_lock(restart):
+    daemon = Alone()
+    with pytest.raises(RaftctlError, match="/vra.*systemctl restart raftctl.service") as refused:
+        restart(daemon, check=[OPTIONAL_CHECK, {"run": "/bin/true"}, {"run": "/bin/ls /vra"}])
+    assert (refused.value.exit_status, restart.calls, daemon.holder) == (1, [], None)
+
+
+def test_interrupted_check_releases_the_lock(restart, monkeypatch):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(rolling_restart.hook_test, "find_failing_check", interrupt)
+    daemon = Alone()
+    with pytest.raises(KeyboardInterrupt):
+        restart(daemon)
+    assert (restart.calls, daemon.holder) == ([], None)
+
+
+def test_the_only_eligible_host_restarts_if_its_required_checks_pass(restart, capfd):
+    assert restart(Alone(), check=[OPTIONAL_CHECK, {"run": "/bin/true"}]) == RESTARTED
+    assert "warning" not in capfd.readouterr().err
+
+
+def test_failing_check_does_not_prevent_a_restart_if_another_host_can_take_over(restart):
+    assert restart(Alone(ineligible=None), check="/bin/false") == RESTARTED
+
+
+def test_failing_check_does_not_prevent_a_restart_during_a_pause(restart):
+    assert restart(Alone(pause={"since": "now", "runsAt": OWN}), check="/bin/false") == RESTARTED
+
+
+def test_failing_check_does_not_prevent_a_restart_during_an_outage(restart):
+    daemon = Alone()
+    daemon.active = None
+    assert restart(daemon, check="/bin/false") == RESTARTED
