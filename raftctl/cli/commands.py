@@ -284,7 +284,7 @@ COMMANDS: dict[str, Command] = {
         "install.check_config:run",
         "validate a configuration file",
         "Prints the keys that differ from their defaults (with --json, all keys), and checks that the "
-        "scripts can be run.\n"
+        "scripts can be run. Warns about anything else that the service could not use, such as a device.\n"
         "Exit status 2: the file or one of its scripts is unusable; the first error is reported.",
         ("check-config", "check-config new.json", "check-config --as /etc/raftctl/config.json /tmp/new.json"),
         (

@@ -10,13 +10,17 @@ from collections.abc import Mapping
 from raftctl.util.errors import UsageError, excerpt
 
 # The PATH of a systemd service (systemd.exec(5)); used if PATH is not set.
-_DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _QUOTED = r"""(?s)\\.|'[^']*'|"(?:\\.|[^"\\])*\""""
 _SHELL_SYNTAX = r"[|&;<>`$\n]"
 
 
 class CommandLine(tuple[str, ...]):
     """A command written as a single string: a one-item argv that has not been split yet."""
+
+
+class OutsideServicePath(tuple[str, ...]):
+    """An argv whose program was found through a directory of PATH that is not in `SERVICE_PATH`."""
 
 
 def resolve(argv: tuple[str, ...], directory: str, environ: Mapping[str, str]) -> tuple[str, ...]:
@@ -32,11 +36,14 @@ def resolve(argv: tuple[str, ...], directory: str, environ: Mapping[str, str]) -
     # Relative entries are skipped: they would depend on the working directory.
     candidates = (
         os.path.join(entry, program)
-        for entry in environ.get("PATH", _DEFAULT_PATH).split(":")
+        for entry in environ.get("PATH", SERVICE_PATH).split(":")
         if os.path.isabs(entry)
     )
     found = (path for path in candidates if os.path.isfile(path) and os.access(path, os.X_OK))
-    return (next(found, local), *arguments)
+    path = next(found, local)
+    if path == local or os.path.dirname(path) in SERVICE_PATH.split(":"):
+        return (path, *arguments)
+    return OutsideServicePath((path, *arguments))
 
 
 def _split(text: str, directory: str) -> list[str]:

@@ -124,6 +124,18 @@ def command_of(text: str, key: str) -> list[str]:
         return []
 
 
+def missing_program(text: str) -> str:
+    """Return the interpreter or program that the unit `text` starts, if it is missing; otherwise ""."""
+    return next(
+        (
+            arg
+            for arg in command_of(text, "ExecStart=")[:2]
+            if arg.startswith("/") and not os.path.exists(arg)
+        ),
+        "",
+    )
+
+
 def data_dirs_of(text: str) -> tuple[str, ...]:
     """Return the data directories recorded in the unit `text`."""
     argv = command_of(text, "ExecStopPost=")

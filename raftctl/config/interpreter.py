@@ -1,7 +1,7 @@
 """Finds the interpreter of a script, and the files that running the script executes.
 
 A .py or .js file is run by Python or Node.js. Any other file is run directly if it is executable, and by the
-interpreter in its #! line if it is not.
+interpreter in its #! line if it is not. Programs are looked up in `search_path`, which defaults to PATH.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class NoInterpreter(ValueError):
     """The interpreter that a script names does not exist."""
 
 
-def read_interpreter(script: str) -> list[str]:
+def read_interpreter(script: str, search_path: str | None = None) -> list[str]:
     """Return the interpreter in the #! line of `script`, and its argument if there is one.
 
     Returns [] for a binary program. Raises `NoInterpreter` if the interpreter does not exist, and another
@@ -75,7 +75,7 @@ def read_interpreter(script: str) -> list[str]:
     if "/" not in argv[0] or shutil.which(argv[0]) is None:
         raise NoInterpreter(f"its interpreter {argv[0]} does not exist; install it, or fix the #! line")
     program = _env_program(argv)
-    if program and shutil.which(program) is None:
+    if program and shutil.which(program, path=search_path) is None:
         raise NoInterpreter(f"its interpreter {program} is not in PATH; install it, or use its full path")
     return argv
 
@@ -89,7 +89,7 @@ def _env_program(argv: list[str]) -> str:
     return "" if argv[1][0] == "-" or "=" in argv[1] else argv[1]
 
 
-def executed_files(script: str, arguments: Sequence[str]) -> list[str]:
+def executed_files(script: str, arguments: Sequence[str], search_path: str | None = None) -> list[str]:
     """Return the files that running `script` with `arguments` executes.
 
     These are the script, the interpreter in its #! line and, if `script` is itself an interpreter, the first
@@ -97,11 +97,13 @@ def executed_files(script: str, arguments: Sequence[str]) -> list[str]:
     """
     found = [script]
     try:
-        argv = read_interpreter(script)
+        argv = read_interpreter(script, search_path)
     except (OSError, ValueError):
         argv = []  # `script_argv` reports the problem
     if argv:
-        found += filter(None, map(shutil.which, [argv[0], _env_program(argv)]))
+        found += filter(
+            None, (shutil.which(name, path=search_path) for name in (argv[0], _env_program(argv)))
+        )
     if os.path.basename(script).rstrip("0123456789.") in _INTERPRETERS:
         # Hooks run in /, so relative paths start there.
         files = (os.path.join("/", arg) for arg in arguments if arg[:1] != "-")
@@ -109,7 +111,7 @@ def executed_files(script: str, arguments: Sequence[str]) -> list[str]:
     return found
 
 
-def wrapped_files(arguments: Sequence[str]) -> list[str]:
+def wrapped_files(arguments: Sequence[str], search_path: str | None = None) -> list[str]:
     """Guess which files a wrapper such as `sh -c`, `timeout` or `env` executes, given its `arguments`."""
     words = [
         word
@@ -118,13 +120,13 @@ def wrapped_files(arguments: Sequence[str]) -> list[str]:
     ]
     found = []
     for index, word in enumerate(words):
-        program = shutil.which(os.path.join("/", word) if "/" in word else word)
+        program = shutil.which(os.path.join("/", word) if "/" in word else word, path=search_path)
         if program:
-            found += executed_files(program, words[index + 1 :])
+            found += executed_files(program, words[index + 1 :], search_path)
     return list(dict.fromkeys(found))
 
 
-def script_argv(script: str, arguments: list[str]) -> list[str]:
+def script_argv(script: str, arguments: list[str], search_path: str | None = None) -> list[str]:
     """Return the argv that runs `script` with `arguments`; raise `OSError` or `ValueError` if none does."""
     extension = os.path.splitext(script)[1]
     if extension == ".py":
@@ -133,7 +135,7 @@ def script_argv(script: str, arguments: list[str]) -> list[str]:
         return ["node", script] + arguments
     is_executable = os.access(script, os.X_OK)
     try:
-        argv = read_interpreter(script)
+        argv = read_interpreter(script, search_path)
     except PermissionError:
         if not is_executable:
             raise

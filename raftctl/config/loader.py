@@ -375,19 +375,21 @@ def load(
     as_root: bool | None = None,
     bind_problem: BindProblem = own_address.find_bind_problem,
     as_path: str | None = None,
+    search_path: str | None = None,
 ) -> Config:
     """Load the configuration file `path`, which defaults to RAFTCTL_CONFIG, then /etc/raftctl/config.json.
 
     With `for_client`, an unreadable secret file is not an error. `as_root` selects the default data
     directory, and defaults to whether this process is root. `bind_problem` finds this host in "clusterNodes"
     if the file has no "address"; the default one resolves names. With `as_path`, the file is interpreted as
-    if it were at that path, which need not exist. Raises `UsageError` as `PATH: problem; fix`.
+    if it were at that path, which need not exist. `search_path` replaces PATH for finding scripts. Raises
+    `UsageError` as `PATH: problem; fix`.
     """
     chosen = locate.config_path(path, environ)
     context = Context(
         as_path or chosen,
         os.path.dirname(os.path.abspath(as_path or chosen)),
-        environ,
+        environ if search_path is None else {**environ, "PATH": search_path},
         os.geteuid() == 0 if as_root is None else as_root,
         bind_problem,
         for_client,

@@ -33,10 +33,11 @@ def _is_writable_by_others(component: str, found: os.stat_result) -> bool:
     """
     if found.st_mode & stat.S_IWOTH:
         return True
-    return bool(found.st_mode & stat.S_IWGRP) and (found.st_gid != 0 or _has_acl(component))
+    return bool(found.st_mode & stat.S_IWGRP) and (found.st_gid != 0 or has_acl(component))
 
 
-def _has_acl(component: str) -> bool:
+def has_acl(component: str) -> bool:
+    """Return whether `component` has an access control list."""
     try:
         return _ACL_ATTRIBUTE in os.listxattr(component)
     except OSError:
@@ -75,9 +76,12 @@ def _find_untrusted(path: str, user: int, seen: set[str]) -> tuple[str, ...]:
     return ()
 
 
-def require_trusted_script(script: str, arguments: Sequence[str], user: int) -> None:
+def require_trusted_script(
+    script: str, arguments: Sequence[str], user: int, search_path: str | None = None
+) -> None:
     """Raise `ValueError` if root must not run `script` with `arguments`. `user`: see `why_untrusted`."""
-    why = next(filter(None, (why_untrusted(file, user) for file in executed_files(script, arguments))), "")
+    files = executed_files(script, arguments, search_path)
+    why = next(filter(None, (why_untrusted(file, user) for file in files)), "")
     if why:
         raise ValueError(f"refusing to run it as root: {why}; {_HINT}")
 
@@ -102,28 +106,15 @@ def problems_for_non_root_service(config: str, program: Sequence[str]) -> list[s
     return list(filter(None, [_first_problem([config]), _first_problem(_program_files(program))]))
 
 
-def untrusted_scripts(loaded: Config) -> list[str]:
-    """Return a message for each script that root will not run because others can write it."""
-    found = []
-    for event, argv in [(name, script.argv) for node in loaded.nodes for name, script in node.scripts]:
-        try:
-            require_trusted_script(argv[0], argv[1:], 0)
-        except FileNotFoundError:
-            continue  # `script_check.problems` reports it
-        except ValueError as error:
-            found.append(f'{loaded.path}: "{event}": {argv[0]}: {error}')
-    return found
-
-
-def untrusted_arguments(node: NodeConfig) -> list[str]:
+def untrusted_arguments(node: NodeConfig, search_path: str | None = None) -> list[str]:
     """Return a warning for each program that a script's arguments name and that others can write.
 
     The daemon does not refuse these, because only the script knows whether it runs them, and as whom.
     """
     found = []
     for event, script in node.scripts:
-        enforced = executed_files(script.argv[0], script.argv[1:])
-        for file in wrapped_files(script.argv[1:]):
+        enforced = executed_files(script.argv[0], script.argv[1:], search_path)
+        for file in wrapped_files(script.argv[1:], search_path):
             why = "" if file in enforced else why_untrusted(file, 0)
             if why:
                 found.append(f'"{event}" may run {file} as root, but {why}; {_HINT}')

@@ -19,7 +19,7 @@ from raftctl.config import permissions
 from raftctl.config.loader import load_for_running
 from raftctl.config.reloading import find_changes, serialize, update
 from raftctl.config.schema import Config, NodeConfig
-from raftctl.supervisor import reload_check
+from raftctl.supervisor import preflight, reload_check
 from raftctl.supervisor.reload_check import EditedNode
 from raftctl.util import logs
 from raftctl.util.errors import RaftctlError, UsageError
@@ -112,7 +112,8 @@ class ConfigReload:
         ]
         self._checking.set()
         try:
-            reload_check.require_usable(edited)
+            running = loaded._replace(nodes=tuple(node.config for node in edited))
+            reload_check.require_usable(preflight.find_own_service(running), edited)
             for node in edited:
                 reload_check.require_dropins(node)
         finally:

@@ -15,7 +15,8 @@ from raftctl.config.schema import NodeConfig
 from raftctl.net.probe import probe
 from raftctl.raft.quorum import is_quorum
 from raftctl.resources.systemd import dropins, guards
-from raftctl.supervisor import script_check, services_check, vip_check, watchdog_check
+from raftctl.supervisor import preflight
+from raftctl.supervisor.preflight import DefectKind
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import UsageError
 
@@ -40,21 +41,14 @@ class EditedNode(NamedTuple):
         )
 
 
-def require_usable(nodes: Sequence[EditedNode]) -> None:
+def require_usable(service: preflight.Service, nodes: Sequence[EditedNode]) -> None:
     """Raise `UsageError` if one of the `nodes` of a daemon could not use a new unit, VIP, script or key."""
     for node in nodes:
-        config = node.config
-        vips = tuple(vip for vip in config.virtual_addresses if vip.address in node.additions.vips)
-        scripts = [script for index, script in enumerate(config.scripts) if index in node.additions.scripts]
-        why = (
-            _why_units_fail(node)
-            or vip_check.why_unusable(config._replace(virtual_addresses=vips))
-            or script_check.why_unusable(config, scripts)
-            or _why_watchdog_fails(node)
-            or _why_quorum_is_lost(node, [each.config for each in nodes])
-        )
+        kinds = _stopping_kinds(node)
+        preflight.refuse(preflight.examine(service, [node.config], kinds, only=node.additions), kinds)
+        why = _why_quorum_is_lost(node, [each.config for each in nodes])
         if why:
-            raise UsageError(f"{config.path}: {why}")
+            raise UsageError(f"{node.config.path}: {why}")
 
 
 def require_dropins(node: EditedNode) -> None:
@@ -73,21 +67,18 @@ def require_dropins(node: EditedNode) -> None:
             )
 
 
-def _why_units_fail(node: EditedNode) -> str:
-    config = node.config
+def _stopping_kinds(node: EditedNode) -> set[DefectKind]:
+    kinds = {DefectKind.VIP_UNUSABLE, DefectKind.SCRIPT_UNTRUSTED, DefectKind.SCRIPT_UNUSABLE}
     if node.additions.units:
-        not_allowed = services_check.why_not_allowed(config, installed_unit.service_user(config))
-        return not_allowed or services_check.why_unavailable(config, only=node.additions.units)
+        kinds |= {DefectKind.UNITS_NOT_ALLOWED, DefectKind.UNIT_UNAVAILABLE}
     # A listed target may still start a unit that was removed from the list.
-    return services_check.why_unsafe(config) if "services" in node.changes.reload else ""
-
-
-def _why_watchdog_fails(node: EditedNode) -> str:
+    if "services" in node.changes.reload:
+        kinds.add(DefectKind.UNIT_UNGUARDED)
     # A host that had only VIPs has not needed its device so far.
-    may_add = node.additions.units or "events" in node.changes.reload
-    if may_add and "watchdog" not in node.changes.restart:
-        return watchdog_check.why_unusable(node.config, is_ours=True)
-    return ""
+    may_need_device = node.additions.units or "events" in node.changes.reload
+    if may_need_device and "watchdog" not in node.changes.restart:
+        kinds.add(DefectKind.WATCHDOG_UNUSABLE)
+    return kinds
 
 
 def _why_quorum_is_lost(node: EditedNode, together: Sequence[NodeConfig]) -> str:

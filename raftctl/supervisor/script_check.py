@@ -1,4 +1,4 @@
-"""Checks whether a script can be run, for `check-config`, `svcinstall` and the daemon's log.
+"""Checks whether a script can be run, for `preflight` and the daemon's log.
 
 resources/process.py applies the same rules when it runs the script. Reading a script blocks on a hung file
 system, so the supervisor checks scripts in a thread (`ScriptCheck`).
@@ -14,10 +14,9 @@ import threading
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from raftctl.config.installed_unit import service_user
 from raftctl.config.interpreter import read_interpreter, script_argv
 from raftctl.config.permissions import require_trusted_script
-from raftctl.config.schema import Check, NodeConfig
+from raftctl.config.schema import NodeConfig
 from raftctl.failover.model import Script
 from raftctl.net.permissions import user_name
 from raftctl.util.fs import reason
@@ -36,12 +35,7 @@ class CheckedScript(NamedTuple):
     problem: str | None
 
 
-def runs_as_root(user: str | None) -> bool:
-    """Return True if scripts would run as root in a service installed by the current user with key `user`."""
-    return os.geteuid() == 0 and user in (None, "root")
-
-
-def examine(event: str, hook: Script, *, as_root: bool) -> CheckedScript:
+def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None = None) -> CheckedScript:
     """Determine how the daemon would run `hook`. With `as_root`, the script must be a trusted file."""
     path = hook.argv[0]
     mode = owner = interpreter = problem = None
@@ -51,11 +45,11 @@ def examine(event: str, hook: Script, *, as_root: bool) -> CheckedScript:
         owner = user_name(found.st_uid)
         if not stat.S_ISREG(found.st_mode):
             raise ValueError("not a regular file")
-        first = script_argv(path, [])[0]
-        interpreter = (read_interpreter(path) or ["itself"])[0] if first == path else first
+        first = script_argv(path, [], search_path)[0]
+        interpreter = (read_interpreter(path, search_path) or ["itself"])[0] if first == path else first
         if as_root:
-            require_trusted_script(path, hook.argv[1:], 0)
-        if first != path and shutil.which(first) is None:
+            require_trusted_script(path, hook.argv[1:], 0, search_path)
+        if first != path and shutil.which(first, path=search_path) is None:
             problem = f"interpreter {first} not found; install it or use another script"
     except FileNotFoundError:
         problem = "no such file" + _suggest(path)
@@ -73,17 +67,6 @@ def examine(event: str, hook: Script, *, as_root: bool) -> CheckedScript:
         interpreter,
         problem and f"{path}: {problem}",
     )
-
-
-def why_unusable(node: NodeConfig, scripts: Iterable[tuple[str, Script | Check]]) -> str:
-    """Return why one of `scripts`, which are items of `node.scripts`, cannot run; "" if all can."""
-    as_root = runs_as_root(service_user(node))
-    for name, script in scripts:
-        problem = examine(name, Script(script.argv, script.timeout_ns), as_root=as_root).problem
-        if problem:
-            where = '"events": ' if name in dict(node.events) else ""
-            return f'{where}"{name}": {problem}'
-    return ""
 
 
 def problems(node: NodeConfig, *, as_root: bool) -> list[str]:

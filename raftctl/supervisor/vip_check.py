@@ -1,4 +1,4 @@
-"""Warnings about the "vip" key, for `check-config`, `doctor`, `apply` and reloads.
+"""Warnings about the "vip" key, for `preflight`.
 
 Another program may configure the same address. Also, most clouds route packets according to their own API and
 ignore gratuitous ARP.

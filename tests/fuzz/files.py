@@ -162,7 +162,7 @@ def unit(rng: Random) -> bytes:
 def read_unit(directory: Path, data: bytes) -> None:
     _write(directory / "raftctl.service", data)
     for text in installed_unit.read_units(str(directory)).values():
-        unit_file.missing_program(text)
+        installed_unit.missing_program(text)
         unit_file.orphaned_data_hint(text, [str(directory)], "/etc/a b/config.json", "")
 
 

@@ -659,7 +659,7 @@ MUTANTS = (
     Mutant(
         "apply_accepts_an_unusable_vip",
         "cli/install/apply.py",
-        "    _check_reload(edit)",
+        "    _check_reload(edit, planned)",
         "    pass",
         ("unit cli/install/apply",),
     ),
@@ -5253,7 +5253,7 @@ MUTANTS = (
     Mutant(
         "acl_write_access_is_ignored",
         "config/permissions.py",
-        " and (found.st_gid != 0 or _has_acl(component))",
+        " and (found.st_gid != 0 or has_acl(component))",
         " and found.st_gid != 0",
         ("unit config/permissions",),
     ),
@@ -5274,8 +5274,8 @@ MUTANTS = (
     Mutant(
         "svcinstall_accepts_untrusted_files",
         "cli/install/svcinstall.py",
-        "    if problems:",
-        "    if False:",
+        "preflight.refuse(findings, preflight.STOPS_INSTALL,",
+        "preflight.refuse(findings, (),",
         ("unit cli/install/svcinstall",),
     ),
     Mutant(
@@ -5438,7 +5438,7 @@ MUTANTS = (
     Mutant(
         "reload_skips_its_checks",
         "supervisor/config_reload.py",
-        "reload_check.require_usable(edited)",
+        "reload_check.require_usable(preflight.find_own_service(running), edited)",
         "pass",
         ("unit supervisor/config_reload",),
     ),

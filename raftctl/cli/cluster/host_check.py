@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import os
 import shlex
+from collections.abc import Sequence
 
 from raftctl.cli import output
 from raftctl.cli.install import check_config, svcinstall
@@ -27,7 +28,8 @@ from raftctl.failover.model import Script
 from raftctl.observe.doctor import HostReport, to_finding
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.storage.wal import SEGMENT_SIZE
-from raftctl.supervisor import services_check
+from raftctl.supervisor import preflight
+from raftctl.supervisor.preflight import Defect, DefectKind
 from raftctl.util import codec
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE
@@ -37,6 +39,9 @@ from raftctl.version import __version__
 _SCHEME = "tcp://"
 # Only this many bytes of a script are compared.
 _SCRIPT_LIMIT = 1 << 20
+# The findings that have a problem code of their own.
+_SCRIPT_KINDS = (DefectKind.SCRIPT_UNTRUSTED, DefectKind.SCRIPT_UNUSABLE)
+_UNIT_KINDS = (DefectKind.UNIT_UNGUARDED, DefectKind.UNIT_UNAVAILABLE)
 
 
 def run(options: argparse.Namespace) -> int:
@@ -48,21 +53,24 @@ def run(options: argparse.Namespace) -> int:
 def examine(config: str | None, choice: str | None) -> HostReport:
     """Check this host. `choice` is the value of --node; an address is assumed to be local."""
     hosts = [choice[len(_SCHEME) :].rpartition(":")[0]] if choice and choice.startswith(_SCHEME) else []
+    path = config or os.environ.get("RAFTCTL_CONFIG") or DEFAULT_CONFIG
+    # A daemon passes its address, and runs this command with its own PATH.
+    search_path = None if hosts else preflight.find_search_path(path)
     try:
-        loaded = load_for_running(hosts, config, environ=os.environ, for_client=True)
+        loaded = load_for_running(hosts, config, environ=os.environ, for_client=True, search_path=search_path)
         # A daemon passes its current address, but the file may already have a new one for the next start.
         node = pick(loaded, None if hosts and len(loaded.nodes) == 1 else choice)
     except UsageError as error:
         # The error itself is omitted, because it may quote a secret.
-        path = config or os.environ.get("RAFTCTL_CONFIG") or DEFAULT_CONFIG
         code = (
             ProblemCode.NO_LOCAL_ADDRESS if isinstance(error, HostNotListed) else ProblemCode.CONFIG_INVALID
         )
         return HostReport(
             (to_finding(Problem(code, subject=path, command=raftctl_command(path))),), __version__
         )
-    configuration = _orphaned_data(loaded) or _configuration(node)
-    problems = [*configuration, *_scripts(node), _service(loaded, node), _space(node)]
+    findings = preflight.examine(preflight.find_service(loaded)._replace(search_path=search_path), [node])
+    configuration = _orphaned_data(loaded) or _configuration(node, findings)
+    problems = [*configuration, *_scripts(node, findings), _service(loaded, node), _space(node)]
     return HostReport(tuple(map(to_finding, problems)), __version__, shared_settings(node), _contents(node))
 
 
@@ -76,7 +84,7 @@ def _orphaned_data(loaded: Config) -> list[Problem]:
     return []
 
 
-def _configuration(node: NodeConfig) -> list[Problem]:
+def _configuration(node: NodeConfig, findings: Sequence[Defect]) -> list[Problem]:
     if node.secret_file and not node.secrets:  # otherwise it would look like a node without a secret
         return [
             Problem(
@@ -85,33 +93,31 @@ def _configuration(node: NodeConfig) -> list[Problem]:
                 command=raftctl_command(node.path or ""),
             )
         ]
-    warnings = [Problem(ProblemCode.CONFIG_WARNING, detail=text) for text in check_config.all_warnings(node)]
+    texts = [each.text for each in findings if each.kind not in (*_SCRIPT_KINDS, *_UNIT_KINDS)]
+    texts += check_config.dropin_warnings(node)
+    warnings = [Problem(ProblemCode.CONFIG_WARNING, detail=text) for text in texts]
     return warnings or [Problem(ProblemCode.CONFIG_OK)]
 
 
-def _scripts(node: NodeConfig) -> list[Problem]:
-    scripts = check_config.examine_scripts(node)
+def _scripts(node: NodeConfig, findings: Sequence[Defect]) -> list[Problem]:
     command = raftctl_command(node.path or "")
-    # If a whole command line was mistaken for a path, its arguments must not leave this host.
-    problems = [
-        Problem(
-            ProblemCode.SCRIPT_UNUSABLE,
-            subject=script.event,
-            command=command,
-            detail=script.problem.replace(script.argv[0], script.argv[0].partition(" ")[0]),
-        )
-        for script in scripts
-        if script.problem is not None
-    ]
-    error = services_check.why_unavailable(node)
-    if error:
-        problems.append(Problem(ProblemCode.SERVICES_UNUSABLE, detail=error, command=command))
-    return problems or [Problem(ProblemCode.HOOKS_OK, number=len(scripts))]
+    problems = []
+    for finding in findings:
+        script = finding.script
+        if script and script.problem:
+            # If a whole command line was mistaken for a path, its arguments must not leave this host.
+            detail = script.problem.replace(script.argv[0], script.argv[0].partition(" ")[0])
+            problems.append(
+                Problem(ProblemCode.SCRIPT_UNUSABLE, subject=script.event, command=command, detail=detail)
+            )
+        elif finding.kind in _UNIT_KINDS:
+            problems.append(Problem(ProblemCode.SERVICES_UNUSABLE, detail=finding.text, command=command))
+    return problems or [Problem(ProblemCode.HOOKS_OK, number=len(node.scripts))]
 
 
 def _space(node: NodeConfig) -> Problem:
     """Check that the disk has room for one more snapshot and two log segments."""
-    directory = check_config.nearest(node.data_dir)
+    directory = preflight.nearest(node.data_dir)
     needed = node.store_limit + 2 * SEGMENT_SIZE
     command = f"df -h {shlex.quote(directory)}"
     try:

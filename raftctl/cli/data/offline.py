@@ -46,7 +46,7 @@ def load_as_started(options: argparse.Namespace) -> Config:
 def find_as_started(config: str | None, **flags: Any) -> Config | None:
     """Load the configuration for the address used at the last start; return None if that is unknown.
 
-    Performs no DNS lookups. `flags` (`as_root`, `for_client`) are passed to `load`.
+    Performs no DNS lookups. `flags` (such as `as_root`) are passed to `load`.
     """
     hosts: list[str] = []
 

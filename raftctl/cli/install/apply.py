@@ -29,14 +29,15 @@ from raftctl.config import installed_unit, locate
 from raftctl.config.loader import pick
 from raftctl.config.pending import PendingChanges, quote_keys
 from raftctl.config.running import require_same_file
-from raftctl.config.schema import Config
+from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, join_names
 from raftctl.observe.report import ChangeSummary, CheckSummary, StatusReply
 from raftctl.resources.systemd import dropins
-from raftctl.supervisor import reload_check, watchdog_check
+from raftctl.supervisor import preflight, reload_check
+from raftctl.supervisor.preflight import DefectKind
 from raftctl.supervisor.reload_check import EditedNode
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, Unreachable, UsageError
@@ -157,7 +158,6 @@ def run(options: argparse.Namespace) -> int:
     check_config.check_data_location(loaded)
     choice = options.node or (service.node if service else None)
     configured = (pick(loaded, choice),) if choice else loaded.nodes
-    check_config.check_paths(loaded, configured)
     nodes = _find_running(client.Selection(options.config, choice))
     for node in nodes:
         if node.changes.manual:
@@ -166,12 +166,8 @@ def run(options: argparse.Namespace) -> int:
                 f"procedure; nothing was changed; see: {node.changes.procedure}"
             )
     edit = _Edit(loaded, service, nodes, options.timeout)
-    if edit.needs_restart or not nodes:  # a start needs everything, not only what has changed
-        check_config.check_prerequisites(loaded, configured)
-    _check_watchdog(edit)
     _check_members(edit)
-    _check_reload(edit)
-    _check_service(edit)
+    _check_host(edit, configured)
     steps = list(_plan(edit))
     if edit.keys:
         output.line("changed: " + ", ".join(quote_keys(edit.keys)))
@@ -224,7 +220,7 @@ def _find_running(selection: client.Selection) -> list[_Node]:
     return nodes
 
 
-def _check_reload(edit: _Edit) -> None:
+def _check_reload(edit: _Edit, planned: preflight.Service) -> None:
     """Raise `UsageError` for what the reload would refuse.
 
     The checks run here, not in the daemon, whose sandbox may hide a new script until the unit is rewritten.
@@ -237,7 +233,7 @@ def _check_reload(edit: _Edit) -> None:
         config = pick(edit.loaded, status.state.address)
         edited.append(EditedNode(config, node.changes, voters if has_quorum else ()))
     try:
-        reload_check.require_usable(edited)
+        reload_check.require_usable(planned, edited)
     except UsageError as error:
         raise UsageError(f"nothing was changed: {error}") from None
 
@@ -248,15 +244,6 @@ def _status(daemon: Daemon) -> StatusReply:
 
 def _pending(node: _Node) -> PendingChanges:
     return node.daemon.call(actions.CHANGES, Empty(), _REQUEST_TIMEOUT_S)
-
-
-def _check_watchdog(edit: _Edit) -> None:
-    """Raise `UsageError` if the next start would need a watchdog device that this host cannot use."""
-    is_new = "watchdog" in edit.restart_keys or not edit.nodes
-    if is_new or "takeover delay" in edit.restart_keys:  # the delay sets the device's timeout
-        why = watchdog_check.why_unusable(edit.loaded.nodes[0], is_ours=not is_new)
-        if why:
-            raise UsageError(f"nothing was changed: {edit.loaded.path}: {why}")
 
 
 def _check_members(edit: _Edit) -> None:
@@ -275,20 +262,32 @@ def _check_members(edit: _Edit) -> None:
             )
 
 
-def _check_service(edit: _Edit) -> None:
-    """Refuse what `svcinstall` would refuse, and show the warnings if they may be new."""
+def _check_host(edit: _Edit, configured: Sequence[NodeConfig]) -> None:
+    """Raise `UsageError` for a finding that would break a step of the edit; show those that may be new."""
     service = edit.service
+    is_outdated = service is not None and service.is_outdated
+    is_changed = bool(not edit.nodes or is_outdated or edit.keys)
+    has_new_device = "watchdog" in edit.restart_keys or not edit.nodes
+    stops = set(preflight.STOPS_ANY_CHANGE)
+    if edit.needs_restart or not edit.nodes:  # a start needs everything, not only what has changed
+        stops |= preflight.STOPS_START
+    if has_new_device or "takeover delay" in edit.restart_keys:  # the delay sets the device's timeout
+        stops.add(DefectKind.WATCHDOG_UNUSABLE)
+    if service and is_changed:
+        stops |= preflight.STOPS_INSTALL
+    planned = (
+        svcinstall.plan_service(edit.loaded, service.host) if service else preflight.find_service(edit.loaded)
+    )
+    planned = planned._replace(holds_watchdog=not has_new_device)
+    findings = preflight.examine(
+        planned, configured, set(DefectKind) if is_changed or edit.needs_restart else stops
+    )
+    preflight.refuse(findings, stops, "nothing was changed")
+    _check_reload(edit, planned)
     if service:
         svcinstall.refuse_duplicate_or_orphan(service.host, service.unit)
-    is_outdated = service is not None and service.is_outdated
-    if edit.nodes and not (is_outdated or edit.keys):
-        return
-    warnings = list(service.unit.warnings) if service and is_outdated else []
-    if service:
-        warnings += svcinstall.examine(edit.loaded, service.host)
-    for node in edit.loaded.nodes:
-        warnings += [f"{node.name}: {warning}" for warning in check_config.config_warnings(node)]
-    for warning in dict.fromkeys(warnings):
+    warnings = service.unit.warnings if service and is_outdated else ()
+    for warning in (*warnings, *(finding.warning for finding in findings)):
         output.report(f"warning: {warning}")
 
 

@@ -23,7 +23,9 @@ from raftctl.actions import Empty, StatusRequest
 from raftctl.cli import output
 from raftctl.cli.commands import reject_options
 from raftctl.config import installed_unit, interpreter
+from raftctl.config.command_line import SERVICE_PATH
 from raftctl.config.loader import load_for_running, pick
+from raftctl.config.locate import config_path
 from raftctl.config.permissions import why_untrusted
 from raftctl.config.schema import NodeConfig, event_named
 from raftctl.failover.alerts import AlertMessage, StatusObservation, compose
@@ -36,6 +38,7 @@ from raftctl.observe.report import StatusReply
 from raftctl.resources.environment import alert_environment, hook_environment, hook_input, indent_tildes
 from raftctl.resources.fence import EVENT as FENCE
 from raftctl.resources.process import HookProcess, Outcome
+from raftctl.supervisor import preflight
 from raftctl.util import clock, codec, quantities
 from raftctl.util.addresses import parse
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
@@ -44,8 +47,6 @@ from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import reason
 from raftctl.util.installation import program
 
-# systemd.exec(5): the PATH of a system service that sets none with Environment=.
-SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # systemd.exec(5): the defaults of WorkingDirectory= and UMask=.
 _SERVICE_DIRECTORY = "/"
 _SERVICE_UMASK = 0o022
@@ -111,7 +112,11 @@ def run(options: argparse.Namespace) -> int:
     status = _query_status(options)
     # The daemon's address selects this host's entry in `clusterNodes`, as the name service may be down.
     hosts = [parse(status.state.address).host] if status else []
-    node = pick(load_for_running(hosts, options.config, environ=os.environ, for_client=True), options.node)
+    search_path = preflight.find_search_path(config_path(options.config, os.environ))
+    loaded = load_for_running(
+        hosts, options.config, environ=os.environ, for_client=True, search_path=search_path
+    )
+    node = pick(loaded, options.node)
     event, hooks = _choose(node, options.event)
     if event == FENCE and not options.member:
         raise UsageError("hook test fence needs --member NAME, the host to power off")

@@ -40,11 +40,12 @@ from raftctl.cli import output
 from raftctl.cli.cluster.maintenance import showing_pending_stops
 from raftctl.cli.commands import reject_options
 from raftctl.cli.data.offline import find_as_started
-from raftctl.cli.install import check_config, hook_test, svcinstall, unit_file
+from raftctl.cli.install import hook_test, svcinstall, unit_file
 from raftctl.client import Daemon
 from raftctl.config import running
 from raftctl.config.installed_unit import origin_of, other_file_error, read_unit, read_units, split_origin
 from raftctl.config.loader import load
+from raftctl.config.locate import config_path
 from raftctl.config.own_address import HostNotListed, assume_first
 from raftctl.config.schema import Config
 from raftctl.kv.rules import RESTART_LOCK_KEY
@@ -64,6 +65,7 @@ from raftctl.observe.restart_recovery import (
 from raftctl.storage.datadir import format_level_problem
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.side_files import RestartRecord, write_restart_record
+from raftctl.supervisor import preflight
 from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
@@ -108,10 +110,15 @@ def restart(options: argparse.Namespace, host: svcinstall.SystemdHost | None = N
 
 def load_own(config: str | None, *, as_root: bool) -> Config:
     """Load the file as this host's daemon would, if possible without DNS. Raises `UsageError`."""
-    load_file = functools.partial(load, config, environ=os.environ, as_root=as_root, for_client=True)
+    search_path = preflight.find_search_path(config_path(config, os.environ))
+    load_file = functools.partial(
+        load, config, environ=os.environ, as_root=as_root, for_client=True, search_path=search_path
+    )
     try:
         # Load this host's own entry: in a file that all hosts share, a witness needs none of the scripts.
-        return find_as_started(config, as_root=as_root, for_client=True) or load_file()
+        return (
+            find_as_started(config, as_root=as_root, for_client=True, search_path=search_path) or load_file()
+        )
     except HostNotListed:
         return load_file(bind_problem=assume_first())
 
@@ -122,13 +129,12 @@ def _restart(
     loaded = load_own(selection.config, as_root=not host.for_user)
     _refuse_other_file(host, loaded)
     unit_file.refuse_orphaned_data(loaded)
-    try:
-        check_config.check_prerequisites(loaded, loaded.nodes)
-    except UsageError as error:
-        if not restarts_all:
-            raise UsageError(f"{error}; nothing was restarted") from None
-        # Package upgrades use --all, and an existing problem must not block a new release.
-        output.report(f"warning: {error}")
+    findings = preflight.examine(preflight.find_service(loaded), loaded.nodes)
+    # Package upgrades use --all, and an existing problem must not block a new release.
+    if not restarts_all:
+        preflight.refuse(findings, preflight.STOPS_START, "nothing was restarted")
+    for finding in findings:
+        output.report(f"warning: {finding.warning}")
     svcinstall.sync_dropins(host, loaded)
     unit = f"{loaded.service_name}.service"
     done = restart_service(host, loaded, selection.node, limit_s)

@@ -13,7 +13,6 @@ import grp
 import os
 import shlex
 import shutil
-import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -25,7 +24,6 @@ from raftctl.cli.commands import reject_options
 from raftctl.cli.install import pyz, unit_file
 from raftctl.cli.install.unit_file import Overrides, Unit
 from raftctl.client import Selection
-from raftctl.config import permissions
 from raftctl.config.installed_unit import data_dirs_of, origin_of, read_units, split_origin
 from raftctl.config.loader import load, pick
 from raftctl.config.locate import SYSTEM_UNITS, base_directory, config_path, user_units
@@ -35,9 +33,10 @@ from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import Kind
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources.systemd import dropins, guards
-from raftctl.storage.datadir import read_journal, require_private
-from raftctl.storage.datadir_origin import find_orphaned, has_data
-from raftctl.supervisor import script_check, services_check
+from raftctl.storage.datadir import read_journal
+from raftctl.storage.datadir_origin import find_orphaned
+from raftctl.supervisor import preflight, services_check
+from raftctl.supervisor.preflight import DefectKind
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import make_directory, make_parents, reason, unique_suffix, write_atomic
@@ -161,7 +160,11 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
                 *(_show_difference(file, _read(file), text) for file, text in changes.items()),
             ]
         )
-    for warning in (*unit.warnings, *([] if changes_nothing else examine(loaded, host))):
+    # The new unit replaces one whose program is missing.
+    kinds = set() if changes_nothing else set(DefectKind) - {DefectKind.PROGRAM_MISSING}
+    findings = preflight.examine(plan_service(loaded, host), loaded.nodes, kinds)
+    preflight.refuse(findings, preflight.STOPS_INSTALL, "nothing was changed")
+    for warning in (*unit.warnings, *(finding.warning for finding in findings)):
         output.report(f"warning: {warning}")
     is_update = before not in (None, unit.text)
     outcome = "updated" if is_update else "written" if before is None else "unchanged"
@@ -222,7 +225,13 @@ def prepare(
 
 def _load(config: str | None, overrides: Overrides, host: SystemdHost, **flags: Any) -> Config:
     """Return the configuration, with the command's options overriding its keys."""
-    loaded = load(config, environ=os.environ, as_root=not host.for_user, **flags)
+    loaded = load(
+        config,
+        environ=os.environ,
+        as_root=not host.for_user,
+        search_path=preflight.service_search_path(),
+        **flags,
+    )
     return _override(loaded, host, overrides)
 
 
@@ -446,86 +455,10 @@ def refuse_duplicate_or_orphan(host: SystemdHost, unit: Unit) -> None:
             )
 
 
-def examine(loaded: Config, host: SystemdHost) -> list[str]:
-    """Return warnings about what the user of the service can't read or write, and about scripts and units.
-
-    Raises `UsageError` if the service could not do its work, or if another user could change what root runs.
-    """
-    why = next(
-        filter(
-            None,
-            (
-                services_check.why_not_allowed(node, loaded.user) or services_check.why_unsafe(node)
-                for node in loaded.nodes
-            ),
-        ),
-        "",
-    )
-    if why:
-        raise UsageError(f"{loaded.path}: {why}")
-    for node in loaded.nodes:
-        require_private(node.data_dir)
-    if host.for_user:
-        return []
-    as_root = script_check.runs_as_root(loaded.user)
-    if as_root:
-        problems = [*permissions.problems(loaded, program()), *permissions.untrusted_scripts(loaded)]
-    else:
-        problems = (
-            permissions.problems_for_non_root_service(loaded.path, program()) if os.geteuid() == 0 else []
-        )
-    if problems:
-        raise UsageError(f"{problems[0]}; nothing was changed")
-    return _user_warnings(loaded) + [
-        f"{node.name}: {problem}"
-        for node in loaded.nodes
-        for problem in (
-            *script_check.problems(node, as_root=as_root),
-            services_check.why_unavailable(node),
-            *services_check.warnings(node),
-        )
-        if problem
-    ]
-
-
-def _user_warnings(loaded: Config) -> list[str]:
-    """Return warnings about files that the user can't read or write.
-
-    Raises `UsageError` if there is no such user.
-    """
-    name = loaded.user
-    if name is None or name == "root":
-        return []
-    user = find_user(name).pw_uid
-
-    def others(paths: Sequence[str]) -> dict[str, str]:
-        """Return those of `paths` that belong to another user, each with the name of its owner."""
-        owners = {path: os.stat(path).st_uid for path in paths}
-        return {path: user_name(owner) for path, owner in owners.items() if owner != user}
-
-    parents = dict.fromkeys(os.path.dirname(node.data_dir) for node in loaded.nodes)
-    closed = [
-        directory
-        for directory in parents
-        if os.path.isdir(directory) and not os.stat(directory).st_mode & stat.S_IXOTH
-    ]
-    # systemd makes the service's user the owner of default directories, so those need no warning.
-    own = [node.data_dir for node in loaded.nodes if not node.data_dir_is_default and has_data(node.data_dir)]
-    return [
-        *(
-            f"{directory} is not accessible to {name}; run: chmod 755 {shlex.quote(directory)}"
-            for directory in others(closed)
-        ),
-        *(
-            f"{file} belongs to {owner}, but {name} must read it; run: chown {name} {shlex.quote(file)}"
-            for file, owner in others([node.secret_file for node in loaded.nodes if node.secret_file]).items()
-        ),
-        *(
-            f"{directory} belongs to {owner}, but {name} must write to it; stop the service, then run: "
-            f"chown -R {name} {shlex.quote(directory)}"
-            for directory, owner in others(own).items()
-        ),
-    ]
+def plan_service(loaded: Config, host: SystemdHost) -> preflight.Service:
+    """Return the service as it will be once the unit for `loaded` is written."""
+    manager = preflight.Manager.USER if host.for_user else preflight.Manager.SYSTEM
+    return preflight.Service(loaded, loaded.user, manager, preflight.service_search_path())
 
 
 # --- svcuninstall

@@ -200,18 +200,6 @@ def _is_root(user: str | None) -> bool:
     return user in (None, "root")
 
 
-def missing_program(text: str) -> str:
-    """Return the interpreter or program that the unit `text` starts, if it is missing; otherwise ""."""
-    return next(
-        (
-            arg
-            for arg in command_of(text, "ExecStart=")[:2]
-            if arg.startswith("/") and not os.path.exists(arg)
-        ),
-        "",
-    )
-
-
 def program_of(text: str) -> list[str]:
     """Return the argv prefix with which the unit `text` starts raftctl; [] if it has been edited away."""
     argv = command_of(text, "ExecStart=")

@@ -10,7 +10,7 @@ import pytest
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.config.own_address import assume
-from raftctl.config.permissions import untrusted_scripts
+from raftctl.config.permissions import require_trusted_script
 from raftctl.config.vips import VirtualAddress
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
@@ -63,8 +63,10 @@ def test_a_command_that_is_malformed_or_needs_a_shell_is_refused(tmp_path, writt
 
 def test_root_does_not_trust_a_writable_program_in_path(tmp_path):
     add_program(tmp_path / "bin/probe", 0o777)
-    (line,) = untrusted_scripts(read(tmp_path, {"check": "probe -q"}))
-    assert str(tmp_path / "bin/probe") in line
+    program, *arguments = read(tmp_path, {"check": "probe -q"}).nodes[0].checks[0].argv
+    with pytest.raises(ValueError) as caught:
+        require_trusted_script(program, arguments, os.geteuid())
+    assert str(tmp_path / "bin/probe") in str(caught.value)
 
 
 @pytest.mark.parametrize(

@@ -18,10 +18,12 @@ from support.paths import TOP
 import raftctl
 from raftctl.actions import ACTIONS, TOO_MANY_WATCHERS
 from raftctl.cli.commands import COMMANDS, CONFIG, NODE
+from raftctl.cli.install import check_config
 from raftctl.cli.jobs import lock, once
 from raftctl.client import KeySnapshot
 from raftctl.config import vips
-from raftctl.config.schema import KEYS
+from raftctl.config.loader import default_node
+from raftctl.config.schema import KEYS, Scope
 from raftctl.failover import event_names
 from raftctl.failover.alerts import AlertSeverity
 from raftctl.failover.causes import Reason
@@ -101,6 +103,10 @@ def sources(directory):
 def json_output():
     yield from json_paths("output lock.locks", lock._Row)
     yield from json_paths("output once.jobs", once._Row)
+    # `check-config` derives this key from the schema, so the search below does not see it.
+    node = default_node("/absent/config.json", "tcp://localhost:8089", "/absent/data")
+    if "dataDir" in check_config._values_as_json(node, Scope.NODE, Scope.ANY):
+        yield "json-key dataDir"
     for source in sources("cli"):
         if re.search(r"\boutput\.(show|show_json|json_text)\(", source):
             dicts = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Dict)]

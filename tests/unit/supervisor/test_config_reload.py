@@ -21,7 +21,7 @@ from raftctl.config.vips import VirtualAddress
 from raftctl.failover.model import Script
 from raftctl.failover.units import UnitStatus
 from raftctl.resources.systemd import dropins, guards
-from raftctl.supervisor import config_reload, reload_check, services_check
+from raftctl.supervisor import config_reload, preflight, reload_check, services_check
 from raftctl.supervisor.config_reload import ConfigReload, LoadedNode
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
@@ -243,7 +243,7 @@ def test_p6_an_installed_service_adds_a_unit_only_with_its_drop_in(world, system
 def test_slow_check_times_out_without_blaming_the_file_system(world, monkeypatch):
     barrier = threading.Barrier(2, timeout=TIMEOUT_S)
 
-    def hang(nodes):
+    def hang(service, nodes):
         barrier.wait()
         barrier.wait()
 
@@ -256,13 +256,14 @@ def test_slow_check_times_out_without_blaming_the_file_system(world, monkeypatch
     assert reloaded is None and "timed out" in problem and "file system" not in problem
 
 
-def test_nodes_of_one_daemon_may_replace_their_key_together():
+def test_nodes_of_one_daemon_may_replace_their_key_together(world):
     nodes = [NODE._replace(address=Address("127.0.0.1", port)) for port in (1, 2)]
     voters = tuple(str(node.address) for node in nodes)
     edited = [reload_check.EditedNode(node, PendingChanges(reload=("secretFile",)), voters) for node in nodes]
-    reload_check.require_usable(edited)
+    service = preflight.find_own_service(load(str(world.path), environ={}))
+    reload_check.require_usable(service, edited)
     with pytest.raises(UsageError):
-        reload_check.require_usable(edited[:1])
+        reload_check.require_usable(service, edited[:1])
 
 
 def test_requests_during_a_read_are_coalesced(world):

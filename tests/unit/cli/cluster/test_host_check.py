@@ -85,8 +85,8 @@ def test_unreadable_secret_is_not_reported_as_absent(host):
     write_secret(host.directory / "secret")
     host.examine()
     node = load(host.config, environ={}).nodes[0]
-    assert [finding.code for finding in host_check._configuration(node)] == [ProblemCode.CONFIG_OK]
-    (found,) = host_check._configuration(node._replace(secrets=()))
+    assert [finding.code for finding in host_check._configuration(node, [])] == [ProblemCode.CONFIG_OK]
+    (found,) = host_check._configuration(node._replace(secrets=()), [])
     assert found.code is ProblemCode.SECRET_UNREADABLE
 
 

@@ -21,6 +21,7 @@ from raftctl.config import installed_unit
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
 from raftctl.storage.datadir_origin import Origin, write_origin
+from raftctl.supervisor import preflight
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.installation import program
 
@@ -547,7 +548,7 @@ def test_run_as_overrides_the_user_key(world, capsys):
     world.config = write_config(world.directory, {**SINGLE, "user": "nobody"})
     world.install(run_as="daemon")
     assert "User=daemon" in world.unit.read_text()
-    assert "warning" not in capsys.readouterr().err
+    assert "nobody" not in capsys.readouterr().err
     with pytest.raises(UsageError, match="unknown user nix; create it: useradd --system nix"):
         world.install(run_as="nix")
 
@@ -557,7 +558,7 @@ def test_run_as_overrides_the_user_key(world, capsys):
 def test_run_as_refuses_a_file_that_root_uses_and_the_service_user_owns(world, monkeypatch, owned):
     files = {"program": world.directory / "raftctl.pyz", "config": world.config}
     files["program"].touch()
-    monkeypatch.setattr(svcinstall, "program", lambda: [sys.executable, str(files["program"])])
+    monkeypatch.setattr(preflight, "program", lambda: [sys.executable, str(files["program"])])
     scripts = world.directory / "restart.d"
     scripts.mkdir()
     shutil.chown(files[owned], "nobody")
@@ -572,7 +573,7 @@ def test_unreadable_secret_gets_a_warning(world, capsys):
     secret = world.directory / "secret"
     write_secret(secret)
     world.install(run_as=OTHER_USER)
-    assert f"warning: {secret} belongs to " in capsys.readouterr().err
+    assert f"warning: localhost: {secret} belongs to " in capsys.readouterr().err
 
 
 def test_unwritable_data_gets_a_warning(world, capsys):
@@ -600,7 +601,7 @@ def test_unrunnable_script_gets_a_warning(world, capsys):
     world.config = write_config(world.directory, dict(SINGLE, events={"leader": "rolle.sh"}))
     assert world.install() == 0
     assert capsys.readouterr().err.startswith(
-        "raftctl: warning: localhost: the leader script cannot run: "
+        'raftctl: warning: localhost: "events": "leader": '
         f"{world.directory}/rolle.sh: no such "
         "file; a bare name is looked up in the configuration file's directory, then in PATH\n"
     )

@@ -428,7 +428,7 @@ def test_arguments_in_a_home_or_in_tmp_stay_visible(tmp_path):
 
 def test_command_with_an_unmatched_quote_counts_as_missing():
     text = 'ExecStart=/missing "start\nExecStopPost=/missing after-stop --data-dir "/data\n'
-    assert (unit_file.missing_program(text), installed_unit.data_dirs_of(text)) == ("", ())
+    assert (installed_unit.missing_program(text), installed_unit.data_dirs_of(text)) == ("", ())
 
 
 def test_a_hardened_service_may_use_its_watchdog_and_no_other_device(tmp_path):

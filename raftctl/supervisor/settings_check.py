@@ -1,0 +1,112 @@
+"""Warnings about settings that are valid, but look like a mistake."""
+
+from __future__ import annotations
+
+from raftctl.cluster.takeover import SILENT_NS
+from raftctl.config import schema
+from raftctl.config.schema import NodeConfig
+from raftctl.net import sockets
+from raftctl.util import quantities
+from raftctl.util.addresses import is_loopback
+from raftctl.util.secret import describe_keys
+
+
+def value_warnings(node: NodeConfig) -> list[str]:
+    """Return warnings about values that are allowed, but look like a mistake."""
+    paths = {"dataDir": node.data_dir, "logFile": node.log_file, "secretFile": node.secret_file}
+    found = [
+        f'"{key}": {path} contains "$", but variables are not expanded'
+        for key, path in paths.items()
+        if path and "$" in path
+    ]
+    found += _exposure_warnings(node)
+    if len(node.cluster_nodes) == 2:
+        found.append(
+            "a two-node cluster has no leader while either node is down; add a third machine as "
+            '"witness": "HOST"'
+        )
+    delay = quantities.render_duration(node.takeover_delay_ns)
+    if 0 < node.takeover_delay_ns < quantities.SECOND // 2:
+        found.append(f'"takeover delay" is {delay}, too short for resources to stop; raise it')
+    if node.watchdog and node.follower_omits_required:
+        found.append(
+            '"follower" counts as stopped even if it fails or times out, which disarms the watchdog; set its '
+            '"required" to true if it stops a service, or to false if it only notifies'
+        )
+    follower_ns = excess_follower_timeout_ns(node)
+    if follower_ns and node.watchdog:
+        found.append(
+            f'"follower" may take {quantities.render_duration(follower_ns)}, but without a quorum the '
+            f'watchdog may reset this host if a stop takes over {delay}; raise "takeover delay", or lower '
+            'the "timeout" if the hook never needs that long; see: raftctl help watchdog'
+        )
+    # The default timeout gets no warning, because the user did not choose it. `check-config` mentions it.
+    elif follower_ns not in (0, schema.HOOK_TIMEOUT_NS):
+        found.append(
+            f'"follower" may take {quantities.render_duration(follower_ns)}, but a new leader waits '
+            f'only {delay} for an unreachable host; raise "takeover delay", or lower the "timeout"'
+        )
+    fence_budget_ns = max(node.takeover_delay_ns - SILENT_NS, 0)
+    if node.fence and not node.fence_is_required and fence_budget_ns < node.fence.timeout_ns:
+        found.append(
+            f'"fence" has only {quantities.render_duration(fence_budget_ns)} to power off a host '
+            f'before resources start anyway; raise "takeover delay" ({delay}), or set '
+            '"required": true'
+        )
+    return found
+
+
+def excess_follower_timeout_ns(node: NodeConfig) -> int:
+    """Return the `follower` hook's timeout if it exceeds the takeover delay, otherwise 0.
+
+    A new leader that cannot reach this host waits only for the takeover delay, so the hook could still be
+    running when resources start there.
+    """
+    follower = dict(node.events).get("follower")
+    matters = node.has_workload or node.watchdog  # a `lead` command arms the watchdog too
+    is_longer = matters and follower and follower.timeout_ns > node.takeover_delay_ns
+    return follower.timeout_ns if follower and is_longer else 0
+
+
+def _exposure_warnings(node: NodeConfig) -> list[str]:
+    """Return warnings if "insecure" opens the node to others, or has no effect."""
+    if node.secrets:
+        return ['"insecure" has no effect when there is a secret; remove it'] if node.insecure else []
+    found = []
+    is_command_port_open = node.command_port is not None and not is_loopback(node.command_host)
+    if not is_loopback(node.listen_host):
+        found.append(f'"insecure" without a secret: {describe_secrets(node)}')
+    elif node.insecure and not is_command_port_open:
+        found.append('"insecure" has no effect, because this node listens only on loopback; remove it')
+    if is_command_port_open:
+        found.append(
+            f"without a secret, the command port on {node.command_host} serves only state, status and wait"
+        )
+    return found
+
+
+def listener_warnings(node: NodeConfig) -> list[str]:
+    """Return warnings about listeners that cannot be bound now, or would bind a different address."""
+    hosts = {
+        "address": node.listen_host,
+        "command_port": node.command_port and node.command_host,
+        "http": node.http and node.http.host,
+    }
+    problems = {key: sockets.listen_problem(host, key) for key, host in hosts.items() if host}
+    elsewhere = "" if problems["address"] else sockets.peer_listen_host(node.listen_host)[1]
+    return [
+        *filter(None, [elsewhere]),
+        *(f"{problem}; the daemon will keep retrying" for problem in problems.values() if problem),
+    ]
+
+
+def describe_secrets(node: NodeConfig) -> str:
+    """Describe the keys of `node` or, if it has none, who can change its data."""
+    if not node.secrets:
+        return f"{who_can_reach(node.listen_host, node.address.port)} can change its data"
+    return f"TLS with {describe_keys([secret.fingerprint for secret in node.secrets])}"
+
+
+def who_can_reach(host: str, port: int) -> str:
+    """Describe who can connect to a listener."""
+    return "any user on this host" if is_loopback(host) else f"any host that can reach port {port}"

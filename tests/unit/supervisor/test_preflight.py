@@ -1,0 +1,154 @@
+"""Every command that checks a file reports the same findings; only what stops it differs."""
+
+import os
+import socket
+
+import pytest
+from support.config_files import SINGLE, write_config
+from support.install_host import World
+
+from raftctl import client, ipc
+from raftctl.cli.cluster import host_check
+from raftctl.cli.install import apply, check_config, rolling_restart, svcinstall
+from raftctl.config import command_line, locate
+from raftctl.config.loader import load
+from raftctl.config.reloading import find_changes
+from raftctl.failover.units import UnitStatus
+from raftctl.resources import watchdog_device
+from raftctl.resources.systemd import dropins
+from raftctl.supervisor import preflight, reload_check, services_check
+from raftctl.supervisor.preflight import DefectKind, Manager, Service
+from raftctl.util.errors import UsageError
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch):
+    """A host with an installed service that is not running."""
+    made = World(tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(made.units))
+    monkeypatch.setattr(svcinstall, "this_host", lambda for_user: made.host)
+    monkeypatch.setattr(client, "find_all", lambda selection: [])
+    monkeypatch.setattr(rolling_restart, "restart_service", lambda *args: True)
+    for module in (dropins, services_check):
+        monkeypatch.setattr(module, "query", lambda units: dict.fromkeys(units, UnitStatus(load="not-found")))
+    configure(made)
+    made.install()
+    return made
+
+
+def configure(world, **keys):
+    write_config(world.directory, {**SINGLE, "dataDir": "data", **keys})
+    return load(world.config, environ=os.environ)
+
+
+def add_program(path, text="#!/bin/sh\n"):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+def run_commands(world, capfd):
+    """Return the commands that refuse the file, and command → all that it reports."""
+    options = world.options(file=None, as_path=None, json=True, timeout=60.0)
+    commands = {
+        "check-config": check_config.run,
+        "svcrestart": rolling_restart.restart,
+        "apply": apply.run,
+        "svcinstall": svcinstall.install,
+    }
+    refusing = set()
+    reports = {"doctor": repr(host_check.examine(world.config, None).findings)}
+    for name, command in commands.items():
+        capfd.readouterr()
+        try:
+            assert command(options) == 0
+            reports[name] = capfd.readouterr().err
+        except UsageError as error:
+            refusing.add(name)
+            reports[name] = str(error)
+    return refusing, reports
+
+
+STARTS = {"check-config", "svcrestart", "apply"}
+
+
+# The commands that refuse a file are those that did in release 1.1.0.
+@pytest.mark.parametrize(
+    ("keys", "text", "refusing", "stops_reload"),
+    [
+        ({"check": "./absent"}, "absent: no such file", STARTS, True),
+        ({"events": {"leader": "./absent"}}, "absent: no such file", STARTS, True),
+        ({"services": ["absent"]}, "no such unit", STARTS, True),
+        ({"logFile": "absent/log"}, "its directory does not exist", STARTS, False),
+        ({"dataDir": "systemctl/data"}, "is not a directory", STARTS, False),
+        ({"dataDir": "open"}, "is writable by other users", {*STARTS, "svcinstall"}, False),
+        ({"watchdog": "/dev/absent"}, "/dev/absent does not exist", {"apply"}, False),
+        ({"vip": {"address": "192.0.2.9", "dev": "absent0"}}, "absent0", set(), True),
+        ({"takeover delay": "100ms"}, "too short", set(), False),
+        ({"check": "own-program"}, "use its full path", set(), False),
+        ({"check": "./uses-own-program"}, "own-program is not in PATH", set(), False),
+    ],
+)
+def test_all_callers_agree_on_a_broken_file(world, capfd, monkeypatch, keys, text, refusing, stops_reload):
+    (world.directory / "open").mkdir()
+    (world.directory / "open").chmod(0o777)
+    add_program(world.directory / "bin/own-program")
+    add_program(world.directory / "uses-own-program", "#!/usr/bin/env own-program\n")
+    monkeypatch.setenv("PATH", f"{world.directory}/bin:{os.environ['PATH']}")
+    before = configure(world)
+    after = configure(world, **keys)
+    found, reports = run_commands(world, capfd)
+    assert found == refusing
+    assert {name: report for name, report in reports.items() if text not in report} == {}
+
+    def reload(running):
+        changes = find_changes(running, after, running.nodes[0], after.nodes[0])
+        edited = reload_check.EditedNode(after.nodes[0], changes, ())
+        reload_check.require_usable(preflight.find_own_service(after), [edited])
+
+    reload(after)  # an existing problem does not stop a reload
+    if stops_reload:
+        with pytest.raises(UsageError, match=text):
+            reload(before)
+    else:
+        reload(before)
+
+
+def test_programs_are_looked_up_as_the_service_does(world, capfd, monkeypatch):
+    add_program(world.directory / "service/probe", "#!/usr/bin/env runner\n")
+    add_program(world.directory / "service/runner")
+    add_program(world.directory / "caller/probe", "")
+    monkeypatch.setenv("PATH", f"{world.directory}/caller:{os.environ['PATH']}")
+    for module in (command_line, preflight):
+        monkeypatch.setattr(module, "SERVICE_PATH", f"{world.directory}/service")
+    configure(world, check="probe")
+    refusing, reports = run_commands(world, capfd)
+    assert refusing == set()
+    assert not any("probe" in report for report in reports.values())
+
+
+def test_a_device_is_ours_while_our_daemon_runs(world, monkeypatch):
+    monkeypatch.setattr(watchdog_device, "inspect", lambda *args, is_ours, user: None if is_ours else "busy")
+    loaded = configure(world, watchdog="/dev/watchdog")
+    service = preflight.find_service(loaded)
+    assert preflight.examine(service, loaded.nodes, {DefectKind.WATCHDOG_UNUSABLE})
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as supervisor:
+        supervisor.bind(ipc._supervisor_name(loaded.nodes[0].data_dir))
+        assert not preflight.examine(service, loaded.nodes, {DefectKind.WATCHDOG_UNUSABLE})
+
+
+def test_files_are_judged_for_the_user_of_the_service(world):
+    add_program(world.directory / "probe")
+    loaded = configure(world, check="./probe", logFile="log")
+    world.directory.chmod(0o700)
+
+    def examine(manager):
+        service = Service(loaded, "daemon", manager, None)
+        return " ".join(
+            each.text for each in preflight.examine(service, loaded.nodes, {DefectKind.ACCESS_DENIED})
+        )
+
+    assert f"cannot read {world.directory}/probe" in examine(Manager.SYSTEM)
+    assert f"cannot write to {world.directory};" in examine(Manager.SYSTEM)
+    assert examine(Manager.USER) == ""
