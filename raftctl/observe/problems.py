@@ -723,8 +723,8 @@ class ProblemCode(enum.Enum):
     EDIT_INVALID = (
         "edit_invalid",
         _PROBLEM,
-        "{subject} or the secret is invalid; the old configuration stays in effect, but this node would fail "
-        "to restart",
+        "{subject} or the secret is invalid or missing; the old configuration stays in effect, but this node "
+        "would fail to restart",
         "fix the error that {command} check-config shows, then run: {command} apply",
         Topic.CLUSTER,
         Alerting.DELAYED,

@@ -152,6 +152,7 @@ class _Step(NamedTuple):
 
 def run(options: argparse.Namespace) -> int:
     """Apply the configuration, and return 0 once it is in effect or deferred. Raises `RaftctlError`."""
+    _refuse_other_file(options)
     loaded, service = _load(options.config)
     if service and not options.dry_run:
         svcinstall.require_host(options, service.host)
@@ -189,6 +190,17 @@ def check_unit(options: argparse.Namespace) -> int:
     return DONE
 
 
+def _refuse_other_file(options: argparse.Namespace) -> None:
+    """Refuse a copy before loading it, because in another directory it would seem to lack its secret."""
+    try:
+        daemons = client.find_all(client.Selection(options.config, options.node))
+    except UsageError:
+        return  # `_load` explains what is wrong with the file
+    config = os.path.abspath(locate.config_name(options.config, os.environ))
+    for daemon in daemons:
+        require_same_file(config, daemon.data_dirs)
+
+
 def _load(config: str | None) -> tuple[Config, _Service | None]:
     """Return the configuration as its daemon sees it, and its service if `svcinstall` has installed one."""
     path, text = installed_unit.find_unit(os.path.abspath(locate.config_path(config, os.environ)))
@@ -202,11 +214,9 @@ def _load(config: str | None) -> tuple[Config, _Service | None]:
 
 
 def _find_running(selection: client.Selection) -> list[_Node]:
-    """Ask each running node what has changed. Raises `UsageError` if one rejects or ignores the file."""
-    config = os.path.abspath(locate.config_name(selection.config, os.environ))
+    """Ask each running node what has changed. Raises `UsageError` if one of them rejects the file."""
     nodes = []
     for daemon in client.find_all(selection):
-        require_same_file(config, daemon.data_dirs)
         try:
             changes = daemon.call(actions.CHANGES, Empty(), _REQUEST_TIMEOUT_S)
             nodes.append(_Node(daemon, changes, _status(daemon)))

@@ -113,9 +113,10 @@ def test_p6_a_unit_is_guarded_from_before_the_reload_until_it_has_stopped(machin
     assert machine.guarded() == [*still_running, "b.service"]
 
 
-def test_a_copy_of_the_services_file_is_refused(machine, tmp_path):
+@pytest.mark.parametrize("edit", [{}, {"secretFile": "beside-the-original"}])
+def test_a_copy_of_the_services_file_is_refused(machine, tmp_path, edit):
     copy = tmp_path / "copy.json"
-    copy.write_text(pathlib.Path(machine.config).read_text())
+    copy.write_text(json.dumps({**json.loads(pathlib.Path(machine.config).read_text()), **edit}))
     with pytest.raises(UsageError, match=f"uses {machine.config},"):
         machine.apply(config=str(copy))
 
