@@ -53,7 +53,7 @@ def systemctl(host: Host, argv: Sequence[str], on_line: Callable[[UnitStatus | s
     if argv[0] == "journalctl":
         for unit in host.units.values():
             if f"INVOCATION_ID={unit.last_success}" in argv:
-                on_line(unit.last_success)
+                on_line(f"INVOCATION_ID={unit.last_success}")
         return host.unit.latency_ns()
     names = argv[argv.index("--") + 1 :]
     if "show" in argv:

@@ -10,6 +10,7 @@ Other files control its behavior:
 - `unresponsive`: systemd responds only after the next `show`, or never with `stays-unresponsive`.
 - `type-UNIT`, `parts-UNIT`, `triggers-UNIT`, `triggered-UNIT`: Type, ConsistsOf, Triggers and TriggeredBy.
 - `more-UNIT`: any other properties.
+- `succeeded-INVOCATION`: the fake journalctl has an entry about the success of this run.
 """
 
 from __future__ import annotations
@@ -55,6 +56,16 @@ END
     esac
 done
 """
+# Like that of systemd 239, it ignores --output-fields with --output=cat.
+JOURNALCTL = """\
+#!/bin/sh
+for match; do :; done
+[ -e "$(dirname "$0")/units/succeeded-${match#INVOCATION_ID=}" ] || exit 0
+case $* in
+*--output=export*) printf '__CURSOR=s=1;i=2\\n__REALTIME_TIMESTAMP=3\\n%s\\n\\n' "$match" ;;
+*) echo 'web.service: Succeeded.' ;;
+esac
+"""
 
 
 class FakeSystemctl:
@@ -64,9 +75,10 @@ class FakeSystemctl:
         self.directory = directory
         self._units = directory / "units"
         self._units.mkdir(parents=True)
-        script = directory / "systemctl"
-        script.write_text(SCRIPT)
-        script.chmod(0o755)
+        for name, text in ("systemctl", SCRIPT), ("journalctl", JOURNALCTL):
+            script = directory / name
+            script.write_text(text)
+            script.chmod(0o755)
 
     def write(self, name, text=""):
         # A query may be running, and must not see an empty file.

@@ -31,7 +31,13 @@ from raftctl.resources.environment import inherited_environment
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookProcess, HookRunner, Outcome
 from raftctl.resources.systemd import guards
-from raftctl.resources.systemd.systemctl import RESPONSE_TIMEOUT_NS, SHOW, find_success, parse_statuses
+from raftctl.resources.systemd.systemctl import (
+    RESPONSE_TIMEOUT_NS,
+    SHOW,
+    find_success,
+    parse_statuses,
+    shows_success,
+)
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 
@@ -259,7 +265,7 @@ class UnitDriver(Driver):
             reply = yield _Command(find_success(invocation))
             if reply.error:
                 self._context.log.warning("cannot query the systemd journal: %s", reply.error)
-            elif invocation in reply.lines:
+            elif shows_success(invocation, reply.lines):
                 found.append(invocation)
         return found
 

@@ -53,21 +53,29 @@ _COMMAND_SUCCEEDED = re.compile(r"; code=exited ; status=0\S* }$|; ignore_errors
 
 
 def find_success(invocation: str) -> tuple[str, ...]:
-    """Return a command that prints the line `invocation` if systemd has logged that this run succeeded.
+    """Return a command that prints systemd's journal entry about the success of this run, if there is one.
 
     No property keeps the result of a run once the next has begun. Only journald can set _PID, so a service
     cannot forge the entry; see systemd.journal-fields(7).
+
+    systemd 239 (RHEL 8) ignores --output-fields with --output=cat. In the export format, the option leaves
+    out the fields that may be long or binary, such as MESSAGE.
     """
     return (
         "journalctl",
         "--quiet",
         "--lines=1",
-        "--output=cat",
+        "--output=export",
         "--output-fields=INVOCATION_ID",
         "_PID=1",
         f"MESSAGE_ID={_UNIT_SUCCESS}",
         f"INVOCATION_ID={invocation}",
     )
+
+
+def shows_success(invocation: str, lines: Iterable[str]) -> bool:
+    """Return True if `lines`, the output of `find_success`, contain the entry."""
+    return f"INVOCATION_ID={invocation}" in lines
 
 
 def parse_statuses(units: Sequence[str], lines: Iterable[str]) -> dict[str, UnitStatus]:

@@ -21,6 +21,7 @@ from raftctl.failover.model import (
     Kind,
     Op,
     Resource,
+    Restarting,
     StopTimeoutChanged,
 )
 from raftctl.failover.units import Activity
@@ -117,6 +118,18 @@ def test_p6_the_flag_stays_until_a_reload_removes_the_last_unit(host):
         host.driver.stop(Call(Op.STOP, resource, cause=Cause(Reason.RECONFIGURED)))
         assert host.next(Completed).error is None
         assert ("forbid" in host.verbs()) is is_last
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("succeeded, faults", [("first", []), ("another", [Reason.RESTARTED])])
+def test_restart_after_a_long_run_is_a_fault_unless_the_journal_shows_its_success(host, succeeded, faults):
+    host.fake.write(f"succeeded-{succeeded}")
+    host.fake.write(f"more-{WEB}", "InvocationID=first\nExecMainStartTimestampMonotonic=1000000")
+    assert host.perform(Op.START) is None
+    host.next(Restarting)
+    host.fake.write(f"more-{WEB}", "InvocationID=second\nNRestarts=1\nActiveExitTimestampMonotonic=60000000")
+    host.run_until(lambda: any(isinstance(event, Restarting) and event.restarts for event in host.events))
+    assert [event.cause.reason for event in host.events if isinstance(event, Fault)] == faults
 
 
 def test_p2_no_unit_starts_after_the_lease_has_ended(host):
