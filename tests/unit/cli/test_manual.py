@@ -28,6 +28,8 @@ def test_without_a_topic_only_commands_are_listed(capfd):
     [
         ("nagios", "raftctl status --check"),
         ("logs", "journalctl -u raftctl"),
+        ("selinux", "NRPE"),
+        ("fips", "TLS 1.3"),
         ("renumber", "clusterNodes"),
         ("failback", '"preempt": true'),
         ("dist-upgrade", "raftctl drain"),
