@@ -64,6 +64,11 @@ def _parse(path: str, data: bytes) -> tuple[Secret, ...]:
     try:
         secrets = parse_secrets(data)
         tls.check_secrets(secrets)
+    except tls.ForbiddenByPolicy as error:
+        raise UsageError(
+            f"{path}: this host's OpenSSL configuration or crypto policy forbids the handshake ({error}); "
+            "allow TLS 1.3 and ECDSA with P-256 and SHA-256, or see: raftctl help fips"
+        ) from None
     except ValueError as error:
         raise UsageError(
             f"{path}: file is damaged ({error}); copy it again from another host, or see: raftctl help secret"

@@ -24,11 +24,25 @@ _PARTIAL_CHAIN = 0x80000
 _NO_CHECK_TIME = 0x200000
 # OpenSSL's codes for the alerts by which a peer rejects our certificate.
 _REJECTION_ALERTS = ("TLSV1_ALERT_UNKNOWN_CA", "SSLV3_ALERT_BAD_CERTIFICATE", "TLSV1_ALERT_DECRYPT_ERROR")
+# OpenSSL's codes for a configuration that leaves no protocol version, cipher or signature algorithm to use.
+_POLICY_REASONS = (
+    "NO_PROTOCOLS_AVAILABLE",
+    "UNSUPPORTED_PROTOCOL",
+    "NO_CIPHERS_AVAILABLE",
+    "NO_SHARED_CIPHER",
+    "NO_SUITABLE_GROUPS",
+    "NO_SUITABLE_SIGNATURE_ALGORITHM",
+    "NO_SHARED_SIGNATURE_ALGORITHMS",
+)
 # The most plaintext in one record (RFC 8446 §5.1).
 _RECORD_SIZE = 16384
 # Enough for both roles on each of seven nodes in one supervisor.
 _CACHED_CONTEXTS = 16
 _UNKNOWN_KEY = "wrong key: it presents a key that is not in this host's secret file"
+
+
+class ForbiddenByPolicy(Exception):
+    """This host's OpenSSL configuration rules out the handshake. The message is OpenSSL's reason."""
 
 
 @functools.lru_cache(_CACHED_CONTEXTS)
@@ -97,7 +111,7 @@ class TlsSession:
             pass  # the rest of the record has not arrived yet
         except ssl.SSLError as error:
             self.is_open = False
-            raise _translate(error) from None
+            raise _translate(error) from error
         return b"".join(records)
 
     def _handshake(self) -> None:
@@ -119,11 +133,17 @@ def _translate(error: ssl.SSLError) -> ProtocolError:
         return KeyMismatch(_UNKNOWN_KEY)
     if error.reason in _REJECTION_ALERTS:
         return KeyMismatch("wrong key: its secret file lacks the key that this host presents")
-    return ProtocolError(f"TLS error: {(error.reason or 'unknown').lower().replace('_', ' ')}")
+    return ProtocolError(f"TLS error: {_describe(error)}")
+
+
+def _describe(error: ssl.SSLError) -> str:
+    return (error.reason or "unknown").lower().replace("_", " ")
 
 
 def check_secrets(secrets: tuple[Secret, ...]) -> None:
     """Raise `ValueError` unless each of `secrets` can complete a handshake. Takes a few milliseconds.
+
+    Raises `ForbiddenByPolicy` instead if the fault lies with the host.
 
     Only a handshake finds damage inside a private key. It also does OpenSSL's slow one-time initialization,
     which would otherwise delay the first RELEASE.
@@ -135,5 +155,9 @@ def check_secrets(secrets: tuple[Secret, ...]) -> None:
             server = TlsSession(rotated, is_server=True)
             for sender, receiver in ((client, server), (server, client), (client, server)):
                 receiver.decrypt(sender.encrypt(b""))
-        except (ssl.SSLError, ValueError, ProtocolError):
+        except (ssl.SSLError, ValueError, ProtocolError) as error:
+            cause = error.__cause__ or error
+            # An error that Python raises itself has no `reason`.
+            if isinstance(cause, ssl.SSLError) and getattr(cause, "reason", None) in _POLICY_REASONS:
+                raise ForbiddenByPolicy(_describe(cause)) from None
             raise ValueError("a private key or certificate is invalid, or they do not match") from None

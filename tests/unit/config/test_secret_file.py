@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -117,3 +118,23 @@ def test_python_without_tls_gets_one_line(tmp_path, sabotage):
     assert (done.returncode, done.stdout) == (2, "")
     (line,) = done.stderr.splitlines()
     assert "cannot use TLS" in line
+
+
+@pytest.mark.parametrize("command", ["check-config", "start"])
+@pytest.mark.parametrize("policy", ["MaxProtocol = TLSv1.2", "SignatureAlgorithms = ECDSA+SHA384"])
+def test_crypto_policy_is_not_blamed_on_the_secret(tmp_path, policy, command):
+    write_secret(tmp_path / "secret")
+    settings = tmp_path / "openssl.cnf"
+    settings.write_text(f"openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\n{policy}\n")
+    done = subprocess.run(
+        [sys.executable, "raftctl.py", "-c", write_config(tmp_path, SINGLE), command],
+        cwd=TOP,
+        env={**os.environ, "OPENSSL_CONF": str(settings)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert done.returncode == 2
+    (line,) = done.stderr.splitlines()
+    assert "OpenSSL configuration" in line and "damaged" not in line

@@ -10,7 +10,7 @@ from support.keys import KEY_A, KEY_B, KEY_C, write_secret
 
 from raftctl.util.errors import KeyMismatch, ProtocolError
 from raftctl.util.secret import Secret
-from raftctl.util.tls import TlsSession, check_secrets
+from raftctl.util.tls import ForbiddenByPolicy, TlsSession, check_secrets
 
 
 def with_certificate(secret, pem):
@@ -302,3 +302,14 @@ def test_damaged_secret_is_found_in_any_position(damage):
         with pytest.raises(ValueError) as caught:
             check_secrets(secrets)
         assert not isinstance(caught.value, ssl.SSLError)
+
+
+def test_no_flipped_bit_is_blamed_on_the_crypto_policy():
+    problems = set()
+    for field, data in KEY_A._asdict().items():
+        for position in range(len(data)):
+            try:
+                check_secrets((KEY_A._replace(**{field: flip(data, position)}),))
+            except (ValueError, ForbiddenByPolicy) as error:
+                problems.add(type(error))
+    assert problems == {ValueError}
