@@ -28,7 +28,7 @@ from raftctl.resources.environment import hook_environment
 from raftctl.resources.lead_process import WHO_MAY_LEAD, brief
 from raftctl.resources.process import GRACE_NS
 from raftctl.resources.settings import kill_after_ns
-from raftctl.util import linux, process_groups, quantities
+from raftctl.util import linux, process_groups, quantities, selinux
 from raftctl.util.errors import ProtocolError, RaftctlError, Unreachable, UsageError
 from raftctl.util.event_loop import READ, Loop, Timer
 from raftctl.util.exit_status import INTERRUPTED_BY_CLUSTER, OWN_FAILURE, TIMED_OUT
@@ -131,6 +131,7 @@ class LeadClient:
         with contextlib.suppress(UsageError):
             self._paths = [locate.lead_socket(path) for path in client.locate_daemon(self._options).sockets]
         problems = []
+        denial = ""
         for path in self._paths:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             try:
@@ -142,9 +143,12 @@ class LeadClient:
                     sock.sendall(ipc.encode(hello))
             except OSError as error:
                 sock.close()
+                # SELinux may also hide that the socket exists.
+                if error.errno == errno.EACCES:
+                    denial = selinux.denial_hint()
                 # An inaccessible directory, such as another user's home, may not hold a socket at all.
                 if error.errno == errno.EACCES and os.path.exists(path):
-                    raise RaftctlError(f"{path}: permission denied; {WHO_MAY_LEAD}") from None
+                    raise RaftctlError(f"{path}: permission denied; {denial or WHO_MAY_LEAD}") from None
                 problems.append(f"{path} ({str(error.strerror or error).lower()})")
                 continue
             self._sock = sock
@@ -152,7 +156,8 @@ class LeadClient:
             self._loop.watch(sock, READ, functools.partial(self._receive, sock))
             return
         if not (self._options.restart or self._command):
-            raise Unreachable(f"no daemon at {' or '.join(problems)}")
+            problem = f"no daemon at {' or '.join(problems)}"
+            raise RaftctlError(f"{problem}; {denial}") if denial else Unreachable(problem)
         if has_exited:
             raise _Done(self._terminate_command())
         self._loop.after(_RETRY_NS, self._connect)

@@ -20,6 +20,7 @@ from raftctl.config.installed_unit import data_dirs_of, read_units, start_hint
 from raftctl.config.locate import Location
 from raftctl.net import unix_socket
 from raftctl.net.protocol import CommandError
+from raftctl.util import selinux
 from raftctl.util.addresses import parse
 from raftctl.util.errors import (
     RaftctlError,
@@ -145,6 +146,8 @@ class Daemon(NamedTuple):
                 f"no reply from the node at {self.endpoints[0][1]}, but its supervisor is running: "
                 f"{_SUPERVISED_HINTS[cause]}"
             )
+        if cause is ConnectFailure.DENIED and (denial := selinux.denial_hint()):
+            return f"{problem}; {denial}"
         hint = (_LOCAL_HINTS if self.start else _REMOTE_HINTS).get(cause)
         return f"{problem}; {hint.format(start=self.start)}" if hint else problem
 

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
+import subprocess
+import sys
 import threading
+from pathlib import Path
 
 import pytest
 from support.config_files import write_config
 from support.fake_daemon import FakeDaemon
 from support.fake_network import DEADLINE_S
 from support.keys import write_secret
+from support.paths import TOP
 
 from raftctl import actions, client, ipc
+from raftctl.cli.main import main
 from raftctl.client import ConnectFailure, Daemon, at, discovery
 from raftctl.config import installed_unit, locate
 from raftctl.config.loader import load
+from raftctl.net import unix_socket
+from raftctl.util import selinux
 from raftctl.util.errors import Unreachable, UsageError
 
 NODE = {"address": "tcp://localhost:8089", "dataDir": "d"}
@@ -119,6 +127,71 @@ def test_inaccessible_socket_suggests_sudo(tmp_path):
 def test_denied_hint_does_not_suggest_starting_the_daemon():
     hint = daemon_at().explain("", ConnectFailure.DENIED)
     assert "use sudo" in hint and "start" not in hint
+
+
+@pytest.fixture
+def deny(tmp_path, monkeypatch):
+    """Deny every unix socket to this process, give it a security context, and return a node's file."""
+
+    def refuse(sock, path):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    def deny(context):
+        if context is not None:
+            (tmp_path / "context").write_text(context)
+        return str(config)
+
+    config = write_config(tmp_path, NODE)
+    monkeypatch.setattr(unix_socket, "connect_unix", refuse)
+    monkeypatch.setattr(selinux, "CONTEXT_FILE", str(tmp_path / "context"))
+    return deny
+
+
+@pytest.mark.parametrize("command", ["state", "status --check", "once job --per day -- true"])
+def test_command_that_selinux_confines_is_not_told_to_chmod(deny, capfd, command):
+    assert main(["-c", deny("system_u:system_r:nrpe_t:s0\0"), *command.split()]) != 0
+    message = "".join(capfd.readouterr())
+    assert "SELinux" in message and "nrpe_t" in message and "chmod" not in message
+
+
+@pytest.mark.parametrize("is_visible", [True, False])
+def test_lead_that_selinux_confines_is_told_so(deny, is_visible):
+    config = deny("system_u:system_r:initrc_t:s0\0")
+    if is_visible:
+        path = Path(locate.lead_socket(client.locate_daemon(client.Selection(config)).sockets[0]))
+        path.parent.mkdir(exist_ok=True)
+        path.touch()
+    # `lead` forks and installs signal handlers, so it gets a process of its own.
+    code = f"""
+import errno, sys
+from raftctl.cli.main import main
+from raftctl.net import unix_socket
+from raftctl.util import selinux
+def refuse(sock, path):
+    raise PermissionError(errno.EACCES, "Permission denied")
+unix_socket.connect_unix = refuse
+selinux.CONTEXT_FILE = {selinux.CONTEXT_FILE!r}
+sys.exit(main())
+"""
+    argv = [sys.executable, "-c", code, "-c", config, "lead", "--", "true"]
+    done = subprocess.run(argv, cwd=TOP, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 125
+    assert done.stderr.endswith("see: raftctl help selinux\n")
+
+
+def test_python_client_that_selinux_confines_is_not_told_to_chmod(deny):
+    config = deny("system_u:system_r:httpd_t\0")
+    with pytest.raises(client.NothingChanged, match=r"SELinux .*\(httpd_t\)"):
+        client.Client(find(config)).get("key")
+
+
+@pytest.mark.parametrize(
+    "context",
+    [None, "kernel\0", "unconfined_u:unconfined_r:unconfined_t:s0-s0:c0.c1023\0", ":ns:app (enforce)\n"],
+)
+def test_selinux_is_not_blamed_unless_it_confines_the_process(deny, context):
+    message = unreachable_message(find(deny(context)))
+    assert "use sudo" in message and "SELinux" not in message
 
 
 def test_bad_reply_hint_mentions_the_command_port(listener):
