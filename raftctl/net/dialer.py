@@ -242,6 +242,21 @@ class Dialer:
         rtts = {address: read_tcp_info(one.sock).min_rtt_ms for address, one in self._connections.items()}
         return {address: rtt_ms for address, rtt_ms in rtts.items() if rtt_ms is not None}
 
+    def endpoints(self) -> dict[Address, Address]:
+        """Return the IP address and port at which each connected peer was reached. Thread-safe."""
+        found = {}
+        for address, connection in self._connections.items():
+            sock = connection.sock
+            if sock is None or not connection.status.connected_since:
+                continue
+            try:
+                # Unlike `getpeername` alone, this keeps the zone of a link-local address.
+                host, _ = socket.getnameinfo(sock.getpeername(), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)
+            except OSError:
+                continue  # the connection has just closed
+            found[address] = Address(host, address.port)
+        return found
+
     def close(self, deadline_s: float) -> None:
         """Flush queued frames and close all connections within `deadline_s` seconds."""
         end_s = time.monotonic() + deadline_s

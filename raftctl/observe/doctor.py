@@ -56,8 +56,14 @@ class HostReport(NamedTuple):
 
 
 class PeerStats(NamedTuple):
+    """`problem`: why there is no connection. `probe_problem`: why a second one could not be opened.
+
+    Releases up to 1.1.0 do not try that.
+    """
+
     problem: Optional[str] = None
     round_trip_ms: Optional[float] = None
+    probe_problem: Optional[str] = None
 
 
 class DoctorReport(NamedTuple):
@@ -174,25 +180,24 @@ def _measurements(report: DoctorReport) -> Measurements:
 
 
 def _connections(members: Sequence[MemberRow], own: str, reports: _Reports) -> list[Problem]:
-    """Check the connections between the other members; `status` covers those of this node."""
+    """Check the established and the new connections. `status` covers those that this node has lost."""
     reachable = {row.address: row.name for row in members if not row.problem}
-    failed: dict[tuple[str, str], list[str]] = {}
+    failed: dict[tuple[ProblemCode, str, str], list[str]] = {}
     for source, report in reports.items():
         for target, peer in report.peers.items():
-            if peer.problem and source != own and target in reachable:
-                failed.setdefault((target, peer.problem), []).append(source)
+            if target not in reachable:
+                continue
+            if peer.problem and source != own:
+                failed.setdefault((ProblemCode.PEERS_DISCONNECTED, target, peer.problem), []).append(source)
+            elif peer.probe_problem:
+                failed.setdefault((ProblemCode.CANNOT_RECONNECT, target, peer.probe_problem), []).append(
+                    source
+                )
     if not failed and len(reports) > 1:
         return [Problem(ProblemCode.CONNECTIONS_OK, names=tuple(reports))]
     return [
-        Problem(
-            ProblemCode.PEERS_DISCONNECTED,
-            reachable[target],
-            sources[0],
-            error,
-            tuple(sources),
-            parse(target),
-        )
-        for (target, error), sources in failed.items()
+        Problem(code, reachable[target], sources[0], error, tuple(sources), parse(target))
+        for (code, target, error), sources in failed.items()
     ]
 
 

@@ -768,6 +768,14 @@ class ProblemCode(enum.Enum):
         "on {subject}: check the log, and that {peer.host} resolves and port {peer.port} is reachable",
         Topic.CONNECTIONS,
     )
+    CANNOT_RECONNECT = (
+        "cannot_reconnect",
+        _PROBLEM,
+        "new connections from {names} fail ({detail}); the established ones work only until a restart",
+        "check that the firewalls allow new connections to TCP port {peer.port} on {host}, and that the "
+        "hosts share a secret; until then, do not restart raftctl",
+        Topic.CONNECTIONS,
+    )
     PORT_OPEN = "port_open", _OK, "{peer.short} is reachable", "", Topic.CONNECTIONS
     PORT_CLOSED = "port_closed", _WARNING, "{peer.short} is unreachable: {detail}", "", Topic.CONNECTIONS
     TIMING_OK = "timing_ok", _OK, "{subject} is long enough: {detail}", "", Topic.TIMING

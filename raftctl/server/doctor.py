@@ -10,6 +10,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Reason
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.net.dialer import Dialer
+from raftctl.net.probe import probe
 from raftctl.net.protocol import MAX_HISTORY_ENTRIES
 from raftctl.observe import doctor
 from raftctl.observe.doctor import DoctorReply, DoctorReport, PeerStats, check_host
@@ -20,6 +21,7 @@ from raftctl.observe.report import StatusReply
 from raftctl.server.inbox import PendingRequests
 from raftctl.server.peer_calls import REPORT_TIMEOUT_S, fetch_reports
 from raftctl.util import codec
+from raftctl.util.addresses import Address
 from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import MILLISECOND
 from raftctl.version import __version__
@@ -28,6 +30,9 @@ from raftctl.version import __version__
 DOCTOR = "doctor"
 # The time limit for `host-check`; a host that is merely busy needs far less.
 HOST_CHECK_S = 8.0
+# The time limit for a new connection. TCP resends a lost SYN after 1 s.
+_PROBE_S = 3.0
+_REPORT_S = _PROBE_S + HOST_CHECK_S
 _DAY_S = 86_400
 
 
@@ -40,8 +45,9 @@ class DoctorReporter:
         self.config = config  # the running configuration; a reload replaces it
 
     def make(self) -> DoctorReport:
-        """Return the report. This may block for a little longer than `HOST_CHECK_S`."""
+        """Return the report. This may block for a little longer than `_REPORT_S`."""
         config = self.config
+        probe_problems = self._probe_peers(config)
         syncs = self._counters.recent_syncs
         round_trips = self._dialer.round_trips()
         return DoctorReport(
@@ -52,12 +58,27 @@ class DoctorReporter:
             write_mean_ms=syncs.total_ns / max(syncs.writes, 1) / MILLISECOND,
             write_longest_ms=syncs.longest_ns / MILLISECOND,
             peers={
-                str(peer): PeerStats(None if state.connected_since else state.problem, round_trips.get(peer))
+                str(peer): PeerStats(
+                    None if state.connected_since else state.problem,
+                    round_trips.get(peer),
+                    probe_problems.get(peer),
+                )
                 for peer, state in self._dialer.status().items()
             },
             fingerprints=tuple(secret.fingerprint for secret in config.secrets),
             host=check_host(["-c", config.path or "", "--node", str(config.address)], HOST_CHECK_S),
         )
+
+    def _probe_peers(self, config: NodeConfig) -> dict[Address, str]:
+        """Open a second connection to each connected peer, and return the errors.
+
+        A firewall may keep established connections and drop new ones. The probe goes to the IP address that
+        is in use, because a name may have others that never worked.
+        """
+        endpoints = self._dialer.endpoints()
+        results = probe(list(endpoints.values()), config.address, config.secrets, _PROBE_S)
+        by_peer = {peer: results[str(endpoint)] for peer, endpoint in endpoints.items()}
+        return {peer: result.problem for peer, result in by_peer.items() if not result.hello}
 
 
 def examine_cluster(
@@ -74,7 +95,7 @@ def examine_cluster(
     thread = threading.Thread(target=lambda: local.update({own: codec.encode(own_report())}), daemon=True)
     thread.start()
     peers = [row.address for row in status.members if row.version and row.connected and row.address != own]
-    remote = fetch_reports(pending, DOCTOR, peers, min(timeout_s, HOST_CHECK_S + REPORT_TIMEOUT_S))
+    remote = fetch_reports(pending, DOCTOR, peers, min(timeout_s, _REPORT_S + REPORT_TIMEOUT_S))
     thread.join(max(deadline_s - time.monotonic(), 0.001))
     try:
         entries = history.read(MAX_HISTORY_ENTRIES, programs=False)

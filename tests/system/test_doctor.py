@@ -8,6 +8,7 @@ import signal
 
 import pytest
 from support.cluster import SLOW_ELECTIONS, Cluster, node_of, wait_for
+from support.proxy import Proxy
 
 
 @pytest.fixture
@@ -74,6 +75,27 @@ def test_doctor_passes_a_healthy_cluster_and_then_finds_each_fault(cluster, tmp_
     changed = texts(findings, "code", "edit_pending")[0]
     assert str(second.port) in changed and '"priority"' in changed
     assert len(texts(findings, "code", "script_unusable")) == 2
+
+
+def test_doctor_finds_a_host_that_accepts_no_new_connections(tmp_path):
+    cluster = Cluster(tmp_path, 3, **SLOW_ELECTIONS)
+    first, second, _ = cluster.hosts
+
+    def is_connected(host):
+        return all(row["connected"] for row in host.request("status")["members"])
+
+    with Proxy(first) as firewall, cluster:
+        cluster.start().leader()
+        wait_for(lambda: all(map(is_connected, cluster.hosts)), "all members are connected")
+        logs = [host.log_text() for host in cluster.hosts]
+        assert run_doctor(first)[0] == 0
+        for host, before in zip(cluster.hosts, logs):
+            assert "connection" not in host.log_text().removeprefix(before)
+        firewall.intercept = lambda connection: None
+        for host in (first, second):
+            status, _, findings = run_doctor(host)
+            assert (status, {finding["code"] for finding in findings}) == (1, {"cannot_reconnect"})
+            assert all(str(first.port) in finding["hint"] for finding in findings)
 
 
 def test_doctor_without_a_daemon_suggests_starting_it(cluster):

@@ -67,6 +67,14 @@ def test_a_healthy_cluster_has_a_line_for_each_check():
     ]
 
 
+@pytest.mark.parametrize("source, target", [("h1", "h2"), ("h2", "h1"), ("h2", "h3")])
+def test_a_failed_new_connection_is_a_problem_in_any_direction(source, target):
+    found = findings(**{source: report(peers={address(target): {"probeProblem": "timed out"}})})
+    (finding,) = (each for each in found if each.check.value == "connections")
+    assert (finding.code, finding.result) == (ProblemCode.CANNOT_RECONNECT, Severity.PROBLEM)
+    assert finding.text.startswith(f"{target}: new connections from {source} ")
+
+
 def test_a_node_outside_a_cluster_is_checked_alone():
     assert [found.check.value for found in findings((), h1=report(peers={}))] == ["disk", "versions", "hooks"]
 
