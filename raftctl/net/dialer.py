@@ -251,7 +251,9 @@ class Dialer:
                 continue
             try:
                 # Unlike `getpeername` alone, this keeps the zone of a link-local address.
-                host, _ = socket.getnameinfo(sock.getpeername(), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)
+                host, _ = socket.getnameinfo(
+                    sock.getpeername(), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+                )
             except OSError:
                 continue  # the connection has just closed
             found[address] = Address(host, address.port)

@@ -25,6 +25,7 @@ from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import RaftctlError, Unreachable, UsageError
 from raftctl.util.exit_status import DONE, NOT_ALLOWED, USAGE
 from raftctl.util.quantities import render_age, render_size
+from raftctl.version import __version__
 
 # Followers rarely ping each other, so above this age a healthy member is shown as "connected".
 _RECENT_MS = 1000
@@ -74,9 +75,32 @@ def query(options: argparse.Namespace, *, with_output: bool = True) -> list[Stat
             problem = Problem(ProblemCode.NO_DAEMON, replies[0].name(daemon.node), detail=str(error)).render()
             replies[0] = replies[0]._replace(problems=(*replies[0].problems, problem))
         else:
-            replies.append(status)
+            replies.append(_mention_upgrade(status))
             covered.update([status.state.address], (row.address for row in status.members))
     return replies
+
+
+def _mention_upgrade(status: StatusReply) -> StatusReply:
+    """Extend the reports of an invalid file by daemons that are older than this program.
+
+    The file may use a newer key, which such a daemon cannot tell from a mistake. Only `check-config` on that
+    host can, because this user may be unable to read the secret.
+    """
+    versions = {row.name: row.version for row in status.members}
+    problems = []
+    for problem in status.problems:
+        version = versions.get(problem.host) if problem.host else status.state.version
+        if problem.code is ProblemCode.EDIT_INVALID and version and _numbers(version) < _numbers(__version__):
+            text = f"{problem.problem}, unless the file needs {__version__}: the daemon is still {version}"
+            hint = f"{problem.hint}; if it shows no error, finish the upgrade with svcrestart instead"
+            problems.append(problem._replace(problem=text, hint=hint))
+        else:
+            problems.append(problem)
+    return status._replace(problems=tuple(problems))
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in version.split(".") if part.isdecimal()]
 
 
 def _raise_if_emergency(options: argparse.Namespace, daemon: client.Daemon, error: RaftctlError) -> None:

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import raftctl
+from raftctl import actions, client
 from raftctl.cli import completion, output
 from raftctl.cli.commands import reject_options
 from raftctl.cli.install import pyz, unit_file
@@ -41,6 +42,7 @@ from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
 from raftctl.util.fs import make_directory, make_parents, reason, unique_suffix, write_atomic
 from raftctl.util.installation import display_program, program, single_file
+from raftctl.version import __version__
 
 # A unit in SYSTEM_UNITS hides one of the same name here.
 OTHER_UNITS = (
@@ -57,6 +59,7 @@ RESTART_SCRIPTS = "/etc/needrestart/restart.d"
 # Where the Debian package installs the program.
 PACKAGED_PROGRAM = "/usr/bin/raftctl"
 _COMMAND_TIMEOUT_S = 60.0
+_STATE_TIMEOUT_S = 5.0
 # These systemctl commands wait for READY, or for the stop; systemd has its own timeouts for both.
 _SLOW = ("start", "restart", "disable")
 _SLOW_S = 3600.0
@@ -190,20 +193,39 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     for argv in enabling:
         run_systemctl(host, argv)
     _sync(host)
-    runs_old_unit = is_update and call_systemctl(host, ["is-active", unit.file_name]).stdout.strip() not in (
-        "inactive",
-        "failed",
-    )
+    activity = call_systemctl(host, ["is-active", unit.file_name])
+    runs_old_unit = is_update and activity.stdout.strip() not in ("inactive", "failed")
     for argv in starting:
         run_systemctl(host, argv)
-    output.report(
-        f"enabled and started {unit.file_name}"
-        if options.now
-        else f"enabled {unit.file_name} to start at boot"
-    )
-    for step in _next_steps(options, host, loaded, unit, runs_old_unit=runs_old_unit):
+    is_outdated = _report_outcome(options, loaded, unit, was_running=activity.returncode == 0)
+    for step in _next_steps(options, host, loaded, unit, needs_restart=runs_old_unit or is_outdated):
         output.report(f"next, run: {step}")
     return DONE
+
+
+def _report_outcome(options: argparse.Namespace, loaded: Config, unit: Unit, *, was_running: bool) -> bool:
+    """Say whether the service was started. Return True if it is still running another version."""
+    name = unit.file_name
+    if not was_running:
+        output.report(f"enabled and started {name}" if options.now else f"enabled {name} to start at boot")
+        return False
+    output.report(f"enabled {name}; it was already running, and was not restarted")
+    version = _query_version(loaded, options.node)
+    if version in (None, __version__):
+        return False
+    output.report(f"{name} is still running {version}, but {__version__} is installed")
+    return True
+
+
+def _query_version(loaded: Config, node: str | None) -> str | None:
+    """Return the version of the running daemon. If it does not answer, warn and return None."""
+    try:
+        daemon = client.find_all(Selection(loaded.path, node))[0]
+        return daemon.call(actions.STATE, actions.Empty(), _STATE_TIMEOUT_S).version
+    except RaftctlError:
+        # The error would advise starting a daemon. `status`, the next step, shows it.
+        output.report("warning: the daemon does not answer; if you have upgraded raftctl, run svcrestart")
+        return None
 
 
 def prepare(
@@ -312,7 +334,7 @@ def _show_steps(host: SystemdHost, steps: list[list[str]]) -> None:
 
 
 def _next_steps(
-    options: argparse.Namespace, host: SystemdHost, loaded: Config, unit: Unit, *, runs_old_unit: bool
+    options: argparse.Namespace, host: SystemdHost, loaded: Config, unit: Unit, *, needs_restart: bool
 ) -> Iterator[str]:
     """Yield the commands that the operator should run next."""
     argv = [*display_program(), *([] if options.config is None else ["-c", loaded.path])]
@@ -321,7 +343,7 @@ def _next_steps(
         argv += ["--node", str(node.address)]
     if call_systemctl(host, ["is-active", unit.file_name]).returncode:
         yield shlex.join([*host.systemctl, "start", unit.file_name])
-    elif runs_old_unit:
+    elif needs_restart:
         # Not done here: a restart may move the leadership, so the operator chooses the moment.
         yield shlex.join([*argv, "svcrestart", *["--user"] * host.for_user])
     if host.for_user:

@@ -17,7 +17,9 @@ def test_report_has_the_fingerprints_of_the_keys_in_use_rather_than_of_the_file(
     config.write_text('{"address": "tcp://h1:8089", "dataDir": "d"}')
     write_secret(tmp_path / "secret", KEY_A)
     reporter = doctor.DoctorReporter(
-        load(str(config), environ={}).nodes[0], Counters(), SimpleNamespace(round_trips=dict, status=dict, endpoints=dict)
+        load(str(config), environ={}).nodes[0],
+        Counters(),
+        SimpleNamespace(round_trips=dict, status=dict, endpoints=dict),
     )
     write_secret(tmp_path / "secret", KEY_B, KEY_A)
     assert reporter.make().fingerprints == (KEY_A.fingerprint,)

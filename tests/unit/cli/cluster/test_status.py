@@ -16,6 +16,7 @@ from raftctl.cli import output
 from raftctl.cli.cluster import status
 from raftctl.cli.main import main
 from raftctl.client import discovery
+from raftctl.version import __version__
 
 
 @pytest.fixture(autouse=True)
@@ -38,6 +39,28 @@ def evaluate(reply):
 def with_reports(**reports):
     """Return the rows of h1 and h2, with the given fields overridden in their reports."""
     return [dict(row, report={**row["report"], **reports.get(row["name"], {})}) for row in MEMBERS[:2]]
+
+
+@pytest.mark.parametrize("host", [None, "h2"])
+@pytest.mark.parametrize(
+    "code, version, is_named",
+    [
+        ("edit_invalid", "1.0.0", True),
+        ("edit_invalid", __version__, False),
+        ("edit_invalid", "10.0.0", False),
+        ("edit_pending", "1.0.0", False),
+    ],
+)
+def test_svcrestart_is_named_if_an_older_daemon_finds_its_file_invalid(cli, host, code, version, is_named):
+    own, other = (__version__, version) if host else (version, __version__)
+    reply = dict(
+        STATUS,
+        state=dict(STATE, version=own),
+        members=[member("h1", own, 0), member("h2", other, 0)],
+        problems=[{"problem": "invalid", "hint": "fix it", "code": code, "host": host}],
+    )
+    _, out, _ = cli(FakeDaemon(status=reply), "status")
+    assert ("svcrestart" in out, f"is still {version}" in out) == (is_named, is_named)
 
 
 def test_status_prints_a_headline_and_one_row_per_member(cli):

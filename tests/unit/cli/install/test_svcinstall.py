@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.config_files import CLUSTER, SINGLE, write_config
+from support.fake_daemon import FakeDaemon
 from support.install_host import World
 from support.journal_file import write_journal
 from support.keys import write_secret
@@ -24,6 +25,7 @@ from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.supervisor import preflight
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.installation import program
+from raftctl.version import __version__
 
 PAUSED = Journal(resources=(Resource(Kind.UNIT, "a.service"),), pause=7)
 # Not "nobody", who may be running the tests.
@@ -87,6 +89,7 @@ def test_install_writes_and_enables_the_unit(world, capsys):
         "daemon-reload",
         "enable raft-daemon-1.service",
         "is-active raft-daemon-1.service",
+        "is-active raft-daemon-1.service",
     ]
     stderr = capsys.readouterr()
     assert stderr.out == ""
@@ -101,10 +104,11 @@ def test_install_writes_and_enables_the_unit(world, capsys):
 def test_install_syncs_before_starting(world):
     world.host = world.host._replace(sync=(*world.host.systemctl, "SYNC"))
     assert world.install(now=True) == 0
-    assert world.calls()[:4] == [
+    assert world.calls()[:5] == [
         "daemon-reload",
         "enable raft-daemon-1.service",
         f"SYNC {world.host.units} {Path(raftctl.__file__).parent}",
+        "is-active raft-daemon-1.service",
         "start raft-daemon-1.service",
     ]
 
@@ -145,6 +149,23 @@ def test_changed_unit_is_replaced_and_a_restart_is_suggested(world, capsys):
     stderr = capsys.readouterr().err
     assert f"{world.unit}: updated\n" in stderr
     assert " svcrestart\n" in stderr
+
+
+@pytest.mark.parametrize("version", ["1.0.0", __version__])
+def test_a_restart_is_suggested_if_the_service_runs_another_version(world, capsys, version):
+    world.systemctl(active=0)
+    with FakeDaemon(state={"state": "LEADER", "version": version}) as daemon:
+        assert world.install(now=True, config=daemon.config(world.directory)) == 0
+    stderr = capsys.readouterr().err
+    assert "was not restarted" in stderr and "and started" not in stderr
+    is_outdated = version != __version__
+    assert (f"is still running {version}" in stderr, " svcrestart\n" in stderr) == (is_outdated, is_outdated)
+
+
+def test_a_running_service_that_does_not_answer_is_a_warning(world, capsys):
+    world.systemctl(active=0)
+    assert world.install(now=True) == 0
+    assert "warning: the daemon does not answer" in capsys.readouterr().err
 
 
 def test_no_restart_is_suggested_after_a_fresh_start(world, capsys):
@@ -242,7 +263,7 @@ def test_orphaned_data_is_detected_after_a_port_change(world):
 
 def test_now_starts_it(world, capsys):
     assert world.install(now=True) == 0
-    assert world.calls()[1:3] == ["enable raft-daemon-1.service", "start raft-daemon-1.service"]
+    assert "start raft-daemon-1.service" in world.calls()
     assert "enabled and started" in capsys.readouterr().err
 
 
@@ -629,6 +650,7 @@ def test_user_service_needs_no_root(world, capsys):
     assert world.calls() == [
         "--user daemon-reload",
         "--user enable raft-daemon-1.service",
+        "--user is-active raft-daemon-1.service",
         "--user start raft-daemon-1.service",
         "--user is-active raft-daemon-1.service",
     ]
