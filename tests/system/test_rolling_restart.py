@@ -11,6 +11,7 @@ import pytest
 from support.cluster import SLOW_ELECTIONS, Cluster, wait_for
 
 from raftctl.cli.install import rolling_restart, svcinstall
+from raftctl.cli.install.svcinstall import run_systemctl
 from raftctl.util.errors import NoLeader
 
 
@@ -74,6 +75,19 @@ def test_host_that_does_not_recover_keeps_restart_lock(services, monkeypatch):
     services.cluster.leader()
     assert third.request("get", key=rolling_restart.LOCK_KEY)["value"] == first.address
     assert services.restarted == [first]
+
+
+def test_host_keeps_restart_lock_if_systemctl_fails(services, monkeypatch):
+    """The old daemon is still running and healthy, so only the exit status shows the failure."""
+    monkeypatch.setattr(svcinstall, "run_systemctl", run_systemctl)
+    script = 'if [ "$1" = restart ]; then echo "Access denied" >&2; exit 1; fi'
+    services.host = services.host._replace(systemctl=("sh", "-c", script, "systemctl"))
+    leader = services.cluster.leader()
+    host = next(each for each in services.cluster.hosts if each is not leader)
+    with pytest.raises(NoLeader, match="Access denied"):
+        services.restart(host)
+    assert leader.request("get", key=rolling_restart.LOCK_KEY).get("value") == host.address
+    wait_for(lambda: "restart_lock_kept" in leader.problem_codes(), "the node keeps the lock too")
 
 
 def test_node_releases_the_lock_of_an_interrupted_command_once_healthy(services, monkeypatch):

@@ -13,6 +13,7 @@ import pytest
 from support import namespaces
 from support.cluster import Cluster, wait_for
 from support.namespaces import Network, run
+from support.vip_client import assigned, cache_stale_mac, wait_until_announced
 
 from raftctl.resources.vip.netlink import RouteSocket
 
@@ -146,6 +147,21 @@ def apply_vips(host, *vips):
     host.settings["vip"] = list(vips)
     host.write_config()
     return host.raftctl("apply")
+
+
+def test_every_vip_is_added_as_configured_and_announced_at_a_takeover_and_by_apply(tmp_path, network):
+    labeled = {"address": "10.99.0.51", "prefix": 24, "label": "eth0:db"}
+    ipv6 = {"address": "fd00::50", "dev": "eth0"}
+    cache_stale_mac(network, ADDRESS, "10.99.0.51", "fd00::50", "10.99.0.52")
+    with Cluster(tmp_path, 1, network, vip=[ADDRESS, labeled, ipv6]) as cluster:
+        host = cluster.start().leader()
+        wait_until_announced(network, ADDRESS, "10.99.0.51", "fd00::50")
+        assert assigned(network, "prefixlen") == {ADDRESS: 32, "10.99.0.51": 24, "fd00::50": 128}
+        assert assigned(network, "label") == {ADDRESS: "eth0", "10.99.0.51": "eth0:db", "fd00::50": None}
+
+        assert apply_vips(host, ADDRESS, "10.99.0.52").returncode == 0
+        assert assigned(network, "prefixlen") == {ADDRESS: 32, "10.99.0.52": 32}
+        wait_until_announced(network, "10.99.0.52")
 
 
 @pytest.mark.parametrize(
