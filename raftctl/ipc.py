@@ -465,10 +465,11 @@ class VipJobs(NamedTuple):
 
 
 class VipOutcome(enum.Enum):
-    """Where a job stands. All but the first two end it."""
+    """Where a job stands. All but the first three end it."""
 
     HELD = "held"
     NOT_HELD = "not held"
+    NO_INTERFACE = "no interface"  # not held, and its interface is missing or down; sent at every attempt
     REMOVED = "removed"
     KEPT = "kept"
     FAILED = "failed"  # the address could not be removed or kept

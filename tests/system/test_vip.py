@@ -212,3 +212,23 @@ def test_a_vip_that_was_added_during_a_pause_is_probed_after_it(tmp_path, networ
         wait_for(lambda: "addition_failed" in host.problem_codes(), "the addition fails")
         addresses = ip(network, 0, "address")
         assert ADDRESS in addresses and "10.99.0.60" not in addresses
+
+
+def test_a_missing_interface_costs_only_its_own_vip_until_it_returns(tmp_path, network):
+    def add_interface():
+        for line in ("link add name eth1 type veth peer name far", "link set eth1 up", "link set far up"):
+            ip(network, 0, line)
+
+    add_interface()
+    with Cluster(tmp_path, 1, network, vip=VIP) as cluster:
+        host = cluster.start().leader()
+        wait_for(lambda: "10.97.0.50" in ip(network, 0, "address"), "the VIP is added")
+        ip(network, 0, "link del eth1")
+        wait_for(lambda: "interface_down" in host.problem_codes(), "status reports the interface")
+        assert host.raftctl("pause").returncode == 0
+        assert host.raftctl("resume").returncode == 0  # returns when the VIP would have failed
+        assert ADDRESS in ip(network, 0, "address")
+        add_interface()
+        wait_for(lambda: "10.97.0.50" in ip(network, 0, "address"), "the VIP is back")
+        history = host.raftctl("history", "--json").stdout
+        assert b"vip-added" in history and b"vip-removed" not in history

@@ -63,6 +63,7 @@ class Process:
         self.sock.settimeout(LIMIT_S)
         self._reader = ipc.MessageReader(ipc.FROM_VIP)
         self._received = []
+        self._latest = {}  # by job number
         self.send(VipGoal.HOLD)
 
     def __enter__(self):
@@ -83,6 +84,14 @@ class Process:
         assert ipc.send_message(self.sock, ipc.VipJobs((ipc.VipJob(number, wanted or self.wanted, goal),)))
 
     def receive(self):
+        """Return the next report that says something new."""
+        state = self.receive_any()
+        while state.outcome is VipOutcome.NO_INTERFACE and state == self._latest.get(state.number):
+            state = self.receive_any()
+        self._latest[state.number] = state
+        return state
+
+    def receive_any(self):
         while not self._received:
             data = self.sock.recv(4096)
             assert data, "the process has exited"
@@ -171,7 +180,7 @@ def test_other_addresses_come_go_and_fail_without_disturbing_a_vip(network, tmp_
         assert process.receive() == HELD
         with contextlib.closing(RouteEvents()) as events:
             process.send(VipGoal.HOLD, 2, VirtualAddress("10.99.0.51", 32, "missing"))
-            assert process.receive()[:2] == (2, VipOutcome.NOT_HELD)
+            assert process.receive()[:2] == (2, VipOutcome.NO_INTERFACE)
             process.send(VipGoal.HOLD, 3, IPV6)
             assert process.receive()[:2] == (3, VipOutcome.HELD)
             process.send(VipGoal.REMOVE, 3, IPV6)
@@ -394,6 +403,13 @@ def test_vip_held_by_another_host_is_taken_after_a_wait(network):
         assert state.outcome is VipOutcome.HELD and state.also_at
         assert can_bind(wanted)
     subprocess.run([*network.inside(0), "ip", "address", "del", "10.99.0.50/32", "dev", "eth0"], check=True)
+
+
+def test_an_interface_that_is_down_is_reported_at_every_attempt(network):
+    run("ip link add name unused type veth peer name unusedpeer")
+    with Process(VirtualAddress("10.96.0.50", 32, "unused")) as process:
+        assert [process.receive_any().outcome for _ in range(2)] == [VipOutcome.NO_INTERFACE] * 2
+    run("ip link del unused")
 
 
 def test_address_added_by_another_program_is_left_alone(network):

@@ -31,7 +31,8 @@ from raftctl.util.fs import reason
 _RETRY_NS = 100_000_000
 # The process is replaced if it has not removed an address in this time.
 _REMOVAL_TIMEOUT_NS = 2_000_000_000
-# An address that cannot be set for this long has failed. A network restart takes less.
+# An address that cannot be set for this long has failed, unless it waits for its interface. A network
+# restart takes less.
 _FAILS_AFTER_NS = 3_000_000_000
 _GOALS = {Op.START: VipGoal.HOLD, Op.ADOPT: VipGoal.HOLD, Op.STOP: VipGoal.REMOVE, Op.DETACH: VipGoal.KEEP}
 
@@ -189,6 +190,7 @@ class _Address:
         self._is_pending = False
         self.is_new = False  # a reload has added it, and it has not been held yet
         self.job: ipc.VipJob | None = None
+        self._lacks_interface = False  # the process has said so since `_failure` was set
         self._retry = Timer()
         self._hang = Timer()
         self._failure = Timer()
@@ -259,12 +261,13 @@ class _Address:
         if not (call and self.job and self.job.number == message.number):
             return
         self._note_problems(message)
-        if message.outcome not in (VipOutcome.HELD, VipOutcome.NOT_HELD):
+        if message.outcome not in (VipOutcome.HELD, VipOutcome.NOT_HELD, VipOutcome.NO_INTERFACE):
             self._job_ended(call, message.outcome)
         elif self.job.goal is VipGoal.HOLD and message.outcome is VipOutcome.HELD:
             self._held(call)
         elif self.job.goal is VipGoal.HOLD:
             self._expect_address()
+            self._lacks_interface |= message.outcome is VipOutcome.NO_INTERFACE
 
     def _job_ended(self, call: Call, outcome: VipOutcome) -> None:
         self._set_job(None)
@@ -289,7 +292,8 @@ class _Address:
             if problem not in known:
                 self._context.log.error("VIP: %s", problem)
                 self._context.reports.add_to_history(HistoryEvent.VIP_PROBLEM, problem)
-        self._context.reports.send_soon(ipc.VipReport)
+        if self._problems() != known:
+            self._context.reports.send_soon(ipc.VipReport)
 
     def _held(self, call: Call) -> None:
         self._failure.cancel()
@@ -297,11 +301,26 @@ class _Address:
         if not self._since:
             self._since = time.time()
             self._context.reports.add_to_history(HistoryEvent.VIP_ADDED, call.resource.name)
+            self._context.reports.send_soon(ipc.VipReport)
         self._complete(call)
 
     def _expect_address(self) -> None:
         if not self._failure.is_set:
-            self._failure = self._loop.after(_FAILS_AFTER_NS, self._fail)
+            self._lacks_interface = False
+            self._failure = self._loop.after(_FAILS_AFTER_NS, self._on_overdue)
+
+    def _on_overdue(self) -> None:
+        """Fail, or carry on without the address while it has no interface.
+
+        That makes the host unhealthy, so it hands over as soon as a better one exists. Until then a failure
+        would only stop the other resources. An addition does fail, because it fails alone.
+        """
+        call = self._call
+        if call and self._lacks_interface and not (call.is_addition and self._is_pending):
+            self._expect_address()
+            self._complete(call)
+        else:
+            self._fail()
 
     def _fail(self) -> None:
         if self._call:

@@ -43,6 +43,14 @@ def find_interface(kernel: RouteSocket, wanted: VirtualAddress) -> int:
     return index
 
 
+def is_interface_up(kernel: RouteSocket, wanted: VirtualAddress) -> bool:
+    """Return True if a VIP has an interface with a carrier. If not, `InterfaceWatch` reports a problem."""
+    try:
+        return is_running(socket.if_indextoname(find_interface(kernel, wanted)))
+    except (NoInterfaceError, OSError):
+        return False
+
+
 class InterfaceWatch:
     """Watches the interface of one VIP. Runs on the event loop."""
 

@@ -41,7 +41,7 @@ from raftctl.failover.vip_timing import (
 from raftctl.ipc import VipOutcome
 from raftctl.resources.vip import connections
 from raftctl.resources.vip.arp import Neighbors
-from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
+from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface, is_interface_up
 from raftctl.resources.vip.netlink import (
     AddressOrder,
     AddressRemoved,
@@ -299,7 +299,15 @@ class _Renewal:
     def _start_over(self, number: int, problem: str) -> None:
         del self._placed[number]
         self._schedule.on_failed(number, clock.now())
-        self._report(ipc.VipState(number, VipOutcome.NOT_HELD, problem))
+        self._report_not_held(number, problem)
+
+    def _report_not_held(self, number: int, problem: str) -> None:
+        if is_interface_up(self._kernel, self._wanted[number]):
+            self._report(ipc.VipState(number, VipOutcome.NOT_HELD, problem))
+        else:
+            # The supervisor waits for the interface only as long as this report keeps coming.
+            self._states.pop(number, None)
+            self._report(ipc.VipState(number, VipOutcome.NO_INTERFACE, problem))
 
     def _place(self, numbers: Sequence[int]) -> list[int]:
         """Find the interfaces. Return the jobs that have one now, and report the others."""
@@ -314,9 +322,9 @@ class _Renewal:
                 else:
                     self._placed[number] = self._prepare_interface(wanted, assigned)
             except NoInterfaceError as error:
-                self._report(ipc.VipState(number, VipOutcome.NOT_HELD, str(error)))
+                self._report_not_held(number, str(error))
             except OSError as error:
-                self._report(ipc.VipState(number, VipOutcome.NOT_HELD, f"{wanted}: {_reason(error.errno)}"))
+                self._report_not_held(number, f"{wanted}: {_reason(error.errno)}")
         return [number for number in numbers if number in self._placed]
 
     def _prepare_interface(

@@ -10,13 +10,14 @@ import socket
 from types import SimpleNamespace
 
 import pytest
+from support.fake_hooks import node
 from support.live_resources import PAUSE, RESUME, LiveResources
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover import controller
 from raftctl.failover.causes import Reason
-from raftctl.failover.model import Journal, Kind, Notice, Resource, Script, State
+from raftctl.failover.model import ChangeState, Journal, Kind, Notice, Resource, Script, State
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS, VipGoal
 from raftctl.ipc import VipOutcome
 from raftctl.resources.vip import driver as vip_driver
@@ -25,7 +26,8 @@ from raftctl.util.fork import fork
 from raftctl.util.quantities import SECOND
 
 HELD = ipc.VipState(0, VipOutcome.HELD)
-NO_INTERFACE = HELD._replace(outcome=VipOutcome.NOT_HELD, problem="no device")
+NOT_HELD = HELD._replace(outcome=VipOutcome.NOT_HELD, problem="not permitted")
+NO_INTERFACE = HELD._replace(outcome=VipOutcome.NO_INTERFACE, problem="no device")
 OLD = "10.0.0.50"
 NEW = "10.0.0.51"
 
@@ -71,6 +73,8 @@ class World(LiveResources):
     def _perform(self, job, left_ns):
         if job.goal is VipGoal.KEEP:
             return "kept", [HELD._replace(outcome=VipOutcome.KEPT)]
+        if job.goal is VipGoal.HOLD and job.vip.device == "missing":
+            return "set", [NO_INTERFACE]
         if job.goal is VipGoal.HOLD and left_ns:
             return "set-at-once" if job.is_probed else "set", self.messages
         return "removed", [HELD._replace(outcome=self.removal)] if self.removal else []
@@ -153,7 +157,7 @@ def test_p6_the_vip_needs_an_open_record_and_is_removed_before_the_record_is_clo
 
 def test_status_and_history_show_conflicts_and_problems(make):
     world = make()
-    world.messages = [NO_INTERFACE, HELD._replace(also_at="02:99")]
+    world.messages = [NOT_HELD, HELD._replace(also_at="02:99")]
     world.run_as_leader()
     status = world.vip_status
     assert status.since and (status.problem, status.also_at) == ("", "02:99")
@@ -175,12 +179,32 @@ def test_p6_the_vip_starts_first_and_stops_last(make, tmp_path):
 def test_p6_a_vip_that_cannot_be_set_is_a_failure_and_no_hook_runs(make, tmp_path, monkeypatch):
     monkeypatch.setattr(vip_driver, "_FAILS_AFTER_NS", SECOND // 10)
     world = make(leader=f"echo leader >>{tmp_path}/trace")
-    world.messages = [NO_INTERFACE]
+    world.messages = [NOT_HELD]
     world.lead()
     world.until_state(State.STOPPED)
     assert [failure.cause.reason for failure in world.report.failures] == [Reason.RESOURCE_FAILED]
     assert world.trace == ["set", "removed"]
     assert world.vip_status.problem == "", "nothing would ever clear the warning on a standby"
+
+
+def test_a_vip_without_an_interface_fails_only_when_its_process_falls_silent(make, monkeypatch):
+    world = make()
+    monkeypatch.setattr(vip_driver, "_FAILS_AFTER_NS", SECOND)
+    world.messages = [NO_INTERFACE]
+    world.run_as_leader()
+    assert (world.vip_status.since, world.vip_status.problem, world.report.failures) == (0, "no device", ())
+    world.until(lambda: world.report.failures)
+
+
+def test_an_added_vip_without_an_interface_fails_alone(make, tmp_path):
+    world = make()
+    world.run_as_leader()
+    vips = (VirtualAddress(OLD, 32), VirtualAddress(NEW, 32, "missing"))
+    world.manager.reload(node((), data_dir=str(tmp_path))._replace(virtual_addresses=vips))
+    world.until(lambda: "removed" in world.trace)
+    world.until(lambda: world.report.vips == (OLD,))
+    assert world.trace == ["set", "set", "removed"] and world.report.state is State.RUNNING
+    assert [change.state for change in world.report.changes] == [ChangeState.FAILED]
 
 
 def test_p6_no_hook_runs_under_a_record_that_covers_only_the_vip(make, tmp_path):
