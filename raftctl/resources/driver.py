@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import abc
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Callable
 
 from raftctl.config.schema import NodeConfig
@@ -56,6 +56,9 @@ class Driver(abc.ABC):
 
     def reload(self, node: NodeConfig) -> None:
         """Apply a new configuration."""
+
+    def on_presence(self, absent: Container[str]) -> None:
+        """Note which of the added VIPs the kernel did not have at its latest check."""
 
     def reap(self) -> None:
         """Collect child processes after SIGCHLD."""

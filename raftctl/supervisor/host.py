@@ -71,7 +71,9 @@ class Host:
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context, node)
         self._followers = [self._dropins.follow, self._monitors.follow]
-        self._presence = self.presence_type(context)
+        self._presence = self.presence_type(
+            context, lambda absent: self.resources.drivers[Kind.VIP].on_presence(absent)
+        )
         self.resources: ResourceManager = ResourceManager(
             context, node, self.lease, notify, on_shutdown, self._report_changed, platform
         )

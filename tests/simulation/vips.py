@@ -173,7 +173,11 @@ class Process:
     pid = 1 << 30  # not a real PID
 
     def __init__(
-        self, loop: Any, left_ns: Callable[[], int], on_message: Callable[[ipc.VipState], None]
+        self,
+        loop: Any,
+        left_ns: Callable[[], int],
+        on_message: Callable[[ipc.VipState], None],
+        on_zombie: Callable[[], None],
     ) -> None:
         self._supervisor = loop.supervisor
         self.addresses: dict[int, str] = {}  # by job number

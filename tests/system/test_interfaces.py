@@ -96,7 +96,7 @@ def test_a_held_vip_is_reported_as_missing_while_the_kernel_lacks_it(loop, monke
     context = NodeContext(loop, logging.getLogger("test"))
     held = ipc.VipStatus("10.97.0.50", 60.0)
     being_added = ipc.VipStatus("10.97.0.51")
-    watch = presence.PresenceWatch(context)
+    watch = presence.PresenceWatch(context, lambda absent: None)
     sent = {}
     context.reports.attach(lambda message: sent.update({type(message): message}) or True)
     watch.wake()

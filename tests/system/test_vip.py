@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import os
 import signal
@@ -11,7 +12,7 @@ import time
 
 import pytest
 from support import namespaces
-from support.cluster import Cluster, wait_for
+from support.cluster import Cluster, processes, wait_for
 from support.namespaces import Network, run
 from support.vip_client import assigned, cache_stale_mac, wait_until_announced
 
@@ -20,6 +21,7 @@ from raftctl.resources.vip.netlink import RouteSocket
 ADDRESS = "10.99.0.50"
 # The second VIP is on an interface that carries no cluster traffic.
 VIP = [ADDRESS, {"address": "10.97.0.50", "dev": "eth1"}]
+PTRACE_ATTACH = 16
 
 
 class Monitor:
@@ -232,3 +234,23 @@ def test_a_missing_interface_costs_only_its_own_vip_until_it_returns(tmp_path, n
         wait_for(lambda: "10.97.0.50" in ip(network, 0, "address"), "the VIP is back")
         history = host.raftctl("history", "--json").stdout
         assert b"vip-added" in history and b"vip-removed" not in history
+
+
+def test_a_vip_process_that_a_debugger_holds_is_replaced(tmp_path, network):
+    with Cluster(tmp_path, 1, network, vip=ADDRESS) as cluster:
+        host = cluster.start().leader()
+        wait_for(lambda: ADDRESS in ip(network, 0, "address"), "the VIP is added")
+        parent = host.supervisor.pid
+        (pid,) = wait_for(
+            lambda: {each.pid for each in processes() if each.parent == parent} - {host.node_pid},
+            "the VIP process",
+        )
+        if ctypes.CDLL(None).ptrace(PTRACE_ATTACH, pid, None, None):
+            pytest.skip("ptrace is not permitted")
+        os.waitpid(pid, 0)  # it has stopped, which its parent does not see
+        try:
+            host.wait_for_log("is not renewing")
+            wait_for(lambda: ADDRESS in ip(network, 0, "address"), "the VIP is back")
+        finally:
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)

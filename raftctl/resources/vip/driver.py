@@ -1,15 +1,17 @@
 """The driver for the virtual IP addresses (P6.8).
 
 One process sets, renews and removes all addresses (`vip/process.py`), with a separate job for each. Only its
-report proves that an address is gone; after a crash another process takes over the jobs. There is no process
-without a job, as during a pause: the last one has given the addresses a practically unlimited lifetime.
+report proves that an address is gone; after a crash another process takes over the jobs. One that hangs is
+killed, and replaced only once it has exited, because until then it might still add an address. There is no
+process without a job, as during a pause: the last one has given the addresses a practically unlimited
+lifetime.
 """
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Callable
 
 from raftctl import ipc
@@ -29,11 +31,13 @@ from raftctl.util.event_loop import Timer
 from raftctl.util.fs import reason
 
 _RETRY_NS = 100_000_000
-# The process is replaced if it has not removed an address in this time.
-_REMOVAL_TIMEOUT_NS = 2_000_000_000
+# The process is replaced if it has not removed an address, or kept it for a pause, in this time.
+_JOB_TIMEOUT_NS = 2_000_000_000
 # An address that cannot be set for this long has failed, unless it waits for its interface. A network
 # restart takes less.
 _FAILS_AFTER_NS = 3_000_000_000
+# The process is hung if this many checks in a row miss an address that it holds. A slow one restores it.
+_HUNG_AFTER_ABSENCES = 2
 _GOALS = {Op.START: VipGoal.HOLD, Op.ADOPT: VipGoal.HOLD, Op.STOP: VipGoal.REMOVE, Op.DETACH: VipGoal.KEEP}
 
 
@@ -49,6 +53,7 @@ class VipDriver(Driver):
         self._addresses: dict[Resource, _Address] = {}
         self._numbers = itertools.count(1)
         self._process: VipProcess | None = None
+        self._zombies: list[VipProcess] = []  # exited and replaced, but not reaped yet
         self._term = 0  # of the lease that the process reads; 0 for none
         self._is_retired = False  # the process has been killed on purpose
         self._sync_timer = Timer()
@@ -86,16 +91,15 @@ class VipDriver(Driver):
     def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
         self._probed_until_ns = dict.fromkeys(vips, self._context.loop.now() + TAKEOVER_PROBES_VALID_NS)
 
+    def on_presence(self, absent: Container[str]) -> None:
+        for resource, address in self._addresses.items():
+            address.on_presence(is_absent=resource.name in absent)
+
     def reap(self) -> None:
+        self._zombies = [each for each in self._zombies if each.reap() is None]
         status = self._process.reap() if self._process else None
-        if status is None:
-            return
-        self._close_process()
-        if not self._is_retired:
-            self._context.log.warning("the VIP process exited with %s; restarting it", exit_text(status))
-            self._sync_soon(_RETRY_NS)
-        for address in self._addresses.values():
-            address.start_job()
+        if status is not None:
+            self._replace_process(f"exited with {exit_text(status)}")
 
     def close(self) -> None:
         """Close the socket, which makes the process remove the addresses and exit."""
@@ -134,7 +138,9 @@ class VipDriver(Driver):
 
     def _spawn(self, term: int) -> None:
         try:
-            self._process = self.process_type(self._context.loop, self._lease.reader(term), self._receive)
+            self._process = self.process_type(
+                self._context.loop, self._lease.reader(term), self._receive, self._on_zombie
+            )
         except OSError as error:
             self._context.log.error("cannot start the VIP process: %s", reason(error))
             self._sync_soon(_RETRY_NS)
@@ -146,6 +152,20 @@ class VipDriver(Driver):
     def _kill(self) -> None:
         if self._process:
             self._process.kill()
+
+    def _on_zombie(self) -> None:
+        self.reap()
+        if self._process:
+            self._zombies.append(self._process)
+            self._replace_process("exited")
+
+    def _replace_process(self, what_happened: str) -> None:
+        self._close_process()
+        if not self._is_retired:
+            self._context.log.warning("the VIP process %s; restarting it", what_happened)
+            self._sync_soon(_RETRY_NS)
+        for address in self._addresses.values():
+            address.start_job()
 
     def _close_process(self) -> None:
         if self._process:
@@ -190,6 +210,8 @@ class _Address:
         self._is_pending = False
         self.is_new = False  # a reload has added it, and it has not been held yet
         self.job: ipc.VipJob | None = None
+        self._is_held = False  # according to the latest report on `job`
+        self._absences = 0  # consecutive checks that have contradicted `_is_held`, across processes
         self._lacks_interface = False  # the process has said so since `_failure` was set
         self._retry = Timer()
         self._hang = Timer()
@@ -227,6 +249,7 @@ class _Address:
     def begin(self, call: Call) -> None:
         self._call = call
         self._is_pending = True
+        self._absences = 0
         self._failure.cancel()
         if self.job is None:
             self.start_job()
@@ -247,13 +270,29 @@ class _Address:
         self._retry.cancel()
         self._hang.cancel()
         self.job = job
+        self._is_held = False
         self._on_change()
 
     def _set_deadline(self, call: Call) -> None:
         if _GOALS[call.op] is VipGoal.HOLD:
             self._expect_address()
-        elif call.op is Op.STOP and not self._hang.is_set:
-            self._hang = self._loop.after(_REMOVAL_TIMEOUT_NS, self._on_hang)
+        elif not self._hang.is_set:
+            self._hang = self._loop.after(_JOB_TIMEOUT_NS, self._on_hang)
+
+    def on_presence(self, *, is_absent: bool) -> None:
+        """Kill a process that has let the address expire. If that does not bring it back, the VIP fails."""
+        if not self._is_held:
+            return
+        if not is_absent:
+            self._absences = 0
+            self._failure.cancel()
+            return
+        self._absences += 1
+        if self._absences == _HUNG_AFTER_ABSENCES:
+            self._context.log.warning("the VIP process is not renewing %s; killing it", self._wanted.address)
+            self._on_hang()
+        if self._absences >= _HUNG_AFTER_ABSENCES:
+            self._expect_address()
 
     def receive(self, message: ipc.VipState) -> None:
         """Handle a report from the process, unless it is about another job."""
@@ -266,6 +305,7 @@ class _Address:
         elif self.job.goal is VipGoal.HOLD and message.outcome is VipOutcome.HELD:
             self._held(call)
         elif self.job.goal is VipGoal.HOLD:
+            self._is_held = False
             self._expect_address()
             self._lacks_interface |= message.outcome is VipOutcome.NO_INTERFACE
 
@@ -297,6 +337,7 @@ class _Address:
 
     def _held(self, call: Call) -> None:
         self._failure.cancel()
+        self._is_held = True
         self.is_new = False
         if not self._since:
             self._since = time.time()

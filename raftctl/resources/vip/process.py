@@ -54,11 +54,12 @@ from raftctl.resources.vip.netlink import (
     is_running,
 )
 from raftctl.util import clock
-from raftctl.util.event_loop import READ, Loop
+from raftctl.util.event_loop import READ, Loop, Timer
 from raftctl.util.fork import fork
 
 # Unless it is busy, systemd kills a service's remaining processes within a few ms of the main one's death.
 KILLED_WITHIN_S = 0.1
+_REAPED_WITHIN_NS = 100_000_000
 _REASONS = {
     errno.EPERM: "the service lacks CAP_NET_ADMIN or CAP_NET_RAW; raftctl apply grants both",
     errno.EACCES: "IPv6 is disabled on its interface; see sysctl net.ipv6.conf",
@@ -84,7 +85,10 @@ def start(left_ns: Callable[[], int]) -> tuple[int, socket.socket]:
 
 
 class VipProcess:
-    """The supervisor's handle on the process. `on_message` receives its reports."""
+    """The supervisor's handle on the process. `on_message` receives its reports.
+
+    `on_zombie` is called if the process has exited but `reap` does not say so, as under a debugger.
+    """
 
     start = staticmethod(start)
 
@@ -93,10 +97,13 @@ class VipProcess:
         loop: Loop,
         left_ns: Callable[[], int],
         on_message: Callable[[ipc.VipState], None],
+        on_zombie: Callable[[], None],
     ) -> None:
         """Start the process. Raises `OSError`."""
         self._loop = loop
         self._on_message = on_message
+        self._on_zombie = on_zombie
+        self._zombie_timer = Timer()
         self._reader = ipc.MessageReader(ipc.FROM_VIP)
         self.pid, self._socket = self.start(left_ns)
         self._socket.setblocking(False)
@@ -105,7 +112,8 @@ class VipProcess:
     def _read(self) -> None:
         messages = ipc.receive_messages(self._socket, self._reader, [])
         if messages is None:
-            self._loop.forget(self._socket)  # the process has exited; `reap` follows
+            self._loop.forget(self._socket)  # the process has exited; `reap` normally follows
+            self._zombie_timer = self._loop.after(_REAPED_WITHIN_NS, self._on_zombie)
         for message in messages or ():
             self._on_message(message)
 
@@ -131,6 +139,7 @@ class VipProcess:
 
     def close(self) -> None:
         """Close the socket. If the process still runs, it removes the addresses and exits by itself."""
+        self._zombie_timer.cancel()
         self._loop.forget(self._socket)
         self._socket.close()
 

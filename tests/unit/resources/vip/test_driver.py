@@ -218,7 +218,7 @@ def test_p6_no_hook_runs_under_a_record_that_covers_only_the_vip(make, tmp_path)
 
 def test_p6_a_crashed_process_is_replaced_until_one_confirms_the_removal(make, monkeypatch):
     world = make()
-    monkeypatch.setattr(vip_driver, "_REMOVAL_TIMEOUT_NS", SECOND // 2)
+    monkeypatch.setattr(vip_driver, "_JOB_TIMEOUT_NS", SECOND // 2)
     world.run_as_leader()
     os.kill(world.pids[0], signal.SIGSTOP)
     world.until(lambda: len(world.pids) == 2, "a stopped process is killed and replaced")
@@ -252,6 +252,84 @@ def test_a_vip_whose_replacement_process_never_sets_it_has_failed(make, monkeypa
     os.kill(world.pids[0], signal.SIGKILL)
     world.until_state(State.STOPPED)
     assert [failure.cause.reason for failure in world.report.failures] == [Reason.RESOURCE_FAILED]
+
+
+def miss_address(world, checks):
+    for _ in range(checks):
+        world.manager.drivers[Kind.VIP].on_presence({OLD})
+
+
+def test_a_process_that_restores_its_address_between_checks_is_not_killed(make):
+    world = make()
+    world.run_as_leader()
+    for _ in range(3):
+        miss_address(world, 1)
+        world.manager.drivers[Kind.VIP].on_presence(())
+    world.demote()
+    world.until_state(State.STOPPED)
+    assert len(world.pids) == 1
+
+
+def test_a_vip_that_stays_away_after_one_replacement_has_failed(make, monkeypatch):
+    world = make()
+    world.run_as_leader()
+    world.messages = [HELD._replace(also_at="02:99")]
+    miss_address(world, 2)
+    world.until(lambda: world.vip_status.also_at, "the replacement holds the VIP")
+    assert not world.report.failures
+    monkeypatch.setattr(vip_driver, "_FAILS_AFTER_NS", SECOND // 10)
+    miss_address(world, 3)
+    world.until_state(State.STOPPED)
+    assert [failure.cause.reason for failure in world.report.failures] == [Reason.RESOURCE_FAILED]
+    assert len(world.pids) == 2
+
+
+def test_p6_a_hung_process_is_neither_replaced_nor_reported_stopped_until_it_exits(make, monkeypatch):
+    world = make()
+    world.removal = None
+    world.run_as_leader()
+    kills = []
+    monkeypatch.setattr(vip_driver, "_FAILS_AFTER_NS", SECOND // 10)
+    with monkeypatch.context() as patch:
+        patch.setattr(VipProcess, "kill", lambda process: kills.append(process.pid))
+        miss_address(world, 2)
+        world.until(lambda: len(kills) == 2, "the removal has timed out too")
+    assert world.report.failures and not world.has_sent(Notice.STOPPED) and len(world.pids) == 1
+    world.removal = VipOutcome.REMOVED
+    os.kill(world.pids[0], signal.SIGKILL)
+    world.until(lambda: world.has_sent(Notice.STOPPED))
+
+
+def test_a_process_that_has_exited_under_a_debugger_is_replaced_and_reaped_later(make, monkeypatch):
+    world = make()
+    world.run_as_leader()
+    with monkeypatch.context() as patch:
+        patch.setattr(VipProcess, "reap", lambda process: None)  # only the debugger sees the exit
+        miss_address(world, 2)
+        world.until(lambda: world.trace == ["set", "set"])
+    world.manager.reap()
+    assert not os.path.exists(f"/proc/{world.pids[0]}")
+
+
+def test_a_process_that_hangs_as_a_pause_begins_is_replaced(make, monkeypatch):
+    world = make()
+    world.run_as_leader()
+    with monkeypatch.context() as patch:
+        patch.setattr(VipProcess, "send", lambda process, jobs: None)
+        world.pause()
+        world.until(lambda: not os.path.exists(f"/proc/{world.pids[0]}"), "the process is killed")
+    world.until_applied(PAUSE)
+    assert world.trace == ["set", "kept"] and not world.report.interrupted
+
+
+def test_an_address_that_disappears_during_a_pause_is_no_failure(make, monkeypatch):
+    world = make()
+    world.run_as_leader()
+    world.pause()
+    monkeypatch.setattr(vip_driver, "_FAILS_AFTER_NS", 0)
+    miss_address(world, 3)
+    world.until_applied(PAUSE)
+    assert world.trace == ["set", "kept"] and len(world.pids) == 1 and not world.report.interrupted
 
 
 @pytest.mark.parametrize("journal, removed", [(Journal(), [NEW]), (left_by_previous_run(), [OLD, NEW])])
