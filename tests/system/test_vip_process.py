@@ -23,12 +23,14 @@ from raftctl.failover.vip_timing import VipGoal
 from raftctl.ipc import VipOutcome
 from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.resources.vip import process as vip_process
+from raftctl.resources.vip import unmanaged
 from raftctl.resources.vip.netlink import (
     AddressAdded,
     AddressRemoved,
     InterfaceAddress,
     RouteEvents,
     RouteSocket,
+    is_running,
 )
 from raftctl.util import clock
 from raftctl.util.instants import LONG_AGO
@@ -191,6 +193,86 @@ def test_other_addresses_come_go_and_fail_without_disturbing_a_vip(network, tmp_
         process.lease(0)
         assert [process.outcome(), process.outcome()] == [VipOutcome.REMOVED] * 2
         assert not can_bind()
+
+
+@pytest.fixture
+def cable(network):
+    """An interface named "cable" without addresses. Its other end is named "plug"."""
+    run("ip link add name cable type veth peer name plug")
+    for name in ("plug", "cable"):
+        run(f"ip link set {name} addrgenmode none")
+        run(f"ip link set {name} up")
+    wait_until(lambda: is_running("cable"), "the interface has a carrier")
+    yield
+    run("ip link del cable")
+
+
+def routes(subnet):
+    """Return the routes to exactly this subnet, the preferred one first."""
+    return json.loads(run(f"ip -json {'-6' if ':' in subnet else '-4'} route show {subnet}"))
+
+
+@pytest.mark.parametrize("pauses", [False, True], ids=["running", "paused"])
+@pytest.mark.parametrize("adopts", [False, True], ids=["added", "adopted"])
+def test_vip_does_not_change_the_lifetime_of_the_hosts_route(cable, adopts, pauses):
+    if adopts:
+        run("ip address add fd66::50/64 dev cable nodad valid_lft 3600 preferred_lft 0")  # with no metric
+    # Like a router advertisement, this gives the route a lifetime.
+    run("ip address add fd66::1/64 dev cable nodad valid_lft 3600 preferred_lft 3600")
+    wanted = VirtualAddress("fd66::50", 64)
+    with Process(wanted) as process:
+        assert process.receive() == HELD
+        if pauses:
+            process.send(VipGoal.KEEP)
+            assert process.outcome() is VipOutcome.KEPT
+        process.send(VipGoal.REMOVE, 2 if pauses else 1)
+        assert process.outcome() is VipOutcome.REMOVED
+    (route,) = routes("fd66::/64")
+    assert route["metric"] == 256 and 3000 < route["expires"] <= 3600
+
+
+def test_ipv4_vip_does_not_override_the_hosts_route(cable):
+    run("ip address add 10.66.0.1/32 dev cable")
+    run("ip route add 10.66.0.0/24 dev cable src 10.66.0.1 metric 100")
+    before = routes("10.66.0.0/24")
+    with Process(VirtualAddress("10.66.0.50", 24)) as process:
+        assert process.receive() == HELD
+        assert "src 10.66.0.1 " in run("ip route get 10.66.0.9")
+        process.send(VipGoal.REMOVE)
+        assert process.outcome() is VipOutcome.REMOVED
+    assert routes("10.66.0.0/24") == before
+
+
+own_subnets = pytest.mark.parametrize(
+    "subnet, first, second",
+    [
+        ("10.66.0.0/24", *(VirtualAddress(f"10.66.0.{number}", 24, "cable") for number in (50, 51))),
+        ("fd66::/64", *(VirtualAddress(f"fd66::{number}", 64, "cable") for number in (50, 51))),
+    ],
+    ids=["IPv4", "IPv6"],
+)
+
+
+@own_subnets
+def test_subnet_of_emergency_vips_has_a_route_until_the_last_is_removed(cable, subnet, first, second):
+    unmanaged.add([first, second])
+    unmanaged.remove([first])
+    assert [route["dev"] for route in routes(subnet)] == ["cable"]
+    unmanaged.remove([second])
+    assert routes(subnet) == []
+
+
+@own_subnets
+def test_route_of_a_vip_that_was_kept_expires_with_it_after_adoption(cable, subnet, first, second):
+    def has_route():
+        with contextlib.closing(RouteSocket()) as kernel:
+            return kernel.interface_for(second.address) == socket.if_nametoindex("cable")
+
+    unmanaged.add([first])
+    with Process(first) as process:
+        assert process.receive() == HELD
+        assert has_route()
+    wait_until(lambda: not has_route(), "the route expires")
 
 
 def test_renewals_do_not_wake_the_supervisor(network):

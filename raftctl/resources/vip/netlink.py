@@ -20,6 +20,7 @@ import itertools
 import os
 import socket
 import struct
+import zlib
 from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple, Union
 
@@ -56,10 +57,12 @@ _IPV4_EVENTS = 0x10
 _IPV6_EVENTS = 0x100
 _SCOPE_GLOBAL = 0
 _SCOPE_HOST = 254
+_MAIN_TABLE = 254
 _LOCAL_TABLE = 255
 _ROUTE_TO = 1
 _ROUTE_INTERFACE = 4
 _ROUTE_GATEWAY = 5
+_ROUTE_METRIC = 6
 _UNICAST = 1
 _LOCAL = 2
 # Return the routing table entry, which names the interface even for a local address.
@@ -69,6 +72,7 @@ _PREFIX_ADDRESS = 1
 _OWN_ADDRESS = 2
 _LABEL = 3
 _LIFETIMES = 6
+_PREFIX_METRIC = 9  # ignored before Linux 4.18
 _NO_DAD = 0x02
 _PERMANENT = 0x80
 _CARRIER = 0x10000
@@ -112,6 +116,15 @@ class InterfaceAddress(NamedTuple):
     def is_in_network(self) -> bool:
         """True for an IPv4 address with a prefix shorter than /32."""
         return ":" not in self.address and self.prefix < 32
+
+    @property
+    def metric(self) -> int:
+        """The metric of the route that the kernel adds for the prefix. A later release must find it again.
+
+        It is high, so that the host's own routes take precedence. It also differs between addresses, because
+        IPv6 merges routes with the same metric, and gives the result the lifetime of the latest address.
+        """
+        return (1 << 30) + (zlib.crc32(self.address.encode()) >> 2)
 
 
 class AssignedAddress(NamedTuple):
@@ -214,8 +227,11 @@ class RouteSocket:
         return self._change(_NEW_ADDRESS, _CREATE | _REPLACE, bodies)
 
     def remove(self, addresses: Sequence[InterfaceAddress]) -> list[int]:
-        """Remove addresses. Return an errno for each, or 0 if it was removed or already absent."""
+        """Remove addresses and their routes. Return an errno for each, or 0 if it is now absent."""
         replies = self._change(_DELETE_ADDRESS, 0, [_encode_address(placed) for placed in addresses])
+        # The kernel leaves an IPv6 route to expire, which after a pause it never would. There may be none.
+        gone = [placed for placed, reply in zip(addresses, replies) if not reply and ":" in placed.address]
+        self._change(_DELETE_ROUTE, 0, [_encode_ipv6_route(placed) for placed in gone])
         # The interface may be gone, and the address with it.
         return [0 if reply in (errno.EADDRNOTAVAIL, errno.ENODEV) else reply for reply in replies]
 
@@ -397,9 +413,20 @@ def _encode_address(
     body += _attribute(_OWN_ADDRESS, packed) + _attribute(_PREFIX_ADDRESS, packed)
     if lifetime_s is None:
         return body
+    body += _attribute(_PREFIX_METRIC, _NUMBER.pack(placed.metric))
     if placed.label:
         body += _attribute(_LABEL, os.fsencode(placed.label) + b"\0")
     return body + _attribute(_LIFETIMES, _LIFE.pack(0 if is_ipv6 else lifetime_s, lifetime_s, 0, 0))
+
+
+def _encode_ipv6_route(placed: InterfaceAddress) -> bytes:
+    """Encode the body of a request for the route that the kernel has added with an IPv6 address."""
+    return (
+        _ROUTE.pack(socket.AF_INET6, placed.prefix, 0, 0, _MAIN_TABLE, 0, _SCOPE_GLOBAL, _UNICAST, 0)
+        + _attribute(_ROUTE_TO, socket.inet_pton(socket.AF_INET6, placed.address))
+        + _attribute(_ROUTE_INTERFACE, _NUMBER.pack(placed.interface))
+        + _attribute(_ROUTE_METRIC, _NUMBER.pack(placed.metric))
+    )
 
 
 def _decode_address(body: bytes) -> AssignedAddress:
