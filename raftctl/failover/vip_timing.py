@@ -203,7 +203,7 @@ class VipSchedule:
                 job.enter(_JobPhase.RESET, now)
 
     def announce_again(self, numbers: Iterable[int]) -> None:
-        """Restart the announcements, because the addresses have disappeared or a carrier has come back.
+        """Restart the announcements, because the addresses have disappeared or their link has changed.
 
         They are restored at the next renewal, not at once, because another program may keep removing them.
         """

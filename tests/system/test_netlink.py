@@ -15,9 +15,9 @@ from support.namespaces import Network, run
 from raftctl.resources.vip import netlink
 from raftctl.resources.vip.netlink import (
     AddressRemoved,
-    CarrierChanged,
     EventsLost,
     InterfaceAddress,
+    LinkState,
     RouteEvents,
     RouteSocket,
     is_running,
@@ -162,14 +162,16 @@ def test_external_removal_and_carrier_loss_produce_events(kernel, events):
     kernel.set([first, second], 5)
     run(f"ip address del {first.address}/32 dev {DEVICE}")
     wait_for(events, [AddressRemoved(first)])
-    run("ip link add name cable type veth peer name far")
+    run("ip link add name cable address 02:00:00:00:00:01 type veth peer name far")
     run("ip link set far up")
     run("ip link set cable up")
     cable = socket.if_nametoindex("cable")
-    wait_for(events, [CarrierChanged(cable, True)])
+    connected = LinkState(cable, True, bytes.fromhex("020000000001"))
+    wait_for(events, [connected])
+    assert kernel.link(cable) == connected
     wait_until_running(events, "cable", expected=True)
     run("ip link set far down")
-    wait_for(events, [CarrierChanged(cable, False)])
+    wait_for(events, [connected._replace(has_carrier=False)])
     wait_until_running(events, "cable", expected=False)
     run("ip link del cable")
     kernel.remove([second])

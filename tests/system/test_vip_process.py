@@ -19,6 +19,7 @@ from support.namespaces import Network, run
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
+from raftctl.failover import vip_timing
 from raftctl.failover.vip_timing import VipGoal
 from raftctl.ipc import VipOutcome
 from raftctl.lease_state import LeaseState, PublishedLease
@@ -273,6 +274,57 @@ def test_route_of_a_vip_that_was_kept_expires_with_it_after_adoption(cable, subn
         assert process.receive() == HELD
         assert has_route()
     wait_until(lambda: not has_route(), "the route expires")
+
+
+@pytest.fixture
+def announcements(cable, monkeypatch):
+    """A socket that receives the ARP packets from "cable". Announcements are not repeated on a timer."""
+    for name in ("_ANNOUNCE_AGAIN_NS", "_ANNOUNCE_INTERVAL_NS"):
+        monkeypatch.setattr(vip_timing, name, 100 * LIMIT_S * 1_000_000_000)
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as sock:
+        sock.bind(("plug", 0x0806))
+        sock.settimeout(LIMIT_S)
+        yield sock
+
+
+def next_announcement(sock):
+    """Return the IP and MAC address in the next ARP reply."""
+    sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # set if the interface has been down
+    while (packet := sock.recv(100))[7] != 2:
+        pass
+    return socket.inet_ntoa(packet[14:18]), packet[8:14].hex(":")
+
+
+ON_CABLE = VirtualAddress("10.66.0.50", 32, "cable")
+
+
+def test_vip_is_announced_when_its_interface_changes_its_mac_address(announcements):
+    with Process(ON_CABLE):
+        next_announcement(announcements)
+        run("ip link set cable address 02:00:00:00:00:02")
+        assert next_announcement(announcements) == (ON_CABLE.address, "02:00:00:00:00:02")
+
+
+def test_vip_is_announced_when_its_interface_regains_its_carrier(announcements):
+    with Process(ON_CABLE):
+        first = next_announcement(announcements)
+        run("ip link set plug down")
+        wait_until(lambda: not is_running("cable"), "the carrier is lost")
+        run("ip link set plug up")
+        assert next_announcement(announcements) == first
+
+
+def test_vip_is_not_announced_after_other_changes(announcements):
+    with Process(ON_CABLE) as process:
+        next_announcement(announcements)
+        run("ip link set cable alias uplink")
+        run("ip link add name other up type veth peer name otherpeer")
+        run("ip link set otherpeer up")
+        wait_until(lambda: is_running("other"), "the other interface has a carrier")
+        run("ip link del other")
+        # An announcement of the first VIP would precede this one's.
+        process.send(VipGoal.HOLD, 2, ON_CABLE._replace(address="10.66.0.51"))
+        assert next_announcement(announcements)[0] == "10.66.0.51"
 
 
 def test_renewals_do_not_wake_the_supervisor(network):

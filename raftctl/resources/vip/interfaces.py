@@ -16,7 +16,7 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import HealthChanged
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Post
-from raftctl.resources.vip.netlink import CarrierChanged, RouteEvents, RouteSocket, family, is_running
+from raftctl.resources.vip.netlink import LinkState, RouteEvents, RouteSocket, family, is_running
 from raftctl.util.event_loop import READ, Timer
 
 _POLL_NS = 1_000_000_000
@@ -93,7 +93,7 @@ class InterfaceWatch:
     def _read(self) -> None:
         events = self._events.read()
         for event in events:
-            if isinstance(event, CarrierChanged) and event.interface == self._index:
+            if isinstance(event, LinkState) and event.interface == self._index:
                 self._flaps.observe(self._loop.now(), has_carrier=event.has_carrier)
         if events:
             self._check()

@@ -46,6 +46,7 @@ _CREATE = 0x400
 # linux/rtnetlink.h
 _NEW_LINK = 16
 _DELETE_LINK = 17
+_GET_LINK = 18
 _SET_LINK = 19
 _NEW_ADDRESS = 20
 _DELETE_ADDRESS = 21
@@ -76,7 +77,8 @@ _PREFIX_METRIC = 9  # ignored before Linux 4.18
 _NO_DAD = 0x02
 _PERMANENT = 0x80
 _CARRIER = 0x10000
-# linux/if_link.h, linux/ip.h: IFLA_AF_SPEC, IFLA_INET_CONF, IPV4_DEVCONF_PROMOTE_SECONDARIES
+# linux/if_link.h, linux/ip.h: IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_INET_CONF, IPV4_DEVCONF_PROMOTE_SECONDARIES
+_HARDWARE_ADDRESS = 1
 _PROTOCOLS = 26
 _SETTINGS = 1
 _PROMOTE_SECONDARIES = 20
@@ -168,18 +170,19 @@ class AddressOrder(NamedTuple):
     misplaced: tuple[InterfaceAddress, ...] = ()
 
 
-class CarrierChanged(NamedTuple):
-    """An interface changed or was removed. `has_carrier` may be the same as before."""
+class LinkState(NamedTuple):
+    """The state of an interface. As an event, it follows any change or a removal, and may repeat."""
 
     interface: int
     has_carrier: bool
+    hardware_address: bytes  # empty if it has none
 
 
 class EventsLost(NamedTuple):
     """The kernel's socket buffer overflowed and events were dropped."""
 
 
-Event = Union[AddressAdded, AddressRemoved, CarrierChanged, EventsLost]
+Event = Union[AddressAdded, AddressRemoved, LinkState, EventsLost]
 
 
 def family(address: str) -> int:
@@ -302,6 +305,11 @@ class RouteSocket:
         bodies = self._query(_GET_ADDRESS, _DUMP, _ADDRESS.pack(0, 0, 0, 0, 0))
         return [_decode_address(body) for body in bodies if body[0] in _IP]
 
+    def link(self, interface: int) -> LinkState:
+        """Return the state of the interface with this index. Raises `OSError`."""
+        (reply,) = self._query(_GET_LINK, _ACK, _LINK.pack(0, 0, interface, 0, 0))
+        return _decode_link(reply, exists=True)
+
     def order(self, virtual: Container[InterfaceAddress]) -> AddressOrder:
         """Return the position of the `virtual` addresses among this host's IPv4 addresses."""
         numbered = set()
@@ -377,8 +385,7 @@ class RouteEvents:
                 elif kind == _NEW_ADDRESS:
                     events.append(AddressAdded(_decode_address(body).placed))
                 elif kind in (_NEW_LINK, _DELETE_LINK):
-                    _, _, interface, flags, _ = _LINK.unpack_from(body)
-                    events.append(CarrierChanged(interface, kind == _NEW_LINK and bool(flags & _CARRIER)))
+                    events.append(_decode_link(body, exists=kind == _NEW_LINK))
 
     def close(self) -> None:
         self._socket.close()
@@ -444,6 +451,12 @@ def _decode_address(body: bytes) -> AssignedAddress:
     return AssignedAddress(
         placed, False, left_s <= LIFETIME_S or PAUSED_LIFETIME_S // 2 < left_s <= PAUSED_LIFETIME_S
     )
+
+
+def _decode_link(body: bytes, *, exists: bool) -> LinkState:
+    _, _, interface, flags, _ = _LINK.unpack_from(body)
+    hardware_address = _attributes(body[_LINK.size :]).get(_HARDWARE_ADDRESS, b"")
+    return LinkState(interface, exists and bool(flags & _CARRIER), hardware_address)
 
 
 def _message(kind: int, flags: int, number: int, body: bytes) -> bytes:

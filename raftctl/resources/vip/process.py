@@ -46,12 +46,11 @@ from raftctl.resources.vip.netlink import (
     AddressOrder,
     AddressRemoved,
     AssignedAddress,
-    CarrierChanged,
     EventsLost,
     InterfaceAddress,
+    LinkState,
     RouteEvents,
     RouteSocket,
-    is_running,
 )
 from raftctl.util import clock
 from raftctl.util.event_loop import READ, Loop, Timer
@@ -188,12 +187,12 @@ class _Renewal:
         self._neighbors = Neighbors()
         self._events = RouteEvents(additions=True)
         self._order: AddressOrder | None = None  # None if it must be reread
-        self._without_carrier: dict[int, None] = {}  # an ordered set of interface indexes
         self._resets: dict[int, list[int]] = {}  # the pid of an `ss` → its jobs
         self._new: set[int] = set()  # the jobs for addresses that a reload has added
         # By job number:
         self._wanted: dict[int, VirtualAddress] = {}
         self._placed: dict[int, InterfaceAddress] = {}  # once the interface is found
+        self._links: dict[int, LinkState] = {}  # the last known state of that interface
         self._send_errors: dict[int, str] = {}  # why announcing or probing failed
         self._states: dict[int, ipc.VipState] = {}
         self._unsent: dict[int, ipc.VipState] = {}
@@ -247,25 +246,26 @@ class _Renewal:
         return max(0, actions.wait_ns - clock.now().since(now))
 
     def _read_events(self) -> None:
-        """Announce a VIP again if it has disappeared or a carrier has come back."""
+        """Announce a VIP again if it has disappeared, or its interface has a new carrier or MAC address."""
         numbers = {placed: number for number, placed in self._placed.items()}
         for event in self._events.read():
             if isinstance(event, EventsLost):
                 self._order = None
+                self._links.clear()
                 self._schedule.announce_again(self._placed)
-            elif isinstance(event, CarrierChanged):
-                self._follow_carrier(event)
+            elif isinstance(event, LinkState):
+                self._follow_link(event)
             elif event.placed not in numbers:
                 self._order = None
             elif isinstance(event, AddressRemoved):
                 self._schedule.announce_again([numbers[event.placed]])
 
-    def _follow_carrier(self, event: CarrierChanged) -> None:
-        if not event.has_carrier:
-            self._without_carrier[event.interface] = None
-        elif event.interface in self._without_carrier:
-            del self._without_carrier[event.interface]
-            self._schedule.announce_again(self._placed)
+    def _follow_link(self, link: LinkState) -> None:
+        for number, placed in self._placed.items():
+            if placed.interface == link.interface and link != self._links.get(number):
+                self._links[number] = link
+                if link.has_carrier:
+                    self._schedule.announce_again([number])
 
     def _read_answers(self) -> str:
         """Pass on the answers to probes. Return an error message, if any."""
@@ -329,7 +329,9 @@ class _Renewal:
                     self._schedule.on_in_use(number)
                     self._refuse(number, "this host (from DHCP or autoconfiguration)")
                 else:
-                    self._placed[number] = self._prepare_interface(wanted, assigned)
+                    placed = self._prepare_interface(wanted, assigned)
+                    self._links[number] = self._kernel.link(placed.interface)
+                    self._placed[number] = placed
             except NoInterfaceError as error:
                 self._report_not_held(number, str(error))
             except OSError as error:
@@ -356,9 +358,6 @@ class _Renewal:
         # would never expire. Nor can a renewal change its label.
         self._kernel.remove([each for each in _find_ours(assigned, wanted) if each != placed])
         self._order = None
-        # Record an interface that already lacks a carrier, because no event will report that.
-        if not is_running(socket.if_indextoname(placed.interface)):
-            self._without_carrier[placed.interface] = None
         return placed
 
     def _announce(self, numbers: Sequence[int]) -> None:
@@ -458,5 +457,5 @@ class _Renewal:
     def _end(self, number: int, outcome: VipOutcome, problem: str = "") -> None:
         self._unsent[number] = ipc.VipState(number, outcome, problem)
         self._new.discard(number)
-        for table in self._wanted, self._placed, self._send_errors, self._states:
+        for table in self._wanted, self._placed, self._links, self._send_errors, self._states:
             table.pop(number, None)
