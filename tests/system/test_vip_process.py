@@ -232,6 +232,22 @@ def test_vip_does_not_change_the_lifetime_of_the_hosts_route(cable, adopts, paus
     assert route["metric"] == 256 and 3000 < route["expires"] <= 3600
 
 
+def test_removal_spares_the_hosts_route_to_a_subnet_in_which_it_has_no_address(cable):
+    run("ip route add fd66::/64 dev cable")
+    before = routes("fd66::/64")
+    unmanaged.add([VirtualAddress("fd66::50", 64)])
+    unmanaged.remove([VirtualAddress("fd66::50", 64)])
+    assert routes("fd66::/64") == before
+
+
+def test_route_of_an_ipv6_vip_is_renewed_with_it(cable):
+    placed = InterfaceAddress(socket.if_nametoindex("cable"), "fd66::50", 64)
+    with contextlib.closing(RouteSocket()) as kernel:
+        assert kernel.set([placed], 100) == kernel.set([placed], 1000) == [0]
+    (route,) = routes("fd66::/64")
+    assert 100 < route["expires"] <= 1000
+
+
 def test_ipv4_vip_does_not_override_the_hosts_route(cable):
     run("ip address add 10.66.0.1/32 dev cable")
     run("ip route add 10.66.0.0/24 dev cable src 10.66.0.1 metric 100")

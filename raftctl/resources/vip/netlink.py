@@ -51,6 +51,7 @@ _SET_LINK = 19
 _NEW_ADDRESS = 20
 _DELETE_ADDRESS = 21
 _GET_ADDRESS = 22
+_NEW_ROUTE = 24
 _DELETE_ROUTE = 25
 _GET_ROUTE = 26
 _LINK_EVENTS = 0x1
@@ -64,6 +65,8 @@ _ROUTE_TO = 1
 _ROUTE_INTERFACE = 4
 _ROUTE_GATEWAY = 5
 _ROUTE_METRIC = 6
+_ROUTE_EXPIRES = 23
+_BY_KERNEL = 2  # RTPROT_KERNEL, as for any address; network managers leave such routes alone
 _UNICAST = 1
 _LOCAL = 2
 # Return the routing table entry, which names the interface even for a local address.
@@ -73,9 +76,11 @@ _PREFIX_ADDRESS = 1
 _OWN_ADDRESS = 2
 _LABEL = 3
 _LIFETIMES = 6
+_MORE_FLAGS = 8
 _PREFIX_METRIC = 9  # ignored before Linux 4.18
 _NO_DAD = 0x02
 _PERMANENT = 0x80
+_NO_PREFIX_ROUTE = 0x200
 _CARRIER = 0x10000
 # linux/if_link.h, linux/ip.h: IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_INET_CONF, IPV4_DEVCONF_PROMOTE_SECONDARIES
 _HARDWARE_ADDRESS = 1
@@ -99,6 +104,7 @@ _LINK = struct.Struct("=BxHiII")  # ifinfomsg: family, type, interface, flags, c
 _ROUTE = struct.Struct("=8BI")  # rtmsg: family, prefixes, …, type, flags
 _LIFE = struct.Struct("=4I")  # ifa_cacheinfo: preferred and valid lifetime in s, timestamps
 _NUMBER = struct.Struct("=i")
+_UNSIGNED = struct.Struct("=I")
 _FLAGS = struct.Struct("=16sH22x")  # ifreq: name, flags
 _IP = (socket.AF_INET, socket.AF_INET6)
 
@@ -120,8 +126,16 @@ class InterfaceAddress(NamedTuple):
         return ":" not in self.address and self.prefix < 32
 
     @property
+    def needs_route(self) -> bool:
+        """True for an IPv6 address with a prefix shorter than /128, whose route `RouteSocket` manages.
+
+        If the kernel managed it, removing the address could delete the host's own route to that prefix.
+        """
+        return ":" in self.address and self.prefix < 128
+
+    @property
     def metric(self) -> int:
-        """The metric of the route that the kernel adds for the prefix. A later release must find it again.
+        """The metric of the route to the prefix. A later release must find it again.
 
         It is high, so that the host's own routes take precedence. It also differs between addresses, because
         IPv6 merges routes with the same metric, and gives the result the lifetime of the latest address.
@@ -227,14 +241,18 @@ class RouteSocket:
         which is never a source but sorts first.
         """
         bodies = [_encode_address(each, lifetime_s, each.interface in numbered) for each in addresses]
-        return self._change(_NEW_ADDRESS, _CREATE | _REPLACE, bodies)
+        replies = self._change(_NEW_ADDRESS, _CREATE | _REPLACE, bodies)
+        routed = [each for each, reply in zip(addresses, replies) if each.needs_route and not reply]
+        expires = _attribute(_ROUTE_EXPIRES, _UNSIGNED.pack(lifetime_s))
+        # Errors are expected: EEXIST when this renews a route, and ENETDOWN while the interface is down.
+        self._change(_NEW_ROUTE, _CREATE, [_encode_ipv6_route(each) + expires for each in routed])
+        return replies
 
     def remove(self, addresses: Sequence[InterfaceAddress]) -> list[int]:
         """Remove addresses and their routes. Return an errno for each, or 0 if it is now absent."""
         replies = self._change(_DELETE_ADDRESS, 0, [_encode_address(placed) for placed in addresses])
-        # The kernel leaves an IPv6 route to expire, which after a pause it never would. There may be none.
-        gone = [placed for placed, reply in zip(addresses, replies) if not reply and ":" in placed.address]
-        self._change(_DELETE_ROUTE, 0, [_encode_ipv6_route(placed) for placed in gone])
+        # A route may have expired already.
+        self._change(_DELETE_ROUTE, 0, [_encode_ipv6_route(each) for each in addresses if each.needs_route])
         # The interface may be gone, and the address with it.
         return [0 if reply in (errno.EADDRNOTAVAIL, errno.ENODEV) else reply for reply in replies]
 
@@ -420,16 +438,19 @@ def _encode_address(
     body += _attribute(_OWN_ADDRESS, packed) + _attribute(_PREFIX_ADDRESS, packed)
     if lifetime_s is None:
         return body
-    body += _attribute(_PREFIX_METRIC, _NUMBER.pack(placed.metric))
+    if is_ipv6:
+        body += _attribute(_MORE_FLAGS, _UNSIGNED.pack(flags | _NO_PREFIX_ROUTE))
+    else:
+        body += _attribute(_PREFIX_METRIC, _NUMBER.pack(placed.metric))
     if placed.label:
         body += _attribute(_LABEL, os.fsencode(placed.label) + b"\0")
     return body + _attribute(_LIFETIMES, _LIFE.pack(0 if is_ipv6 else lifetime_s, lifetime_s, 0, 0))
 
 
 def _encode_ipv6_route(placed: InterfaceAddress) -> bytes:
-    """Encode the body of a request for the route that the kernel has added with an IPv6 address."""
+    """Encode the body of a request for the route to the prefix of an IPv6 address."""
     return (
-        _ROUTE.pack(socket.AF_INET6, placed.prefix, 0, 0, _MAIN_TABLE, 0, _SCOPE_GLOBAL, _UNICAST, 0)
+        _ROUTE.pack(socket.AF_INET6, placed.prefix, 0, 0, _MAIN_TABLE, _BY_KERNEL, _SCOPE_GLOBAL, _UNICAST, 0)
         + _attribute(_ROUTE_TO, socket.inet_pton(socket.AF_INET6, placed.address))
         + _attribute(_ROUTE_INTERFACE, _NUMBER.pack(placed.interface))
         + _attribute(_ROUTE_METRIC, _NUMBER.pack(placed.metric))
