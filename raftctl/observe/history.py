@@ -98,6 +98,7 @@ class History:
         self._elected_term = 0  # of the latest election that this process has seen
         self._outage: Downtime | None = None  # the latest one that this process has seen
         self._inherited_term = term  # the file already has the elections up to this term
+        self._before_join: set[tuple[HistoryEvent, int, str]] = set()  # event, term and time
         self._emergency: Emergency | None = None  # None until the first report
         self._leaderships: Leaderships | None = None
         # The newest entries, including those of the previous process but no `PROGRAM_EVENTS`. Any thread may
@@ -297,8 +298,11 @@ class History:
 
     def _is_redundant(self, entry: HistoryEntry) -> bool:
         """Return True if the entries of the previous process already say what `entry` does."""
+        if entry.event in ANNOUNCED_EVENTS:
+            is_known = (entry.event, entry.term, entry.time) in self._before_join
+            return is_known or entry.term <= self._inherited_term
         if entry.event not in _EMERGENCY_EVENTS:
-            return entry.event in ANNOUNCED_EVENTS and entry.term <= self._inherited_term
+            return False
         last = next((each for each in reversed(self.recent) if each.event in _EMERGENCY_EVENTS), None)
         open_since = last.time if last and last.event is HistoryEvent.EMERGENCY_STARTED else None
         if entry.event is HistoryEvent.EMERGENCY_STARTED:
@@ -308,10 +312,19 @@ class History:
     def _read_recent(self) -> None:
         with contextlib.suppress(OSError):  # the next append fails too, and logs it
             self.recent = tuple(read_as_written(self._path, RECENT_LIMIT, programs=False))
-        # The previous process may have voted in a term without seeing its leader. And after a join, the
-        # terms in the file are those of another cluster.
+        # The previous process may have voted in a term without seeing its leader.
         seen_term = next((entry.term for entry in reversed(self.recent) if entry.leader), 0)
-        self._inherited_term = min(self._inherited_term, seen_term)
+        if seen_term <= self._inherited_term:
+            self._inherited_term = seen_term
+            return
+        # A join has discarded the data. The terms in the file may be those of this cluster or of another,
+        # so only the time, which is the same in every announcement, identifies an event.
+        with contextlib.suppress(OSError):
+            self._before_join = {
+                (entry.event, entry.term, entry.time)
+                for entry in read_as_written(self._path, _ALL)
+                if entry.event in ANNOUNCED_EVENTS
+            }
 
     def track_leaderships(self) -> None:
         """Maintain `leaderships` from now on. This costs memory, and reads the whole file once."""

@@ -135,6 +135,20 @@ def test_an_outage_is_recorded_once_even_across_a_restart(tmp_path, status):
     assert (entry.time, entry.outage_ms) == ("1970-01-01T00:01:05.000Z", 5000)
 
 
+@pytest.mark.parametrize("at_ms, count", [(60_000, 1), (90_000, 2)], ids=["same cluster", "another cluster"])
+def test_host_that_joins_records_only_the_elections_that_it_does_not_have(tmp_path, status, at_ms, count):
+    for time_ms in (60_000, at_ms):
+        election = status.elections[-1]._replace(at_ms=time_ms, outage=Downtime(time_ms, 5000))
+        history = History(str(tmp_path / "history"), str, term=0)
+        history.start()
+        history.observe(status._replace(elections=(election,)), False, [])
+        for _ in range(history_module.RECENT_LIMIT):
+            history.record(HistoryEvent.REQUESTED, "drain")
+        assert history.stop(TIMEOUT_S)
+    events = [entry.event for entry in history.read(999)]
+    assert events.count(HistoryEvent.ELECTED) == events.count(HistoryEvent.OUTAGE_ENDED) == count
+
+
 def test_unannounced_election_is_not_given_a_time(status):
     recorder = Recorder()
     recorder.history.observe(status._replace(elections=()), False, [])
