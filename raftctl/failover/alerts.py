@@ -21,13 +21,15 @@ from raftctl.util.quantities import MILLISECOND, SECOND
 # How long a problem must last, and how long a host must see no leader before it speaks for itself.
 PROMPT_NS = 10 * SECOND
 DELAYED_NS = 600 * SECOND
+# How long a host may be away for a rolling restart.
+RESTART_NS = 60 * SECOND
 # A problem that returns sooner than this has not cleared.
 CLEAR_NS = 5 * SECOND
 # A report waits this long for related changes.
 COMBINE_NS = 1500 * MILLISECOND
 # An interruption that lasts this long is an outage, not a failover in progress.
 OUTAGE_NS = 20 * SECOND
-# Resources that stop again sooner than this are in a crash loop, and have not recovered.
+# Resources that fail again sooner than this are in a crash loop, and have not recovered.
 RECOVERY_NS = 15 * SECOND
 # After two reports in a row, further ones are this far apart.
 INTERVAL_NS = 60 * SECOND
@@ -72,6 +74,8 @@ class StatusObservation(NamedTuple):
     has the addresses of the members whose own problems are unknown. `running_term` is the current term if the
     resources run on this host, otherwise 0. `move` announces that they do; it is "" during a pause.
     `outage` says what is down, unless the resources are known to run. Its delay is never None.
+    `switchover_term` is the current term if its leader took over in a planned move, otherwise 0.
+    `leader` says who leads, without the number of problems that `overview` has.
     """
 
     name: str = ""
@@ -84,6 +88,8 @@ class StatusObservation(NamedTuple):
     running_term: int = 0
     move: str = ""
     outage: Optional[ObservedProblem] = None
+    switchover_term: int = 0
+    leader: str = ""
 
 
 class AlertMessage(NamedTuple):
@@ -134,13 +140,22 @@ class _Tracked(NamedTuple):
 
 
 class _Outage(NamedTuple):
-    """An interruption of the resources, including the moments for which they run in a crash loop."""
+    """One or more gaps in which the resources are down, less than `RECOVERY_NS` apart.
+
+    A gap is classified when it ends, because only then does every host know why the leader changed.
+    """
 
     since_ns: int
     time: str
+    gap_ns: int  # when the latest gap began
+    switchover_term: int  # as observed before that gap
     told: _Told = _Told.NOTHING
     running_ns: int | None = None  # since when they run again
-    is_crash_loop: bool = False
+    failures: int = 0  # how many of the gaps that have ended were not switchovers
+
+    @property
+    def is_crash_loop(self) -> bool:
+        return self.failures > 1
 
     def is_over(self, now_ns: int) -> bool:
         return self.running_ns is not None and now_ns - self.running_ns >= RECOVERY_NS
@@ -203,6 +218,7 @@ class Alerts:
 
     def observe(self, seen: StatusObservation, now_ns: int) -> None:
         """Record the current state."""
+        before = self._seen
         self._seen = seen
         if seen.role is not Role.UNKNOWN:
             self._leaderless_ns = None
@@ -211,7 +227,7 @@ class Alerts:
         if seen.move and seen.running_term != self._running_term:
             self._move = _Move(seen.running_term, seen.move, seen.time)
         self._running_term = seen.running_term or self._running_term
-        self._outage = self._track_outage(now_ns)
+        self._outage = self._track_outage(before, now_ns)
         current = self._current
         for subject, problem in current.items():
             tracked = self._tracked.get(subject, _Tracked(problem.text, now_ns))
@@ -221,15 +237,23 @@ class Alerts:
         for subject in [subject for subject in self._tracked if subject not in current]:
             self._observe_absence(subject, now_ns)
 
-    def _track_outage(self, now_ns: int) -> _Outage | None:
+    def _track_outage(self, before: StatusObservation, now_ns: int) -> _Outage | None:
         outage = self._outage
+        seen = self._seen
         if outage is None:
-            return _Outage(now_ns, self._seen.time) if self._seen.outage else None
+            return _Outage(now_ns, seen.time, now_ns, before.switchover_term) if seen.outage else None
         if outage.running_ns is None:
-            return outage if self._seen.outage else outage._replace(running_ns=now_ns)
-        if self._seen.outage:
-            return outage._replace(running_ns=None, is_crash_loop=True)
+            return outage if seen.outage else self._end_gap(outage, now_ns)
+        if seen.outage:
+            return outage._replace(running_ns=None, gap_ns=now_ns, switchover_term=before.switchover_term)
         return None if outage.told is _Told.NOTHING and outage.is_over(now_ns) else outage
+
+    def _end_gap(self, outage: _Outage, now_ns: int) -> _Outage | None:
+        if self._seen.switchover_term in (0, outage.switchover_term):
+            return outage._replace(running_ns=now_ns, failures=outage.failures + 1)
+        if outage.told is _Told.NOTHING and not outage.is_crash_loop:
+            return None
+        return outage._replace(running_ns=now_ns)
 
     def _observe_absence(self, subject: Subject, now_ns: int) -> None:
         tracked = self._tracked[subject]
@@ -257,13 +281,14 @@ class Alerts:
         self._attempt = _Attempt(
             self._lasting(now_ns), list(self._cleared), self._move, is_down, self._has_recovered(now_ns)
         )
+        omitted = self._transient(now_ns)
         # Even if this attempt fails, the operator should learn of what has come and gone.
         for subject in self._current:
-            if self._tracked[subject].told is _Told.NOTHING:
+            if self._tracked[subject].told is _Told.NOTHING and subject not in omitted:
                 self._tracked[subject] = self._tracked[subject]._replace(told=_Told.LISTED)
         if is_down and self._outage and self._outage.told is _Told.NOTHING:
             self._outage = self._outage._replace(told=_Told.LISTED)
-        return self._compose(self._attempt)
+        return self._compose(self._attempt, omitted)
 
     def finish(self, now_ns: int, *, succeeded: bool) -> None:
         """Record the result of the command. Only a success makes the last report count as sent."""
@@ -298,7 +323,8 @@ class Alerts:
         if outage is None or outage.is_over(now_ns):
             return False
         if self._seen.outage:
-            return now_ns - outage.since_ns < not_none(self._seen.outage.delay_ns) + COMBINE_NS
+            since_ns = outage.since_ns if outage.is_crash_loop else outage.gap_ns
+            return now_ns - since_ns < not_none(self._seen.outage.delay_ns) + COMBINE_NS
         return outage.is_crash_loop or outage.told is not _Told.NOTHING
 
     def _is_due(self, now_ns: int) -> bool:
@@ -331,8 +357,12 @@ class Alerts:
         # During an outage, the second report of a burst is saved for the recovery.
         return self._sent.ends_burst or self._seen.outage is not None
 
-    def _compose(self, attempt: _Attempt) -> AlertMessage:
+    def _compose(self, attempt: _Attempt, omitted: Sequence[Subject]) -> AlertMessage:
         seen = self._seen
+        if omitted:
+            problems = tuple(problem for problem in seen.problems if problem.subject not in omitted)
+            severity = seen.severity if problems else AlertSeverity.OK
+            seen = seen._replace(problems=problems, severity=severity, overview=(seen.leader,))
         news = []
         if seen.outage:
             news.append(seen.outage.text)
@@ -371,6 +401,19 @@ class Alerts:
             if problem.delay_ns is not None:
                 current.setdefault(problem.subject, problem)
         return current
+
+    def _transient(self, now_ns: int) -> list[Subject]:
+        """Return the problems that the report of a switchover omits, as they may be part of the work."""
+        seen = self._seen
+        is_switchover = self._move is not None and self._move.term == seen.switchover_term
+        if not is_switchover or seen.outage or seen.severity is AlertSeverity.CRITICAL:
+            return []
+        return [
+            subject
+            for subject, problem in self._current.items()
+            if self._tracked[subject].told is _Told.NOTHING
+            and now_ns - self._tracked[subject].since_ns < not_none(problem.delay_ns)
+        ]
 
     def _lasting(self, now_ns: int) -> list[Subject]:
         """Return the problems that this host should raise."""

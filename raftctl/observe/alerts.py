@@ -7,6 +7,7 @@ from raftctl.failover.alerts import (
     OUTAGE_NS,
     PROBLEM_LIMIT,
     PROMPT_NS,
+    RESTART_NS,
     AlertSeverity,
     ObservedProblem,
     StatusObservation,
@@ -36,6 +37,19 @@ _UNREACHABLE = (
 # Likewise for a host that loses its leader and finds one again.
 _SUBJECT_CODES = {code: group[0] for group in (_UNREACHABLE, summary.CUT_OFF) for code in group}
 _NO_LEADER = (*summary.CUT_OFF, ProblemCode.ELECTING)
+# What the other hosts show while one is away for a rolling restart.
+_RESTART_EFFECTS = (ProblemCode.PEER_RESTARTING, ProblemCode.NO_STANDBY)
+# The causes of a leader change in which nothing has failed.
+_PLANNED = (
+    Reason.TRANSFER,
+    Reason.DRAINED,
+    Reason.REMOVED,
+    Reason.PREEMPTED,
+    Reason.PLANNED_RESTART,
+    Reason.DAEMON_STOPPED,
+    Reason.HOST_REBOOT,
+    Reason.HOST_SHUTDOWN,
+)
 _OUTAGE = Subject(ProblemCode.RESOURCES_DOWN.value)
 
 
@@ -46,6 +60,7 @@ def to_observation(status: StatusReply, time: str) -> StatusObservation:
         status.problems, key=lambda problem: (problem.code not in _NO_LEADER, not problem.critical)
     )
     overview = (summary.paused(status), summary.headline(status), summary.why_not_promoted(status))
+    is_planned = status.leader_change is not None and status.leader_change.code in _PLANNED
     seen = StatusObservation(
         name,
         time,
@@ -55,6 +70,8 @@ def to_observation(status: StatusReply, time: str) -> StatusObservation:
         tuple(_observe_problem(status, problem) for problem in problems[:PROBLEM_LIMIT]),
         tuple(row.address for row in status.members if row.report is None),
         outage=_find_outage(status),
+        switchover_term=status.state.term if is_planned else 0,
+        leader=_line(summary.describe_leader(status)),
     )
     if status.pause:
         runs_here = status.pause.runs_at == status.state.address
@@ -104,6 +121,9 @@ def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedPro
         alerting = Alerting.NEVER  # it is reported as the outage
     # `Alerts` already waits until the leader has been missing for 10 s, however late the reason is known.
     delay_ns = 0 if problem.code in _NO_LEADER else _DELAYS_NS[alerting]
+    is_restarting = any(each.code is ProblemCode.PEER_RESTARTING for each in status.problems)
+    if is_restarting and problem.code in _RESTART_EFFECTS:
+        delay_ns = RESTART_NS
     return ObservedProblem(
         Subject(code.value, member),
         _line(problem.problem),

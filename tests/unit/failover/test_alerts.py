@@ -205,6 +205,55 @@ def test_crash_loop_is_one_outage(world, down_s, up_s):
     assert not any("cleared" in summary or "moved" in summary for _, summary in world.sent)
 
 
+def switch_over(world, term, down_s, up_s, *problems):
+    world.run(down_s, outage=OUTAGE)
+    world.run(
+        up_s,
+        *problems,
+        running_term=term,
+        switchover_term=term,
+        move="moved",
+        severity=AlertSeverity.WARNING if problems else AlertSeverity.OK,
+    )
+
+
+@pytest.mark.parametrize("down_s, up_s", [(1, 3), (3, 10), (9, 4)])
+@pytest.mark.parametrize("follows_failover", [False, True])
+def test_switchovers_in_a_row_are_no_outage(world, down_s, up_s, follows_failover):
+    if follows_failover:
+        world.run(3, outage=OUTAGE)
+        world.lead(10, 1)
+    for term in range(2, 30):
+        switch_over(world, term, down_s, up_s)
+    assert {summary for _, summary in world.sent} == {"moved"}
+
+
+def test_switchover_that_leaves_the_resources_down_is_an_outage(world):
+    switch_over(world, 1, 2, 10)
+    assert world.run(13, outage=OUTAGE, switchover_term=2) == ["web down"]
+
+
+def test_crash_loop_in_the_term_of_a_switchover_is_an_outage(world):
+    for _ in range(5):
+        switch_over(world, 1, 1, 5)
+    assert [summary for _, summary in world.sent] == ["moved", "web down"]
+
+
+def test_report_of_a_switchover_omits_a_problem_until_it_has_lasted(world):
+    switch_over(world, 1, 1, 5, DOWN)
+    assert world.last.severity is AlertSeverity.OK and "h2 down" not in world.last.text
+    assert world.lead(200, 1) == []
+    switch_over(world, 2, 1, 20, DOWN)
+    assert [summary for _, summary in world.sent] == ["moved", "moved", "h2 down"]
+
+
+def test_report_of_a_switchover_lists_an_older_problem(world):
+    world.run(20, FULL, role=Role.STANDBY)
+    switch_over(world, 1, 1, 5, FULL, DOWN)
+    assert world.last.severity is AlertSeverity.WARNING
+    assert "problem: h2 full" in world.last.text and "h2 down" not in world.last.text
+
+
 def test_report_is_retried_with_the_current_state_until_it_is_delivered(world):
     world.is_relay_up = False
     world.lead(200, 1, DOWN)

@@ -7,6 +7,7 @@ from support.facts import address, report, row
 
 from raftctl import ipc
 from raftctl.failover.alerts import DELAYED_NS, OUTAGE_NS, PROMPT_NS, Alerts, AlertSeverity, compose
+from raftctl.failover.causes import Reason
 from raftctl.failover.model import Role, State
 from raftctl.observe.alerts import to_observation
 from raftctl.observe.problems import Problem, ProblemCode, ProblemReport
@@ -118,6 +119,28 @@ def test_lost_quorum_leads_the_first_report_although_it_is_diagnosed_late():
             sent.append((second, message.summary))
             alerts.finish(second * SECOND, succeeded=True)
     assert sent == [(12, f"{no_quorum.problem}; {down.problem}")]
+
+
+@pytest.mark.parametrize("code, term", [(Reason.TRANSFER, 7), (Reason.RESOURCE_FAILED, 0)])
+def test_only_a_planned_move_is_a_switchover(code, term):
+    assert observe(leader_change=LeaderChangeSummary(address("h2"), code)).switchover_term == term
+
+
+@pytest.mark.parametrize("away_s, is_healthy", [(3, True), (30, True), (70, False)])
+def test_rolling_restart_reports_only_the_move_unless_the_host_stays_away(away_s, is_healthy):
+    change = LeaderChangeSummary(address("h3"), Reason.PLANNED_RESTART, text="restart")
+    away = (problem(ProblemCode.NO_STANDBY), problem(ProblemCode.PEER_RESTARTING, "h3"))
+    alerts = Alerts()
+    sent = []
+    for second, problems in enumerate([away] * away_s + [()] * 100):
+        alerts.observe(observe(*problems, resources=RUNNING, leader_change=change), second * SECOND)
+        if message := alerts.take(second * SECOND):
+            sent.append(message)
+            alerts.finish(second * SECOND, succeeded=True)
+    move, *later = sent
+    assert (move.summary, move.severity) == ("resources moved to h1 (restart)", AlertSeverity.OK)
+    assert "problem" not in move.text and "h1 leads" in move.text
+    assert (not later) == is_healthy
 
 
 def test_resources_that_run_nowhere_are_an_outage_and_not_also_a_problem_to_clear():
