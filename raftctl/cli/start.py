@@ -36,7 +36,7 @@ from raftctl.storage.datadir import require_private
 from raftctl.supervisor import main
 from raftctl.supervisor.child import Observer
 from raftctl.supervisor.systemd_notify import notify
-from raftctl.util import linux
+from raftctl.util import linux, node_states
 from raftctl.util.addresses import canonical, complete
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import DISK, DONE, FAULT, FULL, NOT_ALLOWED, USAGE
@@ -314,7 +314,7 @@ def leader_printer(show: Callable[[list[str]], None]) -> Observer:
             show([f"{node.name} exited with {_describe_exit(message.status)}; see {node.log_file}"])
         elif (
             isinstance(message, ipc.StateChanged)
-            and message.state == "LEADER"
+            and message.state == node_states.LEADER
             and printed_terms.get(node.name) != message.term
         ):
             printed_terms[node.name] = message.term

@@ -24,6 +24,7 @@ from raftctl.actions import ApiAction, Empty, ReplyT, RequestT, Trait
 from raftctl.client.discovery import RETRY_S, Daemon, Selection, at, find, find_all, find_any, locate_daemon
 from raftctl.client.transport import GRACE_S, CommandClient, ConnectFailure, DaemonUnreachable
 from raftctl.net.protocol import CommandError
+from raftctl.util import node_states
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import (
     OutcomeUnknown,
@@ -175,7 +176,7 @@ class Client:
         return self._call(actions.STATE, Empty()).state
 
     def is_leader(self) -> bool:
-        return self.state() == "LEADER"
+        return self.state() == node_states.LEADER
 
     def status(self) -> StatusReply:
         """Return the report of `raftctl status --json` as a record."""

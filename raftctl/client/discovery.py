@@ -20,7 +20,7 @@ from raftctl.config.installed_unit import data_dirs_of, read_units, start_hint
 from raftctl.config.locate import Location
 from raftctl.net import unix_socket
 from raftctl.net.protocol import CommandError
-from raftctl.util import selinux
+from raftctl.util import node_states, selinux
 from raftctl.util.addresses import parse
 from raftctl.util.errors import (
     RaftctlError,
@@ -205,7 +205,7 @@ def _probe(daemon: Daemon, timeout_s: float) -> tuple[_Rank, str]:
         # A node that times out may just be busy, and could serve a request with a longer timeout.
         timed_out = isinstance(error, DaemonUnreachable) and error.cause is ConnectFailure.TIMEOUT
         return (_Rank.BUSY if timed_out else _Rank.DOWN), ""
-    cluster = "" if state.state == "UNINITIALIZED" else state.cluster_id
+    cluster = "" if state.state == node_states.UNINITIALIZED else state.cluster_id
     return (_Rank.IN_CLUSTER if cluster else _Rank.RESPONDING), cluster
 
 

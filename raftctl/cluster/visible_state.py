@@ -22,6 +22,7 @@ from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
 from raftctl.raft.messages import ORIGIN, Instance
+from raftctl.util import node_states
 from raftctl.util.instants import LONG_AGO, Instant
 
 STARTING = Decision("starting", "no decision yet")
@@ -128,8 +129,8 @@ class NodeStatus(NamedTuple):
 
     def cluster_view(self, state: str) -> ClusterView:
         """Return what the resource controller needs to know. `state` is the result of `state`."""
-        is_standby = state == "FOLLOWER" and self.leader_address is not None
-        role = Role.LEADER if state == "LEADER" else Role.STANDBY if is_standby else Role.UNKNOWN
+        is_standby = state == node_states.FOLLOWER and self.leader_address is not None
+        role = Role.LEADER if state == node_states.LEADER else Role.STANDBY if is_standby else Role.UNKNOWN
         view = ClusterView(
             role,
             self.view.term,
@@ -156,10 +157,10 @@ class NodeStatus(NamedTuple):
         view = self.view
         member = view.configuration.find(own)
         if member is None or view.removed != ORIGIN:
-            return "UNINITIALIZED"
+            return node_states.UNINITIALIZED
         if not member.voter:
-            return "LEARNER"
+            return node_states.LEARNER
         if view.role == LEADER:
             leads = now.within(view.lease_end) and not self.stopping and self.wait is None
-            return "LEADER" if leads else "CANDIDATE"
-        return "FOLLOWER" if view.role == FOLLOWER else "CANDIDATE"
+            return node_states.LEADER if leads else node_states.CANDIDATE
+        return node_states.FOLLOWER if view.role == FOLLOWER else node_states.CANDIDATE

@@ -24,6 +24,7 @@ from raftctl.failover.event_names import (
     UNHEALTHY,
 )
 from raftctl.failover.model import Report
+from raftctl.util import node_states
 
 SECOND_QUEUE = (
     CANDIDATE,
@@ -43,8 +44,8 @@ EVENTS_LIMIT = 32
 class Facts(NamedTuple):
     """The node's state as passed to a hook (raftctl-hooks(7)). `state` and `previous` are public states."""
 
-    state: str = "UNINITIALIZED"
-    previous: str = "UNINITIALIZED"
+    state: str = node_states.UNINITIALIZED
+    previous: str = node_states.UNINITIALIZED
     term: int = 0
     leader: str | None = None
     reason: str = ""
@@ -54,7 +55,7 @@ class Facts(NamedTuple):
 
     def without_leader(self, reason: str) -> Facts:
         """Return the facts after the end of this leadership, which `reason` explains."""
-        return self._replace(state="CANDIDATE", previous=self.state, leader=None, reason=reason)
+        return self._replace(state=node_states.CANDIDATE, previous=self.state, leader=None, reason=reason)
 
 
 class HookInput(NamedTuple):
@@ -105,7 +106,7 @@ class Changes:
         members = facts.members if self._members is None else self._members
         self._facts = facts._replace(previous=before.state if is_new else before.previous, members=members)
         found = []
-        if is_new and facts.state == "CANDIDATE":
+        if is_new and facts.state == node_states.CANDIDATE:
             found.append(CANDIDATE)
         if is_new:
             found.append(STATE)

@@ -18,6 +18,7 @@ from raftctl.failover.model import Role, State
 from raftctl.observe import summary
 from raftctl.observe.problems import Alerting, ProblemCode, ProblemReport
 from raftctl.observe.report import StatusReply, find_member
+from raftctl.util import node_states
 
 # With `PROBLEM_LIMIT`, this keeps an observation within a socket's buffer, and a report within a pipe's.
 _LINE_BYTES = 800
@@ -99,7 +100,7 @@ def _find_outage(status: StatusReply) -> ObservedProblem | None:
 
 
 def _role(status: StatusReply) -> Role:
-    if status.state.state == "LEADER":
+    if status.state.state == node_states.LEADER:
         return Role.LEADER
     return Role.STANDBY if summary.has_leader(status) else Role.UNKNOWN
 

@@ -30,6 +30,7 @@ from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.messages import ORIGIN, Position
 from raftctl.raft.quorum import quorum_size
 from raftctl.storage.datadir_origin import move_aside_command
+from raftctl.util import node_states
 from raftctl.util.addresses import Address, abbreviate, parse
 from raftctl.util.instants import Instant
 from raftctl.util.member_names import member_name
@@ -213,7 +214,7 @@ def _may_run_unseen(cluster: ClusterFacts) -> bool:
     holder = last.instance if last and not last.done else None
     if holder and (status.pause.is_on or all(row.instance != holder for row in reporters)):
         return True
-    if any(report.state == "LEADER" for _, report in cluster.reports):
+    if any(report.state == node_states.LEADER for _, report in cluster.reports):
         return False
     # A silent host could have been promoted, unless a quorum says that it follows none of them.
     known = (None, *(row.address for row in reporters))
@@ -666,7 +667,7 @@ def _missing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
     for row, report in cluster.candidates:
         if report.has_workload or report.lead_commands:
             continue
-        leads = report.state == "LEADER"
+        leads = report.state == node_states.LEADER
         if configured:
             code = ProblemCode.LEADER_LACKS_RESOURCES if leads else ProblemCode.STANDBY_LACKS_RESOURCES
             target = _find_successor(cluster, configured) if leads else ""
@@ -686,7 +687,7 @@ def _differing_resources(cluster: ClusterFacts) -> Iterator[Problem]:
                 (ProblemCode.COMMANDS_DIFFER, commands),
             ):
                 values.setdefault(code, {})[row.name] = items
-    leader = next((row.name for row, report in cluster.candidates if report.state == "LEADER"), "")
+    leader = next((row.name for row, report in cluster.candidates if report.state == node_states.LEADER), "")
     for code, by_host in values.items():
         with_more = [name for name, items in by_host.items() if len(items) > len(by_host.get(leader, items))]
         texts = {name: ", ".join(items) or "none" for name, items in by_host.items()}
@@ -709,8 +710,8 @@ def _if_different(code: ProblemCode, by_host: Mapping[str, str]) -> Iterator[Pro
 def _check_needs_leader(cluster: ClusterFacts) -> Iterator[Problem]:
     """Detect a check that fails on all standbys, as a test of the managed service would."""
     reports = [report for _, report in cluster.reports]
-    standbys = {report.check_state for report in reports if report.state != "LEADER"} - {None}
-    leaders = {report.check_state for report in reports if report.state == "LEADER"}
+    standbys = {report.check_state for report in reports if report.state != node_states.LEADER} - {None}
+    leaders = {report.check_state for report in reports if report.state == node_states.LEADER}
     if (
         len(reports) == len(cluster.members)
         and standbys == {Verdict.FAILING}

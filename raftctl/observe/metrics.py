@@ -15,6 +15,7 @@ from raftctl.kv.jobs import JOB_PREFIX, JobRecord
 from raftctl.kv.records import parse_record
 from raftctl.observe.history import was_lost
 from raftctl.observe.report import MemberRow, StatusReply
+from raftctl.util import node_states
 from raftctl.util.instants import Instant
 from raftctl.version import __version__
 
@@ -149,7 +150,7 @@ METRICS = (
         "is_leader",
         "gauge",
         "Whether this node is the leader and holds the lease.",
-        lambda src: src.status.state.state == "LEADER",
+        lambda src: src.status.state.state == node_states.LEADER,
     ),
     Metric(
         "has_leader",

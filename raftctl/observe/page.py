@@ -18,6 +18,7 @@ from raftctl.observe.leaderships import Tenure
 from raftctl.observe.problems import ProblemReport
 from raftctl.observe.report import MemberRow, StatusReply
 from raftctl.raft.ineligibility import IneligibleReason
+from raftctl.util import node_states
 from raftctl.util.addresses import packed
 from raftctl.util.quantities import render_age
 
@@ -143,7 +144,7 @@ def _facts(overview: Overview) -> list[str]:
 def _tenure_s(overview: Overview) -> float | None:
     """Return how long the current leader has led, or how long there has been none; None if unknown."""
     leader = summary.find_leader(overview.status.members)
-    if leader and leader.report and leader.report.state == "LEADER" and leader.report.state_ms:
+    if leader and leader.report and leader.report.state == node_states.LEADER and leader.report.state_ms:
         return leader.report.state_ms / 1000  # this node may have started later
     if not overview.leaderships:
         return None

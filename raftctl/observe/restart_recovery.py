@@ -14,6 +14,7 @@ from raftctl.failover.checks import Verdict
 from raftctl.failover.model import Eligibility, State
 from raftctl.observe.report import MemberRow, StatusReply
 from raftctl.storage.side_files import RestartRecord
+from raftctl.util import node_states
 
 
 class RecoveryStep(enum.Enum):
@@ -93,7 +94,7 @@ def runs_resources(row: MemberRow) -> bool:
 
 def is_serving(row: MemberRow) -> bool:
     """Return True if the member is LEADER and runs its resources, or has none configured."""
-    if row.report is None or row.report.state != "LEADER":
+    if row.report is None or row.report.state != node_states.LEADER:
         return False
     return runs_resources(row) or not row.report.has_workload
 

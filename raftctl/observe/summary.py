@@ -10,6 +10,7 @@ from raftctl.ipc import LeadState
 from raftctl.observe.outage import find_stopped
 from raftctl.observe.problems import ProblemCode
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
+from raftctl.util import node_states
 from raftctl.util.clock import readable
 from raftctl.util.quantities import render_age
 
@@ -77,13 +78,15 @@ def is_critical(status: StatusReply) -> bool:
 
 def find_leader(members: Sequence[MemberRow]) -> MemberRow | None:
     """Return the member that reports LEADER in the highest term, otherwise the one this node follows."""
-    claims = {row.report.term: row for row in members if row.report and row.report.state == "LEADER"}
+    claims = {
+        row.report.term: row for row in members if row.report and row.report.state == node_states.LEADER
+    }
     return claims[max(claims)] if claims else next((row for row in members if row.is_leader), None)
 
 
 def is_promoted(leader: MemberRow) -> bool:
     """Return True if an elected leader reports the state LEADER, or has sent no report."""
-    return leader.report is None or leader.report.state == "LEADER"
+    return leader.report is None or leader.report.state == node_states.LEADER
 
 
 def why_not_promoted(status: StatusReply) -> str | None:
@@ -132,7 +135,7 @@ def running_resources(status: StatusReply) -> list[str]:
             lines.append(f"{units} running on {name}")
         elif units and resources.state is State.UNMANAGED and row.address == paused_at:
             lines.append(f"{units} unmanaged on {name}")
-        if hook and hook.hook == LEADER_HOOK and report.state == "LEADER":
+        if hook and hook.hook == LEADER_HOOK and report.state == node_states.LEADER:
             lines.append(f"leader hook ran on {name} at {readable(hook.time)}, {hook.status}")
     return lines + pending_stops(status.members)
 

@@ -11,7 +11,8 @@ from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.events import Facts
 from raftctl.failover.model import Call, Completed, Emergency, Event, Op
-from raftctl.resources.lease import LEADER, LeaseWatch
+from raftctl.resources.lease import LeaseWatch
+from raftctl.util import node_states
 
 Post = Callable[[Event], None]
 
@@ -73,6 +74,6 @@ def stop_facts(lease: LeaseWatch, call: Call) -> Facts:
     cause = call.cause or Cause(Reason.DEMOTED)
     if cause.reason is Reason.RECOVERY and call.term:
         return facts._replace(term=call.term, reason=describe(cause))
-    if facts.state == LEADER:
+    if facts.state == node_states.LEADER:
         return facts.without_leader(describe(cause))
     return facts._replace(reason=facts.reason or describe(cause))

@@ -12,11 +12,10 @@ from typing import Callable
 from raftctl.failover.events import Facts
 from raftctl.ipc import StateChanged
 from raftctl.lease_state import LeaseState
-from raftctl.util import clock
+from raftctl.util import clock, node_states
 from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.instants import Instant
 
-LEADER = "LEADER"
 # The reason given when the lease has expired and the node has not reported that yet.
 LEASE_EXPIRED_TEXT = "the lease expired"
 # How often to read the lease state while the node reports LEADER and the lease state shows no lease yet.
@@ -63,7 +62,7 @@ class LeaseWatch:
 
     def detach(self, reason: str) -> None:
         """Clear the leadership, because the node process has exited. The next process reports a new state."""
-        self.is_known = self.reported.state == LEADER
+        self.is_known = self.reported.state == node_states.LEADER
         self._lease_state = None
         self.reported = self.reported.without_leader(reason)
         self.refresh()
@@ -71,14 +70,14 @@ class LeaseWatch:
     @property
     def facts(self) -> Facts:
         """The current state, as passed to hooks."""
-        if self.reported.state != LEADER or self.left_ns:
+        if self.reported.state != node_states.LEADER or self.left_ns:
             return self.reported
         return self.reported.without_leader(LEASE_EXPIRED_TEXT)
 
     @property
     def is_leader(self) -> bool:
         """True if the node reports LEADER and currently holds the lease for the reported term."""
-        return self.facts.state == LEADER
+        return self.facts.state == node_states.LEADER
 
     def reader(self, term: int) -> Callable[[], int]:
         """Return a function that returns the nanoseconds remaining on the lease for `term`.
@@ -98,6 +97,6 @@ class LeaseWatch:
         """Reevaluate the report, the lease state and the clock, and call `on_change`."""
         self._timer.cancel()
         left_ns = self.left_ns
-        if left_ns or (self.reported.state == LEADER and self._lease_state):
+        if left_ns or (self.reported.state == node_states.LEADER and self._lease_state):
             self._timer = self._loop.after(left_ns + _MARGIN_NS if left_ns else _POLL_NS, self.refresh)
         self._on_change()

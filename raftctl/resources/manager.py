@@ -28,7 +28,7 @@ from raftctl.resources.disk import ProbeDisk, probe_disk
 from raftctl.resources.driver import Driver, Post
 from raftctl.resources.emergency import EmergencyFile
 from raftctl.resources.lead import CommandDriver
-from raftctl.resources.lease import LEADER, LeaseWatch
+from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.orphans import OrphanDriver
 from raftctl.resources.script import ScriptDriver
 from raftctl.resources.settings import controller_settings
@@ -36,6 +36,7 @@ from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.vip.driver import VipDriver
 from raftctl.resources.vip.probe import ProbeVips, probe_vips
 from raftctl.storage.datadir import JOURNAL_FILE
+from raftctl.util import node_states
 from raftctl.util.errors import not_none
 from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.fs import reason, sync_directory, write_atomic
@@ -255,7 +256,7 @@ class ResourceManager:
     def _explain(self, cause: Cause) -> str:
         """Describe `cause`. The controller knows only that the node was demoted; the node reports why."""
         facts = self._lease.facts
-        if cause.reason is Reason.DEMOTED and facts.state != LEADER:
+        if cause.reason is Reason.DEMOTED and facts.state != node_states.LEADER:
             cause = cause._replace(detail=facts.reason)
         return describe(cause)
 

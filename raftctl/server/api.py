@@ -63,7 +63,7 @@ from raftctl.server.status import Status
 from raftctl.server.wait_conditions import ConditionWaiter
 from raftctl.server.watches import Watches
 from raftctl.storage.snapshots import encode, file_size
-from raftctl.util import codec
+from raftctl.util import codec, node_states
 from raftctl.util.error_codes import ErrorCode
 
 _Object = dict[str, Any]
@@ -233,7 +233,7 @@ class CommandHandlers:
     def _state_nonblocking(self, request: Empty, timeout_s: float, caller: Caller) -> StateReply | None:
         """Return the state, or None if it is LEADER, which a quorum has to confirm first."""
         state = self._status.state(with_output=caller.can_write)
-        return None if state.state == "LEADER" else state
+        return None if state.state == node_states.LEADER else state
 
     def _state(self, request: Empty, timeout_s: float, caller: Caller) -> StateReply:
         return self._confirmed_state(timeout_s, with_output=caller.can_write)
@@ -241,7 +241,7 @@ class CommandHandlers:
     def _confirmed_state(self, timeout_s: float, *, with_output: bool = False) -> StateReply:
         """Return the state, reporting LEADER only if a quorum confirms it after the request arrived (P2)."""
         state = self._status.state(with_output=with_output)
-        if state.state != "LEADER":
+        if state.state != node_states.LEADER:
             return state
         if self._pending.is_confirmed(timeout_s):
             again = self._status.state(with_output=with_output)

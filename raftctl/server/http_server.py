@@ -28,7 +28,7 @@ from raftctl.observe.history import History
 from raftctl.observe.page import STYLE_HASH
 from raftctl.server.api import CommandHandlers
 from raftctl.server.status import Status
-from raftctl.util import codec
+from raftctl.util import codec, node_states
 from raftctl.util.addresses import packed
 from raftctl.util.errors import ProtocolError, RaftctlError
 
@@ -236,9 +236,9 @@ class Pages:
     def _leader(self) -> Page:
         """Return 200 if this node holds the lease right now (P2) and its resources have started."""
         state = self._status.state().state
-        if state == "LEADER" and not self._status.latest.has_started:
+        if state == node_states.LEADER and not self._status.latest.has_started:
             return text_page(UNAVAILABLE, "LEADER, but its resources are still starting")
-        return text_page(OK if state == "LEADER" else UNAVAILABLE, state)
+        return text_page(OK if state == node_states.LEADER else UNAVAILABLE, state)
 
     def _live(self) -> Page:
         """Return 200 if the event loop responds in time."""
@@ -257,8 +257,8 @@ class Pages:
             return "STOPPING"
         if self._handlers.cannot_listen:
             return "WAITING"
-        if self._status.state().state == "UNINITIALIZED":
-            return "UNINITIALIZED"
+        if self._status.state().state == node_states.UNINITIALIZED:
+            return node_states.UNINITIALIZED
         if latest.conflict:
             return "CONFLICT"
         return "" if latest.leader_address is not None else "LEADERLESS"

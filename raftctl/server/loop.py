@@ -40,7 +40,7 @@ from raftctl.server.status import Status
 from raftctl.storage.datadir import Directory
 from raftctl.storage.disk_io import DataFileError
 from raftctl.storage.wal import WalWriter
-from raftctl.util import clock
+from raftctl.util import clock, node_states
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import REJOIN_HINT, ProtocolError
 from raftctl.util.instants import Instant
@@ -333,7 +333,7 @@ class NodePorts:
         self._published = PublishedLease()
         self._led_term = 0
         self._state = ""
-        self._previous = "UNINITIALIZED"
+        self._previous = node_states.UNINITIALIZED
         self._configuration: Configuration | None = None
         self._members: tuple[str, ...] = ()
         self._waiting: str | None = None
@@ -370,7 +370,7 @@ class NodePorts:
         if status.view.configuration is not self._configuration:
             self._set_configuration(status.view.configuration)
         self._report_cluster(now, status)
-        self._history.observe(status, state == "LEADER", decisions)
+        self._history.observe(status, state == node_states.LEADER, decisions)
         resources = status.cluster_view(state)
         if self._status.update(status, state) or resources != self._resource_state:
             self._resource_state = resources
@@ -411,7 +411,11 @@ class NodePorts:
                 self._leader_name(status),
             )
             self._watches.wake_all()
-        change = status.leader_change if state in ("LEADER", "FOLLOWER") and not status.stopping else None
+        change = (
+            status.leader_change
+            if state in (node_states.LEADER, node_states.FOLLOWER) and not status.stopping
+            else None
+        )
         reason = self._status.explain(change) if change else status.cause
         self._notify(
             ipc.StateChanged(

@@ -70,7 +70,7 @@ from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.storage.datadir_watch import PERIOD_S, DiskWatch
 from raftctl.storage.side_files import DrainMarker, read_join_target, remove_join_target, write_join_target
 from raftctl.storage.wal import WalWriter
-from raftctl.util import clock, errors, exit_status
+from raftctl.util import clock, errors, exit_status, node_states
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.clock import random_fraction, random_id
 from raftctl.util.installation import child_program
@@ -287,7 +287,7 @@ class RunningNode:
             bootstrap,
         )
         self._node.set_drained(drained)
-        self._status.update(self._node.status(), "UNINITIALIZED")
+        self._status.update(self._node.status(), node_states.UNINITIALIZED)
         self._loop = TickLoop(self._node, self._inbox, self._status.counters, self._close_connection)
         self._node_thread = threading.Thread(target=self._loop.run, name="node", daemon=True)
         self._loaded = ipc.NodeLoaded(
@@ -606,7 +606,8 @@ class RunningNode:
         self._handlers.cannot_listen = self._status.not_listening["address"] = problem
         self._on_node_thread(
             lambda node, now: self._status.update(
-                node.status()._replace(waiting=Waiting(WaitingFor.LISTENER, detail=problem)), "UNINITIALIZED"
+                node.status()._replace(waiting=Waiting(WaitingFor.LISTENER, detail=problem)),
+                node_states.UNINITIALIZED,
             )
         )
         # All problems share one rate limit, because their text may differ on every attempt.

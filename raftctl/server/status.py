@@ -56,7 +56,7 @@ from raftctl.raft.messages import ORIGIN, Position
 from raftctl.server.inbox import Inbox, NodeCall
 from raftctl.server.quorum_watch import Contacts
 from raftctl.storage.side_files import DrainMarker
-from raftctl.util import clock
+from raftctl.util import clock, node_states
 from raftctl.util.addresses import Address, parse
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader
@@ -122,7 +122,7 @@ class Status:
         self.instance = identity.instance
         self.config = node  # the configuration that replies describe; a reload replaces it
         self.latest = status
-        self._state = "UNINITIALIZED"
+        self._state = node_states.UNINITIALIZED
         self._since = time.time()
         self._started = self._leaderless_since = self._state_since = self._lock_since = clock.now()
         self._changed = threading.Condition()
@@ -232,8 +232,8 @@ class Status:
         status = self.latest
         view = status.view
         state = status.state(now, self.instance)
-        if unconfirmed and state == "LEADER":
-            state = "CANDIDATE"
+        if unconfirmed and state == node_states.LEADER:
+            state = node_states.CANDIDATE
         member = view.configuration.find(self.instance)
         reason, takeover_ms = self._reason(status, now, state)
         commit_index, last_applied = self._indexes()
@@ -254,7 +254,7 @@ class Status:
             removed=view.removed != ORIGIN,
             commit_index=commit_index,
             last_applied=last_applied,
-            lease_ms=now.left_within(view.lease_end) // MILLISECOND if state == "LEADER" else 0,
+            lease_ms=now.left_within(view.lease_end) // MILLISECOND if state == node_states.LEADER else 0,
             since=clock.wall_text(self._since),
             cluster_id=status.cluster_id,
             instance=self.instance,
@@ -265,7 +265,7 @@ class Status:
 
     def _reason(self, status: NodeStatus, now: Instant, state: str) -> tuple[str, int | None]:
         """Return the reason for the state, and the maximum time until promotion in ms (P6)."""
-        if status.wait and status.wait.until and state == "CANDIDATE":
+        if status.wait and status.wait.until and state == node_states.CANDIDATE:
             left_ms = -(-now.until(status.wait.until) // MILLISECOND)
             return f"{status.wait.reason} (at most {left_ms / 1000:.1f} s left)", left_ms
         report = self.resources
@@ -528,7 +528,7 @@ class Status:
                 status,
                 self.resources,
                 self.supervisor,
-                is_leader=status.state(clock.now(), self.instance) == "LEADER",
+                is_leader=status.state(clock.now(), self.instance) == node_states.LEADER,
                 state_ms=self._state_ms(),
                 write_ms=self._disk_write_ms(),
                 free_bytes=self.free_bytes(),

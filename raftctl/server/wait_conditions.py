@@ -14,9 +14,9 @@ from raftctl.actions import WaitCondition, WaitReply, WaitRequest
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import StateReply, StatusReply, find_member
 from raftctl.server.status import Status
+from raftctl.util import node_states
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader
-from raftctl.util.node_states import STATES
 
 WAIT_POLL_S = 0.25
 
@@ -74,7 +74,7 @@ class ConditionWaiter:
             # election.
             problems = _problems_of(self._cluster(timeout_s)) if timeout_s <= WAIT_POLL_S else ""
             return problems or state.reason or "no known leader"
-        if state.leader == state.address and state.state != "LEADER":
+        if state.leader == state.address and state.state != node_states.LEADER:
             return f"this node is elected but not yet promoted (state {state.state})"
         return ""
 
@@ -100,10 +100,12 @@ class ConditionWaiter:
 
     def _state(self, request: WaitRequest, timeout_s: float) -> str:
         wanted = request.states
-        if not wanted or not set(wanted) <= set(STATES):
-            raise CommandError(ErrorCode.BAD_REQUEST, f'"states" must be a list of {", ".join(STATES)}')
+        if not wanted or not set(wanted) <= set(node_states.STATES):
+            raise CommandError(
+                ErrorCode.BAD_REQUEST, f'"states" must be a list of {", ".join(node_states.STATES)}'
+            )
         state = self._status.state().state
-        if state == "LEADER" and state in wanted:
+        if state == node_states.LEADER and state in wanted:
             state = self._confirmed_state(timeout_s).state
         return "" if state in wanted else f"this node is {state}"
 

@@ -17,6 +17,7 @@ from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
 from raftctl.server.inbox import Inbox, NodeCall
 from raftctl.server.status import Status
+from raftctl.util import node_states
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader
 from raftctl.util.instants import Instant
@@ -77,7 +78,7 @@ class Watches:
                 if (
                     found.version != request.version
                     or time.monotonic() >= end_s
-                    or (request.until_leader and self._status.state().state == "LEADER")
+                    or (request.until_leader and self._status.state().state == node_states.LEADER)
                 ):
                     return found
                 self._sleep(wakeup, end_s, caller)

@@ -839,7 +839,7 @@ MUTANTS = (
     Mutant(
         "dispatcher_reports_unconfirmed_leader",
         "server/api.py",
-        'return None if state.state == "LEADER" else state',
+        "return None if state.state == node_states.LEADER else state",
         "return state",
         ("unit server/api",),
     ),
@@ -2504,14 +2504,14 @@ MUTANTS = (
     Mutant(
         "lease_expiry_triggers_no_event",
         "resources/lease.py",
-        "        if self.reported.state != LEADER or self.left_ns:\n",
+        "        if self.reported.state != node_states.LEADER or self.left_ns:\n",
         "        if True:\n",
         ("unit supervisor/host",),
     ),
     Mutant(
         "follower_exit_triggers_candidate_event",
         "resources/lease.py",
-        "        self.is_known = self.reported.state == LEADER\n",
+        "        self.is_known = self.reported.state == node_states.LEADER\n",
         "",
         ("unit supervisor/host",),
     ),
@@ -4429,7 +4429,7 @@ MUTANTS = (
     Mutant(
         "leader_page_ok_before_resources_start",
         "server/http_server.py",
-        '        if state == "LEADER" and not self._status.latest.has_started:',
+        "        if state == node_states.LEADER and not self._status.latest.has_started:",
         "        if False:",
         ("unit server/http_pages",),
     ),
@@ -4824,7 +4824,7 @@ MUTANTS = (
     Mutant(
         "leader_page_is_200_everywhere",
         "server/http_server.py",
-        '        return text_page(OK if state == "LEADER" else UNAVAILABLE, state)',
+        "        return text_page(OK if state == node_states.LEADER else UNAVAILABLE, state)",
         "        return text_page(OK, state)",
         ("unit server/http_pages",),
     ),

@@ -20,7 +20,7 @@ from raftctl.config.own_address import assume_first
 from raftctl.config.schema import NodeConfig
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import MemberRole, StatusReply
-from raftctl.util import exit_status
+from raftctl.util import exit_status, node_states
 from raftctl.util.addresses import abbreviate, canonical, complete, parse
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE
@@ -104,7 +104,7 @@ def _await_voter(
         else:
             if reply.join_problem:
                 raise RaftctlError(f"{abbreviate(address)}: {reply.join_problem}; the node will keep trying")
-            if reply.state == "LEADER" and reply.cluster_id == former_cluster:
+            if reply.state == node_states.LEADER and reply.cluster_id == former_cluster:
                 raise RaftctlError("the node stayed in its own cluster and kept its data; see its log")
             if reply.role is MemberRole.VOTER and reply.cluster_id not in ("", former_cluster):
                 return

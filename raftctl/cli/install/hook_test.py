@@ -39,7 +39,7 @@ from raftctl.resources.environment import alert_environment, hook_environment, h
 from raftctl.resources.fence import EVENT as FENCE
 from raftctl.resources.process import HookProcess, Outcome
 from raftctl.supervisor import preflight
-from raftctl.util import clock, codec, quantities
+from raftctl.util import clock, codec, node_states, quantities
 from raftctl.util.addresses import parse
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.event_loop import Loop
@@ -76,16 +76,16 @@ class _Daemon(enum.Enum):
 
 # Event → the state, previous state and leader in its input.
 _EVENT_FACTS = {
-    "leader": ("LEADER", "CANDIDATE", _Leader.SELF),
-    "candidate": ("CANDIDATE", "FOLLOWER", _Leader.NONE),
-    "quorum lost": ("CANDIDATE", "FOLLOWER", _Leader.NONE),
-    "quorum regained": ("CANDIDATE", "FOLLOWER", _Leader.NONE),
-    "start": ("FOLLOWER", "UNINITIALIZED", _Leader.NONE),
-    "stop": ("FOLLOWER", "CANDIDATE", _Leader.NONE),
-    FENCE: ("CANDIDATE", "FOLLOWER", _Leader.SELF),
-    MONITOR: ("LEADER", "CANDIDATE", _Leader.SELF),
+    "leader": (node_states.LEADER, node_states.CANDIDATE, _Leader.SELF),
+    "candidate": (node_states.CANDIDATE, node_states.FOLLOWER, _Leader.NONE),
+    "quorum lost": (node_states.CANDIDATE, node_states.FOLLOWER, _Leader.NONE),
+    "quorum regained": (node_states.CANDIDATE, node_states.FOLLOWER, _Leader.NONE),
+    "start": (node_states.FOLLOWER, node_states.UNINITIALIZED, _Leader.NONE),
+    "stop": (node_states.FOLLOWER, node_states.CANDIDATE, _Leader.NONE),
+    FENCE: (node_states.CANDIDATE, node_states.FOLLOWER, _Leader.SELF),
+    MONITOR: (node_states.LEADER, node_states.CANDIDATE, _Leader.SELF),
 }
-_DEFAULT_FACTS = ("FOLLOWER", "CANDIDATE", _Leader.OTHER)
+_DEFAULT_FACTS = (node_states.FOLLOWER, node_states.CANDIDATE, _Leader.OTHER)
 # The damage that running an event's script would do in each state of the daemon.
 _HARM: dict[tuple[str, _Daemon], str] = {
     ("follower", _Daemon.LEADER): "this node leads, so it would stop the resources, and nothing would "

@@ -66,6 +66,7 @@ from raftctl.storage.datadir import format_level_problem
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.side_files import RestartRecord, write_restart_record
 from raftctl.supervisor import preflight
+from raftctl.util import node_states
 from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
@@ -414,7 +415,7 @@ class _RestartLock:
             self._was_healthy = True
             # A new revision keeps the node from releasing the lock on behalf of that attempt.
             return self._write(self._revision)
-        if status.state.state == "LEADER" and time.monotonic() < self._free_since + _LEADER_DELAY_S:
+        if status.state.state == node_states.LEADER and time.monotonic() < self._free_since + _LEADER_DELAY_S:
             raise NoLeader(f"the leader gives the other hosts {_LEADER_DELAY_S:.0f} s to restart first")
         return self._write(if_revision=0)
 

@@ -15,6 +15,7 @@ from support.paths import TOP
 from support.set_iteration import find_set_iteration
 
 from raftctl.cli.install import pyz
+from raftctl.util.node_states import STATES
 
 MODULES = {
     ".".join(path.relative_to(TOP).with_suffix("").parts).removesuffix(".__init__"): path
@@ -309,6 +310,27 @@ def test_class_names_are_unique():
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 owners.setdefault(node.name, []).append(module)
     assert {name: modules for name, modules in owners.items() if len(modules) > 1} == {}
+
+
+def test_node_states_are_defined_once():
+    assert {
+        module
+        for module in MODULES
+        for node in ast.walk(parse(module))
+        if isinstance(node, ast.Constant) and node.value in STATES
+    } == {"raftctl.util.node_states", "raftctl.cli.cluster.history"}  # `history` has a column named LEADER
+
+
+def test_node_states_are_not_imported_by_name():
+    """A bare `LEADER` is the Raft role."""
+    assert [
+        (module, alias.name)
+        for module in MODULES
+        for node in ast.walk(parse(module))
+        if isinstance(node, ast.ImportFrom) and node.module == "raftctl.util.node_states"
+        for alias in node.names
+        if alias.name in STATES
+    ] == []
 
 
 def test_tests_share_helpers_only_through_the_support_package():
