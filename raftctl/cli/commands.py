@@ -930,7 +930,8 @@ COMMANDS: dict[str, Command] = {
         "manual:run",
         "show help for a command or topic",
         'Without an argument, lists the commands. "help topics" lists the topics, which come from the '
-        "manual pages. Name one by its title, or by any words from its title.",
+        "manual pages. Name one by its title, or by any words from its title. If no title matches, lists "
+        "the topics whose text has those words.",
         ("help topics", "help config", "help replace a dead host", "help --example haproxy"),
         (
             _argument("topic", metavar="TOPIC", nargs="*", help="a command, or words from a topic's title"),

@@ -59,6 +59,7 @@ GUIDES = {
 _TOPIC_PAGES = ("raftctl-operations.7", "raftctl-recipes.7")
 
 _MAX_WIDTH = 100
+_MENTIONS_LIMIT = 10
 # Inline macros → the text printed before and after the rest of the line.
 _INLINE = {
     **dict.fromkeys(("Ar", "Cm", "Dv", "Em", "Ev", "Ic", "Li", "Nm", "No", "Pa", "Sx", "Sy"), ("", "")),
@@ -90,6 +91,7 @@ def run(options: argparse.Namespace) -> int:
     elif command in COMMANDS and (query == command or not matches):  # "hook", but also "hook rerun"
         parts.insert(0, build(command)[1].help_text())
     elif not matches:
+        output.write(_list_mentions(query).encode())
         if any(query == key.name.lower() for key in KEYS):
             raise UsageError(f'"{query}" is a configuration key; see: raftctl help config')
         require_command(query, ["topics", *GUIDES, *(_split_words(title)[0] for title in topics())])
@@ -112,6 +114,34 @@ def _find_topics(query: str) -> dict[str, str]:
     ranked = sorted(topics().items(), key=lambda topic: _split_words(topic[0])[:1] != words[:1])
     matches = {title: source for title, source in ranked if words and set(words) <= set(_split_words(title))}
     return {title: source for title, source in matches.items() if _split_words(title) == words} or matches
+
+
+def _find_mentions(query: str) -> list[str]:
+    """Return the topics and guides whose text has all words of `query`.
+
+    Those that have them as a phrase come first, and then those in which they are most frequent.
+    """
+    words = _split_words(query)
+    sources = {**topics(), **{name: _guide_source(guide) for name, guide in GUIDES.items()}}
+    scores = {}
+    for name, source in sources.items():
+        text = _split_words(_render(source))
+        if words and set(words) <= set(text):
+            has_phrase = f" {' '.join(words)} " in f" {' '.join(text)} "
+            scores[name] = (has_phrase, min(map(text.count, words)) / len(text))
+    return sorted(scores, key=scores.__getitem__, reverse=True)
+
+
+def _list_mentions(query: str) -> str:
+    names = _find_mentions(query)
+    if not names:
+        return ""
+    lines = [f'topics that mention "{query}" (to read one, run: raftctl help TOPIC):']
+    for name in names[:_MENTIONS_LIMIT]:
+        lines.append(f"  {name} ({GUIDES[name].summary})" if name in GUIDES else f"  {name}")
+    if len(names) > _MENTIONS_LIMIT:
+        lines.append(f"and {len(names) - _MENTIONS_LIMIT} more; add a word to narrow the search")
+    return "\n".join(lines) + "\n"
 
 
 def _split_words(text: str) -> list[str]:

@@ -111,7 +111,7 @@ def test_version_is_the_bare_number(capfd, arguments):
         ([], "no command; see: raftctl --help"),
         (["sttae"], '"sttae" is not a command; did you mean "state"?'),
         (["nodee"], '"nodee" is not a command; see: raftctl help'),
-        (["help", "zabbix"], '"zabbix" is not a command; see: raftctl help topics'),
+        (["help", "xyzzy"], '"xyzzy" is not a command; see: raftctl help topics'),
         (["help", "topic"], '"topic" is not a command; did you mean "topics"?'),
         (["set", "k", "v"], '"set" is not a command; did you mean "put"?'),
         (["failover"], '"failover" is not a command; did you mean "transfer"?'),

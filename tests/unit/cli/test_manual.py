@@ -53,6 +53,40 @@ def test_a_key_without_a_topic_leads_to_the_configuration_guide(capfd, key):
     assert "raftctl help config" in capfd.readouterr().err
 
 
+def mentions(capfd, *words):
+    assert main(["help", *words]) == 2
+    return re.findall(r"^  (.+)", capfd.readouterr().out, re.MULTILINE)
+
+
+def test_words_in_no_title_list_the_topics_and_guides_that_mention_them(capfd):
+    assert "PostgreSQL on a shared disk" in mentions(capfd, "mount")
+    assert {"Add a witness", "faq (frequently asked questions)"} <= set(mentions(capfd, "two", "nodes"))
+
+
+def test_mentions_need_every_word_and_rank_by_phrase_then_frequency(capfd, monkeypatch):
+    texts = {
+        "Partial": "Red.\n",
+        "Rare": "A fox that is not at all red.\n",
+        "Frequent": "Fox, red.\n",
+        "Phrase": "Here is a very long sentence about a\n.Em red\nfox.\n",
+    }
+    monkeypatch.setattr(manual, "topics", lambda: texts)
+    assert mentions(capfd, "Red", "fox") == ["Phrase", "Frequent", "Rare"]
+
+
+def test_a_common_word_lists_only_ten_topics(capfd):
+    assert main(["help", "it"]) == 2
+    _heading, *listed, last = capfd.readouterr().out.splitlines()
+    assert len(listed) == 10
+    assert "more; add a word" in last
+
+
+@pytest.mark.parametrize("word", ["xyzzy", "???", "Xr"])
+def test_nonsense_and_markup_list_nothing(capfd, word):
+    assert main(["help", word]) == 2
+    assert capfd.readouterr().out == ""
+
+
 def test_help_topics_lists_guides_and_topics(capfd):
     text = explained(capfd, "topics")
     assert all(f"\n  {name} " in text for name in manual.GUIDES)
