@@ -1,4 +1,4 @@
-"""The overview page at `/`: the leader, problems, members and a 24-hour leadership timeline.
+"""The overview page at `/`: the leader, problems, members and a leadership timeline of up to 24 hours.
 
 It has no scripts or external resources; the browser reloads it every `REFRESH_S`. ElementTree escapes all
 text. Color is never the only cue, and the font scales with the screen to suit a wall display.
@@ -73,9 +73,15 @@ class Overview(NamedTuple):
             if tenure.ended_s is None or tenure.ended_s > self.at_s - DAY_S
         ]
 
+    @property
+    def span_s(self) -> float:
+        """The length of the timeline: the known history, up to a day."""
+        known_s = max((self.at_s - tenure.started_s for tenure in self.leaderships), default=DAY_S)
+        return min(max(known_s, 1), DAY_S)  # the clock may have been set back
+
     def position(self, at_s: float) -> float:
         """Return the position of a time on the timeline, in percent from the left."""
-        return min(max(100 * (1 - (self.at_s - at_s) / DAY_S), 0.0), 100.0)
+        return min(max(100 * (1 - (self.at_s - at_s) / self.span_s), 0.0), 100.0)
 
 
 def render(overview: Overview) -> bytes:
@@ -177,8 +183,9 @@ def _add_members(parent: Element, overview: Overview) -> None:
     for address in sorted({tenure.leader for tenure in overview.last_day if tenure.leader not in members}):
         _add_member(items, overview, address, overview.status.name(address), "idle", "former member")
     axis = _add(section, "p", "axis")
-    for label in ("24 h ago", "12 h ago", "now"):
-        _add(axis, "span", "", label)
+    age = render_age(int(overview.span_s * 1000))
+    _add(axis, "span", "", f"{age} ago ({_format_time(overview.at_s - overview.span_s)} UTC)")
+    _add(axis, "span", "", "now")
     if any(tenure.ended_s and tenure.seen_until_s < tenure.ended_s for tenure in overview.last_day):
         _add(section, "p", "legend", f"Dashed: uncertain, because {overview.status.state.name} was down")
 
@@ -200,8 +207,6 @@ def _add_member(items: Element, overview: Overview, address: str, name: str, ico
             "aria-label": f"leader {summary.counted(len(tenures), 'time')} in the last 24 hours",
         },
     )
-    if overview.leaderships:
-        _add_bar(lane, "known", overview.position(overview.leaderships[0].started_s), 100.0)
     for tenure in tenures:
         start = overview.position(tenure.started_s)
         end = overview.position(tenure.ended_s or overview.at_s)
@@ -344,7 +349,6 @@ h1.error { color: var(--error); }
 .leader .name { color: var(--lead); }
 .error .name, .error .label { color: var(--error); }
 .lane { width: 100%; height: .8rem; border-bottom: 2px solid var(--line); }
-.known { fill: var(--line); }
 .led { fill: var(--lead); }
 .unseen { fill: none; stroke: var(--lead); stroke-width: 2; stroke-dasharray: 4 3; }
 .axis { display: flex; justify-content: space-between; }

@@ -170,23 +170,32 @@ def test_tenure_is_drawn_as_a_bar():
     scene = overview(
         [row("h1"), row("h2", True)], [("h1", 48, 12, ""), ("h2", 12, 6, ""), ("h2", 6, None, "")]
     )
-    assert bars(scene, "h1") == [("known", 0, 100), ("led", 0, 50)]
-    assert bars(scene, "h2") == [("known", 0, 100), ("led", 50, 25), ("led", 75, 25)]
+    assert bars(scene, "h1") == [("led", 0, 50)]
+    assert bars(scene, "h2") == [("led", 50, 25), ("led", 75, 25)]
+    assert "24 h ago (00:00:00 UTC)now" in Reader(render(scene)).body
 
 
-def test_nothing_is_drawn_before_the_start_of_the_history():
-    assert bars(SCENES["one-host"], "h1") == [("known", 91.67, 8.33), ("led", 91.67, 8.33)]
+def test_timeline_spans_a_history_shorter_than_a_day():
+    scene = overview([row("h1"), row("h2", True)], [("h1", 4 / 60, 1 / 60, ""), ("h2", 1 / 60, None, "")])
+    assert bars(scene, "h1") == [("led", 0, 75)]
+    assert bars(scene, "h2") == [("led", 75, 25)]
+    assert "4 min ago (23:56:00 UTC)now" in Reader(render(scene)).body
+
+
+@pytest.mark.parametrize("hours_ago", [0, -1])
+def test_history_that_starts_now_or_in_the_future_is_drawn_at_the_end(hours_ago):
+    assert bars(overview([row("h1", True)], [("h1", hours_ago, None, "")]), "h1") == [("led", 99.6, 0.4)]
 
 
 def test_very_short_tenure_is_visible_and_within_the_timeline():
-    assert bars(SCENES["takeover"], "h1")[1] == ("led", 99.6, 0.4)
+    assert bars(SCENES["takeover"], "h1") == [("led", 99.6, 0.4)]
 
 
 def test_downtime_of_this_node_is_drawn_as_uncertain():
     scene = overview([row("h1"), row("h2", True)], [("h1", 12, 6, ""), ("h2", 6, None, "")])
     first, last = scene.leaderships
     scene = scene._replace(leaderships=(first._replace(seen_until_s=NOW_S - 9 * 3600), last))
-    assert bars(scene, "h1") == [("known", 50, 50), ("led", 50, 12.5), ("unseen", 62.5, 12.5)]
+    assert bars(scene, "h1") == [("led", 0, 25), ("unseen", 25, 25)]
     assert "because h1 was down" in Reader(render(scene)).body
 
 
