@@ -135,9 +135,10 @@ class PendingEffects:
 
 
 class RaftState:
-    """All mutable state of one core. Only the thread that steps the core may access it."""
+    """All mutable state of one core, under the headings of Raft Figure 2.
 
-    leader_commit = 0  # the commit index in the last append from a leader
+    Only the thread that steps the core may access it.
+    """
 
     def __init__(
         self,
@@ -150,53 +151,77 @@ class RaftState:
         ranking: Ranking,
         given_name: Callable[[Instance], str],
     ) -> None:
+        # --- Fixed for the life of the core
         self.own = own
         self.incarnation = incarnation
         self.timing = timing
         self.random = random
         self._given_name = given_name
-        self.writes = WriteState(now, restored.committed)
-        self._restore(restored)
-        self._take_newest_configuration()
-        # As in `View`.
-        self.role = FOLLOWER
-        self.released_term = 0
-        self.leader: Instance | None = None
-        self.candidacy: CandidateState | None = None  # exists only as PRE_CANDIDATE or CANDIDATE
-        self.leading: LeaderState | None = None  # exists only as LEADER
-        self.ranking = ranking
-        self.connections: dict[Instance, int] = {}  # peer -> generation of our outgoing connection
-        self.incarnations: dict[Instance, int] = {}  # peer -> latest incarnation seen in a handshake
-        self.released: dict[tuple[Instance, int], int] = {}  # (peer, incarnation) -> released term (P4)
 
-        self.commit_index = max(self.snapshot_index, min(restored.committed, self.log.last_index))
-        self.applied_index = self.snapshot_index  # the last entry returned in `Ready.committed`
-        self.durable_index = self.log.last_index
+        # --- Persistent state on all servers
+        self.hard = restored.hard_state  # currentTerm and votedFor; change it only with `set_hard`
+        self.term = self.hard.term  # shorthand for `hard.term`
+        self.log = Log(restored.entries, restored.base)
+        self.snapshots = restored.snapshots  # the latest two, oldest first (Raft §7)
+
+        # --- Volatile state on all servers
+        # How much of the persistent state is on disk.
+        self.writes = WriteState(now, restored.committed)
+        self._reconcile_log_with_snapshot()  # may replace the log, so it precedes all that is derived from it
         self.submitted_index = self.log.last_index  # the last entry returned in `Ready.write`
+        self.durable_index = self.log.last_index
         self.durable_term = self.hard.term
+        self.durable_before = restored.base  # see `replace_log`
+        self.drop_upto = 0  # the log may be compacted up to this index
+        if len(self.snapshots) == SNAPSHOTS_KEPT:
+            self.drop_upto = self.snapshots[0].position.index
+        self.partial: Partial | None = None  # the snapshot being received
         self.disk = disk_health.DiskHealth()
 
+        # commitIndex and lastApplied.
+        self.commit_index = max(self.snapshot_index, min(restored.committed, self.log.last_index))
+        self.applied_index = self.snapshot_index  # the last entry returned in `Ready.committed`
+
+        # The latest configuration in the log or snapshot.
+        self.configuration = NO_MEMBERS
+        self.configuration_index = 0
+        self.voters = self.configuration.voters
+        self._take_newest_configuration()
+
+        # Who leads, as in `View`.
+        self.role = FOLLOWER
+        self.leader: Instance | None = None
+        self.released_term = 0
+
+        # When this node may vote or campaign (P2.2).
         self.sticky = Stickiness(None, 0, 0, now.plus(self.hard.sticky_ns))
         self.leader_election_min = 0  # of the leadership in `sticky`; 0 if that is unknown
         self.last_contact = now
         self.timer = election_timeout.ElectionTimer(now)
         self.grace_end = now  # our candidate may still win until then
-        self.pending_ack: Acknowledgment | None = None
 
+        # What it knows about its peers.
+        self.ranking = ranking
+        self.connections: dict[Instance, int] = {}  # peer -> generation of our outgoing connection
+        self.incarnations: dict[Instance, int] = {}  # peer -> latest incarnation seen in a handshake
+        self.released: dict[tuple[Instance, int], int] = {}  # (peer, incarnation) -> released term (P4)
+
+        # Output that is waiting for a `Ready`.
         self.effects = PendingEffects()
         self.throttle = DecisionThrottle()
         self.confirmed_reads: list[tuple[int, int]] = []  # (request, index); these outlive the leadership
 
-    def _restore(self, restored: Restored) -> None:
-        self.log = Log(restored.entries, restored.base)
-        self.hard = restored.hard_state
-        self.term = self.hard.term  # shorthand for `hard.term`
-        self.snapshots = restored.snapshots  # the latest two, oldest first
-        self.partial: Partial | None = None  # the snapshot being received
-        self.durable_before = restored.base  # see `replace_log`
-        self.drop_upto = 0  # the log may be compacted up to this index
-        if len(self.snapshots) == SNAPSHOTS_KEPT:
-            self.drop_upto = self.snapshots[0].position.index
+        # --- Volatile state on followers
+        self.leader_commit = 0  # the commit index in the last append from a leader
+        self.pending_ack: Acknowledgment | None = None
+
+        # --- Volatile state on candidates: None unless the role is PRE_CANDIDATE or CANDIDATE
+        self.candidacy: CandidateState | None = None
+
+        # --- Volatile state on leaders: None in other roles, and reinitialized after each election
+        self.leading: LeaderState | None = None  # its `progress` has nextIndex and matchIndex
+
+    def _reconcile_log_with_snapshot(self) -> None:
         require(
             self.snapshot_index >= self.log.base.index,
             "log starts after the latest snapshot",
