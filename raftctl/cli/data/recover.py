@@ -430,8 +430,8 @@ def write_data(
     """Write the data of a new single-node cluster that holds `store`; return its id and base position.
 
     The caller holds the directory's lock. `former` is its previous identity, `last` the end of the old
-    cluster's log, and `now_s` the Unix time. `random_id` is aliases for the cluster ID, then for the instance
-    id (P7.6).
+    cluster's log, and `now_s` the Unix time. `random_id` is called for the cluster ID, and then for the
+    instance ID (P7.6).
     """
     identity = former._replace(cluster_id=random_id(), instance=random_id(), incarnation=1)
     first = first_position(last, now_s)
