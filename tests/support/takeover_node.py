@@ -41,7 +41,7 @@ class Node:
     def supervisor(self, state, index=0, stopped_through=0):
         self.takeover.local_report = report(state, index, stopped_through, self.has_work, self.limit)
 
-    def poll(self, ms, term=None, since_ms=0, **fields):
+    def poll(self, ms, *, term=None, since_ms=0, **fields):
         """Advance to `ms` as the leader of `term` (None: as a follower), and return the final plan."""
         # Poll every 100 ms, as a real node does.
         start = self.polled_ms if term == self.term else since_ms
@@ -77,5 +77,5 @@ def next_record(last, index, term, body):
 
 def log_with_open_record(delay_ms=3000, limit_ms=30_000):
     log = Log()
-    Node("n1", delay_ms, log, limit_ms=limit_ms).poll(0, 2)
+    Node("n1", delay_ms, log, limit_ms=limit_ms).poll(0, term=2)
     return log

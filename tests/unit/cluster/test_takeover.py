@@ -78,7 +78,7 @@ def test_malformed_notice_is_rejected(body):
 
 def test_without_a_hook_there_is_no_record_and_no_wait():
     node = Node(has_work=False)
-    assert node.poll(0, 2)[:3] == ("", None, 0)
+    assert node.poll(0, term=2)[:3] == ("", None, 0)
     assert node.log.last == NO_RECORD
 
 
@@ -88,7 +88,7 @@ def test_p6_the_first_leader_opens_a_record_before_its_hook_may_start():
     assert (plan.record, plan.blocker) == (0, "") and plan.propose
     assert node.takeover.decide(at(0), NO_RECORD, LeaderView(2, at(0), True)).propose is None, "twice"
     node.log.append(2, plan.propose)
-    assert node.poll(0, 2).record == node.log.last.index == 20
+    assert node.poll(0, term=2).record == node.log.last.index == 20
 
 
 def test_p6_leader_does_nothing_until_its_no_op_is_applied():
@@ -99,9 +99,9 @@ def test_p6_leader_does_nothing_until_its_no_op_is_applied():
 
 def test_p6_closed_record_causes_no_wait():
     log = Log()
-    Node("n1", log=log).poll(0, 2)
+    Node("n1", log=log).poll(0, term=2)
     log.append(2, encode_done(log.last.index))
-    plan = Node("n2", log=log).poll(0, 3)
+    plan = Node("n2", log=log).poll(0, term=3)
     assert (plan.blocker, plan.record) == ("", log.last.index)
     assert log.last.instance == "n2"
 
@@ -114,39 +114,39 @@ def test_p6_wait_uses_the_larger_of_the_two_delays(theirs, own, wait_ms):
     log = log_with_open_record(theirs)
     node = Node("n2", own, log)
     for ms in (0, wait_ms - 1):
-        plan = node.poll(1000 + ms, 3, 1000)
+        plan = node.poll(1000 + ms, term=3, since_ms=1000)
         assert (plan.blocker, plan.record) == ("waiting for <n1> to stop its resources", 0)
         assert plan.until == at(1000 + wait_ms)
         assert plan.due == at(1000 + min(ms + 100, wait_ms))
-    plan = node.poll(1000 + wait_ms, 3, 1000)
+    plan = node.poll(1000 + wait_ms, term=3, since_ms=1000)
     assert (plan.blocker, plan.record) == ("", log.last.index) and log.last.instance == "n2"
 
 
 def test_p6_a_wait_that_ended_in_an_earlier_term_does_not_count():
     node = Node("n2")
-    assert node.poll(0, 2).record
+    assert node.poll(0, term=2).record
     node.log.append(3, encode_open("n1", 3 * S, 30 * S))
     assert node.takeover.awaits(node.log.last, 4)
-    assert node.poll(1000, 4, 1000).until == at(4000)
+    assert node.poll(1000, term=4, since_ms=1000).until == at(4000)
 
 
 def test_leader_without_resources_does_not_close_a_record_twice():
     log = log_with_open_record()
     log.append(2, encode_done(log.last.index))
     index = log.index
-    assert (Node("n2", log=log, has_work=False).poll(0, 3).blocker, log.index) == ("", index)
+    assert (Node("n2", log=log, has_work=False).poll(0, term=3).blocker, log.index) == ("", index)
 
 
 def test_p6_zero_takeover_delay_causes_no_wait():
-    assert not Node("n2", 0, log_with_open_record(0)).poll(1005, 3, 1000).blocker
+    assert not Node("n2", 0, log_with_open_record(0)).poll(1005, term=3, since_ms=1000).blocker
 
 
 def test_p6_stopped_notice_ends_the_wait():
     log = log_with_open_record()
     node = Node("n2", log=log)
-    assert node.poll(0, 3).blocker
+    assert node.poll(0, term=3).blocker
     node.takeover.receive_notice(at(10), "n1", encode_notice(Notice.STOPPED, log.last.index))
-    assert node.poll(10, 3).record == log.last.index
+    assert node.poll(10, term=3).record == log.last.index
     assert log.last.instance == "n2"
 
 
@@ -155,7 +155,7 @@ def test_p6_stopped_notice_for_another_record_or_host_is_ignored():
     node = Node("n2", log=log)
     node.takeover.receive_notice(at(10), "n1", encode_notice(Notice.STOPPED, log.last.index - 10))
     node.takeover.receive_notice(at(10), "n3", encode_notice(Notice.STOPPED, log.last.index))
-    assert node.poll(10, 3).blocker
+    assert node.poll(10, term=3).blocker
 
 
 def test_p6_stopping_notices_extend_the_wait_up_to_the_record_limit():
@@ -163,10 +163,10 @@ def test_p6_stopping_notices_extend_the_wait_up_to_the_record_limit():
     node = Node("n2", log=log)
     for ms in range(0, 8000, 500):
         node.takeover.receive_notice(at(ms), "n1", encode_notice(Notice.STOPPING, log.last.index))
-        assert node.poll(ms, 3).blocker, ms
+        assert node.poll(ms, term=3).blocker, ms
     node.takeover.receive_notice(at(7999), "n1", encode_notice(Notice.STOPPING, log.last.index))
-    assert node.poll(7999, 3).until == at(8000)
-    assert not node.poll(8000, 3).blocker
+    assert node.poll(7999, term=3).until == at(8000)
+    assert not node.poll(8000, term=3).blocker
 
 
 def test_p6_wait_ends_when_the_last_stopping_notice_expires():
@@ -174,40 +174,40 @@ def test_p6_wait_ends_when_the_last_stopping_notice_expires():
     node = Node("n2", log=log)
     node.takeover.receive_notice(at(2900), "n1", encode_notice(Notice.STOPPING, log.last.index))
     node.takeover.receive_notice(at(2900), "n3", encode_notice(Notice.STOPPING, log.last.index))
-    assert node.poll(4599, 3).blocker
-    assert not node.poll(4600, 3).blocker
+    assert node.poll(4599, term=3).blocker
+    assert not node.poll(4600, term=3).blocker
 
 
 def test_p6_stopping_notice_after_the_wait_is_ignored():
     log = log_with_open_record()
     node = Node("n2", log=log)
-    index = node.poll(3000, 3).record
+    index = node.poll(3000, term=3).record
     node.takeover.receive_notice(at(3001), "n1", encode_notice(Notice.STOPPING, 20))
-    assert node.poll(3001, 3).record == index == log.last.index
+    assert node.poll(3001, term=3).record == index == log.last.index
 
 
 def test_p6_third_leader_waits_for_the_first_if_the_second_never_took_over():
     """Pitfall 9.2: the second leader dies while it is waiting, so it has nothing to stop."""
     log = log_with_open_record(4000)
     second = Node("n2", 1000, log)
-    assert second.poll(1000, 3, 1000).blocker
+    assert second.poll(1000, term=3, since_ms=1000).blocker
     assert log.last.instance == "n1"
     third = Node("n3", 1000, log)
     third.takeover.receive_notice(at(2000), "n2", encode_notice(Notice.STOPPED, log.last.index))
-    assert third.poll(5999, 4, 2000).until == at(6000)
-    assert third.poll(6000, 4, 2000).record == log.last.index
+    assert third.poll(5999, term=4, since_ms=2000).until == at(6000)
+    assert third.poll(6000, term=4, since_ms=2000).record == log.last.index
 
 
 def test_p6_third_leader_waits_for_the_second_if_it_took_over():
     log = log_with_open_record(1000)
-    Node("n2", 5000, log).poll(6000, 3, 1000)
+    Node("n2", 5000, log).poll(6000, term=3, since_ms=1000)
     first = log.last.index
     assert log.last.instance == "n2"
     third = Node("n3", 1000, log)
     third.takeover.receive_notice(at(7000), "n1", encode_notice(Notice.STOPPED, 20))
-    assert third.poll(11_999, 4, 7000).until == at(12_000)
+    assert third.poll(11_999, term=4, since_ms=7000).until == at(12_000)
     third.takeover.receive_notice(at(11_999), "n2", encode_notice(Notice.STOPPED, first))
-    assert not third.poll(11_999, 4, 7000).blocker
+    assert not third.poll(11_999, term=4, since_ms=7000).blocker
 
 
 # --- VIPs
@@ -221,24 +221,24 @@ def use_vips(node, limit_ms=0):
 def test_p6_wait_for_vips_lasts_only_until_they_expire():
     first = Node()
     use_vips(first)
-    plan = first.poll(0, 2)
+    plan = first.poll(0, term=2)
     assert plan.record == first.log.last.index
     assert first.log.last == Record(20, 2, "n1", 1600 * MS, 0)
     node = Node("n2", log=first.log)
-    assert node.poll(1000, 3, 1000).until == at(2600)
-    plan = node.poll(2600, 3, 1000)
+    assert node.poll(1000, term=3, since_ms=1000).until == at(2600)
+    plan = node.poll(2600, term=3, since_ms=1000)
     assert (plan.blocker, plan.record) == ("", node.log.last.index)
 
 
 def test_p6_processes_start_only_after_the_longer_delay_is_committed():
     node = Node()
     use_vips(node)
-    index = node.poll(0, 2).record
+    index = node.poll(0, term=2).record
     use_vips(node, limit_ms=30_000)
     pending = node.takeover.decide(at(10), node.log.last, LeaderView(2, at(0), True))
     assert pending.record == index
     node.log.append(2, pending.propose)
-    plan = node.poll(20, 2)
+    plan = node.poll(20, term=2)
     assert plan.record == index
     assert node.log.last == Record(index, 2, "n1", 3 * S, 30 * S)
 
@@ -246,9 +246,9 @@ def test_p6_processes_start_only_after_the_longer_delay_is_committed():
 def test_p6_a_record_is_extended_for_an_added_vip_and_never_shrinks():
     node = Node()
     use_vips(node, limit_ms=30_000)
-    index = node.poll(0, 2).record
+    index = node.poll(0, term=2).record
     node.takeover.local_report = report(STOPPED, 0, 0, True, 20 * S, vip_expiry_ns=4 * S)
-    node.poll(10, 2)
+    node.poll(10, term=2)
     assert node.log.last == Record(index, 2, "n1", 4 * S, 30 * S)
 
 
@@ -256,25 +256,25 @@ def test_p6_a_record_is_opened_and_extended_with_the_delay_of_the_watchdog():
     node = Node()
     for delay_ns in (18 * S, 22 * S):
         node.takeover.local_report = report(STOPPED, 0, 0, True, 5 * S, watchdog_delay_ns=delay_ns)
-        node.poll(0, 2)
+        node.poll(0, term=2)
         assert node.log.last.delay_ns == delay_ns
-    assert Node("n2", log=node.log).poll(1000, 3, 1000).until == at(23_000)
+    assert Node("n2", log=node.log).poll(1000, term=3, since_ms=1000).until == at(23_000)
 
 
 def successor_of_vips(limit_ms=0, **options):
     first = Node()
     use_vips(first, limit_ms)
-    first.poll(0, 2)
+    first.poll(0, term=2)
     return Node("n2", log=first.log, **options)
 
 
 @pytest.mark.parametrize("silence_ms", [20, 300, 2600])
 def test_p6_unanswered_probes_end_the_wait_for_vips(silence_ms):
     node = successor_of_vips()
-    plan = node.poll(100, 3, silence_ns=silence_ms * MS)
+    plan = node.poll(100, term=3, silence_ns=silence_ms * MS)
     assert (plan.probe, plan.until) == (20, at(1600))
     node.takeover.confirm_unanswered(3, 20)
-    plan = node.poll(101, 3, silence_ns=silence_ms * MS)
+    plan = node.poll(101, term=3, silence_ns=silence_ms * MS)
     assert (plan.blocker, plan.probe, node.log.last.instance) == ("", 0, "n2")
 
 
@@ -294,7 +294,7 @@ def test_p6_probes_are_neither_requested_nor_trusted(options, changes, silence_m
     node.log.last = node.log.last._replace(**changes)
     node.takeover.local_report = None
     node.takeover.confirm_unanswered(3, 20)
-    plan = node.poll(100, 3, silence_ns=silence_ms * MS)
+    plan = node.poll(100, term=3, silence_ns=silence_ms * MS)
     assert plan.blocker and not plan.probe
 
 
@@ -302,20 +302,20 @@ def test_p6_probes_are_neither_requested_nor_trusted(options, changes, silence_m
 def test_p6_probes_count_only_for_their_term_and_record(term, index):
     node = successor_of_vips()
     node.takeover.confirm_unanswered(term, index)
-    assert node.poll(100, 3, silence_ns=2500 * MS).until == at(1600)
+    assert node.poll(100, term=3, silence_ns=2500 * MS).until == at(1600)
 
 
 def test_p6_a_host_that_reports_stopping_is_awaited_despite_unanswered_probes():
     node = successor_of_vips()
     node.takeover.receive_notice(at(50), "n1", encode_notice(Notice.STOPPING, 20))
     node.takeover.confirm_unanswered(3, 20)
-    assert node.poll(100, 3, silence_ns=2500 * MS).until == at(1600)
+    assert node.poll(100, term=3, silence_ns=2500 * MS).until == at(1600)
 
 
 def test_p6_takeover_delay_is_at_least_the_vip_expiry():
     node = Node(delay_ms=500)
     use_vips(node, limit_ms=4000)
-    node.poll(0, 2)
+    node.poll(0, term=2)
     assert node.log.last == Record(20, 2, "n1", 1600 * MS, 4 * S)
 
 
@@ -331,25 +331,25 @@ def test_p6_wait_for_orphans_allows_time_for_the_next_process_to_start():
     node = Node("n2", log=log_with_open_record())
     orphan(node, 10)
     for ms in range(0, 15_010, 500):
-        assert node.poll(ms, 3).blocker == "waiting for <n1> to stop its resources", ms
-    assert node.poll(15_009, 3).until == at(15_010)
-    assert not node.poll(15_010, 3).blocker
+        assert node.poll(ms, term=3).blocker == "waiting for <n1> to stop its resources", ms
+    assert node.poll(15_009, term=3).until == at(15_010)
+    assert not node.poll(15_010, term=3).blocker
 
 
 def test_p6_orphan_notice_received_as_a_follower_still_counts():
     node = Node("n2", log=log_with_open_record())
     orphan(node, 10)
-    assert node.poll(12_000, 3, 11_000).blocker
-    assert node.poll(15_009, 3, 11_000).blocker
-    assert not node.poll(15_010, 3, 11_000).blocker
+    assert node.poll(12_000, term=3, since_ms=11_000).blocker
+    assert node.poll(15_009, term=3, since_ms=11_000).blocker
+    assert not node.poll(15_010, term=3, since_ms=11_000).blocker
 
 
 @pytest.mark.parametrize("limit_ms, delay_ms, wait_ms", [(8000, 3000, 8000), (2000, 3000, 3000)])
 def test_p6_wait_for_orphans_ends_at_the_record_limit(limit_ms, delay_ms, wait_ms):
     node = Node("n2", delay_ms, log_with_open_record(limit_ms=limit_ms))
     orphan(node, 10)
-    assert node.poll(wait_ms - 1, 3).until == at(wait_ms)
-    assert not node.poll(wait_ms, 3).blocker
+    assert node.poll(wait_ms - 1, term=3).until == at(wait_ms)
+    assert not node.poll(wait_ms, term=3).blocker
 
 
 def test_p6_stopping_notice_replaces_the_orphan_notice():
@@ -357,17 +357,17 @@ def test_p6_stopping_notice_replaces_the_orphan_notice():
     node = Node("n2", log=log_with_open_record())
     orphan(node, 0)
     node.takeover.receive_notice(at(6000), "n1", encode_notice(Notice.STOPPING, node.log.last.index))
-    assert node.poll(7699, 3).blocker
-    assert not node.poll(7700, 3).blocker
+    assert node.poll(7699, term=3).blocker
+    assert not node.poll(7700, term=3).blocker
 
 
 def test_p6_stopped_notice_ends_the_wait_for_orphans():
     log = log_with_open_record()
     node = Node("n2", log=log)
     orphan(node, 0)
-    assert node.poll(6000, 3).blocker
+    assert node.poll(6000, term=3).blocker
     node.takeover.receive_notice(at(6000), "n1", encode_notice(Notice.STOPPED, log.last.index))
-    assert node.poll(6000, 3).record == log.last.index and log.last.instance == "n2"
+    assert node.poll(6000, term=3).record == log.last.index and log.last.instance == "n2"
 
 
 def replaced():
@@ -375,7 +375,7 @@ def replaced():
     node = Node("n2", log=log_with_open_record())
     orphan(node, 0)
     third = Node("n3", log=node.log)
-    third.poll(3000, 3)
+    third.poll(3000, term=3)
     third.log.append(3, encode_done(third.log.last.index))
     assert (node.log.last.instance, node.log.last.done) == ("n3", True)
     return node
@@ -383,15 +383,15 @@ def replaced():
 
 def test_p6_wait_for_orphans_survives_a_leader_that_missed_the_notice():
     node = replaced()
-    assert node.poll(14_999, 4, 5000).blocker == "waiting for <n1> to stop its resources"
-    assert not node.poll(15_000, 4, 5000).blocker
+    assert node.poll(14_999, term=4, since_ms=5000).blocker == "waiting for <n1> to stop its resources"
+    assert not node.poll(15_000, term=4, since_ms=5000).blocker
 
 
 def test_p6_stopped_notice_ends_the_wait_for_orphans_of_an_earlier_record():
     node = replaced()
-    assert node.poll(6000, 4, 5000).blocker
+    assert node.poll(6000, term=4, since_ms=5000).blocker
     node.takeover.receive_notice(at(6000), "n1", encode_notice(Notice.STOPPED, 20))
-    assert not node.poll(6000, 4, 5000).blocker
+    assert not node.poll(6000, term=4, since_ms=5000).blocker
 
 
 def test_p6_closing_a_record_discards_its_notices():
@@ -399,16 +399,16 @@ def test_p6_closing_a_record_discards_its_notices():
     orphan(node, 0)
     node.log.append(3, encode_done(20))
     node.poll(100)
-    Node("n3", log=node.log).poll(200, 3, 100)
+    Node("n3", log=node.log).poll(200, term=3, since_ms=100)
     node.log.append(3, encode_done(node.log.last.index))
-    assert not node.poll(300, 4, 250).blocker
+    assert not node.poll(300, term=4, since_ms=250).blocker
 
 
 def test_p6_orphan_notice_for_an_earlier_record_of_the_same_host_is_ignored():
     node = Node("n2", log=log_with_open_record())
     orphan(node, 0, before=10)
-    assert node.poll(2999, 3).blocker
-    assert not node.poll(3000, 3).blocker
+    assert node.poll(2999, term=3).blocker
+    assert not node.poll(3000, term=3).blocker
 
 
 @pytest.mark.parametrize("notice", [Notice.STOPPING, Notice.STOPPED])
@@ -416,7 +416,7 @@ def test_p6_late_notice_for_an_earlier_record_is_ignored(notice):
     node = Node("n2", log=log_with_open_record())
     orphan(node, 0)
     node.takeover.receive_notice(at(100), "n1", encode_notice(notice, node.log.last.index - 10))
-    assert node.poll(14_999, 3).blocker
+    assert node.poll(14_999, term=3).blocker
 
 
 def test_p6_last_notice_of_a_dead_supervisor_is_not_attributed_to_the_next_process():
@@ -424,22 +424,22 @@ def test_p6_last_notice_of_a_dead_supervisor_is_not_attributed_to_the_next_proce
     node = Node("n2", log=log_with_open_record())
     orphan(node, 100)
     node.takeover.receive_notice(at(129), "n1", encode_notice(Notice.STOPPING, node.log.last.index))
-    assert node.poll(15_099, 3).blocker
-    assert not node.poll(15_100, 3).blocker
+    assert node.poll(15_099, term=3).blocker
+    assert not node.poll(15_100, term=3).blocker
 
 
 def test_p6_orphan_notice_after_the_takeover_is_ignored():
     log = log_with_open_record()
     node = Node("n2", log=log)
-    index = node.poll(3000, 3).record
+    index = node.poll(3000, term=3).record
     node.takeover.receive_notice(at(3001), "n1", encode_notice(Notice.ORPHANED, 20))
-    assert node.poll(3001, 3).record == index == log.last.index
+    assert node.poll(3001, term=3).record == index == log.last.index
 
 
 @pytest.mark.parametrize("state, orphaned", [(RUNNING, 20), (STOP_FAILED, 20), (STOPPED, 0)])
 def test_p6_orphaned_record_is_the_one_that_the_supervisor_started(state, orphaned):
     node = Node()
-    assert node.poll(0, 2).record == 20
+    assert node.poll(0, term=2).record == 20
     node.supervisor(state, 20 if orphaned else 0)
     assert node.takeover.orphaned_record(node.log.last) == orphaned
 
@@ -466,34 +466,34 @@ def test_p6_without_a_report_only_the_hosts_open_record_is_orphaned():
 
 def test_p6_reelected_leader_keeps_its_record_until_its_resources_stop():
     node = Node()
-    first = node.poll(0, 2).record
+    first = node.poll(0, term=2).record
     node.supervisor(RUNNING, first)
-    plan = node.poll(1000, 5, 1000)
+    plan = node.poll(1000, term=5, since_ms=1000)
     assert (plan.blocker, plan.record) == ("", first)
     node.supervisor(STOPPED, stopped_through=first)
-    plan = node.poll(1100, 5, 1000)
+    plan = node.poll(1100, term=5, since_ms=1000)
     assert (plan.blocker, plan.record) == ("", first + 20) and node.log.last.term == 5
 
 
 def test_p6_restarted_node_keeps_the_record_that_its_supervisor_is_using():
     log = Log()
-    first = Node("n1", log=log).poll(0, 2).record
+    first = Node("n1", log=log).poll(0, term=2).record
     node = Node("n1", log=log)
     node.supervisor(RUNNING, first)
-    assert node.poll(1000, 5, 1000)[:3] == ("", None, first)
+    assert node.poll(1000, term=5, since_ms=1000)[:3] == ("", None, first)
 
 
 def test_p6_reelected_leader_does_not_wait_for_a_supervisor_report():
     node = Node()
-    first = node.poll(0, 2).record
-    assert node.poll(10, 5, 10)[:3] == ("", None, first)
+    first = node.poll(0, term=2).record
+    assert node.poll(10, term=5, since_ms=10)[:3] == ("", None, first)
 
 
 def test_p6_local_stop_failure_causes_no_wait_and_keeps_the_record_open():
     node = Node()
-    first = node.poll(0, 2).record
+    first = node.poll(0, term=2).record
     node.supervisor(STOP_FAILED, first)
-    plan = node.poll(1000, 5, 1000)
+    plan = node.poll(1000, term=5, since_ms=1000)
     assert (plan.blocker, plan.record) == ("", first) and not node.log.last.done
 
 
@@ -501,22 +501,22 @@ def test_p6_new_supervisor_stops_leftover_resources_first():
     log = log_with_open_record()
     node = Node("n1", log=log)
     node.supervisor(RUNNING, 0)  # it is recovering from the journal
-    plan = node.poll(1000, 5, 1000)
+    plan = node.poll(1000, term=5, since_ms=1000)
     assert plan.blocker == "waiting for this host's previous resources to stop" and not plan.record
-    assert node.poll(30_900, 5, 1000).blocker, "its supervisor reports them as running"
-    assert not node.poll(31_000, 5, 1000).blocker, "longer than its limit"
+    assert node.poll(30_900, term=5, since_ms=1000).blocker, "its supervisor reports them as running"
+    assert not node.poll(31_000, term=5, since_ms=1000).blocker, "longer than its limit"
     node = Node("n1", log=log)
     node.supervisor(RUNNING, 0)
-    assert node.poll(1000, 5, 1000).blocker
+    assert node.poll(1000, term=5, since_ms=1000).blocker
     node.supervisor(STOPPED)
-    assert node.poll(1000, 5, 1000).record == log.last.index > 20
+    assert node.poll(1000, term=5, since_ms=1000).record == log.last.index > 20
 
 
 def test_p6_a_record_whose_resources_are_being_recovered_is_not_used_again():
     log = log_with_open_record()
     node = Node("n1", log=log)
     node.supervisor(State.STOPPING, log.last.index)
-    plan = node.poll(1000, 5, 1000)
+    plan = node.poll(1000, term=5, since_ms=1000)
     assert plan.blocker and not plan.record
 
 
@@ -524,21 +524,21 @@ def test_p6_record_stays_open_until_the_supervisor_has_reported():
     log = log_with_open_record()
     node = Node("n1", log=log)
     node.takeover.local_report = None
-    assert node.poll(1000, 5, 1000).blocker
+    assert node.poll(1000, term=5, since_ms=1000).blocker
     assert not log.last.done
 
 
 def test_p6_report_from_before_the_record_does_not_close_it():
     node = Node()
-    first = node.poll(0, 2).record
+    first = node.poll(0, term=2).record
     node.supervisor(STOPPED, stopped_through=first - 10)
-    assert node.poll(10, 2).record == first and not node.log.last.done
+    assert node.poll(10, term=2).record == first and not node.log.last.done
     assert node.takeover.decide(at(20), node.log.last, None).report == 0
 
 
 def test_p6_follower_reports_its_stop_twice_a_second_until_the_record_is_closed():
     node = Node()
-    first = node.poll(0, 2).record
+    first = node.poll(0, term=2).record
     node.supervisor(RUNNING, first)
     assert node.poll(100).report == 0
     node.supervisor(STOPPED, stopped_through=first)
@@ -556,23 +556,23 @@ def test_p6_longer_stop_timeout_extends_the_open_record():
     """After a reload, other hosts must wait for the new timeout, and the resources must not restart."""
     log = Log()
     node = Node("n1", log=log, limit_ms=8000)
-    first = node.poll(0, 2).record
+    first = node.poll(0, term=2).record
     node.limit = 60 * S
     node.supervisor(RUNNING, first)
-    assert node.poll(100, 2).record == log.last.index == first
+    assert node.poll(100, term=2).record == log.last.index == first
     other = Node("n2", log=log)
     for ms in range(1000, 62_000, 500):
         other.takeover.receive_notice(at(ms), "n1", encode_notice(Notice.STOPPING, first))
-        assert bool(other.poll(ms, 3, 1000).blocker) == (ms < 61_000), ms
+        assert bool(other.poll(ms, term=3, since_ms=1000).blocker) == (ms < 61_000), ms
 
 
 def test_p6_shorter_stop_timeout_leaves_the_record_unchanged():
     log = Log()
     node = Node("n1", log=log, limit_ms=8000)
-    opened = node.poll(0, 2) and log.last
+    opened = node.poll(0, term=2) and log.last
     node.limit = 5 * S
     node.supervisor(RUNNING, opened.index)
-    assert node.poll(100, 2).record and log.last == opened
+    assert node.poll(100, term=2).record and log.last == opened
     newer = next_record(opened, 90, 3, encode_open("n2", 3 * S, 60 * S))
     assert newer == Record(90, 3, "n2", 3 * S, 60 * S)
 
@@ -582,19 +582,19 @@ def test_p6_shorter_stop_timeout_leaves_the_record_unchanged():
 
 def test_p6_yielding_leader_starts_nothing_and_is_clear_once_its_record_is_closed():
     node = Node()
-    first = node.poll(0, 2).record
+    first = node.poll(0, term=2).record
     node.supervisor(RUNNING, first)
-    plan = node.poll(100, 2, yield_reason="switchover")
+    plan = node.poll(100, term=2, yield_reason="switchover")
     assert (plan.blocker, plan.record) == ("switchover", 0)
     assert not node.takeover.is_clear(node.log.last, 2)
     node.supervisor(STOPPED, stopped_through=first)
     assert not node.takeover.is_clear(node.log.last, 2)
-    node.poll(200, 2, yield_reason="switchover")
+    node.poll(200, term=2, yield_reason="switchover")
     assert node.log.last.done and node.takeover.is_clear(node.log.last, 2)
     node.supervisor(RUNNING, 0)
     assert not node.takeover.is_clear(node.log.last, 2), "something is still running"
     node.supervisor(STOPPED, stopped_through=first)
-    assert node.poll(300, 2).record == first + 20, "an aborted switchover opens a new record"
+    assert node.poll(300, term=2).record == first + 20, "an aborted switchover opens a new record"
 
 
 def test_p6_leader_with_a_proposed_record_is_not_clear():
@@ -602,24 +602,24 @@ def test_p6_leader_with_a_proposed_record_is_not_clear():
     plan = node.takeover.decide(at(0), NO_RECORD, LeaderView(2, at(0), True))
     assert not node.takeover.is_clear(NO_RECORD, 2)
     node.log.append(2, plan.propose)
-    node.poll(10, 2, yield_reason="switchover")
+    node.poll(10, term=2, yield_reason="switchover")
     assert node.log.last.done and node.takeover.is_clear(node.log.last, 2)
 
 
 def test_ineligible_leader_opens_no_record():
     node = Node()
-    assert node.poll(0, 2, can_serve=False)[:3] == ("", None, 0)
+    assert node.poll(0, term=2, can_serve=False)[:3] == ("", None, 0)
     assert node.log.last == NO_RECORD
 
 
 def test_p6_stopping_leader_is_settled_once_its_stop_is_committed():
     node = Node()
-    first = node.poll(0, 2).record
+    first = node.poll(0, term=2).record
     node.supervisor(RUNNING, first)
     assert node.takeover.is_settled(node.log.last, node.term), "nothing to commit yet"
     node.supervisor(STOPPED, stopped_through=first)
     assert not node.takeover.is_settled(node.log.last, node.term)
-    node.poll(10, 2, can_serve=False)
+    node.poll(10, term=2, can_serve=False)
     assert node.takeover.is_settled(node.log.last, node.term)
 
 
@@ -629,29 +629,29 @@ def test_p6_stopping_leader_is_settled_once_its_stop_is_committed():
 def test_p6_stall_does_not_count_as_silence():
     log = log_with_open_record(1000)
     node = Node("n2", 1000, log)
-    assert node.poll(400, 3).until == at(1000)
+    assert node.poll(400, term=3).until == at(1000)
     node.polled_ms = 2990  # SIGSTOP in between
-    assert node.poll(3000, 3).until == at(3700)
+    assert node.poll(3000, term=3).until == at(3700)
     node.takeover.receive_notice(at(3500), "n1", encode_notice(Notice.STOPPING, log.last.index))
-    assert node.poll(3700, 3).blocker, "it would have missed this notice"
+    assert node.poll(3700, term=3).blocker, "it would have missed this notice"
 
 
 def test_p6_stall_extends_the_wait_only_by_the_grace_period():
     log = log_with_open_record(1000)
     node = Node("n2", 1000, log)
-    assert node.poll(400, 3).blocker
+    assert node.poll(400, term=3).blocker
     node.polled_ms = 2990
-    assert node.poll(3000, 3).blocker
-    assert node.poll(3699, 3).blocker
-    assert not node.poll(3700, 3).blocker
+    assert node.poll(3000, term=3).blocker
+    assert node.poll(3699, term=3).blocker
+    assert not node.poll(3700, term=3).blocker
 
 
 def test_p6_stall_beyond_the_record_limit_adds_no_wait():
     log = log_with_open_record(1000, limit_ms=8000)
     node = Node("n2", 1000, log)
-    assert node.poll(400, 3).blocker
+    assert node.poll(400, term=3).blocker
     node.polled_ms = 8990
-    assert not node.poll(9000, 3).blocker
+    assert not node.poll(9000, term=3).blocker
 
 
 @pytest.mark.parametrize(
@@ -680,7 +680,7 @@ def wait_for_emergency(node, from_ms, to_ms, **fields):
     index = node.log.last.index + 1
     for ms in range(from_ms, to_ms + 1, 500):
         node.takeover.receive_notice(at(ms), "n3", encode_notice(Notice.STOPPING, index))
-        plan = node.poll(ms, 3, **fields)
+        plan = node.poll(ms, term=3, **fields)
     return plan
 
 
@@ -702,7 +702,7 @@ def test_p6_with_a_required_fence_the_leader_closes_the_record_and_waits_while_t
     node.takeover.confirm_fenced(3, old)
     plan = wait_for_emergency(node, 30_000, 300_000)
     assert node.log.last.done and (plan.emergency, plan.until, plan.record) == ("n3", None, 0)
-    assert node.poll(301_700, 3).record > old
+    assert node.poll(301_700, term=3).record > old
 
 
 def test_p6_an_emergency_does_not_delay_the_fence_of_a_late_host():
@@ -719,7 +719,7 @@ def test_p6_a_stall_does_not_end_the_wait_for_an_emergency():
 
 def test_p6_a_leader_whose_resources_have_started_does_not_wait_for_an_emergency():
     node = Node("n2", needs_proof=True)
-    first = node.poll(0, 3).record
+    first = node.poll(0, term=3).record
     node.supervisor(RUNNING, first)
     assert wait_for_emergency(node, 500, 2000).record == first
     node.supervisor(STOPPED, stopped_through=first)
@@ -740,4 +740,4 @@ def test_p6_a_record_that_its_host_closed_without_adopting_the_emergency_does_no
     node.takeover.receive_notice(at(0), "n3", encode_notice(Notice.STOPPING, 1))
     node.log.append(2, encode_open("n3", S, S))
     node.log.append(2, encode_done(node.log.last.index))
-    assert node.poll(100, 3).blocker
+    assert node.poll(100, term=3).blocker

@@ -35,29 +35,29 @@ def waiting(**settings):
 def test_p6_host_is_fenced_after_three_missed_notices():
     node = waiting()
     index = node.log.last.index
-    assert node.poll(1000 + SILENT_MS - 1, 3, 1000).fence == 0
-    found = node.poll(1000 + SILENT_MS, 3, 1000)
+    assert node.poll(1000 + SILENT_MS - 1, term=3, since_ms=1000).fence == 0
+    found = node.poll(1000 + SILENT_MS, term=3, since_ms=1000)
     assert (found.fence, found.blocker, found.until) == (index, ORDINARY, at(4000))
-    assert node.poll(4000, 3, 1000)[:3] == ("", None, node.log.last.index), "it is not required"
+    assert node.poll(4000, term=3, since_ms=1000)[:3] == ("", None, node.log.last.index), "it is not required"
 
 
 def test_p6_required_fence_blocks_promotion_until_it_succeeds():
     node = waiting(needs_proof=True)
-    found = node.poll(1000, 3, 1000)
+    found = node.poll(1000, term=3, since_ms=1000)
     assert (found.fence, found.blocker, found.until) == (0, ORDINARY, None)
     for ms in (1000 + SILENT_MS, 4000, 100_000):
-        found = node.poll(ms, 3, 1000)
+        found = node.poll(ms, term=3, since_ms=1000)
         assert (found.fence, found.record) == (node.log.last.index, 0)
         assert (found.blocker, found.until) == (PROOF, None)
     node.takeover.confirm_fenced(3, node.log.last.index)
-    found = node.poll(100_000, 3, 1000)
+    found = node.poll(100_000, term=3, since_ms=1000)
     assert (found.blocker, found.record) == ("", node.log.last.index) and node.log.last.instance == "n2"
 
 
 def test_p6_fence_for_another_record_does_not_unblock_promotion():
     node = waiting(needs_proof=True)
     node.takeover.confirm_fenced(3, node.log.last.index - 10)
-    assert node.poll(10_000, 3, 1000).blocker == PROOF
+    assert node.poll(10_000, term=3, since_ms=1000).blocker == PROOF
 
 
 def test_p6_fence_result_is_valid_only_in_its_term():
@@ -65,17 +65,17 @@ def test_p6_fence_result_is_valid_only_in_its_term():
     node = waiting(needs_proof=True)
     index = node.log.last.index
     node.takeover.confirm_fenced(3, index)
-    found = node.poll(9000 + SILENT_MS, 5, 9000)
+    found = node.poll(9000 + SILENT_MS, term=5, since_ms=9000)
     assert (found.blocker, found.fence) == (PROOF, index)
 
 
 @pytest.mark.parametrize("notice, until_ms", [(Notice.STOPPING, 3000 + SILENT_MS), (Notice.ORPHANED, 18_000)])
 def test_p6_host_that_sends_notices_is_not_fenced(notice, until_ms):
     node = waiting(needs_proof=True)
-    assert node.poll(2000, 3, 1000).fence == 0
+    assert node.poll(2000, term=3, since_ms=1000).fence == 0
     node.takeover.receive_notice(at(3000), "n1", encode_notice(notice, node.log.last.index))
-    assert node.poll(until_ms - 1, 3, 1000).fence == 0
-    assert node.poll(until_ms, 3, 1000).fence == node.log.last.index
+    assert node.poll(until_ms - 1, term=3, since_ms=1000).fence == 0
+    assert node.poll(until_ms, term=3, since_ms=1000).fence == node.log.last.index
 
 
 def test_p6_responsive_host_is_fenced_only_after_the_takeover_delay():
@@ -83,8 +83,8 @@ def test_p6_responsive_host_is_fenced_only_after_the_takeover_delay():
     node = waiting(needs_proof=True)
     for ms in range(1000, 4000, 100):
         node.acks["n1"] = at(ms)
-        assert node.poll(ms, 3, 1000).fence == 0, ms
-    assert node.poll(4000, 3, 1000).fence == node.log.last.index
+        assert node.poll(ms, term=3, since_ms=1000).fence == 0, ms
+    assert node.poll(4000, term=3, since_ms=1000).fence == node.log.last.index
 
 
 def test_p6_host_that_reported_its_resources_stopped_is_never_fenced():
@@ -96,16 +96,16 @@ def test_p6_host_that_reported_its_resources_stopped_is_never_fenced():
 
 def test_p6_leader_stall_does_not_count_as_silence_of_the_other_host():
     node = waiting(needs_proof=True)
-    node.poll(1100, 3, 1000)
+    node.poll(1100, term=3, since_ms=1000)
     node.polled_ms = 9900  # the leader was stalled until now
-    assert node.poll(10_000, 3, 1000).fence == 0
-    assert node.poll(10_699, 3, 1000).fence == 0
-    assert node.poll(10_700, 3, 1000).fence == node.log.last.index
+    assert node.poll(10_000, term=3, since_ms=1000).fence == 0
+    assert node.poll(10_699, term=3, since_ms=1000).fence == 0
+    assert node.poll(10_700, term=3, since_ms=1000).fence == node.log.last.index
 
 
 @pytest.mark.parametrize("fields", [{"can_serve": False}, {"yield_reason": "switchover"}])
 def test_p6_leader_that_is_stepping_down_does_not_fence(fields):
-    assert waiting(needs_proof=True).poll(60_000, 3, 1000, **fields).fence == 0
+    assert waiting(needs_proof=True).poll(60_000, term=3, since_ms=1000, **fields).fence == 0
 
 
 # --- manual confirmation
