@@ -254,7 +254,7 @@ class Emergency(NamedTuple):
 
     @property
     def units(self) -> tuple[str, ...]:
-        return tuple(each.name for each in self.resources if each.kind is Kind.UNIT)
+        return tuple(each.name for each in self.resources if each.traits.is_systemd_unit)
 
 
 class Recover(NamedTuple):

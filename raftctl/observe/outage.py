@@ -34,7 +34,7 @@ def find_stopped(members: Sequence[MemberRow]) -> tuple[str, ...]:
 
 
 def failed_additions(report: MemberReport) -> list[str]:
-    """Return the VIPs and units that a reload has failed to start on this host."""
+    """Return the VIPs and services that a reload has failed to start on this host."""
     return [
         change.name
         for change in report.resources.changes
@@ -66,6 +66,10 @@ def _running(report: MemberReport) -> list[str]:
     names = [vip.address for vip in report.vips]
     if resources.state is State.RUNNING:
         names += [name for name in (*resources.units, _HOOK) if name not in failed_additions(report)]
+        # A service that is no unit is not listed while it runs, so go by what is left to add.
+        unstarted = [change.name for change in resources.changes if change.action is ChangeAction.ADD]
+        services = report.configured.services if report.configured else ()
+        names += [name for name in services if name not in unstarted]
     elif resources.state in (State.STARTING, State.STOPPING) and resources.waiting_for:
         # Resources start in order and stop in reverse, so those before the one in progress are running.
         in_order = (name for name in _configured(report) if name != _HOOK)

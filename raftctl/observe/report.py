@@ -146,7 +146,7 @@ class VipRow(NamedTuple):
 
 class ConfiguredResources(NamedTuple):
     vip: tuple[str, ...]
-    services: tuple[str, ...]
+    services: tuple[str, ...]  # every workload but the hooks, in start order
 
 
 class MemberReport(NamedTuple):

@@ -18,7 +18,8 @@ def kill_after_ns(takeover_delay_ns: int) -> int:
     return takeover_delay_ns * 8 // 10
 
 
-def controller_settings(node: NodeConfig) -> Settings:
+def configured_resources(node: NodeConfig) -> tuple[Resource, ...]:
+    """Return the resources of `node` in start order, without `lead` commands."""
     hooks = dict(node.events)
     leader = hooks.get(LEADER_HOOK)
     follower = hooks.get(FOLLOWER_HOOK)
@@ -31,6 +32,18 @@ def controller_settings(node: NodeConfig) -> Settings:
         # A `leader` hook that is still running has to be terminated first.
         timeout_ns = 2 * GRACE_NS + _run_limit_ns(follower)
         resources.append(Resource(Kind.SCRIPT, "hooks", timeout_ns, leader, follower))
+    return tuple(resources)
+
+
+def service_names(node: NodeConfig) -> tuple[str, ...]:
+    """Return the workloads that `status` expects by name, in start order: all but the hooks."""
+    workloads = (each for each in configured_resources(node) if each.traits.is_workload)
+    return tuple(each.name for each in workloads if each.kind is not Kind.SCRIPT)
+
+
+def controller_settings(node: NodeConfig) -> Settings:
+    hooks = dict(node.events)
+    follower = hooks.get(FOLLOWER_HOOK)
     kill_ns = kill_after_ns(node.takeover_delay_ns)
     # Under the lease, a command gets as long to stop as the `follower` hook.
     commands = Resource(
@@ -41,7 +54,13 @@ def controller_settings(node: NodeConfig) -> Settings:
         for name in (START_HOOK, STOP_HOOK)
     )
     return Settings(
-        tuple(resources), commands, kill_ns, start, stop, node.watchdog, timeout_s(node.takeover_delay_ns)
+        configured_resources(node),
+        commands,
+        kill_ns,
+        start,
+        stop,
+        node.watchdog,
+        timeout_s(node.takeover_delay_ns),
     )
 
 

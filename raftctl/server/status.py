@@ -53,6 +53,7 @@ from raftctl.observe.report import (
 from raftctl.raft.configuration import Member
 from raftctl.raft.inputs import LEADER, View
 from raftctl.raft.messages import ORIGIN, Position
+from raftctl.resources.settings import service_names
 from raftctl.server.inbox import Inbox, NodeCall
 from raftctl.server.quorum_watch import Contacts
 from raftctl.storage.side_files import DrainMarker
@@ -515,7 +516,7 @@ class Status:
                 for vip in self.supervisor.vip.addresses
                 if vip.since and vip.address not in self.supervisor.missing_vips.addresses
             ),
-            configured=ConfiguredResources(vips, config.services),
+            configured=ConfiguredResources(vips, service_names(config)),
             resources=summarize_resources(self.resources),
             problems=tuple(problem.render() for problem in self._own_problems()),
         )

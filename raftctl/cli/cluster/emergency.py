@@ -44,7 +44,7 @@ from raftctl.observe.report import StatusReply
 from raftctl.resources import emergency as emergency_file
 from raftctl.resources.context import NodeContext
 from raftctl.resources.lease import LeaseWatch
-from raftctl.resources.settings import controller_settings
+from raftctl.resources.settings import configured_resources
 from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.vip import unmanaged
@@ -103,10 +103,11 @@ def _as_command_error() -> Iterator[None]:
 def _start(options: argparse.Namespace, node: NodeConfig) -> None:
     if not node.priority:
         raise RaftctlError("this host is a witness, which runs no resources; use another host")
+    configured = configured_resources(node)
     resources = emergency_file.read(node.data_dir).resources or tuple(
-        each for each in controller_settings(node).resources if each.kind in (Kind.VIP, Kind.UNIT)
+        each for each in configured if _can_start(each)
     )
-    skipped = _describe_skipped_hook(node)
+    skipped = _describe_unsupported(configured) + _describe_skipped_hook(node)
     if not resources:
         raise UsageError(
             f'{node.path} has neither "vip" nor "services", so there is nothing to start{skipped}'
@@ -132,6 +133,16 @@ def _start(options: argparse.Namespace, node: NodeConfig) -> None:
     _wait_for_daemon(options, node)
     _require_in_effect(node, emergency)
     output.line(f"started {names}{skipped}; to stop, run: {raftctl_command(node.path)} emergency stop")
+
+
+def _can_start(resource: Resource) -> bool:
+    return resource.kind is Kind.VIP or resource.traits.is_systemd_unit
+
+
+def _describe_unsupported(configured: Sequence[Resource]) -> str:
+    """Return a clause that names all that this command cannot start, apart from the hooks; or ""."""
+    names = [each.name for each in configured if not _can_start(each) and each.kind is not Kind.SCRIPT]
+    return f"; an emergency start skips {join_names(names)}" if names else ""
 
 
 def _describe_skipped_hook(node: NodeConfig) -> str:
@@ -247,7 +258,7 @@ def _start_resources(node: NodeConfig, emergency: Emergency) -> None:
     if vips := _vips(emergency.resources):
         unmanaged.add(vips)
     make_parents(guards.flag_path(node.service_name))
-    for unit in (each for each in emergency.resources if each.kind is Kind.UNIT):
+    for unit in (each for each in emergency.resources if each.traits.is_systemd_unit):
         _require_in_effect(node, emergency)
         if error := _operate(node, Call(Op.START, unit)):
             raise RaftctlError(error)

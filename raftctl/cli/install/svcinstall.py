@@ -31,7 +31,6 @@ from raftctl.config.locate import SYSTEM_UNITS, base_directory, config_path, use
 from raftctl.config.own_address import assume_first
 from raftctl.config.schema import Config
 from raftctl.failover.journal import peek_journal
-from raftctl.failover.model import Kind
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources.systemd import dropins, guards
 from raftctl.storage.datadir import read_journal
@@ -385,7 +384,7 @@ def plan_dropins(
         node = pick(loaded, address) if address else loaded.nodes[0]
         if running is None:
             journal = peek_journal(read_journal(node.data_dir))
-            running = [each.name for each in journal.resources if each.kind is Kind.UNIT]
+            running = [each.name for each in journal.resources if each.traits.is_systemd_unit]
         services = (*node.services, *(unit for unit in running if unit not in node.services))
     with _failure_as_warning():
         wanted = dropins.find_wanted(loaded.service_name, services, tuple(installed))

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import ast
-import enum
 import inspect
 
 import pytest
+from support.future_kind import FutureKind
 
 from raftctl.failover import controller, model
 from raftctl.failover.causes import Cause, Reason
@@ -30,12 +30,6 @@ GROUP = Group(42, 7)
 BUSY = Cause(Reason.STOP_FAILED, "db")
 UNVERIFIABLE = Cause(Reason.STOP_UNVERIFIABLE, "db")
 SCRIPT_ERROR = Cause(Reason.SCRIPT_FAILED, "hook")
-
-
-class FutureKind(enum.Enum):
-    """Stands for the next member of `Kind`, which sets no trait."""
-
-    FUTURE = "future"
 
 
 def read_back(journal):

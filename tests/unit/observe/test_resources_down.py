@@ -109,6 +109,14 @@ def test_failed_replacement_is_to_be_undone_and_not_applied_on_the_standby():
     assert pending.code is Code.EDIT_PENDING and "apply" not in pending.hint
 
 
+def test_service_that_is_no_unit_is_down_only_until_it_has_been_added():
+    failed = ChangeSummary("bad", ChangeAction.ADD, ChangeState.FAILED)
+    blocked = ChangeSummary("later", ChangeAction.ADD, ChangeState.BLOCKED)
+    services = ("volume", "bad", "later")
+    leader = host("h1", State.RUNNING, services=services, units=(), changes=(failed, blocked))
+    assert outage(leader) == (("bad", "later"), True)
+
+
 @pytest.mark.parametrize(
     "known, state", [(ALL, "down"), ((), "down on all reachable members, unknown elsewhere")]
 )

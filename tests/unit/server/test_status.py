@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.fake_cluster import World
+from support.future_kind import FutureKind
 from support.paths import TOP
 from support.status_cluster import Settings, StatusProbe, roles, world  # noqa: F401 (fixtures)
 
@@ -25,7 +26,7 @@ from raftctl.config import vips as virtual_addresses
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.checks import CheckReport, CheckStatus, Result, Verdict
-from raftctl.failover.model import Failure, Report, State
+from raftctl.failover.model import Failure, Kind, Report, Resource, State
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.net.dialer import SILENT_ELECTIONS, ConnectionStatus
@@ -510,6 +511,13 @@ def test_a_vip_that_the_kernel_lacks_is_not_shown_and_is_a_critical_problem(worl
     assert [vip["address"] for vip in probe.report()["vips"]] == ["10.0.0.51"]
     (problem,) = (item for item in probe.json()["problems"] if item["code"] == "vip_missing")
     assert problem["critical"]
+
+
+def test_report_lists_every_workload_but_the_hooks_as_a_configured_service(world, monkeypatch):
+    kinds = {"10.0.0.50": Kind.VIP, "volume": FutureKind.FUTURE, "db": Kind.UNIT, "hooks": Kind.SCRIPT}
+    resources = tuple(Resource(kind, name) for name, kind in kinds.items())
+    monkeypatch.setattr("raftctl.resources.settings.configured_resources", lambda node: resources)
+    assert StatusProbe(roles(world)[0]).report()["configured"]["services"] == ["volume", "db"]
 
 
 def test_leader_that_is_still_starting_resources_is_a_problem(world, monkeypatch):

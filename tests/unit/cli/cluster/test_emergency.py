@@ -11,6 +11,7 @@ import os
 
 import pytest
 from support.fake_systemctl import FakeSystemctl
+from support.future_kind import FutureKind
 from support.live_resources import LiveResources
 
 from raftctl import ipc
@@ -19,7 +20,7 @@ from raftctl.cli.main import main
 from raftctl.cluster.hello import PEER, VERSION, ClusterState, Hello
 from raftctl.config import locate
 from raftctl.config.loader import default_node
-from raftctl.failover.model import Script, State
+from raftctl.failover.model import Resource, Script, State
 from raftctl.net.probe import ProbeResult
 from raftctl.observe.report import CauseSummary, ResourceSummary, StateReply, StatusReply
 from raftctl.resources import emergency as emergency_file
@@ -119,6 +120,16 @@ def test_the_prompt_the_result_and_a_refusal_name_a_skipped_leader_hook(host, ca
         run("start")
     for message in (str(prompt.value), result, str(refusal.value)):
         assert ("/etc/role.sh" in message) == ("nothing will undo" in message) == (hook == "leader")
+
+
+def test_the_prompt_and_the_result_name_a_resource_of_a_type_that_is_not_started(host, capfd, monkeypatch):
+    resources = (*emergency.configured_resources(host.node), Resource(FutureKind.FUTURE, "volume"))
+    monkeypatch.setattr(emergency, "configured_resources", lambda node: resources)
+    with pytest.raises(UsageError, match="skips volume"):
+        run("start", yes=False)
+    run("start")
+    assert "skips volume" in capfd.readouterr().out
+    assert (host.calls, host.running) == (["start db", "start web"], ("db", "web"))
 
 
 def test_a_failed_start_is_undone_in_reverse_order(host):
