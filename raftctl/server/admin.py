@@ -48,8 +48,9 @@ from raftctl.observe.report import MemberRow
 from raftctl.raft.inputs import LEADER
 from raftctl.raft.messages import ORIGIN, sanitize_text
 from raftctl.server.inbox import Inbox, NodeCall, PendingRequests, RequestRefused
+from raftctl.server.node_handle import NodeHandle
 from raftctl.server.peer_calls import STATUS, fetch_reports
-from raftctl.server.status import Status
+from raftctl.server.status import ReplyBuilder
 from raftctl.storage.side_files import JoinTarget
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.clock import random_id
@@ -72,8 +73,11 @@ _REMOTE_SHARE = 0.9
 class AdminHandlers:
     """Each public method handles one action; see `_route` in server/api.py."""
 
-    def __init__(self, status: Status, pending: PendingRequests, joining: ClusterJoiner) -> None:
-        self._status = status
+    def __init__(
+        self, handle: NodeHandle, replies: ReplyBuilder, pending: PendingRequests, joining: ClusterJoiner
+    ) -> None:
+        self._handle = handle
+        self._replies = replies
         self._pending = pending
         self._joining = joining
 
@@ -81,10 +85,10 @@ class AdminHandlers:
         hint = "check raftctl status to see whether it succeeded"
         deadline_s = time.monotonic() + timeout_s
         try:
-            refusal = self._status.bootstrap(timeout_s)
+            refusal = self._handle.bootstrap(timeout_s)
             while refusal and refusal.code is BootstrapCode.NOT_DIALED and time.monotonic() < deadline_s:
-                self._status.wait_for_change(_POLL_S)
-                refusal = self._status.bootstrap(timeout_s)
+                self._handle.wait_for_change(_POLL_S)
+                refusal = self._handle.bootstrap(timeout_s)
         except NoLeader as error:
             # The node thread may still bootstrap the cluster later.
             raise CommandError(ErrorCode.UNKNOWN_OUTCOME, str(error), hint) from error
@@ -96,7 +100,7 @@ class AdminHandlers:
                 reason=refusal.code.value,
             )
         configuration = _wait(
-            self._status, lambda node: node.view.configuration.members, deadline_s
+            self._handle, lambda node: node.view.configuration.members, deadline_s
         ).view.configuration
         if not configuration.members:
             # Not TIMEOUT, which would imply that nothing was changed.
@@ -117,12 +121,12 @@ class AdminHandlers:
         deadline_s = time.monotonic() + timeout_s
         text = _name(request.address, "address")
         address = str(parse(text)) if "://" in text else ""
-        self._status.check_initialized()
-        address = address or self._status.member(text, timeout_s).address
+        self._handle.check_initialized()
+        address = address or self._replies.member(text, timeout_s).address
         try:
             # Identify this node by its instance: its address may not be recorded yet, and may still belong to
             # a lost member.
-            target = self._status.instance if address == self._status.address else address
+            target = self._handle.instance if address == self._handle.address else address
             body = encode_removal(target, forced=request.force)
             response = self._pending.request(RequestKind.REMOVE, body, timeout_s)
         except RequestRefused as error:
@@ -131,17 +135,17 @@ class AdminHandlers:
             if error.refusal.reason is RefusalReason.NO_SUCCESSOR:
                 error.hint = (
                     "raftctl status shows why no other host can lead; or stop "
-                    f"{self._status.name(address)} and remove it from another node"
+                    f"{self._handle.name(address)} and remove it from another node"
                 )
             raise
-        if address == self._status.address:
+        if address == self._handle.address:
             # A `join` may follow, which this node refuses until it has learned of its removal.
-            _wait(self._status, lambda node: node.view.removed != ORIGIN, deadline_s)
+            _wait(self._handle, lambda node: node.view.removed != ORIGIN, deadline_s)
         return RemoveReply(address, tuple((response.value or b"").decode("ascii").split("\n")))
 
     def upgrade(self, request: Empty, timeout_s: float, caller: Caller) -> UpgradeReply:
         """Finish an upgrade by raising the format level to the highest that all members support."""
-        self._status.check_initialized()
+        self._handle.check_initialized()
         response = self._pending.request(RequestKind.FINISH_UPGRADE, b"", timeout_s)
         return UpgradeReply(int(response.value or b"0"))
 
@@ -149,12 +153,14 @@ class AdminHandlers:
         """Transfer leadership and wait until the new leader's resources have started (P6)."""
         deadline_s = time.monotonic() + timeout_s
         to = _name(request.to, "to")
-        self._status.check_initialized()
-        wanted = self._status.member(to, timeout_s, lambda row: self._status.reaches_leader()) if to else None
-        former = self._status.latest.leader_address
+        self._handle.check_initialized()
+        wanted = (
+            self._replies.member(to, timeout_s, lambda row: self._replies.reaches_leader()) if to else None
+        )
+        former = self._handle.latest.leader_address
         successor = self.switch_over(wanted.instance if wanted else "", timeout_s, caller.who)
         address = self._address_of(successor)
-        name = self._status.name(address)
+        name = self._handle.name(address)
         try:
             left_s = max(deadline_s - time.monotonic(), 0.001)
             response = self._pending.request(RequestKind.TAKEN_OVER, b"", left_s)
@@ -171,13 +177,13 @@ class AdminHandlers:
         leader = self._address_of((response.value or b"").decode("ascii"))
         if leader != address and (wanted or leader == former):
             raise RequestRefused(
-                Refusal(RefusalReason.SUCCESSOR_NOT_ELECTED, name, self._status.name(leader))
+                Refusal(RefusalReason.SUCCESSOR_NOT_ELECTED, name, self._handle.name(leader))
             )
         return LeaderReply(leader)
 
     def rerun(self, request: Empty, timeout_s: float, caller: Caller) -> LeaderReply:
         """Restart this leader's resources with the current hooks (P6)."""
-        self._status.check_initialized()
+        self._handle.check_initialized()
         try:
             self._pending.request(RequestKind.RERUN, b"", timeout_s)
         except CommandError as error:
@@ -191,14 +197,14 @@ class AdminHandlers:
             if error.code is not ErrorCode.NO_LEADER:
                 raise
             raise _leadership_lost(error) or RequestRefused(Refusal(RefusalReason.NOT_LEADER)) from error
-        return LeaderReply(self._status.address)
+        return LeaderReply(self._handle.address)
 
     def fenced(self, request: FencedRequest, timeout_s: float, caller: Caller) -> FencedReply:
         """Accept the operator's confirmation that a host is off or its resources have stopped (P6)."""
         name = _name(request.member, "member")
-        self._status.check_initialized()
+        self._handle.check_initialized()
         try:
-            host = self._status.member(name, timeout_s).address
+            host = self._replies.member(name, timeout_s).address
         except CommandError as error:
             if error.code is not ErrorCode.NOT_FOUND:
                 raise
@@ -227,7 +233,7 @@ class AdminHandlers:
         return (response.value or b"").decode("ascii")
 
     def _address_of(self, instance: str) -> str:
-        member = self._status.latest.view.configuration.find(instance)
+        member = self._handle.latest.view.configuration.find(instance)
         return member.address if member else "a former member"
 
 
@@ -238,14 +244,14 @@ def _leadership_lost(error: CommandError) -> CommandError | None:
     return None
 
 
-def _wait(status: Status, is_met: Callable[[NodeStatus], object], deadline_s: float) -> NodeStatus:
+def _wait(handle: NodeHandle, is_met: Callable[[NodeStatus], object], deadline_s: float) -> NodeStatus:
     """Return the node's status once it satisfies `is_met`, or at `deadline_s` (monotonic clock)."""
     while True:
-        node = status.latest
+        node = handle.latest
         left_s = deadline_s - time.monotonic()
         if is_met(node) or left_s <= 0:
             return node
-        status.wait_for_change(min(_POLL_S, left_s))
+        handle.wait_for_change(min(_POLL_S, left_s))
 
 
 def _name(value: str | None, field: str) -> str:
@@ -280,7 +286,7 @@ class ClusterJoiner:
 
     def __init__(
         self,
-        status: Status,
+        handle: NodeHandle,
         call: Callable[[Callable[[Node, Instant], Any]], Any],
         leave: Callable[[AcceptedJoin], None],
         pending_target: str | None,
@@ -291,7 +297,7 @@ class ClusterJoiner:
         other cluster. `pending_target` is the address that this node was already joining when it started, if
         any.
         """
-        self._status = status
+        self._handle = handle
         self._call = call
         self._leave = leave
         self._pending_target = pending_target
@@ -304,8 +310,8 @@ class ClusterJoiner:
         Raises `CommandError`, with nothing changed, if this node is refused or not admitted within
         `timeout_s`.
         """
-        target = JoinTarget(_parse_target(address, self._status.address), random_id())
-        if target.address == self._pending_target and not self._status.latest.view.configuration.members:
+        target = JoinTarget(_parse_target(address, self._handle.address), random_id())
+        if target.address == self._pending_target and not self._handle.latest.view.configuration.members:
             return  # a retry; a new instance would have to wait for this one to time out
         refusal = self._call(
             lambda node, now: node.request_join(now, target.address, target.instance, discards=discards)
@@ -313,7 +319,7 @@ class ClusterJoiner:
         if refusal:
             raise RequestRefused(refusal)
         found = _wait(
-            self._status,
+            self._handle,
             lambda node: is_disconnected() or _is_decided(node.joining),
             time.monotonic() + timeout_s,
         ).joining
@@ -339,13 +345,15 @@ class DrainHandlers:
 
     def __init__(
         self,
-        status: Status,
+        handle: NodeHandle,
+        replies: ReplyBuilder,
         pending: PendingRequests,
         inbox: Inbox,
         switch_over: Callable[..., str],
     ) -> None:
         """`switch_over` is `AdminHandlers.switch_over`."""
-        self._status = status
+        self._handle = handle
+        self._replies = replies
         self._pending = pending
         self._inbox = inbox
         self._switch_over = switch_over
@@ -361,15 +369,15 @@ class DrainHandlers:
             action = RemoteActionKind.FORCE_DRAIN if forced else RemoteActionKind.DRAIN
             warning = self._run_remotely(action, other, timeout_s)
             return DrainReply(drained=True, problem=warning or None)
-        is_unconditional = forced or self._status.drain.is_on
-        has_successor = None if is_unconditional else self._status.has_successor(timeout_s)
+        is_unconditional = forced or self._handle.drain.is_on
+        has_successor = None if is_unconditional else self._handle.has_successor(timeout_s)
         if has_successor is False:
             raise RequestRefused(Refusal(RefusalReason.DRAIN_NO_SUCCESSOR))
         self._save(is_on=True)
         problem = None
-        if self._status.latest.pause.is_on:
+        if self._handle.latest.pause.is_on:
             problem = "the cluster is paused: the drain takes effect after raftctl resume"
-        elif self._status.latest.view.role == LEADER:
+        elif self._handle.latest.view.role == LEADER:
             try:
                 self._switch_over("", timeout_s, caller.who, drains=True)
             except CommandError as error:
@@ -389,7 +397,7 @@ class DrainHandlers:
                     else f"it is not yet known whether leadership was transferred: {why}"
                 )
         self._apply()
-        if not self._status.drain.is_on:
+        if not self._handle.drain.is_on:
             raise RequestRefused(Refusal(RefusalReason.DRAIN_CANCELED))
         return DrainReply(drained=True, problem=problem)
 
@@ -404,27 +412,27 @@ class DrainHandlers:
 
     def _save(self, *, is_on: bool) -> None:
         try:
-            self._status.drain.set(is_on)
+            self._handle.drain.set(is_on)
         except OSError as error:
             raise RequestRefused(Refusal(RefusalReason.DRAIN_NOT_SAVED, detail=str(error))) from error
 
     def _apply(self) -> None:
         """Pass the drain state to the node, after a drain's leadership transfer or after an undrain."""
         # Read `is_on` on the node thread, because two concurrent changes may be posted out of order.
-        self._inbox.post(NodeCall(lambda node, now: node.set_drained(self._status.drain.is_on)))
+        self._inbox.post(NodeCall(lambda node, now: node.set_drained(self._handle.drain.is_on)))
 
     def _other_member(self, member: str | None, timeout_s: float) -> str:
         """Return the address of the named member, "" for this node."""
         name = _name(member, "member")
         if not name:
             return ""
-        self._status.check_initialized()
-        address = self._status.member(name, timeout_s, self._is_responsive).address
-        return "" if address == self._status.address else address
+        self._handle.check_initialized()
+        address = self._replies.member(name, timeout_s, self._is_responsive).address
+        return "" if address == self._handle.address else address
 
     def _is_responsive(self, row: MemberRow) -> bool:
         """Probe the member. It replies over its own connection, which may be established after ours."""
-        return row.address == self._status.address or bool(
+        return row.address == self._handle.address or bool(
             row.version and fetch_reports(self._pending, STATUS, [row.address], _PROBE_S)
         )
 
@@ -438,8 +446,8 @@ class DrainHandlers:
 class PauseHandlers:
     """Handles `pause` and `resume`. `cluster/maintenance.py` decides when they have taken effect."""
 
-    def __init__(self, status: Status, pending: PendingRequests) -> None:
-        self._status = status
+    def __init__(self, handle: NodeHandle, pending: PendingRequests) -> None:
+        self._handle = handle
         self._pending = pending
 
     def pause(self, request: Empty, timeout_s: float, caller: Caller) -> PauseReply:
@@ -450,7 +458,7 @@ class PauseHandlers:
         return self._set_paused(timeout_s, caller, is_on=False)
 
     def _set_paused(self, timeout_s: float, caller: Caller, *, is_on: bool) -> PauseReply:
-        self._status.check_initialized()
+        self._handle.check_initialized()
         entry = encode_pause(int(time.time()), sanitize_text(caller.who), is_on=is_on)
         body = encode_pause_request(entry, int(timeout_s * 1000))
         try:
@@ -462,10 +470,10 @@ class PauseHandlers:
             ):
                 raise
             done = "paused" if is_on else "resumed"
-            node = self._status.latest
+            node = self._handle.latest
             is_committed = node.pause.is_on == is_on  # committed, but not yet in effect
-            leader = node.leader_address and self._status.name(node.leader_address)
-            active = self._status.name(node.runs_at)
+            leader = node.leader_address and self._handle.name(node.leader_address)
+            active = self._handle.name(node.runs_at)
             why = (
                 "this node cannot reach a leader"
                 if leader is None

@@ -58,8 +58,9 @@ from raftctl.server.admin import AdminHandlers, ClusterJoiner, DrainHandlers, Pa
 from raftctl.server.config_requests import ConfigHandlers
 from raftctl.server.doctor import examine_cluster
 from raftctl.server.inbox import Inbox, PendingRequests
+from raftctl.server.node_handle import NodeHandle
 from raftctl.server.peer_calls import REPORT_TIMEOUT_S, STATUS, fetch_reports
-from raftctl.server.status import Status
+from raftctl.server.status import ReplyBuilder
 from raftctl.server.wait_conditions import ConditionWaiter
 from raftctl.server.watches import Watches
 from raftctl.storage.snapshots import encode, file_size
@@ -126,28 +127,28 @@ class CommandHandlers:
     def __init__(
         self,
         inbox: Inbox,
-        status: Status,
+        handle: NodeHandle,
+        replies: ReplyBuilder,
         joining: ClusterJoiner,
         history: History,
-        find: Callable[[bytes], tuple[bytes, int] | None],
         report: Callable[[], DoctorReport],
         notify: Callable[[ipc.FromNode], None],
     ) -> None:
         """`report()` builds this node's report for `doctor`. `notify` sends a message to the supervisor."""
-        self._status = status
+        self._handle = handle
+        self._replies = replies
         self._history = history
-        self._find = find
         self._report = report
-        self._pending = PendingRequests(inbox, lambda: status.lease_left_s())
+        self._pending = PendingRequests(inbox, handle.lease_left_s)
         self.deliver = self._pending.deliver
-        self.watches = Watches(inbox, status)
+        self.watches = Watches(inbox, handle)
         self.stopping = False
         # Why this node cannot listen on its address yet, or "" once it is listening.
         self.cannot_listen = ""
-        admin = AdminHandlers(status, self._pending, joining)
-        pausing = PauseHandlers(status, self._pending)
-        draining = DrainHandlers(status, self._pending, inbox, admin.switch_over)
-        configuring = ConfigHandlers(status, notify)
+        admin = AdminHandlers(handle, replies, self._pending, joining)
+        pausing = PauseHandlers(handle, self._pending)
+        draining = DrainHandlers(handle, replies, self._pending, inbox, admin.switch_over)
+        configuring = ConfigHandlers(handle, notify)
         self._routes = {
             route.action.name: route
             for route in (
@@ -209,7 +210,7 @@ class CommandHandlers:
             raise CommandError(ErrorCode.BAD_REQUEST, str(error)) from None
         if action.is_audited:
             member = next((message[field] for field in _MEMBER_FIELDS if message.get(field)), "")
-            text = f"{name} {self._status.name(member)}".rstrip()
+            text = f"{name} {self._handle.name(member)}".rstrip()
             self._history.record(HistoryEvent.REQUESTED, text, by=caller.who)
         reply: _Reply = run(request, timeout_ms / 1000, caller)
         return codec.encode(reply) if type(reply) is action.reply_type else reply
@@ -232,7 +233,7 @@ class CommandHandlers:
 
     def _state_nonblocking(self, request: Empty, timeout_s: float, caller: Caller) -> StateReply | None:
         """Return the state, or None if it is LEADER, which a quorum has to confirm first."""
-        state = self._status.state(with_output=caller.can_write)
+        state = self._replies.state(with_output=caller.can_write)
         return None if state.state == node_states.LEADER else state
 
     def _state(self, request: Empty, timeout_s: float, caller: Caller) -> StateReply:
@@ -240,14 +241,14 @@ class CommandHandlers:
 
     def _confirmed_state(self, timeout_s: float, *, with_output: bool = False) -> StateReply:
         """Return the state, reporting LEADER only if a quorum confirms it after the request arrived (P2)."""
-        state = self._status.state(with_output=with_output)
+        state = self._replies.state(with_output=with_output)
         if state.state != node_states.LEADER:
             return state
         if self._pending.is_confirmed(timeout_s):
-            again = self._status.state(with_output=with_output)
+            again = self._replies.state(with_output=with_output)
             if again.term == state.term:
                 return again
-        return self._status.state(unconfirmed=True, with_output=with_output)
+        return self._replies.state(unconfirmed=True, with_output=with_output)
 
     def _cluster_status(self, request: StatusRequest, timeout_s: float, caller: Caller) -> StatusReply:
         with_output = caller.can_write and not request.no_output
@@ -261,7 +262,7 @@ class CommandHandlers:
         def left_s() -> float:
             return max(end_s - time.monotonic(), 0.001)
 
-        return self._status.cluster(
+        return self._replies.cluster(
             state,
             left_s(),
             with_output=with_output,
@@ -285,7 +286,7 @@ class CommandHandlers:
 
     def _wait(self, request: WaitRequest, timeout_s: float, caller: Caller) -> WaitReply:
         waiter = ConditionWaiter(
-            self._status, self._confirmed_state, lambda: self.stopping, caller.is_disconnected
+            self._handle, self._replies, self._confirmed_state, lambda: self.stopping, caller.is_disconnected
         )
         return waiter.wait(request, timeout_s)
 
@@ -295,11 +296,11 @@ class CommandHandlers:
         text = request.key
         key = _key(request.key)
         is_stale = request.stale
-        found = self._find(key) if is_stale else None
+        found = self._handle.find(key) if is_stale else None
         if found:
             return _format_value(text, *found)
         rules.check_key(key)
-        self._status.check_initialized(allow_removed=is_stale)
+        self._handle.check_initialized(allow_removed=is_stale)
         if is_stale:
             return self._pending.stale_read(key, text, _format_value, timeout_s)
         return self._pending.key_request(RequestKind.READ, key, text, _format_value, timeout_s)
@@ -307,7 +308,7 @@ class CommandHandlers:
     def _keys(self, request: KeysRequest, timeout_s: float, caller: Caller) -> str | Stream:
         is_stale = request.stale
         is_streamed = request.stream
-        self._status.check_initialized(allow_removed=is_stale)
+        self._handle.check_initialized(allow_removed=is_stale)
         prefix = _utf8(request.prefix, "prefix")
         after = _utf8(request.after, "after")
         copy = self._look_up(Store.keys, timeout_s, is_stale=is_stale)
@@ -318,7 +319,7 @@ class CommandHandlers:
         """Return several entries in key order, from a single point in time."""
         is_stale = request.stale
         is_streamed = request.stream
-        self._status.check_initialized(allow_removed=is_stale)
+        self._handle.check_initialized(allow_removed=is_stale)
         prefix = _utf8(request.prefix, "prefix")
         after = _utf8(request.after, "after")
         wanted = None if request.keys is None else _key_set(request.keys)
@@ -333,7 +334,7 @@ class CommandHandlers:
             rules.check_key(keys.key)
         if not 0 <= request.wait_ms <= MAX_WATCH_MS:
             raise CommandError(ErrorCode.BAD_REQUEST, f'"waitMs" must be from 0 to {MAX_WATCH_MS}')
-        self._status.check_initialized()
+        self._handle.check_initialized()
         # Catch up with the leader first. The local store then never goes back.
         self._look_up(lambda store: True, timeout_s, is_stale=False)
         version, items, ages = self.watches.wait(keys, request, caller, timeout_s)
@@ -343,14 +344,14 @@ class CommandHandlers:
 
     def _undecided(self, prefix: bytes, after: bytes, wanted: set[bytes] | None = None) -> _Object:
         """Return the "undecided" member: absent keys whose last write is not known to be committed."""
-        found = _in_order(self._status.undecided_keys(), prefix, after)
+        found = _in_order(self._handle.undecided_keys(), prefix, after)
         keys = [key.decode("utf-8") for key in found if wanted is None or key in wanted][:MAX_PAGE_KEYS]
         return {"undecided": keys} if keys else {}
 
     def _backup(self, request: BackupRequest, timeout_s: float, caller: Caller) -> Stream:
         is_stale = request.stale
-        self._status.check_initialized(allow_removed=is_stale)
-        mark, image, undecided = self._read_copy(self._status.copy_store, timeout_s, is_stale=is_stale)
+        self._handle.check_initialized(allow_removed=is_stale)
+        mark, image, undecided = self._read_copy(self._handle.copy_store, timeout_s, is_stale=is_stale)
         head = BackupReply(
             file_size(mark),
             mark.position.index,
@@ -364,7 +365,7 @@ class CommandHandlers:
         """Return `pick(store)`, with the guarantee of `_read_copy`."""
 
         def read(min_index: int) -> _Found | None:
-            found: _Found | None = self._status.read(min_index, pick)
+            found: _Found | None = self._handle.read(min_index, pick)
             return found
 
         return self._read_copy(read, timeout_s, is_stale=is_stale)
@@ -399,7 +400,7 @@ class CommandHandlers:
                 raise CommandError(ErrorCode.BAD_REQUEST, '"ifAbsent" and "ifRev" are mutually exclusive')
             if_revision = 0
         body = command_format.encode_put(key, value, if_revision)
-        self._status.check_initialized()
+        self._handle.check_initialized()
         return self._pending.key_request(RequestKind.PROPOSE, body, request.key, _format_revision, timeout_s)
 
     def delete_key(self, key: bytes, revision: int, timeout_s: float) -> None:
@@ -408,7 +409,7 @@ class CommandHandlers:
 
     def _delete(self, request: DeleteRequest, timeout_s: float, caller: Caller) -> Pending:
         body = command_format.encode_delete(_key(request.key), _checked_revision(request.if_rev))
-        self._status.check_initialized()
+        self._handle.check_initialized()
         return self._pending.key_request(RequestKind.PROPOSE, body, request.key, _format_revision, timeout_s)
 
 

@@ -14,7 +14,7 @@ from raftctl.actions import Empty
 from raftctl.config.pending import PendingChanges
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
-from raftctl.server.status import Status
+from raftctl.server.node_handle import NodeHandle
 from raftctl.util.error_codes import ErrorCode
 
 _POLL_S = 0.01
@@ -25,12 +25,12 @@ _Report = TypeVar("_Report", ipc.ConfigStatus, ipc.ReloadResult)
 class ConfigHandlers:
     """Each public method handles one action; see `_route` in server/api.py."""
 
-    def __init__(self, status: Status, notify: Callable[[ipc.FromNode], None]) -> None:
-        self._status = status
+    def __init__(self, handle: NodeHandle, notify: Callable[[ipc.FromNode], None]) -> None:
+        self._handle = handle
         self._notify = notify
 
     def changes(self, request: Empty, timeout_s: float, caller: Caller) -> PendingChanges:
-        report = self._ask(ipc.InspectConfig(), lambda: self._status.supervisor.config, timeout_s)
+        report = self._ask(ipc.InspectConfig(), lambda: self._handle.supervisor.config, timeout_s)
         if report is None:
             raise CommandError(ErrorCode.TIMEOUT, "the supervisor has not read the configuration", _HINT)
         if report.error:
@@ -38,7 +38,7 @@ class ConfigHandlers:
         return report.changes
 
     def reload(self, request: Empty, timeout_s: float, caller: Caller) -> Empty:
-        report = self._ask(ipc.ReloadConfig(), lambda: self._status.supervisor.reload, timeout_s)
+        report = self._ask(ipc.ReloadConfig(), lambda: self._handle.supervisor.reload, timeout_s)
         if report is None:
             raise CommandError(
                 ErrorCode.UNKNOWN_OUTCOME, "the reload has not finished", "see the daemon's log"

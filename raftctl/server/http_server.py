@@ -27,7 +27,7 @@ from raftctl.observe import page as overview_page
 from raftctl.observe.history import History
 from raftctl.observe.page import STYLE_HASH
 from raftctl.server.api import CommandHandlers
-from raftctl.server.status import Status
+from raftctl.server.node_handle import NodeHandle
 from raftctl.util import codec, node_states
 from raftctl.util.addresses import packed
 from raftctl.util.errors import ProtocolError, RaftctlError
@@ -190,13 +190,13 @@ class Pages:
     def __init__(
         self,
         node: NodeConfig,
-        status: Status,
+        handle: NodeHandle,
         handlers: CommandHandlers,
         history: History,
         log_lines_dropped: Callable[[], int],
     ) -> None:
         self._node = node
-        self._status = status
+        self._handle = handle
         self._handlers = handlers
         self._history = history
         self._log_lines_dropped = log_lines_dropped
@@ -219,7 +219,7 @@ class Pages:
         return (
             host in ("", "localhost", *self._node.http_hosts)
             or packed(host) is not None
-            or host in self._status.member_names()
+            or host in self._handle.member_names()
         )
 
     def _overview(self) -> Page:
@@ -235,29 +235,29 @@ class Pages:
 
     def _leader(self) -> Page:
         """Return 200 if this node holds the lease right now (P2) and its resources have started."""
-        state = self._status.state().state
-        if state == node_states.LEADER and not self._status.latest.has_started:
+        state = self._handle.state()
+        if state == node_states.LEADER and not self._handle.latest.has_started:
             return text_page(UNAVAILABLE, "LEADER, but its resources are still starting")
         return text_page(OK if state == node_states.LEADER else UNAVAILABLE, state)
 
     def _live(self) -> Page:
         """Return 200 if the event loop responds in time."""
-        self._status.ping_loop(TIMEOUT_S)
+        self._handle.ping_loop(TIMEOUT_S)
         return text_page(OK, "LIVE")
 
     def _ready(self) -> Page:
         """Return 200 if this node would serve requests: it responds, is a member and knows of a leader."""
-        self._status.ping_loop(TIMEOUT_S)
+        self._handle.ping_loop(TIMEOUT_S)
         problem = self._why_not_ready()
         return text_page(UNAVAILABLE if problem else OK, problem or "READY")
 
     def _why_not_ready(self) -> str:
-        latest = self._status.latest
+        latest = self._handle.latest
         if self._handlers.stopping or latest.stopping:
             return "STOPPING"
         if self._handlers.cannot_listen:
             return "WAITING"
-        if self._status.state().state == node_states.UNINITIALIZED:
+        if self._handle.state() == node_states.UNINITIALIZED:
             return node_states.UNINITIALIZED
         if latest.conflict:
             return "CONFLICT"
@@ -268,13 +268,12 @@ class Pages:
         return Page(OK, "application/json", text.encode("ascii") + b"\n")
 
     def _metrics(self) -> Page:
-        status = self._status
         jobs = self._handlers.watches.observe(KeyRange(JOB_PREFIX.encode(), is_prefix=True), TIMEOUT_S)
         sources = metrics.MetricSources(
             self._handlers.cluster_status(TIMEOUT_S),
-            status.counters,
-            status.supervisor.hooks.failures,
-            status.free_bytes(),
+            self._handle.counters,
+            self._handle.supervisor.hooks.failures,
+            self._handle.disk_watch.free_bytes,
             self._log_lines_dropped(),
             jobs.items,
         )

@@ -25,7 +25,7 @@ from raftctl.net.unix_socket import public_socket
 from raftctl.observe.history import History
 from raftctl.server import node_record
 from raftctl.server.api import CommandHandlers
-from raftctl.server.status import Status
+from raftctl.server.node_handle import NodeHandle
 from raftctl.util.errors import RaftctlError, UsageError
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class ClientListeners:
         self,
         node: NodeConfig,
         handlers: CommandHandlers,
-        status: Status,
+        handle: NodeHandle,
         history: History,
         log_lines_dropped: Callable[[], int],
         partial_messages: PartialMessages,
@@ -52,7 +52,7 @@ class ClientListeners:
         """Bind the Unix sockets; raise `UsageError` on failure."""
         self._node = node
         self._handlers = handlers
-        self._status = status
+        self._handle = handle
         self._history = history
         self._log_lines_dropped = log_lines_dropped
         self._partial_messages = partial_messages
@@ -127,7 +127,7 @@ class ClientListeners:
         try:
             listener = self._unbound[key]()
         except retry_on as problem:
-            self._status.not_listening[key] = str(problem)
+            self._handle.not_listening[key] = str(problem)
             self._log_limiter.problem(key, str(problem), f"{problem}; retrying")
             return
         with self._lock:
@@ -137,7 +137,7 @@ class ClientListeners:
             del self._unbound[key]
             self._open.append(listener)
             listener.start()
-        if self._status.not_listening.pop(key, None):
+        if self._handle.not_listening.pop(key, None):
             _log.info('"%s": now listening', key)
 
     def _command_listener(self, port: int) -> CommandServer:
@@ -155,7 +155,7 @@ class ClientListeners:
         # Imported late, because these modules cost memory and most nodes do not serve HTTP.
         from raftctl.server.http_server import HttpServer, Pages
 
-        pages = Pages(self._node, self._status, self._handlers, self._history, self._log_lines_dropped)
+        pages = Pages(self._node, self._handle, self._handlers, self._history, self._log_lines_dropped)
         return HttpServer(host, port, pages.route)
 
     def stalled(self) -> list[str]:

@@ -34,9 +34,9 @@ from raftctl.raft.inputs import LEADER, Decision, DiskSpace, Persisted, View
 from raftctl.raft.messages import ORIGIN, UNLIMITED
 from raftctl.server.api import CommandHandlers
 from raftctl.server.inbox import DiskSpaceChanged, Expiry, Inbox, NodeCall, PeerDialed, Wake
+from raftctl.server.node_handle import NodeHandle
 from raftctl.server.quorum_watch import Quorum
 from raftctl.server.snapshotter import ChunkRead, SnapshotSaved, Snapshotter
-from raftctl.server.status import Status
 from raftctl.storage.datadir import Directory
 from raftctl.storage.disk_io import DataFileError
 from raftctl.storage.wal import WalWriter
@@ -298,7 +298,7 @@ class NodePorts:
         snapshotter: Snapshotter,
         dialer: Dialer,
         handlers: CommandHandlers,
-        status: Status,
+        handle: NodeHandle,
         lease_state: LeaseState,
         notify: Callable[[ipc.FromNode], None],
         members_changed: Callable[[tuple[str, ...]], None],
@@ -321,7 +321,7 @@ class NodePorts:
         self.unix_time = time.time
         self._identity = identity
         self._data_dir = directory.path
-        self._status = status
+        self._handle = handle
         self._lease_state = lease_state
         self._watches = handlers.watches
         self._notify = notify
@@ -349,7 +349,7 @@ class NodePorts:
 
     def publish_lease(self, view: View, *, renews: bool) -> None:
         if renews:
-            self._status.renew_lease(view)
+            self._handle.renew_lease(view)
         leads = view.role == LEADER
         if leads:
             self._led_term = view.term
@@ -358,7 +358,7 @@ class NodePorts:
             self._published = state
             self._lease_state.publish(state)
             if not leads:
-                self._status.end_lease()
+                self._handle.end_lease()
 
     def publish(self, status: NodeStatus, decisions: tuple[Decision, ...]) -> None:
         for decision in decisions:
@@ -372,12 +372,12 @@ class NodePorts:
         self._report_cluster(now, status)
         self._history.observe(status, state == node_states.LEADER, decisions)
         resources = status.cluster_view(state)
-        if self._status.update(status, state) or resources != self._resource_state:
+        if self._handle.update(status, state) or resources != self._resource_state:
             self._resource_state = resources
             self._report_state(status, state, self._members)
         if status.fence != self._fence:
             self._fence = status.fence
-            self._notify(self._fence._replace(name=self._status.name(self._fence.member)))
+            self._notify(self._fence._replace(name=self._handle.name(self._fence.member)))
         if status.waiting_for != self._waiting:
             self._waiting = status.waiting_for
             _log.info("%s", status.waiting_for or "member of a cluster")
@@ -416,7 +416,7 @@ class NodePorts:
             if state in (node_states.LEADER, node_states.FOLLOWER) and not status.stopping
             else None
         )
-        reason = self._status.explain(change) if change else status.cause
+        reason = self._handle.explain(change) if change else status.cause
         self._notify(
             ipc.StateChanged(
                 state,
@@ -433,7 +433,7 @@ class NodePorts:
         self._state = state
 
     def _leader_name(self, status: NodeStatus) -> str:
-        return self._status.name(status.leader_address) if status.leader_address else "unknown"
+        return self._handle.name(status.leader_address) if status.leader_address else "unknown"
 
     def _report_status_line(self, status: NodeStatus, state: str) -> None:
         """Send the supervisor the text for the "Status:" line of `systemctl status`."""

@@ -27,7 +27,6 @@ from raftctl.cluster.leadership import RESIGN_NS
 from raftctl.cluster.merge import advertised
 from raftctl.cluster.node import Node
 from raftctl.cluster.ports import Identity, NodeSettings, Ports
-from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.loader import load, pick
 from raftctl.config.own_address import assume
 from raftctl.config.reloading import deserialize, reread, update
@@ -57,13 +56,14 @@ from raftctl.server.doctor import DOCTOR, DoctorReporter
 from raftctl.server.inbox import DiskSpaceChanged, Inbox, NodeCall, PeerDialed, Wake
 from raftctl.server.listeners import ClientListeners
 from raftctl.server.loop import NodePorts, TickLoop
+from raftctl.server.node_handle import NodeHandle
 from raftctl.server.peer_calls import STATUS, RemoteActions
 from raftctl.server.quorum_watch import Contacts, Quorum
 from raftctl.server.resolver import PeerAddresses
 from raftctl.server.restart_lock import RestartLockReleaser
 from raftctl.server.snapshotter import Snapshotter
 from raftctl.server.startup import Data, open_data
-from raftctl.server.status import Status
+from raftctl.server.status import ReplyBuilder
 from raftctl.server.supervisor_channel import Directive, SupervisorChannel
 from raftctl.storage.datadir import open_directory, read_journal, switch_instance
 from raftctl.storage.datadir_origin import Origin, write_origin
@@ -255,9 +255,12 @@ class RunningNode:
         identity = self._identity = Identity(
             str(config.address), own.instance, own.incarnation, random_id(8), listed
         )
-        self._drain = DrainMarker(config.data_dir)
+        # The parts call back into this object, but only from threads that `run` starts.
+        self._build_storage(data)
+        drain = DrainMarker(config.data_dir)
+        self._handle = NodeHandle(config, identity, self._inbox, self._contacts, drain, self._disk_watch)
         settings = _node_settings(config)
-        drained = self._drain.is_on
+        drained = drain.is_on
         core = Core(
             own.instance,
             own.incarnation,
@@ -266,12 +269,10 @@ class RunningNode:
             clock.now(),
             random_fraction,
             EligibilityReport(config.priority, healthy=not (drained or config.checks)),
-            lambda instance: self._status.given_name(instance),
+            self._handle.given_name,
         )
         self._write_origin()
-        # The parts call back into this object, but only from threads that `run` starts.
         self._build_network(data)
-        self._build_storage(data)
         self._build_api(core)
         bootstrap = None
         if not data.restored.entries and not own.cluster_id:
@@ -287,8 +288,8 @@ class RunningNode:
             bootstrap,
         )
         self._node.set_drained(drained)
-        self._status.update(self._node.status(), node_states.UNINITIALIZED)
-        self._loop = TickLoop(self._node, self._inbox, self._status.counters, self._close_connection)
+        self._handle.attach(self._node)
+        self._loop = TickLoop(self._node, self._inbox, self._handle.counters, self._close_connection)
         self._node_thread = threading.Thread(target=self._loop.run, name="node", daemon=True)
         self._loaded = ipc.NodeLoaded(
             own.instance, own.incarnation, data.restored.hard_state.term, own.cluster_id
@@ -312,8 +313,8 @@ class RunningNode:
             self._inbox.post,
             silence_ns=self._silence_ns,
             cached_addresses=self._peer_addresses.cached_addresses,
-            max_backoff_s=lambda: JOINING_BACKOFF_S if self._status.latest.fresh else MAX_BACKOFF_S,
-            name=lambda address: self._status.name(address),
+            max_backoff_s=lambda: JOINING_BACKOFF_S if self._handle.latest.fresh else MAX_BACKOFF_S,
+            name=self._handle.name,
         )
 
     def _build_storage(self, data: Data) -> None:
@@ -337,51 +338,37 @@ class RunningNode:
 
     def _build_api(self, core: Core) -> None:
         config = self._config
-        self._status = Status(
-            config,
-            self._identity,
-            self._inbox,
-            NodeStatus(core.view()),
-            self._dialer.status,
-            self._contacts,
-            lambda: self._writer.in_flight_since,
-            self._drain,
-            indexes=lambda: self._node.indexes(),
-            last_entry=lambda: self._node.durable[1],
-            free_bytes=lambda: self._disk_watch.free_bytes,
-            recent_history=lambda: self._history.recent,
-            wrong_keys=lambda: self._peers.wrong_keys() if self._peers else {},
-        )
-        self._history: History = History(
+        self._history = History(
             os.path.join(config.data_dir, "history"),
-            self._status.silent_voters,
+            self._handle.silent_voters,
             core.term,
             core.durable[1].index,
-            self._status.explain,
-            self._status.name,
+            self._handle.explain,
+            self._handle.name,
         )
+        self._replies = ReplyBuilder(self._handle, self._dialer, self._writer, self._history)
         joining = ClusterJoiner(
-            self._status,
+            self._handle,
             self._on_node_thread,
             self._leave_for,
             self._join_address() if core.is_empty else None,
         )
-        self._report = DoctorReporter(config, self._status.counters, self._dialer)
+        self._report = DoctorReporter(config, self._handle.counters, self._dialer)
         self._handlers = CommandHandlers(
             self._inbox,
-            self._status,
+            self._handle,
+            self._replies,
             joining,
             self._history,
-            lambda key: self._node.requests.find(key),
             self._report.make,
             self._notify,
         )
         self._alert_observer = AlertObserver(self._handlers.cluster_status, self._notify)
-        self._lock_releaser = RestartLockReleaser(self._status, self._handlers, self._identity.incarnation)
+        self._lock_releaser = RestartLockReleaser(self._handle, self._handlers, self._identity.incarnation)
         self._listeners = ClientListeners(
             config,
             self._handlers,
-            self._status,
+            self._handle,
             self._history,
             lambda: self._logs.dropped,
             self._partial_messages,
@@ -389,10 +376,10 @@ class RunningNode:
 
     def _make_ports(self) -> Ports:
         remote = RemoteActions(
-            self._inbox, self._handlers.handle, {STATUS: self._status.report, DOCTOR: self._report.make}
+            self._inbox, self._handlers.handle, {STATUS: self._replies.report, DOCTOR: self._report.make}
         )
         quorum = Quorum(
-            self._identity.instance, self._contacts, self._config.election_max_ns, self._status.name
+            self._identity.instance, self._contacts, self._config.election_max_ns, self._handle.name
         )
         return NodePorts(
             self._identity,
@@ -401,7 +388,7 @@ class RunningNode:
             self._snapshotter,
             self._dialer,
             self._handlers,
-            self._status,
+            self._handle,
             self._lease_state,
             self._notify,
             self._members_changed,
@@ -424,7 +411,7 @@ class RunningNode:
             insecure=config.insecure,
             accepted=self._accepted,
             pinged=lambda hello: self._contacts.record(hello, clock.now()),
-            name=self._status.name,
+            name=self._handle.name,
             partial_messages=self._partial_messages,
             is_member=bool(self._loaded.cluster_id),
         )
@@ -450,11 +437,11 @@ class RunningNode:
         self._listeners.check_socket_files()
 
     def _synced(self, number: int, has_room: bool, since: Instant) -> None:
-        self._status.counters.record_sync(since, clock.now())
+        self._handle.counters.record_sync(since, clock.now())
         self._loop.tick_or_post(Persisted(number, has_room))
 
     def _hello(self, expected: str, generation: int) -> Hello:
-        status = self._status.latest
+        status = self._handle.latest
         config = self._config
         identity = self._identity
         term, last = self._node.durable
@@ -551,7 +538,7 @@ class RunningNode:
     def _resign_now(self) -> None:
         self._on_node_thread(lambda node, now: node.stop(now), ORPHAN_S)
         # The report also names a VIP that a reload has removed, but it may not have arrived yet.
-        vips = [*map(str, self._config.virtual_addresses), *self._status.resources.vips]
+        vips = [*map(str, self._config.virtual_addresses), *self._handle.resources.vips]
         has_stopped = self._on_node_thread(
             lambda node, now: node.leadership.has_only_vips, ORPHAN_S
         ) and supervisor_channel.wait_for_vip_removal(vips, self._lease_state)
@@ -584,7 +571,7 @@ class RunningNode:
         slow.start()
         problem = ""
         try:
-            self._peers = self._bind_peers()
+            self._peers = self._replies.peer_server = self._bind_peers()
         except AddressUnavailable as error:
             problem = str(error)
         finally:
@@ -596,16 +583,16 @@ class RunningNode:
         if self._handlers.cannot_listen:
             _log.info("listening at %s", self._config.address)
         self._handlers.cannot_listen = ""
-        self._status.not_listening.pop("address", None)
+        self._handle.not_listening.pop("address", None)
         return True
 
     def _report_waiting(self, problem: str) -> None:
         """Report `problem` in the log, to the service manager, and in `state` and `status`."""
         if problem == self._handlers.cannot_listen:
             return
-        self._handlers.cannot_listen = self._status.not_listening["address"] = problem
+        self._handlers.cannot_listen = self._handle.not_listening["address"] = problem
         self._on_node_thread(
-            lambda node, now: self._status.update(
+            lambda node, now: self._handle.update(
                 node.status()._replace(waiting=Waiting(WaitingFor.LISTENER, detail=problem)),
                 node_states.UNINITIALIZED,
             )
@@ -679,7 +666,7 @@ class RunningNode:
 
     def _on_message(self, message: ipc.ToNode) -> None:
         """Handle a message from the supervisor."""
-        self._status.supervisor = self._status.supervisor.updated(message)
+        self._handle.supervisor = self._handle.supervisor.updated(message)
         if isinstance(message, ipc.Ping):
             self._reply_to_ping()
             self._lock_releaser.poll()
@@ -720,13 +707,13 @@ class RunningNode:
             self._inbox.post(Wake(lambda: self._notify(ipc.Pong())))
 
     def _on_report(self, report: Report) -> None:
-        self._status.resources = report
+        self._handle.resources = report
         self._history.observe_emergency(report)
         self._inbox.post(NodeCall(lambda node, now: node.receive_report(report)))
 
     def _on_check(self, report: CheckReport) -> None:
-        before = self._status.checks
-        self._status.checks = report
+        before = self._handle.checks
+        self._handle.checks = report
         for check in report.changes_since(before):
             self._history.record(HistoryEvent.CHECK, check.explain(with_output=True), by=BY_SUPERVISOR)
 
@@ -759,7 +746,7 @@ class RunningNode:
         self._logs.switch(config.log_file, descriptor, config.log_level)
         self._config = config
         self._report.config = config
-        self._status.config = config
+        self._handle.config = config
         self._dialer.set_secrets(config.secrets)
         if self._peers:
             self._peers.set_secrets(config.secrets)

@@ -12,7 +12,7 @@ import os
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.observe.restart_recovery import RestartRecovery
 from raftctl.server.api import CommandHandlers
-from raftctl.server.status import Status
+from raftctl.server.node_handle import NodeHandle
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.side_files import read_restart_record
 from raftctl.util.errors import RaftctlError
@@ -25,10 +25,10 @@ _log = logging.getLogger(__name__)
 
 
 class RestartLockReleaser:
-    """Releases the lock, or sets `Status.kept_lock`. Has its own thread, as it waits for disk and peers."""
+    """Releases the lock, or sets the handle's `kept_lock`. Has a thread, as it waits for disk and peers."""
 
-    def __init__(self, status: Status, handlers: CommandHandlers, incarnation: int) -> None:
-        self._status = status
+    def __init__(self, handle: NodeHandle, handlers: CommandHandlers, incarnation: int) -> None:
+        self._handle = handle
         self._handlers = handlers
         self._incarnation = incarnation
         self._recovery: RestartRecovery | None = None
@@ -36,9 +36,9 @@ class RestartLockReleaser:
 
     def poll(self) -> None:
         """Check the lock soon, if this node holds it. Main thread; does not block."""
-        latest = self._status.latest
+        latest = self._handle.latest
         holder, revision = latest.restart_lock or (b"", 0)
-        if holder != self._status.address.encode() or latest.stopping or not latest.leader_address:
+        if holder != self._handle.address.encode() or latest.stopping or not latest.leader_address:
             return
         if self._worker is None:
             self._worker = Worker("restart-lock", 1)
@@ -50,10 +50,10 @@ class RestartLockReleaser:
             why = "" if self._is_command_running() else self._try_release(revision)
         except (OSError, RaftctlError) as error:
             why = f"it could not be released yet: {error}"
-        self._status.kept_lock = (revision, why)
+        self._handle.kept_lock = (revision, why)
 
     def _is_command_running(self) -> bool:
-        descriptor = open_directory(self._status.config.data_dir)
+        descriptor = open_directory(self._handle.config.data_dir)
         try:
             return not SYSTEM.try_lock(descriptor)
         finally:
@@ -61,7 +61,7 @@ class RestartLockReleaser:
 
     def _try_release(self, revision: int) -> str:
         """Release the lock and return "", or return why it stays."""
-        before = read_restart_record(self._status.config.data_dir)
+        before = read_restart_record(self._handle.config.data_dir)
         if before is None or before.revision != revision or before.incarnation == self._incarnation:
             return "svcrestart or apply failed or was interrupted before it completed a restart"
         if self._recovery is None or self._recovery.before != before:

@@ -7,32 +7,26 @@ and fetches their reports. The rules in `observe/` then find the problems.
 from __future__ import annotations
 
 import os
-import threading
 import time
 from collections.abc import Mapping, Sequence
-from typing import Callable, TypeVar
+from typing import Callable
 
 from raftctl import ipc
-from raftctl.cluster.applier import Copy
-from raftctl.cluster.bootstrap_status import BootstrapRefusal
-from raftctl.cluster.leader_changes import Election, LeaderChange
+from raftctl.cluster.leader_changes import Election
 from raftctl.cluster.membership import reached_at
 from raftctl.cluster.node import Node
-from raftctl.cluster.ports import Identity
 from raftctl.cluster.replication_lag import LAG_LIMIT_NS
 from raftctl.cluster.visible_state import NodeStatus
-from raftctl.config.schema import NodeConfig
-from raftctl.failover.causes import describe, summarize
-from raftctl.failover.checks import CheckReport, CheckStatus
-from raftctl.failover.history_entry import HistoryEntry
-from raftctl.failover.model import Eligibility, Report
+from raftctl.failover.causes import describe
+from raftctl.failover.checks import CheckStatus
+from raftctl.failover.model import Eligibility
 from raftctl.kv.quota import counted_bytes
-from raftctl.kv.state_machine import Store
-from raftctl.net.dialer import SILENT_ELECTIONS, ConnectionStatus
+from raftctl.net.dialer import SILENT_ELECTIONS, ConnectionStatus, Dialer
+from raftctl.net.listener import PeerServer
 from raftctl.net.protocol import CommandError
 from raftctl.observe.diagnosis import ClusterFacts, connection_code, diagnose, find_resources_down
+from raftctl.observe.history import History
 from raftctl.observe.host_diagnosis import HostFacts, diagnose_host, summarize_resources
-from raftctl.observe.metrics import Counters
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.observe.report import (
     CheckSummary,
@@ -51,178 +45,34 @@ from raftctl.observe.report import (
     read_peer_report,
 )
 from raftctl.raft.configuration import Member
-from raftctl.raft.inputs import LEADER, View
-from raftctl.raft.messages import ORIGIN, Position
+from raftctl.raft.messages import ORIGIN
 from raftctl.resources.settings import service_names
-from raftctl.server.inbox import Inbox, NodeCall
-from raftctl.server.quorum_watch import Contacts
-from raftctl.storage.side_files import DrainMarker
+from raftctl.server.node_handle import CONNECT_POLL_S, NodeHandle
+from raftctl.storage.wal import WalWriter
 from raftctl.util import clock, node_states
 from raftctl.util.addresses import Address, parse
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader
 from raftctl.util.instants import Instant
 from raftctl.util.member_names import member_name
 from raftctl.util.quantities import MILLISECOND
 from raftctl.version import __version__
 
-T = TypeVar("T")
-
-_CONNECT_POLL_S = 0.02
 # A member that ignores a request for its report is silent after this long, before it could count as lagging.
 _UNANSWERED_MS = LAG_LIMIT_NS // MILLISECOND
 _RECENT_CONTACT_MS = _UNANSWERED_MS - 1000
 _DISK_HUNG = "its disk is not responding"
 
 
-class Status:
-    """Builds the replies. Call `update` from the event loop, and everything else from any thread."""
+class ReplyBuilder:
+    """Describes the node and changes nothing. Any thread may use it."""
 
-    def __init__(
-        self,
-        node: NodeConfig,
-        identity: Identity,
-        inbox: Inbox,
-        status: NodeStatus,
-        connections: Callable[[], dict[Address, ConnectionStatus]],
-        contacts: Contacts,
-        write_since: Callable[[], Instant | None],
-        drain: DrainMarker,
-        *,
-        indexes: Callable[[], tuple[int, int]],
-        last_entry: Callable[[], Position],
-        free_bytes: Callable[[], int | None],
-        recent_history: Callable[[], Sequence[HistoryEntry]],
-        wrong_keys: Callable[[], Mapping[str, str]],
-    ) -> None:
-        """`write_since()` returns the start time of the current disk write, or None if there is none.
-
-        `indexes()` returns the current commit and applied indexes; those in `NodeStatus` may be a heartbeat
-        behind. `last_entry()` returns the last durable log entry.
-        """
-        self.counters = Counters()
-        self.drain = drain
-        # The main thread replaces these. A check has no verdict until the supervisor's first report.
-        self.checks = CheckReport((CheckStatus("", since=time.time()),) if node.checks else ())
-        self.supervisor = ipc.SupervisorReports()
-        # Configuration key → why the node cannot listen on that address yet.
-        self.not_listening: dict[str, str] = {}
-        self.kept_lock = (0, "")  # as in `HostFacts`; `RestartLockReleaser` replaces it
-        self.free_bytes = free_bytes
-        self._recent_history = recent_history
-        self._wrong_keys = wrong_keys
-        self._indexes = indexes
-        self._last_entry = last_entry
-        self.resources = Report()  # the controller's last report; the main thread replaces it
-        self._contacts = contacts
-        self._write_since = write_since
-        self._identity = identity
-        self._inbox = inbox
-        self._connections = connections
-        self.address = identity.address
-        self.instance = identity.instance
-        self.config = node  # the configuration that replies describe; a reload replaces it
-        self.latest = status
-        self._state = node_states.UNINITIALIZED
-        self._since = time.time()
-        self._started = self._leaderless_since = self._state_since = self._lock_since = clock.now()
-        self._changed = threading.Condition()
-
-    def update(self, status: NodeStatus, state: str) -> bool:
-        """Replace `latest`; return True if the visible state, term or leader has changed."""
-        before = self.latest
-        self.latest = status
-        if status.leader_address is None and before.leader_address is not None:
-            self._leaderless_since = clock.now()
-        if status.restart_lock != before.restart_lock:
-            self._lock_since = clock.now()
-        changed = (state, status.view.term, status.leader_address) != (
-            self._state,
-            before.view.term,
-            before.leader_address,
-        )
-        self.counters.record_leader(status.view.term, status.leader_address, status.view.released_term)
-        if state != self._state:
-            self._state = state
-            self._since = time.time()
-            self._state_since = clock.now()
-        if (
-            changed
-            or status.view.configuration is not before.view.configuration
-            or status.joining != before.joining
-        ):
-            with self._changed:
-                self._changed.notify_all()
-        return changed
-
-    def renew_lease(self, view: View) -> None:
-        """Extend the lease in `latest` to that of `view`."""
-        self.latest = self.latest.renewed(view)
-
-    def end_lease(self) -> None:
-        """Stop reporting LEADER. Call this before sending any message that lets another node lead (P2)."""
-        self.latest = self.latest._replace(view=self.latest.view._replace(lease_end=Instant(0, 0)))
-
-    def wait_for_change(self, timeout_s: float) -> NodeStatus:
-        """Wait at most `timeout_s` for a change, then return `latest`.
-
-        Changes to the state, term, leader, configuration and join progress end the wait.
-        """
-        with self._changed:
-            self._changed.wait(timeout_s)
-        return self.latest
-
-    def silent_voters(self) -> str:
-        """List the other voters that have been silent for half of `election min`; "" if there are none.
-
-        Healthy voters acknowledge heartbeats more often than that.
-        """
-        others = [
-            member
-            for member in self.latest.view.configuration.members
-            if member.voter and member.instance != self.instance
-        ]
-        silent = self._contacts.silent(others, clock.now(), self.config.election_min_ns // 2, self.name)
-        return ", ".join(silent.values())
-
-    def member_names(self) -> set[str]:
-        """Return the names and hosts of all members and of this node, in lower case. Any thread."""
-        members = self.latest.view.configuration.members
-        addresses = [self.address, *self._identity.listed, *(member.address for member in members)]
-        names = [self.config.name, *(self._contacts.name(member.instance) for member in members)]
-        return {name.lower() for name in (*names, *(parse(address).host for address in addresses)) if name}
-
-    def given_name(self, instance: str) -> str:
-        """Return the name in a member's configuration, or "" if this node has not heard from it."""
-        return self.config.name if instance == self.instance else self._contacts.name(instance)
-
-    def name(self, address: str) -> str:
-        """Return the name of the host at `address`, for display."""
-        members = self._given_names(self.latest.view)
-        if address not in members:
-            members.setdefault(self.address, self.config.name)
-        return member_name(address, members)
-
-    def _given_names(self, view: View) -> dict[str, str]:
-        return {member.address: self.given_name(member.instance) for member in view.configuration.members}
-
-    def explain(self, change: LeaderChange) -> str:
-        """Return the cause of a change of leader, with the host's name as in `status`. Any thread."""
-        return summarize(change.cause, self.name(change.former))
-
-    def lease_left_s(self) -> float:
-        """Return the seconds remaining on this node's lease; 0 if it has none."""
-        return clock.now().left_within(self.latest.view.lease_end) / 1e9
-
-    def check_initialized(self, *, allow_removed: bool = False) -> None:
-        """Raise `CommandError` unless this node is a member or, with `allow_removed`, a former member."""
-        view = self.latest.view
-        if not view.configuration.members or (view.removed != ORIGIN and not allow_removed):
-            raise CommandError(
-                ErrorCode.NOT_INITIALIZED,
-                f"this node is not in a cluster: {self.latest.waiting_for}",
-                hint="run raftctl status for the next step",
-            )
+    def __init__(self, handle: NodeHandle, dialer: Dialer, writer: WalWriter, history: History) -> None:
+        self._handle = handle
+        self._dialer = dialer
+        self._writer = writer
+        self._history = history
+        self.peer_server: PeerServer | None = None  # the main thread sets it once the peer port is bound
+        self._started = clock.now()
 
     def state(self, *, unconfirmed: bool = False, with_output: bool = False) -> StateReply:
         """Return the reply to `state`. With `unconfirmed`, LEADER is reported as CANDIDATE.
@@ -230,25 +80,25 @@ class Status:
         `with_output` includes the output of hooks and checks, which may contain secrets.
         """
         now = clock.now()
-        status = self.latest
+        status = self._handle.latest
         view = status.view
-        state = status.state(now, self.instance)
+        state = status.state(now, self._handle.instance)
         if unconfirmed and state == node_states.LEADER:
             state = node_states.CANDIDATE
-        member = view.configuration.find(self.instance)
+        member = view.configuration.find(self._handle.instance)
         reason, takeover_ms = self._reason(status, now, state)
-        commit_index, last_applied = self._indexes()
-        check = self.checks.worst
+        commit_index, last_applied = self._handle.indexes()
+        check = self._handle.checks.worst
         return StateReply(
             state=state,
             reason=reason,
             takeover_ms=takeover_ms,
-            drained=self.drain.is_on,
+            drained=self._handle.drain.is_on,
             check=_summarize_check(check, with_output=with_output) if check else None,
             join_problem=status.join_refusal or None,
             joining=status.joining.target if status.joining else None,
-            address=self.address,
-            name=self.config.name,
+            address=self._handle.address,
+            name=self._handle.config.name,
             leader=status.leader_address,
             term=view.term,
             role=_role(member) if member and view.removed == ORIGIN else MemberRole.NONE,
@@ -256,10 +106,10 @@ class Status:
             commit_index=commit_index,
             last_applied=last_applied,
             lease_ms=now.left_within(view.lease_end) // MILLISECOND if state == node_states.LEADER else 0,
-            since=clock.wall_text(self._since),
+            since=clock.wall_text(self._handle.since),
             cluster_id=status.cluster_id,
-            instance=self.instance,
-            incarnation=self._identity.incarnation,
+            instance=self._handle.instance,
+            incarnation=self._handle.identity.incarnation,
             version=__version__,
             pid=os.getpid(),
         )
@@ -269,7 +119,7 @@ class Status:
         if status.wait and status.wait.until and state == node_states.CANDIDATE:
             left_ms = -(-now.until(status.wait.until) // MILLISECOND)
             return f"{status.wait.reason} (at most {left_ms / 1000:.1f} s left)", left_ms
-        report = self.resources
+        report = self._handle.resources
         is_ineligible = report.eligibility is Eligibility.INELIGIBLE or (
             report.eligibility is Eligibility.UNHEALTHY and not status.has_started
         )
@@ -277,9 +127,9 @@ class Status:
             filter(
                 None,
                 (
-                    "drained by an operator" if self.drain.is_on else "",
+                    "drained by an operator" if self._handle.drain.is_on else "",
                     describe(report.cause) if report.cause and is_ineligible else "",
-                    _DISK_HUNG if status.view.is_hung and status.view.leader != self.instance else "",
+                    _DISK_HUNG if status.view.is_hung and status.view.leader != self._handle.instance else "",
                 ),
             )
         )
@@ -296,78 +146,31 @@ class Status:
         Names and connections take a moment to appear after startup, so this waits until the row `is_ready` or
         all names are known, for at most `election max` or half of `timeout_s`.
         """
-        end_s = time.monotonic() + min(self.config.election_max_ns / 1e9, timeout_s / 2)
+        end_s = time.monotonic() + min(self._handle.config.election_max_ns / 1e9, timeout_s / 2)
         while True:
             # Read this before the rows, so that they include the name of every member that has responded.
             knows_all = all(
-                self._contacts.age_ms(member.instance, clock.now()) is not None
-                for member in self.latest.view.configuration.members
-                if member.instance != self.instance
+                self._handle.contacts.age_ms(member.instance, clock.now()) is not None
+                for member in self._handle.latest.view.configuration.members
+                if member.instance != self._handle.instance
             )
-            row = find_member(self.call(self._members, timeout_s), name)
+            row = find_member(self._handle.call(self._members, timeout_s), name)
             if (is_ready(row) if row else knows_all) or time.monotonic() >= end_s:
                 break
-            self.wait_for_change(_CONNECT_POLL_S)
+            self._handle.wait_for_change(CONNECT_POLL_S)
         if row is None:
             raise CommandError(
                 ErrorCode.NOT_FOUND, f"unknown member: {name}", hint="run raftctl status to list the members"
             )
         return row
 
-    def has_successor(self, timeout_s: float) -> bool | None:
-        """Return whether another host could take over; None unless this node is an eligible leader.
-
-        Like `member`, this waits for a host that has only just been started or undrained.
-        """
-
-        def check(node: Node, now: Instant) -> bool | None:
-            if node.core.role != LEADER or node.core.why_ineligible(self.instance):
-                return None
-            refusal = node.core.why_no_transfer(now, None)
-            return refusal is None or refusal.code is not ErrorCode.REFUSED
-
-        end_s = time.monotonic() + min(self.config.election_max_ns / 1e9, timeout_s / 2)
-        while True:
-            found = self.call(check, timeout_s)
-            if found is not False or time.monotonic() >= end_s:
-                return found
-            self.wait_for_change(_CONNECT_POLL_S)
-
     def reaches_leader(self) -> bool:
         """Return True if this node leads, or has a connection to forward requests to the leader."""
-        leader = self.latest.leader_address
-        connection = self._connections().get(parse(leader)) if leader else None
-        return leader == self.address or (connection is not None and connection.connected_since is not None)
-
-    def read(self, min_index: int, pick: Callable[[Store], T]) -> T | None:
-        """Call `ClientRequests.read` in the event loop."""
-        return self.call(lambda node, now: node.requests.read(min_index, pick), 1.0)
-
-    def copy_store(self, min_index: int) -> Copy | None:
-        """Call `Applier.copy` in the event loop."""
-        return self.call(lambda node, now: node.applier.copy(min_index), 1.0)
-
-    def undecided_keys(self) -> tuple[bytes, ...]:
-        """Call `Applier.undecided_keys` in the event loop."""
-        return self.call(lambda node, now: node.applier.undecided_keys(), 1.0)
-
-    def bootstrap(self, timeout_s: float) -> BootstrapRefusal | None:
-        return self.call(lambda node, now: node.bootstrap(now), timeout_s)
-
-    def call(self, function: Callable[[Node, Instant], T], timeout_s: float) -> T:
-        """Run `function` in the event loop and return its result; raise `NoLeader` after `timeout_s`."""
-        call = NodeCall(function)
-        self._inbox.post(call)
-        try:
-            result: T = call.wait(timeout_s)
-        except NoLeader:
-            call.drop()  # otherwise clients could queue more calls than they have connections (P8.4)
-            raise
-        return result
-
-    def ping_loop(self, timeout_s: float) -> None:
-        """Return once the event loop has run; raise `NoLeader` after `timeout_s`."""
-        self.call(lambda node, now: None, timeout_s)
+        leader = self._handle.latest.leader_address
+        connection = self._dialer.status().get(parse(leader)) if leader else None
+        return leader == self._handle.address or (
+            connection is not None and connection.connected_since is not None
+        )
 
     def cluster(
         self,
@@ -382,46 +185,48 @@ class Status:
         `fetch(addresses)` returns the undecoded reports of the members that reply. By default, no other
         member is queried.
         """
-        rows, store_bytes = self.call(
+        rows, store_bytes = self._handle.call(
             lambda node, now: (self._members(node, now), node.requests.read(0, counted_bytes)), timeout_s
         )
         peers = [
-            row.address for row in rows if row.version and not row.problem and row.address != self.address
+            row.address
+            for row in rows
+            if row.version and not row.problem and row.address != self._handle.address
         ]
         replies = fetch(peers) if fetch else {}
         unanswered = {*peers} - {*replies} if fetch else set()
         rows = [_mark_silent(row, _UNANSWERED_MS) if row.address in unanswered else row for row in rows]
         reports = {address: read_peer_report(MemberReport, value) for address, value in replies.items()}
-        members = _add_reports(rows, {**reports, self.address: self.report(state)})
+        members = _add_reports(rows, {**reports, self._handle.address: self.report(state)})
         # Read once: the event loop may replace it at any time.
         now = clock.now()
-        status = self.latest
+        status = self._handle.latest
         return self._reply(
             state,
             with_output=with_output,
             facts=ClusterFacts(
-                self.config,
+                self._handle.config,
                 status,
-                self.address,
-                self.instance,
-                self._identity.listed,
+                self._handle.address,
+                self._handle.instance,
+                self._handle.identity.listed,
                 members,
-                self._connections(),
+                self._dialer.status(),
                 now,
                 silence_ms=self._silence_ms,
-                leaderless_ms=now.since(self._leaderless_since) // MILLISECOND,
-                lock_held_ns=now.since(self._lock_since),
+                leaderless_ms=now.since(self._handle.leaderless_since) // MILLISECOND,
+                lock_held_ns=now.since(self._handle.lock_since),
                 store_bytes=store_bytes or 0,
                 host_problems=self._own_problems(with_output=with_output),
-                history=self._recent_history(),
+                history=self._history.recent,
                 unix_time=time.time(),
-                wrong_keys=tuple(self._wrong_keys().items()),
+                wrong_keys=tuple(self.peer_server.wrong_keys().items()) if self.peer_server else (),
             ),
         )
 
     def _reply(self, state: StateReply, facts: ClusterFacts, *, with_output: bool) -> StatusReply:
         status = facts.status
-        hooks = self.supervisor.hooks
+        hooks = self._handle.supervisor.hooks
         view = status.view
         pause = status.pause
         failed_hook = _hook_row(hooks.failed_follower, with_output=with_output)
@@ -442,9 +247,9 @@ class Status:
             leader_change=self._leader_change(status.elections[-1]) if status.elections else None,
             format_level=status.level,
             next_format_level=status.next_level or None,
-            frames_dropped=self._inbox.dropped,
+            frames_dropped=self._handle.inbox.dropped,
             disk_write_ms=self._disk_write_ms(),
-            longest_iteration_ms=round(self.counters.longest_iteration_ns / MILLISECOND, 1),
+            longest_iteration_ms=round(self._handle.counters.longest_iteration_ns / MILLISECOND, 1),
             disk_full=view.is_full,
             disk_hung=view.is_hung,
             snapshot_index=view.snapshot_index,
@@ -452,12 +257,14 @@ class Status:
             log_bytes=view.log_bytes,
             store_bytes=facts.store_bytes,
             store_limit=facts.store_limit,
-            lead_commands=lead_rows(self.supervisor.lead),
+            lead_commands=lead_rows(self._handle.supervisor.lead),
             failed_hooks=(failed_hook,) if failed_hook else (),
             last_hook=_hook_row(hooks.last, with_output=with_output),
-            resources=summarize_resources(self.resources, with_output=with_output),
-            watchdog_armed=self.resources.is_watchdog_armed if self.config.watchdog else None,
-            checks=tuple(_summarize_check(each, with_output=with_output) for each in self.checks.checks),
+            resources=summarize_resources(self._handle.resources, with_output=with_output),
+            watchdog_armed=self._handle.resources.is_watchdog_armed if self._handle.config.watchdog else None,
+            checks=tuple(
+                _summarize_check(each, with_output=with_output) for each in self._handle.checks.checks
+            ),
         )
 
     def _leader_change(self, election: Election) -> LeaderChangeSummary:
@@ -467,7 +274,7 @@ class Status:
             change.former or None,
             change.cause.reason,
             change.cause.subject,
-            self.explain(change),
+            self._handle.explain(change),
             clock.wall_text(election.at_ms / 1000),
             cause_time=clock.wall_text(change.at_ms / 1000) if change.at_ms else None,
             outage_since=clock.wall_text(outage.since_ms / 1000) if outage else None,
@@ -477,9 +284,9 @@ class Status:
     def report(self, state: StateReply | None = None) -> MemberReport:
         """Return this member's report without calling into the event loop. Pass `state` to reuse it."""
         state = state or self.state()
-        status = self.latest
-        config = self.config
-        hooks = self.supervisor.hooks
+        status = self._handle.latest
+        config = self._handle.config
+        hooks = self._handle.supervisor.hooks
         vips = tuple(each.address for each in config.virtual_addresses)
         return MemberReport(
             state=state.state,
@@ -496,7 +303,7 @@ class Status:
             drained=state.drained,
             cannot_reach=tuple(
                 str(address)
-                for address, connection in self._connections().items()
+                for address, connection in self._dialer.status().items()
                 if connection.problem and not connection.connected_since
             ),
             disk_full=status.view.is_full,
@@ -504,40 +311,40 @@ class Status:
             disk_write_ms=self._disk_write_ms(),
             failed_hooks=(hooks.failed_follower.hook,) if hooks.failed_follower else (),
             has_workload=config.has_workload,
-            services=self.resources.units,
+            services=self._handle.resources.units,
             store_limit=config.store_limit,
             lagging=status.lagging,
             check_state=state.check.state if state.check else None,
-            last_entry=self._last_entry(),
+            last_entry=self._handle.last_entry(),
             last_hook=_hook_row(hooks.last, with_output=False),
-            lead_commands=lead_rows(self.supervisor.lead),
+            lead_commands=lead_rows(self._handle.supervisor.lead),
             vips=tuple(
                 VipRow(vip.address, clock.wall_text(vip.since), vip.also_at)
-                for vip in self.supervisor.vip.addresses
-                if vip.since and vip.address not in self.supervisor.missing_vips.addresses
+                for vip in self._handle.supervisor.vip.addresses
+                if vip.since and vip.address not in self._handle.supervisor.missing_vips.addresses
             ),
             configured=ConfiguredResources(vips, service_names(config)),
-            resources=summarize_resources(self.resources),
+            resources=summarize_resources(self._handle.resources),
             problems=tuple(problem.render() for problem in self._own_problems()),
         )
 
     def _own_problems(self, *, with_output: bool = False) -> list[Problem]:
-        status = self.latest
+        status = self._handle.latest
         return diagnose_host(
             HostFacts(
-                self.config,
+                self._handle.config,
                 status,
-                self.resources,
-                self.supervisor,
-                is_leader=status.state(clock.now(), self.instance) == node_states.LEADER,
+                self._handle.resources,
+                self._handle.supervisor,
+                is_leader=status.state(clock.now(), self._handle.instance) == node_states.LEADER,
                 state_ms=self._state_ms(),
                 write_ms=self._disk_write_ms(),
-                free_bytes=self.free_bytes(),
-                listener_errors=tuple(self.not_listening.values()),
+                free_bytes=self._handle.disk_watch.free_bytes,
+                listener_errors=tuple(self._handle.not_listening.values()),
                 with_output=with_output,
-                address=self.address,
-                name=self.name,
-                kept_lock=self.kept_lock,
+                address=self._handle.address,
+                name=self._handle.name,
+                kept_lock=self._handle.kept_lock,
             )
         )
 
@@ -547,39 +354,39 @@ class Status:
         The limit is short enough that a hung member leaves this list before it counts as silent.
         """
         now = clock.now()
-        connections = self._connections()
-        limit_ms = min(self.config.election_max_ns // MILLISECOND, _RECENT_CONTACT_MS)
+        connections = self._dialer.status()
+        limit_ms = min(self._handle.config.election_max_ns // MILLISECOND, _RECENT_CONTACT_MS)
         addresses = []
-        for member in self.latest.view.configuration.members:
+        for member in self._handle.latest.view.configuration.members:
             connection = connections.get(parse(member.address))
-            age_ms = self._contacts.age_ms(member.instance, now)
+            age_ms = self._handle.contacts.age_ms(member.instance, now)
             if connection and connection.connected_since and age_ms is not None and age_ms < limit_ms:
                 addresses.append(member.address)
         return tuple(addresses)
 
     def _state_ms(self) -> int:
-        return clock.now().since(self._state_since) // MILLISECOND
+        return clock.now().since(self._handle.state_since) // MILLISECOND
 
     def _disk_write_ms(self) -> int | None:
-        since = self._write_since()
+        since = self._writer.in_flight_since
         return None if since is None else clock.now().since(since) // MILLISECOND
 
     @property
     def _silence_ms(self) -> int:
         """How long a connected member may be silent. Even followers ping each other more often."""
-        return SILENT_ELECTIONS * self.config.election_max_ns // MILLISECOND
+        return SILENT_ELECTIONS * self._handle.config.election_max_ns // MILLISECOND
 
     def _members(self, node: Node, now: Instant) -> list[MemberRow]:
         """Return a row for each member, without its report. Event loop only."""
         view = node.core.view()
-        connections = self._connections()
+        connections = self._dialer.status()
         if view.removed != ORIGIN:
             return []  # the configuration predates this node's removal
         members = sorted(view.configuration.members, key=lambda member: parse(member.address))
         rows = [
             MemberRow(
                 member.address,
-                member_name(member.address, self._given_names(view)),
+                member_name(member.address, self._handle.given_names(view)),
                 member.instance,
                 _role(member),
                 ineligible=node.core.why_ineligible(member.instance),
@@ -590,7 +397,7 @@ class Status:
         ]
         return [
             row._replace(connected=True, version=__version__, match_index=node.core.durable[1].index)
-            if row.instance == self.instance
+            if row.instance == self._handle.instance
             else self._peer_row(row, node, connections, now)
             for row in rows
         ]
@@ -608,7 +415,7 @@ class Status:
             connection.connected_since if connection and address else None,
         )
         ages = [
-            self._contacts.age_ms(row.instance, now),
+            self._handle.contacts.age_ms(row.instance, now),
             *(max(now.since(contact), 0) // MILLISECOND for contact in contacts if contact),
         ]
         row = row._replace(

@@ -13,7 +13,8 @@ from typing import Callable
 from raftctl.actions import WaitCondition, WaitReply, WaitRequest
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import StateReply, StatusReply, find_member
-from raftctl.server.status import Status
+from raftctl.server.node_handle import NodeHandle
+from raftctl.server.status import ReplyBuilder
 from raftctl.util import node_states
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader
@@ -26,7 +27,8 @@ class ConditionWaiter:
 
     def __init__(
         self,
-        status: Status,
+        handle: NodeHandle,
+        replies: ReplyBuilder,
         confirmed_state: Callable[[float], StateReply],
         is_stopping: Callable[[], bool],
         is_disconnected: Callable[[], bool],
@@ -35,7 +37,8 @@ class ConditionWaiter:
 
         `is_disconnected()` returns whether the client has closed its connection.
         """
-        self._status = status
+        self._handle = handle
+        self._replies = replies
         self._confirmed_state = confirmed_state
         self._is_stopping = is_stopping
         self._is_disconnected = is_disconnected
@@ -56,19 +59,19 @@ class ConditionWaiter:
                 # The node is too busy to respond. Keep the previous check's reason, which is more useful.
                 missing = missing or str(error)
             if not missing:
-                state = self._status.state()
+                state = self._replies.state()
                 return WaitReply(int((time.monotonic() - started_s) * 1000), state.leader, state.term)
             if self._is_stopping():
                 raise CommandError(ErrorCode.STOPPING, "this node is stopping")
             if left_s <= 0 or self._is_disconnected():
                 raise CommandError(ErrorCode.TIMEOUT, missing)
-            self._status.wait_for_change(min(WAIT_POLL_S, left_s))
+            self._handle.wait_for_change(min(WAIT_POLL_S, left_s))
 
     def _cluster(self, timeout_s: float) -> StatusReply:
-        return self._status.cluster(self._status.state(), timeout_s)
+        return self._replies.cluster(self._replies.state(), timeout_s)
 
     def _leader(self, request: WaitRequest, timeout_s: float) -> str:
-        state = self._status.state()
+        state = self._replies.state()
         if state.leader is None:
             # Fetch the problems only on the last check: that takes a tick from a node that is busy with an
             # election.
@@ -104,7 +107,7 @@ class ConditionWaiter:
             raise CommandError(
                 ErrorCode.BAD_REQUEST, f'"states" must be a list of {", ".join(node_states.STATES)}'
             )
-        state = self._status.state().state
+        state = self._replies.state().state
         if state == node_states.LEADER and state in wanted:
             state = self._confirmed_state(timeout_s).state
         return "" if state in wanted else f"this node is {state}"

@@ -16,7 +16,7 @@ from raftctl.cluster.node import Node
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
 from raftctl.server.inbox import Inbox, NodeCall
-from raftctl.server.status import Status
+from raftctl.server.node_handle import NodeHandle
 from raftctl.util import node_states
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader
@@ -39,9 +39,9 @@ class Observation(NamedTuple):
 class Watches:
     """Serves `watch` requests. Thread-safe."""
 
-    def __init__(self, inbox: Inbox, status: Status) -> None:
+    def __init__(self, inbox: Inbox, handle: NodeHandle) -> None:
         self._inbox = inbox
-        self._status = status
+        self._handle = handle
         self._lock = threading.Lock()
         # Prefixes are scanned one at a time, or the scanning threads would starve the node of the GIL.
         self._scanning = threading.Lock()
@@ -78,7 +78,7 @@ class Watches:
                 if (
                     found.version != request.version
                     or time.monotonic() >= end_s
-                    or (request.until_leader and self._status.state().state == node_states.LEADER)
+                    or (request.until_leader and self._handle.state() == node_states.LEADER)
                 ):
                     return found
                 self._sleep(wakeup, end_s, caller)
@@ -134,7 +134,7 @@ class Watches:
             found = store.get(keys.key)
             return Observation(node.cluster_id, {keys.key: found} if found else {}, changes.ages(now, keys))
 
-        cluster_id, items, ages = self._status.call(read, timeout_s)
+        cluster_id, items, ages = self._handle.call(read, timeout_s)
         # Filter here, because a large store would delay heartbeats if it were scanned in the tick.
         prefix = keys.key
         items = {key: items[key] for key in items if key.startswith(prefix)}

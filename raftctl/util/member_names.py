@@ -1,7 +1,7 @@
 """Node names: the configured `name` if it is unique in the cluster, otherwise the host.
 
 A host has one name in all text for people, and every command accepts it. `member_name` returns that name;
-`Core.name`, `Status.name` and `StatusReply.name` call it with the members that they know. Data for programs
+`Core.name`, `NodeHandle.name` and `StatusReply.name` call it with the members they know. Data for programs
 (JSON fields, metrics labels, the hook environment) has addresses instead.
 """
 

@@ -1921,7 +1921,7 @@ MUTANTS = (
     Mutant(
         "leader_state_outlives_the_release",
         "server/loop.py",
-        "                self._status.end_lease()",
+        "                self._handle.end_lease()",
         "                pass",
         ("unit server/status",),
     ),
@@ -4429,7 +4429,7 @@ MUTANTS = (
     Mutant(
         "leader_page_ok_before_resources_start",
         "server/http_server.py",
-        "        if state == node_states.LEADER and not self._status.latest.has_started:",
+        "        if state == node_states.LEADER and not self._handle.latest.has_started:",
         "        if False:",
         ("unit server/http_pages",),
     ),
@@ -4767,7 +4767,7 @@ MUTANTS = (
     Mutant(
         "port_in_use_not_reported",
         "server/main.py",
-        'self._handlers.cannot_listen = self._status.not_listening["address"] = problem',
+        'self._handlers.cannot_listen = self._handle.not_listening["address"] = problem',
         "self._handlers.cannot_listen = problem",
         ("unit server/main",),
     ),
@@ -4831,7 +4831,7 @@ MUTANTS = (
     Mutant(
         "live_skips_event_loop",
         "server/http_server.py",
-        '        self._status.ping_loop(TIMEOUT_S)\n        return text_page(OK, "LIVE")',
+        '        self._handle.ping_loop(TIMEOUT_S)\n        return text_page(OK, "LIVE")',
         '        return text_page(OK, "LIVE")',
         ("unit server/http_pages",),
     ),
@@ -5800,7 +5800,7 @@ MUTANTS = (
     ),
     Mutant(
         "timed_out_call_stays_queued",
-        "server/status.py",
+        "server/node_handle.py",
         "            call.drop()",
         "",
         ("unit net/edge_cases",),

@@ -24,7 +24,7 @@ MEMBERS = configuration("c", [Member(f"i{number}", f"tcp://h{number}:1", True) f
 
 
 class Node:
-    """Acts as inbox, status and history. `replies` gives the response for each kind of request."""
+    """Acts as inbox, handle, builder and history. `replies` has the response to each kind of request."""
 
     def __init__(self, directory, role=LEADER, **replies):
         self.replies = dict.fromkeys(
@@ -43,7 +43,7 @@ class Node:
             runs_at="tcp://h1:1",
         )
         self.drain = DrainMarker(str(directory))
-        self.actions = CommandHandlers(self, self, None, self, None, None, None)
+        self.actions = CommandHandlers(self, self, self, None, self, None, None)
 
     def post(self, item):
         if not hasattr(item, "kind"):
@@ -55,6 +55,7 @@ class Node:
     address = "tcp://h1:1"
     instance = "i1"
 
+    lease_left_s = None
     successor = True
 
     def has_successor(self, timeout_s):

@@ -1,14 +1,16 @@
-"""Runs `server.status.Status` on the nodes of a fake cluster."""
+"""Runs `NodeHandle` and `ReplyBuilder` on the nodes of a fake cluster."""
 
 from __future__ import annotations
+
+from types import SimpleNamespace
 
 import pytest
 
 from raftctl.failover.model import Report
 from raftctl.net.dialer import ConnectionStatus, DialFailure
-from raftctl.raft.messages import ORIGIN
+from raftctl.server.node_handle import NodeHandle
 from raftctl.server.quorum_watch import Contacts
-from raftctl.server.status import Status
+from raftctl.server.status import ReplyBuilder
 from raftctl.util import clock, codec
 from raftctl.util.addresses import parse
 from support.fake_cluster import World, bootstrapped
@@ -26,7 +28,7 @@ class InlineInbox:
 
 
 class Settings:
-    """The fields of `NodeConfig` that `Status` reads."""
+    """The fields of `NodeConfig` that they read."""
 
     name = "n1"
     path = "/etc/raftctl/config.json"
@@ -44,32 +46,24 @@ class Settings:
 
 
 class StatusProbe:
-    """The `Status` of one fake node, with controllable contacts and connections."""
+    """The handle and the replies of one fake node, with controllable contacts and connections."""
 
     def __init__(self, node):
         self.node = node
         self.contacts = Contacts()
         self.problems = {}
         self.inbox = InlineInbox(node)
-        self.write_since = None
         self.others = ()  # the probes that reply to a request for their report
-        self.status = Status(
-            Settings,
-            node.replica.identity,
-            self.inbox,
-            node.published,
-            self.connections,
-            self.contacts,
-            lambda: self.write_since,
-            self,
-            indexes=lambda: (self.status.latest.view.commit_index, self.status.latest.applied),
-            last_entry=lambda: ORIGIN,
-            free_bytes=lambda: None,
-            recent_history=tuple,
-            wrong_keys=dict,
-        )
+        self.handle = NodeHandle(Settings, node.replica.identity, self.inbox, self.contacts, self, self)
+        self.handle.attach(node.replica)
+        dialer = SimpleNamespace(status=self.connections)
+        self.replies = ReplyBuilder(self.handle, dialer, self, SimpleNamespace(recent=()))
 
-    is_on = False  # whether it is drained; the probe doubles as the drain flag
+    # The probe doubles as the drain marker, the disk watch and the log writer.
+    is_on = False
+    free_bytes = None
+    in_flight_since = None
+
     with_output = True  # as for a client with write access
 
     def connections(self):
@@ -87,12 +81,12 @@ class StatusProbe:
 
     def deliver(self, report):
         """Deliver a report from the supervisor."""
-        self.status.supervisor = self.status.supervisor.updated(report)
+        self.handle.supervisor = self.handle.supervisor.updated(report)
 
     def control(self, **fields):
         """Deliver a report from the resource controller."""
-        self.status.resources = Report(**fields)
-        self.node.replica.receive_report(self.status.resources)
+        self.handle.resources = Report(**fields)
+        self.node.replica.receive_report(self.handle.resources)
         self.node.tick()
 
     def problems_by_code(self):
@@ -106,9 +100,9 @@ class StatusProbe:
         return codec.encode(self.reply())
 
     def reply(self):
-        self.status.update(self.node.published, self.node.state)
-        state = self.status.state(with_output=self.with_output)
-        return self.status.cluster(state, 1.0, with_output=self.with_output, fetch=self.fetch)
+        self.handle.update(self.node.published, self.node.state)
+        state = self.replies.state(with_output=self.with_output)
+        return self.replies.cluster(state, 1.0, with_output=self.with_output, fetch=self.fetch)
 
     def fetch(self, addresses):
         return {
@@ -116,8 +110,8 @@ class StatusProbe:
         }
 
     def report(self):
-        self.status.update(self.node.published, self.node.state)
-        return codec.encode(self.status.report())
+        self.handle.update(self.node.published, self.node.state)
+        return codec.encode(self.replies.report())
 
     def messages(self):
         return [problem["problem"] for problem in self.json()["problems"]]

@@ -33,9 +33,9 @@ def test_p8_timed_out_status_request_leaves_no_work_for_the_node():
     replica = SimpleNamespace(call=lambda now, function: calls.append(function))
     calls = []
     seen = StatusProbe(roles(bootstrapped()[0])[0])
-    seen.status._inbox = SimpleNamespace(post=posted.append)
+    seen.handle.inbox = SimpleNamespace(post=posted.append)
     with pytest.raises(NoLeader):
-        seen.status.ping_loop(0)
+        seen.handle.ping_loop(0)
     posted[0].run(replica, None)
     assert not calls
 

@@ -417,9 +417,9 @@ def test_status_lists_silent_voters(world):
     followers = [node for node in world.nodes.values() if node is not leader]
     seen = StatusProbe(leader)
     seen.hears_from(followers[0])
-    assert seen.status.silent_voters() == f"{abbreviate(followers[1].address)} never seen"
+    assert seen.handle.silent_voters() == f"{abbreviate(followers[1].address)} never seen"
     seen.hears_from(*followers)
-    assert seen.status.silent_voters() == ""
+    assert seen.handle.silent_voters() == ""
 
 
 def test_the_size_of_a_queued_entry_is_bounded():

@@ -32,13 +32,14 @@ ROOT = Caller(True, "root@h1", "unix")
 
 
 class Node:
-    """A fake inbox and status that give every request the same response."""
+    """A fake inbox, handle and reply builder that give every request the same response."""
 
     def __init__(self, response=None):
         self.response = response
         self.notes = []
         self.copy = {}
-        self.actions = CommandHandlers(self, self, None, self, self.copy.get, None, None)
+        self.find = self.copy.get
+        self.actions = CommandHandlers(self, self, self, None, self, None, None)
 
     def post(self, item):
         if isinstance(item, NodeCall):
@@ -58,6 +59,7 @@ class Node:
     address = "tcp://h1:8089"
     instance = "i1"
     is_initialized = True
+    lease_left_s = None
     latest = SimpleNamespace(
         leader_address=None, view=SimpleNamespace(configuration=SimpleNamespace(members=(), voters=()))
     )
@@ -247,7 +249,7 @@ def state_of(node):
 def test_script_output_requires_write_permission():
     calls = []
 
-    class NodeStatus:
+    class Replies:
         def state(self, *, with_output, unconfirmed=False):
             calls.append(with_output)
             return StateReply("FOLLOWER")
@@ -256,7 +258,7 @@ def test_script_output_requires_write_permission():
             calls.append(with_output)
             return {}
 
-    handle = CommandHandlers(None, NodeStatus(), None, None, None, None, None).handle
+    handle = CommandHandlers(None, Node(), Replies(), None, None, None, None).handle
     for caller in (ROOT, Caller(False, "nobody@h1", "unix")):
         for action in ("state", "status"):
             handle({"action": action}, caller)

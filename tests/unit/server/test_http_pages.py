@@ -39,23 +39,23 @@ class FakeHandlers:
     stopping = False
     cannot_listen = ""
 
-    def __init__(self, status):
-        self._status = status
-        self.watches = Watches(Inbox(), status)
+    def __init__(self, probe):
+        self._replies = probe.replies
+        self.watches = Watches(Inbox(), probe.handle)
 
     def cluster_status(self, timeout_s, *, with_output=False):
         assert not with_output
-        return self._status.cluster(self._status.state(), timeout_s)
+        return self._replies.cluster(self._replies.state(), timeout_s)
 
 
 class Site:
     def __init__(self, node, directory):
         self.probe = StatusProbe(node)
-        self.handlers = FakeHandlers(self.probe.status)
+        self.handlers = FakeHandlers(self.probe)
         self.history = History(str(directory / "history"), str)
         self.history.start()
         config = SimpleNamespace(name="n1", has_workload=False, services=(), http_hosts=("raft.example.com",))
-        self.pages = Pages(config, self.probe.status, self.handlers, self.history, lambda: 3)
+        self.pages = Pages(config, self.probe.handle, self.handlers, self.history, lambda: 3)
 
     def get(self, path, host=""):
         self.probe.json()
@@ -125,7 +125,7 @@ def test_p2_leader_is_200_only_on_the_leader(world, sites):
 def test_p2_leader_is_503_as_soon_as_the_lease_expires(world, sites, monkeypatch):
     report_resources(world, has_resources=False)
     assert sites[0].get("/leader")[0] == 200
-    end = sites[0].probe.status.latest.view.lease_end
+    end = sites[0].probe.handle.latest.view.lease_end
     monkeypatch.setattr(clock, "now", lambda: end)
     # The event loop has not run, so the page must check the clock itself.
     page = sites[0].pages.route("/leader", "")
@@ -145,8 +145,8 @@ def test_ready_reports_why_the_node_is_not_ready(world, sites, tmp_path):
 def test_ready_is_503_without_a_leader(sites):
     follower = sites[1]
     follower.probe.json()
-    status = follower.probe.status
-    status.update(status.latest._replace(leader_address=None), "CANDIDATE")
+    handle = follower.probe.handle
+    handle.update(handle.latest._replace(leader_address=None), "CANDIDATE")
     page = follower.pages.route("/ready", "")
     assert (page.status, page.body) == (503, b"LEADERLESS\n")
 
@@ -154,8 +154,8 @@ def test_ready_is_503_without_a_leader(sites):
 def test_p6_ready_is_503_during_a_conflict_with_another_cluster(sites):
     follower = sites[1]
     follower.probe.json()
-    status = follower.probe.status
-    status.update(status.latest._replace(conflict="h3 leads another cluster"), "FOLLOWER")
+    handle = follower.probe.handle
+    handle.update(handle.latest._replace(conflict="h3 leads another cluster"), "FOLLOWER")
     page = follower.pages.route("/ready", "")
     assert (page.status, page.body) == (503, b"CONFLICT\n")
 
@@ -167,7 +167,7 @@ def hang(timeout_s):
 @pytest.mark.parametrize("path, body", [("/live", "LIVE\n"), ("/ready", "READY\n")])
 def test_live_and_ready_are_503_if_the_event_loop_hangs(sites, monkeypatch, path, body):
     assert sites[0].get(path) == (200, body)
-    monkeypatch.setattr(sites[0].probe.status, "ping_loop", hang)
+    monkeypatch.setattr(sites[0].probe.handle, "ping_loop", hang)
     assert sites[0].get(path) == (503, "too busy\n")
 
 
@@ -180,7 +180,7 @@ def test_status_page_matches_the_status_reply(sites):
 def test_overview_shows_the_cluster_and_its_history(sites):
     leader = sites[0]
     leader.history.record(HistoryEvent.LEADERLESS, "planned switchover")
-    leader.history.observe(leader.probe.status.latest._replace(elections=()), True, [])
+    leader.history.observe(leader.probe.handle.latest._replace(elections=()), True, [])
     assert leader.history.flush(TIMEOUT_S)
     status, body = leader.get("/")
     assert status == 200 and "no problems" in body and "planned switchover" in body
@@ -203,7 +203,7 @@ def test_overview_is_html_even_if_the_node_hangs(sites, monkeypatch):
 @pytest.mark.parametrize("path", ["/", "/status"])
 def test_p8_unknown_host_header_is_rejected(sites, path):
     """This prevents DNS rebinding."""
-    member = sites[1].probe.status.address.partition("//")[2].partition(":")[0]
+    member = sites[1].probe.handle.address.partition("//")[2].partition(":")[0]
     for host in ("", "localhost", "10.0.0.1", "fe80::1", "n1", "raft.example.com", member):
         assert sites[0].get(path, host)[0] == 200, host
     for host in ("evil.example", "n1.evil.example", "localhost.evil.example", "10.0.0.1.evil.example"):
@@ -222,7 +222,7 @@ def samples(text):
 
 def test_metrics_of_the_leader(sites):
     leader = sites[0]
-    counters = leader.probe.status.counters
+    counters = leader.probe.handle.counters
     now = clock.now()
     counters.record_sync(now, now.plus(5_000_000))
     leader.probe.deliver(ipc.HookReport({"leader": 2}))
@@ -255,7 +255,7 @@ def test_metrics_of_the_leader(sites):
 def test_metrics_use_cached_free_space_and_never_touch_the_disk(sites, monkeypatch):
     monkeypatch.setattr(os, "statvfs", lambda path: pytest.fail("the page waits for a disk"))
     assert "raftctl_disk_free_bytes" not in samples(sites[0].get("/metrics")[1])
-    sites[0].probe.status.free_bytes = lambda: 123
+    sites[0].probe.free_bytes = 123
     assert samples(sites[0].get("/metrics")[1])["raftctl_disk_free_bytes"] == 123
 
 
@@ -316,7 +316,7 @@ def test_leader_changes_and_losses_are_counted():
 def test_check_metric_exists_only_if_a_check_is_configured(sites):
     assert "raftctl_check_ok" not in samples(sites[0].get("/metrics")[1])
     for state, value in ((Verdict.PASSING, 1), (Verdict.FAILING, 0)):
-        sites[0].probe.status.checks = CheckReport((CheckStatus("web.sh", state),))
+        sites[0].probe.handle.checks = CheckReport((CheckStatus("web.sh", state),))
         assert samples(sites[0].get("/metrics")[1])["raftctl_check_ok"] == value
 
 

@@ -240,7 +240,7 @@ def reload(node, message):
     part = SimpleNamespace(
         config=node, set_secrets=calls.append, switch=lambda *arguments: calls.append(arguments)
     )
-    parts = dict.fromkeys(("_logs", "_report", "_status", "_dialer", "_peers"), part)
+    parts = dict.fromkeys(("_logs", "_report", "_handle", "_dialer", "_peers"), part)
     (received,) = ipc.MessageReader(ipc.TO_NODE).receive(ipc.encode(message))
     RunningNode._reload(SimpleNamespace(_config=node, **parts), received)
     return part.config, calls

@@ -22,11 +22,11 @@ def poll(tmp_path, monkeypatch):
     def run(record):
         if record:
             write_restart_record(str(tmp_path), record)
-        status = mock.Mock(address="h1", latest=mock.Mock(restart_lock=(b"h1", 7), stopping=False))
-        status.config.data_dir = str(tmp_path)
+        handle = mock.Mock(address="h1", latest=mock.Mock(restart_lock=(b"h1", 7), stopping=False))
+        handle.config.data_dir = str(tmp_path)
         handlers = mock.Mock()
-        restart_lock.RestartLockReleaser(status, handlers, incarnation=2).poll()
-        return handlers.delete_key.called, bool(status.kept_lock[1])
+        restart_lock.RestartLockReleaser(handle, handlers, incarnation=2).poll()
+        return handlers.delete_key.called, bool(handle.kept_lock[1])
 
     return run
 

@@ -34,8 +34,9 @@ from raftctl.net.protocol import CommandError
 from raftctl.raft.inputs import FOLLOWER
 from raftctl.resources.lead_process import COMMAND_LIMIT
 from raftctl.server.loop import NodePorts
+from raftctl.server.node_handle import NodeHandle
 from raftctl.server.peer_calls import REPORT_LIMIT
-from raftctl.server.status import Status, lead_rows
+from raftctl.server.status import ReplyBuilder, lead_rows
 from raftctl.util import clock, codec
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.instants import Instant
@@ -81,26 +82,26 @@ def test_p2_leader_state_ends_before_messages_let_another_node_lead(world):
     probe = StatusProbe(roles(world)[0])
     lease_state = SimpleNamespace(publish=id)
     unused = [Unused()] * 5
-    ports = NodePorts(probe.node.replica.identity, *unused, probe.status, lease_state, *unused, None)
+    ports = NodePorts(probe.node.replica.identity, *unused, probe.handle, lease_state, *unused, None)
     view = probe.node.published.view
     ports.publish_lease(view, renews=False)
-    assert probe.json()["state"]["state"] == "LEADER" and probe.status.lease_left_s()
+    assert probe.json()["state"]["state"] == "LEADER" and probe.handle.lease_left_s()
     ports.publish_lease(view._replace(role=FOLLOWER, lease_end=Instant(0, 0)), renews=False)
-    assert probe.status.state().state == "CANDIDATE" and not probe.status.lease_left_s()
+    assert probe.replies.state().state == "CANDIDATE" and not probe.handle.lease_left_s()
 
 
 def test_p2_lease_renewal_applies_only_to_the_same_term(world):
     probe = StatusProbe(roles(world)[0])
     lease_state = SimpleNamespace(publish=id)
     unused = [Unused()] * 5
-    ports = NodePorts(probe.node.replica.identity, *unused, probe.status, lease_state, *unused, None)
+    ports = NodePorts(probe.node.replica.identity, *unused, probe.handle, lease_state, *unused, None)
     view = probe.node.published.view
     later = view.lease_end.plus(10**9)
     much_later = view.lease_end.plus(10**10)
     ports.publish_lease(view._replace(lease_end=later), renews=True)
-    assert probe.status.latest.view.lease_end == later
+    assert probe.handle.latest.view.lease_end == later
     ports.publish_lease(view._replace(term=view.term + 1, lease_end=much_later), renews=True)
-    assert probe.status.latest.view.lease_end == later
+    assert probe.handle.latest.view.lease_end == later
 
 
 def test_systemd_status_line_shows_the_wait_and_then_the_leader(world):
@@ -115,7 +116,7 @@ def test_systemd_status_line_shows_the_wait_and_then_the_leader(world):
         probe.node.replica.identity,
         *[idle] * 4,
         handlers,
-        probe.status,
+        probe.handle,
         idle,
         sent_messages.append,
         id,
@@ -167,22 +168,22 @@ def test_member_name_falls_back_to_the_address(world):
         leader.address: "south",
         other.address: other.address[6:],
     }
-    assert probe.status.member("south", 1.0).address == leader.address
+    assert probe.replies.member("south", 1.0).address == leader.address
 
 
 def test_name_is_unknown_only_after_all_members_have_responded(world):
     leader, follower, other = roles(world)
     probe = StatusProbe(follower)
     hellos = [leader.hello(), other.hello()._replace(name="south")]
-    probe.status.wait_for_change = lambda timeout_s: probe.contacts.record(hellos.pop(0), world.instant)
-    assert probe.status.member("south", 60.0).address == other.address
+    probe.handle.wait_for_change = lambda timeout_s: probe.contacts.record(hellos.pop(0), world.instant)
+    assert probe.replies.member("south", 60.0).address == other.address
     with pytest.raises(CommandError, match="north"):
-        probe.status.member("north", 60.0)  # must not wait, because `hellos` is empty
+        probe.replies.member("north", 60.0)  # must not wait, because `hellos` is empty
 
 
 def test_member_that_never_becomes_ready_is_returned_after_the_wait(world):
     leader, follower, _ = roles(world)
-    row = StatusProbe(follower).status.member(leader.address, 0.1, lambda row: False)
+    row = StatusProbe(follower).replies.member(leader.address, 0.1, lambda row: False)
     assert row.address == leader.address
 
 
@@ -196,9 +197,9 @@ def test_removed_node_reports_it_and_allows_only_stale_reads(world):
     member = min(node.address for node in world.nodes.values() if node is not gone)
     (problem,) = probe.json()["problems"]
     assert problem["code"] == "removed" and f"raftctl join {parse(member).short} " in problem["hint"]
-    probe.status.check_initialized(allow_removed=True)
+    probe.handle.check_initialized(allow_removed=True)
     with pytest.raises(CommandError, match="removed"):
-        probe.status.check_initialized()
+        probe.handle.check_initialized()
 
 
 def test_leader_without_the_lead_command_of_a_standby_is_critical(world):
@@ -358,13 +359,15 @@ def test_joining_node_reports_an_unreachable_target(monkeypatch):
 def test_status_reports_the_age_of_the_current_disk_write(world, in_flight_ms, expected):
     probe = StatusProbe(roles(world)[0])
     assert probe.json()["diskWriteMs"] is None
-    probe.write_since = Instant(*(now - span * 1_000_000 for now, span in zip(world.instant, in_flight_ms)))
+    probe.in_flight_since = Instant(
+        *(now - span * 1_000_000 for now, span in zip(world.instant, in_flight_ms))
+    )
     assert probe.json()["diskWriteMs"] == expected
 
 
 def test_status_reports_the_longest_loop_iteration(world):
     probe = StatusProbe(roles(world)[0])
-    probe.status.counters.record_iteration(12_345_678)
+    probe.handle.counters.record_iteration(12_345_678)
     assert probe.json()["longestIterationMs"] == 12.3
 
 
@@ -372,7 +375,7 @@ def test_state_includes_the_failing_check(world):
     follower = roles(world)[1]
     probe = StatusProbe(follower)
     assert probe.json()["state"]["check"] is None
-    probe.status.checks = failing_check("no route")
+    probe.handle.checks = failing_check("no route")
     world.run(50)
     state = probe.json()["state"]
     assert state["check"] == {
@@ -396,7 +399,7 @@ def test_script_output_is_hidden_from_read_only_clients(world):
     probe = StatusProbe(roles(world)[1])
     failed = ipc.HookResult("follower", 0.0, "status 7", "pw=x")
     probe.deliver(ipc.HookReport({}, failed_follower=failed))
-    probe.status.checks = failing_check("pw=x")
+    probe.handle.checks = failing_check("pw=x")
     world.run(50)
     check, monitor = (
         Cause(reason, "web.sh", "status 7", "pw=x") for reason in (Reason.CHECK_FAILED, Reason.MONITOR_FAILED)
@@ -546,14 +549,14 @@ def test_leader_that_is_still_starting_resources_is_a_problem(world, monkeypatch
 def test_status_shows_whether_a_configured_watchdog_is_armed(world, monkeypatch, device, is_armed, expected):
     monkeypatch.setattr(Settings, "watchdog", device)
     probe = StatusProbe(roles(world)[0])
-    probe.status.resources = Report(is_watchdog_armed=is_armed)
+    probe.handle.resources = Report(is_watchdog_armed=is_armed)
     assert [line for line in describe(probe.reply()) if line.startswith("watchdog")] == expected
 
 
 def test_resources_that_stopped_during_a_pause_are_critical(world):
     probe = StatusProbe(roles(world)[0])
     probe.node.published = probe.node.published._replace(pause=Pause(21, True))
-    probe.status.resources = Report(State.UNMANAGED, interrupted=True)
+    probe.handle.resources = Report(State.UNMANAGED, interrupted=True)
     assert probe.problems_by_code()["paused_interrupted"]["critical"]
 
 
@@ -588,7 +591,7 @@ def test_failures_are_counted_on_every_host_until_they_are_cleared(three):
 
 def test_unhealthy_leader_reports_that_it_keeps_its_resources(three):
     cause = Cause(Reason.UNIT_UNLOADABLE, "a.service")
-    three[0].status.resources = Report(
+    three[0].handle.resources = Report(
         State.RUNNING,
         eligibility=model.Eligibility.UNHEALTHY,
         cause=cause,
@@ -602,7 +605,7 @@ def test_unhealthy_leader_reports_that_it_keeps_its_resources(three):
 @pytest.mark.parametrize("is_reachable", [True, False])
 def test_p6_a_failed_stop_is_critical_on_every_host(three, is_reachable):
     failed = three[1]
-    failed.status.resources = Report(State.STOP_FAILED, record=7, stop_error=STILL_MOUNTED, stop_failures=1)
+    failed.handle.resources = Report(State.STOP_FAILED, record=7, stop_error=STILL_MOUNTED, stop_failures=1)
     for host in three:
         record = Record(7, 1, failed.node.instance, 1, 1, stop_failures=1)
         host.node.published = host.node.published._replace(last_record=record)
@@ -617,7 +620,7 @@ def test_p6_a_failed_stop_is_critical_on_every_host(three, is_reachable):
 def test_failed_stop_of_an_old_record_is_cleared_by_a_reload(three):
     failed = three[1]
     error = Cause(Reason.STOP_UNVERIFIABLE, "web.service")
-    failed.status.resources = Report(State.STOP_FAILED, record=7, stop_error=error, stop_failures=1)
+    failed.handle.resources = Report(State.STOP_FAILED, record=7, stop_error=error, stop_failures=1)
     newer = Record(9, 2, three[0].node.instance, 1, 1)
     failed.node.published = failed.node.published._replace(last_record=newer)
     problem = failed.problems_by_code()["stop_unconfirmed"]
@@ -629,7 +632,7 @@ def test_eligible_hosts_must_have_the_same_resources(three):
         services = ("a.service",)
         virtual_addresses = (virtual_addresses.parse("10.0.0.50"),)
 
-    three[1].status.config = Other
+    three[1].handle.config = Other
     three[1].deliver(ipc.LeadCommandReport((ROW,)))  # without --restart, like a cron job
     assert {"vip_differs", "services_differ", "leader_lacks_command"} == set(three[2].codes())
     three[1].deliver(ipc.LeadCommandReport((ROW._replace(restart=True),)))
@@ -639,7 +642,7 @@ def test_eligible_hosts_must_have_the_same_resources(three):
 
 
 def test_every_host_shows_what_a_slow_stop_is_waiting_for(three):
-    three[0].status.resources = Report(State.STOPPING, waiting_for=("db.service",), stop_limit_ns=300 * 10**9)
+    three[0].handle.resources = Report(State.STOPPING, waiting_for=("db.service",), stop_limit_ns=300 * 10**9)
     for host in three:
         assert any("waiting for db.service to stop (limit: 300 s)" in line for line in describe(host.reply()))
 
@@ -715,7 +718,7 @@ def test_status_tolerates_concurrent_updates(three, monkeypatch):
         ]
         reads = itertools.count(first)
         read = property(lambda _, shown=shown, reads=reads: shown[next(reads) % 2], lambda _, value: None)
-        monkeypatch.setattr(Status, "latest", read, raising=False)
+        monkeypatch.setattr(NodeHandle, "latest", read, raising=False)
         assert leader.json()["state"]["state"] == "LEADER"
 
 
@@ -763,7 +766,7 @@ def test_voter_that_stays_one_entry_behind_is_a_warning_although_it_keeps_reconn
 
 def test_member_that_lost_power_is_silent_and_not_lagging_despite_a_long_timeout(three, world, monkeypatch):
     leader, follower, dead = three
-    monkeypatch.setattr(Status, "_silence_ms", 60_000)
+    monkeypatch.setattr(ReplyBuilder, "_silence_ms", 60_000)
     freeze(leader, monkeypatch)
     leader.others = [follower]
     dead.node.alive = False
@@ -793,7 +796,7 @@ def test_member_without_a_report_keeps_its_row(three):
 def test_listed_host_that_never_joined_is_a_warning(three):
     leader = three[0]
     assert leader.json()["listedOnly"] == []
-    leader.status._identity = leader.status._identity._replace(listed=("tcp://h9:1", leader.node.address))
+    leader.handle.identity = leader.handle.identity._replace(listed=("tcp://h9:1", leader.node.address))
     assert leader.json()["listedOnly"] == ["tcp://h9:1"]
     (problem,) = leader.json()["problems"]
     assert "h9:1" in problem["problem"] and not problem["critical"]
@@ -803,10 +806,10 @@ def test_listed_host_that_never_joined_is_a_warning(three):
 def lock_warnings(probe, holder, revision):
     """Return the `critical` flag of each stale-lock problem while `holder` has the restart lock."""
     locked = probe.node.published._replace(restart_lock=(holder.encode(), revision))
-    probe.status.update(locked, probe.node.state)
+    probe.handle.update(locked, probe.node.state)
     return [
         item.critical
-        for item in probe.status.cluster(probe.status.state(), 1.0).problems
+        for item in probe.replies.cluster(probe.replies.state(), 1.0).problems
         if item.code.value == "restart_lock_stale"
     ]
 
@@ -883,7 +886,7 @@ def test_status_shows_the_store_size_and_warns_from_80_percent_of_the_limit(worl
 
 def test_a_follower_shows_the_store_limit_of_the_leader(world):
     leader, follower, _ = map(StatusProbe, roles(world))
-    leader.status.config = type("Larger", (Settings,), {"store_limit": 2000})
+    leader.handle.config = type("Larger", (Settings,), {"store_limit": 2000})
     assert follower.json()["storeLimit"] == 1000
     follower.others = (leader,)
     assert follower.json()["storeLimit"] == 2000
@@ -891,6 +894,6 @@ def test_a_follower_shows_the_store_limit_of_the_leader(world):
 
 def test_a_check_is_unknown_until_the_supervisor_reports(world, monkeypatch):
     node = next(iter(world.nodes.values()))
-    assert StatusProbe(node).status.checks.worst is None
+    assert StatusProbe(node).handle.checks.worst is None
     monkeypatch.setattr(Settings, "checks", ("web.sh",))
-    assert StatusProbe(node).status.checks.worst.verdict is Verdict.UNKNOWN
+    assert StatusProbe(node).handle.checks.worst.verdict is Verdict.UNKNOWN

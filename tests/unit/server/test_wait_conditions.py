@@ -22,7 +22,9 @@ H2 = "tcp://h2:8089"
 
 
 class Node:
-    """A fake `Status` whose fields the tests change."""
+    """A fake handle and reply builder whose fields the tests change."""
+
+    lease_left_s = None
 
     def __init__(self):
         self.shown = {
@@ -68,7 +70,11 @@ class Node:
 
     def wait(self, timeout_s=0.01, **request):
         waiter = ConditionWaiter(
-            self, lambda left_s: StateReply(self.confirmed), lambda: self.stopping, lambda: self.disconnected
+            self,
+            self,
+            lambda left_s: StateReply(self.confirmed),
+            lambda: self.stopping,
+            lambda: self.disconnected,
         )
         return codec.encode(waiter.wait(codec.decode(WaitRequest, request), timeout_s))
 
@@ -213,19 +219,19 @@ def test_client_disconnect_ends_the_wait(node):
 )
 def test_p9_invalid_condition_is_rejected(node, request_object):
     with pytest.raises(CommandError) as caught:
-        handlers = CommandHandlers(None, node, None, None, None, None, None)
+        handlers = CommandHandlers(None, node, node, None, None, None, None)
         handlers.handle({"action": "wait", **request_object}, UNPRIVILEGED)
     assert caught.value.code == "bad_request"
 
 
 def test_wait_needs_no_permission_and_works_before_the_node_listens(node):
-    actions = CommandHandlers(None, node, None, None, None, None, None)
+    actions = CommandHandlers(None, node, node, None, None, None, None)
     actions.cannot_listen = "this host has no such address"
     assert actions.handle({"action": "wait", "for": "leader"}, UNPRIVILEGED)["term"] == 3
 
 
 def test_handler_detects_a_client_disconnect(node):
-    actions = CommandHandlers(None, node, None, None, None, None, None)
+    actions = CommandHandlers(None, node, node, None, None, None, None)
     node.change(leader=None)
     with pytest.raises(CommandError, match="heard no leader"):
         actions.handle(

@@ -19,7 +19,7 @@ KEY = KeyRange(b"k", is_prefix=False)
 
 
 class InlineNode:
-    """Stands in for the inbox, the status and the node. Runs `after_read` once, right after the next read."""
+    """Stands in for the inbox, the handle and the node. Runs `after_read` once, right after the next read."""
 
     cluster_id = "cluster"
 
