@@ -91,9 +91,12 @@ def run(options: argparse.Namespace) -> int:
     elif command in COMMANDS and (query == command or not matches):  # "hook", but also "hook rerun"
         parts.insert(0, build(command)[1].help_text())
     elif not matches:
-        output.write(_list_mentions(query).encode())
+        mentions = _list_mentions(query)
+        output.write(mentions.encode())
         if any(query == key.name.lower() for key in KEYS):
             raise UsageError(f'"{query}" is a configuration key; see: raftctl help config')
+        if mentions:
+            raise UsageError(f'no topic has "{query}" in its title; choose one from the list')
         require_command(query, ["topics", *GUIDES, *(_split_words(title)[0] for title in topics())])
     output.write("\n".join(parts).encode())
     return DONE
