@@ -153,7 +153,8 @@ def test_p9_a_host_without_systemd_is_refused(host, capfd):
 def test_p9_non_root_user_is_rejected(host, capfd):
     host.configure(user="daemon")
     assert main(["-c", str(host.path), "check-config"]) == 2
-    assert capfd.readouterr().err == (
+    # Warnings may precede it, because that user cannot read the test's files.
+    assert capfd.readouterr().err.endswith(
         f'raftctl: {host.path}: "services": user daemon cannot start or stop units; run raftctl as root, or '
         'use "events" scripts with a polkit(8) rule\n'
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from types import SimpleNamespace
 
 import pytest
 from support.fake_daemon import FakeDaemon
@@ -24,7 +25,9 @@ MET = {"waitedMs": 12, "leader": "tcp://h1:8089", "term": 3}
         ("state=leader,FOLLOWER", {"for": "state", "states": ["LEADER", "FOLLOWER"]}),
     ],
 )
-def test_met_condition_exits_silently_with_0(cli, condition, fields):
+def test_met_condition_exits_silently_with_0(cli, monkeypatch, condition, fields):
+    # The request has the time that is left, which a busy machine would shorten.
+    monkeypatch.setattr(wait, "time", SimpleNamespace(monotonic=lambda: 0.0))
     daemon = FakeDaemon(wait=MET)
     assert cli(daemon, "wait", condition, "--timeout", "2") == (0, "", "")
     assert daemon.requests == [{"action": "wait", **fields, "timeoutMs": 2000}]
