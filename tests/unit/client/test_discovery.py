@@ -19,7 +19,7 @@ from support.paths import TOP
 
 from raftctl import actions, client, ipc
 from raftctl.cli.main import main
-from raftctl.client import ConnectFailure, Daemon, at, discovery
+from raftctl.client import ConnectFailure, Daemon, at, discovery, transport
 from raftctl.config import installed_unit, locate
 from raftctl.config.loader import load
 from raftctl.net import unix_socket
@@ -114,7 +114,10 @@ def test_service_user_comes_from_the_unit(unit, expected, tmp_path, monkeypatch)
 
 def test_hung_daemon_hint_does_not_suggest_starting_it(listener, monkeypatch):
     monkeypatch.setattr(discovery, "GRACE_S", 0.0)
-    message = unreachable_message(daemon_at(("tcp", *listener.getsockname())), 0.1)
+    # Connect beforehand: on a busy machine, the request could time out before it had a connection.
+    with socket.create_connection(listener.getsockname(), DEADLINE_S) as connection:
+        monkeypatch.setattr(transport, "_dial", lambda *_: connection)
+        message = unreachable_message(daemon_at(("tcp", *listener.getsockname())), 0.1)
     assert "no reply from" in message and "--timeout" in message and "start" not in message
 
 
