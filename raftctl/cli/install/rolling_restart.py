@@ -259,11 +259,19 @@ def _restart_under_lock(
         lock.record_restart(data_dir)
     try:
         svcinstall.run_systemctl(host, ["restart", unit])
-        if lock:
-            lock.release(time.monotonic() + limit_s)
     except RaftctlError as error:
         if not lock:
             raise
+        raise NoLeader(
+            f"{unit} failed to restart: {error}; {lock.name} keeps the restart lock, so that no other host "
+            "restarts; fix the cause and repeat the command, or to release the lock anyway, run: raftctl "
+            f"del {LOCK_KEY}"
+        ) from None
+    if not lock:
+        return True
+    try:
+        lock.release(time.monotonic() + limit_s)
+    except RaftctlError as error:
         raise NoLeader(
             f"{unit} was restarted, but has not recovered: {error}; {lock.name} keeps the restart "
             "lock until it has, so that no other host restarts; fix the cause (see raftctl status), or to "

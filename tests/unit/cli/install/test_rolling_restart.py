@@ -103,18 +103,20 @@ class Store(FakeDaemon):
 
 @pytest.fixture
 def restart(tmp_path, monkeypatch):
-    """Return `restart(daemon, state="active", timeout=…)`: it returns the systemctl calls.
+    """Return `restart(daemon, state="active", timeout=…, error="")`: it returns the systemctl calls.
 
-    `state`: the service state that systemctl reports.
+    `state`: the service state that systemctl reports. `error`: if given, systemctl fails with it.
     """
     calls = []
     monkeypatch.setattr(rolling_restart, "_POLL_INTERVAL_S", 0.001)
     monkeypatch.setattr(rolling_restart, "_QUIET_S", 60.0)
     monkeypatch.setattr(rolling_restart, "_LEADER_DELAY_S", 0.05)
 
-    def run(daemon, *, state="active", timeout=60.0, **more):
+    def run(daemon, *, state="active", timeout=60.0, error="", **more):
         def systemctl(_, args):
             calls.append((args, daemon.holder))
+            if error:
+                raise RaftctlError(error)
             daemon.missed = 5
 
         monkeypatch.setattr(svcinstall, "run_systemctl", systemctl)
@@ -170,6 +172,14 @@ def test_failed_start_keeps_the_lock(restart, monkeypatch):
         restart(daemon, timeout=0.5)
     assert daemon.holder == OWN
     assert f"has not recovered: the node has not caught up; {OWN} keeps " in str(failed.value)
+
+
+def test_refused_restart_is_not_reported_as_a_restart(restart):
+    daemon = Store()
+    with pytest.raises(NoLeader) as failed:
+        restart(daemon, error="Access denied")
+    assert daemon.holder == OWN
+    assert str(failed.value).startswith("raftctl.service failed to restart: Access denied; ")
 
 
 NO_DEVICE = {"state": "failing", "cause": "10.0.0.5: this host has no interface eth9"}
