@@ -395,9 +395,9 @@ COMMANDS: dict[str, Command] = {
         "RAFTCTL_TERM. The signals INT, QUIT and TERM are forwarded to CMD's process group, and HUP, USR1 "
         "and USR2 to CMD alone.\n"
         "If the node loses leadership, or this command or the daemon dies, CMD is stopped before another "
-        "node starts its own. Its process group gets SIGTERM, then SIGKILL after 30 s, or after 80% of the "
+        "node starts its own. Its session gets SIGTERM, then SIGKILL after 30 s, or after 80% of the "
         "takeover delay if another host may be about to take over.\n"
-        "If CMD exits on its own, the rest of its process group is stopped, and its exit status (or 128 plus "
+        "If CMD exits on its own, the rest of its session is stopped, and its exit status (or 128 plus "
         "the signal number) is returned, even with --restart.\n"
         "Other exit statuses: 123 CMD was stopped because leadership was lost, 124 timed out, 125 the daemon "
         "is unreachable or refused, 126 CMD cannot be executed, 127 CMD was not found.",
@@ -773,10 +773,11 @@ COMMANDS: dict[str, Command] = {
         "jobs.lock:run",
         "run a command while holding a cluster-wide lock",
         "Like flock(1), on any member. CMD gets a growing fencing token in RAFTCTL_LOCK_TOKEN. If the lock "
-        "cannot be renewed, or this command is killed, CMD's process group is killed before the lock "
+        "cannot be renewed, or this command is killed, CMD's session is killed before the lock "
         "expires. The lock of a dead holder is free after its TTL.\n"
-        "The lock is held until CMD's whole process group has exited; use setsid to start a daemon outside "
-        "the lock. The signals INT, QUIT and TERM are forwarded to the group.\n"
+        "The lock is held until CMD's whole session has exited; use setsid to start a daemon outside "
+        "the lock. The signals INT, QUIT and TERM are forwarded to CMD's process group, and to the rest of "
+        "the session once CMD has exited.\n"
         "Exit status: that of CMD, or 1 (see -E) the lock is held, 123 the lock was lost and CMD was "
         "terminated, 125 another error, 126 CMD cannot be executed, 127 CMD was not found.",
         ("lock migrate -- ./migrate-database", "lock -n deploy -- ./deploy", "lock --list"),
@@ -820,7 +821,7 @@ COMMANDS: dict[str, Command] = {
         "With CMD, it runs CMD for each state instead, one at a time, and retries a failed CMD with backoff. "
         "For a KEY, CMD gets the value on standard input, and RAFTCTL_KEY and RAFTCTL_REVISION (0 if the key "
         "does not exist). For --prefix, it gets the line of JSON. The signals INT, QUIT and TERM are "
-        "forwarded to CMD's process group, and end this command once the group has exited.",
+        "forwarded to CMD's process group, and end this command once CMD's session has exited.",
         ("watch color", "watch --prefix app/", "watch app/config -- /usr/local/bin/apply-config"),
         (
             _argument("key", metavar="KEY", nargs="?", type=non_empty, help="the key to watch"),

@@ -93,7 +93,7 @@ class LeadClient:
         self._timeout = self._wait_notice = Timer(lambda: None)
 
     def run(self) -> int:
-        """Wait for leadership, run CMD, and return the exit status. Always terminates CMD's process group."""
+        """Wait for leadership, run CMD, and return the exit status. Always terminates CMD's session."""
         self._loop.on_signal = self._receive_signal
         # Leave signals alone that nohup or the like has ignored or blocked.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
@@ -270,7 +270,7 @@ class LeadClient:
             self._command.release(hook_environment(os.environ, message.hook_input))
 
     def _receive_finished(self, message: ipc.LeadFinished) -> None:
-        """Handle the exit of CMD's entire process group."""
+        """Handle the exit of CMD's entire session."""
         if self._command is None:
             return
         command = self._command
@@ -288,7 +288,7 @@ class LeadClient:
     # --- terminating CMD without the supervisor
 
     def _terminate_command(self) -> int:
-        """Send the process group SIGTERM, then SIGKILL after the grace period. Return CMD's exit status."""
+        """Send the session SIGTERM, then SIGKILL after the grace period. Return CMD's exit status."""
         if self._command is None:
             return 0
         command = self._command
@@ -302,6 +302,7 @@ class LeadClient:
                 self._grace_ns,
                 lambda: results.append(""),
                 results.append,
+                with_session=True,
             )
             loop.run(lambda: bool(results))
         if results[0]:

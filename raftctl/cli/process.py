@@ -1,10 +1,10 @@
 """The process that `lead`, `lock` and `watch` run CMD in: starting it, signaling it and waiting for it.
 
-CMD leads its own session, so that its process group can be signaled as a whole. It can still read a terminal
-on standard input, whereas a background group in our session would be stopped by SIGTTIN. The terminal's
-signals reach only our process, which forwards them.
+CMD leads its own session, so that its processes can be found even if they start new groups. It can still read
+a terminal on standard input, whereas a background group in our session would be stopped by SIGTTIN. The
+terminal's signals reach only our process, which forwards them.
 
-CMD is not reaped while its group is in use: the zombie keeps the kernel from reusing the ID of the group.
+CMD is not reaped while its session is in use: the zombie keeps the kernel from reusing its ID.
 Main thread only.
 """
 
@@ -40,7 +40,7 @@ FORWARDED_SIGNALS = (*EXIT_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
 _READY = b"."
 _FIRST_POLL_S = 0.005
 _MAX_POLL_S = 0.5
-# A shorter wait for the rest of the group is not reported: cron would mail the message.
+# A shorter wait for the rest of the session is not reported: cron would mail the message.
 _REPORT_AFTER_S = 5.0
 _MAX_REPORTED = 5
 
@@ -66,6 +66,7 @@ class Prefork:
             return _exec_command(argv, json.loads(text)) if text else CANNOT_EXECUTE
 
         self._is_interrupted = False
+        self._held_signals: set[int] = set()
         self.pid, self._channel = fork(wait_and_exec, keep_ignored=True)
         # Wait until the child has created its session or died.
         self._channel.recv(len(_READY))
@@ -86,9 +87,19 @@ class Prefork:
             self._is_interrupted = True
         if number in _GROUP_SIGNALS:
             process_groups.signal_groups([self.pid], number)
+            self._held_signals.add(number)
         else:
             with contextlib.suppress(PermissionError):  # CMD has become another user
                 os.kill(self.pid, number)
+
+    def signal_other_groups(self) -> None:
+        """Send the rest of the session the signals that CMD's group has had. Call it once CMD has exited.
+
+        Until then, CMD may be stopping its workers in its own order.
+        """
+        while self._held_signals:
+            others = [group for group in process_groups.session_groups(self.pid) if group != self.pid]
+            process_groups.signal_groups(others, self._held_signals.pop())
 
     def reap(self) -> int:
         """Wait for the process to exit, and return its status as a shell would report it. Call this last."""
@@ -146,16 +157,17 @@ class Waiter:
         while not self._command.has_exited():
             self._sleep(math.inf)
 
-    def wait_for_group(self, timeout_s: float = math.inf, *others: FileDescriptorLike) -> bool:
-        """Wait until the process group is empty or one of `others` is readable. Return False on timeout."""
+    def wait_for_session(self, timeout_s: float = math.inf, *others: FileDescriptorLike) -> bool:
+        """Wait until the session is empty or one of `others` is readable. Return False on timeout."""
         end_s = time.monotonic() + timeout_s
         while True:
             pause_s = math.inf
             if self._command.has_exited():
+                self._command.signal_other_groups()
                 if not process_groups.is_alive(self._command.pid):
                     return True
                 self._report_long_wait()
-                # No event signals an empty group.
+                # No event signals an empty session.
                 pause_s = self._poll_s
                 self._poll_s = min(2 * self._poll_s, _MAX_POLL_S)
             left_s = end_s - time.monotonic()

@@ -343,9 +343,7 @@ class LeadProcess:
     # --- terminating the group
 
     def terminate(self, reason: str, kill_after_ns: int) -> None:
-        """Send SIGTERM to the group, and SIGKILL after `kill_after_ns`. A repeated call can only shorten
-        that.
-        """
+        """Send SIGTERM to the session, and SIGKILL after `kill_after_ns`, which a later call can shorten."""
         if self.group is None:
             return
         if self._termination:
@@ -357,11 +355,17 @@ class LeadProcess:
         self._log.info("%s: stopping: %s", self, reason)
         self._send(ipc.LeadTerminating(reason))
         self._termination = Termination(
-            self._loop, self.group, kill_after_ns, self._finish, self._report_stuck, user=self.peer.user
+            self._loop,
+            self.group,
+            kill_after_ns,
+            self._finish,
+            self._report_stuck,
+            user=self.peer.user,
+            with_session=True,
         )
 
     def _exited(self) -> None:
-        """Handle the exit of the group's leader, and terminate the rest of the group."""
+        """Handle the exit of the group's leader, and terminate the rest of its session."""
         self._loop.forget(self._pidfd)
         self._has_exited = True
         if self._termination:
@@ -415,7 +419,7 @@ class LeadProcess:
         """Close the connection, and kill the group unless it is KEPT, because the supervisor is exiting."""
         if self.group:
             if self.phase is not Phase.KEPT:
-                process_groups.send_signal(self.group, signal.SIGKILL, user=self.peer.user)
+                process_groups.send_signal(self.group, signal.SIGKILL, user=self.peer.user, with_session=True)
             self._drop_group()
         self._disconnect()
         self.phase = Phase.GONE

@@ -37,6 +37,7 @@ class OrphanDriver(Driver):
                     call.resource.stop_timeout_ns,
                     on_end=functools.partial(self._exited, group),
                     on_stuck=functools.partial(self._context.log.error, "process group %d %s", group.number),
+                    with_session=True,
                 )
         self._complete_if_done()
 
@@ -47,7 +48,7 @@ class OrphanDriver(Driver):
     def close(self) -> None:
         for group, termination in self._terminations.items():
             termination.cancel()
-            process_groups.send_signal(group, signal.SIGKILL)
+            process_groups.send_signal(group, signal.SIGKILL, with_session=True)
 
     def _exited(self, group: Group) -> None:
         del self._terminations[group]

@@ -6,6 +6,9 @@ A killed process stays in its group as a zombie until it is reaped, which in a c
 Signals also go to the groups of the leader's descendants, because `su -c` and sudo(8) start new groups.
 Descendants are found through their parents, so a program that has daemonized is missed.
 
+The command of `lock` or `lead` also includes the rest of its session, because timeout(1) starts a new group
+that may outlive its parent. A session has the ID of its leader's group.
+
 Nothing here blocks.
 """
 
@@ -72,12 +75,15 @@ def has_leader(group: Group) -> bool:
     return group.start_ticks != 0 and of(group.number) == group
 
 
-def send_signal(group: Group, number: int = signal.SIGTERM, *, user: int = 0) -> bool:
+def send_signal(
+    group: Group, number: int = signal.SIGTERM, *, user: int = 0, with_session: bool = False
+) -> bool:
     """Signal `group` and its descendants' groups. Return False if no process could be signaled.
 
-    Processes that the uid `user` could not signal itself are skipped.
+    Processes that the uid `user` could not signal itself are skipped. `with_session` includes the session
+    that `group` leads, and its descendants.
     """
-    return signal_groups(_with_descendants(group.number), number, user)
+    return signal_groups(_with_descendants(group.number, with_session=with_session), number, user)
 
 
 def signal_groups(groups: Sequence[int], number: int, user: int = 0) -> bool:
@@ -130,18 +136,34 @@ def descendant_groups(group: Group) -> list[Group]:
     return [of(number) for number in _with_descendants(group.number)[1:]] if has_leader(group) else []
 
 
-def _with_descendants(group: int) -> list[int]:
-    """Return `group` followed by the groups of its leader's descendants."""
-    # An ordered set.
-    groups = {group: None}
-    parents = [group]
+def _with_descendants(group: int, *, with_session: bool = False) -> list[int]:
+    """Return `group` followed by the groups of its leader's descendants; see `send_signal`."""
+    groups = {group: group, **(_session(group) if with_session else {})}  # by pid
+    parents = list(groups)
     find_children = _child_finder()
     while parents:
         for child in find_children(parents.pop()):
-            with contextlib.suppress(OSError):  # the child has exited
-                groups[describe(child).group] = None
-                parents.append(child)
-    return list(groups)
+            if child not in groups:
+                with contextlib.suppress(OSError):  # the child has exited
+                    groups[child] = describe(child).group
+                    parents.append(child)
+    return list(dict.fromkeys(groups.values()))
+
+
+def session_groups(session: int) -> list[int]:
+    """Return the groups in `session` that have a process that is not a zombie."""
+    # For the second scan, see `live_groups`.
+    return list(dict.fromkeys((_session(session) or _session(session)).values()))
+
+
+def _session(session: int) -> dict[int, int]:
+    """Return the group of each process in `session` that is not a zombie, by pid."""
+    found = {}
+    for pid in _pids():
+        with contextlib.suppress(OSError):  # it has exited
+            if os.getsid(pid) == session:  # much faster than reading /proc
+                found[pid] = describe(pid).group
+    return found
 
 
 def _child_finder() -> Callable[[int], list[int]]:
@@ -188,12 +210,12 @@ def exit_status(group: Group) -> int | None:
 
 
 def is_alive(group: int) -> bool:
-    """Return True if `group` has a process that is not a zombie, or that cannot be inspected."""
-    return bool(live_groups([group]))
+    """Return True if a process is left in `group`, or in the session that it leads."""
+    return bool(live_groups([group]) or session_groups(group))
 
 
 def live_groups(groups: Iterable[int]) -> list[int]:
-    """Return the `groups` for which `is_alive` holds.
+    """Return the `groups` that have a process that is not a zombie, or that cannot be inspected.
 
     Scans /proc at most twice in total, since there may be many groups: PostgreSQL has one per session.
     """
@@ -203,13 +225,12 @@ def live_groups(groups: Iterable[int]) -> list[int]:
     return [group for group in existing if group not in exited]
 
 
-def members(group: int) -> dict[int, str]:
-    """Return the name of each process in `group` that is not a zombie, by pid."""
+def members(session: int) -> dict[int, str]:
+    """Return the name of each process in `session` that is not a zombie, by pid."""
     found = {}
-    for pid, fields in _processes():
-        if int(fields[_GROUP]) == group and not _is_zombie(fields):
-            with contextlib.suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:  # it may exit
-                found[pid] = os.fsdecode(file.read().rstrip(b"\n"))
+    for pid in _session(session):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:  # it may exit
+            found[pid] = os.fsdecode(file.read().rstrip(b"\n"))
     return found
 
 
@@ -239,16 +260,17 @@ def _is_zombie(fields: list[bytes]) -> bool:
     return fields[_STATE] in _ZOMBIE_STATES and int(fields[_THREADS]) <= 1
 
 
-def _processes() -> Iterator[tuple[int, list[bytes]]]:
+def _pids() -> list[int]:
     try:
-        names = os.listdir("/proc")
+        return [int(name) for name in os.listdir("/proc") if name.isdigit()]
     except OSError:
-        return  # out of file descriptors
-    for name in names:
-        if not name.isdigit():
-            continue
+        return []  # out of file descriptors
+
+
+def _processes() -> Iterator[tuple[int, list[bytes]]]:
+    for pid in _pids():
         try:
-            yield int(name), _fields(name)
+            yield pid, _fields(str(pid))
         except OSError:
             continue
 
@@ -289,13 +311,15 @@ class Termination:
         on_stuck: Callable[[str], None],
         *,
         user: int = 0,
+        with_session: bool = False,
     ) -> None:
-        """A `grace_ns` of 0 skips SIGTERM. For `user`, see `send_signal`."""
+        """A `grace_ns` of 0 skips SIGTERM. For `user` and `with_session`, see `send_signal`."""
+        self._session = group.number if with_session else None
         self._user = user
         self._loop = loop
         self._on_end = on_end
         self._on_stuck = on_stuck
-        self._groups = _with_descendants(group.number)
+        self._groups = _with_descendants(group.number, with_session=with_session)
         if grace_ns:
             signal_groups(self._groups, signal.SIGTERM, user)
         self.kill_at = loop.now() + grace_ns
@@ -311,7 +335,13 @@ class Termination:
             self.kill_at = kill_at
             self._kill_timer = self._loop.at(kill_at, self._kill)
 
+    def _new_groups(self) -> list[int]:
+        """Return the groups that the session has gained, for example in a handler of SIGTERM."""
+        found = session_groups(self._session) if self._session else []
+        return [group for group in found if group not in self._groups]
+
     def _kill(self) -> None:
+        self._groups += self._new_groups()
         delivered = signal_groups(self._groups, signal.SIGKILL, self._user)
         who = f"user {self._user}" if self._user else "the daemon's user"
         why = "survived SIGKILL (stuck in disk or network I/O?)" if delivered else f"can't be killed by {who}"
@@ -325,6 +355,10 @@ class Termination:
 
     def _poll(self) -> None:
         self._groups = live_groups(self._groups)
+        new = self._new_groups()
+        if new and self._loop.now() >= self.kill_at:
+            signal_groups(new, signal.SIGKILL, self._user)
+        self._groups += new
         if not self._groups:
             self.cancel()
             self._on_end()

@@ -1,4 +1,4 @@
-"""`raftctl lock` on real nodes: the command's process group is gone before anyone else gets the lock."""
+"""`raftctl lock` on real nodes: the command's session is gone before anyone else gets the lock."""
 
 from __future__ import annotations
 
@@ -120,6 +120,16 @@ def test_lock_is_renewed_until_the_process_group_is_empty(cluster, job):
     (job.directory / "finish").touch()
     assert job.run(cluster.hosts[1], "test -e done") == 0
     assert holder.wait(WAIT_TIMEOUT_S) == 3
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_lock_covers_another_process_group_in_the_session_of_its_command(cluster, job, number):
+    script = """timeout 600 sh -c 'echo $0 $$ > pids; exec sleep 600' $$ &"""
+    holder = job.hold(cluster.hosts[0], script, *SHORT_TTL)
+    wait_for(lambda: has_exited(job.pids[0]), "the command has exited")
+    assert job.run(cluster.hosts[1], "true", "-n") == 1
+    holder.send_signal(number)
+    assert job.run(cluster.hosts[1], ALONE) == 0
 
 
 def test_killed_holder_loses_the_processes_that_outlived_its_command(cluster, job):

@@ -1,6 +1,6 @@
 """`lock`: a cluster-wide flock(1). The rules are in `kv/locks.py`, and `watchdog.py` enforces the deadline.
 
-Invariant: *the command's process group is gone before the lock is released or expires.*
+Invariant: *the command's session is gone before the lock is released or expires.*
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ class _Lock:
 
 
 def _run_command(lock: _Lock, argv: list[str]) -> int:
-    """Run the command under the watchdog, renewing the lock until its process group is empty."""
+    """Run the command under the watchdog, renewing the lock until its session is empty."""
     token = lock.revision
     try:
         command = Prefork(argv)
@@ -158,10 +158,10 @@ def _run_command(lock: _Lock, argv: list[str]) -> int:
         if lock.is_valid(lock.record.terminate_ns) and not guard.has_fired:
             command.release({**os.environ, "RAFTCTL_LOCK": lock.name, "RAFTCTL_LOCK_TOKEN": str(token)})
         is_lost = not _hold(lock, waiter, guard)
-    # Reaping first lets `terminate` see at once that the group is empty.
+    # Reaping first lets `terminate` see at once that the session is empty.
     status = INTERRUPTED_BY_CLUSTER if is_lost else command.reap()
     guard.finish()
-    # The group is gone by now, unless it is stuck or the watchdog was killed.
+    # The session is gone by now, unless it is stuck or the watchdog was killed.
     problem = watchdog.terminate(group, lock.record, lock.renewed)
     if problem:
         raise JobError(f"process group {group.number} {problem}; {lock.name} will expire while it runs")
@@ -173,10 +173,10 @@ def _run_command(lock: _Lock, argv: list[str]) -> int:
 
 
 def _hold(lock: _Lock, waiter: Waiter, guard: watchdog.Watchdog) -> bool:
-    """Renew the lock until the process group is empty. Return False if the lock was lost first."""
+    """Renew the lock until the session is empty. Return False if the lock was lost first."""
     while lock.is_valid(lock.record.terminate_ns) and not guard.has_fired:
         due_s = clock.now().left_within(lock.renewed.plus(lock.record.renew_ns)) / 1e9
-        if waiter.wait_for_group(due_s or _RETRY_S, guard):
+        if waiter.wait_for_session(due_s or _RETRY_S, guard):
             return not guard.has_fired
         if not lock.renew():
             return False

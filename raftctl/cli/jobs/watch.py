@@ -91,7 +91,7 @@ def _handle(options: argparse.Namespace, state: KeySnapshot) -> int:
 def _run_command(argv: list[str], data: bytes, variables: dict[str, str]) -> int:
     """Run `argv` with `data` as its input, and return its exit status. Raises `OSError`.
 
-    After forwarding a signal, wait for the whole process group, and then end this process by that signal.
+    After forwarding a signal, wait for the whole session, and then end this process by that signal.
     """
     read_end, write_end = os.pipe()
     with open(write_end, "wb", buffering=0) as pipe:
@@ -106,7 +106,7 @@ def _run_command(argv: list[str], data: bytes, variables: dict[str, str]) -> int
                     data = data[pipe.write(data) :]
             waiter.wait_for_command()
             if waiter.received:
-                waiter.wait_for_group()
+                waiter.wait_for_session()
     status = command.reap()
     if waiter.received:
         # systemd regards death by SIGTERM as a clean stop, but status 143 as a failure.

@@ -49,7 +49,7 @@ class Watchdog:
             self._channel.send(_RENEWAL.pack(*sent), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
     def finish(self) -> None:
-        """Make the watchdog terminate the process group now, and wait until it has exited.
+        """Make the watchdog terminate the session now, and wait until it has exited.
 
         It is not killed: if it has fired, only it still knows the groups of the command's descendants.
         """
@@ -86,12 +86,14 @@ def _watch(channel: socket.socket, group: Group, record: LockRecord, renewed: In
 
 
 def terminate(group: Group, record: LockRecord, renewed: Instant) -> str:
-    """Send SIGTERM to `group`, and SIGKILL before the lock can expire. Return "", or why it survived."""
+    """Terminate the session of `group`, with SIGKILL before the lock can expire. Return "", or why not."""
     grace_ns = min(
         clock.now().left_within(renewed.plus(record.kill_ns)), record.kill_ns - record.terminate_ns
     )
     results: list[str] = []
     with contextlib.closing(Loop()) as loop:
-        Termination(loop, group, grace_ns, lambda: results.append(""), results.append).poll()
+        Termination(
+            loop, group, grace_ns, lambda: results.append(""), results.append, with_session=True
+        ).poll()
         loop.run(lambda: bool(results))
     return results[0]

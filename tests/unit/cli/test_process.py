@@ -136,7 +136,7 @@ def script(forked, tmp_path):
         path = tmp_path / "pid"
         wait_for(lambda: path.exists() and path.read_text().endswith("\n"), "the script runs")
         pid = int(path.read_text())
-        wait_for(lambda: process_groups.members(os.getpgid(pid)).get(pid) == "sleep", "sleep runs")
+        wait_for(lambda: process_groups.members(os.getsid(pid)).get(pid) == "sleep", "sleep runs")
         return child, pid
 
     return start
@@ -147,9 +147,19 @@ def test_signal_ends_a_script_and_its_current_step(script, tmp_path, number):
     child, step = script(TWO_STEPS)
     with Waiter(child, FORWARDED_SIGNALS) as waiter:
         signal.raise_signal(number)
-        assert waiter.wait_for_group(WAIT_TIMEOUT_S)
+        assert waiter.wait_for_session(WAIT_TIMEOUT_S)
     assert has_exited(step) and not (tmp_path / "second-step").exists()
     assert (waiter.received, child.reap()) == (number, 128 + number)
+
+
+def test_signal_reaches_the_rest_of_the_session_only_after_the_command_has_exited(script):
+    child, step = script("trap : TERM; timeout 600 sh -c 'echo $$ > pid; exec sleep 600'; true")
+    with Waiter(child, FORWARDED_SIGNALS) as waiter:
+        signal.raise_signal(signal.SIGTERM)
+        assert not waiter.wait_for_session(0.1) and not has_exited(step)
+        os.kill(child.pid, signal.SIGKILL)
+        assert waiter.wait_for_session(WAIT_TIMEOUT_S)
+    assert has_exited(step)
 
 
 def test_signal_ends_a_stopped_group(script):
@@ -165,7 +175,7 @@ def test_other_signals_reach_only_the_command(script):
     child.forward(signal.SIGUSR1)
     with Waiter(child, ()) as waiter:
         waiter.wait_for_command()
-        assert not waiter.wait_for_group(0.1)
+        assert not waiter.wait_for_session(0.1)
     assert list(process_groups.members(child.pid)) == [step]
 
 
@@ -184,9 +194,9 @@ def test_long_wait_for_the_rest_of_the_group_is_reported_once(script, monkeypatc
     child, leftover = script(LEAVES_A_CHILD)
     with Waiter(child, (), "a hint") as waiter:
         waiter.wait_for_command()
-        assert not any(waiter.wait_for_group(0) for _ in range(3))
+        assert not any(waiter.wait_for_session(0) for _ in range(3))
         os.kill(leftover, signal.SIGKILL)
-        assert waiter.wait_for_group(WAIT_TIMEOUT_S)
+        assert waiter.wait_for_session(WAIT_TIMEOUT_S)
     assert child.reap() == 3
     assert capfd.readouterr().err == f"raftctl: CMD has exited; waiting for sleep (pid {leftover}); a hint\n"
 
@@ -196,7 +206,7 @@ def test_daemon_in_its_own_session_is_neither_signaled_nor_waited_for(script):
     try:
         with Waiter(child, FORWARDED_SIGNALS) as waiter:
             signal.raise_signal(signal.SIGTERM)
-            assert waiter.wait_for_group(WAIT_TIMEOUT_S)
+            assert waiter.wait_for_session(WAIT_TIMEOUT_S)
         assert not has_exited(daemon)
     finally:
         os.kill(daemon, signal.SIGKILL)

@@ -104,6 +104,17 @@ def test_p6_a_waiting_command_does_not_keep_the_record_of_a_hung_node_open(world
     world.until_record_is_closed()
 
 
+def test_p6_the_rest_of_the_session_is_stopped_when_the_command_exits(world):
+    path = world.directory / "pid"
+    client = world.client()
+    world.lead()
+    client.run_command(f"timeout 60 sh -c 'echo $PPID > {path}; exec sleep 60'; true")
+    world.until(lambda: path.exists() and path.read_text().endswith("\n"), "the work runs")
+    client.process.terminate()
+    assert [client.receive_kind(), client.receive_kind()] == ["lead_terminating", "lead_finished"]
+    assert not process_groups.is_alive(int(path.read_text()))
+
+
 @pytest.mark.slow
 def test_p6_a_group_that_ignores_sigterm_is_killed_before_the_takeover_delay_ends(world):
     """A background child keeps the group alive, so the group is polled until it is empty."""

@@ -135,6 +135,25 @@ def test_p6_termination_includes_descendant_groups(any_proc):
     assert outcomes == [True] and not survived
 
 
+@pytest.mark.parametrize("with_session", [False, True])
+def test_p6_termination_of_a_session_includes_a_group_that_sigterm_has_started(with_session):
+    script = "trap 'set -m; sleep 600 >&- & echo $!; exit' TERM; echo; while :; do sleep 0.01; done"
+    outcomes = []
+    loop = Loop()
+    with subprocess.Popen(["bash", "-c", script], stdout=subprocess.PIPE, start_new_session=True) as shell:
+        shell.stdout.readline()
+        group = process_groups.of(shell.pid)
+        Termination(
+            loop, group, MS, lambda: outcomes.append(True), outcomes.append, with_session=with_session
+        )
+        child = int(shell.stdout.readline())
+        loop.run(lambda: outcomes)
+    loop.close()
+    survived = process_groups.is_alive(child)
+    process_groups.send_signal(Group(child, 0), signal.SIGKILL)
+    assert outcomes == [True] and survived != with_session
+
+
 def test_p6_many_groups_need_only_one_scan_of_proc(monkeypatch):
     """PostgreSQL has a group per session. Scanning once for each would delay SIGKILL by seconds."""
     script = "for each in 1 2 3 4 5 6 7 8; do setsid sh -c 'echo $$; exec sleep 600' & done; wait"
@@ -162,7 +181,7 @@ class World:
         self.is_alive = True
         self.can_signal = True
         monkeypatch.setattr(process_groups, "live_groups", lambda groups: groups if self.is_alive else [])
-        monkeypatch.setattr(process_groups, "_with_descendants", lambda group: [group])
+        monkeypatch.setattr(process_groups, "_with_descendants", lambda group, with_session: [group])
         monkeypatch.setattr(process_groups, "signal_groups", self._send)
 
     def _send(self, groups, number, user):

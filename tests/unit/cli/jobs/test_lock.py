@@ -172,7 +172,7 @@ def test_only_a_successful_renewal_moves_the_deadline_of_the_watchdog(cluster, o
     getattr(cluster, failure).extend([lambda: None, *[lose_reply] * 1000])
     sent = []
     guard = types.SimpleNamespace(has_fired=False, renew=sent.append)
-    waiter = types.SimpleNamespace(wait_for_group=lambda timeout_s, guard: cluster.sleep(timeout_s))
+    waiter = types.SimpleNamespace(wait_for_session=lambda timeout_s, guard: cluster.sleep(timeout_s))
     assert not lock._hold(ours, waiter, guard)
     assert cluster.now_s > 1007
     assert {instant.boot for instant in sent} == {1001 * SECOND}
