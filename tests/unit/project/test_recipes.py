@@ -1,5 +1,6 @@
 """The recipes of raftctl-recipes(7) protect existing data. `tests/lab/recipes` runs them on real hosts."""
 
+import json
 import re
 import shutil
 import subprocess
@@ -96,11 +97,20 @@ def test_postgresql_is_copied_only_if_no_server_uses_its_directory(tmp_path, cap
     assert bool(done.returncode) == is_running
 
 
+def test_the_redis_hosts_are_set_once_for_the_configuration_and_the_script(tmp_path, recipe):
+    create(tmp_path, {"etc/raftctl/redis.password": "password"})
+    run(tmp_path, recipe("redis").replace("h1", "db1", 1).replace("h2", "db2", 1))
+    files = contents(tmp_path / "etc/raftctl")
+    assert json.loads(files["config.json"])["clusterNodes"] == ["tcp://db1:8089", "tcp://db2:8089"]
+    assert re.findall("^HOSTS=(.*)", files["redis.sh"], re.MULTILINE) == ['"db1 db2"']
+
+
 def expect_redis_verdict(root, script, event, may_lead, **environment):
     """Run the recipe's hook on the host with the ID "this". The last regular promotion was at time 100."""
     (hook,) = re.findall(r"redis\.sh <<'END'\n(.*?)^END$", script, re.MULTILINE | re.DOTALL)
     create(root, {"etc/raftctl/redis.password": "password", "var/lib/redis/raftctl.id": "this"})
     fakes = """
+        HOSTS="h1 h2"
         raftctl() {
             case $* in
             get*redis.promoted) echo 100; return "${GET_STATUS:-0}" ;;
