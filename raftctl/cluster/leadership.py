@@ -402,6 +402,14 @@ class LeaderRole:
         return is_current and self._takeover.must_yield(self._record, self._pause, view.leader)
 
     @property
+    def emergency_notice(self) -> bytes | None:
+        """The notice that makes a leader wait for this host's emergency start (P6.14), if it has one."""
+        report = self._takeover.local_report
+        if not (report and report.emergency.resources) or self.index:
+            return None
+        return encode_notice(Notice.STOPPING, self._record.index + 1)
+
+    @property
     def is_stop_requested(self) -> bool:
         """Whether this leader is in a switchover that an operator has asked for."""
         return self._switchovers.is_requested

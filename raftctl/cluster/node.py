@@ -189,6 +189,9 @@ class Node:
         if self.formation.protocol:
             self.formation.protocol.connected(now.boot, peer, hello)
         self._member_changes.connected()
+        # The supervisor's next notice could come after the vote or transfer that lets this peer lead.
+        if notice := self.leadership.emergency_notice:
+            self.peers.transport.to(peer, NOTICE, notice)
         if digest := self.comparison.own_frame:
             self.peers.transport.to(peer, *digest, urgent=False)
         elections = self._leader_changes.elections(self.core.view())

@@ -104,7 +104,7 @@ TRANSITIONS = {
 class RemoteResources(NamedTuple):
     """Another host's resources under `record`, which may be running until `until`.
 
-    `orphaned_at` is when its node reported the death of its supervisor, or None if STOPPING came last.
+    `orphaned_at` is when it reported that its supervisor is gone, or None if STOPPING came last.
     """
 
     record: int
@@ -552,23 +552,22 @@ class Takeover:
         """Return a hold for each host that reports resources outside `record`, the longest first.
 
         This happens if a leader that had just started missed their notices and opened the next record, and
-        during an emergency start, whose notices name a record that does not exist yet (P6.14).
+        during an emergency start, whose notices name a record that does not exist yet (P6.14). Only the
+        end of those notices ends the wait for an emergency.
         """
         if self._unblocked_at is None or self._started_term == self._term:
             return []
         limit = None if self._needs_proof else self._unblocked_at.plus(max(self._delay, ORPHANED_TTL_NS))
-        if limit and now.reached(limit):
-            return []
         holds = []
         for instance, remote in sorted(self._remote.items(), key=lambda item: item[1].until, reverse=True):
             if instance == self._own or now.reached(remote.until):
                 continue
             if remote.record > record.index:
-                holds.append(Hold(HoldReason.EMERGENCY, instance, limit))
+                holds.append(Hold(HoldReason.EMERGENCY, instance))
             elif instance != record.instance or not remote.is_covered_by(record.index):
                 until = min(remote.until, limit or remote.until, key=now.until)
                 holds.append(Hold(HoldReason.STOPPING, instance, until))
-        return holds
+        return [hold for hold in holds if not (hold.until and now.reached(hold.until))]
 
     def _has_started(self, record: Record) -> bool:
         """Return True if this leader has opened `record`, or its resources under it are still intact."""

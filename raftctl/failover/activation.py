@@ -78,6 +78,23 @@ class Activation:
     def is_settled(self) -> bool:
         return not self.gated and all(task.is_done for task in self.tasks.values())
 
+    def include(self, resource: Resource, order: tuple[Resource, ...]) -> None:
+        """Add `resource` if it is new: after all that precede it in `order`, or else at the front."""
+        if resource in self.resources:
+            return
+        earlier = order[: order.index(resource)]
+        position = max((index + 1 for index, each in enumerate(self.resources) if each in earlier), default=0)
+        self.resources = (*self.resources[:position], resource, *self.resources[position:])
+
+    def presume_units_running(self, configured: tuple[Resource, ...]) -> None:
+        """Make the next stop cover every unit in `configured`, whoever has started it (P6.7).
+
+        While one unit runs here, the flag file lets an operator or a Wants= line start all the others.
+        """
+        for unit in (each for each in configured if each.traits.is_systemd_unit):
+            self.include(unit, configured)
+            self.tasks.setdefault(unit, presumed_running(unit))
+
     def begin_stop(self, cause: Cause) -> None:
         """Begin an attempt to stop everything. It decides again, except about a stop that is unverifiable."""
         self.stop_cause = cause

@@ -6,7 +6,8 @@ through `raftctl.resources.manager`. It upholds this host's half of P5 and P6:
 - A resource starts only under the lease and an open takeover record, and after the journal names it.
 - Resources start in order and stop in reverse order.
 - A stop is graceful while the lease holds. After that it has a deadline.
-- "Stopped" is reported only when every resource has verifiably stopped.
+- "Stopped" is reported only when every resource has verifiably stopped, including the configured units that
+  something else has started.
 - During a pause nothing is started or stopped.
 
 Its own `State` says what the resources as a whole are doing, and `activation.py` keeps the details. It also
@@ -20,7 +21,8 @@ drives four smaller machines. They never call each other, and each is coupled on
   adopts them, so that they are ordinary ones when RUNNING. Only a stop of the whole can stop them.
 - The watchdog (`watchdog.py`). It is armed while anything but a VIP may be running, except during a pause,
   and after a committed failure to stop for which a reset is needless. A device that a dead supervisor has
-  left armed is disarmed before anything starts again.
+  left armed is disarmed before anything starts again. Nothing feeds it until then, so a new lease does not
+  postpone the deadline of the stop.
 
 A step applies one event, and then advances all of them until the state no longer changes. `COMBINATIONS`
 lists the phases that may accompany each state after that, and the simulator checks it at every step.
@@ -152,15 +154,6 @@ def _on_demand(resources: Iterable[Resource]) -> tuple[Resource, ...]:
     return tuple(each for each in resources if each.traits.is_on_demand)
 
 
-def _insert(
-    resources: tuple[Resource, ...], new: Resource, order: tuple[Resource, ...]
-) -> tuple[Resource, ...]:
-    """Insert `new` after all `resources` that precede it in `order`, or else at the front."""
-    earlier = order[: order.index(new)]
-    position = max((index + 1 for index, each in enumerate(resources) if each in earlier), default=0)
-    return (*resources[:position], new, *resources[position:])
-
-
 class Controller:
     """The resource controller of one node, across restarts of the node process. Not thread-safe.
 
@@ -199,7 +192,7 @@ class Controller:
         self._now = now
         self._actions = []
         self.deadline_ns = None
-        if now.lease_ns:
+        if now.lease_ns and self._watchdog.phase is not WatchdogPhase.INHERITED:
             self._kill_at_ns = now.ns + now.lease_ns + self._settings.kill_after_ns
         else:
             self._kill_at_ns = min(self._kill_at_ns, now.ns + self._settings.kill_after_ns)
@@ -216,9 +209,11 @@ class Controller:
         self._actions = [*self._watchdog.feed(now), *self._actions, *self._watchdog.warn_if_unfed(now)]
         self._wake_at(self._watchdog.feed_at_ns)
         self._wake_at(self._watchdog.expire_reboot(now.ns))
+        shutdown = []
         if self.state in (State.STOPPED, State.STOP_FAILED, State.UNMANAGED) and self._run.is_settled:
-            self._actions += self._hooks.advance_shutdown(self._settings, self.state)
-        self._delay_successor()
+            shutdown = self._hooks.advance_shutdown(self._settings, self.state)
+        self._delay_successor(is_exiting=model.ShutdownComplete(self.state) in shutdown)
+        self._actions += shutdown
         write = self._journal.next_write(now.ns, self._wanted_journal())
         if write:
             self._actions.append(write)
@@ -289,7 +284,8 @@ class Controller:
         """The longest time from `Shutdown` to `ShutdownComplete`, unless a hook survives SIGKILL."""
         hooks = filter(None, (self._settings.start_hook, self._settings.stop_hook))
         hooks_ns = sum(self._limit_ns(Op.START, each) for each in hooks)
-        resources_ns = sum(self._limit_ns(Op.STOP, each) for each in self._expected_resources())
+        resources = dict.fromkeys((*self._expected_resources(), *_units(self._settings.resources)))
+        resources_ns = sum(self._limit_ns(Op.STOP, each) for each in resources)
         return KILL_WAIT_NS + hooks_ns + resources_ns
 
     # --- events
@@ -316,8 +312,8 @@ class Controller:
             return
         run.groups = list(dict.fromkeys((*run.groups, *event.orphans)))
         # The VIP does not wait for the journal, so it may be up although the journal does not name it.
-        for vip in _without(_expiring(self._settings.resources), *run.resources):
-            run.resources = _insert(run.resources, vip, self._settings.resources)
+        for vip in _expiring(self._settings.resources):
+            run.include(vip, self._settings.resources)
         if run.groups and _ORPHANS not in run.resources:
             run.resources += (_ORPHANS,)
         if run.resources or run.stop_error:
@@ -591,6 +587,8 @@ class Controller:
             self._stopped_through = max(self._stopped_through, self._offered_record)
         if self._paused:
             return
+        if not set(self._emergency.current.names) <= {each.name for each in self._established}:
+            run.intact = False  # an emergency has started more, which only a new start can adopt
         if self._is_idle:
             self._fire(Trigger.RESUME)
         elif run.intact and self._holds_lease and view.record == run.record and self._hooks.is_node_up:
@@ -704,7 +702,7 @@ class Controller:
         if changes.removing:
             self._remove(changes.removing)
         elif changes.adding:
-            run.resources = _insert(run.resources, changes.adding, self._settings.resources)
+            run.include(changes.adding, self._settings.resources)
             self._advance_addition(changes.adding)
 
     def _advance_addition(self, resource: Resource) -> None:
@@ -761,10 +759,13 @@ class Controller:
     # --- stopping
 
     def _stop(self, cause: Cause) -> None:
-        """Stop the resources that were started."""
+        """Stop the resources that were started and, if another host may take over next, all units."""
         run = self._run
         run.begin_stop(cause)
         self._emergency.fire(EmergencyTrigger.STOPPING)
+        # The first attempt has removed the flag file, so a retry finds nothing new.
+        if (run.record or self._is_yielding) and not run.stop_failures:
+            run.presume_units_running(self._settings.resources)
         for resource in run.resources:
             if self._emergency.has(resource, EmergencyPhase.UNMANAGED):
                 run.tasks.pop(resource, None)
@@ -880,14 +881,18 @@ class Controller:
         if self._emergency.fire(trigger):
             self._actions.append(model.EndEmergency())
 
-    def _delay_successor(self) -> None:
+    def _delay_successor(self, *, is_exiting: bool) -> None:
         """Make the next leader wait (P6.3). It needs a recent notice at the moment of its election."""
-        if not (self._emergency.current.resources and self._hooks.is_node_up) or self._view.record:
+        if not self._emergency.current.resources or self._view.record:
             return
-        if self._is_due(self._emergency_notice_at_ns):
+        record = self._view.last_record + 1
+        if is_exiting and self._run.stop_error:
+            # No record holds this failure, so only a notice can cover a restart of the daemon.
+            self._actions.append(model.Notify(Notice.ORPHANED, record))
+        elif self._hooks.phase is not HookPhase.DOWN and self._is_due(self._emergency_notice_at_ns):
             self._emergency_notice_at_ns = self._now.ns + model.NOTICE_INTERVAL_NS
             self._wake_at(self._emergency_notice_at_ns)
-            self._actions.append(model.Notify(Notice.STOPPING, self._view.last_record + 1))
+            self._actions.append(model.Notify(Notice.STOPPING, record))
 
     # --- pause
 

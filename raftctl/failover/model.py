@@ -144,7 +144,7 @@ class Notice(enum.IntEnum):
 
     STOPPING = 1
     STOPPED = 2
-    ORPHANED = 3  # sent by a node whose supervisor died: `after-stop` will report next
+    ORPHANED = 3  # no supervisor is left: `after-stop` or the next one will report
     STOP_FAILED = 4
     RETRY_FAILED = 5
 

@@ -575,7 +575,7 @@ class ProblemCode(enum.Enum):
         _CRITICAL,
         "cannot take over: waiting for {subject} to end its emergency start",
         "wait for {subject} to stop its resources; if it does not, log in to {subject} and run: raftctl "
-        "emergency stop",
+        "emergency stop; if that keeps failing, reboot {subject} or power it off",
     )
     UNIT_ACTIVE_ON_STANDBY = (
         "unit_active_on_standby",

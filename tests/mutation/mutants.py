@@ -25,6 +25,35 @@ class Mutant(NamedTuple):
 
 
 MUTANTS = (
+    # --- P6: nothing is left running when a host lets go
+    Mutant(
+        "only_started_units_are_stopped",
+        "failover/controller.py",
+        "run.presume_units_running(self._settings.resources)",
+        "pass",
+        ("unit failover/controller",),
+    ),
+    Mutant(
+        "new_peer_is_not_told_of_emergency",
+        "cluster/node.py",
+        "self.peers.transport.to(peer, NOTICE, notice)",
+        "pass",
+        ("story emergency_on_drained_host",),
+    ),
+    Mutant(
+        "failed_yield_is_not_covered_during_restart",
+        "failover/controller.py",
+        "if is_exiting and self._run.stop_error:",
+        "if False:",
+        ("story emergency_fails_to_stop_and_restarts",),
+    ),
+    Mutant(
+        "command_is_over_with_its_group",
+        "util/process_groups.py",
+        " or session_groups(group)",
+        "",
+        ("unit resources/lead",),
+    ),
     # --- P6.13: the watchdog
     Mutant(
         "watchdog_with_nowayout_armed",
@@ -3263,8 +3292,8 @@ MUTANTS = (
     Mutant(
         "units_are_killed_under_the_lease",
         "failover/controller.py",
-        "        if now.lease_ns:\n",
-        "        if now.lease_ns and self.state is not State.STOPPING:\n",
+        "if now.lease_ns and self._watchdog",
+        "if now.lease_ns and self.state is not State.STOPPING and self._watchdog",
         ("unit failover/controller",),
     ),
     Mutant(
@@ -3751,7 +3780,7 @@ MUTANTS = (
     Mutant(
         "leftover_vips_stay_without_a_journal",
         "failover/controller.py",
-        "for vip in _without(_expiring(self._settings.resources), *run.resources):",
+        "for vip in _expiring(self._settings.resources):",
         "for vip in ():",
         ("unit failover/controller",),
     ),
@@ -4341,8 +4370,8 @@ MUTANTS = (
     Mutant(
         "lead_client_signals_other_users",
         "resources/lead_process.py",
-        "self._report_stuck, user=self.peer.user)",
-        "self._report_stuck)",
+        "self._report_stuck, user=self.peer.user,",
+        "self._report_stuck,",
         ("unit resources/lead",),
     ),
     Mutant(
@@ -4466,7 +4495,7 @@ MUTANTS = (
     Mutant(
         "descendant_groups_not_terminated",
         "util/process_groups.py",
-        "        self._groups = _with_descendants(group.number)",
+        "        self._groups = _with_descendants(group.number, with_session=with_session)",
         "        self._groups = [group.number]",
         ("unit util/process_groups",),
     ),

@@ -38,13 +38,10 @@ class Applications:
         host.orphan = None
         host.was_halted = False
         self.check_failed_stops(host)
-        others = [
-            other
-            for other, part in self._running
-            if other is not host and self._must_stop_first(other, part, host)
-        ]
-        if others:
-            self._world.fail("P6: two applications at once", f"{host.name} and {others[0].name}")
+        for other, part in self._running:
+            if other is not host:
+                excuse = self._excuse(other, part, host)
+                self._world.overlap("P6: two applications at once", f"{host.name} and {other.name}", excuse)
         if (host, kind) not in self._running:
             self._running.append((host, kind))
         self.begun += 1
@@ -57,22 +54,25 @@ class Applications:
             if other is not host and kind in UNITS and other.units[kind].record in self.failed_records:
                 self._world.fail("P6.11: start after a failed stop", f"{host.name} and {other.name}")
 
-    def _must_stop_first(self, other: Host, kind: str, host: Host) -> bool:
-        """Return True if P6 guarantees that `kind` stops on `other` before anything starts on `host`.
+    def _excuse(self, other: Host, kind: str, host: Host) -> str:
+        """Return why `kind` may still run on `other` when something starts on `host`, or "".
 
-        The guarantee always holds with required fencing or a watchdog, and during a pause that `other` has
-        journaled. Otherwise it does not hold if the unit cannot be stopped, if all processes on `other` were
-        halted, or if its supervisor was killed and `host` was never notified.
+        For what raftctl has started, P6 always holds with required fencing or a watchdog, and during a pause
+        that `other` has journaled.
         """
-        if other.is_missed_by(host, kind):
-            return False
+        if kind in other.emergency.names:
+            return other.emergency_excuse
+        if kind in UNITS and other.units[kind].excuse:
+            return other.units[kind].excuse
         if self.needs_proof or self._world.profile.watchdog:
-            return True
+            return ""
         if kind in UNITS and other.units[kind].survived_stop:
-            return False
+            return "a stop failed before the cluster could record that"
         if other.orphan and not other.orphan.in_pause:
-            return host.process in other.orphan.notified and not other.was_halted
-        return other.has_journaled_pause or other.supervisor_alive and not other.was_halted
+            is_covered = host.process in other.orphan.notified and not other.was_halted
+        else:
+            is_covered = other.has_journaled_pause or other.supervisor_alive and not other.was_halted
+        return "" if is_covered else "raftctl hung or was killed, and could not notify the next leader"
 
     def check_start(self, host: Host, unit: str = "") -> None:
         """Check that `host` has the lease, a durable journal entry and a committed, open takeover record."""
@@ -102,6 +102,13 @@ class Applications:
                 self._running.remove((host, kind))
                 if host.supervisor_alive and not self.runs_at(host):
                     host.orphan = None
+
+    def check_disarm(self, host: Host) -> None:
+        """Check that nothing runs on `host` that its watchdog should cover."""
+        for other, kind in self._running:
+            if other is host and kind not in host.emergency.names:
+                excuse = host.units[kind].excuse if kind in UNITS else ""
+                self._world.overlap("P6.13: disarmed while the application runs", host.name, excuse)
 
     def runs_at(self, host: Host, *kinds: str) -> bool:
         """Return True if any of the given components (default: all) runs on `host`."""

@@ -5,17 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Callable
 
 from raftctl.cluster.requests import RequestKind
+from raftctl.cluster.takeover import STOPPING_TTL_NS
 from raftctl.failover.model import Emergency, Kind, Resource, State
 from raftctl.util.quantities import MILLISECOND, SECOND
 from simulation.units import GUARDS, StopFault
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
+    from simulation.node import Process
     from simulation.rng import Rng
     from simulation.world import World
 
-# Longer than a leader waits for an emergency, so that a limit that counts from its election would expire.
+# Longer than a leader waits for other resources outside the latest record.
 _LONGEST_DELAY_MS = 20_000
+_SILENCE_POLL_NS = 20 * MILLISECOND
 
 
 class File:
@@ -43,13 +46,40 @@ def start(host: Host) -> None:
     vips = [Resource(Kind.VIP, address, 2 * SECOND, prefix=32) for address in host.file.vips]
     units = [Resource(Kind.UNIT, name, 90 * SECOND) for name in host.file.services]
     host.emergency = Emergency((*vips, *units), 1.0, host.supervisor.loop.now())
-    host.is_emergency_missed = False
+    host.emergency_excuse = ""
+    _track_silence(host, host.emergency)
     for vip in vips:
         host.world.kernels.keep(host, vip.name)
     for unit in units:
         GUARDS.allow(host.name, unit.name)
         host.units[unit.name].start()
     host.supervisor.parts.lease.refresh()
+
+
+def _track_silence(host: Host, emergency: Emergency) -> None:
+    world = host.world
+    if host.emergency != emergency or not emergency.resources:
+        return
+    is_down = host.is_frozen or not (host.process and host.supervisor)
+    for other in world.hosts:
+        routes = (host.address, other.address), (other.address, host.address)
+        if is_down or any(world.network.is_cut(*route) for route in routes):
+            host.unheard_at[other] = world.now
+    world.after(_SILENCE_POLL_NS, _track_silence, host, emergency)
+
+
+def observe_takeover(leader: Process) -> None:
+    """Excuse the emergencies that `leader`, which is about to start its resources, cannot know of."""
+    now = leader.world.now
+    for host in leader.world.hosts:
+        if host is leader.host or not host.emergency.resources:
+            continue
+        if now - host.unheard_at.get(leader.host, 0) < STOPPING_TTL_NS:
+            host.emergency_excuse = "the host of an emergency could not be heard"
+        elif now - leader.host.started_at < SECOND and host.address not in leader.heard_from:
+            host.emergency_excuse = (
+                "a leader that had just started had not heard from the host of an emergency"
+            )
 
 
 def stop(host: Host) -> None:
@@ -63,7 +93,8 @@ def stop(host: Host) -> None:
         host.world.kernels.remove(host, address)
     GUARDS.forbid(host.name, "")
     host.emergency = Emergency()
-    host.supervisor.parts.resources._emergency.refresh()
+    if host.supervisor:
+        host.supervisor.parts.resources._emergency.refresh()
 
 
 def leave_alone(world: World, rng: Rng, survivor: Host) -> None:

@@ -80,6 +80,8 @@ def heal(world: World) -> None:
         emergencies.plug_in(host)
         host.start()
         host.set_check(passes=not rng.chance(world.profile.failing_checks))
+        if host.is_drained:
+            host.set_drained(False)
         host.journal_fails = False
         host.monitor_passes = True
         for unit in host.units.values():
@@ -259,11 +261,23 @@ def _fail_monitor(world: World, rng: Rng, host: Host) -> None:
     world.after(rng.between(100, 2000) * MS, setattr, host, "monitor_passes", True)
 
 
-def _start_unit_by_hand(world: World, rng: Rng, host: Host) -> None:
-    if host.supervisor and host.supervisor.report.state is State.STOPPED and not host.unit.is_running:
-        host.unit.start()
-        if host.unit.is_running:
-            world.fail("P6.7: a standby starts a managed unit", host.name)
+def _start_unit_by_hand(world: World, rng: Rng) -> None:
+    """Try to start a configured unit on every host. Only the flag file keeps it from starting."""
+    if any(host.emergency.resources for host in world.hosts):
+        return  # the operator has overridden the cluster, and two hosts may have the flag
+    for host in world.hosts:
+        stopped = [host.units[name] for name in host.file.services if not host.units[name].is_running]
+        if stopped:
+            unit = rng.choice(stopped)
+            unit.start_by_hand()
+            if unit.is_running and host.supervisor and host.supervisor.report.state is State.STOPPED:
+                world.fail("P6.7: a standby starts a managed unit", host.name)
+
+
+def _drain(world: World, rng: Rng, host: Host) -> None:
+    world.trace(host.name, "is drained")
+    host.set_drained(True)
+    world.after(rng.between(500, 20_000) * MS, host.set_drained, False)
 
 
 def _break_unit(world: World, rng: Rng, host: Host) -> None:
@@ -798,7 +812,8 @@ _INJECTORS: dict[str, Callable[[World, Rng], None]] = {
     "jam_unit": _on(_leader, _jam_unit),
     "reconfigure": _on(_leader_or_any, reloads.reconfigure),
     "fail_monitor": _on(_leader, _fail_monitor),
-    "start_unit_by_hand": _on(_any, _start_unit_by_hand),
+    "start_unit_by_hand": _start_unit_by_hand,
+    "drain": _on(_leader_or_any, _drain),
     "pause": _on(_any, _pause),
     "pause_leader": _on(_leader, _pause),
     "suspend": _on(_any, _suspend),

@@ -89,7 +89,9 @@ class Host:
         self.lead_group: Group | None = None  # process group of the latest `lead` command
         self._groups = 0
         self.emergency = Emergency()
-        self.is_emergency_missed = False  # a leader has started without having heard of it
+        self.emergency_excuse = ""  # why a leader has taken over without waiting for it
+        self.unheard_at: dict[Host, int] = {}  # during an emergency, when each host last could not hear it
+        self.is_drained = False
         self.started_at = 0  # when its node last started
         self.has_rebooted = False  # since its last process ran
         self.has_broken_hook = False  # its `leader` hook fails, before or after starting the application
@@ -111,13 +113,6 @@ class Host:
     def has_journaled_pause(self) -> bool:
         return bool(peek_journal(self.journal).pause)
 
-    def is_missed_by(self, starter: Host, name: str) -> bool:
-        """Return True if `name` runs here in an emergency that a leader was too new to hear of (P6.14)."""
-        if name not in self.emergency.names:
-            return False
-        self.is_emergency_missed |= self.world.now - starter.started_at < 1000 * MS
-        return self.is_emergency_missed
-
     def new_group(self) -> Group:
         self._groups += 1
         return Group(1 << 30, self._groups)
@@ -128,6 +123,12 @@ class Host:
         if self.process and not self.world.profile.hooks:
             unhealthy = Report(eligibility=Eligibility.UNHEALTHY, cause=Cause(Reason.CHECK_FAILED))
             self.process.post(("report", Report() if passes else unhealthy))
+
+    def set_drained(self, is_drained: bool) -> None:
+        """Run `drain` or `undrain`, whose effect outlasts restarts."""
+        self.is_drained = is_drained
+        if self.process:
+            self.process.post(("drain", is_drained))
 
     def new_instance(self) -> str:
         self.instances += 1

@@ -31,7 +31,7 @@ from raftctl.util.addresses import parse
 from raftctl.util.errors import DiskError
 from raftctl.util.instants import Instant
 from raftctl.version import __version__
-from simulation import intruders
+from simulation import emergencies, intruders
 from simulation.orphans import record_delivery
 from simulation.snapshots import Snapshotter
 
@@ -70,6 +70,7 @@ class Process(Ports):
         self._room: int | None = None
         self._next_try = 0
         self._led_term = 0
+        self.heard_from: set[str] = set()  # the addresses of the hosts that have sent it a frame
         self.is_corrupted = False  # its store was corrupted in memory
         self.on_exit: Callable[[Process], None] = lambda process: None
         self.on_resigned: Callable[[], None] = lambda: None
@@ -126,6 +127,8 @@ class Process(Ports):
         self.machine = Node(
             own, settings, self, core, data.store, self.seen_peers, identity.cluster_id, bootstrap
         )
+        if host.is_drained:
+            self.machine.set_drained(True)
 
     # --- observable state
 
@@ -372,6 +375,8 @@ class Process(Ports):
     def publish(self, status: NodeStatus, decisions: tuple[Decision, ...]) -> None:
         if self.world.joins and status.view.configuration.members:
             remove_join_target(DATA, self.host.disk)
+        if status.wait is None and status.view.role == LEADER and not status.record:
+            emergencies.observe_takeover(self)
         self.published = status
         if self.host.supervisor:
             self.host.supervisor.on_publish(self, status)
@@ -395,6 +400,7 @@ class Process(Ports):
         if hello.instance == intruders.INTRUDER:
             intruders.receive_forgery(self, hello, kind, body)
             return
+        self.heard_from.add(hello.address)
         self.machine.receive(self.now, hello, kind, body)
         if kind == RAFT:
             self.world.checkers.seen_peers.observe(self, hello.instance, _decoded(body))
@@ -457,6 +463,7 @@ _STEPS = {
     "expire": lambda process, token: process.machine.requests.expire(token),
     "bootstrap": lambda process: process.machine.call(process.now, Node.bootstrap),
     "report": lambda process, report: process.machine.receive_report(report),
+    "drain": lambda process, is_drained: process.machine.set_drained(is_drained),
     "off": lambda process, *proof: process.machine.call(
         process.now, lambda node, now: node.leadership.confirm_fenced(*proof)
     ),

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftctl.config.schema import ELECTION_MAX_NS, ELECTION_MIN_NS, HEARTBEAT_NS, Check
 from raftctl.raft.inputs import Timing
+from simulation import swarm
 from simulation.applications import HOOKS, LEAD, UNIT
 from simulation.watchdogs import Resets
 
@@ -76,6 +77,7 @@ class Profile(NamedTuple):
     failing_hooks: float = 0.0  # probability that it fails after stopping the application
     compare_ms: int = 3_600_000  # interval between store comparisons
     is_timed: bool = False  # measure the leaderless time (elections.py)
+    is_swarm: bool = False  # each run has only some of the features and faults (swarm.py)
     seed_label: str = ""  # seeds the run in place of `name`, so that a rename keeps all runs intact
 
     def rates(self, rng: Rng, number: int) -> tuple[float, float]:
@@ -929,6 +931,23 @@ PROFILES = {
             kinds=((), *_UNITS),
             vips=True,
             delays_ms=(1000, 1200, 2000),
+        ),
+        Profile(
+            "swarm",
+            {**swarm.ACTIONS, **swarm.FAULTS},
+            "each seed draws its own features, faults and operator actions",
+            sizes=(3,),
+            every_ms=(50, 2000),
+            begin_ms=3000,
+            span_ms=18000,
+            clients=1,
+            think_ms=(500, 2500),
+            timing=SLOW_TIMING,
+            hooks=True,
+            monitors=_PROBES,
+            required_fence=0.5,
+            delays_ms=(1000, 1200, 2000),
+            is_swarm=True,
         ),
         Profile(
             "mix",

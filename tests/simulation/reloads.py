@@ -50,6 +50,7 @@ class ConfigFile:
         host.world.trace(host.name, f"is configured with {', '.join(names) or 'no VIP or unit'}")
         self.names = names
         self._untouched = [name for name in self._untouched if name in names]
+        self._excuse_units()
         if host.supervisor:
             host.supervisor.loop.after(0, host.supervisor.reload)
 
@@ -67,6 +68,7 @@ class ConfigFile:
         """Follow the controller, and check that a failed addition does not count against the host."""
         before = self._report
         self._report = report
+        self._excuse_units()
         if report.state is State.RUNNING and not report.changes:
             self._untouched = [name for name in (*report.vips, *report.units) if name in self.names]
         elif report.state not in (*_ACTIVE, State.UNMANAGED):
@@ -87,6 +89,16 @@ class ConfigFile:
             if failure.cause.subject in added and failure not in before.failures:
                 self._host.world.fail("P6.12: a failed addition counts as a failure", failure.cause.subject)
 
+    def _excuse_units(self) -> None:
+        """Note the units that raftctl has not started, and cannot be relied on to stop."""
+        report = self._report
+        for name, unit in self._host.units.items():
+            if unit.is_manual and unit.is_running and name not in report.units:
+                if name not in self.names:
+                    unit.excuse = "a unit was started by hand, and then removed from the file"
+                elif report.state is State.RUNNING and not report.units:
+                    unit.excuse = "a unit that was started by hand has outlived those that raftctl started"
+
     def check_stop(self, name: str) -> None:
         """Check that `name` may be stopped, or kept from restarting, while the other resources run."""
         if self._report.state in _ACTIVE and name in self._untouched:
@@ -97,7 +109,7 @@ class ConfigFile:
         names = [each.name for each in peek_journal(text).resources]
         for name, unit in self._host.units.items():
             is_current = self._report.state in _ACTIVE and unit.record == self._report.record
-            if is_current and unit.is_running and name not in names:
+            if is_current and unit.is_running and not unit.is_manual and name not in names:
                 self._host.world.fail(
                     "P6.12: a running unit leaves the journal", f"{self._host.name}: {name}"
                 )
@@ -139,6 +151,9 @@ def _mistype_check(world: World, rng: Rng) -> None:
 def follow_advice(world: World) -> None:
     """Do what `status` advises about failed and deferred changes. Called after all faults are healed."""
     for host in world.hosts:
+        for unit in host.units.values():
+            if unit.excuse:
+                unit.stop()
         changes = host.supervisor.report.changes if host.supervisor and host.process else ()
         states = [change.state for change in changes]
         if ChangeState.FAILED in states:

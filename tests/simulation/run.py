@@ -40,6 +40,7 @@ class Result(NamedTuple):
     plan: tuple[Fault, ...]
     lines: tuple[str, ...]
     leaderless_ns: int = 0  # the longest election, in timed profiles
+    overlaps: tuple[str, ...] = ()  # the excuses for resources that have run on two hosts
     rule: str = ""  # the violated rule, without details
 
 
@@ -56,7 +57,7 @@ def _run(
 ) -> Result:
     profile = PROFILES.get(name) or SHORT_PROFILES[name]
     world = World(profile, seed, on_trace)
-    drawn = faults.plan(profile, world.rng.child("plan")) if plan is None else plan
+    drawn = faults.plan(world.profile, world.rng.child("plan")) if plan is None else plan
     failure = None
     leaderless = 0
     try:
@@ -80,6 +81,7 @@ def _run(
         drawn,
         tuple(world.lines[-60:]),
         leaderless,
+        tuple(world.overlaps),
     )
     if failure is None:
         return result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import concurrent.futures
 import contextlib
 import gc
@@ -35,6 +36,7 @@ class _Run(NamedTuple):
     violation: str
     excused: bool
     leaderless_ns: int
+    overlaps: tuple[str, ...]
 
 
 class _Tally:
@@ -46,6 +48,7 @@ class _Tally:
         self.broken: dict[str, list[int]] = {name: [] for name in names}
         self.leaderless: dict[str, list[float]] = {}  # timed profiles only, in units of election max
         self.events = self.responses = self.excused = 0
+        self.overlaps: collections.Counter[str] = collections.Counter()
 
     def add(self, name: str, runs: Sequence[_Run]) -> None:
         profile = PROFILES.get(name) or SHORT_PROFILES[name]
@@ -56,7 +59,8 @@ class _Tally:
             self.done[name] += 1
             self.events = self.events + one.events
             self.responses = self.responses + one.responses
-            self.excused += one.excused
+            self.excused += one.excused or bool(one.overlaps)
+            self.overlaps.update(one.overlaps)
             if one.violation:
                 self.broken[name].append(one.seed)
                 print(f"{name} seed {one.seed}: {one.violation}", flush=True)
@@ -91,6 +95,7 @@ class _Tally:
             for name, spans in self.leaderless.items()
             if spans
         ]
+        lines += [f"  excused in {runs} runs: {why}" for why, runs in self.overlaps.most_common()]
         return lines + [
             f"  {name}: seeds {' '.join(map(str, sorted(seeds)))}"
             for name, seeds in self.broken.items()
@@ -175,6 +180,7 @@ def _batch(name: str, seeds: list[int]) -> list[_Run]:
                 result.violation or "",
                 bool(result.excuse),
                 result.leaderless_ns,
+                result.overlaps,
             )
         )
     return found

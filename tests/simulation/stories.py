@@ -246,6 +246,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator starts an emergency on HOST": emergencies.start,
     "operator ends the emergency on HOST": emergencies.stop,
     "the fence cannot reach HOST": _set("is_unplugged", True),
+    "operator drains HOST": lambda host: host.set_drained(True),
     "operator transfers to HOST": _transfer,
     "operator confirms that HOST has stopped": lambda host: host.world.transfers.request(
         _leader(host.world).process, host.address, RequestKind.FENCED

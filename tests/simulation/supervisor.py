@@ -17,6 +17,7 @@ from raftctl.cluster.switchover import _BY_OPERATOR
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
+from raftctl.failover.causes import Reason
 from raftctl.failover.controller import COMBINATIONS
 from raftctl.failover.events import FenceTarget
 from raftctl.failover.journal import encode_journal
@@ -349,6 +350,9 @@ class Supervisor:
             self.parts.detach("node exited")
 
     def reload(self) -> None:
+        error = self.report.stop_error
+        if error and error.reason is Reason.STOP_UNVERIFIABLE and self.host.emergency.resources:
+            self.host.units[error.subject].excuse = "a reload acknowledged the failed stop of an emergency"
         self.parts.reload(_configuration(self.host))
 
     def stop(self, done: Callable[[], None], *, orderly: bool = True) -> None:
@@ -369,6 +373,8 @@ class Supervisor:
         if self.is_alive and not (is_killed or self.host.disk_hangs or self.host.journal_fails):
             while self._finish_write:
                 self._finish_write()
+        if self._finish_write or self.host.journal_fails:
+            self.host.watchdog.requested_record = 0  # the next supervisor cannot know of the request
         self.is_alive = False
         self.parts.close()
         self.host.watchdog.close()

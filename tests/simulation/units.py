@@ -9,6 +9,7 @@ import enum
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Callable
 
+from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Activity, UnitStatus
 from simulation.applications import UNIT
 
@@ -68,7 +69,8 @@ class Unit:
     """A unit, which outlives raftctl restarts.
 
     `record` is the takeover record of its last start. `survived_stop` is True if a stop since then left it
-    running.
+    running. `is_manual` is True if an operator has started it, and raftctl has not taken it over since.
+    `excuse` is why raftctl need not stop this run, or "".
     """
 
     def __init__(self, host: Host, name: str) -> None:
@@ -78,6 +80,8 @@ class Unit:
         self._applications = host.world.applications
         self._rng = host.rng.child("unit" if name == UNIT else name)
         self.record = 0
+        self.is_manual = False
+        self.excuse = ""
         self.is_broken = self.is_unloadable = False
         self.stop_fault: StopFault | None = None
         self.stop_ms: tuple[int, int] = host.world.profile.stop_ms
@@ -102,7 +106,9 @@ class Unit:
         if "start" in argv:
             self._applications.check_start(host, self._name)
             self.record = host.supervisor.report.record
-            if self._name in host.emergency.names and self._status.is_active:
+            self.is_manual = False
+            self.excuse = ""
+            if self._status.is_active:
                 return MS
             return self.start() + MS
         if "stop" in argv:
@@ -122,6 +128,14 @@ class Unit:
         if self._status.active is Activity.FAILED:
             self._status = self._status._replace(active=Activity.INACTIVE, result="success")
 
+    def start_by_hand(self) -> None:
+        """Run `systemctl start`, which does nothing without the flag file."""
+        if self._host.name in GUARDS.flags and self._status.is_down:
+            self._world.trace(self._host.name, f"{self._name} is started by hand")
+            self.record = peek_journal(self._host.journal).record
+            self.is_manual = True
+            self.start()
+
     def start(self) -> int:
         """Start the unit if its drop-in allows that, and return how many ns the start takes."""
         if self._host.name not in GUARDS.flags:
@@ -133,6 +147,7 @@ class Unit:
         self._status = _INACTIVE._replace(active=Activity.ACTIVATING, start_began_ns=now)
         self._begin_run()
         self.survived_stop = False
+        self.excuse = ""
         if self.is_broken or self.is_unloadable:
             self._exit(Activity.FAILED, "exit-code")
         else:

@@ -69,14 +69,10 @@ class Kernels:
         if (host, address) not in self.holders:
             self._world.announce(host.name, f"has {describe(address)}")
             self._world.applications.check_failed_stops(host)
-            others = " and ".join(
-                other.name
-                for (other, held), renewal in self.holders.items()
-                if held == address
-                and not (self._is_excused(other, address, renewal) or other.is_missed_by(host, address))
-            )
-            if others:
-                self._world.fail("P6.8: VIP on two hosts", f"{host.name} and {others}")
+            for (other, held), renewal in self.holders.items():
+                if held == address:
+                    excuse = self._excuse(other, address, renewal)
+                    self._world.overlap("P6.8: VIP on two hosts", f"{host.name} and {other.name}", excuse)
             record = host.process and host.process.store.takeover
             if record and record.instance == host.process.instance and record.delay_ns < TAKEOVER_DELAY_NS:
                 self._world.fail("P6.1: the record does not cover the VIP", f"{host.name}: {record}")
@@ -122,14 +118,18 @@ class Kernels:
         silence = self._world.now - self.acknowledged.get((prober, holder), self._world.now)
         return silence >= EXCUSED_SILENCE * holder.timing.election_min
 
-    def _is_excused(self, holder: Host, address: str, renewal: int) -> bool:
-        """Return True if the probes could not reach this VIP, and no process was left to remove it (P6.8)."""
+    def _excuse(self, holder: Host, address: str, renewal: int) -> str:
+        """Return why `holder` may still have a VIP that another host adds (P6.8, P6.14), or ""."""
+        if address in holder.emergency.names:
+            return holder.emergency_excuse
         is_abandoned = holder.is_halted or not any(
             process.host is holder and address in process.addresses.values() and process.status is None
             for process in self.processes
         )
         has_fence = self._world.applications.needs_proof
-        return (holder, address, renewal) in self._excused and is_abandoned and not has_fence
+        if (holder, address, renewal) in self._excused and is_abandoned and not has_fence:
+            return "the probes missed a VIP that no process was left to remove"
+        return ""
 
     def _expire(self, host: Host, address: str, renewal: int) -> None:
         if self.holders.get((host, address)) == renewal:

@@ -55,9 +55,8 @@ class Device:
     def disarm(self, path: str = DEVICE) -> None:
         host = self._host
         is_blocked = peek_journal(host.durable_journal).record in self._world.applications.failed_records
-        is_needed = host.is_running_application and not (host.has_journaled_pause or is_blocked)
-        if is_needed and self._fires_at is not None:
-            self._world.fail("P6.13: disarmed while the application runs", host.name)
+        if self._fires_at is not None and not (host.has_journaled_pause or is_blocked):
+            self._world.applications.check_disarm(host)
         self._stop()
 
     def close(self) -> None:

@@ -6,6 +6,7 @@ import hashlib
 import heapq
 from typing import Any, Callable
 
+from simulation import swarm
 from simulation.applications import Applications
 from simulation.checkers import Checkers
 from simulation.clients import Clients
@@ -51,9 +52,11 @@ class World:
         on_trace: Callable[[str], None] | None = None,
         rng: Rng | None = None,
     ) -> None:
-        self.profile = profile
         self.seed = seed
         self.rng = rng or Rng(f"{profile.seed_label or profile.name} {seed}")
+        if profile.is_swarm:
+            profile = swarm.draw(profile, self.rng.child("swarm"))
+        self.profile = profile
         self.now = 0
         self.events = 0
         self.lines: list[str] = []
@@ -66,6 +69,7 @@ class World:
         self.hosts: list[Host] = []
         self.copies: list[Host] = []  # extra hosts that run on a copied directory (P7)
         self.excuses: list[str] = []
+        self.overlaps: list[str] = []  # the excuses for resources that have run on two hosts
         self.clocks_stopped = False  # any host's clocks have ever been stopped
         self.left_behind_until = 0  # until when peers may wait for a killed supervisor's resources
         self.bootstrapped: Host | None = None  # the target of a manual bootstrap
@@ -175,6 +179,14 @@ class World:
         if why not in self.excuses:
             self.excuses.append(why)
             self.trace("excuse", why)
+
+    def overlap(self, rule: str, detail: str, excuse: str) -> None:
+        """Fail because resources run on two hosts, unless raftctl-guarantees(7) admits an `excuse`."""
+        if not excuse:
+            self.fail(rule, detail)
+        if excuse not in self.overlaps:
+            self.overlaps.append(excuse)
+            self.trace("excuse", excuse)
 
     def fail(self, rule: str, detail: object) -> None:
         excuse = self.excuses[-1] if self.excuses and rule.startswith(EXCUSABLE) else None

@@ -687,12 +687,12 @@ def wait_for_emergency(node, from_ms, to_ms, **fields):
 @pytest.mark.parametrize(
     "blocker", [{"pause": Pause(9, True)}, {"can_serve": False}, {"yield_reason": "another cluster"}]
 )
-def test_p6_the_wait_for_an_emergency_counts_from_when_nothing_else_blocks(blocker):
+def test_p6_the_wait_for_an_emergency_begins_when_nothing_else_blocks_and_ends_with_its_notices(blocker):
     node = Node("n2")
     assert not wait_for_emergency(node, 0, 60_000, **blocker).emergency
-    plan = wait_for_emergency(node, 60_000, 74_500)
-    assert (plan.emergency, plan.until, plan.record) == ("n3", at(75_000), 0)
-    assert wait_for_emergency(node, 75_000, 75_000).record
+    plan = wait_for_emergency(node, 60_000, 300_000)
+    assert (plan.emergency, plan.until, plan.record) == ("n3", None, 0)
+    assert node.poll(301_700, term=3).record
 
 
 def test_p6_with_a_required_fence_the_leader_closes_the_record_and_waits_while_the_notices_last():

@@ -346,7 +346,7 @@ def test_a_journal_that_cannot_be_written_is_a_resource_failure():
     host.disk_is_slow = True
     host.lead()
     host.sync("no space left")
-    assert host.take() == [] and host.report.cause.reason is Reason.JOURNAL_FAILED
+    assert host.take() == ["stop db"] and host.report.cause.reason is Reason.JOURNAL_FAILED
 
 
 def test_p5_a_new_term_stops_and_restarts_the_resources():
@@ -563,7 +563,7 @@ def test_p6_a_removed_resource_that_fails_to_stop_stays_journaled_and_blocks_the
     host.complete(DB, BUSY)
     host.demote(lease=True)
     host.complete(DB, BUSY)
-    assert host.settle() == ["stop db", "stop vip"] and host.report.state is State.STOP_FAILED
+    assert host.settle() == ["stop db", "stop web", "stop vip"] and host.report.state is State.STOP_FAILED
 
 
 def test_p6_removing_the_last_resource_closes_the_record():
@@ -777,7 +777,7 @@ def test_p6_recovery_ends_leftover_processes_and_then_stops_what_the_journal_nam
     journal = running(DB, HOOKS).journal._replace(groups=(GROUP,))
     host = Host(WEB, journal=journal)
     assert host.take() == ["stop leftover processes"] and host.notices == [(Notice.STOPPING, 10)]
-    assert host.settle() == ["stop hooks", "stop db"] and host.report.stopped_through == 10
+    assert host.settle() == ["stop hooks", "stop db", "stop web"] and host.report.stopped_through == 10
 
 
 def test_p6_recovery_removes_the_journaled_and_the_configured_vips():
@@ -904,6 +904,36 @@ def test_p6_a_leader_without_a_record_keeps_announcing_its_emergency():
     assert model.Notify(model.Notice.STOPPING, 1) in host.controller.step(now, model.Signal.TICK)
 
 
+def test_p6_an_emergency_yields_the_units_that_were_configured_after_it_began():
+    host = in_emergency(VIP, DB, WEB, MAIL)
+    host.see(must_yield=True)
+    assert host.settle() == ["stop vip", "stop mail", "stop web", "stop db"]
+
+
+@pytest.mark.parametrize("error, last", [(None, []), (BUSY, [(Notice.ORPHANED, 8)])])
+def test_p6_a_yielding_host_keeps_the_leader_waiting_through_its_shutdown(error, last):
+    host = in_emergency(VIP, DB, WEB)
+    host.see(must_yield=True, last_record=7)
+    host.complete(VIP)
+    host.complete(WEB)
+    host.post(model.Shutdown(orderly=True))
+    host.notices.clear()
+    host.wait(1)
+    host.complete(DB, error)
+    host.wait(60)
+    assert host.is_down and host.notices == [(Notice.STOPPING, 8), (Notice.STOPPING, 8), *last]
+
+
+def test_p6_a_resume_does_not_forget_what_only_the_emergency_has_started():
+    host = paused(VIP, DB)
+    host.reload(VIP, VIP_2, DB)
+    host.post(model.Emergency((VIP, VIP_2, DB), 1.0, host.ns))
+    host.see(pause_index=30, paused=False)
+    assert host.settle() == [] and host.report.emergency.resources
+    host.lead(record=40)
+    assert host.settle() == ["start vip", "start vip2", "start db"]
+
+
 def test_adoption_stops_what_is_no_longer_configured():
     host = in_emergency(VIP, DB)
     host.lead()
@@ -969,7 +999,7 @@ def test_a_watchdog_that_cannot_be_armed_fails_the_start():
     host = Host(DB, **WATCHDOG)
     host.lead()
     host.post(NO_DEVICE)
-    assert host.take() == ["arm"] and host.journal is None
+    assert host.settle() == ["arm", "stop db"] and host.journal is None
     assert host.report.eligibility is Eligibility.INELIGIBLE
 
 
@@ -998,6 +1028,12 @@ def test_p6_an_unverifiable_stop_leaves_the_watchdog_armed():
     host.demote(lease=False)
     host.complete(DB, UNVERIFIABLE)
     assert "disarm" not in host.wait(6) + host.settle()
+
+
+def test_p6_a_lease_does_not_postpone_the_kill_under_an_inherited_watchdog():
+    host = Host(DB, journal=guarded(DB).journal, **WATCHDOG)
+    host.lease_ns = S
+    assert host.wait(2) == ["stop db", "kill db"]
 
 
 def ask_for_switchover(host):
@@ -1145,6 +1181,43 @@ def test_p6_resources_are_not_adopted_if_the_watchdog_cannot_be_armed():
     host = resuming()
     host.post(NO_DEVICE)
     assert host.take() == ["stop db"]
+
+
+# --- units that something else has started (P6.7)
+
+
+def with_failed_addition():
+    host = running(VIP, DB)
+    host.reload(VIP, DB, WEB)
+    host.complete(WEB, Cause(Reason.RESOURCE_FAILED, "web"))
+    host.settle()
+    assert host.changes == ["add web: failed"] and host.journal.resources == (VIP, DB)
+    return host
+
+
+def test_p6_a_stop_includes_a_unit_whose_addition_has_failed():
+    host = with_failed_addition()
+    assert host.controller.shutdown_limit_ns > DB.stop_timeout_ns + WEB.stop_timeout_ns
+    host.demote(lease=True)
+    assert host.settle() == ["stop web", "stop db", "stop vip"]
+
+
+def test_p6_a_unit_that_raftctl_did_not_start_can_fail_the_stop():
+    host = Host(VIP, DB, WEB, journal=with_failed_addition().journal)
+    host.complete(WEB, BUSY)
+    host.settle()
+    assert host.report.state is State.STOP_FAILED and host.journal.resources == (WEB,)
+
+
+def test_p6_a_failed_start_stops_the_later_units_that_it_may_have_pulled_in():
+    host = Host(DB, WEB)
+    host.lead()
+    host.complete(DB, Cause(Reason.RESOURCE_FAILED, "db"))
+    assert host.settle() == ["start db", "stop web", "stop db"]
+
+
+def test_startup_without_a_record_leaves_the_units_running_until_there_is_a_leader():
+    assert Host(VIP, DB).settle() == ["stop vip"]
 
 
 # --- the probation of an added unit (P6.12)

@@ -46,6 +46,13 @@ def test_p1_p2_p3_p4_p7_hold_in_fixed_seeds(profiles, seeds, capsys):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("first", [1, 26, 51, 76])
+def test_p6_holds_in_any_combination_of_features(first, capsys):
+    status = run_series(["swarm"], range(first, first + 25), os.cpu_count() or 1)
+    assert status == 0, capsys.readouterr().out
+
+
+@pytest.mark.long
 def test_p4_leader_is_elected_in_time_with_slow_disks_or_network(capsys):
     """99 of 100 runs must elect within 3 × election max, and all within 10 ×.
 

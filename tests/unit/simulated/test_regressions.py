@@ -30,6 +30,7 @@ REGRESSIONS = (
     ("reconfiguration", 5836),  # a removed leader leaked forwarded requests
     ("operations", 5698),  # recover did not probe a survivor that was missing from the local log
     ("operations", 5306),  # recover probed a moved survivor only at its old address
+    ("quiet_watchdog-short", 4),  # a new lease postponed the kill under an inherited watchdog
     ("bootstrap_races", 4016),  # Simulator: bootstrapped while the only host with entry 1 was down
     ("bootstrap_races-short", 20062),  # Simulator: bootstrapped while an existing cluster was down
     ("disks", 525),  # Simulator: kept writing a snapshot after the disk had failed
