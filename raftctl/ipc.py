@@ -289,6 +289,13 @@ class VipReport(NamedTuple):
     addresses: tuple[VipStatus, ...] = ()
 
 
+class MonitorVerdict(NamedTuple):
+    """The latest verdict on this host, and its term: all monitors have `passed`, or one has failed."""
+
+    term: int = 0
+    passed: bool = True
+
+
 class MissingVips(NamedTuple):
     """The VIPs that were added to this host and should still be there, but that the kernel no longer has."""
 
@@ -352,6 +359,7 @@ ToNode = Union[
     LeadCommandReport,
     VipReport,
     MissingVips,
+    MonitorVerdict,
     MisplacedUnits,
     GuardStatus,
     ConfigStatus,
@@ -369,6 +377,7 @@ class SupervisorReports(NamedTuple):
     lead: LeadCommandReport = LeadCommandReport()
     vip: VipReport = VipReport()
     missing_vips: MissingVips = MissingVips()
+    monitors: MonitorVerdict = MonitorVerdict()
     units: MisplacedUnits = MisplacedUnits()
     guards: GuardStatus = GuardStatus()
     config: ConfigStatus = ConfigStatus()

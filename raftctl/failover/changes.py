@@ -9,13 +9,23 @@ from __future__ import annotations
 import enum
 
 from raftctl.failover.causes import Cause
-from raftctl.failover.model import Change, ChangeAction, ChangeState, ClusterView, Resource, Role
-from raftctl.failover.plan import Plan
+from raftctl.failover.model import (
+    Change,
+    ChangeAction,
+    ChangeState,
+    ClusterView,
+    Now,
+    Resource,
+    Role,
+    UnitTrial,
+)
+from raftctl.failover.plan import Plan, plan_changes
+from raftctl.failover.units import is_mount
 from raftctl.util.errors import not_none, require
-from raftctl.util.quantities import MINUTE
+from raftctl.util.quantities import MINUTE, SECOND
 
 # For this long after its addition, a unit's failure is more likely a mistake in the edit than in the host.
-PROBATION_NS = 5 * MINUTE
+TRIAL_NS = 5 * MINUTE
 
 
 class ChangePhase(enum.Enum):
@@ -64,7 +74,10 @@ class InPlaceChanges:
         self._removal_error: Cause | None = None
         # Not a phase, because they outlast removals: they block only additions, until the next reload.
         self._failed_additions: dict[str, Change] = {}
-        self._probation_ends_ns: dict[str, int] = {}
+        # The same failures, but until the resource has started or has left the configuration.
+        self._down: dict[str, Change] = {}
+        self._needs_trial: dict[str, bool] = {}  # for each configured resource, as of the edit that added it
+        self._trials: dict[str, UnitTrial] = {}  # including those that have ended
         self._empty_term: int | None = None
 
     @property
@@ -75,34 +88,57 @@ class InPlaceChanges:
     def removing(self) -> Resource | None:
         return None if self.phase is ChangePhase.ADDING else self.resource
 
+    def plan(self, running: tuple[Resource, ...], wanted: tuple[Resource, ...]) -> Plan:
+        """Like `plan_changes`, but a unit that has failed its trial may return to its place."""
+        # A mount would hide what the later units have written in the meantime.
+        retries = [name for name in self._down if name in self._trials and not is_mount(name)]
+        return plan_changes(running, wanted, retries)
+
+    def assign_trials(self, running: tuple[Resource, ...], wanted: tuple[Resource, ...]) -> None:
+        """Decide which of the units that are new in `wanted` will be on trial. Call it before `begin_next`.
+
+        A trial exists only to protect an older service. Once a unit is removed, any new one may be its
+        replacement, which has to fail over as that unit would have.
+        """
+        names = [each.name for each in wanted]
+        if any(each.traits.is_systemd_unit and each not in wanted for each in running):
+            self._needs_trial = dict.fromkeys(names, False)
+            self._trials = {name: UnitTrial(name) for name in self._trials}
+        has_service = any(not (each.traits.expires_with_lease or is_mount(each.name)) for each in running)
+        self._needs_trial = {name: self._needs_trial.get(name, has_service) for name in names}
+
     def begin_next(self, plan: Plan, running: tuple[Resource, ...]) -> None:
         """Leave IDLE to stop a failed addition or for the first step of `plan`, unless that is blocked."""
         stop = [*(each for each in reversed(running) if self.has_failed(each.name)), *plan.stop]
         if stop:
             self._fire(ChangeTrigger.REMOVE)
             self.resource = stop[0]
-            self._probation_ends_ns.pop(stop[0].name, None)
         elif plan.start and not self._failed_additions:
             self._fire(ChangeTrigger.ADD)
             self.resource = plan.start[0]
 
-    def complete_addition(self, now_ns: int) -> None:
-        """Return to IDLE, and begin the probation if the resource is a unit."""
+    def complete_addition(self, now: Now) -> None:
+        """Return to IDLE, and begin the trial of a unit that needs one."""
         resource = not_none(self.adding)
-        if resource.traits.is_systemd_unit:
-            self._probation_ends_ns[resource.name] = now_ns + PROBATION_NS
+        name = resource.name
+        self._down.pop(name, None)
+        if resource.traits.is_systemd_unit and self._needs_trial[name]:
+            self._trials[name] = UnitTrial(name, now.ns + TRIAL_NS, now.unix_time + TRIAL_NS / SECOND)
         self._fire(ChangeTrigger.SUCCEED)
 
-    def on_probation(self, now_ns: int) -> list[str]:
-        """Return the names of the units whose addition is complete, but that would still fail alone."""
-        return [name for name, end_ns in self._probation_ends_ns.items() if now_ns < end_ns]
+    def on_trial(self, now_ns: int, running: tuple[Resource, ...]) -> dict[str, UnitTrial]:
+        """Return those of the `running` units that would still fail alone, by name."""
+        trials = (self._trials[each.name] for each in running if each.name in self._trials)
+        return {trial.name: trial for trial in trials if now_ns < trial.ends_ns}
 
     def has_failed(self, name: str) -> bool:
         return name in self._failed_additions
 
     def fail_addition(self, name: str, cause: Cause) -> None:
-        """Record that `name` has failed during its addition or probation. It has yet to be stopped."""
-        self._failed_additions[name] = Change(name, ChangeAction.ADD, ChangeState.FAILED, cause)
+        """Record that `name` has failed during its addition or trial. It has yet to be stopped."""
+        self._failed_additions[name] = self._down[name] = Change(
+            name, ChangeAction.ADD, ChangeState.FAILED, cause
+        )
         if self.adding and self.adding.name == name:
             self._fire(ChangeTrigger.FAIL)
 
@@ -117,9 +153,11 @@ class InPlaceChanges:
         self._fire(ChangeTrigger.FAIL)
 
     def abort(self) -> None:
-        """Drop the change, failures and probations: the next start uses the configuration as a whole."""
+        """Drop the change, failures and trials: the next start uses the configuration as a whole."""
         self._failed_additions.clear()
-        self._probation_ends_ns.clear()
+        self._down.clear()
+        self._needs_trial.clear()
+        self._trials.clear()
         self._fire(ChangeTrigger.ABORT)
 
     def on_reload(
@@ -128,7 +166,11 @@ class InPlaceChanges:
         """Note the units that are new since the configuration `before`, and retry failed changes."""
         known = (*(each for each in before if each not in self.new_units), *running)
         self.new_units = tuple(each for each in wanted if each.traits.is_systemd_unit and each not in known)
-        self._failed_additions.clear()
+        self._down = {each.name: self._down[each.name] for each in wanted if each.name in self._down}
+        # A failure that cannot be retried in place is still an outage.
+        plan = self.plan(tuple(each for each in running if each != self.removing), wanted)
+        deferred = [change.name for change in plan.deferred if change.action is ChangeAction.ADD]
+        self._failed_additions = {name: self._down[name] for name in deferred if name in self._down}
         if self.phase is ChangePhase.REMOVAL_FAILED:
             self._fire(ChangeTrigger.RELOAD)
 
@@ -159,13 +201,12 @@ class InPlaceChanges:
             changes.append(Change(self.removing.name, ChangeAction.REMOVE, state))
         changes += [Change(each.name, ChangeAction.REMOVE, state) for each in plan.stop]
         added = ChangeState.BLOCKED if self._failed_additions else state
-        waiting = [*(Change(each.name, ChangeAction.ADD, added) for each in plan.start), *plan.deferred]
-        # A unit that has failed before a later one cannot be added in place, so the plan defers it.
-        return (
-            *changes,
-            *self._failed_additions.values(),
-            *(change for change in waiting if not self.has_failed(change.name)),
-        )
+        waiting = [
+            Change(each.name, ChangeAction.ADD, added)
+            for each in plan.start
+            if not self.has_failed(each.name)
+        ]
+        return (*changes, *self._failed_additions.values(), *waiting, *plan.deferred)
 
     def report_standby(self, *, is_paused: bool) -> tuple[Change, ...]:
         """Return what is left to do on a standby."""

@@ -59,7 +59,7 @@ from raftctl.failover.model import (
     State,
 )
 from raftctl.failover.node_hooks import HookPhase, NodeHooks
-from raftctl.failover.plan import Plan, plan_changes
+from raftctl.failover.plan import Plan
 from raftctl.failover.vip_timing import TAKEOVER_DELAY_NS
 from raftctl.failover.watchdog import WatchdogPhase, WatchdogState, is_reset_needless
 from raftctl.util.errors import require
@@ -225,10 +225,11 @@ class Controller:
         run = self._run
         resources = self._expected_resources()
         active = self.state in (State.STARTING, State.RUNNING)
-        # A unit that is not installed, or a VIP without an interface, is a failed addition and moves nothing.
-        unused = _without(self._settings.resources, *self._established) if self._is_serving else ()
-        on_trial = [*(each.name for each in unused), *self._changes.on_probation(self._now.ns)]
-        eligibility, cause = self._health.rate(active=active, unused=on_trial)
+        # A VIP without an interface is a failed addition and moves nothing. Nor does a unit that cannot be
+        # loaded: systemd keeps it running, and the standbys may have the same broken file.
+        configured = self._settings.resources if self._is_serving else ()
+        exempt = (*_units(configured), *_without(configured, *self._established))
+        eligibility, cause = self._health.rate(active=active, exempt=[each.name for each in exempt])
         stop_error = run.stop_error if run.stop_failures else None
         if stop_error:
             eligibility = Eligibility.INELIGIBLE
@@ -265,6 +266,7 @@ class Controller:
             watchdog_delay_ns=self._watchdog.delay_ns if _needs_watchdog(resources) else 0,
             is_watchdog_armed=self._watchdog.device is not None,
             armed_reboot=self._watchdog.reboot,
+            units_on_trial=tuple(self._on_trial.values()),
         )
 
     def plan(self, wanted: tuple[Resource, ...]) -> Plan:
@@ -272,7 +274,7 @@ class Controller:
 
         On the active host that depends on what runs, because an earlier change may be deferred or failed.
         """
-        return plan_changes(self._established if self._is_serving else self._settings.resources, wanted)
+        return self._changes.plan(self._established if self._is_serving else self._settings.resources, wanted)
 
     @property
     def phases(self) -> tuple[enum.Enum, ...]:
@@ -420,7 +422,7 @@ class Controller:
         if adding and adding.name == event.source:
             self._changes.fail_addition(adding.name, cause)
             self._remove(adding)
-        elif event.source in self._changes.on_probation(self._now.ns) and not self._health.tolerates(cause):
+        elif event.source in self._on_trial and not self._health.tolerates(cause):
             self._changes.fail_addition(event.source, cause)
         elif self._health.record(self._now, cause):
             self._stop(cause)
@@ -688,6 +690,10 @@ class Controller:
     def _established(self) -> tuple[Resource, ...]:
         return _without(self._run.resources, self._changes.resource)
 
+    @property
+    def _on_trial(self) -> dict[str, model.UnitTrial]:
+        return self._changes.on_trial(self._now.ns, self._established)
+
     def _reconcile(self) -> None:
         """Advance the change that is in progress, or begin the next one."""
         run = self._run
@@ -698,7 +704,9 @@ class Controller:
             self._advance_removal(changes.removing)
         if changes.phase is not ChangePhase.IDLE or self._paused or not run.is_settled:
             return
-        changes.begin_next(plan_changes(run.resources, self._settings.resources), run.resources)
+        finished = () if self._commands else _on_demand(run.resources)
+        changes.assign_trials(_without(run.resources, *finished), self._settings.resources)
+        changes.begin_next(changes.plan(run.resources, self._settings.resources), run.resources)
         if changes.removing:
             self._remove(changes.removing)
         elif changes.adding:
@@ -717,7 +725,7 @@ class Controller:
                 self._start_if_allowed(resource)
         elif task.is_done or (task.progress is Progress.SETTLING and self._is_due(task.due_ns)):
             task.progress = Progress.DONE
-            self._changes.complete_addition(self._now.ns)
+            self._changes.complete_addition(self._now)
         else:
             self._retry_if_due(task)
 

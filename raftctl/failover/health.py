@@ -100,14 +100,14 @@ class HealthTracker:
         expiry_ns = self._failures[0][0] if self._failures else None
         return min(filter(None, (expiry_ns, self._backoff_until_ns)), default=None)
 
-    def rate(self, *, active: bool, unused: Container[str] = ()) -> tuple[Eligibility, Cause | None]:
+    def rate(self, *, active: bool, exempt: Container[str] = ()) -> tuple[Eligibility, Cause | None]:
         """Return the eligibility and its cause.
 
-        Earlier failures do not count against the `active` host, nor do problems of the `unused` resources.
+        Earlier failures do not count against the `active` host, nor do problems of the `exempt` resources.
         """
         if self._backoff_cause:
             return Eligibility.INELIGIBLE, self._backoff_cause
-        problems = [each for each in self._problems.values() if not_none(each.problem).subject not in unused]
+        problems = [each for each in self._problems.values() if not_none(each.problem).subject not in exempt]
         for change in problems:
             if change.required:
                 return Eligibility.UNHEALTHY, change.problem

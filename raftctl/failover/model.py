@@ -540,6 +540,14 @@ class Change(NamedTuple):
     cause: Optional[Cause] = None
 
 
+class UnitTrial(NamedTuple):
+    """An added unit that would fail alone until `ends_ns`, which is the Unix time `ends_at`."""
+
+    name: str
+    ends_ns: int = 0
+    ends_at: float = 0.0
+
+
 class Report(NamedTuple):
     """What the controller tells its node after every change. The defaults describe a host without resources.
 
@@ -593,3 +601,5 @@ class Report(NamedTuple):
     """This node or an earlier supervisor has armed the watchdog, or is about to."""
     armed_reboot: Optional[ArmedReboot] = None
     """How the last boot ended, until that expires or is cleared like a failure."""
+    units_on_trial: tuple[UnitTrial, ...] = ()
+    """The running units whose failure would not move the other resources (P6.12)."""

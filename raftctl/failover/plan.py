@@ -6,7 +6,7 @@ gives the rest of the same plan, so the controller keeps no queue.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from raftctl.failover.model import Change, ChangeAction, ChangeState, Resource
@@ -20,18 +20,24 @@ class Plan(NamedTuple):
     deferred: tuple[Change, ...] = ()
 
 
-def plan_changes(running: Sequence[Resource], wanted: Sequence[Resource]) -> Plan:
+def plan_changes(
+    running: Sequence[Resource], wanted: Sequence[Resource], retries: Container[str] = ()
+) -> Plan:
     """Return how to get from `running` to `wanted`, both in start order, without touching what they share.
 
     VIPs are independent of each other. Units change only at the end of their list, because a later unit may
     depend on an earlier one, such as a mount. Any other workload, such as the hooks, can only be added, and
     only if it is the whole workload. `lead` commands are not configured, so they are ignored.
+
+    The units named in `retries` have already run in their places, so they may start again under later ones.
     """
     old_units, new_units = _after_common_prefix(_units(running), _units(wanted))
     old_others = _other_workload(running)
     new_others = _other_workload(wanted)
     deferred: list[Change] = []
-    if any(each in new_units for each in old_units):
+    others = [each for each in new_units if each in old_units or each.name not in retries]
+    displaced, _ = _after_common_prefix(old_units, others)
+    if any(each in new_units for each in displaced):
         deferred += _defer(old_units, new_units)
     if old_others != new_others and (old_others or _units(wanted)):
         deferred += _defer(old_others, new_others)

@@ -464,7 +464,7 @@ class UnitStop:
 
     def _busy_mount(self, poll: _StopPoll) -> str | None:
         """Return the first busy unit if all of them are mounts that systemd has failed to unmount."""
-        failed = [name for name in poll.idle if _is_mount(name) and name in self._requested]
+        failed = [name for name in poll.idle if is_mount(name) and name in self._requested]
         return failed[0] if failed and len(failed) == len(poll.busy) else None
 
     def _stop_command_error(self, group: Statuses) -> Cause | None:
@@ -474,13 +474,13 @@ class UnitStop:
         return None
 
 
-def _is_mount(unit: str) -> bool:
+def is_mount(unit: str) -> bool:
     return unit.endswith(".mount")
 
 
 def _killable(names: tuple[str, ...]) -> tuple[str, ...]:
     # Killing umount would only keep the file system mounted.
-    return tuple(name for name in names if not _is_mount(name))
+    return tuple(name for name in names if not is_mount(name))
 
 
 def _failed(unit: str, detail: str) -> StopStep:

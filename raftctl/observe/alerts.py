@@ -51,6 +51,7 @@ _PLANNED = (
     Reason.HOST_REBOOT,
     Reason.HOST_SHUTDOWN,
 )
+_DOWN = (ProblemCode.RESOURCES_DOWN, ProblemCode.MONITOR_FAILING)
 _OUTAGE = Subject(ProblemCode.RESOURCES_DOWN.value)
 
 
@@ -86,7 +87,7 @@ def _find_outage(status: StatusReply) -> ObservedProblem | None:
     if not status.members:
         return None
     texts = {problem.code: problem.problem for problem in status.problems}
-    for code in (ProblemCode.RESOURCES_DOWN, *_NO_LEADER):
+    for code in (*_DOWN, *_NO_LEADER):
         if code in texts:
             return ObservedProblem(_OUTAGE, _line(texts[code]))
     # Nothing has failed, so this may be a slow switchover.
@@ -118,7 +119,7 @@ def _observe_problem(status: StatusReply, problem: ProblemReport) -> ObservedPro
     alerting = problem.code.alerting
     if alerting is Alerting.PROMPT and not status.members:
         alerting = Alerting.DELAYED  # the operator may still be installing the other hosts
-    if code is ProblemCode.RESOURCES_DOWN:
+    if code in _DOWN:
         alerting = Alerting.NEVER  # it is reported as the outage
     # `Alerts` already waits until the leader has been missing for 10 s, however late the reason is known.
     delay_ns = 0 if problem.code in _NO_LEADER else _DELAYS_NS[alerting]

@@ -18,11 +18,11 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.health import backoff_ns
 from raftctl.failover.history_entry import HistoryEntry, HistoryEvent
-from raftctl.failover.model import Eligibility, State
+from raftctl.failover.model import ChangeAction, ChangeState, Eligibility, State
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.net.dialer import ConnectionStatus, DialFailure
 from raftctl.observe.history import entries_within, was_lost
-from raftctl.observe.outage import failed_additions, find_stopped
+from raftctl.observe.outage import find_stopped
 from raftctl.observe.problems import WRITES_REFUSED, Problem, ProblemCode, ProblemReport
 from raftctl.observe.report import MemberReport, MemberRow, UnreachedPeer
 from raftctl.observe.restart_recovery import can_spare
@@ -141,8 +141,12 @@ class ClusterFacts(NamedTuple):
 
     @property
     def failed_edit_host(self) -> str | None:
-        """The name of the member on which a reload has failed to start a resource, if any."""
-        return next((row.name for row, report in self.reports if failed_additions(report)), None)
+        """The name of the member on which an added resource, check or monitor has failed, if any."""
+        for row in self.members:
+            for change in row.resources.changes:
+                if change.action is ChangeAction.ADD and change.state is ChangeState.FAILED:
+                    return row.name
+        return None
 
     @property
     def store_limit(self) -> int:
@@ -620,6 +624,24 @@ def _resources_down(cluster: ClusterFacts) -> Iterator[Problem]:
     )
 
 
+def _monitor_failing(cluster: ClusterFacts) -> Iterator[Problem]:
+    """Yield an outage of a service that runs but does not work, once a failover has not helped."""
+    failures = [
+        (row.name, failure.count_)
+        for row, report in cluster.reports
+        for failure in report.resources.failures
+        if failure.code is Reason.MONITOR_FAILED
+    ]
+    total = sum(count for _, count in failures)
+    reports = [report for _, report in cluster.reports]
+    # An older release reports no verdict, and counts as passing.
+    if total < 2 or any(not each.monitors and each.resources.state is State.RUNNING for each in reports):
+        return
+    verdicts = [report.monitors for report in reports if report.monitors]
+    if verdicts and not max(verdicts, key=lambda verdict: verdict.term).passed:
+        yield Problem(ProblemCode.MONITOR_FAILING, names=tuple(dict(failures)), number=total)
+
+
 def _this_host(cluster: ClusterFacts) -> Iterator[Problem]:
     name = cluster.own_row.name if cluster.own_row else cluster.config.name
     return (problem._replace(host=name) for problem in cluster.host_problems)
@@ -787,6 +809,7 @@ def _restart_lock(cluster: ClusterFacts) -> Iterator[Problem]:
 # In display order.
 _RULES = (
     _resources_down,
+    _monitor_failing,
     _pause,
     _other_clusters,
     _participation,

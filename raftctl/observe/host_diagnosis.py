@@ -22,6 +22,7 @@ from raftctl.failover.units import STOPPED_GRACE_NS
 from raftctl.failover.watchdog import describe_reboot
 from raftctl.kv.rules import RESTART_LOCK_KEY
 from raftctl.observe.problems import (
+    RERUN_HINT,
     SLOW_WRITE_MS,
     WRITES_REFUSED,
     Problem,
@@ -29,7 +30,7 @@ from raftctl.observe.problems import (
     emergency_problem,
     emergency_unit_problem,
 )
-from raftctl.observe.report import CauseSummary, ChangeSummary, FailureSummary, ResourceSummary
+from raftctl.observe.report import CauseSummary, ChangeSummary, FailureSummary, ResourceSummary, TrialSummary
 from raftctl.observe.summary import counted
 from raftctl.resources.systemd.guards import flag_path
 from raftctl.storage.wal import SEGMENT_SIZE
@@ -201,13 +202,15 @@ def _changes(host: HostFacts) -> Iterator[Problem]:
     for name, action, _, cause in changes:
         if cause is None:
             continue
+        command = f"systemctl reset-failed {shlex.quote(cause.subject)}"
         if action is ChangeAction.ADD:
             code = ProblemCode.ADDITION_FAILED
+            is_deferred = any(each.name == name and each.state is ChangeState.DEFERRED for each in changes)
+            command = f"; {RERUN_HINT}" if is_deferred else ""
         elif cause.reason is Reason.STOP_UNVERIFIABLE:
             code = ProblemCode.REMOVAL_UNVERIFIABLE
         else:
             code = ProblemCode.REMOVAL_FAILED
-        command = f"systemctl reset-failed {shlex.quote(cause.subject)}"
         yield Problem(code, subject=name, detail=host.describe(cause), command=command, reason=cause.reason)
 
 
@@ -348,6 +351,7 @@ def summarize_resources(report: Report, *, with_output: bool = False) -> Resourc
             ChangeSummary(each.name, each.action, each.state, _summarize(each.cause, with_output=with_output))
             for each in (*report.changes, *report.trials)
         ),
+        tuple(TrialSummary(each.name, clock.wall_text(each.ends_at)) for each in report.units_on_trial),
     )
 
 

@@ -21,6 +21,8 @@ from raftctl.util.quantities import render_size
 SLOW_WRITE_MS = 1000
 # The detail of DISK_FULL once the space reserved for the log is used up too.
 WRITES_REFUSED = "disk is full; writes are refused"
+# For a failed addition that `apply` cannot retry.
+RERUN_HINT = "to start it again, the later units must restart too: raftctl hook rerun"
 
 
 class Severity(enum.Enum):
@@ -433,6 +435,14 @@ class ProblemCode(enum.Enum):
         "{names} {detail} down: not running on any host",
         "{command}",
     )
+    MONITOR_FAILING = (
+        "monitor_failing",
+        _CRITICAL,
+        "the service is not working: its monitor has failed {number} times, on {names}, and has not "
+        "passed since",
+        "on the leader, check the service's log and run: raftctl hook test monitor; if the service is only "
+        'slow to start, raise "startPeriod"',
+    )
     STARTING = (
         "starting",
         _PROBLEM,
@@ -513,7 +523,7 @@ class ProblemCode(enum.Enum):
         "addition_failed",
         _CRITICAL,
         "cannot add {subject}, so the next failover is at risk: {detail}",
-        "fix the cause or remove it from the configuration, then run: raftctl apply",
+        "fix the cause or remove it from the configuration, then run: raftctl apply{command}",
     )
     REMOVAL_FAILED = (
         "removal_failed",

@@ -13,7 +13,7 @@ from typing import NamedTuple, Optional, TypeVar
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.model import ChangeAction, ChangeState, Eligibility, State
-from raftctl.ipc import LeadState
+from raftctl.ipc import LeadState, MonitorVerdict
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.observe.problems import ProblemCode, ProblemReport
 from raftctl.raft.ineligibility import IneligibleReason
@@ -105,6 +105,13 @@ class ChangeSummary(NamedTuple):
     cause: Optional[CauseSummary] = None
 
 
+class TrialSummary(NamedTuple):
+    """A unit that would fail alone `until` that time."""
+
+    name: str = ""
+    until: str = ""
+
+
 class ResourceSummary(NamedTuple):
     """The public part of the resource controller's report."""
 
@@ -117,6 +124,7 @@ class ResourceSummary(NamedTuple):
     stop_limit_ms: int = 0
     units: tuple[str, ...] = ()
     changes: tuple[ChangeSummary, ...] = ()
+    units_on_trial: tuple[TrialSummary, ...] = ()
 
 
 class HookRow(NamedTuple):
@@ -181,6 +189,7 @@ class MemberReport(NamedTuple):
     configured: Optional[ConfiguredResources] = None
     resources: ResourceSummary = ResourceSummary()
     problems: tuple[ProblemReport, ...] = ()
+    monitors: Optional[MonitorVerdict] = None  # None up to release 1.2
 
     @property
     def has_resources(self) -> bool:

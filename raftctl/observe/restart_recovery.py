@@ -13,6 +13,7 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.model import Eligibility, State
 from raftctl.observe.report import MemberRow, StatusReply
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.storage.side_files import RestartRecord
 from raftctl.util import node_states
 
@@ -81,6 +82,19 @@ def find_sole_host(own: set[str], status: StatusReply) -> MemberRow | None:
         return None
     active = (row for row in status.members if row.address in own and row.resources.state is State.RUNNING)
     return next((row for row in active if row.report and row.report.has_resources), None)
+
+
+def all_standbys_fail_check(own: set[str], members: Sequence[MemberRow]) -> bool:
+    """Return True if a required check fails on each reachable standby outside `own`, and there is one."""
+    standbys = [
+        row.report
+        for row in members
+        if row.report and row.address not in own and row.ineligible is not IneligibleReason.WITNESS
+    ]
+    return bool(standbys) and all(
+        each.check_state is Verdict.FAILING and each.resources.eligibility is Eligibility.UNHEALTHY
+        for each in standbys
+    )
 
 
 def can_take_over(row: MemberRow) -> bool:

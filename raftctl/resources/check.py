@@ -20,6 +20,7 @@ from raftctl.failover.checks import CheckReport, CheckStatus, Result, Verdict
 from raftctl.failover.event_names import CHECK, MONITOR
 from raftctl.failover.model import Change, ChangeState, Fault, HealthChanged, Report, State, TrialsChanged
 from raftctl.failover.trials import Trials
+from raftctl.ipc import MonitorVerdict
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Post
 from raftctl.resources.environment import hook_environment, hook_input
@@ -315,6 +316,10 @@ class Monitors(_ProbeSet):
         super().__init__(
             MONITOR, post, lambda number: Probe(context, node, lease, self._trials, number, self._on_result)
         )
+        self._lease = lease
+        self._reports = context.reports
+        self._verdict = MonitorVerdict()
+        context.reports.add(MonitorVerdict, lambda: self._verdict)
         self.reload(node)
 
     def reload(self, node: NodeConfig) -> None:
@@ -339,8 +344,18 @@ class Monitors(_ProbeSet):
         cause = probe.status.problem(Reason.MONITOR_FAILED)
         self._trials.on_result(probe.label, cause, has_passed=probe.has_passed)
         if cause and probe.label not in self._trials:
+            self._set_verdict(passed=False)
             self._post(Fault(cause))
         self._publish()
 
     def _publish(self) -> None:
         self._advance_trials(monitors.waiting_state(self._report))
+        probes = (probe for probe in self._probes if probe.check)
+        if self._report.state is State.RUNNING and all(probe.has_passed for probe in probes):
+            self._set_verdict(passed=True)
+
+    def _set_verdict(self, *, passed: bool) -> None:
+        verdict = MonitorVerdict(self._lease.facts.term, passed)
+        if verdict != self._verdict:
+            self._verdict = verdict
+            self._reports.send(MonitorVerdict)

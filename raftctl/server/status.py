@@ -326,6 +326,7 @@ class ReplyBuilder:
             configured=ConfiguredResources(vips, service_names(config)),
             resources=summarize_resources(self._handle.resources),
             problems=tuple(problem.render() for problem in self._own_problems()),
+            monitors=self._handle.supervisor.monitors,
         )
 
     def _own_problems(self, *, with_output: bool = False) -> list[Problem]:

@@ -2993,17 +2993,17 @@ MUTANTS = (
         ("unit failover/controller",),
     ),
     Mutant(
-        "added_unit_has_no_probation",
+        "added_unit_has_no_trial",
         "failover/controller.py",
-        "event.source in self._changes.on_probation(self._now.ns)",
+        "event.source in self._on_trial",
         "False",
         ("unit failover/controller",),
     ),
     Mutant(
         "unloadable_addition_makes_the_leader_unhealthy",
         "failover/controller.py",
-        "unused=on_trial",
-        "unused=[]",
+        "exempt=[each.name for each in exempt]",
+        "exempt=[]",
         ("unit failover/controller",),
     ),
     Mutant(
@@ -3016,7 +3016,7 @@ MUTANTS = (
     Mutant(
         "units_change_under_a_running_one",
         "failover/plan.py",
-        "if any(each in new_units for each in old_units):",
+        "if any(each in new_units for each in displaced):",
         "if False:",
         ("unit failover/plan",),
     ),

@@ -35,6 +35,7 @@ class Applications:
 
     def start(self, host: Host, kind: str) -> None:
         self._world.announce(host.name, f"{kind} starts")
+        self._world.started_at[kind] = self._world.now
         host.orphan = None
         host.was_halted = False
         self.check_failed_stops(host)

@@ -811,6 +811,7 @@ _INJECTORS: dict[str, Callable[[World, Rng], None]] = {
     "break_unit": _on(_any, _break_unit),
     "jam_unit": _on(_leader, _jam_unit),
     "reconfigure": _on(_leader_or_any, reloads.reconfigure),
+    "add_units": _on(_leader, reloads.add_units),
     "fail_monitor": _on(_leader, _fail_monitor),
     "start_unit_by_hand": _start_unit_by_hand,
     "drain": _on(_leader_or_any, _drain),

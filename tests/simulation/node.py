@@ -17,6 +17,7 @@ from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import STORE_LIMIT
 from raftctl.failover.notices import decode_notice
+from raftctl.ipc import SupervisorReports
 from raftctl.kv.snapshot_format import Image
 from raftctl.kv.state_machine import Store
 from raftctl.lease_state import PublishedLease
@@ -58,6 +59,7 @@ class Process(Ports):
         self.targets: tuple[str, ...] = ()
         self.connections: dict[str, Connection] = {}
         self.published: NodeStatus | None = None
+        self.supervisor_reports = SupervisorReports()
         self.lease_state = PublishedLease()
         self.timing = host.timing
         self.silence_ns = 2 * host.timing.election_max

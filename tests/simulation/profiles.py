@@ -48,6 +48,7 @@ class Profile(NamedTuple):
     every_ms: tuple[int, int] = (80, 500)
     begin_ms: int = 600  # when faults start; 0 means during bootstrap
     span_ms: int = 2500
+    unattended_ms: int = 0  # between the last fault and healing
     bootstrap: tuple[str, ...] = ("list",)
     clocks: str = "equal"
     latency_ms: tuple[float, float] = (0.1, 2.0)

@@ -31,6 +31,7 @@ class ConfigFile:
         self.names = ADDRESSES[:1] * world.profile.vips + (UNIT,) * (UNIT in world.applications.kinds)
         self.checks = world.profile.checks
         self.monitors = world.profile.monitors
+        self.failed: set[str] = set()  # the additions that have failed since the resources started
         self._report = Report()
         # The resources that have started here, and have been in the file ever since.
         self._untouched: list[str] = []
@@ -49,6 +50,7 @@ class ConfigFile:
         host = self._host
         host.world.trace(host.name, f"is configured with {', '.join(names) or 'no VIP or unit'}")
         self.names = names
+        self.failed &= set(names)
         self._untouched = [name for name in self._untouched if name in names]
         self._excuse_units()
         if host.supervisor:
@@ -73,6 +75,7 @@ class ConfigFile:
             self._untouched = [name for name in (*report.vips, *report.units) if name in self.names]
         elif report.state not in (*_ACTIVE, State.UNMANAGED):
             self._untouched = []
+            self.failed.clear()
             self._predates_mistyped_check = False
         if report.state is State.RUNNING and MISTYPED_CHECK not in self.checks and not report.problems:
             self._predates_mistyped_check = True
@@ -80,6 +83,7 @@ class ConfigFile:
             self._host.world.fail("P6.12: a check on trial counts against the host", self._host.name)
         failed = [change.name for change in report.changes if change.state is ChangeState.FAILED]
         self._untouched = [name for name in self._untouched if name not in failed]
+        self.failed.update(name for name in failed if name in self.names)
         added = [
             change.name
             for change in before.changes
@@ -140,6 +144,20 @@ def reconfigure(world: World, rng: Rng, leader: Host) -> None:
             world.after(rng.between(0, rng.choice((5, 800))) * MS, host.file.apply, (*vips, *services))
 
 
+def add_units(world: World, rng: Rng, leader: Host) -> None:
+    """Append all the other units on every host. Later, usually crash one of them and run `apply` again."""
+    added = [name for name in UNITS if name not in leader.file.names]
+    if not added:
+        return
+    for host in world.hosts:
+        world.after(rng.between(0, 800) * MS, host.file.apply, (*leader.file.names, *added))
+    if rng.chance(0.7):
+        unit = leader.units[rng.choice(added)]
+        crash_ms = rng.between(1000, 10_000)
+        world.after(crash_ms * MS, lambda: unit.crash(restarts=False))
+        world.after((crash_ms + rng.between(0, 6000)) * MS, lambda: leader.file.apply(leader.file.names))
+
+
 def _mistype_check(world: World, rng: Rng) -> None:
     """Give every host a check that always fails, and undo that a little later."""
     undo_ms = rng.between(300, 1500)
@@ -161,5 +179,5 @@ def follow_advice(world: World) -> None:
                 unit.repair()
                 unit.reset_failed()
             host.supervisor.reload()
-        elif ChangeState.DEFERRED in states and host.process.reports_leader:
+        if ChangeState.DEFERRED in states and host.process.reports_leader:
             world.transfers.request(host.process, "", RequestKind.RERUN)

@@ -6,9 +6,10 @@ from typing import Callable, NamedTuple
 
 from raftctl.failover.controller import SETTLE_NS, STOP_RETRY_NS
 from raftctl.failover.health import backoff_ns
+from raftctl.observe.summary import is_critical
 from raftctl.raft.inputs import LEADER
 from raftctl.util.errors import InvariantError
-from simulation import elections, faults, history, joins, restores
+from simulation import elections, faults, history, joins, restores, status
 from simulation.applications import UNIT, UNITS
 from simulation.faults import Fault
 from simulation.hosts import Host
@@ -102,12 +103,13 @@ def _where(error: BaseException) -> str:
 def _execute(world: World, plan: tuple[Fault, ...]) -> int:
     profile = world.profile
     start_hosts(world)
+    checker = status.StatusChecker(world) if profile.is_swarm else None
     leaderless = elections.time_to_lead(world, 0) if profile.is_timed else 0
     if world.joins is None:
         world.clients.start()
     for fault in plan:
         world.at(fault.when_ms * MS, faults.inject, world, fault)
-    world.run_until((profile.begin_ms + profile.span_ms) * MS)
+    world.run_until((profile.begin_ms + profile.span_ms + profile.unattended_ms) * MS)
     faults.heal(world)
     if profile.bootstrap == (restores.RESTORED,):
         restores.keep_one(world, world.rng.child("kept"))
@@ -117,6 +119,8 @@ def _execute(world: World, plan: tuple[Fault, ...]) -> int:
     if profile.is_timed:
         leaderless = max(leaderless, elections.time_to_lead(world, elections.depose_leader(world)))
     _must_progress(world)
+    if checker:
+        _must_not_stay_critical(world, checker)
     _must_catch_up(world)
     _must_detect_corruption(world)
     world.clients.stop()
@@ -178,7 +182,7 @@ def _must_progress(world: World) -> None:
     # Failed stops are retried at intervals, and a host whose unit has failed backs off.
     timeout += STOP_RETRY_NS + backoff_ns(4) if UNIT in world.applications.kinds else 0
     # Each added unit has to settle, and a deferred change takes a restart of the resources.
-    timeout += 2 * len(UNITS) * SETTLE_NS if "reconfigure" in profile.faults else 0
+    timeout += 2 * len(UNITS) * SETTLE_NS if {"reconfigure", "add_units"} & {*profile.faults} else 0
     before = world.checkers.committed
     begin = world.clients.done
 
@@ -211,11 +215,26 @@ def _must_progress(world: World) -> None:
                 for host in world.hosts
             ]
             world.fail("no progress after healing", ", ".join(states))
-        world.operator.confirm_off()
-        world.operator.confirm_stopped()
-        world.pauses.resume()
-        follow_advice(world)
+        _follow_advice(world)
         world.run_until(world.now + POLL_MS * MS)
+
+
+def _follow_advice(world: World) -> None:
+    world.operator.confirm_off()
+    world.operator.confirm_stopped()
+    world.pauses.resume()
+    follow_advice(world)
+
+
+def _must_not_stay_critical(world: World, checker: status.StatusChecker) -> None:
+    latest = world.now + status.OUTAGE_NS
+    while critical := {
+        name: status.codes(each) for name, each in checker.replies().items() if is_critical(each)
+    }:
+        if world.now >= latest:
+            world.fail("status stays critical after healing", critical)
+        _follow_advice(world)
+        world.run_until(world.now + status.POLL_NS)
 
 
 def _must_catch_up(world: World) -> None:

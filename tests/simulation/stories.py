@@ -15,6 +15,7 @@ from scenarios.parse import BadScript, Command, compose, parse
 from raftctl.cluster.requests import RequestKind
 from raftctl.config import schema
 from raftctl.failover.causes import Cause, Reason, summarize
+from raftctl.observe.summary import is_critical
 from raftctl.raft.inputs import Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.util.addresses import abbreviate
@@ -25,6 +26,7 @@ from simulation.hosts import Host
 from simulation.profiles import FAST_TIMING, MS, Profile
 from simulation.rng import Rng
 from simulation.scale import scaled
+from simulation.status import StatusChecker, codes
 from simulation.units import StopFault
 from simulation.vips import describe
 from simulation.watchdogs import Resets
@@ -95,6 +97,7 @@ class Story:
             host.eligibility = EligibilityReport(priority, preempt="preempt" in options)
             host.start()
         self.world.run_until(10 * SECOND)
+        self._checker = StatusChecker(self.world)
         self.world.on_announce = lambda who, what: self.log.append(
             f"{(self.world.now - self._since) / SECOND:5.1f} s  {who}  {what}"
         )
@@ -109,11 +112,15 @@ class Story:
         form = re.sub(f"{_RESOURCE}((,| and) {_RESOURCE})*", "RESOURCES", form)
         if form not in SENTENCES:
             raise BadScript("unknown sentence; see SENTENCES in tests/simulation/stories.py")
-        if form not in ("wait N s", "status"):
+        if form not in ("wait N s", "status", "problems"):
             self._since = self.world.now
         spans = [int(float(number) * SECOND) for number in numbers]
         for host in [self.world.host_at(f"tcp://{name}:8089") for name in names] or [self]:
             SENTENCES[form](host, *spans, *resources)
+
+    def show_problems(self) -> None:
+        for name, reply in self._checker.replies().items():
+            self.log.append(f"{name}  {'critical: ' if is_critical(reply) else ''}{codes(reply)}")
 
     def show_status(self) -> None:
         for host in self.world.hosts:
@@ -195,6 +202,7 @@ def _set(name: str, value: object, *, of_unit: bool = False) -> Callable[[Host],
 SENTENCES: dict[str, Callable[..., object]] = {
     "wait N s": lambda story, span_ns: story.world.run_until(story.world.now + span_ns),
     "status": Story.show_status,
+    "problems": Story.show_problems,
     "HOST loses power": _stay_down(Host.lose_power),
     "HOST boots": Host.bring_up,
     "HOST is cut off for N s": _cut_off_for,

@@ -219,9 +219,10 @@ class Supervisor:
             inspect_watchdog=host.watchdog.inspect,
             has_watchdog_fired=lambda path: False,
         )
+        self.config = _configuration(host)
         self.parts = _Parts(
             context,
-            _configuration(host),
+            self.config,
             self._notify,
             self._shut_down,
             lambda: host.clock.at(self.world.now),
@@ -353,7 +354,8 @@ class Supervisor:
         error = self.report.stop_error
         if error and error.reason is Reason.STOP_UNVERIFIABLE and self.host.emergency.resources:
             self.host.units[error.subject].excuse = "a reload acknowledged the failed stop of an emergency"
-        self.parts.reload(_configuration(self.host))
+        self.config = _configuration(self.host)
+        self.parts.reload(self.config)
 
     def stop(self, done: Callable[[], None], *, orderly: bool = True) -> None:
         """Stop the resources, then call `done`."""
@@ -382,6 +384,7 @@ class Supervisor:
     # --- outgoing messages
 
     def _send(self, message: ipc.ToNode) -> bool:
+        self.process.supervisor_reports = self.process.supervisor_reports.updated(message)
         if isinstance(message, Report):
             self.world.after(SOCKET_NS, self.process.post, ("report", self.report))
         if isinstance(message, ipc.FenceResult) and message.is_off:

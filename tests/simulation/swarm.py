@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 # The weights that they have in a run that draws them.
 ACTIONS = {
     "reconfigure": 6,
+    "add_units": 6,
     "start_unit_by_hand": 6,
     "transfer": 3,
     "pause_cluster": 3,
@@ -57,10 +58,14 @@ def draw(whole: Profile, rng: Rng) -> Profile:
         kind: weight for kind, weight in whole.faults.items() if rng.chance(0.5 if kind in ACTIONS else 0.25)
     }
     kinds = tuple(kind for kind, share in ((UNIT, 0.7), (HOOKS, 0.4), (LEAD, 0.3)) if rng.chance(share))
+    is_unattended = rng.chance(0.3)
     return whole._replace(
         faults=faults,
         # An emergency needs time for the other hosts to return.
         span_ms=whole.span_ms * 5 // 3 if "emergency" in faults else whole.span_ms,
+        unattended_ms=35_000 if is_unattended else 0,
+        # Most outages end with the next failover, so those runs have fewer faults.
+        every_ms=(50, 8000) if is_unattended else whole.every_ms,
         kinds=(kinds,),
         vips=rng.chance(0.6),
         checks=whole.checks if rng.chance(0.5) else (),

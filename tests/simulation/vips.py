@@ -138,6 +138,7 @@ class Kernels:
 
     def keep(self, host: Host, address: str) -> None:
         """Make the VIP permanent, as in maintenance mode."""
+        self._world.started_at[address] = self._world.now
         self._renewals += 1
         self.holders[host, address] = self._renewals
 

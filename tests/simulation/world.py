@@ -70,6 +70,7 @@ class World:
         self.copies: list[Host] = []  # extra hosts that run on a copied directory (P7)
         self.excuses: list[str] = []
         self.overlaps: list[str] = []  # the excuses for resources that have run on two hosts
+        self.started_at: dict[str, int] = {}  # when each resource last started, on any host
         self.clocks_stopped = False  # any host's clocks have ever been stopped
         self.left_behind_until = 0  # until when peers may wait for a killed supervisor's resources
         self.bootstrapped: Host | None = None  # the target of a manual bootstrap

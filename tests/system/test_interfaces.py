@@ -16,7 +16,7 @@ from raftctl.failover.causes import Reason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.vip import interfaces, presence
 from raftctl.resources.vip.interfaces import InterfaceWatch
-from raftctl.resources.vip.netlink import RouteSocket
+from raftctl.resources.vip.netlink import PAUSED_LIFETIME_S, RouteSocket
 from raftctl.util.event_loop import Loop
 
 TIMEOUT_NS = 20_000_000_000
@@ -48,11 +48,12 @@ def run_until(loop, read, expected):
 
 
 class Watcher:
-    def __init__(self, loop, *, is_leader, device=None, election_min_ns=300_000_000):
+    def __init__(self, loop, *, is_leader, device=None, election_min_ns=300_000_000, address="10.97.0.50"):
         self.loop = loop
         self.problem = None
+        self.is_changing = False
         context = NodeContext(loop, logging.getLogger("test"))
-        vip = VirtualAddress("10.97.0.50", 32, device)
+        vip = VirtualAddress(address, 128 if ":" in address else 32, device)
         self.watch = InterfaceWatch(
             context, vip, lambda: is_leader, self._post, election_min_ns=election_min_ns
         )
@@ -60,6 +61,7 @@ class Watcher:
     def _post(self, change):
         assert change.required and (change.problem is None or change.problem.reason is Reason.INTERFACE_DOWN)
         self.problem = change.problem and change.problem.detail
+        self.is_changing = change.is_changing
 
     def until(self, problem):
         run_until(self.loop, lambda: self.problem, problem)
@@ -162,4 +164,25 @@ def test_problem_clears_when_a_deleted_interface_is_recreated(loop):
     for line in ("link add name nic type veth peer name far", "link set nic up", "link set far up"):
         run(f"ip {line}")
     watcher.until(None)
+    watcher.watch.close()
+
+
+def test_a_failing_interface_is_reported_as_changing_during_the_debounce(loop):
+    watcher = Watcher(loop, is_leader=False, election_min_ns=2_600_000_000)
+    run("ip link set far down")
+    run_until(loop, lambda: (watcher.problem, watcher.is_changing), (None, True))
+    run("ip link set far up")
+    run_until(loop, lambda: (watcher.problem, watcher.is_changing), (None, False))
+    watcher.watch.close()
+
+
+def test_a_link_local_address_counts_only_while_the_subnet_is_on_link(loop):
+    run("ip address add fe80::1/64 dev nic nodad")
+    run("ip route add fd97::/64 dev nic")
+    for vip in ("fd97::50", "fd97::51"):
+        run(f"ip address add {vip}/128 dev nic nodad valid_lft {PAUSED_LIFETIME_S} preferred_lft 0")
+    watcher = Watcher(loop, is_leader=True, address="fd97::50")
+    watcher.until(None)
+    run("ip route del fd97::/64 dev nic")
+    watcher.until("fd97::50: nic has lost its own address")
     watcher.watch.close()

@@ -33,12 +33,13 @@ from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.causes import Reason
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.net.protocol import CommandError
-from raftctl.observe.problems import ProblemCode, join_names
+from raftctl.observe.problems import RERUN_HINT, ProblemCode, join_names
 from raftctl.observe.report import ChangeSummary, CheckSummary, StatusReply
 from raftctl.resources.systemd import dropins
 from raftctl.supervisor import preflight, reload_check
 from raftctl.supervisor.preflight import DefectKind
 from raftctl.supervisor.reload_check import EditedNode
+from raftctl.util import clock
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, Unreachable, UsageError
 from raftctl.util.exit_status import DONE
@@ -475,11 +476,13 @@ def _wait_for_quorum(edit: _Edit, service: _Service) -> None:
 
     def has_quorum() -> bool:
         status = _status(edit.nodes[0].daemon)
-        return not status.members or status.voters_reachable >= status.voters_needed
+        if status.members and status.voters_reachable < status.voters_needed:
+            raise NoLeader(f"the cluster has no quorum{rolling_restart.describe_missing_voters(status)}")
+        return True
 
     try:
         end_s = time.monotonic() + min(edit.limit_s, _QUORUM_TIMEOUT_S)
-        rolling_restart.retry(has_quorum, end_s, "the cluster has no quorum")
+        rolling_restart.retry(has_quorum, end_s, "")
     except NoLeader as error:
         name = service.unit.file_name
         raise NoLeader(
@@ -517,8 +520,18 @@ def _execute(edit: _Edit, steps: Sequence[_Step]) -> list[ChangeSummary]:
     unfinished = _wait_for_resources(edit)
     if steps:
         _wait_for_status(edit)
+        _show_trials(edit)
     _raise_failure(unfinished)
     return unfinished
+
+
+def _show_trials(edit: _Edit) -> None:
+    for node in edit.nodes:
+        for trial in _status(node.daemon).resources.units_on_trial:
+            output.report(
+                f"{trial.name} is on trial until {clock.readable(trial.until)}: if it fails before then, it "
+                "stays stopped, and the other resources do not move"
+            )
 
 
 def _leaves_dropin(edit: _Edit, change: ChangeSummary) -> bool:
@@ -557,10 +570,10 @@ def _has_dropin_problem(status: StatusReply) -> bool:
 
 
 def _raise_failure(changes: Sequence[ChangeSummary]) -> None:
-    reasons = [
-        change.cause.text if change.cause else f"{change.name} failed"
-        for change in changes
-        if change.state is ChangeState.FAILED
-    ]
-    if reasons:
-        raise RaftctlError(f"{'; '.join(reasons)}; fix the cause or undo the edit, then run: raftctl apply")
+    failed = [change for change in changes if change.state is ChangeState.FAILED]
+    deferred = [change.name for change in changes if change.state is ChangeState.DEFERRED]
+    reasons = "; ".join(change.cause.text if change.cause else f"{change.name} failed" for change in failed)
+    if any(change.name in deferred for change in failed):
+        raise RaftctlError(f"{reasons}; fix the cause; {RERUN_HINT}")
+    if failed:
+        raise RaftctlError(f"{reasons}; fix the cause or undo the edit, then run: raftctl apply")

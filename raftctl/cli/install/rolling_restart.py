@@ -10,7 +10,8 @@ or gives up, the restarted node uses that record to release the lock itself (`se
 
 Only starting the resources proves that a host's new configuration works. The host that runs them therefore
 moves them away before it restarts, and does not restart if they fail on the other host: it may have the last
-working configuration. If no other host can take over, it restarts only if the file's required checks pass.
+working configuration. If no other host can take over, it restarts only if the file's required checks pass,
+and do not seem to depend on the services that the restart would stop.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ from raftctl.observe.report import StatusReply
 from raftctl.observe.restart_recovery import (
     RecoveryStep,
     RestartRecovery,
+    all_standbys_fail_check,
     can_spare,
     can_take_over,
     find_sole_host,
@@ -242,9 +244,8 @@ def _restart_under_lock(
     failure = _find_blocking_check(lock, {lock.name, *together}, loaded, limit_s) if lock else ""
     if failure:
         raise RaftctlError(
-            f"{unit} was not restarted, because no other host can take over, and its resources would not "
-            f"start here again: {failure}; fix the check or undo the edit, then repeat the command; to "
-            f"restart it anyway, run: {command}"
+            f"{unit} was not restarted, because no other host can take over, and {failure}, then repeat the "
+            f"command; to restart it anyway, run: {command}"
         )
     try:
         if lock:
@@ -281,23 +282,29 @@ def _restart_under_lock(
 
 
 def _find_blocking_check(lock: _RestartLock, own: set[str], loaded: Config, limit_s: float) -> str:
-    """Describe the check of `loaded` that would turn a restart of the nodes `own` into an outage, if any.
+    """Return how a check of `loaded` could turn a restart of the nodes `own` into an outage, and the fix.
 
     Gives up the lock unless it returns "".
     """
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(lock.cancel)
-        active = find_sole_host(own, retry(lock.status, time.monotonic() + limit_s, "no reply"))
-        failure = ""
+        status = retry(lock.status, time.monotonic() + limit_s, "no reply")
+        active = find_sole_host(own, status)
         if active:
             # The file may give the node a new address.
             node = next(
                 (each for each in loaded.nodes if str(each.address) == active.address), loaded.nodes[0]
             )
-            failure = hook_test.find_failing_check(node)
-        if not failure:
-            cleanup.pop_all()
-        return failure
+            if failure := hook_test.find_failing_check(node):
+                return f"its resources would not start here again: {failure}; fix the check or undo the edit"
+            has_check = any(check.required for check in node.checks)
+            if node.services and has_check and all_standbys_fail_check(own, status.members):
+                return (
+                    "the service might not start here again: a required check fails on every standby, so it "
+                    'may pass only while the service runs; fix the standbys, or make that check a "monitor"'
+                )
+        cleanup.pop_all()
+        return ""
 
 
 def _refuse_new_key(daemon: Daemon, unit: str) -> None:
@@ -416,7 +423,7 @@ class _RestartLock:
         # All waiting precedes the write, so that a command that is killed meanwhile leaves nothing behind.
         status = self.status()
         if not can_spare(own, status.members, status.voters_needed):
-            raise NoLeader("too few of the other voters are connected")
+            raise NoLeader(f"too few of the other voters are connected{describe_missing_voters(status)}")
         if holder == self.name:
             # An earlier attempt was interrupted, lost a reply, or left this host unhealthy. In the last case
             # this attempt must keep the lock too, so assume that the node was healthy before.
@@ -467,6 +474,12 @@ class _RestartLock:
 
     def status(self) -> StatusReply:
         return self._find().call(actions.STATUS, StatusRequest(), _REQUEST_TIMEOUT_S)
+
+
+def describe_missing_voters(status: StatusReply) -> str:
+    """Return a suffix for a message that names the voters that are not reachable, or ""."""
+    names = [row.name for row in status.members if row.is_voter and row.problem]
+    return f" (unavailable: {', '.join(names)})" if names else ""
 
 
 def retry(attempt: Callable[[], ResultT], end_s: float, otherwise: str) -> ResultT:

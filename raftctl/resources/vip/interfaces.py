@@ -7,6 +7,8 @@ queries while a network driver holds its lock, which is exactly when the supervi
 
 from __future__ import annotations
 
+import ipaddress
+import itertools
 import socket
 from typing import Callable
 
@@ -51,6 +53,13 @@ def is_interface_up(kernel: RouteSocket, wanted: VirtualAddress) -> bool:
         return False
 
 
+def _find_neighbor(address: str, local: set[str]) -> str:
+    """Return the address that shares the longest prefix with `address`, apart from the `local` ones."""
+    ip = ipaddress.ip_address(address)
+    nearby = (str(type(ip)(int(ip) ^ bits)) for bits in itertools.count())
+    return next(each for each in nearby if each not in local)
+
+
 class InterfaceWatch:
     """Watches the interface of one VIP. Runs on the event loop."""
 
@@ -77,6 +86,8 @@ class InterfaceWatch:
         self._debounce_ns = debounce_ns(election_min_ns)
         self._flaps = FlapDetector()
         self._index: int | None = None  # of the interface that was last found; only the check writes it
+        self._depends_on_route = False  # likewise; the loss of a route triggers no event
+        self._published = HealthChanged(f"interface {wanted.address}", None)
         self._was_usable = True
         self._since_ns = self._loop.now()
         # The timer for the next check or, during a check, for its timeout.
@@ -124,10 +135,13 @@ class InterfaceWatch:
             self._set_problem(_RECOVERING)
         elif not problem or self._problem or elapsed_ns >= self._debounce_ns or is_first:
             self._set_problem(problem)
+        else:
+            # The leader may have lost the same switch a moment earlier, and must not hand over to this host.
+            self._publish(None, is_changing=True)
         self._timer.cancel()
         if self._is_queued:
             self._check()
-        elif self._problem:
+        elif self._problem or (self._depends_on_route and not problem):
             self._timer = self._loop.after(_POLL_NS, self._check)
         elif problem:
             self._timer = self._loop.after(min(_POLL_NS, self._debounce_ns - elapsed_ns), self._check)
@@ -138,10 +152,13 @@ class InterfaceWatch:
         if why != before:
             self._problem = problem
             self._log.warning("VIP: %s", why or "the interface has recovered")
-            self._publish(Cause(Reason.INTERFACE_DOWN, self._wanted.address, why) if why else None)
+        self._publish(Cause(Reason.INTERFACE_DOWN, self._wanted.address, why) if why else None)
 
-    def _publish(self, problem: Cause | None) -> None:
-        self._post(HealthChanged(f"interface {self._wanted.address}", problem))
+    def _publish(self, problem: Cause | None, *, is_changing: bool = False) -> None:
+        health = self._published._replace(problem=problem, is_changing=is_changing)
+        if health != self._published:
+            self._published = health
+            self._post(health)
 
     def _find_problem(self) -> str | None:
         """Return why this host cannot hold the VIP, or None if it can."""
@@ -164,14 +181,22 @@ class InterfaceWatch:
         """Return True if the interface has an address of the VIP's family that is not a VIP.
 
         `find_interface` cannot detect this: while a VIP is assigned, its interface always has a route.
+        A link-local address counts only while the VIP's subnet is on-link, as with an advertised prefix.
         """
         address = self._wanted.address
-        return any(
-            placed.interface == index
+        assigned = self._kernel.addresses()
+        own = [
+            ipaddress.ip_address(placed.address)
+            for placed, _, is_vip in assigned
+            if placed.interface == index
             and family(placed.address) == family(address)
             and not (is_vip or placed.address == address)
-            for placed, _, is_vip in self._kernel.addresses()
-        )
+        ]
+        self._depends_on_route = all(each.is_link_local for each in own)
+        if own and self._depends_on_route:
+            local = {each.placed.address for each in assigned}
+            return self._kernel.interface_for(_find_neighbor(address, local)) == index
+        return bool(own)
 
     def withdraw(self) -> None:
         """Stop watching and clear any problem, because the VIP is no longer configured."""

@@ -1220,9 +1220,10 @@ def test_startup_without_a_record_leaves_the_units_running_until_there_is_a_lead
     assert Host(VIP, DB).settle() == ["stop vip"]
 
 
-# --- the probation of an added unit (P6.12)
+# --- the trial of an added unit (P6.12)
 
 MAIL = Resource(Kind.UNIT, "mail", 90 * S)
+MOUNT = Resource(Kind.UNIT, "srv.mount", 90 * S)
 
 
 def with_additions(*units):
@@ -1250,7 +1251,7 @@ def test_p6_an_added_unit_fails_alone_for_five_minutes(seconds, stops):
     assert host.settle() == stops
 
 
-def test_p6_a_unit_on_probation_gets_the_usual_restarts_and_then_fails_alone():
+def test_p6_a_unit_on_trial_gets_the_usual_restarts_and_then_fails_alone():
     host = with_additions(WEB)
     for _ in range(2):
         crash(host, WEB, Reason.RESTARTED)
@@ -1267,12 +1268,68 @@ def test_p6_a_unit_that_fails_during_another_change_is_reported_at_once_and_stop
     assert "add web: failed" in host.changes
     assert host.settle() == ["start mail"]
     assert host.wait(3) == ["stop web"]
-    assert host.settle() == [] and host.changes == ["add web: failed", "restart mail: deferred"]
+    assert host.settle() == [] and host.changes == ["add web: failed"]
     host.reload(DB, MAIL)
     assert host.settle() == [] and host.changes == []
 
 
-def test_p6_the_probation_ends_when_the_resources_start_again():
+def edit(host, *resources):
+    """Reload, and let every change succeed. Return the names of the units that are then on trial."""
+    host.reload(*resources)
+    for _ in resources:
+        host.settle()
+        host.wait(3)
+    return [each.name for each in host.report.units_on_trial]
+
+
+@pytest.mark.parametrize(
+    "before, after, on_trial",
+    [
+        ((VIP,), (VIP, DB, WEB), []),
+        ((MOUNT,), (MOUNT, WEB), []),
+        ((DB,), (WEB,), []),
+        ((DB, MAIL), (DB, WEB), []),
+        ((VIP, DB), (DB, WEB), ["web"]),
+        ((HOOKS,), (WEB, HOOKS), ["web"]),
+    ],
+)
+def test_p6_a_unit_is_on_trial_only_to_protect_an_older_service(before, after, on_trial):
+    host = running(*before)
+    assert edit(host, *after) == on_trial
+    crash(host, WEB)
+    assert host.report.state is (State.RUNNING if on_trial else State.STOPPING)
+
+
+@pytest.mark.parametrize("left", [(DB, WEB), (WEB, MAIL)], ids=["in place", "deferred"])
+def test_removing_a_unit_ends_all_trials(left):
+    assert edit(with_additions(WEB, MAIL), *left) == []
+
+
+def test_a_retry_does_not_take_a_unit_of_the_same_edit_for_an_older_service():
+    host = running(VIP)
+    host.reload(VIP, DB, WEB)
+    host.settle()
+    host.wait(3)
+    crash(host, WEB)
+    host.settle()
+    assert edit(host, VIP, DB, WEB) == [] and host.changes == []
+
+
+def test_the_correction_of_a_failed_addition_is_on_trial():
+    assert edit(with_failed_addition(), VIP, DB, MAIL) == ["mail"]
+
+
+@pytest.mark.parametrize("unit, wanted", [(MOUNT, (DB, MOUNT, MAIL)), (WEB, (DB, MOUNT, WEB, MAIL))])
+def test_p6_a_unit_that_cannot_return_to_its_place_stays_failed(unit, wanted):
+    host = with_additions(unit, MAIL)
+    crash(host, unit)
+    host.settle()
+    host.reload(*wanted)
+    assert host.settle() == []
+    assert {f"add {unit.name}: failed", f"add {unit.name}: deferred"} <= set(host.changes)
+
+
+def test_p6_the_trial_ends_when_the_resources_start_again():
     host = with_additions(WEB)
     host.demote(lease=True)
     host.settle()

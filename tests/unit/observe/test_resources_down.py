@@ -6,9 +6,12 @@ import pytest
 from support.facts import address, cluster_facts, node_status, report, row
 
 from raftctl.cli.cluster.status import describe
+from raftctl.failover.causes import Reason
 from raftctl.failover.model import ChangeAction, ChangeState, State
+from raftctl.ipc import MonitorVerdict
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.observe import page
+from raftctl.observe.alerts import to_observation
 from raftctl.observe.diagnosis import diagnose, find_resources_down
 from raftctl.observe.problems import Problem
 from raftctl.observe.problems import ProblemCode as Code
@@ -125,3 +128,37 @@ def test_status_and_the_page_list_what_is_down(known, state):
     for line in (f"VIP: {VIP} {state}", f"resources: db, web {state}"):
         assert line in describe(status)
         assert f">{line}<" in page.render(page.Overview(status, (), 0.0)).decode()
+
+
+def monitored(name, state, verdict, failures=0):
+    failure = FailureSummary(Reason.MONITOR_FAILED, "curl", count_=failures)
+    member = host(name, state, failures=(failure,) if failures else ())
+    return member._replace(report=member.report._replace(monitors=verdict))
+
+
+@pytest.mark.parametrize(
+    "failures, verdict, is_outage",
+    [
+        pytest.param(1, MonitorVerdict(), False, id="one failover"),
+        pytest.param(2, MonitorVerdict(), True, id="no pass yet"),
+        pytest.param(2, MonitorVerdict(4, True), True, id="an earlier pass"),
+        pytest.param(2, MonitorVerdict(6, True), False, id="a later pass"),
+        pytest.param(2, None, False, id="an older release"),
+    ],
+)
+def test_the_second_monitor_failure_is_an_outage_until_the_monitors_pass(failures, verdict, is_outage):
+    members = (
+        monitored("h1", State.STOPPED, MonitorVerdict(5, False), failures),
+        monitored("h2", State.RUNNING, verdict),
+    )
+    problems = diagnose(cluster_facts(*members))
+    status = StatusReply(StateReply("FOLLOWER", address=address("h1")), members, problems=problems)
+    assert any(each.critical for each in problems) == is_outage
+    assert bool(to_observation(status, "").outage) == is_outage
+
+
+@pytest.mark.parametrize("name", ["monitor curl", "check ping"])
+def test_a_script_that_has_failed_its_trial_is_not_recommended_to_the_standby(name):
+    leader = host("h1", State.RUNNING, changes=(ChangeSummary(name, ChangeAction.ADD, ChangeState.FAILED),))
+    (problem,) = diagnose(cluster_facts(leader, host("h2", problems=[Code.EDIT_PENDING])))
+    assert problem.code is Code.EDIT_PENDING and "raftctl apply" not in problem.hint

@@ -27,6 +27,7 @@ from raftctl.observe.report import (
     ResourceSummary,
     StateReply,
     StatusReply,
+    TrialSummary,
 )
 from raftctl.resources import watchdog_device
 from raftctl.resources.settings import controller_settings
@@ -382,3 +383,19 @@ def test_a_host_with_only_vips_needs_no_watchdog_device(machine):
     machine.changes = PendingChanges(restart=("watchdog",))
     assert machine.apply() == 0
     assert machine.restarts == 1
+
+
+def test_apply_says_until_when_a_unit_would_fail_alone(machine, capfd):
+    machine.changes = PendingChanges(reload=("services",))
+    trial = TrialSummary("b.service", "2026-12-29T10:05:00.000Z")
+    machine.reloaded = ResourceSummary(State.RUNNING, units_on_trial=(trial,))
+    assert machine.apply() == 0
+    assert "10:05:00" in capfd.readouterr().err
+
+
+def test_a_failed_addition_that_stays_deferred_fails_with_the_command_that_starts_it(machine):
+    states = ChangeState.FAILED, ChangeState.DEFERRED
+    changes = tuple(ChangeSummary("srv.mount", ChangeAction.ADD, state) for state in states)
+    machine.resources = machine.reloaded = ResourceSummary(State.RUNNING, changes=changes)
+    with pytest.raises(RaftctlError, match="raftctl hook rerun"):
+        machine.apply()

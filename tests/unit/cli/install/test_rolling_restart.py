@@ -56,7 +56,7 @@ class Store(FakeDaemon):
                 "address": each,
                 "role": "voter",
                 "connected": each not in self.cut,
-                "problem": None,
+                "problem": "timed out" if each in self.cut else None,
                 "name": each,
                 "ineligible": None,
                 "isLeader": each == self.voters[-1],
@@ -318,7 +318,7 @@ def test_restart_needs_quorum_without_this_host(voters, cut, may, restart):
 def test_waiting_for_voters_neither_takes_nor_releases_the_lock(restart, holder):
     daemon = Store(holder)
     daemon.cut = {THIRD}
-    with pytest.raises(NoLeader):
+    with pytest.raises(NoLeader, match=THIRD):
         restart(daemon, timeout=0.05)
     assert (daemon.holder, daemon.revision) == (holder, 7)
 
@@ -559,6 +559,38 @@ def test_interrupted_check_releases_the_lock(restart, monkeypatch):
 def test_the_only_eligible_host_restarts_if_its_required_checks_pass(restart, capfd):
     assert restart(Alone(), check=[OPTIONAL_CHECK, {"run": "/bin/true"}]) == RESTARTED
     assert "warning" not in capfd.readouterr().err
+
+
+class FailingStandbys(Alone):
+    def report(self, address):
+        failing = {"checkState": "failing", "resources": {"eligibility": "unhealthy"}}
+        return {**super().report(address), **({} if address == OWN else failing)}
+
+
+@pytest.fixture
+def installed_units(monkeypatch):
+    monkeypatch.setattr(rolling_restart.preflight, "examine", lambda *arguments: [])
+
+
+def test_a_check_that_may_need_the_service_prevents_its_restart(restart, installed_units):
+    daemon = FailingStandbys()
+    with pytest.raises(RaftctlError, match="systemctl .*restart"):
+        restart(daemon, check="/bin/true", services=["web"])
+    assert (restart.calls, daemon.holder) == ([], None)
+
+
+@pytest.mark.parametrize(
+    "voters, keys",
+    [
+        pytest.param((OWN, SECOND), {"check": "/bin/true"}, id="no services"),
+        pytest.param((OWN, SECOND), {"services": ["web"]}, id="the check was removed"),
+        pytest.param((OWN,), {"check": "/bin/true", "services": ["web"]}, id="no standby"),
+    ],
+)
+def test_failing_standbys_prevent_no_other_restart(restart, installed_units, voters, keys):
+    daemon = FailingStandbys()
+    daemon.voters = voters
+    assert restart(daemon, **keys) == RESTARTED
 
 
 def test_failing_check_does_not_prevent_a_restart_if_another_host_can_take_over(restart):

@@ -1,0 +1,25 @@
+"""Takes commands and files from README.md, so that tests run what a new user would copy."""
+
+import re
+from pathlib import Path
+
+README = Path(__file__).resolve().parents[2] / "README.md"
+_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+class Section:
+    """The text under the heading `title`, including its subsections."""
+
+    def __init__(self, title):
+        pattern = rf"^(##+) {re.escape(title)}\n(.*?)(?=^(?:##|\1) |\Z)"
+        self._text = re.search(pattern, README.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)[2]
+        self.subtitles = re.findall(r"^###+ (.*)", self._text, re.MULTILINE)
+
+    def block(self, language=""):
+        """Return the first code block in `language`."""
+        return next(text for name, text in _BLOCK.findall(self._text) if name == language)
+
+    def code(self, start):
+        """Return the first inline code that begins with `start`."""
+        spans = re.findall("`([^`]+)`", _BLOCK.sub("", self._text))
+        return next(text for text in spans if text.startswith(start))
