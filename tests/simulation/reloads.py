@@ -181,3 +181,11 @@ def follow_advice(world: World) -> None:
             host.supervisor.reload()
         if ChangeState.DEFERRED in states and host.process.reports_leader:
             world.transfers.request(host.process, "", RequestKind.RERUN)
+
+
+def unify_files(world: World) -> None:
+    """Give all hosts the same resources, as `status` advises if they differ."""
+    names = max((host.file.names for host in world.hosts), key=len)
+    for host in world.hosts:
+        if host.file.names != names:
+            host.file.apply(names)

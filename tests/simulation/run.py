@@ -9,12 +9,11 @@ from raftctl.failover.health import backoff_ns
 from raftctl.observe.summary import is_critical
 from raftctl.raft.inputs import LEADER
 from raftctl.util.errors import InvariantError
-from simulation import elections, faults, history, joins, restores, status
+from simulation import elections, faults, history, joins, reloads, restores, status
 from simulation.applications import UNIT, UNITS
 from simulation.faults import Fault
 from simulation.hosts import Host
 from simulation.profiles import MS, PROFILES, SHORT_PROFILES
-from simulation.reloads import follow_advice
 from simulation.scale import scaled
 from simulation.watchdogs import Resets
 from simulation.world import Violation, World
@@ -223,7 +222,7 @@ def _follow_advice(world: World) -> None:
     world.operator.confirm_off()
     world.operator.confirm_stopped()
     world.pauses.resume()
-    follow_advice(world)
+    reloads.follow_advice(world)
 
 
 def _must_not_stay_critical(world: World, checker: status.StatusChecker) -> None:
@@ -234,6 +233,7 @@ def _must_not_stay_critical(world: World, checker: status.StatusChecker) -> None
         if world.now >= latest:
             world.fail("status stays critical after healing", critical)
         _follow_advice(world)
+        reloads.unify_files(world)
         world.run_until(world.now + status.POLL_NS)
 
 
