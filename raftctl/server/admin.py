@@ -42,7 +42,9 @@ from raftctl.cluster.switchover import encode_transfer
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.loader import validate_join
 from raftctl.kv.takeover_record import encode_pause
+from raftctl.net.dialer import DialFailure
 from raftctl.net.permissions import Caller
+from raftctl.net.probe import ProbeResult, probe
 from raftctl.net.protocol import CommandError
 from raftctl.observe.report import MemberRow
 from raftctl.raft.inputs import LEADER
@@ -66,6 +68,9 @@ FENCE_CONFIRM_S = 5.0
 _POLL_S = 0.05
 # The timeout for one probe of a member.
 _PROBE_S = 0.25
+# The timeout for asking the target of a join for its address, and the interval between attempts.
+_HANDSHAKE_S = 3.0
+_JOIN_POLL_S = 0.25
 # The fraction of the timeout passed on to another node, so that its reply arrives in time.
 _REMOTE_SHARE = 0.9
 
@@ -305,12 +310,15 @@ class ClusterJoiner:
     def join(
         self, address: str, timeout_s: float, is_disconnected: Callable[[], bool], *, discards: bool
     ) -> None:
-        """Return once the cluster of the member `address` has admitted this node.
+        """Return once the cluster of the member that answers at `address` has admitted this node.
 
         Raises `CommandError`, with nothing changed, if this node is refused or not admitted within
         `timeout_s`.
         """
-        target = JoinTarget(_parse_target(address, self._handle.address), random_id())
+        end_s = time.monotonic() + timeout_s
+        address = _parse_target(address, self._handle.address)
+        announced = self._find_announced(address, end_s)
+        target = JoinTarget(announced or address, random_id())
         if target.address == self._pending_target and not self._handle.latest.view.configuration.members:
             return  # a retry; a new instance would have to wait for this one to time out
         refusal = self._call(
@@ -318,12 +326,22 @@ class ClusterJoiner:
         )
         if refusal:
             raise RequestRefused(refusal)
-        found = _wait(
-            self._handle,
-            lambda node: is_disconnected() or _is_decided(node.joining),
-            time.monotonic() + timeout_s,
-        ).joining
-        if not self._call(lambda node, now: node.withdraw(now)):
+
+        def is_over(node: NodeStatus) -> bool:
+            return is_disconnected() or _is_decided(node.joining)
+
+        try:
+            # The member may start later, as when all hosts are installed at once.
+            while not (announced or is_over(self._handle.latest)) and time.monotonic() < end_s:
+                self._handle.wait_for_change(_JOIN_POLL_S)
+                announced = self._find_announced(address, end_s)
+            found = _wait(self._handle, is_over, end_s if announced == target.address else 0).joining
+        finally:
+            is_admitted = self._call(lambda node, now: node.withdraw(now))
+        if not is_admitted:
+            if announced and announced != target.address:
+                self.join(announced, round(end_s - time.monotonic(), 1), is_disconnected, discards=discards)
+                return
             if found and found.refusal:
                 raise RequestRefused(found.refusal, context=f"not admitted by {abbreviate(target.address)}")
             problem = found.waiting.message if found and found.waiting else "this node is stopping"
@@ -334,6 +352,28 @@ class ClusterJoiner:
                 "raftctl status, remove it there",
             )
         self._leave(AcceptedJoin(target, discards))
+
+    def _find_announced(self, address: str, end_s: float) -> str | None:
+        """Return the only address that the member at `address` accepts in a handshake; None if it is down.
+
+        Raises `CommandError` if this node cannot use that address.
+        """
+        result = self._probe(address, end_s)
+        if result.hello is None or result.hello.address == address:
+            return address if result.is_up else None
+        announced = _parse_target(result.hello.address, self._handle.address)
+        if self._probe(announced, end_s).failure in (DialFailure.UNKNOWN_NAME, DialFailure.LOOKUP_FAILED):
+            raise CommandError(
+                ErrorCode.REFUSED,
+                f"the member at {abbreviate(address)} is {announced}, and that name does not resolve here",
+                hint="add the members to DNS or to /etc/hosts, and try again; nothing was changed",
+            )
+        return announced
+
+    def _probe(self, address: str, end_s: float) -> ProbeResult:
+        timeout_s = min(_HANDSHAKE_S, end_s - time.monotonic())
+        own = parse(self._handle.address)
+        return probe([parse(address)], own, self._handle.config.secrets, timeout_s)[address]
 
 
 def _is_decided(found: JoinProgress | None) -> bool:

@@ -332,6 +332,20 @@ def standalone_hosts(tmp_path, count):
     return cluster
 
 
+def test_join_accepts_another_address_of_a_member_even_if_that_starts_later(tmp_path):
+    with standalone_hosts(tmp_path, 2) as cluster:
+        member, new = cluster.hosts
+        alias = f"localhost:{member.port}"
+        new.start()
+        cluster.leader()
+        with new.spawn("join", alias) as joining:
+            wait_for(lambda: new.request("state").get("joining"), "the node tries to join")
+            member.start()
+            assert joining.wait(WAIT_TIMEOUT_S) == 0
+        assert cluster.leader() is member
+        assert new.raftctl("join", alias).returncode == 0
+
+
 def test_p3_failed_join_keeps_the_store_and_the_leadership(tmp_path):
     with standalone_hosts(tmp_path, 1) as cluster:
         (host,) = cluster.start().hosts

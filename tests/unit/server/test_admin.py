@@ -21,6 +21,8 @@ from raftctl.cluster.requests import (
 )
 from raftctl.cluster.switchover import encode_transfer
 from raftctl.kv.takeover_record import Pause, decode
+from raftctl.net.dialer import DialFailure
+from raftctl.net.probe import ProbeResult
 from raftctl.net.protocol import CommandError
 from raftctl.raft.configuration import configuration
 from raftctl.raft.inputs import FOLLOWER
@@ -258,6 +260,7 @@ def test_repeated_join_keeps_the_admitted_instance():
     submitted = []
     status = SimpleNamespace(
         address="tcp://h1:1",
+        config=SimpleNamespace(secrets=()),
         latest=SimpleNamespace(view=SimpleNamespace(configuration=configuration("", []))),
     )
     joining = ClusterJoiner(
@@ -431,3 +434,16 @@ def test_drain_after_a_failed_stop_reports_that_instead_of_suggesting_force(tmp_
         node.request("drain")
     assert caught.value.reason == "stop_failed" and "--force" not in caught.value.hint
     assert not node.drain.is_on
+
+
+@pytest.mark.parametrize("announced, code", [("tcp://h2:1", "refused"), ("tcp://h1:1", "bad_request")])
+def test_join_fails_at_once_if_the_announced_address_is_unknown_or_its_own(monkeypatch, announced, code):
+    results = {
+        "tcp://192.0.2.1:1": ProbeResult(SimpleNamespace(address=announced), is_up=True),
+        "tcp://h2:1": ProbeResult(None, failure=DialFailure.UNKNOWN_NAME),
+    }
+    monkeypatch.setattr("raftctl.server.admin.probe", lambda *arguments: results)
+    handle = SimpleNamespace(address="tcp://h1:1", config=SimpleNamespace(secrets=()))
+    with pytest.raises(CommandError, match=announced) as raised:
+        ClusterJoiner(handle, None, None, None).join("tcp://192.0.2.1:1", 60.0, lambda: False, discards=False)
+    assert raised.value.code.value == code
