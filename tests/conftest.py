@@ -43,6 +43,12 @@ def short_segments(monkeypatch):
     monkeypatch.setattr("raftctl.storage.wal.SEGMENT_SIZE", 64 << 10)
 
 
+@pytest.fixture
+def permanent_files(monkeypatch):
+    """Let a system service use the files of a test, and a checkout, although they are temporary."""
+    monkeypatch.setattr("raftctl.config.permissions.find_public_directory", lambda path: "")
+
+
 def pytest_addoption(parser):
     parser.addoption(
         "--rounds", type=int, default=0, metavar="N", help="run each test marked `rounds` N times"

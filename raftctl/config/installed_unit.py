@@ -124,6 +124,12 @@ def command_of(text: str, key: str) -> list[str]:
         return []
 
 
+def program_of(text: str) -> list[str]:
+    """Return the argv prefix with which the unit `text` starts raftctl; [] if it has been edited away."""
+    argv = command_of(text, "ExecStart=")
+    return argv[: argv.index("-c")] if "-c" in argv else []
+
+
 def missing_program(text: str) -> str:
     """Return the interpreter or program that the unit `text` starts, if it is missing; otherwise ""."""
     return next(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import stat
 import sys
 from collections.abc import Sequence
 
@@ -51,6 +52,9 @@ def read_interpreter(script: str, search_path: str | None = None) -> list[str]:
     Returns [] for a binary program. Raises `NoInterpreter` if the interpreter does not exist, and another
     `ValueError` for a file that the kernel would not execute.
     """
+    # Opening a FIFO blocks, and opening a device may do anything, such as arm a watchdog.
+    if not stat.S_ISREG(os.stat(script).st_mode):
+        raise ValueError("not a regular file")
     with open(script, "rb") as file:
         head = file.read(_HEAD_SIZE)
     if b"\0" in head:

@@ -5,6 +5,9 @@ access to its data would allow changing the store. `why_untrusted` is the rule f
 a service and a reload reject an untrusted file; a manual start, such as from a checkout in a home directory,
 only warns, except for the data directory itself (`datadir.require_private`). An untrusted script does not
 stop a service: the node starts and votes, but will not run that script.
+
+A file in a directory such as /tmp is trusted only while it exists: once it has been deleted, any user
+can create it again. A system service outlives such files, so `find_public_directory` is a second rule for it.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from raftctl.util.fs import reason
 _SERVICE_VARIABLES = ("NOTIFY_SOCKET", "SERVICE_RESULT")
 _ACL_ATTRIBUTE = "system.posix_acl_access"
 _HINT = "fix it with chown root and chmod go-w"
+_INSTALLED_PROGRAM = "/usr/local/bin/raftctl"
 
 
 def _is_writable_by_others(component: str, found: os.stat_result) -> bool:
@@ -55,7 +59,18 @@ def _find_untrusted(path: str, user: int, seen: set[str]) -> tuple[str, ...]:
     Symbolic links are followed. A sticky directory such as /tmp is accepted if the next component belongs to
     root or `user`. `seen` collects visited paths, so that each directory is checked only once.
     """
-    trusted = (0, user)
+    for component in _components(path, seen):
+        found = os.lstat(component)
+        is_sticky = stat.S_ISDIR(found.st_mode) and found.st_mode & stat.S_ISVTX
+        if found.st_uid not in (0, user):
+            return component, f"belongs to user {found.st_uid}"
+        if not (is_sticky or stat.S_ISLNK(found.st_mode)) and _is_writable_by_others(component, found):
+            return component, f"is writable by others (mode {stat.S_IMODE(found.st_mode):04o})"
+    return ()
+
+
+def _components(path: str, seen: set[str]) -> Iterator[str]:
+    """Yield `path`, the directories above it, and the same for the target of each symbolic link."""
     # `abspath` would drop "..", which is wrong where the directory before it is a symbolic link.
     pending = [path if os.path.isabs(path) else os.path.abspath(path)]
     while pending:
@@ -63,17 +78,26 @@ def _find_untrusted(path: str, user: int, seen: set[str]) -> tuple[str, ...]:
         if component in seen:
             continue
         seen.add(component)
-        found = os.lstat(component)
-        is_directory = stat.S_ISDIR(found.st_mode)
-        if found.st_uid not in trusted:
-            return component, f"belongs to user {found.st_uid}"
-        if stat.S_ISLNK(found.st_mode):
+        yield component
+        if os.path.islink(component):
             pending.append(os.path.join(os.path.dirname(component), os.readlink(component)))
-        elif not (is_directory and found.st_mode & stat.S_ISVTX) and _is_writable_by_others(component, found):
-            return component, f"is writable by others (mode {stat.S_IMODE(found.st_mode):04o})"
-        if os.path.dirname(component) != component:
-            pending.append(os.path.dirname(component))
-    return ()
+        pending.append(os.path.dirname(component))
+
+
+def find_public_directory(path: str) -> str:
+    """Return a directory on the way to `path` that anyone can write, or "". `path` need not exist."""
+    directories = filter(os.path.isdir, _components(path, set()))
+    return next((each for each in directories if os.stat(each).st_mode & stat.S_IWOTH), "")
+
+
+def install_hint(program: Sequence[str], arguments: Sequence[str] = ()) -> str:
+    """Return how to give `program` a safe location, and to run it there with `arguments`, if any."""
+    commands = [[*program, "pack", "--compile", "-o", _INSTALLED_PROGRAM]]
+    if arguments:
+        commands.append([_INSTALLED_PROGRAM, *arguments])
+    sudo = ["sudo"] if os.geteuid() or "SUDO_USER" in os.environ else []
+    line = " && ".join(shlex.join([*sudo, *command]) for command in commands)
+    return f"install raftctl in /usr/local/bin and continue from there: {line}"
 
 
 def require_trusted_script(
@@ -86,24 +110,27 @@ def require_trusted_script(
         raise ValueError(f"refusing to run it as root: {why}; {_HINT}")
 
 
-def problems(loaded: Config, program: Sequence[str]) -> list[str]:
+def problems(loaded: Config, program: Sequence[str], arguments: Sequence[str] = ()) -> list[str]:
     """Return a message for each of the configuration, secrets, data and program that others can write.
 
-    `program` is the argv prefix that starts raftctl. Raises `UsageError` if a file cannot be examined.
+    `program` is the argv prefix that starts raftctl; for `arguments`, see `install_hint`. Raises `UsageError`
+    if a file cannot be examined.
     """
     secrets = dict.fromkeys(node.secret_file for node in loaded.nodes if node.secret_file is not None)
     found = [_first_problem([path]) for path in (loaded.path, *secrets)]
     found += [_first_problem(_data_files(node.data_dir), node.data_dir) for node in loaded.nodes]
-    return list(filter(None, [*found, _first_problem(_program_files(program))]))
+    return list(filter(None, [_program_problem(program, arguments), *found]))
 
 
-def problems_for_non_root_service(config: str, program: Sequence[str]) -> list[str]:
+def problems_for_non_root_service(
+    config: str, program: Sequence[str], arguments: Sequence[str] = ()
+) -> list[str]:
     """Return the `problems` that also matter for a service that does not run as root.
 
     Root still runs its program with its configuration file `config`, for example when needrestart calls
     `svcrestart`. The secrets, data and scripts may belong to the service's user.
     """
-    return list(filter(None, [_first_problem([config]), _first_problem(_program_files(program))]))
+    return list(filter(None, [_program_problem(program, arguments), _first_problem([config])]))
 
 
 def untrusted_arguments(node: NodeConfig, search_path: str | None = None) -> list[str]:
@@ -142,6 +169,13 @@ def is_service(environ: Mapping[str, str]) -> bool:
     return any(map(environ.get, _SERVICE_VARIABLES))
 
 
+def _program_problem(program: Sequence[str], arguments: Sequence[str]) -> str:
+    is_in_place = all(each.startswith("/usr/") for each in program[1:])
+    return _first_problem(
+        _program_files(program), hint=_HINT if is_in_place else install_hint(program, arguments)
+    )
+
+
 def _program_files(program: Sequence[str]) -> Iterator[str]:
     yield from (argument for argument in program if os.path.isabs(argument))
     # A checkout or an installation has many modules; a packed raftctl is one file, named in `program`.
@@ -161,7 +195,7 @@ def _data_files(directory: str) -> Iterator[str]:
             )
 
 
-def _first_problem(paths: Iterable[str], directory: str = "") -> str:
+def _first_problem(paths: Iterable[str], directory: str = "", hint: str = _HINT) -> str:
     """Describe the first untrusted path and its fix, or return "". A `directory` is fixed recursively."""
     seen: set[str] = set()
     for path in paths:
@@ -174,10 +208,7 @@ def _first_problem(paths: Iterable[str], directory: str = "") -> str:
         if untrusted:
             component, why = untrusted
             quoted = shlex.quote(directory)
-            hint = (
-                f"stop the service, then run: chown -R root {quoted} && chmod -R go-w {quoted}"
-                if directory and component.startswith(directory)
-                else _HINT
-            )
+            if directory and component.startswith(directory):
+                hint = f"stop the service, then run: chown -R root {quoted} && chmod -R go-w {quoted}"
             return f"{path}: unsafe permissions: {component} {why}; {hint}"
     return ""

@@ -15,9 +15,11 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Callable, NamedTuple
 
+import raftctl
 from raftctl import ipc
 from raftctl.config import installed_unit, locate, permissions
 from raftctl.config.command_line import SERVICE_PATH, OutsideServicePath
+from raftctl.config.interpreter import executed_files, wrapped_files
 from raftctl.config.pending import AddedItems
 from raftctl.config.schema import Check, Config, NodeConfig
 from raftctl.failover.model import Script
@@ -42,6 +44,7 @@ class DefectKind(enum.Enum):
     UNIT_UNGUARDED = enum.auto()
     UNIT_UNAVAILABLE = enum.auto()
     FILE_UNTRUSTED = enum.auto()
+    FILE_TEMPORARY = enum.auto()
     USER_UNKNOWN = enum.auto()
     ACCESS_DENIED = enum.auto()
     VIP_UNUSABLE = enum.auto()
@@ -66,6 +69,7 @@ _UNSAFE = frozenset(
 STOPS_START = STOPS_ANY_CHANGE | _UNSAFE | {DefectKind.UNIT_UNAVAILABLE, DefectKind.SCRIPT_UNUSABLE}
 # What stops the writing of a unit. Scripts and managed units may be installed later.
 STOPS_INSTALL = _UNSAFE | {DefectKind.FILE_UNTRUSTED, DefectKind.USER_UNKNOWN}
+STOPS_NEW_SERVICE = STOPS_INSTALL | {DefectKind.FILE_TEMPORARY}
 
 
 class Defect(NamedTuple):
@@ -103,6 +107,8 @@ class Service(NamedTuple):
     search_path: str | None
     holds_watchdog: bool | None = None
     """None: if it is running."""
+    install_arguments: Sequence[str] | None = None
+    """Those of the `svcinstall` that is about to make it run this program. None: it keeps its program."""
 
     @property
     def is_root(self) -> bool:
@@ -194,10 +200,11 @@ def _examine_node(
         DefectKind.UNIT_UNGUARDED: lambda: [services_check.why_unsafe(node)],
         DefectKind.UNIT_UNAVAILABLE: lambda: [services_check.why_unavailable(node, items.units)],
         DefectKind.FILE_UNTRUSTED: lambda: _check_trust(service, node),
+        DefectKind.FILE_TEMPORARY: lambda: _check_temporary(service, node),
         DefectKind.USER_UNKNOWN: lambda: _require_user(service),
         DefectKind.ACCESS_DENIED: lambda: _check_access(service, node),
         DefectKind.VIP_UNUSABLE: lambda: [vip_check.why_unusable(node._replace(virtual_addresses=vips))],
-        DefectKind.WATCHDOG_UNUSABLE: lambda: _check_watchdog(service, node),
+        DefectKind.WATCHDOG_UNUSABLE: lambda: () if _has_only_vips(node) else _check_watchdog(service, node),
         DefectKind.ADVICE: lambda: _advise(service, node),
     }
     for kind, check in checks.items():
@@ -234,11 +241,45 @@ def _check_program(node: NodeConfig) -> Iterator[str]:
 
 def _check_trust(service: Service, node: NodeConfig) -> list[str]:
     problems = []
+    arguments = service.install_arguments or ()
     if service.is_root:
-        problems = permissions.problems(service.loaded._replace(nodes=(node,)), program())
+        problems = permissions.problems(service.loaded._replace(nodes=(node,)), program(), arguments)
     elif service.manager is Manager.SYSTEM and os.geteuid() == 0:
-        problems = permissions.problems_for_non_root_service(node.path, program())
+        problems = permissions.problems_for_non_root_service(node.path, program(), arguments)
     return [problem.removeprefix(f"{node.path}: ") for problem in problems]
+
+
+def _check_temporary(service: Service, node: NodeConfig) -> Iterator[str]:
+    """Yield what a system service runs or trusts below a directory that anyone can write."""
+    if service.manager is not Manager.SYSTEM:
+        return
+    argv = program()
+    hint = permissions.install_hint(argv, service.install_arguments or ())
+    if service.install_arguments is None:
+        argv = installed_unit.program_of(installed_unit.unit_of(node.path, node.service_name))
+        hint += "; then run svcinstall with its original options"
+    # With `-m` or pip's script, the command line does not name the package.
+    package = [os.path.dirname(raftctl.__file__)] if argv == program() else []
+    yield _why_temporary([*argv[1:], *package], hint) or _why_temporary(argv[:1], "use the system's Python")
+    yield _why_temporary([node.path], "move it to /etc/raftctl")
+    yield _why_temporary([node.secret_file or ""], "move it to /etc/raftctl")
+    yield _why_temporary([node.data_dir], 'change "dataDir"; see: raftctl help data directory')
+    for _, script in node.scripts:
+        path, *arguments = script.argv
+        if not os.path.lexists(path):
+            path = path.partition(" ")[0]  # it may be a whole command line, with a password
+        files = executed_files(path, arguments, service.search_path)
+        yield _why_temporary(files + wrapped_files(arguments, service.search_path), "move it to /etc/raftctl")
+
+
+def _why_temporary(paths: Iterable[str], hint: str) -> str:
+    for path in filter(os.path.isabs, paths):
+        if directory := permissions.find_public_directory(path):
+            return (
+                f"a system service must not depend on {path}: a reboot or a cleanup may delete it from "
+                f"{directory}, and any user can then replace it; {hint}"
+            )
+    return ""
 
 
 def _other_user(service: Service) -> str | None:
@@ -316,13 +357,16 @@ def _permits(user: pwd.struct_passwd, path: str, modes: int) -> bool:
     return bool(found.st_mode & modes)
 
 
+def _has_only_vips(node: NodeConfig) -> bool:
+    resources = controller_settings(node).resources
+    # Without any resources in the file, "watchdog" can only be meant for `lead` commands.
+    return bool(resources) and all(each.traits.expires_with_lease for each in resources)
+
+
 def _check_watchdog(service: Service, node: NodeConfig) -> Iterator[str]:
     if node.watchdog is None:
         return
     settings = controller_settings(node)
-    # Without any resources in the file, the key can only be meant for `lead` commands.
-    if settings.resources and all(each.traits.expires_with_lease for each in settings.resources):
-        return
     is_ours = service.holds_watchdog
     if is_ours is None:
         # The default data directory depends on the user, so the caller's may not be the service's.
@@ -341,6 +385,9 @@ def _advise(service: Service, node: NodeConfig) -> Iterator[str]:
     yield from settings_check.listener_warnings(node)
     yield from services_check.warnings(node)
     yield from vip_check.warnings(node)
+    if _has_only_vips(node):
+        for text in _check_watchdog(service, node):
+            yield f"{text}; while it is unusable, a raftctl lead command would take the VIPs down"
 
 
 def _examine_script(service: Service, name: str, script: Script | Check) -> CheckedScript:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import os
 import re
 import socket
 import time
@@ -201,7 +202,9 @@ def _cloud_warnings() -> list[str]:
 
 
 def _read(path: str) -> str:
-    """Return the text of a file, or "" if it cannot be read."""
+    """Return the text of a regular file, or "" if it cannot be read."""
+    if not os.path.isfile(path):
+        return ""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read(_FILE_LIMIT)

@@ -1,4 +1,4 @@
-"""Upgrades a 1.0.0 cluster to this checkout one host at a time, and rolls it back: `packages mixed`.
+"""Upgrades an older cluster to this checkout one host at a time, and rolls it back, for `packages`.
 
 Each version is in the minority once. At both points the cluster fails over in both directions, and the
 commands run on both versions. No acknowledged write may be lost, and the service may never run twice.
@@ -26,8 +26,12 @@ from hosts import (
     wait_for,
 )
 
-RELEASE_COMMIT = "9ef4b570a18075af2981392c949ad12d725e1387"
-OLD = "1.0.0.pyz"
+# The oldest and the latest release.
+RELEASES = {
+    "1.0.0": "9ef4b570a18075af2981392c949ad12d725e1387",
+    "1.2.0": "508cbc89f2d3ca097771755479881ac44e34f3ac",
+}
+OLD = "release.pyz"
 NEW = "checkout.pyz"
 FAILOVER_LIMIT_S = 60
 WRITE_PAUSE_S = 0.1
@@ -41,14 +45,16 @@ ExecStopPost=/bin/sh -c 'date +%%s.%%N >> {RUNS}'
 """
 
 
-def pack_versions(directory):
+def pack_versions(directory, version):
     """Create OLD and NEW in `directory`. Raises CannotRun if the release is not in git."""
     if shutil.which("git") is None:
-        raise CannotRun("install git, which is needed to check out release 1.0.0")
-    archive = subprocess.run(["git", "-C", TOP, "archive", RELEASE_COMMIT], capture_output=True, check=False)
+        raise CannotRun(f"install git, which is needed to check out release {version}")
+    archive = subprocess.run(
+        ["git", "-C", TOP, "archive", RELEASES[version]], capture_output=True, check=False
+    )
     if archive.returncode:
-        raise CannotRun(f"release 1.0.0 needs a full git clone: {archive.stderr.decode().strip()}")
-    release = os.path.join(directory, "release")
+        raise CannotRun(f"release {version} needs a full git clone: {archive.stderr.decode().strip()}")
+    release = os.path.join(directory, version)
     os.mkdir(release)
     subprocess.run(["tar", "-x", "-C", release], input=archive.stdout, check=True)
     for source, name in ((release, OLD), (TOP, NEW)):
@@ -178,9 +184,9 @@ class MixedCluster:
             expect(former[1] < later[0], f"the service ran twice: {former}, {later}")
 
 
-def upgrade_and_roll_back(lab):
+def upgrade_and_roll_back(lab, release):
     """Run the test on fresh hosts. Raises Failed or CannotRun."""
-    pack_versions(lab.directory)
+    pack_versions(lab.directory, release)
     cluster = MixedCluster(lab)
     in_parallel(cluster.install, HOSTS)
     try:

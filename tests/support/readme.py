@@ -1,9 +1,10 @@
 """Takes commands and files from README.md, so that tests run what a new user would copy."""
 
 import re
-from pathlib import Path
 
-README = Path(__file__).resolve().parents[2] / "README.md"
+from support.paths import TOP
+
+README = TOP / "README.md"
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 

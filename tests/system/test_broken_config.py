@@ -17,3 +17,12 @@ def test_commands_work_with_a_trailing_comma(tmp_path):
         assert host.raftctl("once", "job", "--per", "day", "--", "echo", "ran").stdout == b"ran\n"
         assert host.raftctl("lead", "--", "echo", "ran").stdout == b"ran\n"
         wait_for(lambda: b"edit_invalid" in host.raftctl("status", "--json").stdout, "status warns")
+
+
+def test_commands_find_a_node_that_has_crashed_and_left_its_record_behind(tmp_path):
+    with Cluster(tmp_path, 1) as cluster:
+        host = cluster.start().leader()
+        Path(host.config).write_text("{")
+        host.kill_node()
+        cluster.leader()
+        assert host.raftctl("state").stdout == b'{ "state": "LEADER" }\n'

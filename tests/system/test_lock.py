@@ -69,7 +69,7 @@ class Job:
     def revision(self, host):
         return host.request("get", key=f"raftctl/lock/{self.name}").get("revision", 0)
 
-    def watchdog(self, holder):
+    def enforcer(self, holder):
         with open(f"/proc/{holder.pid}/task/{holder.pid}/children", encoding="ascii") as file:
             (pid,) = set(map(int, file.read().split())) - set(self.pids)
         return pid
@@ -163,9 +163,9 @@ def test_command_of_a_stopped_holder_is_gone_before_the_takeover(cluster, job):
     assert holder.wait(WAIT_TIMEOUT_S) == INTERRUPTED_BY_CLUSTER
 
 
-def test_holder_terminates_the_command_if_the_watchdog_is_killed(cluster, job):
+def test_holder_terminates_the_command_if_the_enforcer_is_killed(cluster, job):
     holder = job.hold(cluster.hosts[0], STUBBORN)
-    os.kill(job.watchdog(holder), signal.SIGKILL)
+    os.kill(job.enforcer(holder), signal.SIGKILL)
     assert job.run(cluster.hosts[1], ALONE) == 0
     assert holder.wait(WAIT_TIMEOUT_S) == INTERRUPTED_BY_CLUSTER
 

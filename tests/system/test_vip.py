@@ -1,4 +1,4 @@
-"""The `vip` key on real nodes: the VIP wait_on_leader the leader through faults and is never on two hosts."""
+"""The `vip` key on real nodes: the VIP follows the leader through faults and is never on two hosts."""
 
 from __future__ import annotations
 
@@ -63,6 +63,12 @@ class Monitor:
             before = now
 
 
+def add_second_interfaces(network):
+    for number in range(network.count):
+        for line in ("link add name eth1 type veth peer name far", "link set eth1 up", "link set far up"):
+            run(" ".join([*network.inside(number), "ip", line]))
+
+
 def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):
     reason = namespaces.unavailable_reason()
     if reason:
@@ -72,9 +78,7 @@ def test_p6_vip_follows_leader_and_is_never_on_two_hosts(tmp_path):
         Cluster(tmp_path, 3, network, vip=VIP) as cluster,
         Monitor(network) as monitor,
     ):
-        for number in range(3):
-            for line in ("link add name eth1 type veth peer name far", "link set eth1 up", "link set far up"):
-                run(" ".join([*network.inside(number), "ip", line]))
+        add_second_interfaces(network)
         cluster.start()
 
         def wait_on_leader(step):
@@ -254,3 +258,24 @@ def test_a_vip_process_that_a_debugger_holds_is_replaced(tmp_path, network):
         finally:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
+
+
+def test_a_loss_of_carrier_counts_against_the_leader_only_after_election_min(tmp_path):
+    """Measures a long loss, because a busy machine could stretch a short one."""
+    reason = namespaces.unavailable_reason()
+    if reason:
+        pytest.skip(reason)
+    timing = {"election min": "2500 ms", "election max": "3 s"}
+    with (
+        Network(2) as network,
+        Cluster(tmp_path, 2, network, vip=VIP, **timing) as cluster,
+        Monitor(network) as monitor,
+    ):
+        add_second_interfaces(network)
+        leader = cluster.start().leader()
+        number = cluster.hosts.index(leader)
+        wait_for(lambda: monitor.holders == [number] and not leader.problem_codes(), "a healthy cluster")
+        lost_s = time.monotonic()
+        run(" ".join([*network.inside(number), "ip link set far down"]))
+        wait_for(lambda: monitor.holders == [1 - number], "the VIP moves")
+        assert time.monotonic() - lost_s >= 2.5

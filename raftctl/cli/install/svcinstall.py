@@ -25,7 +25,7 @@ from raftctl.cli.commands import reject_options
 from raftctl.cli.install import pyz, unit_file
 from raftctl.cli.install.unit_file import Overrides, Unit
 from raftctl.client import Selection
-from raftctl.config.installed_unit import data_dirs_of, origin_of, read_units, split_origin
+from raftctl.config.installed_unit import data_dirs_of, origin_of, program_of, read_units, split_origin
 from raftctl.config.loader import load, pick
 from raftctl.config.locate import SYSTEM_UNITS, base_directory, config_path, user_units
 from raftctl.config.own_address import assume_first
@@ -162,10 +162,7 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
                 *(_show_difference(file, _read(file), text) for file, text in changes.items()),
             ]
         )
-    # The new unit replaces one whose program is missing.
-    kinds = set() if changes_nothing else set(DefectKind) - {DefectKind.PROGRAM_MISSING}
-    findings = preflight.examine(plan_service(loaded, host), loaded.nodes, kinds)
-    preflight.refuse(findings, preflight.STOPS_INSTALL, "nothing was changed")
+    findings = [] if changes_nothing else _check_service(loaded, host, unit, before or "")
     for warning in (*unit.warnings, *(finding.warning for finding in findings)):
         output.report(f"warning: {warning}")
     is_update = before not in (None, unit.text)
@@ -294,7 +291,7 @@ def render_again(host: SystemdHost, loaded: Config, text: str) -> tuple[Config, 
     unit = unit_file.render(
         loaded,
         pick(loaded, address) if address else None,
-        unit_file.program_of(text) or program(),
+        program_of(text) or program(),
         for_user=host.for_user,
         comments=overrides.comments(),
     )
@@ -432,6 +429,18 @@ def _enabled(host: SystemdHost, units: Sequence[str]) -> list[str]:
 
 
 # --- checks before the first change
+
+
+def _check_service(loaded: Config, host: SystemdHost, unit: Unit, before: str) -> list[preflight.Defect]:
+    """Return the findings for `unit`, which replaces the text `before`; raise `UsageError` for a bad one."""
+    service = plan_service(loaded, host)._replace(install_arguments=sys.argv[1:])
+    # The new unit replaces one whose program is missing.
+    findings = preflight.examine(service, loaded.nodes, set(DefectKind) - {DefectKind.PROGRAM_MISSING})
+    # Repeating an installation must not fail an upgrade, but another program or file makes a new service.
+    is_repeated = origin_of(before) == unit.origin and unit_file.runs(before, program())
+    stops = preflight.STOPS_INSTALL if is_repeated else preflight.STOPS_NEW_SERVICE
+    preflight.refuse(findings, stops, "nothing was changed")
+    return findings
 
 
 def _refuse_foreign(host: SystemdHost, before: str | None, unit: Unit) -> None:

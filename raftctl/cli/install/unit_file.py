@@ -19,7 +19,6 @@ from raftctl.config.installed_unit import (
     MARKER,
     NODE_OF_ORIGIN,
     ORIGIN,
-    command_of,
     data_dirs_of,
     read_units,
 )
@@ -198,12 +197,6 @@ def render(
 
 def _is_root(user: str | None) -> bool:
     return user in (None, "root")
-
-
-def program_of(text: str) -> list[str]:
-    """Return the argv prefix with which the unit `text` starts raftctl; [] if it has been edited away."""
-    argv = command_of(text, "ExecStart=")
-    return argv[: argv.index("-c")] if "-c" in argv else []
 
 
 def supports_dropins(text: str, service_name: str) -> bool:

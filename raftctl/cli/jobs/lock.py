@@ -1,4 +1,4 @@
-"""`lock`: a cluster-wide flock(1). The rules are in `kv/locks.py`, and `watchdog.py` enforces the deadline.
+"""`lock`: a cluster-wide flock(1). The rules are in `kv/locks.py`, and `enforcer.py` enforces the deadline.
 
 Invariant: *the command's session is gone before the lock is released or expires.*
 """
@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from raftctl import client
 from raftctl.cli import output
-from raftctl.cli.jobs import watchdog
 from raftctl.cli.jobs.common import JobError, Outage, check_arguments, decode, encode, explain
+from raftctl.cli.jobs.enforcer import Enforcer, terminate
 from raftctl.cli.process import FORWARDED_SIGNALS, Prefork, Waiter
 from raftctl.client import DEFAULT_TIMEOUT_S, Client, CompareFailed, Unavailable
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
@@ -43,7 +43,7 @@ def run(options: argparse.Namespace) -> int:
             if not lock.acquire(0 if options.nonblock else options.wait):
                 status: int = options.conflict_exit_code
                 return status
-            cluster.close()  # otherwise the watchdog would inherit the connection and keep it open
+            cluster.close()  # otherwise the enforcer would inherit the connection and keep it open
             return _run_command(lock, options.cmd)
         finally:
             lock.release()
@@ -143,26 +143,26 @@ class _Lock:
 
 
 def _run_command(lock: _Lock, argv: list[str]) -> int:
-    """Run the command under the watchdog, renewing the lock until its session is empty."""
+    """Run the command under the enforcer, renewing the lock until its session is empty."""
     token = lock.revision
     try:
         command = Prefork(argv)
         group = process_groups.of(command.pid)
-        guard = watchdog.Watchdog(group, lock.record, lock.renewed)
+        enforcer = Enforcer(group, lock.record, lock.renewed)
         waiter = Waiter(command, FORWARDED_SIGNALS, _DAEMON_HINT)
     except OSError as error:
         raise JobError(f"cannot fork: {reason(error)}") from None
-    # From here on the watchdog kills the process at the deadline, whether or not it has executed CMD.
+    # From here on the enforcer kills the process at the deadline, whether or not it has executed CMD.
     lock.may_release = False
     with waiter:
-        if lock.is_valid(lock.record.terminate_ns) and not guard.has_fired:
+        if lock.is_valid(lock.record.terminate_ns) and not enforcer.has_fired:
             command.release({**os.environ, "RAFTCTL_LOCK": lock.name, "RAFTCTL_LOCK_TOKEN": str(token)})
-        is_lost = not _hold(lock, waiter, guard)
+        is_lost = not _hold(lock, waiter, enforcer)
     # Reaping first lets `terminate` see at once that the session is empty.
     status = INTERRUPTED_BY_CLUSTER if is_lost else command.reap()
-    guard.finish()
-    # The session is gone by now, unless it is stuck or the watchdog was killed.
-    problem = watchdog.terminate(group, lock.record, lock.renewed)
+    enforcer.finish()
+    # The session is gone by now, unless it is stuck or the enforcer was killed.
+    problem = terminate(group, lock.record, lock.renewed)
     if problem:
         raise JobError(f"process group {group.number} {problem}; {lock.name} will expire while it runs")
     lock.may_release = lock.is_valid(lock.record.terminate_ns)
@@ -172,15 +172,15 @@ def _run_command(lock: _Lock, argv: list[str]) -> int:
     return status
 
 
-def _hold(lock: _Lock, waiter: Waiter, guard: watchdog.Watchdog) -> bool:
+def _hold(lock: _Lock, waiter: Waiter, enforcer: Enforcer) -> bool:
     """Renew the lock until the session is empty. Return False if the lock was lost first."""
-    while lock.is_valid(lock.record.terminate_ns) and not guard.has_fired:
+    while lock.is_valid(lock.record.terminate_ns) and not enforcer.has_fired:
         due_s = clock.now().left_within(lock.renewed.plus(lock.record.renew_ns)) / 1e9
-        if waiter.wait_for_session(due_s or _RETRY_S, guard):
-            return not guard.has_fired
+        if waiter.wait_for_session(due_s or _RETRY_S, enforcer):
+            return not enforcer.has_fired
         if not lock.renew():
             return False
-        guard.renew(lock.renewed)
+        enforcer.renew(lock.renewed)
     return False
 
 

@@ -113,9 +113,8 @@ def test_all_program_modules_are_checked(config, tmp_path, monkeypatch):
     assert permissions.problems(loaded, program) == []
     (package / "net" / "client.py").chmod(0o666)
     module = package / "net" / "client.py"
-    assert permissions.problems(loaded, program) == [
-        f"{module}: unsafe permissions: {module} is writable by others (mode 0666){HINT}"
-    ]
+    (problem,) = permissions.problems(loaded, program)
+    assert problem.startswith(f"{module}: unsafe permissions: {module} is writable by others (mode 0666)")
     Path(program[1]).chmod(0o666)
     first, *_ = permissions.problems(loaded, program)
     assert first.startswith(f"{program[1]}: unsafe permissions")

@@ -2,16 +2,19 @@
 
 import os
 import socket
+import sys
 
 import pytest
 from support.config_files import SINGLE, write_config
 from support.install_host import World
+from support.keys import write_secret
 
 from raftctl import client, ipc
 from raftctl.cli.cluster import host_check
 from raftctl.cli.install import apply, check_config, rolling_restart, svcinstall
-from raftctl.config import command_line, locate
+from raftctl.config import command_line, locate, permissions
 from raftctl.config.loader import load
+from raftctl.config.permissions import find_public_directory
 from raftctl.config.reloading import find_changes
 from raftctl.failover.units import UnitStatus
 from raftctl.resources import watchdog_device
@@ -22,7 +25,7 @@ from raftctl.util.errors import UsageError
 
 
 @pytest.fixture
-def world(tmp_path, monkeypatch):
+def world(tmp_path, monkeypatch, permanent_files):
     """A host with an installed service that is not running."""
     made = World(tmp_path)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
@@ -84,6 +87,7 @@ STARTS = {"check-config", "svcrestart", "apply"}
         ({"dataDir": "systemctl/data"}, "is not a directory", STARTS, False),
         ({"dataDir": "open"}, "is writable by other users", {*STARTS, "svcinstall"}, False),
         ({"watchdog": "/dev/absent"}, "/dev/absent does not exist", {"apply"}, False),
+        ({"check": "./fifo"}, "not a regular file", STARTS, True),
         ({"vip": {"address": "192.0.2.9", "dev": "absent0"}}, "absent0", set(), True),
         ({"takeover delay": "100ms"}, "too short", set(), False),
         ({"check": "own-program"}, "use its full path", set(), False),
@@ -91,6 +95,7 @@ STARTS = {"check-config", "svcrestart", "apply"}
     ],
 )
 def test_all_callers_agree_on_a_broken_file(world, capfd, monkeypatch, keys, text, refusing, stops_reload):
+    os.mkfifo(world.directory / "fifo", 0o755)
     (world.directory / "open").mkdir()
     (world.directory / "open").chmod(0o777)
     add_program(world.directory / "bin/own-program")
@@ -152,3 +157,94 @@ def test_files_are_judged_for_the_user_of_the_service(world):
     assert f"cannot read {world.directory}/probe" in examine(Manager.SYSTEM)
     assert f"cannot write to {world.directory};" in examine(Manager.SYSTEM)
     assert examine(Manager.USER) == ""
+
+
+def test_an_unusable_watchdog_is_only_a_warning_if_there_are_only_vips(world, capfd):
+    configure(world, vip="192.0.2.9", watchdog="/dev/absent")
+    refusing, reports = run_commands(world, capfd)
+    assert not refusing and all("/dev/absent" in report for report in reports.values())
+
+
+# --- temporary directories
+
+
+@pytest.fixture
+def public(world, monkeypatch):
+    """A directory like /tmp, and the only one that counts: the test's other files are temporary too."""
+    directory = world.directory / "tmp"
+    add_program(directory / "program")
+    write_secret(directory / "secret")
+    directory.chmod(0o1777)
+
+    def find(path):
+        return find_public_directory(path) if os.path.realpath(path).startswith(f"{directory}/") else ""
+
+    monkeypatch.setattr(permissions, "find_public_directory", find)
+    return directory
+
+
+def run_from(monkeypatch, path):
+    for module in (svcinstall, preflight):
+        monkeypatch.setattr(module, "program", lambda: [sys.executable, str(path)])
+    monkeypatch.setattr(sys, "argv", [str(path), "svcinstall", "--now"])
+
+
+def test_a_public_directory_is_found_behind_a_link_and_above_a_missing_file(public):
+    assert find_public_directory(f"{public}/absent/file") == str(public)
+    assert find_public_directory("/etc/absent") == ""
+    with open(public / "program", "rb") as file:
+        assert find_public_directory(f"/proc/self/fd/{file.fileno()}") == str(public)
+
+
+@pytest.mark.parametrize(
+    "key, value",
+    [
+        ("check", "{}/program"),
+        ("check", "/bin/sh {}/program"),
+        ("check", "timeout 5 {}/program"),
+        ("secretFile", "{}/secret"),
+        ("dataDir", "{}/data"),
+    ],
+)
+def test_a_temporary_file_stops_only_a_new_system_service(world, public, capfd, key, value):
+    loaded = configure(world, **{key: value.format(public)})
+    refusing, reports = run_commands(world, capfd)
+    assert not refusing and all(f"depend on {public}/" in report for report in reports.values())
+    for manager in (Manager.NONE, Manager.USER):
+        service = Service(loaded, None, manager, None)
+        assert not preflight.examine(service, loaded.nodes, {DefectKind.FILE_TEMPORARY})
+    world.unit.unlink()
+    assert world.install(dry_run=True) == 0
+    with pytest.raises(UsageError, match=f"depend on {public}/"):
+        world.install(force=True)
+    assert not world.unit.exists()
+
+
+def test_a_temporary_configuration_is_refused(world, public):
+    world.unit.unlink()
+    config = write_config(public, {**SINGLE, "dataDir": str(world.directory / "data")})
+    with pytest.raises(UsageError, match=f"depend on {config}"):
+        world.install(config=config)
+
+
+def test_an_installed_service_is_not_switched_to_a_temporary_program(world, public, monkeypatch, capfd):
+    run_from(monkeypatch, public / "program")
+    refusing, reports = run_commands(world, capfd)
+    assert refusing == {"svcinstall"} and "/usr/local/bin/raftctl svcinstall --now" in reports["svcinstall"]
+    assert str(public) not in reports["doctor"] + world.unit.read_text()
+
+
+def test_doctor_examines_the_program_of_the_service_and_not_its_own(world, public, monkeypatch):
+    with monkeypatch.context() as earlier_release:
+        run_from(earlier_release, public / "program")
+        earlier_release.setattr(preflight, "STOPS_NEW_SERVICE", preflight.STOPS_INSTALL)
+        world.install()
+    assert f"depend on {public}/program" in repr(host_check.examine(world.config, None).findings)
+
+
+def test_a_program_that_others_can_write_is_to_be_installed_and_not_given_to_root(tmp_path):
+    add_program(tmp_path / "home/raftctl.pyz")
+    (tmp_path / "home").chmod(0o777)
+    program = ["python3", str(tmp_path / "home/raftctl.pyz")]
+    problem = permissions.problems_for_non_root_service("/etc/passwd", program, ["svcinstall"])[0]
+    assert problem.endswith("/usr/local/bin/raftctl svcinstall") and "chown" not in problem

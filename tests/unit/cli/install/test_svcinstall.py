@@ -33,7 +33,7 @@ OTHER_USER = "daemon"
 
 
 @pytest.fixture
-def world(tmp_path, monkeypatch):
+def world(tmp_path, monkeypatch, permanent_files):
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     return World(tmp_path)
 

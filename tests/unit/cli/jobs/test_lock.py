@@ -12,7 +12,7 @@ import pytest
 from support.cluster import wait_for
 
 from raftctl.cli.commands import parse
-from raftctl.cli.jobs import common, lock, watchdog
+from raftctl.cli.jobs import common, enforcer, lock
 from raftctl.cli.jobs.common import JobError, encode
 from raftctl.cli.process import Prefork
 from raftctl.client import CompareFailed, Item, KeySnapshot, Unavailable
@@ -166,7 +166,7 @@ def test_renewal_with_an_unknown_outcome_neither_extends_nor_loses_the_lock(clus
 
 
 @pytest.mark.parametrize("failure", ["before_put", "after_put"])
-def test_only_a_successful_renewal_moves_the_deadline_of_the_watchdog(cluster, ours, failure):
+def test_only_a_successful_renewal_moves_the_deadline_of_the_enforcer(cluster, ours, failure):
     """Otherwise CMD would outlive the lock if the `lock` process were stopped during an outage."""
     assert ours.acquire(0)
     getattr(cluster, failure).extend([lambda: None, *[lose_reply] * 1000])
@@ -178,13 +178,13 @@ def test_only_a_successful_renewal_moves_the_deadline_of_the_watchdog(cluster, o
     assert {instant.boot for instant in sent} == {1001 * SECOND}
 
 
-def test_watchdog_counts_from_when_a_renewal_was_sent_and_not_from_when_it_hears_of_it():
+def test_enforcer_counts_from_when_a_renewal_was_sent_and_not_from_when_it_hears_of_it():
     record = OTHER._replace(ttl_ms=3_600_000)
     command = Prefork(["true"])
-    guard = watchdog.Watchdog(process_groups.of(command.pid), record, clock.now())
+    guard = enforcer.Enforcer(process_groups.of(command.pid), record, clock.now())
     try:
         guard.renew(clock.now().plus(-record.terminate_ns))
-        wait_for(command.has_exited, "the watchdog terminates the command")
+        wait_for(command.has_exited, "the enforcer terminates the command")
     finally:
         guard.finish()
         status = command.reap()

@@ -1,4 +1,4 @@
-"""The watchdog of `raftctl lock`: a process that kills the command unless the lock is renewed in time.
+"""The enforcer of `raftctl lock`: a process that kills the command unless the lock is renewed in time.
 
 It depends on neither the daemon nor the `lock` process, which may be killed or stopped. It receives the send
 time of each successful renewal over a socket, and treats the end of that stream as the loss of the lock.
@@ -27,11 +27,11 @@ _RENEWAL = struct.Struct("qq")
 _MAX_SLEEP_S = 0.25
 
 
-class Watchdog:
-    """The `lock` process's handle. It becomes readable when the watchdog fires or dies. Main thread only."""
+class Enforcer:
+    """The `lock` process's handle. It becomes readable when the enforcer fires or dies. Main thread only."""
 
     def __init__(self, group: Group, record: LockRecord, renewed: Instant) -> None:
-        """Fork the watchdog for `group`. Raises `OSError`."""
+        """Fork the enforcer for `group`. Raises `OSError`."""
         self._pid, self._channel = fork(lambda channel: _watch(channel, group, record, renewed))
         # Until it has its own session, a signal to our process group would kill or stop it too.
         self._channel.recv(len(_READY))
@@ -44,12 +44,12 @@ class Watchdog:
         return bool(select.select([self], [], [], 0)[0])
 
     def renew(self, sent: Instant) -> None:
-        # If the watchdog has died, `has_fired` shows that.
+        # If the enforcer has died, `has_fired` shows that.
         with contextlib.suppress(OSError):
             self._channel.send(_RENEWAL.pack(*sent), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
     def finish(self) -> None:
-        """Make the watchdog terminate the session now, and wait until it has exited.
+        """Make the enforcer terminate the session now, and wait until it has exited.
 
         It is not killed: if it has fired, only it still knows the groups of the command's descendants.
         """
@@ -59,7 +59,7 @@ class Watchdog:
 
 
 def _watch(channel: socket.socket, group: Group, record: LockRecord, renewed: Instant) -> int:
-    # Stopping a service, or `pkill raftctl`, signals the watchdog together with the `lock` process.
+    # Stopping a service, or `pkill raftctl`, signals the enforcer together with the `lock` process.
     for number in (
         signal.SIGHUP,
         signal.SIGINT,

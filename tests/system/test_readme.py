@@ -1,0 +1,42 @@
+"""The example under "The basics" in README.md works as printed, apart from its ports and data directories."""
+
+import json
+import re
+import shlex
+import subprocess
+
+from support.cluster import PROGRAM, WAIT_TIMEOUT_S, free_ports, raftctl, wait_for
+from support.readme import Section
+
+PORT = re.compile(r"\b\d{4,5}\b")
+
+
+def test_two_nodes_of_one_file_join_each_other(tmp_path):
+    section = Section("The basics")
+    printed = PORT.findall(section.block("json"))
+    ports = dict(zip(printed, map(str, free_ports(len(printed)))))
+    text, session = (
+        PORT.sub(lambda port: ports[port[0]], section.block(each)) for each in ("json", "console")
+    )
+    config = json.loads(text)
+    for number, node in enumerate(config["nodes"]):
+        node["dataDir"] = f"data{number}"
+    path = tmp_path / section.code("two")
+    path.write_text(json.dumps(config))
+    (start, _), *steps = re.findall(r"^\$ raftctl ([^&\n]*).*\n([^$]*)", session, re.MULTILINE)
+
+    def all_lead():
+        options = (("-c", str(path), "--node", node["address"]) for node in config["nodes"])
+        return all(raftctl(*each, "state", "--is", "leader").returncode == 0 for each in options)
+
+    daemon = subprocess.Popen([*PROGRAM, *shlex.split(start)], cwd=tmp_path)
+    try:
+        wait_for(all_lead, "each node has formed a cluster")
+        for command, output in steps:
+            done = raftctl(*shlex.split(command), cwd=tmp_path)
+            assert done.returncode == 0, done.stderr
+            assert done.stdout.decode() == output or not output
+    finally:
+        daemon.terminate()
+        daemon.wait(WAIT_TIMEOUT_S)
+    assert all((tmp_path / node["logFile"]).read_text() for node in config["nodes"])
