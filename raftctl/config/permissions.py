@@ -107,7 +107,7 @@ def require_trusted_script(
     files = executed_files(script, arguments, search_path)
     why = next(filter(None, (why_untrusted(file, user) for file in files)), "")
     if why:
-        raise ValueError(f"refusing to run it as root: {why}; {_HINT}")
+        raise ValueError(f"refusing to run it as root: {why}; {_hint_for(script)}")
 
 
 def problems(loaded: Config, program: Sequence[str], arguments: Sequence[str] = ()) -> list[str]:
@@ -144,7 +144,7 @@ def untrusted_arguments(node: NodeConfig, search_path: str | None = None) -> lis
         for file in wrapped_files(script.argv[1:], search_path):
             why = "" if file in enforced else why_untrusted(file, 0)
             if why:
-                found.append(f'"{event}" may run {file} as root, but {why}; {_HINT}')
+                found.append(f'"{event}" may run {file} as root, but {why}; {_hint_for(file)}')
     return found
 
 
@@ -167,6 +167,11 @@ def require_trusted_data(data_dir: str) -> None:
 def is_service(environ: Mapping[str, str]) -> bool:
     """Return whether a service manager started the process that has this environment."""
     return any(map(environ.get, _SERVICE_VARIABLES))
+
+
+def _hint_for(path: str) -> str:
+    # Otherwise the next hint would be to give that user's home directory to root.
+    return f"move it out of /home, then {_HINT}" if path.startswith("/home/") else _HINT
 
 
 def _program_problem(program: Sequence[str], arguments: Sequence[str]) -> str:
@@ -195,7 +200,7 @@ def _data_files(directory: str) -> Iterator[str]:
             )
 
 
-def _first_problem(paths: Iterable[str], directory: str = "", hint: str = _HINT) -> str:
+def _first_problem(paths: Iterable[str], directory: str = "", hint: str = "") -> str:
     """Describe the first untrusted path and its fix, or return "". A `directory` is fixed recursively."""
     seen: set[str] = set()
     for path in paths:
@@ -210,5 +215,5 @@ def _first_problem(paths: Iterable[str], directory: str = "", hint: str = _HINT)
             quoted = shlex.quote(directory)
             if directory and component.startswith(directory):
                 hint = f"stop the service, then run: chown -R root {quoted} && chmod -R go-w {quoted}"
-            return f"{path}: unsafe permissions: {component} {why}; {hint}"
+            return f"{path}: unsafe permissions: {component} {why}; {hint or _hint_for(path)}"
     return ""

@@ -173,7 +173,7 @@ def _resources(host: HostFacts) -> Iterator[Problem]:
             reason=last.cause.reason,
         )
     if report.state is State.RUNNING:
-        hint = f"wait if it is restarting; otherwise it fails over after {STOPPED_GRACE_NS // SECOND} s"
+        hint = f"wait if it is restarting; otherwise it counts as failed after {STOPPED_GRACE_NS // SECOND} s"
         yield from (
             Problem(ProblemCode.UNIT_INACTIVE, subject=unit, command=hint)
             for unit in report.waiting_for
@@ -195,9 +195,11 @@ def _armed_reboot(host: HostFacts) -> Iterator[Problem]:
 
 def _changes(host: HostFacts) -> Iterator[Problem]:
     changes = (*host.resources.changes, *host.resources.trials)
+    # The advice for a deferred change is a restart, which would turn a failed one into a full outage.
+    has_failed = any(change.state is ChangeState.FAILED for change in changes)
     for state, code in _PENDING_CODES.items():
         names = tuple(f"{change.action.value} {change.name}" for change in changes if change.state is state)
-        if names:
+        if names and not (has_failed and state is ChangeState.DEFERRED):
             yield Problem(code, names=names)
     for name, action, _, cause in changes:
         if cause is None:

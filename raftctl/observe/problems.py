@@ -22,7 +22,7 @@ SLOW_WRITE_MS = 1000
 # The detail of DISK_FULL once the space reserved for the log is used up too.
 WRITES_REFUSED = "disk is full; writes are refused"
 # For a failed addition that `apply` cannot retry.
-RERUN_HINT = "to start it again, the later units must restart too: raftctl hook rerun"
+RERUN_HINT = "once it is fixed, it starts only with a restart of all resources: raftctl hook rerun"
 
 
 class Severity(enum.Enum):

@@ -301,6 +301,10 @@ def _check_access(service: Service, node: NodeConfig) -> Iterator[str]:
     user = find_user(name)
     with contextlib.suppress(OSError):
         yield from _check_owners(node, user)
+    with contextlib.suppress(OSError):  # `-m` names no file
+        if service.install_arguments is not None and _find_denied(user, program()[1], os.R_OK):
+            hint = permissions.install_hint(program(), service.install_arguments)
+            yield f"{name} cannot read {program()[1]}; {hint}"
     needs = [(node.path, os.R_OK)]
     # A script is read by its interpreter, but a binary program need only be executable.
     needs += [(script.argv[0], os.R_OK | os.X_OK) for _, script in node.scripts]

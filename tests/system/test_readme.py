@@ -5,7 +5,7 @@ import re
 import shlex
 import subprocess
 
-from support.cluster import PROGRAM, WAIT_TIMEOUT_S, free_ports, raftctl, wait_for
+from support.cluster import PROGRAM, WAIT_TIMEOUT_S, free_ports, raftctl
 from support.readme import Section
 
 PORT = re.compile(r"\b\d{4,5}\b")
@@ -24,14 +24,8 @@ def test_two_nodes_of_one_file_join_each_other(tmp_path):
     path = tmp_path / section.code("two")
     path.write_text(json.dumps(config))
     (start, _), *steps = re.findall(r"^\$ raftctl ([^&\n]*).*\n([^$]*)", session, re.MULTILINE)
-
-    def all_lead():
-        options = (("-c", str(path), "--node", node["address"]) for node in config["nodes"])
-        return all(raftctl(*each, "state", "--is", "leader").returncode == 0 for each in options)
-
     daemon = subprocess.Popen([*PROGRAM, *shlex.split(start)], cwd=tmp_path)
     try:
-        wait_for(all_lead, "each node has formed a cluster")
         for command, output in steps:
             done = raftctl(*shlex.split(command), cwd=tmp_path)
             assert done.returncode == 0, done.stderr

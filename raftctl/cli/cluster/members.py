@@ -106,7 +106,9 @@ def _await_voter(
                 raise RaftctlError(f"{abbreviate(address)}: {reply.join_problem}; the node will keep trying")
             if reply.state == node_states.LEADER and reply.cluster_id == former_cluster:
                 raise RaftctlError("the node stayed in its own cluster and kept its data; see its log")
-            if reply.role is MemberRole.VOTER and reply.cluster_id not in ("", former_cluster):
+            # A node that had only just started may have formed its own cluster during the join.
+            has_moved = reply.cluster_id not in ("", former_cluster) and not reply.joining
+            if reply.role is MemberRole.VOTER and has_moved:
                 return
             last = reply.reason or f"it is {reply.state}"
             reporter.update(last)

@@ -574,6 +574,6 @@ def _raise_failure(changes: Sequence[ChangeSummary]) -> None:
     deferred = [change.name for change in changes if change.state is ChangeState.DEFERRED]
     reasons = "; ".join(change.cause.text if change.cause else f"{change.name} failed" for change in failed)
     if any(change.name in deferred for change in failed):
-        raise RaftctlError(f"{reasons}; fix the cause; {RERUN_HINT}")
+        raise RaftctlError(f"{reasons}; fix the cause or undo the edit; {RERUN_HINT}")
     if failed:
         raise RaftctlError(f"{reasons}; fix the cause or undo the edit, then run: raftctl apply")

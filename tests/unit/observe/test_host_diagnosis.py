@@ -133,3 +133,10 @@ def test_a_leader_names_the_host_whose_emergency_it_waits_for():
     (problem,) = (each.render() for each in diagnose_host(host_facts(status=node_status(wait=wait))))
     assert problem.code.value == "awaiting_emergency" and problem.critical
     assert "h3" in problem.problem and "raftctl emergency stop" in problem.hint
+
+
+def test_only_the_problem_that_says_to_fix_a_failed_addition_advises_a_restart():
+    failed = Change("srv.mount", ChangeAction.ADD, ChangeState.FAILED, Cause(Reason.RESOURCE_FAILED))
+    changes = (failed, Change("srv.mount", ChangeAction.ADD, ChangeState.DEFERRED))
+    (problem,) = diagnose_host(host_facts(resources=Report(State.RUNNING, changes=changes)))
+    assert problem.code.value == "addition_failed" and "hook rerun" in problem.render().hint

@@ -248,3 +248,17 @@ def test_a_program_that_others_can_write_is_to_be_installed_and_not_given_to_roo
     program = ["python3", str(tmp_path / "home/raftctl.pyz")]
     problem = permissions.problems_for_non_root_service("/etc/passwd", program, ["svcinstall"])[0]
     assert problem.endswith("/usr/local/bin/raftctl svcinstall") and "chown" not in problem
+
+
+def test_a_program_that_the_user_of_the_service_cannot_read_is_to_be_installed(world, monkeypatch, capfd):
+    add_program(world.directory / "root/raftctl.pyz")
+    (world.directory / "root").chmod(0o700)
+    run_from(monkeypatch, world.directory / "root/raftctl.pyz")
+    assert world.install(run_as="daemon") == 0
+    assert "/usr/local/bin/raftctl svcinstall --now" in capfd.readouterr().err
+
+
+def test_a_file_in_a_home_directory_is_to_be_moved(monkeypatch):
+    monkeypatch.setattr(permissions, "_find_untrusted", lambda *_: ("/home/ann", "belongs to user 1000"))
+    (problem,) = permissions.problems_for_non_root_service("/home/ann/config.json", ())
+    assert "move it" in problem

@@ -76,6 +76,12 @@ def test_suggested_cluster_nodes_drop_the_hosts_of_a_former_cluster(cli):
     assert cli(daemon, "join", TARGET)[:2] == (0, '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n')
 
 
+def test_join_does_not_take_a_cluster_that_the_node_forms_meanwhile_for_the_target(cli):
+    states = [WAITING, dict(ALONE, joining=TARGET)]
+    daemon = FakeDaemon(state=states, join={"accepted": True}, status=STATUS)
+    assert cli(daemon, "join", "--timeout", "1", TARGET)[:2] == (5, "")
+
+
 def test_repeated_join_succeeds_once_the_node_is_a_member(cli):
     """Supports `until raftctl join h2; do sleep 1; done`."""
     daemon = FakeDaemon(
