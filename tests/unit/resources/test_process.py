@@ -223,7 +223,7 @@ def test_js_runs_with_node(loop, script, tmp_path):
             127,
             "{path}: its interpreter /nowhere/sh does not exist; install it, or fix the #! line",
         ),
-        ("directory", ..., 126, "{path}: {path}: is a directory"),
+        ("directory", ..., 126, "{path}: not a regular file"),
     ],
 )
 def test_unrunnable_script_reports_the_reason(loop, script, tmp_path, name, text, status, expected):

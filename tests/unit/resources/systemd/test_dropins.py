@@ -45,7 +45,7 @@ class Machine(World):
 
 
 @pytest.fixture
-def machine(tmp_path, monkeypatch):
+def machine(tmp_path, monkeypatch, permanent_files):
     made = Machine(tmp_path)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(locate, "SYSTEM_UNITS", str(made.units))
