@@ -2482,7 +2482,7 @@ MUTANTS = (
         ("unit cluster/takeover",),
     ),
     Mutant(
-        "required_fence_gives_up_on_an_emergency",
+        "required_fence_gives_up_on_an_earlier_record",
         "cluster/takeover.py",
         "limit = None if self._needs_proof else",
         "limit = None if False else",

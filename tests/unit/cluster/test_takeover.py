@@ -370,9 +370,9 @@ def test_p6_stopped_notice_ends_the_wait_for_orphans():
     assert node.poll(6000, term=3).record == log.last.index and log.last.instance == "n2"
 
 
-def replaced():
+def replaced(**options):
     """Return a node that knows of n1's orphans, after n3, which missed the notice, has led."""
-    node = Node("n2", log=log_with_open_record())
+    node = Node("n2", log=log_with_open_record(), **options)
     orphan(node, 0)
     third = Node("n3", log=node.log)
     third.poll(3000, term=3)
@@ -385,6 +385,15 @@ def test_p6_wait_for_orphans_survives_a_leader_that_missed_the_notice():
     node = replaced()
     assert node.poll(14_999, term=4, since_ms=5000).blocker == "waiting for <n1> to stop its resources"
     assert not node.poll(15_000, term=4, since_ms=5000).blocker
+
+
+@pytest.mark.parametrize("needs_proof", [False, True])
+def test_p6_only_a_required_fence_waits_without_limit_for_the_stop_of_an_earlier_record(needs_proof):
+    node = replaced(needs_proof=needs_proof)
+    for ms in range(5000, 60_000, 500):
+        node.takeover.receive_notice(at(ms), "n1", encode_notice(Notice.STOPPING, 20))
+        plan = node.poll(ms, term=4, since_ms=5000)
+    assert bool(plan.record) is not needs_proof
 
 
 def test_p6_stopped_notice_ends_the_wait_for_orphans_of_an_earlier_record():

@@ -889,8 +889,9 @@ def test_p6_an_emergency_yields_its_vips_first_and_only_to_a_host_that_takes_ove
     assert not host.report.emergency.resources
 
 
-def test_p6_an_interrupted_adoption_stops_all_resources_of_the_emergency():
-    host = in_emergency(VIP, DB, WEB)
+@pytest.mark.parametrize("units", [(DB, WEB), (DB,)], ids=["all configured", "one removed from the file"])
+def test_p6_an_interrupted_adoption_stops_all_resources_of_the_emergency(units):
+    host = in_emergency(VIP, *units)
     host.lead()
     host.demote(lease=False)
     assert host.settle() == ["start vip", "stop vip", "stop web", "stop db"]
