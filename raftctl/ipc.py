@@ -305,12 +305,14 @@ class MissingVips(NamedTuple):
 class MisplacedUnits(NamedTuple):
     """The managed units that are active although raftctl did not start them, and those enabled at boot.
 
-    `down` are the units of an emergency start that are not running.
+    `down` are the units of an emergency start that are not running. `orphaned` are the stopped units that
+    still have processes, as KillMode=process allows.
     """
 
     active: tuple[str, ...] = ()
     enabled: tuple[str, ...] = ()
     down: tuple[str, ...] = ()
+    orphaned: tuple[str, ...] = ()
 
 
 class GuardStatus(NamedTuple):

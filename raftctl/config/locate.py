@@ -25,6 +25,13 @@ DEFAULT_CONFIG = "/etc/raftctl/config.json"
 SYSTEM_DATA = "/var/lib/raftctl"
 SYSTEM_RUNTIME = "/run/raftctl"
 SYSTEM_UNITS = "/etc/systemd/system"
+# A unit in SYSTEM_UNITS hides one of the same name here.
+OTHER_UNITS = (
+    "/run/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+)
 # Defaults for the host that the command port binds, and for the name of the systemd service.
 COMMAND_HOST = "127.0.0.1"
 SERVICE_NAME = "raftctl"

@@ -16,7 +16,7 @@ from raftctl.util.quantities import HOUR, SECOND
 
 # A unit may stay stopped this long, for example during a package upgrade, before the service moves.
 STOPPED_GRACE_NS = 10 * SECOND
-# A unit that is still waiting for an automatic restart after being down for this long has failed.
+# A unit has failed if, this long after a crash, it still waits for its restart or for an endless stop.
 DOWN_LIMIT_NS = 200 * SECOND
 # A successful exit after at least this long is deliberate, as with a worker that recycles itself.
 CLEAN_RUN_NS = 5 * SECOND
@@ -81,6 +81,12 @@ class UnitStatus(NamedTuple):
     """The units that start with this one."""
     accepts: bool = False
     """This socket starts a new instance of its service for each connection."""
+    is_exited: bool = False
+    """The unit is active only because of RemainAfterExit=."""
+    init_script: str = ""
+    """The script from which systemd-sysv-generator(8) has made this unit."""
+    alias_of: str = ""
+    """The unit's real name, if it was queried by another."""
 
     @property
     def parts(self) -> tuple[str, ...]:
@@ -95,6 +101,11 @@ class UnitStatus(NamedTuple):
     def is_down(self) -> bool:
         """True if the unit is not running, and systemd is not about to change that."""
         return self.active in (Activity.INACTIVE, Activity.FAILED) and not self.has_job
+
+    @property
+    def has_orphans(self) -> bool:
+        """True if the unit has stopped, but some of its processes have not."""
+        return self.is_down and self.has_processes
 
     @property
     def starts_at_boot(self) -> bool:
@@ -179,6 +190,19 @@ def _has_crashed(status: UnitStatus) -> bool:
     return status.active is Activity.FAILED and not was_stopped
 
 
+def _hangs_after_crash(now_ns: int, status: UnitStatus) -> bool:
+    """Return True if the main process has crashed, and systemd would wait for the rest almost forever.
+
+    With a shorter TimeoutStopSec=, systemd kills the rest itself. A database may need all of that time.
+    """
+    return (
+        status.active is Activity.DEACTIVATING
+        and status.result != "success"
+        and status.stop_timeout_ns >= LONGEST_STOP_NS
+        and 0 < status.main_exited_ns <= status.stop_began_ns <= now_ns - DOWN_LIMIT_NS
+    )
+
+
 class UnitWatch:
     """Turns successive statuses of a started unit and its PartOf= members into faults.
 
@@ -195,6 +219,10 @@ class UnitWatch:
         self._last: Statuses = {}
         self._away_since_ns: dict[str, int] = {}
         self._down_since_ns: dict[str, int] = {}
+        # Unit → the last invocation in which its init script has confirmed a daemon, or has then missed it.
+        self._confirmed: dict[str, str] = {}
+        self._missed: dict[str, str] = {}
+        self._missed_since_ns: dict[str, int] = {}
 
     @property
     def is_restarting(self) -> bool:
@@ -215,6 +243,30 @@ class UnitWatch:
             and last.active is not Activity.ACTIVATING
             and statuses[name].stop_began_ns - last.main_started_ns >= CLEAN_RUN_NS
         ]
+
+    def scripts_to_ask(self) -> Statuses:
+        """Return the units whose init script should be asked for its status; see `record_answer`.
+
+        Such a unit stays active when its daemon dies. But it looks the same after a script without a daemon
+        has run a helper, or after logrotate has restarted the daemon outside the unit. And a script may have
+        no `status` action. So its failure counts only in a run in which it has succeeded before.
+        """
+        return {
+            name: status
+            for name, status in self._last.items()
+            if status.init_script
+            and status.remains_after_exit
+            and status.is_active
+            and (status.is_exited or self._confirmed.get(name) != status.invocation)
+        }
+
+    def record_answer(self, name: str, invocation: str, *, is_running: bool) -> None:
+        """Record what the init script of the unit `name` has said during that run of the unit."""
+        if is_running:
+            self._confirmed[name] = invocation
+            self._missed.pop(name, None)
+        elif self._confirmed.get(name) == invocation:
+            self._missed[name] = invocation
 
     def observe(self, now_ns: int, statuses: Statuses, clean_runs: Collection[str] = ()) -> list[Cause]:
         """Return the faults that `statuses` reveals. It must include the unit's whole group.
@@ -245,8 +297,12 @@ class UnitWatch:
     def _outage(self, now_ns: int, name: str, status: UnitStatus) -> Cause | None:
         away_ns = _duration_ns(self._away_since_ns, name, now_ns, holds=not status.is_active)
         down_ns = _duration_ns(self._down_since_ns, name, now_ns, holds=status.is_down)
-        if status.is_down and _has_crashed(status):
+        is_missed = status.is_exited and self._missed.get(name) == status.invocation
+        missed_ns = _duration_ns(self._missed_since_ns, name, now_ns, holds=is_missed)
+        if (status.is_down and _has_crashed(status)) or _hangs_after_crash(now_ns, status):
             return Cause(Reason.RESOURCE_FAILED, name, _result_text(status))
+        if missed_ns >= STOPPED_GRACE_NS:
+            return Cause(Reason.RESOURCE_FAILED, name, f"{status.init_script} status says that it is down")
         if down_ns >= STOPPED_GRACE_NS:
             return Cause(Reason.STOPPED_EXTERNALLY, name)
         if status.active is Activity.AUTO_RESTART and away_ns >= DOWN_LIMIT_NS:
@@ -268,11 +324,14 @@ def _duration_ns(since_ns: dict[str, int], name: str, now_ns: int, *, holds: boo
 
 
 def _has_leftovers(status: UnitStatus) -> bool:
-    return status.is_down and status.has_processes and status.kill_mode != "process"
+    return status.has_orphans and status.kill_mode != "process"
 
 
 def _stop_command_failed(status: UnitStatus, since_ns: int) -> bool:
     """Return True if ExecStop= was the only way to stop the unit, and has failed after `since_ns`."""
+    # Without RemainAfterExit=, the service is the unit's processes, so having none proves the stop.
+    if not (status.remains_after_exit or status.has_processes):
+        return False
     had_no_main = not status.main_started_ns or (
         status.remains_after_exit and 0 < status.main_exited_ns <= status.stop_began_ns
     )
@@ -428,14 +487,16 @@ class UnitStop:
             if not may_be_freed:
                 return _failed(mount, _STILL_MOUNTED)
         self._requested.update(poll.idle)
+        hung = tuple(name for name, status in poll.busy.items() if _hangs_after_crash(poll.now_ns, status))
         if poll.exiting is None:
-            return StopStep(stop=poll.waiting)
+            return StopStep(stop=poll.waiting, kill=hung)
         # Keep the order where that is safe: a job that is already running does not wait for raftctl.
         stopping = (name for name, status in poll.exiting.items() if status.active is Activity.DEACTIVATING)
         ahead = {*poll.busy, *stopping}
         return StopStep(
             stop=poll.idle,
             stop_unordered=tuple(name for name in poll.waiting if ahead.isdisjoint(poll.busy[name].before)),
+            kill=hung,
         )
 
     def _linger(self, poll: _StopPoll) -> StopStep:

@@ -173,7 +173,10 @@ def _resources(host: HostFacts) -> Iterator[Problem]:
             reason=last.cause.reason,
         )
     if report.state is State.RUNNING:
-        hint = f"wait if it is restarting; otherwise it counts as failed after {STOPPED_GRACE_NS // SECOND} s"
+        hint = (
+            "wait while systemd stops or starts it; the resources move once it has been stopped for "
+            f"{STOPPED_GRACE_NS // SECOND} s"
+        )
         yield from (
             Problem(ProblemCode.UNIT_INACTIVE, subject=unit, command=hint)
             for unit in report.waiting_for
@@ -260,9 +263,8 @@ def _units(host: HostFacts) -> Iterator[Problem]:
     # Without a leader, a unit that was started by hand in an emergency is the only copy.
     if host.status.leader_address is not None or not (emergency.resources or host.supervisor.guards.forced):
         yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
-    yield from (
-        Problem(ProblemCode.UNIT_ENABLED, subject=unit) for unit in units.enabled if unit not in active
-    )
+    yield from (Problem(ProblemCode.UNIT_PROCESSES_LEFT, subject=unit) for unit in units.orphaned)
+    yield from (Problem(ProblemCode.UNIT_ENABLED, subject=unit) for unit in units.enabled)
     yield from drop_in_problems(host.config.service_name, host.supervisor.guards)
 
 

@@ -591,7 +591,14 @@ class ProblemCode(enum.Enum):
         "unit_active_on_standby",
         _CRITICAL,
         "{subject} is active on a standby, so it may be running twice",
-        "systemctl disable --now {subject}",
+        "systemctl stop {subject}",
+    )
+    UNIT_PROCESSES_LEFT = (
+        "unit_processes_left",
+        _PROBLEM,
+        "{subject} has stopped, but some of its processes have not, so they may be running twice",
+        "see systemctl status {subject}; to end them, run: systemctl kill {subject}; to prevent this, give "
+        "the unit KillMode=mixed",
     )
     UNIT_ENABLED = (
         "unit_enabled",

@@ -43,6 +43,7 @@ class DefectKind(enum.Enum):
     UNITS_NOT_ALLOWED = enum.auto()
     UNIT_UNGUARDED = enum.auto()
     UNIT_UNAVAILABLE = enum.auto()
+    UNIT_ALIAS = enum.auto()
     FILE_UNTRUSTED = enum.auto()
     FILE_TEMPORARY = enum.auto()
     USER_UNKNOWN = enum.auto()
@@ -69,7 +70,7 @@ _UNSAFE = frozenset(
 STOPS_START = STOPS_ANY_CHANGE | _UNSAFE | {DefectKind.UNIT_UNAVAILABLE, DefectKind.SCRIPT_UNUSABLE}
 # What stops the writing of a unit. Scripts and managed units may be installed later.
 STOPS_INSTALL = _UNSAFE | {DefectKind.FILE_UNTRUSTED, DefectKind.USER_UNKNOWN}
-STOPS_NEW_SERVICE = STOPS_INSTALL | {DefectKind.FILE_TEMPORARY}
+STOPS_NEW_SERVICE = STOPS_INSTALL | {DefectKind.FILE_TEMPORARY, DefectKind.UNIT_ALIAS}
 
 
 class Defect(NamedTuple):
@@ -199,6 +200,7 @@ def _examine_node(
         DefectKind.UNITS_NOT_ALLOWED: lambda: [services_check.why_not_allowed(node, service.user)],
         DefectKind.UNIT_UNGUARDED: lambda: [services_check.why_unsafe(node)],
         DefectKind.UNIT_UNAVAILABLE: lambda: [services_check.why_unavailable(node, items.units)],
+        DefectKind.UNIT_ALIAS: lambda: services_check.removable_aliases(items.units),
         DefectKind.FILE_UNTRUSTED: lambda: _check_trust(service, node),
         DefectKind.FILE_TEMPORARY: lambda: _check_temporary(service, node),
         DefectKind.USER_UNKNOWN: lambda: _require_user(service),

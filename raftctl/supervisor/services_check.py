@@ -11,13 +11,15 @@ from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Statuses
 from raftctl.resources import emergency
 from raftctl.resources.systemd import guards
-from raftctl.resources.systemd.systemctl import query
+from raftctl.resources.systemd.systemctl import is_removable_alias, query
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
+from raftctl.util.quantities import SECOND
 
 FSTAB = "/etc/fstab"
+_DOCKER_STOP_NS = 10 * SECOND  # the default timeout of docker-stop(1)
 # A target may pull these in to wait for the host; they are not its members.
 _SYSTEM_TARGETS = (
     "network-online.target",
@@ -74,6 +76,20 @@ def why_unsafe(node: NodeConfig) -> str:
         return ""  # `why_unavailable` reports the error
 
 
+def removable_aliases(units: Sequence[str]) -> list[str]:
+    """Return a message for each of `units` that is a name which exists only while its unit is enabled."""
+    try:
+        states = query(units)
+    except RaftctlError:
+        return []  # `why_unavailable` reports the error
+    return [
+        f'"services": {unit} is an alias that exists only while its unit is enabled; list {state.alias_of} '
+        "instead"
+        for unit, state in states.items()
+        if is_removable_alias(unit, state)
+    ]
+
+
 def _why_target_is_unmanageable(states: Statuses) -> str:
     """Return an error if a target starts units that are neither listed nor its parts; otherwise ""."""
     targets = {unit: state for unit, state in states.items() if unit.endswith(".target")}
@@ -100,6 +116,8 @@ def warnings(node: NodeConfig) -> list[str]:
         mounted = fstab_warnings(node.services)
     except RaftctlError:
         return []  # `why_unavailable` reports the error
+    # The advice to disable it would remove such an alias; `removable_aliases` says what to do first.
+    states = {unit: state for unit, state in states.items() if not is_removable_alias(unit, state)}
     # In an emergency, the only copy runs here. Even stopping a trigger stops a unit that requires it.
     is_emergency = _is_emergency(node)
     disable = "systemctl disable" if is_emergency else "systemctl disable --now"
@@ -125,7 +143,19 @@ def warnings(node: NodeConfig) -> list[str]:
             for unit, state in states.items()
             if state.type == "oneshot" and state.parts
         ),
+        *_docker_warnings(node, states),
         *mounted,
+    ]
+
+
+def _docker_warnings(node: NodeConfig, states: Statuses) -> list[str]:
+    if node.monitors and node.takeover_delay_ns > _DOCKER_STOP_NS:
+        return []  # as far as raftctl can tell, the recipe has been followed
+    return [
+        f"{unit} depends on Docker, whose containers raftctl can neither see nor kill; they need no restart "
+        'policy, a "monitor", and a "takeover delay" above their stop timeout; see: raftctl help compose'
+        for unit, state in states.items()
+        if "docker.service" in (*state.pulls_in, *state.after)
     ]
 
 

@@ -4,6 +4,7 @@ The hosts get only the packed file of this checkout. One program at a time uses 
 up is left alone. Exit status of a program: 0 passed, 1 failed, 2 could not run.
 """
 
+import argparse
 import concurrent.futures
 import contextlib
 import fcntl
@@ -127,6 +128,12 @@ class Lab:
         """Copy raftctl.pyz to a host."""
         self("push", os.path.join(self.directory, "raftctl.pyz"), f"{host}:/opt/")
 
+    def install_program(self, host):
+        """Give a host the command `raftctl` and the secret."""
+        self.copy_program(host)
+        self.run(host, f"{RAFTCTL} pack --compile -o /usr/local/bin/raftctl", quiet=True)
+        self.write(host, {"secret": SECRET})
+
     def expect_bytecode(self, host):
         """Expect the host's Python to load /usr/local/bin/raftctl from bytecode."""
         probe = "import raftctl; print(raftctl.__file__)"
@@ -176,6 +183,12 @@ def only_leader(lab, hosts):
 def power_loss(lab, *hosts):
     lab("kill", *hosts)
     lab("boot", *hosts, limit_s=BOOT_LIMIT_S)
+
+
+def wipe(lab):
+    """Replace HOSTS with new ones."""
+    lab("kill", *HOSTS)
+    lab("boot", *HOSTS, "--wiped", limit_s=BOOT_LIMIT_S)
 
 
 def in_parallel(act, hosts):
@@ -262,6 +275,17 @@ def on_hosts(lab, releases, act):
             act(lab)
         finally:
             lab("down", check=False)
+
+
+def one_of(names):
+    """Return an argparse type for a list of `names`. Before Python 3.12, `choices` rejects an empty list."""
+
+    def check(text):
+        if text not in names:
+            raise argparse.ArgumentTypeError(f"choose from {', '.join(names)}")
+        return text
+
+    return check
 
 
 def run_program(name, parser, arguments, act, mixed=(), count=None):

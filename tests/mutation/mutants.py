@@ -2755,8 +2755,8 @@ MUTANTS = (
     Mutant(
         "crashed_unit_triggers_no_failover",
         "failover/units.py",
-        "if status.is_down and _has_crashed(status):",
-        "if False:",
+        "(status.is_down and _has_crashed(status)) or",
+        "",
         ("unit failover/units",),
     ),
     Mutant(
@@ -4315,6 +4315,13 @@ MUTANTS = (
         "failover/units.py",
         "if _stop_command_failed(status, self._since_ns):",
         "if False:",
+        ("unit failover/units",),
+    ),
+    Mutant(
+        "failed_stop_command_with_processes_left_counts_as_stopped",
+        "failover/units.py",
+        "status.remains_after_exit or status.has_processes",
+        "status.remains_after_exit",
         ("unit failover/units",),
     ),
     # --- P6: `lead` commands

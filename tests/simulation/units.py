@@ -175,6 +175,7 @@ class Unit:
                 result="exit-code",
                 has_processes=False,
                 main_started_ns=0,
+                remains_after_exit=True,
                 stop_command_incomplete=True,
             )
 

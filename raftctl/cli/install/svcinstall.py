@@ -27,7 +27,7 @@ from raftctl.cli.install.unit_file import Overrides, Unit
 from raftctl.client import Selection
 from raftctl.config.installed_unit import data_dirs_of, origin_of, program_of, read_units, split_origin
 from raftctl.config.loader import load, pick
-from raftctl.config.locate import SYSTEM_UNITS, base_directory, config_path, user_units
+from raftctl.config.locate import OTHER_UNITS, SYSTEM_UNITS, base_directory, config_path, user_units
 from raftctl.config.own_address import assume_first
 from raftctl.config.schema import Config
 from raftctl.failover.journal import peek_journal
@@ -43,13 +43,6 @@ from raftctl.util.fs import make_directory, make_parents, reason, unique_suffix,
 from raftctl.util.installation import display_program, program, single_file
 from raftctl.version import __version__
 
-# A unit in SYSTEM_UNITS hides one of the same name here.
-OTHER_UNITS = (
-    "/run/systemd/system",
-    "/usr/local/lib/systemd/system",
-    "/usr/lib/systemd/system",
-    "/lib/systemd/system",
-)
 BOOTED = "/run/systemd/system"
 SYSTEM_SHARE = "/usr/local/share"
 # needrestart(1) runs the script here that is named after a unit, instead of restarting that unit. Without

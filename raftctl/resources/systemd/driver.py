@@ -1,7 +1,7 @@
 """The driver for the systemd units of `services`. `raftctl.failover.units` makes its decisions.
 
-Each operation is a *routine*: a generator that yields a systemctl command or a delay, and is resumed from the
-event loop. If systemd does not respond, neither a start nor a stop succeeds, and a poll changes nothing.
+Each operation is a *routine*: a generator that yields a command or a delay, and is resumed from the event
+loop. If systemd does not respond, neither a start nor a stop succeeds, and a poll changes nothing.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from raftctl.resources.systemd.systemctl import (
     RESPONSE_TIMEOUT_NS,
     SHOW,
     find_success,
+    is_removable_alias,
     parse_statuses,
     shows_success,
 )
@@ -49,6 +50,10 @@ _LONGEST_STOP_POLL_NS = SECOND // 2
 # systemd enforces TimeoutStartSec=. A unit without one may be a database that needs the time to recover.
 _START_TIMEOUT_NS = HOUR
 _START_POLL_NS = SECOND // 4
+# An init script is asked often at first, so that it confirms even a daemon that dies soon after its start.
+_FIRST_SCRIPT_POLL_NS = SECOND // 4
+_LONGEST_SCRIPT_POLL_NS = 2 * SECOND
+_SCRIPT_TIMEOUT_NS = 30 * SECOND
 # This target has a job while the host is shutting down or rebooting.
 _SHUTDOWN = "shutdown.target"
 _UNORDERED = ("--job-mode=ignore-dependencies",)
@@ -77,7 +82,7 @@ def _systemctl(
 
 
 class _Routine:
-    """Runs `steps` on the loop. `processes` holds its systemctl process until that has been reaped."""
+    """Runs `steps` on the loop. `processes` holds its current process until that has been reaped."""
 
     def __init__(self, loop: Loop, processes: list[HookProcess], steps: _Steps[None]) -> None:
         self._loop = loop
@@ -215,6 +220,8 @@ class UnitDriver(Driver):
 
     def _watch(self, unit: str, watch: UnitWatch) -> None:
         self._watches[unit] = watch
+        # As the unit's operation, a script that hangs delays no poll, and is killed by a stop.
+        self._operations[unit] = self._spawn(self._ask_init_scripts(watch))
         self._poll_now()
 
     def _poll_now(self) -> None:
@@ -297,6 +304,21 @@ class UnitDriver(Driver):
             yield _START_POLL_NS
         return no_response
 
+    def _ask_init_scripts(self, watch: UnitWatch) -> _Steps[None]:
+        delay_ns = _FIRST_SCRIPT_POLL_NS
+        while True:
+            yield delay_ns
+            delay_ns = min(2 * delay_ns, _LONGEST_SCRIPT_POLL_NS)
+            for name, status in watch.scripts_to_ask().items():
+                deadline_ns = self._loop.now() + _SCRIPT_TIMEOUT_NS
+                # Without the variable, the script would pass the question on to systemd.
+                argv = ("env", "SYSTEMCTL_SKIP_REDIRECT=1", status.init_script, "status")
+                reply = yield _Command(argv, _SCRIPT_TIMEOUT_NS)
+                if self._loop.now() < deadline_ns:
+                    watch.record_answer(name, status.invocation, is_running=not reply.error)
+                else:
+                    self._warn(f"{status.init_script} status has timed out, so a crash may go unnoticed")
+
     def _stop(self, call: Call, stop: UnitStop) -> _Steps[None]:
         unit = call.resource.name
         if not stop.is_forced:
@@ -354,11 +376,16 @@ class UnitDriver(Driver):
 
     def _survey(self, found: Statuses, owned: set[str]) -> None:
         configured = self._node.services
+        unowned = [unit for unit in configured if unit not in owned]
+        enabled = [unit for unit in configured if found[unit].starts_at_boot]
+        parts = {name: status for unit in unowned for name, status in units.group_of(unit, found).items()}
         self._report(
             ipc.MisplacedUnits(
-                tuple(unit for unit in configured if found[unit].is_active and unit not in owned),
-                tuple(unit for unit in configured if found[unit].starts_at_boot),
-                tuple(unit for unit in self._emergency_units if found[unit].is_down),
+                active=tuple(unit for unit in unowned if found[unit].is_active),
+                # The advice to disable it would remove such an alias. The preflight reports it instead.
+                enabled=tuple(unit for unit in enabled if not is_removable_alias(unit, found[unit])),
+                down=tuple(unit for unit in self._emergency_units if found[unit].is_down),
+                orphaned=tuple(name for name, status in parts.items() if status.has_orphans),
             )
         )
         for unit in configured:

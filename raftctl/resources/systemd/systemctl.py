@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from collections.abc import Iterable, Sequence
 
+from raftctl.config import locate
 from raftctl.failover.causes import Reason
 from raftctl.failover.units import LONGEST_STOP_NS, Activity, UnitStatus
 from raftctl.util.errors import RaftctlError
@@ -18,7 +20,7 @@ _PROPERTIES = (
     "KillMode,RemainAfterExit,ConditionResult,TimeoutStopUSec,TimeoutUSec,ExecStop,ConsistsOf,Triggers,"
     "TriggeredBy,Before,InactiveExitTimestampMonotonic,ActiveExitTimestampMonotonic,"
     "ExecMainStartTimestampMonotonic,ExecMainExitTimestampMonotonic,After,PartOf,Accept,Wants,Requires,"
-    "BindsTo,Upholds,InvocationID"
+    "BindsTo,Upholds,InvocationID,SourcePath,Id"
 )
 SHOW = ("systemctl", "show", f"--property={_PROPERTIES}", "--")
 # SD_MESSAGE_UNIT_SUCCESS in sd-messages.h: a unit has become inactive without a failure.
@@ -91,10 +93,10 @@ def parse_statuses(units: Sequence[str], lines: Iterable[str]) -> dict[str, Unit
     blocks = [block for block in blocks if "LoadState" in block and "ActiveState" in block]
     if len(blocks) != len(units):
         raise ValueError(f"got the status of {len(blocks)} units instead of {len(units)}")
-    return dict(zip(units, map(_status, blocks)))
+    return {unit: _status(unit, block) for unit, block in zip(units, blocks)}
 
 
-def _status(block: dict[str, str]) -> UnitStatus:
+def _status(unit: str, block: dict[str, str]) -> UnitStatus:
     def text(name: str) -> str:
         return block.get(name, "")
 
@@ -135,6 +137,9 @@ def _status(block: dict[str, str]) -> UnitStatus:
         after=names("After"),
         part_of=names("PartOf"),
         accepts=text("Accept") == "yes",
+        is_exited=text("SubState") == "exited",
+        init_script=text("SourcePath") if "/init.d/" in text("SourcePath") else "",
+        alias_of="" if text("Id") == unit else text("Id"),
         pulls_in=(*names("Wants"), *names("Requires"), *names("BindsTo"), *names("Upholds")),
     )
 
@@ -145,6 +150,18 @@ def _timeout_ns(text: str) -> int:
         return LONGEST_STOP_NS
     spans = re.findall(rf"([\d.]+)({'|'.join(_TIME_UNITS)})\b", text)
     return round(sum(float(number) * _TIME_UNITS[unit] for number, unit in spans) * SECOND)
+
+
+def is_removable_alias(unit: str, status: UnitStatus) -> bool:
+    """Return True if `systemctl disable` would remove the name `unit`, as it does that of an Alias=.
+
+    raftctl would then take the running service for stopped. A link that a package ships is not removed.
+    """
+    return (
+        bool(status.alias_of)
+        and os.path.islink(os.path.join(locate.SYSTEM_UNITS, unit))
+        and not any(os.path.islink(os.path.join(directory, unit)) for directory in locate.OTHER_UNITS)
+    )
 
 
 def shutdown_reason(timeout_ns: int) -> Reason | None:

@@ -132,7 +132,7 @@ def test_the_stop_timeout_is_the_sum_over_the_group_and_is_capped():
         (WEB, EXEC_STOP_FAILED, Reason.STOP_UNVERIFIABLE),
         (
             WEB,
-            EXEC_STOP_FAILED._replace(main_started_ns=0, remains_after_exit=False),
+            EXEC_STOP_FAILED._replace(main_started_ns=0, remains_after_exit=False, has_processes=True),
             Reason.STOP_UNVERIFIABLE,
         ),
         (WEB, EXEC_STOP_FAILED._replace(stop_command_incomplete=False), None),

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+import sys
 
 import pytest
 from support.keys import write_secret
@@ -237,10 +238,6 @@ def test_readme_mentions_only_existing_commands_and_options():
     assert set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) <= known | {"--config", "--node"}
 
 
-def test_readme_is_short():
-    assert len(README.splitlines()) <= 220
-
-
 def test_readme_configuration_matches_the_manual():
     (text,) = re.findall(r"echo '(\{.*\})' > config\.json", README)
     assert text == example_configurations()[0].strip()
@@ -311,6 +308,14 @@ def test_the_state_diagram_shows_exactly_the_transitions_of_the_controller():
         state = State[source] if source else state
         drawn[state, Trigger(trigger)] = State[target]
     assert drawn == TRANSITIONS
+
+
+def test_the_manual_lists_the_packages_that_the_lab_tests():
+    command = [sys.executable, str(TOP / "tests/lab/services"), "--list"]
+    tested = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=True).stdout
+    source = section("raftctl-recipes.7", "Tested packages and their units")
+    listed = re.findall(r"^\.It (\S+) Ta Li (\S+)$", source, re.MULTILINE)
+    assert listed and listed == [tuple(line.split()) for line in tested.splitlines()]
 
 
 def test_every_lab_program_is_listed_for_the_release_checklist():

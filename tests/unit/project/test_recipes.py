@@ -60,7 +60,7 @@ def run(root, script, **environment):
     [
         *(
             (name, "etc/raftctl/config.json")
-            for name in ("haproxy", "redis", "postgresql", "nfs", "floating", "mail", "ocf")
+            for name in ("haproxy", "redis", "postgresql", "nfs", "floating", "mail", "ocf", "compose")
         ),
         ("cron", "etc/cron.d/jobs"),
         ("stonith", "etc/raftctl/off.sh"),
@@ -73,6 +73,7 @@ def test_a_recipe_changes_nothing_on_a_host_that_is_already_configured(tmp_path,
             existing,
             "etc/raftctl/redis.password",
             "etc/raftctl/off.sh",
+            "srv/app/compose.yaml",
             "dev/disk/by-id/wwn-0x6001405b1c2d3e4f",
         ),
         "old",

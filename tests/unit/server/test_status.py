@@ -453,9 +453,10 @@ def test_all_hosts_report_that_every_host_is_drained(world):
 def test_p6_unit_active_or_enabled_on_a_standby_is_a_problem(world):
     leader, follower, other = map(StatusProbe, roles(world))
     follower.hears_from(leader.node, other.node)
-    follower.deliver(ipc.MisplacedUnits(("a.service",), ("a.service", "b.service")))
+    follower.deliver(ipc.MisplacedUnits(("a.service",), ("b.service",), orphaned=("c.service",)))
     assert [(item["code"], item["critical"]) for item in follower.json()["problems"]] == [
         ("unit_active_on_standby", True),
+        ("unit_processes_left", False),
         ("unit_enabled", False),
     ]
 
