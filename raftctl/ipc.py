@@ -326,6 +326,12 @@ class GuardStatus(NamedTuple):
     forced: bool = False
 
 
+class UnusableScripts(NamedTuple):
+    """The events whose scripts could not run now. "monitor", "fence" and "alert" count as events."""
+
+    events: tuple[str, ...] = ()
+
+
 class ConfigStatus(NamedTuple):
     """How the files differed from what is running, at the monotonic time `started_ns` or later.
 
@@ -364,6 +370,7 @@ ToNode = Union[
     MonitorVerdict,
     MisplacedUnits,
     GuardStatus,
+    UnusableScripts,
     ConfigStatus,
     ReloadResult,
 ]
@@ -382,6 +389,7 @@ class SupervisorReports(NamedTuple):
     monitors: MonitorVerdict = MonitorVerdict()
     units: MisplacedUnits = MisplacedUnits()
     guards: GuardStatus = GuardStatus()
+    scripts: UnusableScripts = UnusableScripts()
     config: ConfigStatus = ConfigStatus()
     reload: ReloadResult = ReloadResult()
 

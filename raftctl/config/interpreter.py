@@ -43,7 +43,11 @@ _SEPARATORS = re.compile(r"""[\s;&|()`'"]+""")
 
 
 class NoInterpreter(ValueError):
-    """The interpreter that a script names does not exist."""
+    """The interpreter that a script names does not exist. `name` is as in its #! line."""
+
+    def __init__(self, name: str, problem: str) -> None:
+        super().__init__(f"its interpreter {name} {problem}")
+        self.name = name
 
 
 def read_interpreter(script: str, search_path: str | None = None) -> list[str]:
@@ -77,10 +81,10 @@ def read_interpreter(script: str, search_path: str | None = None) -> list[str]:
     if not argv:
         raise ValueError("its #! line names no interpreter")
     if "/" not in argv[0] or shutil.which(argv[0]) is None:
-        raise NoInterpreter(f"its interpreter {argv[0]} does not exist; install it, or fix the #! line")
+        raise NoInterpreter(argv[0], "does not exist; install it, or fix the #! line")
     program = _env_program(argv)
     if program and shutil.which(program, path=search_path) is None:
-        raise NoInterpreter(f"its interpreter {program} is not in PATH; install it, or use its full path")
+        raise NoInterpreter(program, "is not in PATH; install it, or use its full path")
     return argv
 
 
@@ -125,7 +129,7 @@ def wrapped_files(arguments: Sequence[str], search_path: str | None = None) -> l
     found = []
     for index, word in enumerate(words):
         program = shutil.which(os.path.join("/", word) if "/" in word else word, path=search_path)
-        if program:
+        if program and os.path.isfile(program):  # a socket has execute permission too
             found += executed_files(program, words[index + 1 :], search_path)
     return list(dict.fromkeys(found))
 

@@ -77,7 +77,8 @@ def own_address(listed: Sequence[Address], bind_problem: BindProblem) -> Address
     if here:
         raise UsageError(
             f'{len(here)} entries of "clusterNodes" match this host '
-            f'({", ".join(map(str, here))}); choose one, for example "address": "{here[0]}"'
+            f"({', '.join(map(str, here))}); if one of them is another host, as after cloning a VM, correct "
+            'its line in /etc/hosts; otherwise choose one with "address": "tcp://HOST:PORT"'
         )
     reasons = ", ".join(f"{entry}: {problem}" for entry, problem in problems.items())
     raise HostNotListed(

@@ -409,7 +409,7 @@ class _StopPoll(NamedTuple):
 class UnitStop:
     """One attempt to stop a group: `first_step`, then `advance` after each poll.
 
-    Failures from before `since_ns`, when the resources were started, have already been dealt with.
+    Failures from before `since_ns`, when the resources were started or the unit was added, do not count.
     """
 
     def __init__(self, unit: str, since_ns: int) -> None:

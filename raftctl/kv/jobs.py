@@ -129,7 +129,9 @@ def check_slot(record: JobRecord, claim: Claim, period_s: int, now: int, offset_
         return SlotState.FUTURE_CLAIM
     # Offsets at the same instant differ between time zones, but not because of daylight saving time.
     difference_s = last.utc_offset - offset_at(last.at)
-    if difference_s and (period_s >= DAY_S or difference_s % period_s):
+    has_other_slots = difference_s and (period_s >= DAY_S or difference_s % period_s)
+    # After a full period, the last claim is in an earlier slot in any time zone.
+    if has_other_slots and claim.at - last.at < period_s:
         return SlotState.OTHER_ZONE
     slots = [_intended_slot(record, other, period_s, offset_at) for other in record.claims]
     if _intended_slot(record, claim, period_s, offset_at) in slots:

@@ -154,13 +154,15 @@ class History:
         )
 
     def _record_outage(self, election: Election, outage: Downtime) -> None:
+        since = clock.wall_text(outage.since_ms / 1000)
+        elected = clock.wall_text(election.at_ms / 1000)
         self._enqueue(
             HistoryEntry(
                 clock.wall_text((outage.since_ms + outage.duration_ms) / 1000),
                 HistoryEvent.OUTAGE_ENDED,
                 election.change.term,
                 election.leader,
-                describe_downtime(clock.wall_text(outage.since_ms / 1000), outage.duration_ms),
+                describe_downtime(since, outage.duration_ms, elected, election.change.cause.reason),
                 outage_ms=outage.duration_ms,
             )
         )

@@ -295,6 +295,14 @@ def _configuration(host: HostFacts) -> Iterator[Problem]:
     yield from (Problem(ProblemCode.NOT_LISTENING, detail=error) for error in host.listener_errors)
 
 
+def _scripts(host: HostFacts) -> Iterator[Problem]:
+    # The exact cause names a file, which may be a mistyped command line with a password.
+    detail = "it is missing or broken, or has the wrong owner or mode"
+    command = raftctl_command(host.config.path)
+    for event in host.supervisor.scripts.events:
+        yield Problem(ProblemCode.SCRIPT_UNUSABLE, subject=event, detail=detail, command=command)
+
+
 def _alert(host: HostFacts) -> Iterator[Problem]:
     failure = host.supervisor.alert.failure
     if failure:
@@ -328,6 +336,7 @@ _RULES = (
     _emergency_elsewhere,
     _units,
     _configuration,
+    _scripts,
     _alert,
     _slow_start,
     _kept_lock,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftctl.failover.causes import Reason
 from raftctl.failover.event_names import LEADER_HOOK
 from raftctl.failover.model import State
 from raftctl.ipc import LeadState
@@ -15,6 +16,16 @@ from raftctl.util.clock import readable
 from raftctl.util.quantities import render_age
 
 CUT_OFF = (ProblemCode.NO_QUORUM, ProblemCode.NO_VOTES, ProblemCode.LEADER_UNREACHABLE)
+# The causes of a leader change that raftctl may notice only some time after the service has gone down.
+_NOTICED_LATE = (
+    Reason.STOPPED_EXTERNALLY,
+    Reason.RESOURCE_FAILED,
+    Reason.RESTARTED,
+    Reason.MONITOR_FAILED,
+    Reason.CHECK_FAILED,
+    Reason.INTERFACE_DOWN,
+    Reason.UNKNOWN,
+)
 
 
 def paused(status: StatusReply) -> str | None:
@@ -27,9 +38,15 @@ def paused(status: StatusReply) -> str | None:
     return f"paused since {readable(pause.since)}, {where}"
 
 
-def describe_downtime(since: str, duration_ms: int) -> str:
-    """Describe a past outage that began at the RFC 3339 time `since`."""
-    return f"the resources ran nowhere for about {render_age(duration_ms)}, from {readable(since)}"
+def describe_downtime(since: str, duration_ms: int, elected: str, reason: Reason) -> str:
+    """Describe a past outage. The leader that ended it was `elected` at that time, for that `reason`.
+
+    Times are as from `wall_text`. The outage is measured from `since`, when raftctl began to stop the
+    resources. If it did that because of a failure, the service was down before.
+    """
+    is_restart_in_place = since > elected
+    bound = "at least" if is_restart_in_place or reason in _NOTICED_LATE else "about"
+    return f"the resources ran nowhere for {bound} {render_age(duration_ms)}, from {readable(since)}"
 
 
 def headline(status: StatusReply) -> str:

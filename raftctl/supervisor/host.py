@@ -38,6 +38,7 @@ from raftctl.resources.vip.interfaces import InterfaceWatch
 from raftctl.resources.vip.presence import PresenceWatch
 from raftctl.resources.vip.probe import TakeoverProbe
 from raftctl.resources.watchdog_health import WatchdogCheck
+from raftctl.supervisor.script_check import ScriptCheck
 from raftctl.util import clock
 from raftctl.util.instants import Instant
 
@@ -47,6 +48,7 @@ class Host:
 
     interfaces_type = InterfaceWatch
     presence_type = PresenceWatch
+    scripts_type = ScriptCheck
 
     def __init__(
         self,
@@ -70,7 +72,8 @@ class Host:
         self.alert = AlertCommand(context, node, self.lease)
         self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context, node)
-        self._followers = [self._dropins.follow, self._monitors.follow]
+        self._scripts = self.scripts_type(context, node)
+        self._followers = [self._dropins.follow, self._monitors.follow, self._scripts.follow]
         self._presence = self.presence_type(
             context, lambda absent: self.resources.drivers[Kind.VIP].on_presence(absent)
         )
@@ -143,6 +146,7 @@ class Host:
         for part in (self.event_hooks, self.fence, self.resources, self.check, self._monitors, self._dropins):
             part.reload(node)
         self.alert.reload(node)
+        self._scripts.reload(node)
         self._watch_interfaces(may_block=False)
         deferred = [each.name for each in self.resources.report.changes if each.state is ChangeState.DEFERRED]
         if not deferred:
@@ -179,6 +183,7 @@ class Host:
             self._disk,
             self._watchdog,
             self._dropins,
+            self._scripts,
             self._presence,
         ):
             part.close()

@@ -21,7 +21,6 @@ from raftctl.config.schema import Config, NodeConfig
 from raftctl.supervisor.child import NodeSupervisor, Observer, SupervisorContext
 from raftctl.supervisor.config_reload import ConfigReload, LoadedNode, ReloadedConfig
 from raftctl.supervisor.config_watch import ConfigWatch, FilesOnDisk
-from raftctl.supervisor.script_check import ScriptCheck
 from raftctl.supervisor.systemd_notify import ServiceStatus, feed_watchdog
 from raftctl.util.errors import describe_crash, describe_limit
 from raftctl.util.event_loop import Loop
@@ -105,7 +104,6 @@ class Supervisor:
         # The nodes as the configuration file describes them; `--join` may have changed the running one.
         self._in_file = list(loaded.find(nodes))
         self._config_watch = ConfigWatch(self._loop, nodes, self._report_changes)
-        self._script_check = ScriptCheck()
         self._nodes = [NodeSupervisor(context, node, logging.getLogger(_logger_name(node))) for node in nodes]
         self._config_reload = ConfigReload(self._loop, loaded, self._running_nodes, self._reload)
         self._status = ServiceStatus(self._loop, self._nodes)
@@ -122,7 +120,6 @@ class Supervisor:
         try:
             for node in self._nodes:
                 node.start()
-            self._check_scripts()
             self._config_watch.refresh()
             feed_watchdog(self._loop, os.environ, self._nodes)
             self._loop.run(self._is_finished)
@@ -224,11 +221,6 @@ class Supervisor:
         # Keep the old values of keys that need a restart, so that every reload warns about them.
         self._in_file = [update(before, after) for before, after in zip(self._in_file, reloaded.nodes)]
         self._loaded = self._loaded._replace(log_file=files[0], log_level=levels[0])
-        self._check_scripts()
-
-    def _check_scripts(self) -> None:
-        """Warn about hook scripts that cannot run now, rather than when this host is promoted."""
-        self._script_check.start([(node.config, node.log) for node in self._nodes])
 
     def _changed(self) -> None:
         self._status.notify_changes()

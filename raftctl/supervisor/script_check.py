@@ -1,4 +1,4 @@
-"""Checks whether a script can be run, for `preflight` and the daemon's log.
+"""Checks whether a script can be run, for `preflight`, `status` and the daemon's log.
 
 resources/process.py applies the same rules when it runs the script. Reading a script blocks on a hung file
 system, so the supervisor checks scripts in a thread (`ScriptCheck`).
@@ -6,20 +6,24 @@ system, so the supervisor checks scripts in a thread (`ScriptCheck`).
 
 from __future__ import annotations
 
-import logging
 import os
 import shutil
 import stat
-import threading
-from collections.abc import Iterable
 from typing import NamedTuple
 
-from raftctl.config.interpreter import read_interpreter, script_argv
+from raftctl.config.interpreter import NoInterpreter, read_interpreter, script_argv
 from raftctl.config.permissions import require_trusted_script
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.model import Script
+from raftctl.failover import monitors
+from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, MONITOR
+from raftctl.failover.model import Report, Script, State
+from raftctl.ipc import UnusableScripts
 from raftctl.net.permissions import user_name
+from raftctl.resources.context import NodeContext
 from raftctl.util.fs import reason
+from raftctl.util.quantities import SECOND
+
+POLL_NS = 5 * SECOND
 
 
 class CheckedScript(NamedTuple):
@@ -69,42 +73,96 @@ def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None 
     )
 
 
-def problems(node: NodeConfig, *, as_root: bool) -> list[str]:
-    """Return a message for each hook of `node` that cannot run. Broken checks report themselves."""
+def find_unusable(node: NodeConfig, *, is_running: bool) -> list[CheckedScript]:
+    """Return the scripts of `node` that this process could not run. Broken checks report themselves.
+
+    Unless the resources are running on this host, it omits the scripts that they may provide. May block.
+    """
     hooks = (
         *node.events,
-        *(("monitor", Script(each.argv, each.timeout_ns)) for each in node.monitors),
+        *((MONITOR, Script(each.argv, each.timeout_ns)) for each in node.monitors),
         *([("fence", node.fence)] if node.fence else []),
         *([("alert", node.alert)] if node.alert else []),
     )
-    found = [examine(event, hook, as_root=as_root) for event, hook in hooks]
-    return [
-        f"the {script.event} script cannot run: {script.problem}"
-        for script in found
-        if script.problem is not None
-    ]
+    found = [examine(event, hook, as_root=os.geteuid() == 0) for event, hook in hooks]
+    return [each for each in found if each.problem and (is_running or not _may_be_provided(node, each))]
+
+
+def _may_be_provided(node: NodeConfig, script: CheckedScript) -> bool:
+    """Return True if `script` lacks a file that a resource which starts before it may mount."""
+    if script.event == MONITOR:
+        follows_resource = node.has_workload
+    else:
+        follows_resource = script.event in (LEADER_HOOK, FOLLOWER_HOOK) and bool(node.services)
+    missing = _missing_file(script.argv[0])
+    local = ("/etc/", "/usr/", "/bin/", os.path.join(os.path.realpath(os.path.dirname(node.path)), ""))
+    return follows_resource and os.path.isabs(missing) and not os.path.realpath(missing).startswith(local)
+
+
+def _missing_file(path: str) -> str:
+    """Return `path` or the name of its interpreter if that does not exist, and otherwise ""."""
+    try:
+        read_interpreter(path)
+    except FileNotFoundError:
+        return path
+    except NoInterpreter as error:
+        return error.name
+    except (OSError, ValueError):
+        return ""  # `examine` has reported it
+    return ""
 
 
 class ScriptCheck:
-    """Checks hooks in a thread and logs a warning for those that cannot run. Call from the event loop.
+    """Logs and reports the scripts of one node that cannot run. Runs on the event loop.
 
-    No new thread is started while the previous one is hung.
+    Each check has a thread of its own, and none starts while the previous one hangs.
     """
 
-    def __init__(self) -> None:
-        self._thread: threading.Thread | None = None
+    def __init__(self, context: NodeContext, node: NodeConfig) -> None:
+        self._context = context
+        self._node = node
+        self._is_running = False
+        self._unusable: list[CheckedScript] = []
+        self._timer = context.loop.after(0, self._check)
+        self._is_closed = False
+        context.reports.add(UnusableScripts, self._report)
 
-    def start(self, nodes: Iterable[tuple[NodeConfig, logging.Logger]]) -> None:
-        """Start checking the hooks of `nodes`. Each problem goes to that node's log."""
-        if self._thread is None or not self._thread.is_alive():
-            self._thread = threading.Thread(target=_warn, args=(tuple(nodes),), name="scripts", daemon=True)
-            self._thread.start()
+    def reload(self, node: NodeConfig) -> None:
+        self._node = node
+        if self._timer.is_set:
+            self._timer.cancel()
+            self._check()
 
+    def follow(self, report: Report) -> None:
+        self._is_running = report.state is State.RUNNING and monitors.is_up(report)
 
-def _warn(nodes: Iterable[tuple[NodeConfig, logging.Logger]]) -> None:
-    for node, log in nodes:
-        for problem in problems(node, as_root=os.geteuid() == 0):
-            log.warning("%s", problem)
+    def close(self) -> None:
+        self._is_closed = True
+        self._timer.cancel()
+
+    def _check(self) -> None:
+        node = self._node
+        is_running = self._is_running
+
+        def finished(unusable: list[CheckedScript]) -> None:
+            if self._is_closed:
+                return
+            if (node, is_running) == (self._node, self._is_running):
+                self._record(unusable)
+            self._timer = self._context.loop.after(POLL_NS, self._check)
+
+        self._context.loop.in_thread("scripts", lambda: find_unusable(node, is_running=is_running), finished)
+
+    def _record(self, unusable: list[CheckedScript]) -> None:
+        for script in unusable:
+            if script not in self._unusable:
+                self._context.log.warning("the %s script cannot run: %s", script.event, script.problem)
+        if unusable != self._unusable:
+            self._unusable = unusable
+            self._context.reports.send(UnusableScripts)
+
+    def _report(self) -> UnusableScripts:
+        return UnusableScripts(tuple(dict.fromkeys(script.event for script in self._unusable)))
 
 
 def _suggest(path: str) -> str:

@@ -37,11 +37,12 @@ class Applications:
         self._world.announce(host.name, f"{kind} starts")
         self._world.started_at[kind] = self._world.now
         host.orphan = None
-        host.was_halted = False
+        host.was_halted = host.is_halted  # an operator can start a unit meanwhile
         self.check_failed_stops(host)
+        own_excuse = host.units[kind].excuse if kind in UNITS else ""
         for other, part in self._running:
             if other is not host:
-                excuse = self._excuse(other, part, host)
+                excuse = own_excuse or self._excuse(other, part, host)
                 self._world.overlap("P6: two applications at once", f"{host.name} and {other.name}", excuse)
         if (host, kind) not in self._running:
             self._running.append((host, kind))

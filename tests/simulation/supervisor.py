@@ -137,6 +137,11 @@ class _Parts(real.Host):
         """No other program removes a simulated address."""
         return SimpleNamespace(close=_ignore, wake=_ignore)
 
+    @staticmethod
+    def scripts_type(*_: Any) -> SimpleNamespace:
+        """Simulated scripts have no files."""
+        return SimpleNamespace(close=_ignore, reload=_ignore, follow=_ignore)
+
     def _report_changed(self, report: Report) -> None:
         self._context.loop.supervisor.host.file.observe(report)
         super()._report_changed(report)

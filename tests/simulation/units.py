@@ -134,9 +134,9 @@ class Unit:
             self._world.trace(self._host.name, f"{self._name} is started by hand")
             self.record = peek_journal(self._host.journal).record
             self.is_manual = True
-            self.start()
+            self.start("a unit was started by hand while raftctl was frozen" if self._host.is_halted else "")
 
-    def start(self) -> int:
+    def start(self, excuse: str = "") -> int:
         """Start the unit if its drop-in allows that, and return how many ns the start takes."""
         if self._host.name not in GUARDS.flags:
             self._world.announce(self._host.name, f"systemd skips the start of {self._name}")
@@ -147,7 +147,7 @@ class Unit:
         self._status = _INACTIVE._replace(active=Activity.ACTIVATING, start_began_ns=now)
         self._begin_run()
         self.survived_stop = False
-        self.excuse = ""
+        self.excuse = excuse
         if self.is_broken or self.is_unloadable:
             self._exit(Activity.FAILED, "exit-code")
         else:

@@ -3,6 +3,7 @@
 Other files control its behavior:
 
 - `hangs-UNIT`: only `kill` stops the unit.
+- `stays-UNIT`: `stop` leaves its state alone, as it does that of a failed unit.
 - `slow-UNIT`: the number of seconds that it takes to stop.
 - `fails-UNIT`: it fails to start.
 - `reexec`: systemd re-executes itself during the next start, which leaves the unit activating.
@@ -40,7 +41,7 @@ for unit; do
     stop/*) if [ -e "hangs-$unit" ]; then echo deactivating > "$unit"
         elif [ -e "slow-$unit" ] && [ "$(read_or "$unit")" = active ]; then echo deactivating > "$unit"
             (sleep "$(cat "slow-$unit")"; echo inactive > "$unit") >/dev/null 2>&1 &
-        else echo inactive > "$unit"; fi ;;
+        elif [ ! -e "stays-$unit" ]; then echo inactive > "$unit"; fi ;;
     kill/*) echo failed > "$unit" ;;
     show/*) cat <<END ;;
 $(read_or "more-$unit" Result=success)

@@ -152,3 +152,16 @@ def test_leader_hook_gets_the_cause_of_the_leader_change(tmp_path):
         wait_for(reasons.read_text, "the leader hook")
         change = cluster.leader().request("status")["leaderChange"]
         assert reasons.read_text().splitlines()[0] == change["text"]
+
+
+def test_every_host_reports_a_hook_that_can_no_longer_run_but_apply_continues(tmp_path):
+    script = tmp_path / "role.sh"
+    script.symlink_to("/bin/true")
+    with Cluster(tmp_path, 2, events={"follower": str(script)}) as hosts:
+        hosts.start().leader()
+        script.unlink()
+        for host in hosts.hosts:
+            wait_for(lambda host=host: host.problem_codes().count("script_unusable") == 2, host.log_text)
+        host.settings["logLevel"] = "debug"
+        host.write_config()
+        assert host.raftctl("apply").returncode == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from pathlib import Path
 
 import pytest
 from support import namespaces
@@ -48,12 +49,14 @@ def run_until(loop, read, expected):
 
 
 class Watcher:
-    def __init__(self, loop, *, is_leader, device=None, election_min_ns=300_000_000, address="10.97.0.50"):
+    def __init__(
+        self, loop, *, is_leader, device=None, election_min_ns=300_000_000, address="10.97.0.50", prefix=None
+    ):
         self.loop = loop
         self.problem = None
         self.is_changing = False
         context = NodeContext(loop, logging.getLogger("test"))
-        vip = VirtualAddress(address, 128 if ":" in address else 32, device)
+        vip = VirtualAddress(address, prefix or (128 if ":" in address else 32), device)
         self.watch = InterfaceWatch(
             context, vip, lambda: is_leader, self._post, election_min_ns=election_min_ns
         )
@@ -185,4 +188,18 @@ def test_a_link_local_address_counts_only_while_the_subnet_is_on_link(loop):
     watcher.until(None)
     run("ip route del fd97::/64 dev nic")
     watcher.until("fd97::50: nic has lost its own address")
+    watcher.watch.close()
+
+
+def test_the_anycast_address_of_a_router_does_not_hide_that_the_subnet_is_on_link(loop):
+    Path("/proc/sys/net/ipv6/conf/all/forwarding").write_text("1")
+    run("ip address add fe80::1/64 dev nic nodad")
+    run("ip route add fd97::/64 dev nic")
+    run(
+        f"ip address add fd97::1/64 dev nic nodad noprefixroute valid_lft {PAUSED_LIFETIME_S} preferred_lft 0"
+    )
+    watcher = Watcher(loop, is_leader=True, address="fd97::1", prefix=64)
+    assert watcher.problem is None and not watcher.is_changing
+    run("ip route del fd97::/64 dev nic")
+    watcher.until("fd97::1: nic has lost its own address")
     watcher.watch.close()

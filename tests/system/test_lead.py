@@ -390,6 +390,35 @@ def test_lost_leadership_exits_with_123_unless_restart_is_given(private_node, tm
     assert again.wait(WAIT_TIMEOUT_S) == 143
 
 
+def start_session(world, directory):
+    """Start a command whose session has a second process group, in which a process has lost its parent.
+
+    Returns `lead` and the ID of that process.
+    """
+    script = "set -m; (sleep 600 & echo $! > pid.new); mv pid.new pid; exec sleep 600"
+    lead = world.lead(world.host, "bash", "-c", f'cd "$0"; {script}', str(directory), options=())
+    wait_for((directory / "pid").exists, "it runs")
+    return lead, int((directory / "pid").read_text())
+
+
+def test_p6_lead_ends_the_whole_session_when_the_daemon_dies(private_node, tmp_path):
+    lead, pid = start_session(private_node, tmp_path)
+    private_node.host.kill()
+    assert lead.wait(WAIT_TIMEOUT_S) == 123
+    assert has_exited(pid)
+
+
+def test_p6_the_cleanup_after_a_crash_ends_the_whole_session(private_node, tmp_path):
+    lead, pid = start_session(private_node, tmp_path)
+    lead.send_signal(signal.SIGSTOP)
+    private_node.host.kill()
+    lead.kill()
+    lead.wait(WAIT_TIMEOUT_S)
+    assert not has_exited(pid)
+    after_stop(private_node.host)
+    assert has_exited(pid)
+
+
 def test_timeout_exits_with_124_and_missing_daemon_with_125(private_node):
     assert private_node.host.request("drain", force=True)["ok"]
     result = run_lead(private_node, "true", options=("--timeout", "0.5"))

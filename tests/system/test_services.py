@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
-from support.cluster import Cluster, wait_for
+from support.cluster import WAIT_TIMEOUT_S, Cluster, wait_for
 from support.fake_systemctl import FakeSystemctl
 
 UNITS = ("mount.mount", "web.service")
@@ -96,3 +97,30 @@ def test_every_host_says_what_is_down_until_a_broken_replacement_is_undone(tmp_p
         assert leader.systemd.state("web.service") == "active"
         wait_for(lambda: not leader.problem_codes(), leader.log_text)
         assert leader.request("status")["resourcesDown"] == []
+
+
+def test_a_job_that_waited_for_a_failover_starts_after_the_units(tmp_path):
+    with Cluster(tmp_path, 2, services="db.service") as cluster:
+        start(cluster)
+        leader = cluster.leader()
+        (standby,) = [host for host in cluster.hosts if host is not leader]
+        wait_for(lambda: leader.systemd.state("db.service") == "active", leader.log_text)
+        # The start job stays until the test removes it.
+        standby.systemd.write("reexec")
+        standby.systemd.write("more-db.service", "Job=7")
+        state = standby.systemd.directory / "units/db.service"
+        job = standby.spawn("once", "dump", "--per", "day", "--", "grep", "-x", "active", str(state))
+        wait_for(lambda: has_socket(job.pid), "the job is waiting")
+        transfer = leader.spawn("transfer")
+        wait_for(lambda: "starting" in standby.problem_codes(), standby.log_text)
+        queries = standby.systemd.query_count()
+        wait_for(lambda: standby.systemd.query_count() > queries + 4, "the start has lasted for a while")
+        standby.systemd.write("db.service", "active")
+        standby.systemd.write("more-db.service")
+        assert [each.wait(WAIT_TIMEOUT_S) for each in (job, transfer)] == [0, 0]
+
+
+def has_socket(pid):
+    with contextlib.suppress(FileNotFoundError):  # it has closed a descriptor meanwhile
+        return any(os.readlink(path).startswith("socket:") for path in Path(f"/proc/{pid}/fd").iterdir())
+    return False

@@ -172,7 +172,8 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
         when = ", at" if change.cause_time else "; new leader elected at"
         yield "last leader change", f"{change.text}{when} {clock.readable(change.cause_time or change.time)}"
     if change and change.outage_since and change.outage_ms is not None:
-        yield "last outage", summary.describe_downtime(change.outage_since, change.outage_ms)
+        outage = summary.describe_downtime(change.outage_since, change.outage_ms, change.time, change.code)
+        yield "last outage", outage
     yield "not promoted", summary.why_not_promoted(status) or ""
     yield from (("resources", text) for text in summary.running_resources(status))
     yield from summary.stopped_resources(status)

@@ -368,7 +368,12 @@ def _preview_reload(edit: _Edit, node: _Node) -> Iterator[str]:
             yield "would test the new monitor; if it fails, apply fails and the resources keep running"
         if changes.stops:
             yield "the other resources would keep running, unless they or a monitor need what is stopped"
-        if not (edit.needs_restart or changes.stops or (changes.may_add_check and not changes.new_check)):
+        if set(changes.starts) & set(pick(edit.loaded, node.status.state.address).services):
+            yield (
+                "starting a unit would not interrupt the other resources, but they fail over with it if it "
+                "fails later, unless it is still on trial beside an older service"
+            )
+        elif not (edit.needs_restart or changes.stops or (changes.may_add_check and not changes.new_check)):
             yield "the other resources would not be interrupted"
     elif node.status.pause and (changes.stops or changes.starts):
         yield "the cluster is paused, so the resources would change only after: raftctl resume"

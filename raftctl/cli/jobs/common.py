@@ -36,7 +36,7 @@ class JobError(RaftctlError):
 
 
 def check_arguments(options: argparse.Namespace) -> None:
-    """Raise `RaftctlError` unless there is a valid NAME and CMD, or --list without them."""
+    """Raise `RaftctlError` unless there is a valid NAME and a CMD, or --list without them."""
     if options.list:
         if options.name is not None or options.cmd:
             raise UsageError("--list takes no NAME or CMD")
@@ -49,8 +49,6 @@ def check_arguments(options: argparse.Namespace) -> None:
             f'invalid name "{options.name:.40}"; use up to 128 letters, digits and _ . @ : -, '
             "starting with a letter or digit"
         )
-    else:
-        check_command(options.cmd)
 
 
 def check_command(argv: Sequence[str]) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from raftctl import client
 from raftctl.cli import output
-from raftctl.cli.jobs.common import JobError, Outage, check_arguments, decode, encode, explain
+from raftctl.cli.jobs.common import JobError, Outage, check_arguments, check_command, decode, encode, explain
 from raftctl.cli.jobs.enforcer import Enforcer, terminate
 from raftctl.cli.process import FORWARDED_SIGNALS, Prefork, Waiter
 from raftctl.client import DEFAULT_TIMEOUT_S, Client, CompareFailed, Unavailable
@@ -33,6 +33,8 @@ _DAEMON_HINT = "use kill to end the wait, or setsid to start a daemon outside th
 def run(options: argparse.Namespace) -> int:
     """Acquire the lock, run CMD and release the lock. Return the exit status of CMD, or that of -E."""
     check_arguments(options)
+    if options.cmd:
+        check_command(options.cmd)
     if options.ttl < _MIN_TTL_S:
         raise UsageError(f"--ttl must be at least {_MIN_TTL_S:g} s")
     with client.connect(options.config, node=options.node) as cluster:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import enum
+import os
 import signal
 import socket
 import subprocess
@@ -17,11 +18,20 @@ from typing import Callable, NamedTuple, Optional
 
 from raftctl import client
 from raftctl.cli import output
-from raftctl.cli.jobs.common import JobError, check_arguments, decode, encode, explain, shell_status
+from raftctl.cli.jobs.common import (
+    JobError,
+    check_arguments,
+    check_command,
+    decode,
+    encode,
+    explain,
+    shell_status,
+)
 from raftctl.client import Client, CompareFailed, KeySnapshot, Unavailable
 from raftctl.kv import jobs
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run, SlotState
-from raftctl.util import clock, quantities
+from raftctl.observe.problems import ProblemCode
+from raftctl.util import clock, node_states, quantities
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError
 from raftctl.util.exit_status import CANNOT_EXECUTE, DONE, INTERRUPTED_BY_CLUSTER, TIMED_OUT
 from raftctl.util.fs import reason
@@ -30,6 +40,9 @@ _RETRY_S = 0.1
 # How long to keep trying to claim a slot as the leader, or to record the result. It is enough for a failover,
 # and longer than `jobs.SILENCE_MS`.
 _WRITE_TIMEOUT_S = 15.0
+_RESOURCES_POLL_S = 0.5
+# This long before its timeout, a job stops waiting for the resources, so that the other hosts see its claim.
+_CLAIM_MARGIN_S = 5.0
 _NOT_CLAIMED = "run the same command on the leader (see: raftctl status), or use --force to run it here"
 
 
@@ -46,16 +59,19 @@ def run(options: argparse.Namespace) -> int:
     period_s = jobs.parse_period(options.per)
     claim = Claim(clock.random_id(8), at, invoked.tm_gmtoff, invoked.tm_zone)
     with Client(client.find(options)) as cluster:
-        job = _Job(cluster, options.name, claim, period_s, force=options.force)
-        return job.execute(options.cmd) if job.acquire(options.timeout) else DONE
+        job = _Job(cluster, options.name, options.cmd, claim, period_s, force=options.force)
+        return job.execute() if job.acquire(options.timeout) else DONE
 
 
 class _Job:
     """One invocation of `once`."""
 
-    def __init__(self, cluster: Client, name: str, claim: Claim, period_s: int, *, force: bool) -> None:
+    def __init__(
+        self, cluster: Client, name: str, argv: list[str], claim: Claim, period_s: int, *, force: bool
+    ) -> None:
         self._cluster = cluster
         self._name = name
+        self._argv = argv
         self._key = JOB_PREFIX + name
         self._claim = claim
         self._period_s = period_s
@@ -63,7 +79,8 @@ class _Job:
         self._state: KeySnapshot | None = None
         self._in_doubt: tuple[str, int] | None = None  # value and revision of an unanswered claim
         self._previous: Run | None = None  # the unfinished run, as first seen
-        self._claiming_until_s = 0.0  # set when this host is first seen to be LEADER
+        self._claiming_until_s = 0.0  # set when this host is first ready to claim the slot
+        self._has_waited = False  # for this host to become LEADER
 
     def acquire(self, timeout_s: float) -> bool:
         """Return True once this invocation has the slot, or False if another has. Raises `JobError`."""
@@ -80,8 +97,11 @@ class _Job:
                 time.sleep(_RETRY_S)
             except client.NothingChanged as error:
                 raise JobError(explain(error)) from None
+            self._has_waited = not self._claiming_until_s
             # A host that became the leader just before the timeout must not drop the slot.
             if time.monotonic() >= max(end_s, self._claiming_until_s):
+                if problem == _NOT_CLAIMED:
+                    check_command(self._argv)  # a typo keeps the leader from claiming the slot
                 claimed = "the claim was not confirmed" if self._in_doubt else "no host claimed the slot"
                 raise JobError(
                     f"{self._name} was not started: {claimed} within {timeout_s:g} s; {problem}", TIMED_OUT
@@ -91,14 +111,20 @@ class _Job:
         """Read the record and take the next step. Return None if the slot is still undecided."""
         if self._in_doubt:
             self._write_claim(*self._in_doubt)
+        # Before the read, which can last for a whole failover.
+        may_claim = self._force or self._cluster.is_leader()
         state = self._state = self._cluster.poll(self._key, since=self._state)
         record = _read(state)
         slot = self._check(record)
         if slot is not SlotState.FREE:
             return slot is SlotState.OURS
-        if not (self._force or self._cluster.is_leader()):
+        if not may_claim:
             self._cluster.poll(self._key, since=state, wait_s=left_s, until_leader=True)
             return None
+        if left_s > _CLAIM_MARGIN_S and self._must_wait_for_resources():
+            time.sleep(_RESOURCES_POLL_S)
+            return None
+        check_command(self._argv)  # only now, because it may be on a managed mount
         self._claiming_until_s = self._claiming_until_s or time.monotonic() + _WRITE_TIMEOUT_S
         is_running = record.is_running(state.age_ms(self._key)) and not self._force
         if is_running and not self._saw_heartbeat(record):
@@ -116,6 +142,14 @@ class _Job:
         if not self._write_claim(encode(record), state.revision):
             return None
         return self._check(record) is SlotState.OURS
+
+    def _must_wait_for_resources(self) -> bool:
+        # A job that was invoked on the leader, or by a hook, may itself be part of their start.
+        if not self._has_waited or self._force or "RAFTCTL_EVENT" in os.environ:
+            return False
+        status = self._cluster.status()
+        is_starting = any(problem.code is ProblemCode.STARTING for problem in status.problems)
+        return is_starting or status.state.state != node_states.LEADER  # the start may have just failed
 
     def _saw_heartbeat(self, record: JobRecord) -> bool:
         if self._previous is None or record.run is None or self._previous.claim != record.run.claim:
@@ -154,20 +188,21 @@ class _Job:
         if slot is SlotState.OTHER_ZONE:
             raise JobError(
                 f"{self._name} was not started: it last ran in time zone {last.zone}, but this "
-                f"host uses {self._claim.zone}; use one zone everywhere, then run with --force"
+                f"host uses {self._claim.zone}; use one zone everywhere; it runs again a full period after "
+                "its last run, or now with --force"
             )
         if slot is SlotState.FORGOTTEN:
             raise JobError(f"{self._name} was not started: later slots have run since this one", TIMED_OUT)
         return slot
 
-    def execute(self, argv: list[str]) -> int:
+    def execute(self) -> int:
         """Run the command, send heartbeats meanwhile, record its result and return its exit status."""
         self._cluster.close()
         started_s = time.monotonic()
         try:
-            status = self._wait_for(subprocess.Popen(argv, close_fds=False))
+            status = self._wait_for(subprocess.Popen(self._argv, close_fds=False))
         except OSError as error:
-            output.report(f"{argv[0]}: {reason(error)}")
+            output.report(f"{self._argv[0]}: {reason(error)}")
             status = CANNOT_EXECUTE
         duration_s = round(time.monotonic() - started_s, 3)
         end_s = time.monotonic() + _WRITE_TIMEOUT_S

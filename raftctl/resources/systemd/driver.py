@@ -144,6 +144,8 @@ class UnitDriver(Driver):
         self._stops: dict[str, UnitStop] = {}
         # The units that may be active here: from their start until a verified stop.
         self._owned: set[str] = set()
+        # When a reload added each unit. A stop that failed before then is not raftctl's concern.
+        self._added_ns: dict[str, int] = {}
         self._emergency_units: tuple[str, ...] = ()
         self._misplaced = ipc.MisplacedUnits()
         self._query_error = ""
@@ -160,7 +162,7 @@ class UnitDriver(Driver):
         # The units share one flag, without which those that keep running could not be restarted (P6.12).
         if not (self._watches and call.cause and call.cause.reason is Reason.RECONFIGURED):
             self._warn(guards.forbid(self._service, unit))
-        self._stops[unit] = UnitStop(unit, call.started_ns)
+        self._stops[unit] = UnitStop(unit, max(call.started_ns, self._added_ns.get(unit, 0)))
         self._operations[unit] = self._spawn(self._stop(call, self._stops[unit]))
 
     def kill(self, call: Call) -> None:
@@ -190,6 +192,8 @@ class UnitDriver(Driver):
 
     def reload(self, node: NodeConfig) -> None:
         removed = [unit for unit in self._node.services if unit not in node.services]
+        added = [unit for unit in node.services if unit not in (*self._node.services, *self._owned)]
+        self._added_ns.update(dict.fromkeys(added, self._loop.now()))
         self._node = node
         for unit in removed:
             self._post(HealthChanged(f"unit {unit}", None))

@@ -195,6 +195,9 @@ class InterfaceWatch:
         self._depends_on_route = all(each.is_link_local for each in own)
         if own and self._depends_on_route:
             local = {each.placed.address for each in assigned}
+            subnet = ipaddress.ip_interface((address, self._wanted.prefix)).network
+            if subnet.num_addresses > 2:  # a router gets its subnet's anycast address too (RFC 4291, 2.6.1)
+                local.add(str(subnet.network_address))
             return self._kernel.interface_for(_find_neighbor(address, local)) == index
         return bool(own)
 

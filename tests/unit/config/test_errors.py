@@ -324,8 +324,9 @@ MALFORMED = [
     (
         "several are here",
         {"clusterNodes": LIST},
-        '3 entries of "clusterNodes" match this host (tcp://h1:8089, tcp://h2:8089, tcp://h3:8089); choose'
-        ' one, for example "address": "tcp://h1:8089"',
+        '3 entries of "clusterNodes" match this host (tcp://h1:8089, tcp://h2:8089, tcp://h3:8089); if '
+        "one of them is another host, as after cloning a VM, correct its line in /etc/hosts; otherwise "
+        'choose one with "address": "tcp://HOST:PORT"',
     ),
     (
         "join and list",

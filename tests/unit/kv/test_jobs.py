@@ -202,6 +202,14 @@ def test_another_time_zone_is_an_error_only_if_its_slots_differ(period_s, expect
     assert check(period_s, "2026-05-05T23:00:00+00:00", "2026-05-06T01:00:00+02:00", 7200) is expected
 
 
+@pytest.mark.parametrize(
+    ("local_time", "expected"),
+    [("2026-05-06T03:00:00+02:00", SlotState.OTHER_ZONE), ("2026-05-06T05:00:00+02:00", FREE)],
+)
+def test_another_time_zone_is_an_error_only_for_one_period(local_time, expected):
+    assert check(DAY_S, "2026-05-05T03:00:00+00:00", local_time, 7200) is expected
+
+
 def test_claim_from_the_future_is_reported_but_slight_skew_is_not():
     assert check(DAY_S, "2026-05-05T12:00:00+00:00", "2026-05-05T10:00:00+00:00") is SlotState.FUTURE_CLAIM
     assert check(DAY_S, "2026-05-05T10:00:05+00:00", "2026-05-05T10:00:00+00:00") is TAKEN

@@ -135,6 +135,28 @@ def test_an_outage_is_recorded_once_even_across_a_restart(tmp_path, status):
     assert (entry.time, entry.outage_ms) == ("1970-01-01T00:01:05.000Z", 5000)
 
 
+@pytest.mark.parametrize(
+    ("reason", "elected_ms", "bound"),
+    [
+        (Reason.TRANSFER, 61_000, "about"),
+        (Reason.UNREACHABLE, 63_000, "about"),
+        (Reason.STOPPED_EXTERNALLY, 61_000, "at least"),
+        (Reason.MONITOR_FAILED, 61_000, "at least"),
+        (Reason.TRANSFER, 1000, "at least"),  # the same leader has restarted the resources
+    ],
+)
+def test_an_outage_that_may_have_begun_earlier_is_a_lower_bound(tmp_path, status, reason, elected_ms, bound):
+    election = status.elections[-1]
+    change = election.change._replace(cause=Cause(reason))
+    election = election._replace(at_ms=elected_ms, change=change, outage=Downtime(60_000, 5000))
+    history = History(str(tmp_path / "history"), str, 0)
+    history.start()
+    history.observe(status._replace(elections=(election,)), False, [])
+    assert history.stop(TIMEOUT_S)
+    (entry,) = [entry for entry in history.read(99) if entry.event is HistoryEvent.OUTAGE_ENDED]
+    assert f"for {bound} 5" in entry.cause
+
+
 @pytest.mark.parametrize("at_ms, count", [(60_000, 1), (90_000, 2)], ids=["same cluster", "another cluster"])
 def test_host_that_joins_records_only_the_elections_that_it_does_not_have(tmp_path, status, at_ms, count):
     for time_ms in (60_000, at_ms):

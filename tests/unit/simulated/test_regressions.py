@@ -44,6 +44,9 @@ REGRESSIONS = (
     ("operations", 51620),  # Simulator: did not expect recover to find the write in flight
     ("operations", 54036),  # the same
     ("operations", 51750),  # Simulator: wiped the only member because a removed one rejected it
+    ("swarm", 5017),  # Simulator: did not excuse a unit that was started by hand while raftctl was frozen
+    ("swarm", 20494),  # the same, with a unit that the frozen raftctl did not know yet
+    ("swarm", 20692),  # the same, after another host had taken over
 )
 
 

@@ -220,6 +220,15 @@ def test_a_temporary_file_stops_only_a_new_system_service(world, public, capfd, 
     assert not world.unit.exists()
 
 
+def test_a_check_may_name_a_socket_in_a_temporary_directory(world, public, monkeypatch):
+    monkeypatch.chdir(public)  # the path of a socket is limited to 107 bytes
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind("db.sock")
+        configure(world, check=f"test -S {public}/db.sock")
+        world.unit.unlink()
+        assert world.install() == 0
+
+
 def test_a_temporary_configuration_is_refused(world, public):
     world.unit.unlink()
     config = write_config(public, {**SINGLE, "dataDir": str(world.directory / "data")})

@@ -1,51 +1,118 @@
-"""The supervisor's early warnings about hooks that cannot run."""
+"""The supervisor's reports about scripts that cannot run."""
 
 from __future__ import annotations
 
 import logging
 import threading
 
-from raftctl.failover.model import Script
+import pytest
+from support.config_files import SINGLE, write_config
+
+from raftctl.config.loader import load
+from raftctl.failover.model import Report, State
+from raftctl.ipc import UnusableScripts
+from raftctl.resources.context import NodeContext
 from raftctl.supervisor import script_check
-from raftctl.supervisor.script_check import ScriptCheck
+from raftctl.supervisor.script_check import ScriptCheck, find_unusable
+from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import SECOND
 
-
-class Node:
-    fence = None
-    alert = None
-    monitors = ()
-
-    def __init__(self, **events):
-        self.events = tuple((event, Script((str(path),), SECOND, 0)) for event, path in events.items())
+MOUNTED = "/srv/absent/script"
+SERVICES = {"services": ["srv-absent.mount"]}
 
 
-def run_check(checker, node, log):
-    checker.start([(node, log)])
-    checker._thread.join(10)
+def configure(directory, **keys):
+    return load(write_config(directory, {**SINGLE, **keys}), environ={}).nodes[0]
 
 
-def test_unrunnable_hook_is_logged_for_its_node(tmp_path, caplog):
-    valid = tmp_path / "valid.sh"
-    valid.write_text("#!/bin/sh\n")
-    run_check(ScriptCheck(), Node(leader=valid, follower=tmp_path / "none.sh"), logging.getLogger("n1"))
-    ((name, level, message),) = caplog.record_tuples
-    assert (name, level) == ("n1", logging.WARNING) and f"{tmp_path}/none.sh" in message
+class Checker:
+    def __init__(self, loop, node):
+        self.loop = loop
+        self.reports = []
+        context = NodeContext(loop, logging.getLogger("n1"))
+        self.check = ScriptCheck(context, node)
+        context.reports.attach(self.reports.append)
+
+    def run_until(self, condition):
+        expired = []
+        timer = self.loop.after(30 * SECOND, lambda: expired.append(True))
+        self.loop.run(lambda: bool(expired or condition()))
+        timer.cancel()
+        assert not expired
+
+    def expect(self, *events):
+        self.run_until(lambda: self.reports[-1] == UnusableScripts(events))
 
 
-def test_no_check_starts_while_another_is_hung(monkeypatch):
+@pytest.fixture
+def loop(monkeypatch):
+    monkeypatch.setattr(script_check, "POLL_NS", SECOND // 100)
+    created = Loop()
+    yield created
+    created.close()
+
+
+def test_a_script_is_reported_and_logged_once_until_it_is_repaired(loop, tmp_path, caplog):
+    checker = Checker(loop, configure(tmp_path, events={"follower": "role.sh"}, alert="role.sh"))
+    checker.expect("follower", "alert")
+    (tmp_path / "new").write_text("#!/bin/sh\n")
+    (tmp_path / "new").chmod(0o755)
+    (tmp_path / "new").rename(tmp_path / "role.sh")
+    checker.expect()
+    assert [f"{tmp_path}/role.sh" in message for message in caplog.messages] == [True, True]
+
+
+def test_a_script_that_the_resources_have_not_provided_is_reported_while_they_run(loop, tmp_path):
+    checker = Checker(loop, configure(tmp_path, monitor=MOUNTED, alert="absent", **SERVICES))
+    checker.expect("alert")
+    checker.check.follow(Report(State.RUNNING))
+    checker.expect("monitor", "alert")
+    checker.check.follow(Report(State.STOPPED))
+    checker.expect("alert")
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_excused"),
+    [
+        ({"monitor": MOUNTED, **SERVICES}, True),
+        ({"monitor": MOUNTED, "events": {"leader": "/bin/true"}}, True),
+        ({"events": {"leader": MOUNTED}, **SERVICES}, True),
+        ({"monitor": "linked", **SERVICES}, True),
+        ({"monitor": "uses-mounted", **SERVICES}, True),
+        ({"monitor": MOUNTED}, False),
+        ({"events": {"leader": MOUNTED}}, False),
+        ({"events": {"state": MOUNTED}, **SERVICES}, False),
+        ({"fence": MOUNTED, **SERVICES}, False),
+        ({"monitor": "absent", **SERVICES}, False),
+        ({"monitor": "/usr/lib/nagios/plugins/absent", **SERVICES}, False),
+        ({"monitor": "crlf", **SERVICES}, False),
+    ],
+)
+def test_a_standby_excuses_only_a_file_that_a_resource_may_provide(tmp_path, keys, is_excused):
+    (tmp_path / "linked").symlink_to(MOUNTED)
+    (tmp_path / "uses-mounted").write_text(f"#!{MOUNTED}\n")
+    (tmp_path / "crlf").write_bytes(b"#!/bin/sh\r\n")
+    node = configure(tmp_path, **keys)
+    assert len(find_unusable(node, is_running=True)) == 1
+    assert len(find_unusable(node, is_running=False)) == (0 if is_excused else 1)
+
+
+def test_a_hung_check_blocks_nothing_and_no_other_starts_meanwhile(loop, tmp_path, monkeypatch):
     unblock = threading.Event()
     checked = []
 
-    def problems(node, as_root):
+    def hang(node, is_running):
         checked.append(node)
-        unblock.wait(10)
-        return []
+        loop.in_thread("wake", lambda: None, lambda _: None)
+        unblock.wait(30)
+        return find_unusable(node, is_running=is_running)
 
-    monkeypatch.setattr(script_check, "problems", problems)
-    checker = ScriptCheck()
-    for _ in range(3):
-        checker.start([(Node(), logging.getLogger("n1"))])
+    monkeypatch.setattr(script_check, "find_unusable", hang)
+    before = configure(tmp_path, fence="absent")
+    checker = Checker(loop, before)
+    checker.run_until(lambda: checked)
+    checker.check.reload(configure(tmp_path, alert="absent"))
     unblock.set()
-    checker._thread.join(10)
-    assert len(checked) == 1
+    checker.expect("alert")
+    checker.check.close()
+    assert checked.count(before) == 1 and UnusableScripts(("fence",)) not in checker.reports

@@ -291,6 +291,7 @@ def test_a_new_monitor_is_called_untested_only_where_it_does_not_run(machine, ca
         (State.RUNNING, PendingChanges(reload=("check",), new_check=False), True),
         (State.RUNNING, PendingChanges(reload=("check",)), False),  # 1.1.0 has no trial
         (State.RUNNING, PendingChanges(reload=("services",), stops=("b.service",)), False),
+        (State.RUNNING, PendingChanges(reload=("services",), starts=("a.service",)), False),  # if it fails
         (State.STOPPED, PendingChanges(restart=("priority",)), False),  # the quorum needs this host
     ],
 )

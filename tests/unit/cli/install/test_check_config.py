@@ -514,10 +514,8 @@ def test_p6_fence_without_enough_time_gets_a_warning(tmp_path, script, capfd):
 def test_a_fence_that_would_not_run_is_refused(tmp_path, capfd):
     path = config(tmp_path, fence="gone.sh")
     assert refused(path, capfd).startswith(f'{path}: "fence": {tmp_path}/gone.sh: no such file')
-    assert [
-        problem.partition(": ")[0]
-        for problem in script_check.problems(load(str(path), environ={}).nodes[0], as_root=False)
-    ] == ["the fence script cannot run"]
+    node = load(str(path), environ={}).nodes[0]
+    assert [script.event for script in script_check.find_unusable(node, is_running=False)] == ["fence"]
 
 
 @pytest.mark.parametrize("delay, warns", [("3s", True), ("30s", False)])

@@ -14,6 +14,8 @@ from raftctl.cli.main import main
 from raftctl.client import CompareFailed, Item, KeySnapshot, Unavailable
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run
 from raftctl.net.protocol import CommandError
+from raftctl.observe.problems import ProblemCode, ProblemReport
+from raftctl.observe.report import StateReply, StatusReply
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import OutcomeUnknown, Unreachable
 from raftctl.util.exit_status import (
@@ -40,6 +42,8 @@ class MemoryCluster:
         self.item = None
         self.leads = True
         self.is_down = False
+        self.is_starting = False
+        self.status_requests = 0
         self.events = []  # (seconds after START, function), in order
         self.faults = []  # each replaces one `put`, and gets a function that performs it
         self.puts = []
@@ -70,6 +74,11 @@ class MemoryCluster:
 
     def is_leader(self):
         return self.leads
+
+    def status(self):
+        self.status_requests += 1
+        problems = (ProblemReport("", code=ProblemCode.STARTING),) if self.is_starting else ()
+        return StatusReply(StateReply("LEADER" if self.leads else "CANDIDATE"), problems=problems)
 
     def poll(self, key, *, prefix=False, since=None, wait_s=0.0, until_leader=False):
         if self.is_down:
@@ -114,6 +123,9 @@ class MemoryCluster:
         self.leads = True
         self.is_down = False
 
+    def finish_start(self):
+        self.is_starting = False
+
     def once(self, *options, per="minute", then="true"):
         script = f"echo >> {self._starts}; {then}"
         return main(["once", "job", "--per", per, *options, "--", "sh", "-c", script])
@@ -122,6 +134,7 @@ class MemoryCluster:
 @pytest.fixture
 def cluster(monkeypatch, tmp_path):
     fake = MemoryCluster(tmp_path)
+    monkeypatch.delenv("RAFTCTL_EVENT", raising=False)
     monkeypatch.setattr(once, "time", fake)
     monkeypatch.setattr(once, "Client", lambda daemon: fake)
     monkeypatch.setattr(once.client, "find", lambda options: None)
@@ -328,3 +341,70 @@ def test_bad_arguments_get_one_line_and_consume_nothing(
     (tmp_path / "script").chmod(0o700)
     monkeypatch.chdir(tmp_path)
     assert (main(["once", *arguments.split()]), error_lines(capfd), cluster.puts) == (status, 1, [])
+
+
+# --- jobs that need the resources
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize(("ready_s", "started_s"), [(20, 20), (90, 55)])
+def test_job_that_waited_for_a_failover_waits_for_the_resources(cluster, is_down, ready_s, started_s):
+    cluster.leads, cluster.is_down, cluster.is_starting = False, is_down, True
+    cluster.events = [(3, cluster.promote), (ready_s, cluster.finish_start)]
+    assert (cluster.once(), cluster.starts) == (0, 1)
+    assert round(cluster.record.run.started - START) == started_s
+
+
+def test_job_waits_for_the_resources_if_the_failover_ends_during_its_first_read(cluster, monkeypatch):
+    def slow_poll(*args, **options):
+        cluster.promote()
+        return MemoryCluster.poll(cluster, *args, **options)
+
+    monkeypatch.setattr(cluster, "poll", slow_poll)
+    cluster.leads, cluster.is_starting = False, True
+    cluster.events = [(20, cluster.finish_start)]
+    assert cluster.once() == 0 and round(cluster.record.run.started - START) == 20
+
+
+def test_job_is_left_to_the_next_leader_if_the_start_fails(cluster, monkeypatch):
+    def demote():
+        cluster.leads = False
+        return MemoryCluster.status(cluster)
+
+    monkeypatch.setattr(cluster, "status", demote)
+    cluster.leads = False
+    cluster.events = [(3, cluster.promote), (9, cluster.claim_elsewhere)]
+    assert (cluster.once(), cluster.starts) == (0, 0)
+
+
+@pytest.mark.parametrize("faults", [[], [lose_request]])
+def test_job_on_the_leader_may_be_part_of_the_start_and_does_not_wait(cluster, faults):
+    cluster.is_starting, cluster.faults = True, list(faults)
+    assert (cluster.once(), cluster.starts, cluster.status_requests) == (0, 1, 0)
+
+
+def test_job_of_a_hook_may_be_part_of_the_start_and_does_not_wait(cluster, monkeypatch):
+    monkeypatch.setenv("RAFTCTL_EVENT", "start")
+    cluster.leads, cluster.is_starting = False, True
+    cluster.events = [(3, cluster.promote)]
+    assert (cluster.once(), cluster.starts, cluster.status_requests) == (0, 1, 0)
+
+
+def test_standby_needs_the_command_only_if_no_host_claims_the_slot(cluster, capfd):
+    argv = ["once", "job", "--per", "day", "--", "no-such-command"]
+    cluster.leads = False
+    assert (main(argv), error_lines(capfd)) == (COMMAND_NOT_FOUND, 1)
+    assert cluster.now >= START + 60
+    cluster.claim_elsewhere()
+    assert (main(argv), error_lines(capfd)) == (0, 0)
+
+
+def test_command_may_appear_with_the_resources(cluster, tmp_path):
+    def mount():
+        (tmp_path / "job").symlink_to("/bin/true")
+        cluster.finish_start()
+
+    cluster.leads, cluster.is_starting = False, True
+    cluster.events = [(3, cluster.promote), (9, mount)]
+    assert main(["once", "job", "--per", "day", "--", str(tmp_path / "job")]) == 0
+    assert cluster.record.run.exit_status == 0

@@ -230,6 +230,30 @@ def test_p5_an_unloadable_unit_is_a_health_problem_until_it_is_repaired_or_remov
         assert host.next(HealthChanged, lambda event: not event.problem).source == broken.source
 
 
+@pytest.mark.parametrize(
+    ("failed_before_reload", "reason"), [(True, None), (False, Reason.STOP_UNVERIFIABLE)]
+)
+def test_p6_a_failed_stop_counts_only_since_the_unit_was_added(host, failed_before_reload, reason):
+    def fail_by_hand():
+        # As systemd reports a oneshot unit with a typo in ExecStop=.
+        host.fake.write(WEB, "failed")
+        host.fake.write(f"stays-{WEB}")
+        host.fake.write(
+            f"more-{WEB}",
+            "Result=exit-code\nRemainAfterExit=yes\nExecStop={ path=/bin/rm ; code=exited ; status=1 }\n"
+            f"ActiveExitTimestampMonotonic={host.loop.now() // 1000 + (not failed_before_reload)}",
+        )
+
+    host.driver.reload(SimpleNamespace(services=()))
+    if failed_before_reload:
+        fail_by_hand()
+    host.driver.reload(host.node)
+    if not failed_before_reload:
+        fail_by_hand()
+    host.driver.reload(host.node)  # a later reload excuses nothing
+    assert host.perform(Op.STOP) is reason
+
+
 def test_the_stop_timeout_is_known_before_any_start(host):
     host.fake.write(f"more-{WEB}", "TimeoutStopUSec=15min")
     assert host.next(StopTimeoutChanged) == StopTimeoutChanged(WEB, 905 * SECOND)
