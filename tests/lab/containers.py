@@ -35,5 +35,5 @@ SET_UP_PODMAN = f"""\
 printf '%s\\n' '[storage]' 'driver = "vfs"' 'runroot = "/run/containers/storage"' \\
     'graphroot = "/var/lib/containers/storage"' > /etc/containers/storage.conf
 printf '%s\\n' '[containers]' 'pids_limit = 0' 'default_ulimits = []' 'keyring = false' \\
-    '[engine]' 'runtime = "{_RUNTIME}"' > /etc/containers/containers.conf
+    '[engine]' 'cgroup_manager = "cgroupfs"' 'runtime = "{_RUNTIME}"' > /etc/containers/containers.conf
 {_PACK_IMAGE} | podman import - {IMAGE}"""

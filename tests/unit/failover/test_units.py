@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from support import unit_properties
 
 from raftctl.failover import units
 from raftctl.failover.causes import Reason
@@ -234,3 +235,92 @@ def test_a_member_that_has_been_removed_is_not_restarting():
 def test_the_message_of_systemctl_is_kept_only_if_the_unit_has_not_failed():
     assert units.start_failure(WEB, CRASHED, "See the journal").output == ""
     assert units.start_failure(WEB, INACTIVE, "Access denied").output == "Access denied"
+
+
+# --- real packages
+
+POSTFIX_CRASHED = unit_properties.parse(unit_properties.POSTFIX_CRASHED)
+RUNNING = unit_properties.parse(unit_properties.DHCP_RUNNING)
+EXITED = unit_properties.parse(unit_properties.DHCP_CRASHED)
+HUNG = unit_properties.parse(unit_properties.HUNG_AFTER_CRASH)
+ORPHANED = unit_properties.parse(unit_properties.SUPERVISOR_ORPHANED)
+
+
+@pytest.mark.parametrize("status", [POSTFIX_CRASHED, ORPHANED])
+def test_p6_a_crashed_postfix_or_supervisord_blocks_no_failover(status):
+    assert UnitStop(WEB, STARTED_NS).advance(0, {WEB: status}, has_lease=True) == StopStep(True)
+
+
+def ask_script(*polls):
+    """Take polls of (second, status, what the script would say). Return when it was asked, and the faults."""
+    watch = UnitWatch(WEB, STARTED_NS)
+    asked, failed = [], []
+    for second, status, is_running in polls:
+        failed += [(second, cause.reason) for cause in watch.observe(second * SECOND, {WEB: status})]
+        for name, seen in watch.scripts_to_ask().items():
+            asked.append(second)
+            watch.record_answer(name, seen.invocation, is_running=is_running)
+    return asked, failed
+
+
+def test_p5_an_init_script_that_misses_its_daemon_for_ten_seconds_has_failed():
+    alive = [(0, RUNNING, False), (1, RUNNING, True), (2, RUNNING, True)]
+    dead = [(second, EXITED, False) for second in (3, 4, 13, 14)]
+    assert ask_script(*alive, *dead) == ([0, 1, 3, 4, 13, 14], [(14, Reason.RESOURCE_FAILED)])
+
+
+def test_p5_an_init_script_is_believed_about_a_daemon_outside_its_unit():
+    polls = [(0, EXITED, True), (1, EXITED, False), (2, EXITED, False), (12, EXITED, False)]
+    assert ask_script(*polls)[1] == [(12, Reason.RESOURCE_FAILED)]
+
+
+@pytest.mark.parametrize(
+    "polls",
+    [
+        pytest.param([(0, RUNNING, False), (8, EXITED, False)], id="a helper, and no status action"),
+        pytest.param(
+            [(0, RUNNING, True), (1, EXITED, False), (2, EXITED, False), (9, EXITED, True)],
+            id="logrotate has restarted the daemon",
+        ),
+        pytest.param(
+            [(0, RUNNING, True), (1, EXITED, False), (2, EXITED._replace(invocation="next"), False)],
+            id="another run",
+        ),
+        pytest.param([(0, RUNNING, True), (1, EXITED, False), (2, RUNNING, False)], id="a reload"),
+    ],
+)
+def test_an_init_script_fails_only_while_it_misses_the_daemon_of_this_run(polls):
+    _, *last = polls[-1]
+    assert not ask_script(*polls, (30, *last), (60, *last))[1]
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        EXITED._replace(init_script=""),
+        RUNNING._replace(remains_after_exit=False),  # with a "pidfile:" header, systemd notices a crash
+        RUNNING._replace(active=Activity.DEACTIVATING),
+    ],
+)
+def test_a_script_is_asked_only_if_systemd_cannot_tell(status):
+    assert ask_script((0, status, True)) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("status", "is_hung"),
+    [
+        pytest.param(HUNG, True, id="a crash"),
+        pytest.param(HUNG._replace(stop_timeout_ns=HOUR - 1), False, id="systemd will kill it"),
+        pytest.param(HUNG._replace(result="success"), False, id="the main process has finished"),
+        pytest.param(HUNG._replace(main_exited_ns=0), False, id="a stop, and the main process is left"),
+        pytest.param(HUNG._replace(main_exited_ns=HUNG.stop_began_ns + 1), False, id="a stop"),
+    ],
+)
+def test_p5_a_unit_that_would_hang_for_ever_after_a_crash_fails_and_is_killed(status, is_hung):
+    limit_ns = HUNG.stop_began_ns + units.DOWN_LIMIT_NS
+    for now_ns, is_due in (limit_ns - 1, False), (limit_ns, is_hung):
+        causes = UnitWatch(WEB, STARTED_NS).observe(now_ns, {WEB: status})
+        assert [cause.reason for cause in causes] == [Reason.RESOURCE_FAILED] * is_due
+        for exiting in None, {}:
+            step = UnitStop(WEB, STARTED_NS).advance(now_ns, {WEB: status}, has_lease=True, exiting=exiting)
+            assert step == StopStep(kill=(WEB,) * is_due)

@@ -140,3 +140,10 @@ def test_only_the_problem_that_says_to_fix_a_failed_addition_advises_a_restart()
     changes = (failed, Change("srv.mount", ChangeAction.ADD, ChangeState.DEFERRED))
     (problem,) = diagnose_host(host_facts(resources=Report(State.RUNNING, changes=changes)))
     assert problem.code.value == "addition_failed" and "hook rerun" in problem.render().hint
+
+
+def test_only_a_unit_that_is_reported_as_enabled_gets_the_advice_to_disable_it():
+    """The supervisor does not report an alias that the advice would remove."""
+    units = ipc.MisplacedUnits(active=("redis.service", "web.service"), enabled=("web.service",))
+    hints = [problem.render().hint for problem in diagnose_host(host_facts(units))]
+    assert [hint for hint in hints if "disable" in hint] == ["systemctl disable web.service"]

@@ -16,7 +16,7 @@ from raftctl.config import command_line, locate, permissions
 from raftctl.config.loader import load
 from raftctl.config.permissions import find_public_directory
 from raftctl.config.reloading import find_changes
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units import Activity, UnitStatus
 from raftctl.resources import watchdog_device
 from raftctl.resources.systemd import dropins
 from raftctl.supervisor import preflight, reload_check, services_check
@@ -106,18 +106,12 @@ def test_all_callers_agree_on_a_broken_file(world, capfd, monkeypatch, keys, tex
     found, reports = run_commands(world, capfd)
     assert found == refusing
     assert {name: report for name, report in reports.items() if text not in report} == {}
-
-    def reload(running):
-        changes = find_changes(running, after, running.nodes[0], after.nodes[0])
-        edited = reload_check.EditedNode(after.nodes[0], changes, ())
-        reload_check.require_usable(preflight.find_own_service(after), [edited])
-
-    reload(after)  # an existing problem does not stop a reload
+    check_reload(after, after)  # an existing problem does not stop a reload
     if stops_reload:
         with pytest.raises(UsageError, match=text):
-            reload(before)
+            check_reload(before, after)
     else:
-        reload(before)
+        check_reload(before, after)
 
 
 def test_programs_are_looked_up_as_the_service_does(world, capfd, monkeypatch):
@@ -163,6 +157,65 @@ def test_an_unusable_watchdog_is_only_a_warning_if_there_are_only_vips(world, ca
     configure(world, vip="192.0.2.9", watchdog="/dev/absent")
     refusing, reports = run_commands(world, capfd)
     assert not refusing and all("/dev/absent" in report for report in reports.values())
+
+
+# --- aliases and containers
+
+
+def report_units_as(monkeypatch, status):
+    for module in (dropins, services_check):
+        monkeypatch.setattr(module, "query", lambda units: dict.fromkeys(units, status))
+
+
+def check_reload(before, after):
+    changes = find_changes(before, after, before.nodes[0], after.nodes[0])
+    edited = reload_check.EditedNode(after.nodes[0], changes, ())
+    reload_check.require_usable(preflight.find_own_service(after), [edited])
+
+
+def test_an_alias_that_disabling_removes_stops_only_a_new_service_or_its_addition(world, capfd, monkeypatch):
+    report_units_as(monkeypatch, UnitStatus(Activity.ACTIVE, file="enabled", alias_of="redis-server.service"))
+    (world.units / "redis.service").symlink_to(world.others / "redis-server.service")
+    before = configure(world)
+    after = configure(world, services=["redis"])
+    refusing, reports = run_commands(world, capfd)
+    assert not refusing
+    assert all("list redis-server.service" in text and "disable" not in text for text in reports.values())
+    check_reload(after, after)
+    with pytest.raises(UsageError, match=r"list redis-server\.service"):
+        check_reload(before, after)
+    world.unit.unlink()
+    with pytest.raises(UsageError, match=r"list redis-server\.service"):
+        world.install()
+    assert not world.unit.exists()
+
+
+@pytest.mark.parametrize("is_also_enabled", [False, True])
+def test_an_alias_that_a_package_ships_is_accepted(world, monkeypatch, is_also_enabled):
+    report_units_as(monkeypatch, UnitStatus(alias_of="mariadb.service"))
+    monkeypatch.setattr(locate, "OTHER_UNITS", (str(world.others),))
+    for directory in [world.others] + [world.units] * is_also_enabled:
+        (directory / "mysql.service").symlink_to(world.others / "mariadb.service")
+    check_reload(configure(world), configure(world, services=["mysql"]))
+    world.unit.unlink()
+    assert world.install() == 0
+
+
+@pytest.mark.parametrize(
+    ("status", "keys", "warns"),
+    [
+        (UnitStatus(pulls_in=("docker.service",)), {}, True),
+        (UnitStatus(after=("docker.service",)), {"monitor": "true"}, True),
+        (UnitStatus(after=("docker.service",)), {"takeover delay": "20 s"}, True),
+        (UnitStatus(after=("docker.service",)), {"monitor": "true", "takeover delay": "20 s"}, False),
+        (UnitStatus(), {}, False),
+    ],
+)
+def test_a_unit_that_depends_on_docker_needs_the_recipe(world, capfd, monkeypatch, status, keys, warns):
+    report_units_as(monkeypatch, status)
+    configure(world, services=["app"], **keys)
+    refusing, reports = run_commands(world, capfd)
+    assert not refusing and {"raftctl help compose" in text for text in reports.values()} == {warns}
 
 
 # --- temporary directories
