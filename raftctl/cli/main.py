@@ -1,7 +1,7 @@
 """The entry point: runs a command, and turns its errors into messages and exit statuses.
 
 Only the chosen command's module is imported. Users never see a traceback: an expected error is one line, and
-a bug is one line with the source location to report.
+a bug is one line with the source locations to report.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ _NODE_OPTION = "--supervisor-fd"
 # The commands that an administrator runs on a workstation, which may be a Mac.
 _PORTABLE_COMMANDS = ("help", "keygen", "pack", "version")
 _RETRY_HINT = "check whether the command took effect, then try again"
+_FRAMES_SHOWN = 3
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -160,8 +161,17 @@ def _reexec_in_utf8(argv: list[str]) -> None:
 
 
 def _describe(error: Exception) -> str:
+    """Return the message for a bug, with the last frames in this package, innermost first."""
+    frames = []
     trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None:
+    while trace is not None:
+        # Unlike the file name, the module's name is the same in a checkout, a zipapp and site-packages.
+        names = trace.tb_frame.f_globals
+        path = names.get("__name__", "").replace(".", "/") + (
+            "/__init__.py" if "__path__" in names else ".py"
+        )
+        if path.startswith("raftctl/"):
+            frames.append(f"{path}:{trace.tb_lineno}")
         trace = trace.tb_next
-    location = f" at {os.path.basename(trace.tb_frame.f_code.co_filename)}:{trace.tb_lineno}" if trace else ""
-    return f"internal error{location}: {type(error).__name__}: {error}; please report this bug"
+    location = ", called from ".join(reversed(frames[-_FRAMES_SHOWN:]))
+    return f"internal error at {location}: {type(error).__name__}: {error}; please report this bug"

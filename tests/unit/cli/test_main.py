@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import importlib
+import json
 import os
 import re
 import subprocess
@@ -291,6 +292,17 @@ def test_no_traceback_reaches_the_user(capfd, monkeypatch, raised, status, stder
     monkeypatch.setattr(program, "run", fail)
     found, printed, message = run(capfd, "state")
     assert (found, printed) == (status, "") and message.startswith(stderr) and message.count("\n") <= 1
+
+
+def test_an_internal_error_names_the_last_frames_in_the_package(capfd, monkeypatch):
+    monkeypatch.setattr("raftctl.client.find_any", lambda selection: json.loads("{"))
+    status, _, message = run(capfd, "once", "--list")
+    assert (status, message.count("\n")) == (70, 1)
+    assert re.findall(r"(\S+):\d+", message) == [
+        "raftctl/client/__init__.py",
+        "raftctl/cli/jobs/once.py",
+        "raftctl/cli/main.py",
+    ]
 
 
 def test_broken_pipe_exits_quietly():
