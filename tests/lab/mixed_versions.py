@@ -29,7 +29,7 @@ from hosts import (
 # The oldest and the latest release.
 RELEASES = {
     "1.0.0": "9ef4b570a18075af2981392c949ad12d725e1387",
-    "1.2.0": "508cbc89f2d3ca097771755479881ac44e34f3ac",
+    "1.3.0": "d84a522eda47aebeaeaa910eecc3dc826f614ddf",
 }
 OLD = "release.pyz"
 NEW = "checkout.pyz"
