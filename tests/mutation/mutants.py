@@ -4326,6 +4326,20 @@ MUTANTS = (
     ),
     # --- P6: `lead` commands
     Mutant(
+        "session_survives_the_death_of_the_daemon",
+        "cli/lead.py",
+        "with_session=True",
+        "with_session=False",
+        ("system lead",),
+    ),
+    Mutant(
+        "session_survives_the_cleanup_after_a_crash",
+        "resources/orphans.py",
+        "group.number), with_session=True",
+        "group.number)",
+        ("system lead",),
+    ),
+    Mutant(
         "command_survives_demotion",
         "resources/lead.py",
         "client.terminate(stop_facts(self._lease, call).reason, call.resource.stop_timeout_ns)",
@@ -5688,7 +5702,7 @@ MUTANTS = (
     Mutant(
         "once_runs_on_a_follower",
         "cli/jobs/once.py",
-        "if not (self._force or self._cluster.is_leader()):",
+        "if not may_claim:",
         "if False:",
         ("unit cli/jobs/once",),
     ),

@@ -1,4 +1,4 @@
-"""The example under "The basics" in README.md works as printed, apart from its ports and data directories."""
+"""The example under "Several nodes in one file" in README.md works, apart from ports and directories."""
 
 import json
 import re
@@ -12,7 +12,7 @@ PORT = re.compile(r"\b\d{4,5}\b")
 
 
 def test_two_nodes_of_one_file_join_each_other(tmp_path):
-    section = Section("The basics")
+    section = Section("Several nodes in one file")
     printed = PORT.findall(section.block("json"))
     ports = dict(zip(printed, map(str, free_ports(len(printed)))))
     text, session = (

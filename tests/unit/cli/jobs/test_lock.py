@@ -21,7 +21,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.util import clock, process_groups
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import OutcomeUnknown, Unreachable
-from raftctl.util.exit_status import OWN_FAILURE
+from raftctl.util.exit_status import COMMAND_NOT_FOUND, OWN_FAILURE
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import SECOND
 
@@ -244,3 +244,9 @@ def test_failed_fork_releases_the_lock(cluster, monkeypatch):
     monkeypatch.setattr(lock, "Prefork", fail)
     assert run() == OWN_FAILURE
     assert cluster.revision and cluster.item is None
+
+
+def test_a_mistyped_command_takes_no_lock(cluster):
+    with pytest.raises(JobError) as raised:
+        lock.run(parse("lock", ["lock", "job", "--", "no-such-command"]))
+    assert raised.value.exit_status == COMMAND_NOT_FOUND and not cluster.revision
