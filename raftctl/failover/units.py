@@ -229,6 +229,11 @@ class UnitWatch:
         """True if a watched unit was not active at the last poll."""
         return bool(self._away_since_ns)
 
+    @property
+    def dead_runs(self) -> tuple[str, ...]:
+        """The invocations whose init script has confirmed a daemon, and now says that it is gone."""
+        return tuple(self._missed.values())
+
     def long_runs(self, statuses: Statuses) -> list[str]:
         """Return the invocations that systemd has restarted since the last poll, after `CLEAN_RUN_NS`.
 
@@ -327,10 +332,12 @@ def _has_leftovers(status: UnitStatus) -> bool:
     return status.has_orphans and status.kill_mode != "process"
 
 
-def _stop_command_failed(status: UnitStatus, since_ns: int) -> bool:
+def _stop_command_failed(status: UnitStatus, since_ns: int, dead_runs: Collection[str]) -> bool:
     """Return True if ExecStop= was the only way to stop the unit, and has failed after `since_ns`."""
     # Without RemainAfterExit=, the service is the unit's processes, so having none proves the stop.
-    if not (status.remains_after_exit or status.has_processes):
+    # So does the word of an init script, whose `stop` action may fail just because the daemon has died.
+    may_be_elsewhere = status.remains_after_exit and status.invocation not in dead_runs
+    if not (may_be_elsewhere or status.has_processes):
         return False
     had_no_main = not status.main_started_ns or (
         status.remains_after_exit and 0 < status.main_exited_ns <= status.stop_began_ns
@@ -410,11 +417,13 @@ class UnitStop:
     """One attempt to stop a group: `first_step`, then `advance` after each poll.
 
     Failures from before `since_ns`, when the resources were started or the unit was added, do not count.
+    `dead_runs` are those of the unit's `UnitWatch`.
     """
 
-    def __init__(self, unit: str, since_ns: int) -> None:
+    def __init__(self, unit: str, since_ns: int, dead_runs: Collection[str] = ()) -> None:
         self._unit = unit
         self._since_ns = since_ns
+        self._dead_runs = dead_runs
         self._requested = {unit}
         self._parts: dict[str, None] = {}
         self._mount_busy_since_ns: dict[str, int] = {}
@@ -530,7 +539,7 @@ class UnitStop:
 
     def _stop_command_error(self, group: Statuses) -> Cause | None:
         for name, status in group.items():
-            if _stop_command_failed(status, self._since_ns):
+            if _stop_command_failed(status, self._since_ns, self._dead_runs):
                 return Cause(Reason.STOP_UNVERIFIABLE, name, _result_text(status))
         return None
 

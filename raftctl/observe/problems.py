@@ -597,8 +597,8 @@ class ProblemCode(enum.Enum):
         "unit_processes_left",
         _PROBLEM,
         "{subject} has stopped, but some of its processes have not, so they may be running twice",
-        "see systemctl status {subject}; to end them, run: systemctl kill {subject}; to prevent this, give "
-        "the unit KillMode=mixed",
+        "see systemctl status {subject}; if they will not exit by themselves, run: systemctl kill {subject}; "
+        "to have every stop end them, give the unit KillMode=mixed",
     )
     UNIT_ENABLED = (
         "unit_enabled",

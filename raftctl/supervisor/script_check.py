@@ -73,10 +73,10 @@ def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None 
     )
 
 
-def find_unusable(node: NodeConfig, *, is_running: bool) -> list[CheckedScript]:
-    """Return the scripts of `node` that this process could not run. Broken checks report themselves.
+def find_unusable(node: NodeConfig) -> dict[CheckedScript, bool]:
+    """Return the scripts of `node` that this process could not run, and whether a resource may provide each.
 
-    Unless the resources are running on this host, it omits the scripts that they may provide. May block.
+    Broken checks report themselves. May block.
     """
     hooks = (
         *node.events,
@@ -85,7 +85,7 @@ def find_unusable(node: NodeConfig, *, is_running: bool) -> list[CheckedScript]:
         *([("alert", node.alert)] if node.alert else []),
     )
     found = [examine(event, hook, as_root=os.geteuid() == 0) for event, hook in hooks]
-    return [each for each in found if each.problem and (is_running or not _may_be_provided(node, each))]
+    return {each: _may_be_provided(node, each) for each in found if each.problem}
 
 
 def _may_be_provided(node: NodeConfig, script: CheckedScript) -> bool:
@@ -115,17 +115,19 @@ def _missing_file(path: str) -> str:
 class ScriptCheck:
     """Logs and reports the scripts of one node that cannot run. Runs on the event loop.
 
-    Each check has a thread of its own, and none starts while the previous one hangs.
+    A script that a resource may provide is reported only while the resources run on this host. Each check has
+    a thread of its own, and none starts while the previous one hangs.
     """
 
     def __init__(self, context: NodeContext, node: NodeConfig) -> None:
         self._context = context
         self._node = node
         self._is_running = False
-        self._unusable: list[CheckedScript] = []
+        self._logged: tuple[CheckedScript, ...] = ()
+        self._report = UnusableScripts()
         self._timer = context.loop.after(0, self._check)
         self._is_closed = False
-        context.reports.add(UnusableScripts, self._report)
+        context.reports.add(UnusableScripts, lambda: self._report)
 
     def reload(self, node: NodeConfig) -> None:
         self._node = node
@@ -142,27 +144,29 @@ class ScriptCheck:
 
     def _check(self) -> None:
         node = self._node
-        is_running = self._is_running
+        was_running = self._is_running
 
-        def finished(unusable: list[CheckedScript]) -> None:
+        def finished(unusable: dict[CheckedScript, bool]) -> None:
             if self._is_closed:
                 return
-            if (node, is_running) == (self._node, self._is_running):
-                self._record(unusable)
+            if node == self._node:
+                self._record(unusable, is_running=was_running and self._is_running)
             self._timer = self._context.loop.after(POLL_NS, self._check)
 
-        self._context.loop.in_thread("scripts", lambda: find_unusable(node, is_running=is_running), finished)
+        self._context.loop.in_thread("scripts", lambda: find_unusable(node), finished)
 
-    def _record(self, unusable: list[CheckedScript]) -> None:
+    def _record(self, unusable: dict[CheckedScript, bool], *, is_running: bool) -> None:
         for script in unusable:
-            if script not in self._unusable:
+            if script not in self._logged:
                 self._context.log.warning("the %s script cannot run: %s", script.event, script.problem)
-        if unusable != self._unusable:
-            self._unusable = unusable
+        self._logged = tuple(unusable)
+        events = (
+            script.event for script, may_be_provided in unusable.items() if is_running or not may_be_provided
+        )
+        report = UnusableScripts(tuple(dict.fromkeys(events)))
+        if report != self._report:
+            self._report = report
             self._context.reports.send(UnusableScripts)
-
-    def _report(self) -> UnusableScripts:
-        return UnusableScripts(tuple(dict.fromkeys(script.event for script in self._unusable)))
 
 
 def _suggest(path: str) -> str:

@@ -8,10 +8,11 @@ from collections.abc import Sequence
 
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.journal import peek_journal
+from raftctl.failover.model import Resource
 from raftctl.failover.units import Statuses
 from raftctl.resources import emergency
 from raftctl.resources.systemd import guards
-from raftctl.resources.systemd.systemctl import is_removable_alias, query
+from raftctl.resources.systemd.systemctl import find_aliased, is_removable_alias, query
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
 from raftctl.util.errors import RaftctlError
@@ -110,18 +111,23 @@ def _why_target_is_unmanageable(states: Statuses) -> str:
 
 def warnings(node: NodeConfig) -> list[str]:
     """Return warnings about units that run or could start without raftctl, or that would hide a failure."""
+    started = _started_resources(node)
+    # After an alias was replaced in the file, the unit may still be running under it.
+    former = [
+        each.name for each in started or () if each.traits.is_systemd_unit and each.name not in node.services
+    ]
     try:
         states = query(node.services)
+        aliased = find_aliased({**states, **query(former)})
         triggers = _triggers(states)
         mounted = fstab_warnings(node.services)
     except RaftctlError:
         return []  # `why_unavailable` reports the error
-    # The advice to disable it would remove such an alias; `removable_aliases` says what to do first.
-    states = {unit: state for unit, state in states.items() if not is_removable_alias(unit, state)}
+    states = {unit: state for unit, state in states.items() if unit not in aliased}
     # In an emergency, the only copy runs here. Even stopping a trigger stops a unit that requires it.
     is_emergency = _is_emergency(node)
     disable = "systemctl disable" if is_emergency else "systemctl disable --now"
-    has_started = is_emergency or _has_started_resources(node)
+    has_started = is_emergency or started is None or bool(started)
     rogue = [unit for unit, state in states.items() if state.is_active and not has_started]
     return [
         *(
@@ -155,7 +161,7 @@ def _docker_warnings(node: NodeConfig, states: Statuses) -> list[str]:
         f"{unit} depends on Docker, whose containers raftctl can neither see nor kill; they need no restart "
         'policy, a "monitor", and a "takeover delay" above their stop timeout; see: raftctl help compose'
         for unit, state in states.items()
-        if "docker.service" in (*state.pulls_in, *state.after)
+        if "docker.service" in state.pulls_in or "docker.socket" in state.pulls_in
     ]
 
 
@@ -189,12 +195,14 @@ def _mount_unit(mount_point: str) -> str:
     return f"{escaped.decode().replace('/', '-') or '-'}.mount"
 
 
-def _has_started_resources(node: NodeConfig) -> bool:
-    """Return whether the journal says that raftctl has started resources on this host."""
+def _started_resources(node: NodeConfig) -> list[Resource] | None:
+    """Return the resources that the journal says raftctl has started on this host, or None if unknown."""
     try:
-        return any(peek_journal(read_journal(path)).resources for path in _data_directories(node))
+        return [
+            each for path in _data_directories(node) for each in peek_journal(read_journal(path)).resources
+        ]
     except (OSError, RaftctlError):
-        return True  # unknown: the directory belongs to another user
+        return None  # the directory belongs to another user
 
 
 def _is_emergency(node: NodeConfig) -> bool:

@@ -4313,15 +4313,15 @@ MUTANTS = (
     Mutant(
         "failed_stop_command_counts_as_stopped",
         "failover/units.py",
-        "if _stop_command_failed(status, self._since_ns):",
+        "if _stop_command_failed(status, self._since_ns, self._dead_runs):",
         "if False:",
         ("unit failover/units",),
     ),
     Mutant(
         "failed_stop_command_with_processes_left_counts_as_stopped",
         "failover/units.py",
-        "status.remains_after_exit or status.has_processes",
-        "status.remains_after_exit",
+        "may_be_elsewhere or status.has_processes",
+        "may_be_elsewhere",
         ("unit failover/units",),
     ),
     # --- P6: `lead` commands

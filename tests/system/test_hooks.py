@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import urllib.error
 import urllib.request
@@ -162,6 +163,8 @@ def test_every_host_reports_a_hook_that_can_no_longer_run_but_apply_continues(tm
         script.unlink()
         for host in hosts.hosts:
             wait_for(lambda host=host: host.problem_codes().count("script_unusable") == 2, host.log_text)
+        findings = json.loads(host.raftctl("doctor", "--json").stdout)["findings"]
+        assert [each["code"] for each in findings].count("script_unusable") == 2
         host.settings["logLevel"] = "debug"
         host.write_config()
         assert host.raftctl("apply").returncode == 0

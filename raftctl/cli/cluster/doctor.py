@@ -47,7 +47,10 @@ def run(options: argparse.Namespace) -> int:
     """Print the findings; return NO if there is a problem or something could not be checked."""
     reply = _run_checks(options)
     if reply.status:
-        reply = reply._replace(findings=(*status_findings(reply.status), *reply.findings))
+        found = status_findings(reply.status)
+        if any(each.code is ProblemCode.SCRIPT_UNUSABLE for each in reply.findings):  # these say why
+            found = [each for each in found if each.code is not ProblemCode.SCRIPT_UNUSABLE]
+        reply = reply._replace(findings=(*found, *reply.findings))
     output.show(codec.encode(reply), "\n".join(_format(reply.findings)), as_json=options.json)
     passed = all(finding.result in (Severity.OK, Severity.WARNING) for finding in reply.findings)
     return DONE if passed else NO

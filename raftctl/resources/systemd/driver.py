@@ -34,8 +34,8 @@ from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.systemctl import (
     RESPONSE_TIMEOUT_NS,
     SHOW,
+    find_aliased,
     find_success,
-    is_removable_alias,
     parse_statuses,
     shows_success,
 )
@@ -158,11 +158,12 @@ class UnitDriver(Driver):
 
     def stop(self, call: Call) -> None:
         unit = call.resource.name
+        dead_runs = self._watches[unit].dead_runs if unit in self._watches else ()
         self._take(unit)
         # The units share one flag, without which those that keep running could not be restarted (P6.12).
         if not (self._watches and call.cause and call.cause.reason is Reason.RECONFIGURED):
             self._warn(guards.forbid(self._service, unit))
-        self._stops[unit] = UnitStop(unit, max(call.started_ns, self._added_ns.get(unit, 0)))
+        self._stops[unit] = UnitStop(unit, max(call.started_ns, self._added_ns.get(unit, 0)), dead_runs)
         self._operations[unit] = self._spawn(self._stop(call, self._stops[unit]))
 
     def kill(self, call: Call) -> None:
@@ -381,13 +382,14 @@ class UnitDriver(Driver):
     def _survey(self, found: Statuses, owned: set[str]) -> None:
         configured = self._node.services
         unowned = [unit for unit in configured if unit not in owned]
-        enabled = [unit for unit in configured if found[unit].starts_at_boot]
+        aliased = find_aliased(found)  # the preflight reports these instead
         parts = {name: status for unit in unowned for name, status in units.group_of(unit, found).items()}
         self._report(
             ipc.MisplacedUnits(
                 active=tuple(unit for unit in unowned if found[unit].is_active),
-                # The advice to disable it would remove such an alias. The preflight reports it instead.
-                enabled=tuple(unit for unit in enabled if not is_removable_alias(unit, found[unit])),
+                enabled=tuple(
+                    unit for unit in configured if found[unit].starts_at_boot and unit not in aliased
+                ),
                 down=tuple(unit for unit in self._emergency_units if found[unit].is_down),
                 orphaned=tuple(name for name, status in parts.items() if status.has_orphans),
             )

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 
 from raftctl.config import locate
 from raftctl.failover.causes import Reason
-from raftctl.failover.units import LONGEST_STOP_NS, Activity, UnitStatus
+from raftctl.failover.units import LONGEST_STOP_NS, Activity, Statuses, UnitStatus
 from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import SECOND
 
@@ -162,6 +162,12 @@ def is_removable_alias(unit: str, status: UnitStatus) -> bool:
         and os.path.islink(os.path.join(locate.SYSTEM_UNITS, unit))
         and not any(os.path.islink(os.path.join(directory, unit)) for directory in locate.OTHER_UNITS)
     )
+
+
+def find_aliased(statuses: Statuses) -> list[str]:
+    """Return both names of each removable alias. No message may advise disabling either."""
+    aliases = {unit: status.alias_of for unit, status in statuses.items() if is_removable_alias(unit, status)}
+    return [*aliases, *aliases.values()]
 
 
 def shutdown_reason(timeout_ns: int) -> Reason | None:

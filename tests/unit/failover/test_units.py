@@ -269,6 +269,26 @@ def test_p5_an_init_script_that_misses_its_daemon_for_ten_seconds_has_failed():
     assert ask_script(*alive, *dead) == ([0, 1, 3, 4, 13, 14], [(14, Reason.RESOURCE_FAILED)])
 
 
+@pytest.mark.parametrize(
+    ("answers", "has_processes", "is_verified"),
+    [
+        ([True, False], False, True),
+        ([True, False], True, False),
+        ([True, False, True], False, False),
+        ([False], False, False),
+    ],
+)
+def test_p6_an_init_script_may_fail_to_stop_only_a_dead_daemon(answers, has_processes, is_verified):
+    watch = UnitWatch(WEB, STARTED_NS)
+    for is_running in answers:
+        watch.record_answer(WEB, EXITED.invocation, is_running=is_running)
+    failed = EXITED._replace(
+        active=Activity.FAILED, result="exit-code", stop_began_ns=HOUR, has_processes=has_processes
+    )
+    step = UnitStop(WEB, STARTED_NS, watch.dead_runs).advance(HOUR, {WEB: failed}, has_lease=True)
+    assert step.is_finished and (step.error is None) == is_verified
+
+
 def test_p5_an_init_script_is_believed_about_a_daemon_outside_its_unit():
     polls = [(0, EXITED, True), (1, EXITED, False), (2, EXITED, False), (12, EXITED, False)]
     assert ask_script(*polls)[1] == [(12, Reason.RESOURCE_FAILED)]

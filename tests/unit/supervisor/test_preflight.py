@@ -205,10 +205,10 @@ def test_an_alias_that_a_package_ships_is_accepted(world, monkeypatch, is_also_e
     ("status", "keys", "warns"),
     [
         (UnitStatus(pulls_in=("docker.service",)), {}, True),
-        (UnitStatus(after=("docker.service",)), {"monitor": "true"}, True),
-        (UnitStatus(after=("docker.service",)), {"takeover delay": "20 s"}, True),
-        (UnitStatus(after=("docker.service",)), {"monitor": "true", "takeover delay": "20 s"}, False),
-        (UnitStatus(), {}, False),
+        (UnitStatus(pulls_in=("docker.socket",)), {"monitor": "true"}, True),
+        (UnitStatus(pulls_in=("docker.service",)), {"takeover delay": "20 s"}, True),
+        (UnitStatus(pulls_in=("docker.service",)), {"monitor": "true", "takeover delay": "20 s"}, False),
+        (UnitStatus(after=("docker.service",)), {}, False),
     ],
 )
 def test_a_unit_that_depends_on_docker_needs_the_recipe(world, capfd, monkeypatch, status, keys, warns):

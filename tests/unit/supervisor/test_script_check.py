@@ -62,9 +62,10 @@ def test_a_script_is_reported_and_logged_once_until_it_is_repaired(loop, tmp_pat
     assert [f"{tmp_path}/role.sh" in message for message in caplog.messages] == [True, True]
 
 
-def test_a_script_that_the_resources_have_not_provided_is_reported_while_they_run(loop, tmp_path):
+def test_a_script_that_the_resources_have_not_provided_is_reported_while_they_run(loop, tmp_path, caplog):
     checker = Checker(loop, configure(tmp_path, monitor=MOUNTED, alert="absent", **SERVICES))
     checker.expect("alert")
+    assert MOUNTED in caplog.text
     checker.check.follow(Report(State.RUNNING))
     checker.expect("monitor", "alert")
     checker.check.follow(Report(State.STOPPED))
@@ -93,19 +94,18 @@ def test_a_standby_excuses_only_a_file_that_a_resource_may_provide(tmp_path, key
     (tmp_path / "uses-mounted").write_text(f"#!{MOUNTED}\n")
     (tmp_path / "crlf").write_bytes(b"#!/bin/sh\r\n")
     node = configure(tmp_path, **keys)
-    assert len(find_unusable(node, is_running=True)) == 1
-    assert len(find_unusable(node, is_running=False)) == (0 if is_excused else 1)
+    assert list(find_unusable(node).values()) == [is_excused]
 
 
 def test_a_hung_check_blocks_nothing_and_no_other_starts_meanwhile(loop, tmp_path, monkeypatch):
     unblock = threading.Event()
     checked = []
 
-    def hang(node, is_running):
+    def hang(node):
         checked.append(node)
         loop.in_thread("wake", lambda: None, lambda _: None)
         unblock.wait(30)
-        return find_unusable(node, is_running=is_running)
+        return find_unusable(node)
 
     monkeypatch.setattr(script_check, "find_unusable", hang)
     before = configure(tmp_path, fence="absent")

@@ -162,3 +162,14 @@ def test_p9_non_root_user_is_rejected(host, capfd):
 
 def test_witness_has_no_services(host):
     assert host.configure(priority=0).services == ()
+
+
+def test_a_unit_that_still_runs_under_its_alias_is_not_to_be_disabled_yet(host, tmp_path, monkeypatch):
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
+    (tmp_path / "a.service").symlink_to("real.service")
+    node = host.configure(services=["real"])
+    host.write("more-a.service", "Id=real.service")
+    host.write("file-real.service", "enabled")
+    assert len(services_check.warnings(node)) == 1
+    write_journal(str(tmp_path), STARTED)
+    assert services_check.warnings(node) == []

@@ -515,7 +515,7 @@ def test_a_fence_that_would_not_run_is_refused(tmp_path, capfd):
     path = config(tmp_path, fence="gone.sh")
     assert refused(path, capfd).startswith(f'{path}: "fence": {tmp_path}/gone.sh: no such file')
     node = load(str(path), environ={}).nodes[0]
-    assert [script.event for script in script_check.find_unusable(node, is_running=False)] == ["fence"]
+    assert [script.event for script in script_check.find_unusable(node)] == ["fence"]
 
 
 @pytest.mark.parametrize("delay, warns", [("3s", True), ("30s", False)])

@@ -304,6 +304,11 @@ def test_p5_the_death_of_the_daemon_of_an_init_script_is_a_fault(host, monkeypat
     host.run_until((host.fake.directory / "confirmed").exists)
     report_as(host, unit_properties.DHCP_CRASHED)
     assert host.next(Fault).cause[:2] == (Reason.RESOURCE_FAILED, WEB)
+    # Many scripts fail to stop a daemon that has died, and that must not block the failover.
+    report_as(host, f"{unit_properties.DHCP_CRASHED}Result=exit-code\nActiveExitTimestampMonotonic=99000000")
+    host.fake.write(WEB, "failed")
+    host.fake.write(f"stays-{WEB}")
+    assert host.perform(Op.STOP) is None
 
 
 @pytest.mark.slow
@@ -353,6 +358,13 @@ def test_an_enabled_alias_is_reported_only_if_disabling_it_is_safe(host, tmp_pat
     host.fake.write(WEB, "active")
     host.run_until(lambda: host.reports[-1].active)
     assert host.reports[-1].enabled == (() if is_removable else (WEB,))
+    # Disabling the real name would remove the alias too, and it is in use until the unit has stopped.
+    assert host.perform(Op.ADOPT) is None
+    host.fake.write("real.service", "active")
+    host.fake.write("file-real.service", "enabled")
+    host.driver.reload(SimpleNamespace(services=("real.service",)))
+    host.run_until(lambda: host.reports[-1].active == ("real.service",))
+    assert host.reports[-1].enabled == (() if is_removable else ("real.service",))
 
 
 def parse(*lines):
