@@ -167,9 +167,8 @@ def _describe(error: Exception) -> str:
     while trace is not None:
         # Unlike the file name, the module's name is the same in a checkout, a zipapp and site-packages.
         names = trace.tb_frame.f_globals
-        path = names.get("__name__", "").replace(".", "/") + (
-            "/__init__.py" if "__path__" in names else ".py"
-        )
+        suffix = "/__init__.py" if "__path__" in names else ".py"
+        path = names.get("__name__", "").replace(".", "/") + suffix
         if path.startswith("raftctl/"):
             frames.append(f"{path}:{trace.tb_lineno}")
         trace = trace.tb_next
