@@ -140,14 +140,7 @@ def boot(platform, files, *, limit_s, modules=(), qemu_options=()):
     guest cannot be built, and Failed if it does not boot.
     """
     qemu = platform.qemu.split()
-    if os.geteuid() != 0:
-        raise CannotRun("building a guest needs root")
-    for tool in (qemu[0], "cpio", "apt-get"):
-        if not shutil.which(tool):
-            raise CannotRun(
-                f"{tool} is missing; on Debian, install qemu-system-x86, qemu-system-arm and cpio"
-            )
-    base = _build_base(platform)
+    base = build_base(platform)
     with tempfile.TemporaryDirectory(prefix="raftctl-guest-") as directory:
         root = Path(directory, "root")
         _copy_checkout(platform, root / "opt")
@@ -225,8 +218,19 @@ def _run(*argv, cwd=None):
     return done.stdout
 
 
-def _build_base(platform):
-    """Return a cached directory with the trees `kernel` and `root`."""
+def build_base(platform):
+    """Return a cached directory with the trees `kernel` and `root`.
+
+    The first call for a platform downloads them from MIRROR. Raises CannotRun if that fails, or if a tool
+    is missing.
+    """
+    if os.geteuid() != 0:
+        raise CannotRun("building a guest needs root")
+    for tool in (platform.qemu.split()[0], "cpio", "apt-get"):
+        if not shutil.which(tool):
+            raise CannotRun(
+                f"{tool} is missing; on Debian, install qemu-system-x86, qemu-system-arm and cpio"
+            )
     base = CACHE / f"{platform.release}-{platform.architecture}"
     if base.exists():
         return base
