@@ -306,13 +306,14 @@ class MisplacedUnits(NamedTuple):
     """The managed units that are active although raftctl did not start them, and those enabled at boot.
 
     `down` are the units of an emergency start that are not running. `orphaned` are the stopped units that
-    still have processes, as KillMode=process allows.
+    still have processes, as KillMode=process allows. `unwatched` are the init scripts that need a monitor.
     """
 
     active: tuple[str, ...] = ()
     enabled: tuple[str, ...] = ()
     down: tuple[str, ...] = ()
     orphaned: tuple[str, ...] = ()
+    unwatched: tuple[str, ...] = ()
 
 
 class GuardStatus(NamedTuple):

@@ -81,10 +81,8 @@ class UnitStatus(NamedTuple):
     """The units that start with this one."""
     accepts: bool = False
     """This socket starts a new instance of its service for each connection."""
-    is_exited: bool = False
-    """The unit is active only because of RemainAfterExit=."""
-    init_script: str = ""
-    """The script from which systemd-sysv-generator(8) has made this unit."""
+    hides_crash: bool = False
+    """The unit was made from an init script, and stays active when its daemon dies."""
     alias_of: str = ""
     """The unit's real name, if it was queried by another."""
 
@@ -219,20 +217,11 @@ class UnitWatch:
         self._last: Statuses = {}
         self._away_since_ns: dict[str, int] = {}
         self._down_since_ns: dict[str, int] = {}
-        # Unit → the last invocation in which its init script has confirmed a daemon, or has then missed it.
-        self._confirmed: dict[str, str] = {}
-        self._missed: dict[str, str] = {}
-        self._missed_since_ns: dict[str, int] = {}
 
     @property
     def is_restarting(self) -> bool:
         """True if a watched unit was not active at the last poll."""
         return bool(self._away_since_ns)
-
-    @property
-    def dead_runs(self) -> tuple[str, ...]:
-        """The invocations whose init script has confirmed a daemon, and now says that it is gone."""
-        return tuple(self._missed.values())
 
     def long_runs(self, statuses: Statuses) -> list[str]:
         """Return the invocations that systemd has restarted since the last poll, after `CLEAN_RUN_NS`.
@@ -248,30 +237,6 @@ class UnitWatch:
             and last.active is not Activity.ACTIVATING
             and statuses[name].stop_began_ns - last.main_started_ns >= CLEAN_RUN_NS
         ]
-
-    def scripts_to_ask(self) -> Statuses:
-        """Return the units whose init script should be asked for its status; see `record_answer`.
-
-        Such a unit stays active when its daemon dies. But it looks the same after a script without a daemon
-        has run a helper, or after logrotate has restarted the daemon outside the unit. And a script may have
-        no `status` action. So its failure counts only in a run in which it has succeeded before.
-        """
-        return {
-            name: status
-            for name, status in self._last.items()
-            if status.init_script
-            and status.remains_after_exit
-            and status.is_active
-            and (status.is_exited or self._confirmed.get(name) != status.invocation)
-        }
-
-    def record_answer(self, name: str, invocation: str, *, is_running: bool) -> None:
-        """Record what the init script of the unit `name` has said during that run of the unit."""
-        if is_running:
-            self._confirmed[name] = invocation
-            self._missed.pop(name, None)
-        elif self._confirmed.get(name) == invocation:
-            self._missed[name] = invocation
 
     def observe(self, now_ns: int, statuses: Statuses, clean_runs: Collection[str] = ()) -> list[Cause]:
         """Return the faults that `statuses` reveals. It must include the unit's whole group.
@@ -302,12 +267,8 @@ class UnitWatch:
     def _outage(self, now_ns: int, name: str, status: UnitStatus) -> Cause | None:
         away_ns = _duration_ns(self._away_since_ns, name, now_ns, holds=not status.is_active)
         down_ns = _duration_ns(self._down_since_ns, name, now_ns, holds=status.is_down)
-        is_missed = status.is_exited and self._missed.get(name) == status.invocation
-        missed_ns = _duration_ns(self._missed_since_ns, name, now_ns, holds=is_missed)
         if (status.is_down and _has_crashed(status)) or _hangs_after_crash(now_ns, status):
             return Cause(Reason.RESOURCE_FAILED, name, _result_text(status))
-        if missed_ns >= STOPPED_GRACE_NS:
-            return Cause(Reason.RESOURCE_FAILED, name, f"{status.init_script} status says that it is down")
         if down_ns >= STOPPED_GRACE_NS:
             return Cause(Reason.STOPPED_EXTERNALLY, name)
         if status.active is Activity.AUTO_RESTART and away_ns >= DOWN_LIMIT_NS:
@@ -332,12 +293,10 @@ def _has_leftovers(status: UnitStatus) -> bool:
     return status.has_orphans and status.kill_mode != "process"
 
 
-def _stop_command_failed(status: UnitStatus, since_ns: int, dead_runs: Collection[str]) -> bool:
+def _stop_command_failed(status: UnitStatus, since_ns: int) -> bool:
     """Return True if ExecStop= was the only way to stop the unit, and has failed after `since_ns`."""
     # Without RemainAfterExit=, the service is the unit's processes, so having none proves the stop.
-    # So does the word of an init script, whose `stop` action may fail just because the daemon has died.
-    may_be_elsewhere = status.remains_after_exit and status.invocation not in dead_runs
-    if not (may_be_elsewhere or status.has_processes):
+    if not (status.remains_after_exit or status.has_processes):
         return False
     had_no_main = not status.main_started_ns or (
         status.remains_after_exit and 0 < status.main_exited_ns <= status.stop_began_ns
@@ -417,13 +376,11 @@ class UnitStop:
     """One attempt to stop a group: `first_step`, then `advance` after each poll.
 
     Failures from before `since_ns`, when the resources were started or the unit was added, do not count.
-    `dead_runs` are those of the unit's `UnitWatch`.
     """
 
-    def __init__(self, unit: str, since_ns: int, dead_runs: Collection[str] = ()) -> None:
+    def __init__(self, unit: str, since_ns: int) -> None:
         self._unit = unit
         self._since_ns = since_ns
-        self._dead_runs = dead_runs
         self._requested = {unit}
         self._parts: dict[str, None] = {}
         self._mount_busy_since_ns: dict[str, int] = {}
@@ -539,7 +496,7 @@ class UnitStop:
 
     def _stop_command_error(self, group: Statuses) -> Cause | None:
         for name, status in group.items():
-            if _stop_command_failed(status, self._since_ns, self._dead_runs):
+            if _stop_command_failed(status, self._since_ns):
                 return Cause(Reason.STOP_UNVERIFIABLE, name, _result_text(status))
         return None
 

@@ -265,6 +265,7 @@ def _units(host: HostFacts) -> Iterator[Problem]:
         yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
     yield from (Problem(ProblemCode.UNIT_PROCESSES_LEFT, subject=unit) for unit in units.orphaned)
     yield from (Problem(ProblemCode.UNIT_ENABLED, subject=unit) for unit in units.enabled)
+    yield from (Problem(ProblemCode.UNIT_UNWATCHED, subject=unit) for unit in units.unwatched)
     yield from drop_in_problems(host.config.service_name, host.supervisor.guards)
 
 

@@ -606,6 +606,15 @@ class ProblemCode(enum.Enum):
         "{subject} is enabled at boot, but only raftctl should start it",
         "systemctl disable {subject}",
     )
+    UNIT_UNWATCHED = (
+        "unit_unwatched",
+        _PROBLEM,
+        "{subject} comes from an init script, so a crash of its daemon would go unnoticed",
+        """add "monitor": {{"run": "sh -c 'ss -Hlntu sport = PORT | grep -q .'", "startPeriod": "2 min"}}, """
+        "with the daemon's port, and more time than it needs to start; see: raftctl help init scripts",
+        Topic.CLUSTER,
+        Alerting.DELAYED,
+    )
     DROP_IN_MISSING = (
         "drop_in_missing",
         _PROBLEM,

@@ -10,6 +10,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import Resource
 from raftctl.failover.units import Statuses
+from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.resources import emergency
 from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.systemctl import find_aliased, is_removable_alias, query
@@ -149,8 +150,32 @@ def warnings(node: NodeConfig) -> list[str]:
             for unit, state in states.items()
             if state.type == "oneshot" and state.parts
         ),
+        *_init_script_warnings(node, states),
         *_docker_warnings(node, states),
         *mounted,
+    ]
+
+
+def _init_script_warnings(node: NodeConfig, states: Statuses) -> list[str]:
+    unwatched = [unit for unit, state in states.items() if state.hides_crash and not node.monitors]
+    reports = [Problem(ProblemCode.UNIT_UNWATCHED, subject=unit).render() for unit in unwatched]
+    return [f"{report.problem}; {report.hint}" for report in reports]
+
+
+def init_script_notes(node: NodeConfig, added: Sequence[str]) -> list[str]:
+    """Return a note for each of the `added` units that `warnings` omits only because `node` has a monitor.
+
+    raftctl cannot tell what a monitor tests, so a lasting warning could never be cleared.
+    """
+    try:
+        states = query(added if node.monitors else ())
+    except RaftctlError:
+        return []  # `why_unavailable` reports the error
+    return [
+        f"note: {unit} comes from an init script, so it needs a monitor of its own; make sure that one of "
+        "your monitors tests its daemon; see: raftctl help init scripts"
+        for unit, state in states.items()
+        if state.hides_crash
     ]
 
 

@@ -4313,7 +4313,7 @@ MUTANTS = (
     Mutant(
         "failed_stop_command_counts_as_stopped",
         "failover/units.py",
-        "if _stop_command_failed(status, self._since_ns, self._dead_runs):",
+        "if _stop_command_failed(status, self._since_ns):",
         "if False:",
         ("unit failover/units",),
     ),

@@ -1,5 +1,6 @@
 """Reads the manual pages and extracts their examples."""
 
+import json
 import re
 
 from support.paths import TOP
@@ -20,3 +21,9 @@ def example(name, marker):
     """Return the only example in a page that contains `marker`."""
     (text,) = (text for text in literals(page(name)) if marker in text)
     return text
+
+
+def documented_monitors():
+    """Return unit → `monitor` for the packages to which `raftctl help tested` gives one."""
+    entries = re.findall(r"// (\S+)\n *({.*})", example("raftctl-recipes.7", "// exim4"))
+    return {unit: json.loads(monitor) for unit, monitor in entries}

@@ -99,6 +99,28 @@ def test_every_host_says_what_is_down_until_a_broken_replacement_is_undone(tmp_p
         assert leader.request("status")["resourcesDown"] == []
 
 
+def test_an_init_script_is_never_run_and_is_reported_until_there_is_a_monitor(tmp_path):
+    script = tmp_path / "init.d/dhcp"
+    script.parent.mkdir()
+    script.write_text('#!/bin/sh\ntouch "$0.ran"\n')
+    script.chmod(0o755)
+    with Cluster(tmp_path, 1, services="dhcp.service") as cluster:
+        start(cluster)
+        leader = cluster.leader()
+        leader.systemd.write(
+            "more-dhcp.service", f"SourcePath={script}\nRemainAfterExit=yes\nSubState=exited"
+        )
+        wait_for(lambda: leader.problem_codes() == ["unit_unwatched"], leader.log_text)
+        queries = leader.systemd.query_count()
+        wait_for(lambda: leader.systemd.query_count() > queries + 2, "the unit has been watched for a while")
+        leader.settings["monitor"] = {"run": "true", "startPeriod": "200 ms"}
+        leader.write_config()
+        applied = leader.raftctl("apply")
+        assert applied.returncode == 0 and b"200 ms" in applied.stdout
+        wait_for(lambda: not leader.problem_codes(), leader.log_text)
+    assert os.listdir(script.parent) == [script.name]
+
+
 def test_a_job_that_waited_for_a_failover_starts_after_the_units(tmp_path):
     with Cluster(tmp_path, 2, services="db.service") as cluster:
         start(cluster)

@@ -36,13 +36,14 @@ from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import RERUN_HINT, ProblemCode, join_names
 from raftctl.observe.report import ChangeSummary, CheckSummary, StatusReply
 from raftctl.resources.systemd import dropins
-from raftctl.supervisor import preflight, reload_check
+from raftctl.supervisor import preflight, reload_check, services_check
 from raftctl.supervisor.preflight import DefectKind
 from raftctl.supervisor.reload_check import EditedNode
 from raftctl.util import clock
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, Unreachable, UsageError
 from raftctl.util.exit_status import DONE
+from raftctl.util.quantities import render_duration
 
 _REQUEST_TIMEOUT_S = 15.0
 _POLL_INTERVAL_S = 0.2
@@ -170,6 +171,9 @@ def run(options: argparse.Namespace) -> int:
     edit = _Edit(loaded, service, nodes, options.timeout)
     _check_members(edit)
     _check_host(edit, configured)
+    for config in configured:
+        for note in services_check.init_script_notes(config, _added_units(edit, config)):
+            output.report(note)
     steps = list(_plan(edit))
     if edit.keys:
         output.line("changed: " + ", ".join(quote_keys(edit.keys)))
@@ -302,6 +306,12 @@ def _check_host(edit: _Edit, configured: Sequence[NodeConfig]) -> None:
         output.report(f"warning: {warning}")
 
 
+def _added_units(edit: _Edit, config: NodeConfig) -> list[str]:
+    if edit.service:  # its daemon may be stopped
+        return svcinstall.find_new_units(edit.service.host, config)
+    return [unit for node in edit.nodes if node.changes.additions for unit in node.changes.additions.units]
+
+
 def _plan(edit: _Edit) -> Iterator[_Step]:
     """Yield the steps in order, without changing anything."""
     service = edit.service
@@ -316,7 +326,7 @@ def _plan(edit: _Edit) -> Iterator[_Step]:
             )
     for node in edit.nodes:
         if (node.changes.reload or node.failed) and not edit.skips_reload(node):
-            yield _Step(list(_preview_reload(edit, node)), partial(_reload, node))
+            yield _Step(list(_preview_reload(edit, node)), partial(_reload, edit, node))
             if node.changes.may_add_check:
                 yield _Step([_preview_check(node)], partial(_show_checks, edit, node))
     if service and edit.needs_restart:
@@ -365,7 +375,10 @@ def _preview_reload(edit: _Edit, node: _Node) -> Iterator[str]:
         for name in changes.defers:
             yield f"would defer the change to {name} until the next failover or: raftctl hook rerun"
         if changes.new_monitor:
-            yield "would test the new monitor; if it fails, apply fails and the resources keep running"
+            yield (
+                f"would test the new monitor{_describe_start_period(edit, node)}; if it fails, apply fails "
+                "and the resources keep running"
+            )
         if changes.stops:
             yield "the other resources would keep running, unless they or a monitor need what is stopped"
         if set(changes.starts) & set(pick(edit.loaded, node.status.state.address).services):
@@ -383,7 +396,7 @@ def _preview_reload(edit: _Edit, node: _Node) -> Iterator[str]:
                 yield f"changing its label, interface or prefix would remove {vip} and add it again"
 
 
-def _reload(node: _Node) -> None:
+def _reload(edit: _Edit, node: _Node) -> None:
     # One reload serves all nodes of a supervisor, so an earlier one may have covered this node.
     if node.failed or _pending(node).reload:
         node.daemon.call(actions.RELOAD, Empty(), RELOAD_TIMEOUT_S)
@@ -396,7 +409,15 @@ def _reload(node: _Node) -> None:
         for name in node.changes.starts:
             output.line(f"starting {name}")
         if node.changes.new_monitor:
-            output.line("waiting for the new monitor to pass")
+            output.line(f"waiting for the new monitor to pass{_describe_start_period(edit, node)}")
+
+
+def _describe_start_period(edit: _Edit, node: _Node) -> str:
+    config = pick(edit.loaded, node.status.state.address)
+    indexes = EditedNode(config, node.changes, ()).additions.scripts
+    added = [script for index, (_, script) in enumerate(config.scripts) if index in indexes]
+    wait_ns = max((each.start_period_ns for each in config.monitors if each in added), default=0)
+    return f', after its "startPeriod" of {render_duration(wait_ns)}' if wait_ns else ""
 
 
 def _preview_check(node: _Node) -> str:

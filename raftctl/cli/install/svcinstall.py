@@ -29,7 +29,7 @@ from raftctl.config.installed_unit import data_dirs_of, origin_of, program_of, r
 from raftctl.config.loader import load, pick
 from raftctl.config.locate import OTHER_UNITS, SYSTEM_UNITS, base_directory, config_path, user_units
 from raftctl.config.own_address import assume_first
-from raftctl.config.schema import Config
+from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources.systemd import dropins, guards
@@ -156,8 +156,7 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
             ]
         )
     findings = [] if changes_nothing else _check_service(loaded, host, unit, before or "")
-    for warning in (*unit.warnings, *(finding.warning for finding in findings)):
-        output.report(f"warning: {warning}")
+    _report_findings(host, loaded, unit, findings)
     is_update = before not in (None, unit.text)
     outcome = "updated" if is_update else "written" if before is None else "unchanged"
     enabling = [["daemon-reload"], ["enable", unit.file_name]]
@@ -190,6 +189,14 @@ def install(options: argparse.Namespace, host: SystemdHost | None = None) -> int
     for step in _next_steps(options, host, loaded, unit, needs_restart=runs_old_unit or is_outdated):
         output.report(f"next, run: {step}")
     return DONE
+
+
+def _report_findings(host: SystemdHost, loaded: Config, unit: Unit, findings: list[preflight.Defect]) -> None:
+    for warning in (*unit.warnings, *(finding.warning for finding in findings)):
+        output.report(f"warning: {warning}")
+    for node in loaded.nodes:
+        for note in services_check.init_script_notes(node, find_new_units(host, node)):
+            output.report(note)
 
 
 def _report_outcome(options: argparse.Namespace, loaded: Config, unit: Unit, *, was_running: bool) -> bool:
@@ -341,6 +348,12 @@ def _next_steps(
 
 
 # --- drop-ins
+
+
+def find_new_units(host: SystemdHost, node: NodeConfig) -> list[str]:
+    """Return the units in `services` that have no drop-in yet."""
+    installed = dropins.read_installed(host.units, node.service_name)
+    return [unit for unit in node.services if unit not in installed]
 
 
 def sync_dropins(host: SystemdHost, loaded: Config) -> None:

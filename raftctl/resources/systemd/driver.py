@@ -50,10 +50,6 @@ _LONGEST_STOP_POLL_NS = SECOND // 2
 # systemd enforces TimeoutStartSec=. A unit without one may be a database that needs the time to recover.
 _START_TIMEOUT_NS = HOUR
 _START_POLL_NS = SECOND // 4
-# An init script is asked often at first, so that it confirms even a daemon that dies soon after its start.
-_FIRST_SCRIPT_POLL_NS = SECOND // 4
-_LONGEST_SCRIPT_POLL_NS = 2 * SECOND
-_SCRIPT_TIMEOUT_NS = 30 * SECOND
 # This target has a job while the host is shutting down or rebooting.
 _SHUTDOWN = "shutdown.target"
 _UNORDERED = ("--job-mode=ignore-dependencies",)
@@ -158,12 +154,11 @@ class UnitDriver(Driver):
 
     def stop(self, call: Call) -> None:
         unit = call.resource.name
-        dead_runs = self._watches[unit].dead_runs if unit in self._watches else ()
         self._take(unit)
         # The units share one flag, without which those that keep running could not be restarted (P6.12).
         if not (self._watches and call.cause and call.cause.reason is Reason.RECONFIGURED):
             self._warn(guards.forbid(self._service, unit))
-        self._stops[unit] = UnitStop(unit, max(call.started_ns, self._added_ns.get(unit, 0)), dead_runs)
+        self._stops[unit] = UnitStop(unit, max(call.started_ns, self._added_ns.get(unit, 0)))
         self._operations[unit] = self._spawn(self._stop(call, self._stops[unit]))
 
     def kill(self, call: Call) -> None:
@@ -225,8 +220,6 @@ class UnitDriver(Driver):
 
     def _watch(self, unit: str, watch: UnitWatch) -> None:
         self._watches[unit] = watch
-        # As the unit's operation, a script that hangs delays no poll, and is killed by a stop.
-        self._operations[unit] = self._spawn(self._ask_init_scripts(watch))
         self._poll_now()
 
     def _poll_now(self) -> None:
@@ -309,21 +302,6 @@ class UnitDriver(Driver):
             yield _START_POLL_NS
         return no_response
 
-    def _ask_init_scripts(self, watch: UnitWatch) -> _Steps[None]:
-        delay_ns = _FIRST_SCRIPT_POLL_NS
-        while True:
-            yield delay_ns
-            delay_ns = min(2 * delay_ns, _LONGEST_SCRIPT_POLL_NS)
-            for name, status in watch.scripts_to_ask().items():
-                deadline_ns = self._loop.now() + _SCRIPT_TIMEOUT_NS
-                # Without the variable, the script would pass the question on to systemd.
-                argv = ("env", "SYSTEMCTL_SKIP_REDIRECT=1", status.init_script, "status")
-                reply = yield _Command(argv, _SCRIPT_TIMEOUT_NS)
-                if self._loop.now() < deadline_ns:
-                    watch.record_answer(name, status.invocation, is_running=not reply.error)
-                else:
-                    self._warn(f"{status.init_script} status has timed out, so a crash may go unnoticed")
-
     def _stop(self, call: Call, stop: UnitStop) -> _Steps[None]:
         unit = call.resource.name
         if not stop.is_forced:
@@ -392,6 +370,9 @@ class UnitDriver(Driver):
                 ),
                 down=tuple(unit for unit in self._emergency_units if found[unit].is_down),
                 orphaned=tuple(name for name, status in parts.items() if status.has_orphans),
+                unwatched=tuple(
+                    unit for unit in configured if found[unit].hides_crash and not self._node.monitors
+                ),
             )
         )
         for unit in configured:

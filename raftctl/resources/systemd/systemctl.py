@@ -137,8 +137,7 @@ def _status(unit: str, block: dict[str, str]) -> UnitStatus:
         after=names("After"),
         part_of=names("PartOf"),
         accepts=text("Accept") == "yes",
-        is_exited=text("SubState") == "exited",
-        init_script=text("SourcePath") if "/init.d/" in text("SourcePath") else "",
+        hides_crash="/init.d/" in text("SourcePath") and text("RemainAfterExit") == "yes",
         alias_of="" if text("Id") == unit else text("Id"),
         pulls_in=(*names("Wants"), *names("Requires"), *names("BindsTo"), *names("Upholds")),
     )

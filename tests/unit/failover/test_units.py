@@ -251,79 +251,14 @@ def test_p6_a_crashed_postfix_or_supervisord_blocks_no_failover(status):
     assert UnitStop(WEB, STARTED_NS).advance(0, {WEB: status}, has_lease=True) == StopStep(True)
 
 
-def ask_script(*polls):
-    """Take polls of (second, status, what the script would say). Return when it was asked, and the faults."""
-    watch = UnitWatch(WEB, STARTED_NS)
-    asked, failed = [], []
-    for second, status, is_running in polls:
-        failed += [(second, cause.reason) for cause in watch.observe(second * SECOND, {WEB: status})]
-        for name, seen in watch.scripts_to_ask().items():
-            asked.append(second)
-            watch.record_answer(name, seen.invocation, is_running=is_running)
-    return asked, failed
+def test_an_init_script_without_processes_has_not_failed_because_its_daemon_may_be_elsewhere():
+    assert not faults((0, RUNNING), (1, EXITED), (3600, EXITED))
 
 
-def test_p5_an_init_script_that_misses_its_daemon_for_ten_seconds_has_failed():
-    alive = [(0, RUNNING, False), (1, RUNNING, True), (2, RUNNING, True)]
-    dead = [(second, EXITED, False) for second in (3, 4, 13, 14)]
-    assert ask_script(*alive, *dead) == ([0, 1, 3, 4, 13, 14], [(14, Reason.RESOURCE_FAILED)])
-
-
-@pytest.mark.parametrize(
-    ("answers", "has_processes", "is_verified"),
-    [
-        ([True, False], False, True),
-        ([True, False], True, False),
-        ([True, False, True], False, False),
-        ([False], False, False),
-    ],
-)
-def test_p6_an_init_script_may_fail_to_stop_only_a_dead_daemon(answers, has_processes, is_verified):
-    watch = UnitWatch(WEB, STARTED_NS)
-    for is_running in answers:
-        watch.record_answer(WEB, EXITED.invocation, is_running=is_running)
-    failed = EXITED._replace(
-        active=Activity.FAILED, result="exit-code", stop_began_ns=HOUR, has_processes=has_processes
-    )
-    step = UnitStop(WEB, STARTED_NS, watch.dead_runs).advance(HOUR, {WEB: failed}, has_lease=True)
-    assert step.is_finished and (step.error is None) == is_verified
-
-
-def test_p5_an_init_script_is_believed_about_a_daemon_outside_its_unit():
-    polls = [(0, EXITED, True), (1, EXITED, False), (2, EXITED, False), (12, EXITED, False)]
-    assert ask_script(*polls)[1] == [(12, Reason.RESOURCE_FAILED)]
-
-
-@pytest.mark.parametrize(
-    "polls",
-    [
-        pytest.param([(0, RUNNING, False), (8, EXITED, False)], id="a helper, and no status action"),
-        pytest.param(
-            [(0, RUNNING, True), (1, EXITED, False), (2, EXITED, False), (9, EXITED, True)],
-            id="logrotate has restarted the daemon",
-        ),
-        pytest.param(
-            [(0, RUNNING, True), (1, EXITED, False), (2, EXITED._replace(invocation="next"), False)],
-            id="another run",
-        ),
-        pytest.param([(0, RUNNING, True), (1, EXITED, False), (2, RUNNING, False)], id="a reload"),
-    ],
-)
-def test_an_init_script_fails_only_while_it_misses_the_daemon_of_this_run(polls):
-    _, *last = polls[-1]
-    assert not ask_script(*polls, (30, *last), (60, *last))[1]
-
-
-@pytest.mark.parametrize(
-    "status",
-    [
-        EXITED._replace(init_script=""),
-        RUNNING._replace(remains_after_exit=False),  # with a "pidfile:" header, systemd notices a crash
-        RUNNING._replace(active=Activity.DEACTIVATING),
-    ],
-)
-def test_a_script_is_asked_only_if_systemd_cannot_tell(status):
-    assert ask_script((0, status, True)) == ([], [])
+def test_p6_the_failed_stop_of_an_init_script_is_never_excused():
+    failed = EXITED._replace(active=Activity.FAILED, result="exit-code", stop_began_ns=HOUR)
+    step = UnitStop(WEB, STARTED_NS).advance(HOUR, {WEB: failed}, has_lease=True)
+    assert step.error.reason is Reason.STOP_UNVERIFIABLE
 
 
 @pytest.mark.parametrize(

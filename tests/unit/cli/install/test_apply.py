@@ -5,6 +5,7 @@ import os
 import pathlib
 
 import pytest
+from support import unit_properties
 from support.config_files import SINGLE, write_config
 from support.install_host import World
 
@@ -400,3 +401,45 @@ def test_a_failed_addition_that_stays_deferred_fails_with_the_command_that_start
     machine.resources = machine.reloaded = ResourceSummary(State.RUNNING, changes=changes)
     with pytest.raises(RaftctlError, match="raftctl hook rerun"):
         machine.apply()
+
+
+@pytest.fixture
+def init_scripts(machine, monkeypatch):
+    """Make dhcp and slapd init scripts. Debian gives the latter RemainAfterExit=no."""
+    stopped = unit_properties.DHCP_CRASHED.replace("=active", "=inactive")
+    statuses = {
+        "a.service": UnitStatus(remains_after_exit=True),
+        "dhcp.service": unit_properties.parse(stopped),
+        "slapd.service": unit_properties.parse(stopped.replace("RemainAfterExit=yes", "RemainAfterExit=no")),
+    }
+    monkeypatch.setattr(services_check, "query", lambda units: {unit: statuses[unit] for unit in units})
+    machine.changes = PendingChanges(reload=("services",))
+    return list(statuses)
+
+
+def init_script_messages(capfd):
+    return [line for line in capfd.readouterr().err.splitlines() if "init script" in line]
+
+
+@pytest.mark.parametrize("command", [Machine.apply, Machine.install])
+def test_an_init_script_gets_a_warning_with_a_monitor_to_paste(machine, init_scripts, capfd, command):
+    machine.configure(services=init_scripts)
+    for _ in range(2):
+        assert command(machine) == 0
+        (warning,) = init_script_messages(capfd)
+        assert "dhcp.service" in warning
+    monitor, _ = json.JSONDecoder().raw_decode(warning.partition('"monitor": ')[2])
+    machine.configure(services=init_scripts, monitor=monitor)
+    assert load(machine.config, environ={}).nodes[0].monitors[0].start_period_ns
+    assert command(machine) == 0
+    assert not init_script_messages(capfd)
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("command", [Machine.apply, Machine.install])
+def test_an_init_script_beside_a_monitor_gets_one_note(machine, init_scripts, capfd, command, is_running):
+    machine.is_running = is_running
+    machine.configure(services=init_scripts, monitor="true")
+    assert [command(machine), command(machine)] == [0, 0]
+    (note,) = init_script_messages(capfd)
+    assert "dhcp.service" in note

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 
 import pytest
 from support import unit_properties
-from support.cluster import has_exited
 from support.fake_systemctl import FakeSystemctl
 
 from raftctl import ipc
@@ -284,58 +283,7 @@ def test_a_unit_of_an_emergency_is_reported_when_it_dies(host):
 def report_as(host, properties):
     """Make the fake report `properties` for WEB, apart from the two that it keeps itself."""
     lines = [line for line in properties.splitlines() if not line.startswith(("LoadState", "ActiveState"))]
-    host.fake.write(f"more-{WEB}", "\n".join(lines).replace("/etc/", f"{host.fake.directory}/"))
-
-
-def add_init_script(host, text):
-    script = host.fake.directory / "init.d/isc-dhcp-server"
-    script.parent.mkdir()
-    script.write_text(f"#!/bin/sh\ncd {host.fake.directory}\n{text}\n")
-    script.chmod(0o755)
-
-
-@pytest.mark.slow
-def test_p5_the_death_of_the_daemon_of_an_init_script_is_a_fault(host, monkeypatch):
-    monkeypatch.setattr(units, "STOPPED_GRACE_NS", SECOND // 10)
-    # Without the variable, a real script asks systemd, which says that the unit is active.
-    add_init_script(host, '[ "$1$SYSTEMCTL_SKIP_REDIRECT" != status1 ] || mkdir confirmed || exit 3')
-    report_as(host, unit_properties.DHCP_RUNNING)
-    assert host.perform(Op.START) is None
-    host.run_until((host.fake.directory / "confirmed").exists)
-    report_as(host, unit_properties.DHCP_CRASHED)
-    assert host.next(Fault).cause[:2] == (Reason.RESOURCE_FAILED, WEB)
-    # Many scripts fail to stop a daemon that has died, and that must not block the failover.
-    report_as(host, f"{unit_properties.DHCP_CRASHED}Result=exit-code\nActiveExitTimestampMonotonic=99000000")
-    host.fake.write(WEB, "failed")
-    host.fake.write(f"stays-{WEB}")
-    assert host.perform(Op.STOP) is None
-
-
-@pytest.mark.slow
-def test_an_init_script_that_hangs_holds_up_neither_a_watch_nor_a_stop(host):
-    add_init_script(host, "echo $$ > pid.new; mv pid.new pid; exec sleep 600")
-    report_as(host, unit_properties.DHCP_RUNNING)
-    other = Resource(Kind.UNIT, "db.service")
-    for resource in other, RESOURCE:
-        host.driver.start(Call(Op.START, resource))
-        assert host.next(Completed).error is None
-    host.run_until((host.fake.directory / "pid").exists)
-    pid = int((host.fake.directory / "pid").read_text())
-    host.fake.write(other.name, "failed")
-    assert host.next(Fault).source == other.name and not has_exited(pid)
-    assert host.perform(Op.STOP) is None
-    host.run_until(lambda: has_exited(pid))
-
-
-@pytest.mark.slow
-def test_an_init_script_that_times_out_has_not_answered(host, monkeypatch, caplog):
-    monkeypatch.setattr(units, "STOPPED_GRACE_NS", 1)
-    add_init_script(host, "mkdir confirmed || exec sleep 600")
-    monkeypatch.setattr(systemd_driver, "_SCRIPT_TIMEOUT_NS", SECOND // 2)
-    report_as(host, unit_properties.DHCP_CRASHED)
-    assert host.perform(Op.START) is None
-    host.run_until(lambda: caplog.text.count("timed out") >= 2)
-    assert not [event for event in host.events if isinstance(event, Fault)]
+    host.fake.write(f"more-{WEB}", "\n".join(lines))
 
 
 def test_p6_the_processes_that_a_stopped_unit_has_left_are_reported_but_not_killed(host):
