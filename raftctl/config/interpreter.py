@@ -11,35 +11,42 @@ import re
 import shutil
 import stat
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Callable, NamedTuple
+
+from raftctl.config.command_line import SERVICE_PATH
 
 # The kernel reads this many bytes of a file to find its interpreter (execve(2)).
 _HEAD_SIZE = 256
-# Programs that execute a file given as an argument. Version suffixes are ignored.
-_INTERPRETERS = (
-    "ash",
-    "bash",
-    "bun",
-    "busybox",
-    "dash",
-    "deno",
-    "env",
-    "ksh",
-    "lua",
-    "mksh",
-    "node",
-    "nodejs",
-    "perl",
-    "php",
-    "pypy",
-    "python",
-    "ruby",
-    "sh",
-    "tclsh",
-    "zsh",
-)
+# An interpreter may itself be a script, and scripts may name each other in a loop.
+_MAX_NESTING = 12
 # What separates the words of a shell command, roughly.
 _SEPARATORS = re.compile(r"""[\s;&|()`'"]+""")
+
+
+class _Syntax(NamedTuple):
+    """Patterns for the options of an interpreter that replace its script, and for those that take a path."""
+
+    inline: str = ""
+    with_path: str = ""
+
+
+_SHELL = _Syntax("-[a-zA-Z]*c[a-zA-Z]*", "--rcfile|--init-file")
+_PYTHON = _Syntax("-[bBdEiIOPqsSuvx]*[cm].*", "-X")
+_JAVASCRIPT = _Syntax("-[ep]+|--eval.*|--print|eval", "-r|--require|--import|--loader|--env-file|--config")
+# Programs that execute a file given as an argument. Version suffixes are ignored.
+_INTERPRETERS = {
+    **dict.fromkeys(("ash", "bash", "dash", "ksh", "mksh", "sh", "zsh"), _SHELL),
+    **dict.fromkeys(("pypy", "python"), _PYTHON),
+    **dict.fromkeys(("bun", "deno", "node", "nodejs"), _JAVASCRIPT),
+    "lua": _Syntax(),
+    "perl": _Syntax(r"-[\dalnpstTwW]*[eE].*", "-I"),
+    "php": _Syntax("-n?[rR]", "-[cdz]"),
+    "ruby": _Syntax(r"-[\dalnpsw]*e.*", "-[CIr]"),
+    "tclsh": _Syntax(),
+}
+# Programs whose arguments are another command.
+_LAUNCHERS = ("busybox", "env")
 
 
 class NoInterpreter(ValueError):
@@ -56,11 +63,7 @@ def read_interpreter(script: str, search_path: str | None = None) -> list[str]:
     Returns [] for a binary program. Raises `NoInterpreter` if the interpreter does not exist, and another
     `ValueError` for a file that the kernel would not execute.
     """
-    # Opening a FIFO blocks, and opening a device may do anything, such as arm a watchdog.
-    if not stat.S_ISREG(os.stat(script).st_mode):
-        raise ValueError("not a regular file")
-    with open(script, "rb") as file:
-        head = file.read(_HEAD_SIZE)
+    head = _read_head(script)
     if b"\0" in head:
         return []
     if head[:2] != b"#!":
@@ -71,13 +74,12 @@ def read_interpreter(script: str, search_path: str | None = None) -> list[str]:
         if head.lstrip().startswith(b"#!"):
             raise ValueError("its #! line must come first; remove the whitespace before it")
         raise ValueError("it has no #! line; add one, such as #!/bin/sh")
-    first = head.split(b"\n")[0]
-    if first[-1:] == b"\r":
+    if head.split(b"\n")[0].endswith(b"\r"):
         raise ValueError(
             "it has Windows line endings (CR LF), which break its #! line; convert it with: "
             "sed -i 's/\\r$//' FILE"
         )
-    argv = os.fsdecode(first[2:].strip()).split(None, 1)
+    argv = _parse_shebang(head)
     if not argv:
         raise ValueError("its #! line names no interpreter")
     if "/" not in argv[0] or shutil.which(argv[0]) is None:
@@ -86,6 +88,27 @@ def read_interpreter(script: str, search_path: str | None = None) -> list[str]:
     if program and shutil.which(program, path=search_path) is None:
         raise NoInterpreter(program, "is not in PATH; install it, or use its full path")
     return argv
+
+
+def _read_head(script: str) -> bytes:
+    # Opening a FIFO blocks, and opening a device may do anything, such as arm a watchdog. O_PATH opens
+    # neither, and keeps the file from being swapped while root examines the script of a non-root service.
+    pinned = os.open(script, os.O_PATH)
+    try:
+        if not stat.S_ISREG(os.fstat(pinned).st_mode):
+            raise ValueError("not a regular file")
+        with open(f"/proc/self/fd/{pinned}", "rb") as file:
+            return file.read(_HEAD_SIZE)
+    except OSError as error:
+        error.filename = script
+        raise
+    finally:
+        os.close(pinned)
+
+
+def _parse_shebang(head: bytes) -> list[str]:
+    line = re.match(rb"#!([^\n\0]*)", head)
+    return os.fsdecode(line[1].strip()).split(None, 1) if line else []
 
 
 def _env_program(argv: list[str]) -> str:
@@ -97,29 +120,100 @@ def _env_program(argv: list[str]) -> str:
     return "" if argv[1][0] == "-" or "=" in argv[1] else argv[1]
 
 
-def executed_files(script: str, arguments: Sequence[str], search_path: str | None = None) -> list[str]:
-    """Return the files that running `script` with `arguments` executes.
+def executed_files(
+    script: str, arguments: Sequence[str], search_path: str | None, may_open: Callable[[str], bool]
+) -> list[str]:
+    """Return the absolute paths that running `script` with `arguments` executes, whatever is there now.
 
-    These are the script, the interpreter in its #! line and, if `script` is itself an interpreter, the first
-    argument that is a file.
+    These are the script, its interpreters and, if `script` is itself an interpreter, the script among its
+    arguments. A file is read only if `may_open` accepts its path. May block.
     """
-    found = [script]
-    try:
-        argv = read_interpreter(script, search_path)
-    except (OSError, ValueError):
-        argv = []  # `script_argv` reports the problem
-    if argv:
-        found += filter(
-            None, (shutil.which(name, path=search_path) for name in (argv[0], _env_program(argv)))
-        )
-    if os.path.basename(script).rstrip("0123456789.") in _INTERPRETERS:
-        # Hooks run in /, so relative paths start there.
-        files = (os.path.join("/", arg) for arg in arguments if arg[:1] != "-")
-        found += [file for file in files if os.path.isfile(file)][:1]
-    return found
+
+    def visit(argv: Sequence[str], depth: int) -> Iterator[str]:
+        if not argv or depth > _MAX_NESTING:
+            return
+        for path in _look_up(argv[0], search_path):
+            yield path
+            try:
+                shebang = _parse_shebang(_read_head(path)) if may_open(path) else []
+            except (OSError, ValueError):
+                continue  # `script_argv` or the run itself reports the problem
+            yield from visit(shebang, depth + 1)
+        name = _program_name(argv[0])
+        if name in _LAUNCHERS:
+            yield from visit(_launched_command(argv[1:]), depth + 1)
+        elif name in _INTERPRETERS:
+            yield from map(_from_root, _script_arguments(_INTERPRETERS[name], argv[1:]))
+
+    # The Python of a .py file is the daemon's own, which is checked with the program.
+    first = {".py": [], ".js": ["node"]}.get(os.path.splitext(script)[1], [script, *arguments])
+    found = [script, *visit(first, 0)]
+    if _program_name(script) in (*_INTERPRETERS, *_LAUNCHERS):
+        # A command or module may run a file that it is given, as in `python3 -m pdb FILE`.
+        found += [file for file in map(_from_root, arguments) if os.path.isfile(file)][:1]
+    return list(dict.fromkeys(found))
 
 
-def wrapped_files(arguments: Sequence[str], search_path: str | None = None) -> list[str]:
+def _program_name(path: str) -> str:
+    return os.path.basename(path).rstrip("0123456789.")
+
+
+def _from_root(path: str) -> str:
+    return os.path.join("/", path)  # hooks run in /
+
+
+def _look_up(program: str, search_path: str | None) -> Iterator[str]:
+    """Yield the paths that execvp(3) tries for `program`, up to the one that it would run now."""
+    if "/" in program:
+        yield _from_root(program)
+        return
+    for directory in os.get_exec_path() if search_path is None else search_path.split(":"):
+        path = os.path.join("/", directory, program)
+        if shutil.which(path):
+            yield path
+            return
+        # Whoever can write to systemd's PATH, such as Debian's group staff, has root without raftctl.
+        if directory not in SERVICE_PATH.split(":"):
+            yield path
+
+
+def _launched_command(arguments: Sequence[str]) -> list[str]:
+    """Return the command that follows the options and variables of env(1)."""
+    words = list(arguments)
+    while words and (words[0].startswith("-") or "=" in words[0]):
+        option = words.pop(0)
+        if option in ("-u", "--unset", "-C", "--chdir"):
+            del words[:1]
+        elif option == "-S" and words:
+            words[:1] = words[0].split()
+        elif option.startswith("-S"):
+            words[:0] = option[2:].split()
+    return words
+
+
+def _script_arguments(syntax: _Syntax, arguments: Sequence[str]) -> Iterator[str]:
+    """Yield an interpreter's script, and the values of the options before it, which may name code too.
+
+    Only the words decide, because another user may control which files exist at this moment.
+    """
+    for index, argument in enumerate(arguments):
+        previous = arguments[index - 1] if index else ""
+        if re.fullmatch(syntax.inline, argument, re.DOTALL):
+            command = next((each for each in arguments[index + 1 :] if not each.startswith("-")), "")
+            if syntax is _SHELL and not _SEPARATORS.search(command):
+                yield command  # as in `sh -c /opt/app/up.sh`
+            return
+        if argument.startswith(("-", "+")) or argument in ("run", os.devnull):  # as in `deno run`
+            continue
+        yield argument
+        may_be_value = previous.startswith(("-", "+")) and "/" not in argument  # as in `-o pipefail`
+        if not (may_be_value or (previous and re.fullmatch(syntax.with_path, previous))):
+            return
+
+
+def wrapped_files(
+    arguments: Sequence[str], search_path: str | None, may_open: Callable[[str], bool]
+) -> list[str]:
     """Guess which files a wrapper such as `sh -c`, `timeout` or `env` executes, given its `arguments`."""
     words = [
         word
@@ -128,9 +222,9 @@ def wrapped_files(arguments: Sequence[str], search_path: str | None = None) -> l
     ]
     found = []
     for index, word in enumerate(words):
-        program = shutil.which(os.path.join("/", word) if "/" in word else word, path=search_path)
+        program = shutil.which(_from_root(word) if "/" in word else word, path=search_path)
         if program and os.path.isfile(program):  # a socket has execute permission too
-            found += executed_files(program, words[index + 1 :], search_path)
+            found += executed_files(program, words[index + 1 :], search_path, may_open)
     return list(dict.fromkeys(found))
 
 

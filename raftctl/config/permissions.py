@@ -12,6 +12,7 @@ can create it again. A system service outlives such files, so `find_public_direc
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 import stat
@@ -26,6 +27,8 @@ from raftctl.util.fs import reason
 # systemd.exec(5): the first is set for the daemon, the second for ExecStopPost commands.
 _SERVICE_VARIABLES = ("NOTIFY_SOCKET", "SERVICE_RESULT")
 _ACL_ATTRIBUTE = "system.posix_acl_access"
+_MAX_LINKS = 40
+_UNREACHABLE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EACCES)
 _HINT = "fix it with chown root and chmod go-w"
 _INSTALLED_PROGRAM = "/usr/local/bin/raftctl"
 
@@ -49,44 +52,72 @@ def has_acl(component: str) -> bool:
 
 
 def why_untrusted(path: str, user: int) -> str:
-    """Return why `path` could be modified by users other than root and `user`, or "" if it cannot."""
-    return " ".join(_find_untrusted(path, user, set()))
+    """Return why users other than root and `user` could modify or create `path`, or "" if they cannot.
+
+    Opens nothing. May block, and raises `OSError` if a trusted directory cannot be read.
+    """
+    try:
+        return " ".join(_find_untrusted(path, user, set()))
+    except OSError as error:
+        if error.errno not in _UNREACHABLE:
+            raise
+        directory = os.path.dirname(error.filename)
+    # The sticky bit, with which this directory may have passed, protects only the files that exist.
+    if _is_writable_by_others(directory, os.lstat(directory)):
+        return f"others can create files in {directory}"
+    return ""
+
+
+def is_trusted(path: str, user: int = 0) -> bool:
+    """Return True if `why_untrusted` has no objection."""
+    return not why_untrusted(path, user)
 
 
 def _find_untrusted(path: str, user: int, seen: set[str]) -> tuple[str, ...]:
     """Return (path, reason) for the first untrusted component of `path`, or () if all are trusted.
 
-    Symbolic links are followed. A sticky directory such as /tmp is accepted if the next component belongs to
-    root or `user`. `seen` collects visited paths, so that each directory is checked only once.
+    The check goes down from /, so no other user can change what has passed, and none of their symbolic links
+    is followed. A sticky directory such as /tmp is accepted if the next component belongs to root or `user`.
+    `seen` collects the components that have passed, so that each is checked only once.
     """
-    for component in _components(path, seen):
+    for component in walk_path(path):
+        if component in seen:
+            continue
         found = os.lstat(component)
         is_sticky = stat.S_ISDIR(found.st_mode) and found.st_mode & stat.S_ISVTX
         if found.st_uid not in (0, user):
             return component, f"belongs to user {found.st_uid}"
         if not (is_sticky or stat.S_ISLNK(found.st_mode)) and _is_writable_by_others(component, found):
             return component, f"is writable by others (mode {stat.S_IMODE(found.st_mode):04o})"
+        seen.add(component)
     return ()
 
 
-def _components(path: str, seen: set[str]) -> Iterator[str]:
-    """Yield `path`, the directories above it, and the same for the target of each symbolic link."""
-    # `abspath` would drop "..", which is wrong where the directory before it is a symbolic link.
-    pending = [path if os.path.isabs(path) else os.path.abspath(path)]
-    while pending:
-        component = pending.pop()
-        if component in seen:
-            continue
-        seen.add(component)
+def walk_path(path: str) -> Iterator[str]:
+    """Yield the directories and links on the way to `path`, and then its real path, which need not exist.
+
+    Unlike `os.path.realpath`, this gives up on a chain of links where the kernel does, and survives their
+    removal; see path_resolution(7).
+    """
+    names = (path if os.path.isabs(path) else os.path.join(os.getcwd(), path)).split("/")
+    directory = "/"
+    links = 0
+    while names and links <= _MAX_LINKS:
+        component = os.path.normpath(os.path.join(directory, names.pop(0)))
         yield component
-        if os.path.islink(component):
-            pending.append(os.path.join(os.path.dirname(component), os.readlink(component)))
-        pending.append(os.path.dirname(component))
+        try:
+            target = os.readlink(component)
+        except OSError:
+            directory = component  # it is not a link
+        else:
+            links += 1
+            names[:0] = target.split("/")
+            directory = "/" if os.path.isabs(target) else directory
 
 
 def find_public_directory(path: str) -> str:
     """Return a directory on the way to `path` that anyone can write, or "". `path` need not exist."""
-    directories = filter(os.path.isdir, _components(path, set()))
+    directories = filter(os.path.isdir, reversed(list(walk_path(path))))
     return next((each for each in directories if os.stat(each).st_mode & stat.S_IWOTH), "")
 
 
@@ -103,11 +134,24 @@ def install_hint(program: Sequence[str], arguments: Sequence[str] = ()) -> str:
 def require_trusted_script(
     script: str, arguments: Sequence[str], user: int, search_path: str | None = None
 ) -> None:
-    """Raise `ValueError` if root must not run `script` with `arguments`. `user`: see `why_untrusted`."""
-    files = executed_files(script, arguments, search_path)
-    why = next(filter(None, (why_untrusted(file, user) for file in files)), "")
-    if why:
-        raise ValueError(f"refusing to run it as root: {why}; {_hint_for(script)}")
+    """Raise `ValueError` if root must not run `script` with `arguments`, and `OSError` if it is missing.
+
+    Call this before opening the script. `user`: see `why_untrusted`.
+    """
+    os.stat(script)
+    for file in executed_files(script, arguments, search_path, lambda path: is_trusted(path, user)):
+        why = why_untrusted(file, user)
+        if why:
+            raise ValueError(f"refusing to run it as root: {why}; {_script_hint(file, search_path)}")
+
+
+def _script_hint(file: str, search_path: str | None) -> str:
+    directory = os.path.dirname(file)
+    if os.path.lexists(file):
+        return _hint_for(file)
+    if directory in (search_path or os.environ.get("PATH", "")).split(":"):
+        return f"remove {directory} from PATH"
+    return f"{file} is missing, so install it where only root can write"
 
 
 def problems(loaded: Config, program: Sequence[str], arguments: Sequence[str] = ()) -> list[str]:
@@ -140,11 +184,13 @@ def untrusted_arguments(node: NodeConfig, search_path: str | None = None) -> lis
     """
     found = []
     for event, script in node.scripts:
-        enforced = executed_files(script.argv[0], script.argv[1:], search_path)
-        for file in wrapped_files(script.argv[1:], search_path):
+        enforced = executed_files(script.argv[0], script.argv[1:], search_path, is_trusted)
+        for file in wrapped_files(script.argv[1:], search_path, is_trusted):
             why = "" if file in enforced else why_untrusted(file, 0)
             if why:
-                found.append(f'"{event}" may run {file} as root, but {why}; {_hint_for(file)}')
+                found.append(
+                    f'"{event}" may run {file} as root, but {why}; {_script_hint(file, search_path)}'
+                )
     return found
 
 

@@ -12,7 +12,7 @@ import stat
 from typing import NamedTuple
 
 from raftctl.config.interpreter import NoInterpreter, read_interpreter, script_argv
-from raftctl.config.permissions import require_trusted_script
+from raftctl.config.permissions import require_trusted_script, walk_path
 from raftctl.config.schema import NodeConfig
 from raftctl.failover import monitors
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, MONITOR
@@ -49,10 +49,10 @@ def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None 
         owner = user_name(found.st_uid)
         if not stat.S_ISREG(found.st_mode):
             raise ValueError("not a regular file")
-        first = script_argv(path, [], search_path)[0]
-        interpreter = (read_interpreter(path, search_path) or ["itself"])[0] if first == path else first
         if as_root:
             require_trusted_script(path, hook.argv[1:], 0, search_path)
+        first = script_argv(path, [], search_path)[0]
+        interpreter = (read_interpreter(path, search_path) or ["itself"])[0] if first == path else first
         if first != path and shutil.which(first, path=search_path) is None:
             problem = f"interpreter {first} not found; install it or use another script"
     except FileNotFoundError:
@@ -96,12 +96,17 @@ def _may_be_provided(node: NodeConfig, script: CheckedScript) -> bool:
         follows_resource = script.event in (LEADER_HOOK, FOLLOWER_HOOK) and bool(node.services)
     missing = _missing_file(script.argv[0])
     local = ("/etc/", "/usr/", "/bin/", os.path.join(os.path.realpath(os.path.dirname(node.path)), ""))
-    return follows_resource and os.path.isabs(missing) and not os.path.realpath(missing).startswith(local)
+    if not (follows_resource and os.path.isabs(missing)):
+        return False
+    *_, target = walk_path(missing)  # the links on the way may be another user's
+    return not target.startswith(local)
 
 
 def _missing_file(path: str) -> str:
     """Return `path` or the name of its interpreter if that does not exist, and otherwise ""."""
     try:
+        if os.geteuid() == 0:
+            require_trusted_script(path, (), 0)
         read_interpreter(path)
     except FileNotFoundError:
         return path

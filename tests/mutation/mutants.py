@@ -4320,8 +4320,8 @@ MUTANTS = (
     Mutant(
         "failed_stop_command_with_processes_left_counts_as_stopped",
         "failover/units.py",
-        "may_be_elsewhere or status.has_processes",
-        "may_be_elsewhere",
+        "status.remains_after_exit or status.has_processes",
+        "status.remains_after_exit",
         ("unit failover/units",),
     ),
     # --- P6: `lead` commands
@@ -5296,9 +5296,16 @@ MUTANTS = (
     Mutant(
         "interpreter_argument_is_not_checked",
         "config/interpreter.py",
-        "        found += [file for file in files if os.path.isfile(file)][:1]\n",
-        "        pass\n",
-        ("unit resources/process",),
+        "yield from map(_from_root, _script_arguments(_INTERPRETERS[name], argv[1:]))",
+        "pass",
+        ("unit config/script_trust",),
+    ),
+    Mutant(
+        "missing_script_in_a_sticky_directory_is_trusted",
+        "config/permissions.py",
+        "if _is_writable_by_others(directory, os.lstat(directory)):",
+        "if False:",
+        ("unit config/script_trust",),
     ),
     Mutant(
         "acl_write_access_is_ignored",

@@ -26,7 +26,7 @@ from raftctl.config import installed_unit, interpreter
 from raftctl.config.command_line import SERVICE_PATH
 from raftctl.config.loader import load_for_running, pick
 from raftctl.config.locate import config_path
-from raftctl.config.permissions import why_untrusted
+from raftctl.config.permissions import require_trusted_script, why_untrusted
 from raftctl.config.schema import NodeConfig, event_named
 from raftctl.failover.alerts import AlertMessage, StatusObservation, compose
 from raftctl.failover.event_names import ALERT, CHECK, JOIN, LEAVE, MONITOR
@@ -307,6 +307,8 @@ def _describe(
     problem: str | None = None
     argv = list(hook.argv)
     try:
+        if os.geteuid() == 0:
+            require_trusted_script(path, arguments, 0)
         argv = interpreter.script_argv(path, arguments)
     except (OSError, ValueError) as error:
         problem = reason(error) if isinstance(error, OSError) else str(error)
@@ -418,7 +420,10 @@ def service_account(node: NodeConfig) -> ServiceAccount:
 
 
 def adopt(account: ServiceAccount) -> None:
-    """Switch this process to `account`, and to the working directory and umask of a service."""
+    """Switch this process to `account`, and to the working directory, umask and PATH of a service."""
+    os.environ["PATH"] = account.environ[
+        "PATH"
+    ]  # so that the interpreter that is checked is the one that runs
     os.umask(_SERVICE_UMASK)
     os.chdir(_SERVICE_DIRECTORY)
     if os.geteuid() == 0:

@@ -283,7 +283,7 @@ def test_non_root_service_may_own_its_scripts(tmp_path, script, capfd):
 
 
 @as_root
-@pytest.mark.parametrize("command", ["sh -c '{} || exit 1'", "timeout 5 {}", "env A=1 /bin/sh {}"])
+@pytest.mark.parametrize("command", ["sh -c '{} || exit 1'", "timeout 5 {}", "nice /bin/sh {}"])
 def test_untrusted_script_behind_a_wrapper_gets_a_warning(tmp_path, script, capfd, command):
     path = config(tmp_path, check=command.format(script))
     for owner, count in ((65534, 1), (0, 0)):

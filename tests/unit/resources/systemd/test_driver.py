@@ -13,7 +13,6 @@ from support.fake_systemctl import FakeSystemctl
 
 from raftctl import ipc
 from raftctl.config import locate
-from raftctl.failover import units
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import (
     Call,
