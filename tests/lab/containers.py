@@ -18,6 +18,7 @@ END
 chmod 755 {_RUNTIME}
 mkdir -p /var/image/bin /etc/docker /etc/containers
 cp /bin/busybox /var/image/bin/httpd
+for name in nc sh sleep; do ln -sf httpd /var/image/bin/$name; done
 """
 _PACK_IMAGE = "tar -C /var/image -c ."
 
