@@ -743,8 +743,9 @@ COMMANDS: dict[str, Command] = {
         "run a cron job once per period in the whole cluster",
         "Use the same cron line on every host. The leader claims the current slot and runs CMD. The other "
         "hosts wait for the claim and exit silently with 0; one that becomes the leader meanwhile runs CMD "
-        "instead, once its resources have started. Only the host that claims the slot needs CMD. CMD is "
-        "never killed or retried. If the previous run is still alive, the slot is skipped.\n"
+        "instead, once its resources have started or it can wait no longer. Only the host that claims the "
+        "slot needs CMD. CMD is never killed or retried. If the previous run is still alive, the slot is "
+        "skipped.\n"
         "Slots follow local time, as cron does. day and week (from Monday) are dates, and a shorter slot "
         "starts whenever the clock shows a multiple of the period. For a monthly cron line, use day. After "
         "a change of --per, a slot that contains an earlier run counts as taken.\n"

@@ -28,6 +28,7 @@ from raftctl.cli.jobs.common import (
     shell_status,
 )
 from raftctl.client import Client, CompareFailed, KeySnapshot, Unavailable
+from raftctl.failover.health import backoff_ns
 from raftctl.kv import jobs
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run, SlotState
 from raftctl.observe.problems import ProblemCode
@@ -121,7 +122,7 @@ class _Job:
         if not may_claim:
             self._cluster.poll(self._key, since=state, wait_s=left_s, until_leader=True)
             return None
-        if left_s > _CLAIM_MARGIN_S and self._must_wait_for_resources():
+        if left_s > _CLAIM_MARGIN_S and self._must_wait_for_resources(left_s):
             time.sleep(_RESOURCES_POLL_S)
             return None
         check_command(self._argv)  # only now, because it may be on a managed mount
@@ -143,11 +144,14 @@ class _Job:
             return None
         return self._check(record) is SlotState.OURS
 
-    def _must_wait_for_resources(self) -> bool:
+    def _must_wait_for_resources(self, left_s: float) -> bool:
         # A job that was invoked on the leader, or by a hook, may itself be part of their start.
         if not self._has_waited or self._force or "RAFTCTL_EVENT" in os.environ:
             return False
         status = self._cluster.status()
+        failures = sum(failure.count_ for failure in status.resources.failures)
+        if failures and backoff_ns(failures + 1) / quantities.SECOND > left_s - _CLAIM_MARGIN_S:
+            return False  # after one more failure, this host would not lead again in time
         is_starting = any(problem.code is ProblemCode.STARTING for problem in status.problems)
         return is_starting or status.state.state != node_states.LEADER  # the start may have just failed
 

@@ -15,7 +15,7 @@ from raftctl.client import CompareFailed, Item, KeySnapshot, Unavailable
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, ProblemReport
-from raftctl.observe.report import StateReply, StatusReply
+from raftctl.observe.report import FailureSummary, ResourceSummary, StateReply, StatusReply
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import OutcomeUnknown, Unreachable
 from raftctl.util.exit_status import (
@@ -43,6 +43,7 @@ class MemoryCluster:
         self.leads = True
         self.is_down = False
         self.is_starting = False
+        self.failures = ()
         self.status_requests = 0
         self.events = []  # (seconds after START, function), in order
         self.faults = []  # each replaces one `put`, and gets a function that performs it
@@ -78,7 +79,8 @@ class MemoryCluster:
     def status(self):
         self.status_requests += 1
         problems = (ProblemReport("", code=ProblemCode.STARTING),) if self.is_starting else ()
-        return StatusReply(StateReply("LEADER" if self.leads else "CANDIDATE"), problems=problems)
+        state = StateReply("LEADER" if self.leads else "CANDIDATE")
+        return StatusReply(state, problems=problems, resources=ResourceSummary(failures=self.failures))
 
     def poll(self, key, *, prefix=False, since=None, wait_s=0.0, until_leader=False):
         if self.is_down:
@@ -364,6 +366,15 @@ def test_job_waits_for_the_resources_if_the_failover_ends_during_its_first_read(
     cluster.leads, cluster.is_starting = False, True
     cluster.events = [(20, cluster.finish_start)]
     assert cluster.once() == 0 and round(cluster.record.run.started - START) == 20
+
+
+@pytest.mark.parametrize(("failures", "timeout", "started_s"), [(1, "60", 40), (6, "60", 3), (6, "200", 40)])
+def test_job_runs_without_failing_resources_if_a_backoff_could_lose_it(cluster, failures, timeout, started_s):
+    cluster.leads, cluster.is_starting = False, True
+    cluster.failures = (FailureSummary(count_=failures),)
+    cluster.events = [(3, cluster.promote), (40, cluster.finish_start)]
+    assert (cluster.once("--timeout", timeout), cluster.starts) == (0, 1)
+    assert round(cluster.record.run.started - START) == started_s
 
 
 def test_job_is_left_to_the_next_leader_if_the_start_fails(cluster, monkeypatch):
