@@ -327,6 +327,12 @@ class GuardStatus(NamedTuple):
     forced: bool = False
 
 
+class DiskStalled(NamedTuple):
+    """Whether the periodic write to the data directory hangs or keeps failing."""
+
+    is_stalled: bool = False
+
+
 class UnusableScripts(NamedTuple):
     """The events whose scripts could not run now. "monitor", "fence" and "alert" count as events."""
 
@@ -371,6 +377,7 @@ ToNode = Union[
     MonitorVerdict,
     MisplacedUnits,
     GuardStatus,
+    DiskStalled,
     UnusableScripts,
     ConfigStatus,
     ReloadResult,
@@ -390,6 +397,7 @@ class SupervisorReports(NamedTuple):
     monitors: MonitorVerdict = MonitorVerdict()
     units: MisplacedUnits = MisplacedUnits()
     guards: GuardStatus = GuardStatus()
+    disk: DiskStalled = DiskStalled()
     scripts: UnusableScripts = UnusableScripts()
     config: ConfigStatus = ConfigStatus()
     reload: ReloadResult = ReloadResult()

@@ -97,6 +97,8 @@ def _disk(host: HostFacts) -> Iterator[Problem]:
         yield Problem(ProblemCode.DISK_NEARLY_FULL, subject=directory, number=host.free_bytes >> 20)
     if host.write_ms is not None and host.write_ms >= SLOW_WRITE_MS and not view.is_hung:
         yield Problem(ProblemCode.DISK_SLOW, seconds=host.write_ms / 1000)
+    elif host.supervisor.disk.is_stalled and not view.is_hung:
+        yield Problem(ProblemCode.DISK_STALLED, subject=directory)
 
 
 def _kept_lock(host: HostFacts) -> Iterator[Problem]:

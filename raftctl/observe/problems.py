@@ -426,6 +426,14 @@ class ProblemCode(enum.Enum):
         "free up space for {subject}",
     )
     DISK_SLOW = "disk_slow", _PROBLEM, "disk is slow: the current write has taken {seconds:.1f} s", _DMESG
+    DISK_STALLED = (
+        "disk_stalled",
+        _PROBLEM,
+        "disk is stalled: a test write to {subject} hangs or keeps failing",
+        _DMESG + ", and whether a backup has left the file system frozen",
+        Topic.CLUSTER,
+        Alerting.DELAYED,  # a nightly backup may freeze it for a minute
+    )
     DISK_HUNG = "disk_hung", _PROBLEM, "{detail}", _DMESG + " on {host}"
 
     # --- resources

@@ -2,6 +2,9 @@
 
 An idle cluster writes nothing, so the log cannot reveal a full or read-only disk, although the service on the
 same disk is failing. The probe writes nothing either. It runs in a thread, because a file system may hang.
+
+Only a write reveals a disk that hangs. `WriteCheck` makes one every minute, but only for `status`: a backup
+that freezes the file system must not move the resources.
 """
 
 from __future__ import annotations
@@ -14,13 +17,19 @@ from raftctl.config.schema import CHECK_INTERVAL_NS, FALL, RISE
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.checks import CheckStatus, Result, Verdict
 from raftctl.failover.model import HealthChanged
+from raftctl.ipc import DiskStalled
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Post
-from raftctl.storage.datadir import IDENTITY_FILE
-from raftctl.util.event_loop import Loop
+from raftctl.storage.datadir import IDENTITY_FILE, LOCK_FILE
+from raftctl.util.event_loop import Loop, Timer
+from raftctl.util.fs import reason
+from raftctl.util.quantities import SECOND
 
 # File systems refuse writes before their count of free blocks reaches zero.
 _FULL_BELOW_BYTES = 1 << 20
+_WRITE_INTERVAL_NS = 60 * SECOND
+# With the interval, this stays below the 90 s within which `status` must report a hung disk.
+_STALLED_AFTER_NS = 25 * SECOND
 
 ProbeDisk = Callable[[Loop, str, Callable[[Optional[Cause]], None]], None]
 
@@ -83,3 +92,69 @@ class DiskCheck:
             self._log.warning("%s: %s", self._data_dir, describe(problem) if problem else "disk recovered")
         if self._health != before:
             self._post(self._health)
+
+
+def sync_lock_file(data_dir: str) -> str:
+    """Update and sync the timestamp of the lock file; return an error, or "". May block indefinitely.
+
+    That takes no space, and leaves no file behind.
+    """
+    try:
+        lock = os.open(os.path.join(data_dir, LOCK_FILE), os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+        try:
+            os.utime(lock)
+            os.fsync(lock)
+        finally:
+            os.close(lock)
+    except OSError as error:
+        # `DiskCheck` reports the first two, and the node the last.
+        return "" if error.errno in (errno.ENOSPC, errno.EROFS, errno.ENOENT) else reason(error)
+    return ""
+
+
+class WriteCheck:
+    """Reports a write that hangs or keeps failing. Runs on the event loop; writes never overlap.
+
+    The write has a thread of its own, so that `DiskCheck` goes on while it hangs.
+    """
+
+    def __init__(self, context: NodeContext, data_dir: str) -> None:
+        self._context = context
+        self._data_dir = data_dir
+        self._report = DiskStalled()
+        self._error = ""
+        self._is_closed = False
+        self._deadline = Timer()
+        self._timer = context.loop.after(_WRITE_INTERVAL_NS, self._begin)
+        context.reports.add(DiskStalled, lambda: self._report)
+
+    def close(self) -> None:
+        """Stop writing, because the supervisor is exiting."""
+        self._is_closed = True
+        self._timer.cancel()
+        self._deadline.cancel()
+
+    def _begin(self) -> None:
+        self._deadline = self._context.loop.after(_STALLED_AFTER_NS, lambda: self._publish(is_stalled=True))
+        self._write()
+
+    def _write(self) -> None:
+        self._context.loop.in_thread("disk write", lambda: sync_lock_file(self._data_dir), self._finish)
+
+    def _finish(self, error: str) -> None:
+        if self._is_closed:
+            return
+        self._error = error
+        if error:
+            self._timer = self._context.loop.after(CHECK_INTERVAL_NS, self._write)
+            return
+        self._deadline.cancel()
+        self._timer = self._context.loop.after(_WRITE_INTERVAL_NS, self._begin)
+        if self._report.is_stalled:
+            self._publish(is_stalled=False)
+
+    def _publish(self, *, is_stalled: bool) -> None:
+        outcome = (self._error or "no response") if is_stalled else "disk recovered"
+        self._context.log.warning("%s: test write: %s", self._data_dir, outcome)
+        self._report = DiskStalled(is_stalled)
+        self._context.reports.send(DiskStalled)

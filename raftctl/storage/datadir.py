@@ -37,6 +37,7 @@ from raftctl.version import FORMAT_LEVEL
 
 _DATA = ("log", "snapshots")
 IDENTITY_FILE = "instance"
+LOCK_FILE = "lock"
 JOURNAL_FILE = "resources.json"
 # The journal contains the arguments of two scripts, each limited by `execve`.
 _JOURNAL_LIMIT = 128 << 10
@@ -110,7 +111,7 @@ class Directory:
 
     @property
     def lock_path(self) -> str:
-        return os.path.join(self.path, "lock")
+        return os.path.join(self.path, LOCK_FILE)
 
     @property
     def identity_path(self) -> str:
@@ -244,7 +245,7 @@ def locked_directory(path: str, *, deadline_s: float, files: Files = SYSTEM) -> 
     `DiskError` if `instance` is unreadable.
     """
     path = os.path.abspath(path)
-    name = os.path.join(path, "lock")
+    name = os.path.join(path, LOCK_FILE)
     try:
         lock = files.open(name, os.O_RDWR)
     except OSError as error:
@@ -293,7 +294,7 @@ def locked_new_directory(path: str, *, deadline_s: float, files: Files = SYSTEM)
 def _open_lock(files: Files, path: str) -> int:
     """Open the `lock` file, creating it and the directory if needed."""
     _make_directories(files, path)
-    lock_path = os.path.join(path, "lock")
+    lock_path = os.path.join(path, LOCK_FILE)
     with guarded_path(lock_path, "opening the lock"):
         return files.open(lock_path, os.O_RDWR | os.O_CREAT)
 

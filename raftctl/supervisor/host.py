@@ -26,7 +26,7 @@ from raftctl.lease_state import LeaseState
 from raftctl.resources.alert import AlertCommand
 from raftctl.resources.check import HealthChecks, Monitors
 from raftctl.resources.context import NodeContext
-from raftctl.resources.disk import DiskCheck
+from raftctl.resources.disk import DiskCheck, WriteCheck
 from raftctl.resources.event_hooks import EventHooks
 from raftctl.resources.fence import Fence
 from raftctl.resources.lead import CommandDriver
@@ -49,6 +49,7 @@ class Host:
     interfaces_type = InterfaceWatch
     presence_type = PresenceWatch
     scripts_type = ScriptCheck
+    writes_type = WriteCheck
 
     def __init__(
         self,
@@ -84,6 +85,7 @@ class Host:
         self.check = HealthChecks(context, node, self.lease, post)
         self._followers.append(self.check.follow)  # only now, because creating it causes a report
         self._disk = DiskCheck(context, node.data_dir, platform.probe_disk, post)
+        self._writes = self.writes_type(context, node.data_dir)
         self._watchdog = WatchdogCheck(context, node, platform.inspect_watchdog, self.resources)
         self._interfaces: dict[VirtualAddress, InterfaceWatch] = {}
         self._watch_interfaces(may_block=True)
@@ -181,6 +183,7 @@ class Host:
             self.check,
             self._monitors,
             self._disk,
+            self._writes,
             self._watchdog,
             self._dropins,
             self._scripts,

@@ -142,6 +142,11 @@ class _Parts(real.Host):
         """Simulated scripts have no files."""
         return SimpleNamespace(close=_ignore, reload=_ignore, follow=_ignore)
 
+    @staticmethod
+    def writes_type(*_: Any) -> SimpleNamespace:
+        """The test write affects only `status`."""
+        return SimpleNamespace(close=_ignore)
+
     def _report_changed(self, report: Report) -> None:
         self._context.loop.supervisor.host.file.observe(report)
         super()._report_changed(report)

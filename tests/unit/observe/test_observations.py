@@ -168,3 +168,14 @@ def test_huge_status_fits_the_buffers_and_keeps_the_critical_problems():
     assert seen.problems[0].subject.code == "split_brain" and "\n" not in seen.problems[1].text
     assert len(ipc.encode(seen)) < ipc.RELOAD_LIMIT
     assert len(compose(seen, [], [seen.problems[1].text] * 200).text.encode()) < 64 * 1024
+
+
+@pytest.mark.parametrize(("frozen_s", "is_sent"), [(60, False), (590, False), (610, True)])
+def test_a_stalled_disk_triggers_an_alert_only_after_ten_minutes(frozen_s, is_sent):
+    alerts = Alerts(running_term=7)
+    sent = []
+    for second in range(700):
+        problems = [problem(ProblemCode.DISK_STALLED, "h2")] if second < frozen_s else []
+        alerts.observe(observe(*problems, resources=RUNNING), second * SECOND)
+        sent.append(alerts.take(second * SECOND))
+    assert any(sent) == is_sent
