@@ -5,11 +5,16 @@ blocked log file never stalls the node or the supervisor.
 
 `logging.handlers` does not fit: WatchedFileHandler loses lines while it cannot reopen the file, and a hung
 write holds the lock that `logging.shutdown` needs, so the process would never exit.
+
+Python loads a codec on its first use, by which time a distribution upgrade may have deleted it. Every
+daemon process imports this module, so it loads the codecs that they use.
 """
 
 from __future__ import annotations
 
 import contextlib
+import encodings.ascii
+import encodings.unicode_escape  # noqa: F401 (see the module's docstring)
 import errno
 import logging
 import os

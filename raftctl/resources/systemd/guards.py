@@ -14,9 +14,6 @@ import os
 from raftctl.config import locate
 from raftctl.util.fs import reason
 
-# The manual procedure creates an empty flag, which is how `is_forced` tells the two apart.
-_CONTENT = "raftctl runs its units on this host\n"
-
 
 def runtime_directory(service_name: str) -> str:
     """Return the directory of the flag as a value of `RuntimeDirectory=`."""
@@ -41,8 +38,10 @@ def allow(service_name: str, unit: str) -> str:
         return ""
     path = flag_path(service_name)
     try:
-        with open(f"{path}.new", "w", encoding="ascii") as file:
-            file.write(_CONTENT)
+        # The manual procedure creates an empty flag, which is how `is_forced` tells the two apart. A hole
+        # gives this one a size without taking space, so it works on a full /run.
+        with open(f"{path}.new", "wb") as file:
+            file.truncate(1)
         os.rename(f"{path}.new", path)
     except OSError as error:
         return f"cannot create {path}, which {unit} requires: {reason(error)}"
