@@ -307,6 +307,7 @@ class MisplacedUnits(NamedTuple):
 
     `down` are the units of an emergency start that are not running. `orphaned` are the stopped units that
     still have processes, as KillMode=process allows. `unwatched` are the init scripts that need a monitor.
+    `disable_commands` has a shell command for each of `enabled`.
     """
 
     active: tuple[str, ...] = ()
@@ -314,6 +315,7 @@ class MisplacedUnits(NamedTuple):
     down: tuple[str, ...] = ()
     orphaned: tuple[str, ...] = ()
     unwatched: tuple[str, ...] = ()
+    disable_commands: tuple[str, ...] = ()
 
 
 class GuardStatus(NamedTuple):

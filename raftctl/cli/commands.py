@@ -377,7 +377,8 @@ COMMANDS: dict[str, Command] = {
         "install.svcinstall:uninstall",
         "stop and remove the systemd service",
         'Also disables the units listed in "services" and removes their drop-ins. Data and configuration '
-        "are kept.",
+        "are kept. The node remains a member, so the others may lose their quorum unless you first run: "
+        "raftctl remove NAME",
         ("svcuninstall",),
         (
             _DRY_RUN,

@@ -266,7 +266,10 @@ def _units(host: HostFacts) -> Iterator[Problem]:
     if host.status.leader_address is not None or not (emergency.resources or host.supervisor.guards.forced):
         yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
     yield from (Problem(ProblemCode.UNIT_PROCESSES_LEFT, subject=unit) for unit in units.orphaned)
-    yield from (Problem(ProblemCode.UNIT_ENABLED, subject=unit) for unit in units.enabled)
+    commands = dict(zip(units.enabled, units.disable_commands))  # a supervisor before 1.5.0 sends none
+    for unit in units.enabled:
+        command = commands.get(unit, f"{raftctl_command(host.config.path)} check-config")
+        yield Problem(ProblemCode.UNIT_ENABLED, subject=unit, command=command)
     yield from (Problem(ProblemCode.UNIT_UNWATCHED, subject=unit) for unit in units.unwatched)
     yield from drop_in_problems(host.config.service_name, host.supervisor.guards)
 

@@ -612,7 +612,7 @@ class ProblemCode(enum.Enum):
         "unit_enabled",
         _PROBLEM,
         "{subject} is enabled at boot, but only raftctl should start it",
-        "systemctl disable {subject}",
+        "{command}",
     )
     UNIT_UNWATCHED = (
         "unit_unwatched",

@@ -13,7 +13,7 @@ from raftctl.failover.units import Statuses
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.resources import emergency
 from raftctl.resources.systemd import guards
-from raftctl.resources.systemd.systemctl import find_aliased, is_removable_alias, query
+from raftctl.resources.systemd.systemctl import disable_hint, find_aliased, is_removable_alias, query
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
 from raftctl.util.errors import RaftctlError
@@ -127,22 +127,21 @@ def warnings(node: NodeConfig) -> list[str]:
     states = {unit: state for unit, state in states.items() if unit not in aliased}
     # In an emergency, the only copy runs here. Even stopping a trigger stops a unit that requires it.
     is_emergency = _is_emergency(node)
-    disable = "systemctl disable" if is_emergency else "systemctl disable --now"
     has_started = is_emergency or started is None or bool(started)
     rogue = [unit for unit, state in states.items() if state.is_active and not has_started]
     return [
         *(
-            f"{unit} is active, but raftctl did not start it; run: systemctl disable --now {unit}"
+            f"{unit} is active, but raftctl did not start it; run: {disable_hint(unit, now=True)}"
             for unit in rogue
         ),
         *(
-            f"{unit} is enabled at boot, but only raftctl should start it; run: systemctl disable {unit}"
+            f"{unit} is enabled at boot, but only raftctl should start it; run: {disable_hint(unit)}"
             for unit, state in states.items()
             if state.starts_at_boot and unit not in rogue
         ),
         *(
             f'{trigger} may start {unit}, but only raftctl should; add it to "services", and run: '
-            f"{disable} {trigger}"
+            f"{disable_hint(trigger, now=not is_emergency)}"
             for trigger, unit in triggers.items()
         ),
         *(

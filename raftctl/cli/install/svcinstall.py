@@ -33,6 +33,7 @@ from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources.systemd import dropins, guards
+from raftctl.resources.systemd.systemctl import disable_linked
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
 from raftctl.supervisor import preflight, services_check
@@ -418,7 +419,7 @@ def _release_units(host: SystemdHost, service_name: str) -> None:
     """Disable the managed units, so that they do not start on every host at boot, and remove the drop-ins."""
     units = list(dropins.read_installed(host.units, service_name))
     for unit in _enabled(host, units):
-        run_systemctl(host, ["disable", unit])
+        _require_success(_call(_disable_argv(host, unit), _SLOW_S))
         output.report(f"{unit}: disabled, so that it does not start on every host at boot")
     with _failure_as_warning():
         for warning in services_check.fstab_warnings(units):
@@ -428,6 +429,10 @@ def _release_units(host: SystemdHost, service_name: str) -> None:
     _report_dropins(removals)
     if units:
         _remove(guards.flag_path(service_name))
+
+
+def _disable_argv(host: SystemdHost, unit: str) -> list[str]:
+    return disable_linked(host.units, unit) or [*host.systemctl, "disable", unit]
 
 
 def _enabled(host: SystemdHost, units: Sequence[str]) -> list[str]:
@@ -520,7 +525,7 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
             output.line(shlex.join([*host.systemctl, "disable", "--now", name]))
             managed = list(dropins.read_installed(host.units, name.removesuffix(".service")))
             for unit in _enabled(host, managed):
-                output.line(shlex.join([*host.systemctl, "disable", unit]))
+                output.line(shlex.join(_disable_argv(host, unit)))
             output.line(
                 shlex.join(
                     [
@@ -541,6 +546,11 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
     output.report(
         "data and configuration were kept; if this node is leaving its cluster permanently, run "
         "on another host: raftctl remove NAME"
+    )
+    output.report(
+        "until it is removed, a voter counts as down; if the others now lack a quorum, their resources stop "
+        "and remove fails: then repeat svcinstall here with its original options and --now, and run remove "
+        "before svcuninstall"
     )
     return DONE
 

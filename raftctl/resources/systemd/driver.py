@@ -34,6 +34,7 @@ from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.systemctl import (
     RESPONSE_TIMEOUT_NS,
     SHOW,
+    disable_hint,
     find_aliased,
     find_success,
     parse_statuses,
@@ -361,13 +362,13 @@ class UnitDriver(Driver):
         configured = self._node.services
         unowned = [unit for unit in configured if unit not in owned]
         aliased = find_aliased(found)  # the preflight reports these instead
+        enabled = tuple(unit for unit in configured if found[unit].starts_at_boot and unit not in aliased)
         parts = {name: status for unit in unowned for name, status in units.group_of(unit, found).items()}
         self._report(
             ipc.MisplacedUnits(
                 active=tuple(unit for unit in unowned if found[unit].is_active),
-                enabled=tuple(
-                    unit for unit in configured if found[unit].starts_at_boot and unit not in aliased
-                ),
+                enabled=enabled,
+                disable_commands=tuple(map(disable_hint, enabled)),
                 down=tuple(unit for unit in self._emergency_units if found[unit].is_down),
                 orphaned=tuple(name for name, status in parts.items() if status.has_orphans),
                 unwatched=tuple(

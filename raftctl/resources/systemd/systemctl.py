@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
+import shlex
 import subprocess
 from collections.abc import Iterable, Sequence
 
@@ -161,6 +163,40 @@ def is_removable_alias(unit: str, status: UnitStatus) -> bool:
         and os.path.islink(os.path.join(locate.SYSTEM_UNITS, unit))
         and not any(os.path.islink(os.path.join(directory, unit)) for directory in locate.OTHER_UNITS)
     )
+
+
+def disable_linked(directory: str, unit: str) -> list[str]:
+    """Return an argv that disables `unit` if its file is linked into `directory`; otherwise [].
+
+    `systemctl disable` would remove that link too, as made by `systemctl enable /opt/app.service`, and those
+    of the units in its Also=. This removes only the dependencies and aliases; systemd then needs a reload.
+    """
+    path = os.path.join(directory, unit)
+    if not os.path.islink(path):
+        return []
+    name = _link_name(path)
+    # The link from an instance to an installed template must go, because it counts as enabling the instance.
+    if name != unit and any(os.path.lexists(f"{each}/{name}") for each in (directory, *locate.OTHER_UNITS)):
+        return []
+    pattern = os.path.join(glob.escape(directory), "*")
+    aliases = [link for link in glob.glob(pattern) if link != path and _link_name(link) == unit]
+    return ["rm", "-f", *sorted(aliases + glob.glob(f"{pattern}.*/{unit}"))]
+
+
+def _link_name(path: str) -> str:
+    try:
+        return os.path.basename(os.readlink(path))
+    except OSError:
+        return ""  # it is not a link
+
+
+def disable_hint(unit: str, *, now: bool = False) -> str:
+    """Return the shell command with which an operator should disable `unit`, and with `now` stop it."""
+    argv = disable_linked(locate.SYSTEM_UNITS, unit)
+    if not argv:
+        return shlex.join(["systemctl", "disable", *["--now"] * now, unit])
+    stop = f" && systemctl stop {shlex.quote(unit)}" if now else ""
+    return f"{shlex.join(argv)} && systemctl daemon-reload{stop}"
 
 
 def find_aliased(statuses: Statuses) -> list[str]:

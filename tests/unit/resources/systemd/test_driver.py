@@ -264,9 +264,10 @@ def test_the_stop_timeout_is_known_before_any_start(host):
 def test_p6_a_unit_is_reported_while_it_is_active_without_raftctl(host):
     host.fake.write(WEB, "active")
     host.fake.write(f"file-{WEB}", "enabled")
-    host.run_until(lambda: host.reports[-1] == ipc.MisplacedUnits((WEB,), (WEB,)))
+    report = ipc.MisplacedUnits((WEB,), (WEB,), disable_commands=(f"systemctl disable {WEB}",))
+    host.run_until(lambda: host.reports[-1] == report)
     assert host.perform(Op.START) is None
-    host.run_until(lambda: host.reports[-1] == ipc.MisplacedUnits((), (WEB,)))
+    host.run_until(lambda: host.reports[-1] == report._replace(active=()))
 
 
 def test_a_unit_of_an_emergency_is_reported_when_it_dies(host):

@@ -15,6 +15,7 @@ from raftctl.config.loader import load
 from raftctl.failover.units import UnitStatus
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import dropins, guards
+from raftctl.resources.systemd.systemctl import disable_hint
 from raftctl.supervisor import services_check
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
@@ -238,3 +239,39 @@ def test_each_member_of_a_target_must_be_listed_or_part_of_it(machine, services,
     with pytest.raises(UsageError) if is_refused else contextlib.nullcontext():
         machine.install()
     assert machine.unit.exists() is not is_refused
+
+
+def follow_advice(machine):
+    (warning,) = services_check.warnings(machine.configure("a").nodes[0])
+    subprocess.run(["sh", "-c", warning.partition("run: ")[2]], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("disable", [follow_advice, Machine.uninstall])
+@pytest.mark.parametrize("target", ["/opt/my app/a.service", "../opt/a.service", "/opt/production.service"])
+def test_a_linked_unit_is_disabled_but_not_deleted(machine, disable, target):
+    machine.statuses = {"a.service": UnitStatus(file="enabled")}
+    machine.configure("a")
+    machine.install()
+    link = machine.units / "a.service"
+    link.symlink_to(target)
+    for name in "multi-user.target.wants/a.service", "b.service.requires/a.service", "alias.service":
+        (machine.units / name).parent.mkdir(exist_ok=True)
+        (machine.units / name).symlink_to(link)
+    (machine.directory / "systemctl").write_text(
+        f'#!/bin/sh\ncase "$*" in is-enabled*) echo enabled;; disable*" a.service") rm {link};; esac\n'
+    )
+    disable(machine)
+    assert [path for path in machine.units.rglob("*") if path.is_symlink()] == [link]
+
+
+def test_an_instance_of_a_linked_template_is_disabled_as_usual(machine):
+    for name in "a@.service", "a@1.service":
+        (machine.units / name).symlink_to("/opt/a@.service")
+    assert disable_hint("a@1.service") == "systemctl disable a@1.service"
+
+
+def test_svcuninstall_says_how_to_restore_a_lost_quorum(machine, capfd):
+    machine.install()
+    capfd.readouterr()
+    assert machine.uninstall() == 0
+    assert "svcinstall" in capfd.readouterr().err.partition("quorum")[2]
