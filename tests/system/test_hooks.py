@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import urllib.error
 import urllib.request
 
+import pytest
 from support.cluster import LEADER_HOOK_FINISHED, PROGRAM, Cluster, free_ports, wait_for
 from support.reloading import reload
 
@@ -168,3 +170,52 @@ def test_every_host_reports_a_hook_that_can_no_longer_run_but_apply_continues(tm
         host.settings["logLevel"] = "debug"
         host.write_config()
         assert host.raftctl("apply").returncode == 0
+
+
+def unusable_scripts(host):
+    """Return the text of each such problem in `status`."""
+    problems = host.request("status").get("problems", ())
+    return [each["problem"] for each in problems if each["code"] == "script_unusable"]
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param(lambda path: path.write_text("#!/usr/bin/absent\n"), id="interpreter"),
+        pytest.param(
+            lambda path: os.chown(path, 1234, 0),
+            id="owner",
+            marks=pytest.mark.skipif(os.geteuid() != 0, reason="only root refuses scripts"),
+        ),
+    ],
+)
+def test_status_reports_each_kind_of_script_that_cannot_run_until_a_reload_replaces_it(tmp_path, damage):
+    def keys(script):
+        return {
+            "events": {"leader": "/bin/true", "follower": script},
+            "monitor": {"run": script, "startPeriod": "1 h"},
+            "fence": script,
+            "alert": script,
+        }
+
+    with Cluster(tmp_path, 1, **keys(write_hook(tmp_path, "private-name"))) as hosts:
+        host = hosts.start().leader()
+        host.wait_for_log(LEADER_HOOK_FINISHED)
+        assert not unusable_scripts(host)
+        damage(tmp_path / "private-name")
+        wait_for(lambda: len(unusable_scripts(host)) == 4, host.log_text)
+        text = " ".join(unusable_scripts(host))
+        assert all(name in text for name in ("follower", "monitor", "fence", "alert"))
+        assert "private-name" not in text
+        reload(host, **keys("/bin/true"))
+        wait_for(lambda: not unusable_scripts(host), host.log_text)
+
+
+def test_status_reports_a_missing_script_on_a_managed_mount_only_where_the_resources_run(tmp_path):
+    monitor = {"run": str(tmp_path / "mount/monitor"), "startPeriod": "1 h"}
+    with Cluster(tmp_path, 2, events={"leader": "/bin/true"}, monitor=monitor) as hosts:
+        leader = hosts.start().leader()
+        for host in hosts.hosts:
+            host.wait_for_log("mount/monitor")
+        (problem,) = wait_for(lambda: unusable_scripts(leader), leader.log_text)
+        assert problem.startswith(leader.name)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from pathlib import Path
 
 from support.cluster import WAIT_TIMEOUT_S, Cluster, wait_for
 from support.fake_systemctl import FakeSystemctl
+from support.reloading import reload
 
 UNITS = ("mount.mount", "web.service")
 
@@ -119,6 +121,33 @@ def test_an_init_script_is_never_run_and_is_reported_until_there_is_a_monitor(tm
         assert applied.returncode == 0 and b"200 ms" in applied.stdout
         wait_for(lambda: not leader.problem_codes(), leader.log_text)
     assert os.listdir(script.parent) == [script.name]
+
+
+def test_p6_removing_a_unit_and_adding_it_again_does_not_forgive_its_failed_stop(tmp_path):
+    with Cluster(tmp_path, 2, services=["db.service", "web.service"]) as cluster:
+        start(cluster)
+        leader = cluster.leader()
+        (standby,) = [host for host in cluster.hosts if host is not leader]
+        wait_for(lambda: leader.request("status")["resources"]["state"] == "running", leader.log_text)
+        leader.systemd.write("hangs-web.service")
+        reload(leader, services=["db.service"])
+        wait_for(lambda: leader.systemd.state("web.service") == "deactivating", leader.log_text)
+        # As systemd reports a oneshot unit whose ExecStop= has failed.
+        leader.systemd.write(
+            "more-web.service",
+            "Result=exit-code\nRemainAfterExit=yes\nExecStop={ path=/bin/rm ; code=exited ; status=1 }\n"
+            f"ActiveExitTimestampMonotonic={time.monotonic_ns() // 1000}",
+        )
+        leader.systemd.write("stays-web.service")
+        leader.systemd.write("fails-web.service")
+        (leader.systemd.directory / "units/hangs-web.service").unlink()
+        leader.systemd.write("web.service", "failed")
+        wait_for(lambda: "removal_unverifiable" in leader.problem_codes(), leader.log_text)
+
+        reload(leader, services=["db.service", "web.service"])
+        assert leader.raftctl("transfer").returncode != 0
+        wait_for(lambda: "stop_unverifiable" in leader.problem_codes(), lambda: str(leader.problem_codes()))
+        assert standby.systemd.state("web.service") == "inactive"
 
 
 def test_a_job_that_waited_for_a_failover_starts_after_the_units(tmp_path):
