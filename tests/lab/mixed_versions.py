@@ -29,7 +29,7 @@ from hosts import (
 # The oldest and the latest release.
 RELEASES = {
     "1.0.0": "9ef4b570a18075af2981392c949ad12d725e1387",
-    "1.3.0": "d84a522eda47aebeaeaa910eecc3dc826f614ddf",
+    "1.4.0": "e45ee4ac345b7379d82ac0f7b2bb70b1c0e6842b",
 }
 OLD = "release.pyz"
 NEW = "checkout.pyz"

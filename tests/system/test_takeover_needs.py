@@ -30,13 +30,14 @@ def imports(host):
 def test_a_takeover_and_a_stop_need_no_space_in_run_and_import_nothing(tmp_path, end_leader):
     if reason := namespaces.unavailable_reason():
         pytest.skip(reason)
+    write_secret(tmp_path / "secret")
     keys = {
         "vip": "10.99.0.50",
         "services": ["web.service"],
         "events": {"leader": HOOK, "follower": HOOK},
         "monitor": HOOK,
         "alert": "cat",
-        "secretFile": write_secret(tmp_path / "secret"),
+        "secretFile": str(tmp_path / "secret"),
         "insecure": False,
     }
     with Network(3) as network, Cluster(tmp_path, 3, network, **keys) as cluster:

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 
 import pytest
+from support.man_pages import example
 
 from raftctl.cli.main import main
 
@@ -168,3 +169,15 @@ def test_redis_is_promoted_only_with_current_data(tmp_path, recipe, event, prima
 )
 def test_only_the_redis_of_the_latest_emergency_is_promoted(tmp_path, recipe, event, situation, may_lead):
     expect_redis_verdict(tmp_path, recipe("redis"), event, may_lead, **{"PRIMARY": "other", **situation})
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_the_release_notes_replace_the_compose_script_only_with_a_whole_one(tmp_path, recipe, is_upgraded):
+    settings = '#!/bin/sh -e\nDIR=/opt/shop PROJECT=shop SERVICES="web"\n'
+    script = recipe("compose")
+    (body,) = re.findall(r"app\.sh <<'END'\n(.*?)^END$", script, re.MULTILINE | re.DOTALL)
+    create(tmp_path, {"app.sh": settings + "old\n", "recipe": script if is_upgraded else "esac\n"})
+    steps = "".join(example("raftctl-stability.7", step) for step in ("> app.sh.new", "mv app.sh.new"))
+    commands = "raftctl() { cat recipe; }\n" + steps.replace("/etc/raftctl", ".")
+    subprocess.run(["sh", "-c", commands], cwd=tmp_path, timeout=TIMEOUT_S, check=is_upgraded)
+    assert (tmp_path / "app.sh").read_text() == settings + (body if is_upgraded else "old\n")

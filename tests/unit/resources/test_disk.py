@@ -7,10 +7,12 @@ import os
 from types import SimpleNamespace
 
 import pytest
+from support.fake_hooks import LOG, FakeLoop
 
 from raftctl.failover.causes import Cause, Reason
-from raftctl.resources.disk import find_disk_problem
-from raftctl.storage.datadir import IDENTITY_FILE
+from raftctl.resources.context import NodeContext
+from raftctl.resources.disk import WriteCheck, find_disk_problem
+from raftctl.storage.datadir import IDENTITY_FILE, LOCK_FILE
 
 ROOMY = {"f_frsize": 4096, "f_blocks": 9000, "f_bfree": 900, "f_bavail": 256, "f_files": 100, "f_favail": 1}
 
@@ -56,3 +58,25 @@ def test_the_probe_changes_nothing(data_dir):
         os.utime(path, (0, 0))
     assert find_disk_problem(str(data_dir)) is None
     assert [path.stat().st_mtime for path in paths] == [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("number", "times", "stalls"),
+    [(errno.EIO, 1, [False]), (errno.EIO, 20, [False, True]), (errno.ENOSPC, 20, [False])],
+)
+def test_a_write_that_keeps_failing_is_reported_within_90_s(data_dir, monkeypatch, number, times, stalls):
+    def fsync(descriptor):
+        if errors:
+            raise errors.pop()
+
+    errors = [OSError(number, os.strerror(number))] * times
+    (data_dir / LOCK_FILE).touch()
+    monkeypatch.setattr(os, "fsync", fsync)
+    context = NodeContext(FakeLoop(), LOG)
+    WriteCheck(context, str(data_dir))
+    reports = []
+    context.reports.attach(reports.append)
+    context.loop.run(89_000)
+    assert [report.is_stalled for report in reports] == stalls
+    context.loop.run(30_000)
+    assert not reports[-1].is_stalled
