@@ -4324,6 +4324,13 @@ MUTANTS = (
         "status.remains_after_exit",
         ("unit failover/units",),
     ),
+    Mutant(
+        "adding_a_unit_again_forgives_its_failed_stop",
+        "resources/systemd/driver.py",
+        "(*self._node.services, *self._owned)",
+        "self._node.services",
+        ("system services",),
+    ),
     # --- P6: `lead` commands
     Mutant(
         "session_survives_the_death_of_the_daemon",

@@ -34,7 +34,7 @@ def test_a_takeover_and_a_stop_need_no_space_in_run_and_import_nothing(tmp_path,
     keys = {
         "vip": "10.99.0.50",
         "services": ["web.service"],
-        "events": {"leader": HOOK, "follower": HOOK},
+        "events": {"leader": HOOK, "follower": "true"},
         "monitor": HOOK,
         "alert": "cat",
         "secretFile": str(tmp_path / "secret"),

@@ -144,11 +144,8 @@ def test_only_the_problem_that_says_to_fix_a_failed_addition_advises_a_restart()
 
 def test_only_a_unit_that_is_reported_as_enabled_gets_the_advice_to_disable_it():
     """The supervisor does not report an alias that the advice would remove."""
-    units = ipc.MisplacedUnits(active=("redis.service", "web.service"), enabled=("web.service",))
+    units = ipc.MisplacedUnits(
+        active=("redis.service", "web.service"), enabled=("web.service",), disable_commands=("disable web",)
+    )
     hints = [problem.render().hint for problem in diagnose_host(host_facts(units))]
-    assert [hint for hint in hints if "disable" in hint] == ["systemctl disable web.service"]
-
-
-def test_the_supervisor_says_how_to_disable_an_enabled_unit():
-    units = ipc.MisplacedUnits(enabled=("a.service",), disable_commands=("rm link",))
-    assert [problem.render().hint for problem in diagnose_host(host_facts(units))] == ["rm link"]
+    assert [hint for hint in hints if "disable" in hint] == ["disable web"]
