@@ -20,6 +20,7 @@ from raftctl.config.command_line import SERVICE_PATH
 _HEAD_SIZE = 256
 # An interpreter may itself be a script, and scripts may name each other in a loop.
 _MAX_NESTING = 12
+_SCRIPT_NAME = re.compile(r"/\w[\w./@+-]*\.(sh|bash|py|pl|rb|php|js|lua|tcl)")
 # What separates the words of a shell command, roughly.
 _SEPARATORS = re.compile(r"""[\s;&|()`'"]+""")
 
@@ -150,7 +151,8 @@ def executed_files(
     found = [script, *visit(first, 0)]
     if _program_name(script) in (*_INTERPRETERS, *_LAUNCHERS):
         # A command or module may run a file that it is given, as in `python3 -m pdb FILE`.
-        found += [file for file in map(_from_root, arguments) if os.path.isfile(file)][:1]
+        files = map(_from_root, arguments)
+        found += [file for file in files if _SCRIPT_NAME.fullmatch(file) or os.path.isfile(file)][:1]
     return list(dict.fromkeys(found))
 
 
@@ -203,6 +205,8 @@ def _script_arguments(syntax: _Syntax, arguments: Sequence[str]) -> Iterator[str
             if syntax is _SHELL and not _SEPARATORS.search(command):
                 yield command  # as in `sh -c /opt/app/up.sh`
             return
+        if syntax.with_path and (attached := re.fullmatch(f"(?:{syntax.with_path})=?(/.*)", argument)):
+            yield attached[1]
         if argument.startswith(("-", "+")) or argument in ("run", os.devnull):  # as in `deno run`
             continue
         yield argument

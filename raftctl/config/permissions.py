@@ -13,6 +13,7 @@ can create it again. A system service outlives such files, so `find_public_direc
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import shlex
 import stat
@@ -28,6 +29,7 @@ from raftctl.util.fs import reason
 _SERVICE_VARIABLES = ("NOTIFY_SOCKET", "SERVICE_RESULT")
 _ACL_ATTRIBUTE = "system.posix_acl_access"
 _MAX_LINKS = 40
+_MAX_TRACED = 100
 _UNREACHABLE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EACCES)
 _HINT = "fix it with chown root and chmod go-w"
 _INSTALLED_PROGRAM = "/usr/local/bin/raftctl"
@@ -80,7 +82,7 @@ def _find_untrusted(path: str, user: int, seen: set[str]) -> tuple[str, ...]:
     is followed. A sticky directory such as /tmp is accepted if the next component belongs to root or `user`.
     `seen` collects the components that have passed, so that each is checked only once.
     """
-    for component in walk_path(path):
+    for component in _walk_path(path):
         if component in seen:
             continue
         found = os.lstat(component)
@@ -93,12 +95,16 @@ def _find_untrusted(path: str, user: int, seen: set[str]) -> tuple[str, ...]:
     return ()
 
 
-def walk_path(path: str) -> Iterator[str]:
-    """Yield the directories and links on the way to `path`, and then its real path, which need not exist.
+def trace_path(path: str) -> list[str]:
+    """Return the directories and links on the way to `path`, and then its real path, which need not exist.
 
-    Unlike `os.path.realpath`, this gives up on a chain of links where the kernel does, and survives their
-    removal; see path_resolution(7).
+    Unlike `os.path.realpath`, this is safe for another user's links: it gives up if the way is absurdly long.
     """
+    return list(itertools.islice(_walk_path(path), _MAX_TRACED))
+
+
+def _walk_path(path: str) -> Iterator[str]:
+    """Yield each component of `path` before resolving it as the kernel would; see path_resolution(7)."""
     names = (path if os.path.isabs(path) else os.path.join(os.getcwd(), path)).split("/")
     directory = "/"
     links = 0
@@ -117,7 +123,7 @@ def walk_path(path: str) -> Iterator[str]:
 
 def find_public_directory(path: str) -> str:
     """Return a directory on the way to `path` that anyone can write, or "". `path` need not exist."""
-    directories = filter(os.path.isdir, reversed(list(walk_path(path))))
+    directories = filter(os.path.isdir, reversed(trace_path(path)))
     return next((each for each in directories if os.stat(each).st_mode & stat.S_IWOTH), "")
 
 
@@ -151,7 +157,7 @@ def _script_hint(file: str, search_path: str | None) -> str:
         return _hint_for(file)
     if directory in (search_path or os.environ.get("PATH", "")).split(":"):
         return f"remove {directory} from PATH"
-    return f"{file} is missing, so install it where only root can write"
+    return f"{file} is missing; install it where only root can write, or give its mount point to root"
 
 
 def problems(loaded: Config, program: Sequence[str], arguments: Sequence[str] = ()) -> list[str]:

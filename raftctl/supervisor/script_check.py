@@ -12,7 +12,7 @@ import stat
 from typing import NamedTuple
 
 from raftctl.config.interpreter import NoInterpreter, read_interpreter, script_argv
-from raftctl.config.permissions import require_trusted_script, walk_path
+from raftctl.config.permissions import require_trusted_script, trace_path
 from raftctl.config.schema import NodeConfig
 from raftctl.failover import monitors
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, MONITOR
@@ -96,10 +96,7 @@ def _may_be_provided(node: NodeConfig, script: CheckedScript) -> bool:
         follows_resource = script.event in (LEADER_HOOK, FOLLOWER_HOOK) and bool(node.services)
     missing = _missing_file(script.argv[0])
     local = ("/etc/", "/usr/", "/bin/", os.path.join(os.path.realpath(os.path.dirname(node.path)), ""))
-    if not (follows_resource and os.path.isabs(missing)):
-        return False
-    *_, target = walk_path(missing)  # the links on the way may be another user's
-    return not target.startswith(local)
+    return follows_resource and os.path.isabs(missing) and not trace_path(missing)[-1].startswith(local)
 
 
 def _missing_file(path: str) -> str:

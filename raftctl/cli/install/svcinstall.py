@@ -33,7 +33,7 @@ from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources.systemd import dropins, guards
-from raftctl.resources.systemd.systemctl import disable_linked
+from raftctl.resources.systemd.systemctl import find_linked_file
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
 from raftctl.supervisor import preflight, services_check
@@ -419,7 +419,7 @@ def _release_units(host: SystemdHost, service_name: str) -> None:
     """Disable the managed units, so that they do not start on every host at boot, and remove the drop-ins."""
     units = list(dropins.read_installed(host.units, service_name))
     for unit in _enabled(host, units):
-        _require_success(_call(_disable_argv(host, unit), _SLOW_S))
+        _disable(host, unit)
         output.report(f"{unit}: disabled, so that it does not start on every host at boot")
     with _failure_as_warning():
         for warning in services_check.fstab_warnings(units):
@@ -431,8 +431,16 @@ def _release_units(host: SystemdHost, service_name: str) -> None:
         _remove(guards.flag_path(service_name))
 
 
-def _disable_argv(host: SystemdHost, unit: str) -> list[str]:
-    return disable_linked(host.units, unit) or [*host.systemctl, "disable", unit]
+def _disable(host: SystemdHost, unit: str) -> None:
+    """Disable `unit` and those in its Also=, but keep the links to their unit files."""
+    targets = {name: find_linked_file(host.units, name) for name in os.listdir(host.units)}
+    try:
+        run_systemctl(host, ["disable", unit])
+    finally:
+        for name, target in targets.items():
+            path = os.path.join(host.units, name)
+            if target and not os.path.lexists(path):
+                _require_success(_call(["ln", "-s", target, path], _COMMAND_TIMEOUT_S))
 
 
 def _enabled(host: SystemdHost, units: Sequence[str]) -> list[str]:
@@ -525,7 +533,9 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
             output.line(shlex.join([*host.systemctl, "disable", "--now", name]))
             managed = list(dropins.read_installed(host.units, name.removesuffix(".service")))
             for unit in _enabled(host, managed):
-                output.line(shlex.join(_disable_argv(host, unit)))
+                output.line(shlex.join([*host.systemctl, "disable", unit]))
+                if target := find_linked_file(host.units, unit):
+                    output.line(shlex.join(["ln", "-s", target, os.path.join(host.units, unit)]))
             output.line(
                 shlex.join(
                     [

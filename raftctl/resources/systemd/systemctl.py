@@ -165,38 +165,40 @@ def is_removable_alias(unit: str, status: UnitStatus) -> bool:
     )
 
 
-def disable_linked(directory: str, unit: str) -> list[str]:
-    """Return an argv that disables `unit` if its file is linked into `directory`; otherwise [].
+def find_linked_file(directory: str, unit: str) -> str:
+    """Return the target of the link that installs `unit` in `directory`, or "" if it has no such link.
 
-    `systemctl disable` would remove that link too, as made by `systemctl enable /opt/app.service`, and those
-    of the units in its Also=. This removes only the dependencies and aliases; systemd then needs a reload.
+    `systemctl enable /opt/app.service` makes one, and `systemctl disable` removes it. An alias, or an
+    instance's link to an installed template, does not count: that is part of enabling the unit.
     """
-    path = os.path.join(directory, unit)
-    if not os.path.islink(path):
-        return []
-    name = _link_name(path)
-    # The link from an instance to an installed template must go, because it counts as enabling the instance.
+    target = _read_link(os.path.join(directory, unit))
+    name = os.path.basename(target)
     if name != unit and any(os.path.lexists(f"{each}/{name}") for each in (directory, *locate.OTHER_UNITS)):
-        return []
-    pattern = os.path.join(glob.escape(directory), "*")
-    aliases = [link for link in glob.glob(pattern) if link != path and _link_name(link) == unit]
-    return ["rm", "-f", *sorted(aliases + glob.glob(f"{pattern}.*/{unit}"))]
+        return ""
+    return target
 
 
-def _link_name(path: str) -> str:
+def _read_link(path: str) -> str:
     try:
-        return os.path.basename(os.readlink(path))
+        return os.readlink(path)
     except OSError:
         return ""  # it is not a link
 
 
 def disable_hint(unit: str, *, now: bool = False) -> str:
-    """Return the shell command with which an operator should disable `unit`, and with `now` stop it."""
-    argv = disable_linked(locate.SYSTEM_UNITS, unit)
-    if not argv:
-        return shlex.join(["systemctl", "disable", *["--now"] * now, unit])
+    """Return a shell command that disables `unit` but keeps it installed. With `now`, it also stops it."""
+    directory = locate.SYSTEM_UNITS
+    disable = shlex.join(["systemctl", "disable", *["--now"] * now, unit])
+    target = find_linked_file(directory, unit)
+    if not target:
+        return disable
+    if "@." in os.path.basename(target):  # the instance counts as enabled for as long as it has this link
+        return f"{shlex.join(['ln', '-s', target, directory])} && {disable}"
+    pattern = os.path.join(glob.escape(directory), "*")
+    aliases = {link for link in glob.glob(pattern) if os.path.basename(_read_link(link)) == unit}
+    links = {*aliases, *glob.glob(f"{pattern}.*/{unit}")} - {os.path.join(directory, unit)}
     stop = f" && systemctl stop {shlex.quote(unit)}" if now else ""
-    return f"{shlex.join(argv)} && systemctl daemon-reload{stop}"
+    return f"{shlex.join(['rm', '-f', *sorted(links)])} && systemctl daemon-reload{stop}"
 
 
 def find_aliased(statuses: Statuses) -> list[str]:

@@ -15,7 +15,7 @@ from support.paths import TOP
 
 from raftctl.config import interpreter
 from raftctl.config.loader import load
-from raftctl.config.permissions import require_trusted_script
+from raftctl.config.permissions import require_trusted_script, trace_path
 from raftctl.resources.process import resolve
 from raftctl.supervisor.script_check import find_unusable
 
@@ -75,6 +75,8 @@ def check(app, command, search_path="{top}"):
         "bash -euo pipefail +O extglob {app}/file",
         "python3 -W ignore -Xpycache_prefix=cache {app}/file",
         "perl -Mstrict -I /usr/lib {app}/file",
+        "perl -I{app}/file {top}/ok.sh",
+        "node --require={app}/file -e 0",
         "php -c {top}/ok.sh {app}/file",
         "deno run {app}/file",
         "env -u A B=/c {app}/file",
@@ -120,10 +122,18 @@ def test_a_safe_command_is_accepted(app, command):
     check(app, command)
 
 
-def test_a_file_that_a_module_may_run_is_refused(app):
+@pytest.mark.parametrize("name", ["file", "absent.sh"])
+@pytest.mark.parametrize("command", ["python3 -m pdb", "env A=1 timeout 5 sh", "sh -c '. $0'"])
+def test_a_file_that_a_command_may_run_is_refused(app, command, name):
     write(app / "file")
     with pytest.raises(ValueError, match="refusing"):
-        check(app, "python3 -m pdb {app}/file")
+        check(app, f"{command} {{app}}/{name}")
+
+
+def test_links_cannot_make_a_path_long_enough_to_exhaust_the_memory(app):
+    for number in range(3):
+        (app / str(number)).symlink_to(f"{number + 1}" + "/a" * 2000)
+    assert sum(map(len, trace_path(str(app / "0")))) < 1 << 20
 
 
 def test_a_sticky_directory_protects_only_a_file_that_exists(app):

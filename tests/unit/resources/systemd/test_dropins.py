@@ -254,19 +254,24 @@ def test_a_linked_unit_is_disabled_but_not_deleted(machine, disable, target):
     machine.install()
     link = machine.units / "a.service"
     link.symlink_to(target)
+    also = machine.units / "also.socket"
+    also.symlink_to("/opt/also.socket")
     for name in "multi-user.target.wants/a.service", "b.service.requires/a.service", "alias.service":
         (machine.units / name).parent.mkdir(exist_ok=True)
         (machine.units / name).symlink_to(link)
     (machine.directory / "systemctl").write_text(
-        f'#!/bin/sh\ncase "$*" in is-enabled*) echo enabled;; disable*" a.service") rm {link};; esac\n'
+        f'#!/bin/sh\ncase "$*" in is-enabled*) echo enabled;;\n'
+        f'disable*" a.service") find {machine.units} -type l -delete;; esac\n'
     )
     disable(machine)
-    assert [path for path in machine.units.rglob("*") if path.is_symlink()] == [link]
+    assert {path for path in machine.units.rglob("*") if path.is_symlink()} == {link, also}
+    assert os.readlink(link) == target
 
 
-def test_an_instance_of_a_linked_template_is_disabled_as_usual(machine):
-    for name in "a@.service", "a@1.service":
-        (machine.units / name).symlink_to("/opt/a@.service")
+def test_an_instance_of_a_linked_template_is_disabled_once_the_template_is_installed(machine):
+    (machine.units / "a@1.service").symlink_to("/opt/a@.service")
+    subprocess.run(["sh", "-c", disable_hint("a@1.service")], check=True, timeout=60)
+    assert os.readlink(machine.units / "a@.service") == "/opt/a@.service"
     assert disable_hint("a@1.service") == "systemctl disable a@1.service"
 
 
