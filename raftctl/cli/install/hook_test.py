@@ -421,9 +421,8 @@ def service_account(node: NodeConfig) -> ServiceAccount:
 
 def adopt(account: ServiceAccount) -> None:
     """Switch this process to `account`, and to the working directory, umask and PATH of a service."""
-    os.environ["PATH"] = account.environ[
-        "PATH"
-    ]  # so that the interpreter that is checked is the one that runs
+    # The interpreter that is checked must be the one that the script will find.
+    os.environ["PATH"] = account.environ["PATH"]
     os.umask(_SERVICE_UMASK)
     os.chdir(_SERVICE_DIRECTORY)
     if os.geteuid() == 0:
