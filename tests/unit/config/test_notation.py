@@ -63,6 +63,7 @@ def test_a_command_that_is_malformed_or_needs_a_shell_is_refused(tmp_path, writt
 
 def test_root_does_not_trust_a_writable_program_in_path(tmp_path):
     add_program(tmp_path / "bin/probe", 0o777)
+    (tmp_path / "bin").chmod(0o755)  # with umask 002, the directory would be refused first
     program, *arguments = read(tmp_path, {"check": "probe -q"}).nodes[0].checks[0].argv
     with pytest.raises(ValueError) as caught:
         require_trusted_script(program, arguments, os.geteuid())
