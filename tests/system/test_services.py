@@ -129,15 +129,16 @@ def test_p6_removing_a_unit_and_adding_it_again_does_not_forgive_its_failed_stop
         leader = cluster.leader()
         (standby,) = [host for host in cluster.hosts if host is not leader]
         wait_for(lambda: leader.request("status")["resources"]["state"] == "running", leader.log_text)
-        leader.systemd.write("hangs-web.service")
-        reload(leader, services=["db.service"])
-        wait_for(lambda: leader.systemd.state("web.service") == "deactivating", leader.log_text)
-        # As systemd reports a oneshot unit whose ExecStop= has failed.
+        # As systemd reports a oneshot unit whose ExecStop= has failed. This precedes the stop, because a
+        # query of the fake could otherwise combine the old properties with the new state.
         leader.systemd.write(
             "more-web.service",
             "Result=exit-code\nRemainAfterExit=yes\nExecStop={ path=/bin/rm ; code=exited ; status=1 }\n"
             f"ActiveExitTimestampMonotonic={time.monotonic_ns() // 1000}",
         )
+        leader.systemd.write("hangs-web.service")
+        reload(leader, services=["db.service"])
+        wait_for(lambda: leader.systemd.state("web.service") == "deactivating", leader.log_text)
         leader.systemd.write("stays-web.service")
         leader.systemd.write("fails-web.service")
         (leader.systemd.directory / "units/hangs-web.service").unlink()
