@@ -46,9 +46,11 @@ NOT_FOUND = 127
 # sh reads a pipe byte by byte, so whatever follows the first line remains for the script. If the supervisor
 # dies first, the pipe is closed and nothing runs.
 _GATE = ("/bin/sh", "-c", f'read -r _ || exit {NOT_EXECUTABLE}; exec "$@"', "raftctl")
-# Limits the threads that check one script. The limit is per script, so that a health check on a hung file
-# system cannot keep the `follower` hook from starting.
-_RESOLVERS: dict[str, threading.Semaphore] = collections.defaultdict(lambda: threading.Semaphore(32))
+# Limits the threads that check one command. The limit is per command line, so that a health check on a hung
+# file system cannot keep the `follower` hook from starting, even if both start with `sh`.
+_RESOLVERS: dict[tuple[str, ...], threading.Semaphore] = collections.defaultdict(
+    lambda: threading.Semaphore(32)
+)
 
 
 class Resolved(NamedTuple):
@@ -184,7 +186,7 @@ class HookProcess:
         text = document if isinstance(document, str) else json.dumps(codec.encode(document)) + "\n"
         self._input = text.encode()
         self._set_timeout(timeout_ns)
-        slots = _RESOLVERS[script[0]]
+        slots = _RESOLVERS[tuple(script)]
         if not slots.acquire(blocking=False):
             self._fail(Outcome(False, "cannot start: its file system is hung", was_spawned=False))
             return

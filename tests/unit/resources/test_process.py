@@ -154,10 +154,10 @@ def test_script_on_a_hung_file_system_times_out_without_blocking_others(loop, mo
     resolve = process.resolve
     outcomes = []
     monkeypatch.setattr(
-        process, "resolve", lambda argv: (argv[0] != "/hung" or recovered.wait()) and resolve(argv)
+        process, "resolve", lambda argv: ("/hung" not in argv or recovered.wait()) and resolve(argv)
     )
     for _ in range(40):
-        HookProcess(loop, print, outcomes.append).start(["/hung"], {}, INPUT, 1)
+        HookProcess(loop, print, outcomes.append).start(sh("/hung"), {}, INPUT, 1)
     loop.run(lambda: len(outcomes) == 40)
     assert not any(outcome.succeeded for outcome in outcomes)
     assert run_hook(loop, sh("exit 0")).outcomes[0].succeeded
