@@ -598,7 +598,7 @@ COMMANDS: dict[str, Command] = {
         "Exit status: 1 refused, 4 timed out.",
         ("svcrestart",),
         (
-            _flag("--all", "restart every service that runs this program"),
+            _flag("--all", "restart every service that runs this program, unless it refuses a script"),
             _USER_SERVICE,
             _timeout("how long to wait for the lock, and then for the node", 600.0, long_timeout),
         ),

@@ -72,7 +72,7 @@ from raftctl.util import node_states
 from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import NoLeader, RaftctlError, UsageError
-from raftctl.util.exit_status import DONE, NO_LEADER, UNKNOWN, UNREACHABLE
+from raftctl.util.exit_status import DONE, NO_LEADER, UNKNOWN, UNREACHABLE, USAGE
 from raftctl.util.fs import open_directory, reason
 from raftctl.util.installation import program
 
@@ -94,7 +94,10 @@ ResultT = TypeVar("ResultT")
 
 
 def restart(options: argparse.Namespace, host: svcinstall.SystemdHost | None = None) -> int:
-    """Restart the service of the configuration, or with --all every service of this program; return 0."""
+    """Restart the service of the configuration, or with --all every service of this program.
+
+    Returns 0, or 2 if --all has skipped a service because this release would refuse one of its scripts.
+    """
     if options.all:
         reject_options(options, ["config", "node"], "svcrestart --all", "it selects all installed services")
     host = host or svcinstall.this_host(options.user)
@@ -106,9 +109,11 @@ def restart(options: argparse.Namespace, host: svcinstall.SystemdHost | None = N
         others = ", ".join(read_units(host.units))
         hint = f"; {others} uses another copy of raftctl: see raftctl help upgrade" if others else ""
         output.report(f"no service runs {shlex.join(program())}; nothing was restarted{hint}")
-    for config, node in chosen:
+    statuses = [
         _restart(client.Selection(config, node), host, options.timeout, restarts_all=options.all)
-    return DONE
+        for config, node in chosen
+    ]
+    return max(statuses, default=DONE)
 
 
 def load_own(config: str | None, *, as_root: bool) -> Config:
@@ -128,7 +133,7 @@ def load_own(config: str | None, *, as_root: bool) -> Config:
 
 def _restart(
     selection: client.Selection, host: svcinstall.SystemdHost, limit_s: float, *, restarts_all: bool
-) -> None:
+) -> int:
     loaded = load_own(selection.config, as_root=not host.for_user)
     _refuse_other_file(host, loaded)
     unit_file.refuse_orphaned_data(loaded)
@@ -138,8 +143,15 @@ def _restart(
         preflight.refuse(findings, preflight.STOPS_START, "nothing was restarted")
     for finding in findings:
         output.report(f"warning: {finding.warning}")
-    svcinstall.sync_dropins(host, loaded)
     unit = f"{loaded.service_name}.service"
+    # The running release may still accept that script, so the restart itself would cause the outage.
+    if any(finding.kind is preflight.DefectKind.SCRIPT_UNTRUSTED for finding in findings):
+        output.report(
+            f"{unit} was not restarted, because this release refuses a script, as shown above; the next "
+            "reboot will meet that refusal, so fix it now, then run: raftctl svcrestart --all"
+        )
+        return USAGE
+    svcinstall.sync_dropins(host, loaded)
     done = restart_service(host, loaded, selection.node, limit_s)
     # After a change of "serviceName" the file's service keeps its old name until `svcinstall` runs.
     previous = next((name for name in read_units(host.units, loaded.path) if name != unit), "")
@@ -149,6 +161,7 @@ def _restart(
         if done
         else f"{unit} is not running, and was not started{rename_hint if previous else ''}"
     )
+    return DONE
 
 
 def _refuse_other_file(host: svcinstall.SystemdHost, loaded: Config) -> None:

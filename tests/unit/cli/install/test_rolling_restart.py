@@ -437,12 +437,41 @@ def test_all_services_of_this_program_are_found_by_their_units(restart, tmp_path
     found = []
     monkeypatch.setattr(svcinstall, "program", lambda: ["/opt/python3", "/usr/bin/raftctl"])
     monkeypatch.setattr(
-        rolling_restart, "_restart", lambda chosen, *_, **__: found.append((chosen.config, chosen.node))
+        rolling_restart, "_restart", lambda chosen, *_, **__: found.append((chosen.config, chosen.node)) or 0
     )
     host = svcinstall.SystemdHost(True, units=str(units), booted=str(tmp_path), systemctl=("true",))
     options = argparse.Namespace(all=True, user=False, timeout=1, config=None, node=None)
     rolling_restart.restart(options, host)
     assert json.dumps(found) == '[["/etc/a.json", null], ["/etc/b b.json", "tcp://h1:1"]]'
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root refuses scripts")
+def test_a_package_upgrade_skips_only_the_service_whose_script_would_be_refused(tmp_path, monkeypatch, capfd):
+    for port, (name, mode) in enumerate([("a", 0o777), ("b", 0o755)], 18089):
+        script = tmp_path / f"{name}.sh"
+        script.write_text("#!/bin/sh\n")
+        script.chmod(mode)
+        config = tmp_path / f"{name}.json"
+        keys = {
+            "address": f"tcp://127.0.0.1:{port}",
+            "serviceName": name,
+            "dataDir": name,
+            "check": script.name,
+        }
+        config.write_text(json.dumps(keys))
+        (tmp_path / f"{name}.service").write_text(
+            f"# written by raftctl svcinstall\n# for {config}\nExecStart=python3 /usr/bin/raftctl -c x\n"
+        )
+    restarted = []
+    monkeypatch.setattr(svcinstall, "program", lambda: ["/opt/python3", "/usr/bin/raftctl"])
+    monkeypatch.setattr(
+        rolling_restart, "restart_service", lambda _, loaded, *__: restarted.append(loaded.service_name)
+    )
+    host = svcinstall.SystemdHost(True, units=str(tmp_path), booted=str(tmp_path), systemctl=("true",))
+    options = argparse.Namespace(all=True, user=False, timeout=1, config=None, node=None)
+    assert rolling_restart.restart(options, host) == 2
+    assert restarted == ["b"]
+    assert str(tmp_path / "a.sh") in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(
