@@ -893,7 +893,7 @@ class ProblemCode(enum.Enum):
         "run raftctl host-check; if that hangs, use df to find the hung file system",
         Topic.HOST,
     )
-    CONFIG_OK = "config_ok", _OK, "valid", "", Topic.CONFIG
+    CONFIG_OK = "config_ok", _OK, "{detail}", "", Topic.CONFIG
     CONFIG_INVALID = (
         "config_invalid",
         _PROBLEM,

@@ -161,13 +161,13 @@ def _init_script_warnings(node: NodeConfig, states: Statuses) -> list[str]:
     return [f"{report.problem}; {report.hint}" for report in reports]
 
 
-def init_script_notes(node: NodeConfig, added: Sequence[str]) -> list[str]:
-    """Return a note for each of the `added` units that `warnings` omits only because `node` has a monitor.
+def init_script_notes(node: NodeConfig, units: Sequence[str]) -> list[str]:
+    """Return a note for each of `units` that `warnings` omits only because `node` has a monitor.
 
     raftctl cannot tell what a monitor tests, so a lasting warning could never be cleared.
     """
     try:
-        states = query(added if node.monitors else ())
+        states = query(units if node.monitors else ())
     except RaftctlError:
         return []  # `why_unavailable` reports the error
     return [

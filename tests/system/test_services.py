@@ -120,6 +120,10 @@ def test_an_init_script_is_never_run_and_is_reported_until_there_is_a_monitor(tm
         applied = leader.raftctl("apply")
         assert applied.returncode == 0 and b"200 ms" in applied.stdout
         wait_for(lambda: not leader.problem_codes(), leader.log_text)
+        # The monitor may test something else.
+        for command in "check-config", "doctor":
+            result = leader.raftctl(command)
+            assert result.returncode == 0 and b"note: dhcp.service" in result.stdout + result.stderr
     assert os.listdir(script.parent) == [script.name]
 
 

@@ -28,7 +28,7 @@ from raftctl.failover.model import Script
 from raftctl.observe.doctor import HostReport, to_finding
 from raftctl.observe.problems import Problem, ProblemCode
 from raftctl.storage.wal import SEGMENT_SIZE
-from raftctl.supervisor import preflight
+from raftctl.supervisor import preflight, services_check
 from raftctl.supervisor.preflight import Defect, DefectKind
 from raftctl.util import codec
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
@@ -96,7 +96,9 @@ def _configuration(node: NodeConfig, findings: Sequence[Defect]) -> list[Problem
     texts = [each.text for each in findings if each.kind not in (*_SCRIPT_KINDS, *_UNIT_KINDS)]
     texts += check_config.dropin_warnings(node)
     warnings = [Problem(ProblemCode.CONFIG_WARNING, detail=text) for text in texts]
-    return warnings or [Problem(ProblemCode.CONFIG_OK)]
+    # A note is no warning, because nothing that the operator does can clear it.
+    passed = ([] if warnings else ["valid"]) + services_check.init_script_notes(node, node.services)
+    return warnings + [Problem(ProblemCode.CONFIG_OK, detail=text) for text in passed]
 
 
 def _scripts(node: NodeConfig, findings: Sequence[Defect]) -> list[Problem]:

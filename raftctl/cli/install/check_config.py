@@ -25,7 +25,7 @@ from raftctl.failover.model import Script
 from raftctl.observe.host_diagnosis import drop_in_problems
 from raftctl.resources.systemd import dropins
 from raftctl.storage.datadir_origin import read_origin
-from raftctl.supervisor import preflight, vip_check
+from raftctl.supervisor import preflight, services_check, vip_check
 from raftctl.supervisor.preflight import Defect, Service
 from raftctl.supervisor.script_check import CheckedScript
 from raftctl.supervisor.settings_check import describe_secrets, excess_follower_timeout_ns, who_can_reach
@@ -57,6 +57,9 @@ def run(options: argparse.Namespace) -> int:
         output.show_json(found)
     for warning in (warning for node in found["nodes"] for warning in node["warnings"]):
         output.report(f"{loaded.path}: warning: {warning}")
+    for node in nodes:
+        for note in services_check.init_script_notes(node, node.services):
+            output.report(note)
     preflight.refuse(findings, preflight.STOPS_START)
     check_data_location(loaded)
     if not options.json:
