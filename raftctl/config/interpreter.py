@@ -6,6 +6,7 @@ interpreter in its #! line if it is not. Programs are looked up in `search_path`
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import shutil
@@ -13,8 +14,6 @@ import stat
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Callable, NamedTuple
-
-from raftctl.config.command_line import SERVICE_PATH
 
 # The kernel reads this many bytes of a file to find its interpreter (execve(2)).
 _HEAD_SIZE = 256
@@ -48,6 +47,9 @@ _INTERPRETERS = {
 }
 # Programs whose arguments are another command.
 _LAUNCHERS = ("busybox", "env")
+# Programs that run their arguments as another user, on another host or in a container.
+_DELEGATES = ("docker", "docker-compose", "kubectl", "podman", "runuser", "setpriv", "ssh", "su")
+_SUDO_USER_OPTION = re.compile("-[a-zA-Z]*u|--user")
 
 
 class NoInterpreter(ValueError):
@@ -133,12 +135,12 @@ def executed_files(
     def visit(argv: Sequence[str], depth: int) -> Iterator[str]:
         if not argv or depth > _MAX_NESTING:
             return
-        for path in _look_up(argv[0], search_path):
+        if path := _look_up(argv[0], search_path):
             yield path
             try:
                 shebang = _parse_shebang(_read_head(path)) if may_open(path) else []
             except (OSError, ValueError):
-                continue  # `script_argv` or the run itself reports the problem
+                shebang = []  # `script_argv` or the run itself reports the problem
             yield from visit(shebang, depth + 1)
         name = _program_name(argv[0])
         if name in _LAUNCHERS:
@@ -150,9 +152,10 @@ def executed_files(
     first = {".py": [], ".js": ["node"]}.get(os.path.splitext(script)[1], [script, *arguments])
     found = [script, *visit(first, 0)]
     if _program_name(script) in (*_INTERPRETERS, *_LAUNCHERS):
-        # A command or module may run a file that it is given, as in `python3 -m pdb FILE`.
-        files = map(_from_root, arguments)
-        found += [file for file in files if _SCRIPT_NAME.fullmatch(file) or os.path.isfile(file)][:1]
+        # A command or module may run a script that it is given, as in `python3 -m pdb FILE.py`. Only the name
+        # decides: a monitor must not be refused as soon as the data file that it reads exists.
+        paths = filter(os.path.isabs, _until_delegated(arguments))
+        found += filter(_SCRIPT_NAME.fullmatch, itertools.islice(paths, 1))
     return list(dict.fromkeys(found))
 
 
@@ -164,19 +167,20 @@ def _from_root(path: str) -> str:
     return os.path.join("/", path)  # hooks run in /
 
 
-def _look_up(program: str, search_path: str | None) -> Iterator[str]:
-    """Yield the paths that execvp(3) tries for `program`, up to the one that it would run now."""
+def _look_up(program: str, search_path: str | None) -> str | None:
+    """Return the path that execvp(3) would run now for `program`, or None if it is not in the search path."""
     if "/" in program:
-        yield _from_root(program)
-        return
-    for directory in os.get_exec_path() if search_path is None else search_path.split(":"):
-        path = os.path.join("/", directory, program)
-        if shutil.which(path):
-            yield path
-            return
-        # Whoever can write to systemd's PATH, such as Debian's group staff, has root without raftctl.
-        if directory not in SERVICE_PATH.split(":"):
-            yield path
+        return _from_root(program)
+    directories = os.get_exec_path() if search_path is None else search_path.split(":")
+    return shutil.which(program, path=":".join(map(_from_root, directories)))
+
+
+def _until_delegated(words: Sequence[str]) -> Sequence[str]:
+    """Return the words of a command line before the first program that runs the rest as someone else."""
+    for index, name in enumerate(map(os.path.basename, words)):
+        if name in _DELEGATES or (name == "sudo" and any(map(_SUDO_USER_OPTION.match, words[index:]))):
+            return words[:index]
+    return words
 
 
 def _launched_command(arguments: Sequence[str]) -> list[str]:
@@ -215,20 +219,20 @@ def _script_arguments(syntax: _Syntax, arguments: Sequence[str]) -> Iterator[str
             return
 
 
-def wrapped_files(
-    arguments: Sequence[str], search_path: str | None, may_open: Callable[[str], bool]
-) -> list[str]:
-    """Guess which files a wrapper such as `sh -c`, `timeout` or `env` executes, given its `arguments`."""
-    words = [
-        word
-        for argument in arguments
-        for word in ([argument] if os.path.isfile(argument) else _SEPARATORS.split(argument))
-    ]
+def wrapped_files(argv: Sequence[str], search_path: str | None, may_open: Callable[[str], bool]) -> list[str]:
+    """Guess which files `argv` executes as this user, also through a wrapper such as `sh -c` or `timeout`."""
+    words = [argv[0]]
+    for argument in argv[1:]:
+        words += [argument] if os.path.isfile(argument) else _SEPARATORS.split(argument)
+    local = _until_delegated(words)
+    commands = [_until_delegated(argv), *(local[index:] for index in range(1, len(local)))]
     found = []
-    for index, word in enumerate(words):
+    for word, *arguments in filter(None, commands):
         program = shutil.which(_from_root(word) if "/" in word else word, path=search_path)
         if program and os.path.isfile(program):  # a socket has execute permission too
-            found += executed_files(program, words[index + 1 :], search_path, may_open)
+            found += executed_files(program, arguments, search_path, may_open)
+            if _program_name(program) in _INTERPRETERS:  # as in `sh -c '. $0' FILE`
+                found += itertools.islice(filter(os.path.isfile, map(_from_root, arguments)), 1)
     return list(dict.fromkeys(found))
 
 

@@ -30,7 +30,7 @@ _SERVICE_VARIABLES = ("NOTIFY_SOCKET", "SERVICE_RESULT")
 _ACL_ATTRIBUTE = "system.posix_acl_access"
 _MAX_LINKS = 40
 _MAX_TRACED = 100
-_UNREACHABLE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EACCES)
+_MISSING = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
 _HINT = "fix it with chown root and chmod go-w"
 _INSTALLED_PROGRAM = "/usr/local/bin/raftctl"
 
@@ -56,12 +56,15 @@ def has_acl(component: str) -> bool:
 def why_untrusted(path: str, user: int) -> str:
     """Return why users other than root and `user` could modify or create `path`, or "" if they cannot.
 
-    Opens nothing. May block, and raises `OSError` if a trusted directory cannot be read.
+    Opens nothing. May block, and raises `OSError` if a file system has failed.
     """
     try:
         return " ".join(_find_untrusted(path, user, set()))
+    except PermissionError as error:
+        # A user can hide a directory of theirs from root, for just a moment, by mounting FUSE on it.
+        return f"{error.filename} is inaccessible, so its owner is unknown"
     except OSError as error:
-        if error.errno not in _UNREACHABLE:
+        if error.errno not in _MISSING:
             raise
         directory = os.path.dirname(error.filename)
     # The sticky bit, with which this directory may have passed, protects only the files that exist.
@@ -148,16 +151,13 @@ def require_trusted_script(
     for file in executed_files(script, arguments, search_path, lambda path: is_trusted(path, user)):
         why = why_untrusted(file, user)
         if why:
-            raise ValueError(f"refusing to run it as root: {why}; {_script_hint(file, search_path)}")
+            raise ValueError(f"refusing to run it as root: {why}; {_script_hint(file)}")
 
 
-def _script_hint(file: str, search_path: str | None) -> str:
-    directory = os.path.dirname(file)
+def _script_hint(file: str) -> str:
     if os.path.lexists(file):
         return _hint_for(file)
-    if directory in (search_path or os.environ.get("PATH", "")).split(":"):
-        return f"remove {directory} from PATH"
-    return f"{file} is missing; install it where only root can write, or give its mount point to root"
+    return f"cannot find {file}; install it where only root can write, or give its mount point to root"
 
 
 def problems(loaded: Config, program: Sequence[str], arguments: Sequence[str] = ()) -> list[str]:
@@ -191,11 +191,15 @@ def untrusted_arguments(node: NodeConfig, search_path: str | None = None) -> lis
     found = []
     for event, script in node.scripts:
         enforced = executed_files(script.argv[0], script.argv[1:], search_path, is_trusted)
-        for file in wrapped_files(script.argv[1:], search_path, is_trusted):
-            why = "" if file in enforced else why_untrusted(file, 0)
+        for file in wrapped_files(script.argv, search_path, is_trusted):
+            try:
+                why = "" if file in enforced else why_untrusted(file, 0)
+            except OSError:
+                continue  # the file system has failed, which the script reports if it needs the file
             if why:
                 found.append(
-                    f'"{event}" may run {file} as root, but {why}; {_script_hint(file, search_path)}'
+                    f'"{event}" may run {file} as root, but {why}; if it does, run it as that user with '
+                    "runuser, or keep it where only root can write; see: raftctl help runuser"
                 )
     return found
 

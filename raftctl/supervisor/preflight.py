@@ -272,7 +272,7 @@ def _check_temporary(service: Service, node: NodeConfig) -> Iterator[str]:
         if not os.path.lexists(path):
             path = path.partition(" ")[0]  # it may be a whole command line, with a password
         files = executed_files(path, arguments, service.search_path, may_open)
-        files += wrapped_files(arguments, service.search_path, may_open)
+        files += wrapped_files([path, *arguments], service.search_path, may_open)
         yield _why_temporary([path, *filter(os.path.lexists, files)], "move it to /etc/raftctl")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import select
 import shlex
@@ -15,7 +16,7 @@ from support.paths import TOP
 
 from raftctl.config import interpreter
 from raftctl.config.loader import load
-from raftctl.config.permissions import require_trusted_script, trace_path
+from raftctl.config.permissions import require_trusted_script, trace_path, untrusted_arguments
 from raftctl.resources.process import resolve
 from raftctl.supervisor.script_check import find_unusable
 
@@ -56,6 +57,13 @@ def check(app, command, search_path="{top}"):
     paths = {"app": app, "top": app.parent}
     program, *arguments = (word.format(**paths) for word in shlex.split(command))
     require_trusted_script(str(app.parent / program), arguments, os.geteuid(), search_path.format(**paths))
+
+
+def warnings(app, command):
+    """Return the warnings of `check-config` about the files in `app` that the check `command` may run."""
+    config = write_config(app.parent, {**SINGLE, "check": command.format(app=app)})
+    found = untrusted_arguments(load(config, environ={}).nodes[0], str(app.parent))
+    return [text for text in found if f"{app}/" in text]
 
 
 @pytest.mark.parametrize(
@@ -114,6 +122,8 @@ def test_a_path_is_refused_whatever_its_owner_has_put_there(app, command, plant)
         "node -e 0 {app}",
         "env -C {app} HOME={app} test -d {app}",
         "busybox test -d {app}",
+        "sh {top}/test {app}/settings.py",
+        "env A=1 runuser -u app -- {app}/check.sh",
         "ignored.py",
         "loop.sh",
     ],
@@ -122,12 +132,53 @@ def test_a_safe_command_is_accepted(app, command):
     check(app, command)
 
 
-@pytest.mark.parametrize("name", ["file", "absent.sh"])
 @pytest.mark.parametrize("command", ["python3 -m pdb", "env A=1 timeout 5 sh", "sh -c '. $0'"])
-def test_a_file_that_a_command_may_run_is_refused(app, command, name):
-    write(app / "file")
+def test_a_file_that_a_command_may_run_is_refused_by_its_name_and_otherwise_gets_a_warning(app, command):
     with pytest.raises(ValueError, match="refusing"):
-        check(app, f"{command} {{app}}/{name}")
+        check(app, f"{command} {{app}}/absent.sh")
+    (app / "data").write_text("")
+    check(app, f"{command} {{app}}/data")
+    assert warnings(app, f"{command} {{app}}/data")
+
+
+@pytest.mark.parametrize(
+    "wrapper, warns",
+    [
+        ("timeout 5", True),
+        ("sudo -n", True),
+        ("runuser -u app --", False),
+        ("timeout 5 /sbin/runuser -u app -- sh", False),
+        ("sudo -n -u app", False),
+        ("ssh h2", False),
+        ("docker exec app sh", False),
+    ],
+)
+def test_the_warning_is_only_about_commands_that_run_here_as_root(app, wrapper, warns):
+    write(app / "file")
+    assert bool(warnings(app, f"{wrapper} {{app}}/file")) is warns
+
+
+def fail_below(monkeypatch, directory, code):
+    """Make `directory` a mount on which the kernel answers `code`."""
+    lstat = os.lstat
+
+    def failing(path):
+        if str(path).startswith(str(directory)):
+            raise OSError(code, os.strerror(code), path)
+        return lstat(path)
+
+    monkeypatch.setattr(os, "lstat", failing)
+
+
+def test_a_path_that_cannot_be_read_is_refused(app, monkeypatch):
+    fail_below(monkeypatch, app, errno.EACCES)  # as for another user's FUSE mount
+    with pytest.raises(ValueError, match="refusing"):
+        check(app, "sh {app}/file")
+
+
+def test_a_dead_mount_among_the_arguments_is_no_error(app, monkeypatch):
+    fail_below(monkeypatch, app, errno.ENOTCONN)
+    assert warnings(app, "timeout 5 sh {app}/health.sh") == []
 
 
 def test_links_cannot_make_a_path_long_enough_to_exhaust_the_memory(app):
@@ -145,9 +196,12 @@ def test_a_sticky_directory_protects_only_a_file_that_exists(app):
 
 
 @pytest.mark.parametrize("script", ["by-path.sh", "hook.js"])
-def test_an_interpreter_that_others_could_put_earlier_in_the_path_is_refused(app, script):
+def test_only_the_interpreter_that_the_path_finds_is_judged(app, script):
+    check(app, script, "{app}:{top}")
+    write(app / "sh")
+    write(app / "node")
     check(app, script, "{top}:{app}")
-    with pytest.raises(ValueError, match="from PATH"):
+    with pytest.raises(ValueError, match="refusing"):
         check(app, script, "{app}:{top}")
 
 
