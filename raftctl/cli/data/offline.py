@@ -16,6 +16,7 @@ from raftctl.cli.install import unit_file
 from raftctl.config import installed_unit
 from raftctl.config.loader import load, pick
 from raftctl.config.own_address import HostNotListed, assume
+from raftctl.config.permissions import why_untrusted
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.net.permissions import find_user
 from raftctl.storage.datadir import DirectoryInUse
@@ -128,13 +129,23 @@ def become_owner(node: NodeConfig) -> None:
     """If running as root, switch to the node's user, so that the node can read the files written.
 
     If the data directory is missing and the service has a user, first create the directory for that user.
+    Raises `UsageError` if a service's user could have chosen the directory.
     """
     if os.geteuid() != 0:
         return
     with with_hints(node):
         name = installed_unit.service_user(node)
-        if os.path.isdir(node.data_dir):
-            found = os.stat(node.data_dir)
+        found = os.stat(node.data_dir) if os.path.isdir(node.data_dir) else None
+        # Whoever can edit the file can also drop "user" and change "serviceName", but not hide its unit.
+        if name is not None or installed_unit.find_unit(node.path)[0]:
+            why = why_untrusted(node.path, found.st_uid if found else 0)
+            if why:
+                raise UsageError(
+                    f"{node.path}: unsafe permissions: {why}, so another user may have chosen the data "
+                    f"directory {node.data_dir}; nothing was changed; review the file, then fix it with "
+                    "chown root and chmod go-w"
+                )
+        if found:
             owner = found.st_uid
             group = found.st_gid
         elif name is None:

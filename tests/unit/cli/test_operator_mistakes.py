@@ -157,8 +157,9 @@ def test_sudo_is_advised_for_all_services_too(command, monkeypatch, capfd):
 def test_restore_explains_how_to_create_a_missing_service_user(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(offline.installed_unit, "service_user", lambda _: "nix")
+    monkeypatch.setattr(offline, "why_untrusted", lambda *_: "")
     with pytest.raises(UsageError, match="unknown user nix; create it: useradd --system nix"):
-        offline.become_owner(SimpleNamespace(data_dir=str(tmp_path / "data" / "8089")))
+        offline.become_owner(SimpleNamespace(path="c.json", data_dir=str(tmp_path / "data" / "8089")))
     assert not (tmp_path / "data").exists()
 
 
