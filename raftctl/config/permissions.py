@@ -140,6 +140,21 @@ def install_hint(program: Sequence[str], arguments: Sequence[str] = ()) -> str:
     return f"install raftctl in /usr/local/bin and continue from there: {line}"
 
 
+def reclaim_command(data_dir: str) -> str:
+    """Return the command that gives the real path `data_dir` to root, without what its former user planted.
+
+    After `chown`, root would follow that user's links and run the commands in their journal, so both go once
+    the user is locked out. The journal becomes a new, empty file: the user may still have the old one open,
+    and a missing journal would say that nothing is running, whereas an empty one stops all resources.
+    """
+    quoted = shlex.quote(data_dir)
+    # No step may be skipped: `sudo` covers only one command, and the user can make `chown` report an error.
+    return "sh -c " + shlex.quote(
+        f"chown -R root {quoted}; chmod -R go-w {quoted}; find {quoted} -type l -print -delete; "
+        f"find {quoted} -maxdepth 1 -name resources.json -exec install -m 600 /dev/null {{}} \\;"
+    )
+
+
 def require_trusted_script(
     script: str, arguments: Sequence[str], user: int, search_path: str | None = None
 ) -> None:
@@ -268,8 +283,10 @@ def _first_problem(paths: Iterable[str], directory: str = "", hint: str = "") ->
             raise UsageError(f"{path}: {reason(error)}") from None
         if untrusted:
             component, why = untrusted
-            quoted = shlex.quote(directory)
-            if directory and component.startswith(directory):
-                hint = f"stop the service, then run: chown -R root {quoted} && chmod -R go-w {quoted}"
+            # `chown -R` does not follow a link to the directory, so the hint needs the real path.
+            real = trace_path(directory)[-1] if directory else ""
+            is_content = path.startswith(f"{directory}/") and component.startswith(f"{real}/")
+            if directory and (component == real or is_content):
+                hint = f"stop the service, then run: {reclaim_command(real)}"
             return f"{path}: unsafe permissions: {component} {why}; {hint or _hint_for(path)}"
     return ""

@@ -18,6 +18,7 @@ import zlib
 from collections.abc import Iterator
 from typing import Callable, NamedTuple
 
+from raftctl.config.permissions import reclaim_command
 from raftctl.raft.messages import INCARNATION, is_id
 from raftctl.storage import side_files
 from raftctl.storage.disk_io import (
@@ -345,7 +346,7 @@ def require_private(data_dir: str, user: int | None = None) -> None:
         command = f"chmod go-w {quoted}"
     elif user is not None and found.st_uid not in (0, user):
         problem = f"belongs to user {found.st_uid}"
-        command = f"chown -R {user} {quoted}"
+        command = f"chown -R {user} {quoted}" if user else reclaim_command(os.path.realpath(data_dir))
     else:
         return
     raise UsageError(f'{data_dir}: the data directory {problem}; use another "dataDir", or run: {command}')

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import struct
+import subprocess
 import sys
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from raftctl.cli import after_stop, start
 from raftctl.cli.main import main
 from raftctl.config import permissions
 from raftctl.config.loader import load
+from raftctl.storage import datadir
+from raftctl.util.errors import UsageError
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root has more to lose than who can write")
 
@@ -97,9 +100,49 @@ def test_writable_data_is_untrusted(config):
         os.chown(path, 1234, 0)
         assert permissions.problems(loaded, ()) == [
             f"{path}: unsafe permissions: {path} belongs to user 1234; stop the service, then run: "
-            f"chown -R root {data} && chmod -R go-w {data}"
+            + permissions.reclaim_command(str(data))
         ]
         os.chown(path, 0, 0)
+
+
+def service_hint(config):
+    (problem,) = permissions.problems(load(str(config), environ={}), ())
+    return problem
+
+
+def manual_start_hint(config):
+    with pytest.raises(UsageError) as refused:
+        datadir.require_private(str(config.parent / "d"), 0)
+    return str(refused.value)
+
+
+@pytest.mark.parametrize("find_hint", [service_hint, manual_start_hint])
+@pytest.mark.parametrize("name", ["d", "behind a link"])
+@pytest.mark.parametrize("has_journal", [True, False])
+def test_hint_for_switching_to_root_trusts_nothing_of_the_former_user(config, find_hint, name, has_journal):
+    data = config.parent / name
+    data.mkdir()
+    if name != "d":
+        (config.parent / "d").symlink_to(data)
+    (data / "instance").write_text("kept")
+    (data / "history").symlink_to(config)
+    journal = data / datadir.JOURNAL_FILE if has_journal else config.parent / "elsewhere"
+    with journal.open("w") as still_open:
+        for path in (data, *data.iterdir()):
+            os.lchown(path, 1234, 0)
+        subprocess.run(find_hint(config).partition("run: ")[2], shell=True, check=True)
+        still_open.write("planted")
+    # An empty journal stops all resources; a missing one says that none is running.
+    assert datadir.read_journal(str(data)) == ("" if has_journal else None)
+    assert not (data / "history").exists() and (data / "instance").read_text() == "kept"
+    assert permissions.problems(load(str(config), environ={}), ()) == []
+
+
+def test_hint_does_not_follow_another_users_link_to_the_data(config):
+    (config.parent / "victim").mkdir()
+    (config.parent / "d").symlink_to("victim")
+    os.lchown(config.parent / "d", 1234, 0)
+    assert "victim" not in service_hint(config)
 
 
 def test_all_program_modules_are_checked(config, tmp_path, monkeypatch):
