@@ -136,7 +136,8 @@ def show(result: object, text: str, *, as_json: bool) -> None:
 
 
 def columns(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return one line for each row, with the columns aligned."""
+    """Return one aligned line for each row. Cells are escaped, because other users may have chosen them."""
+    rows = [[escape(cell, keep="\\") for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths)).rstrip() for row in rows]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -428,12 +429,13 @@ def _no_successor(cluster: ClusterFacts) -> Iterator[Problem]:
         for row in blocked
         if row.ineligible is IneligibleReason.UNHEALTHY and (row.is_leader or not row.problem)
     ]
+    drained = [row for row in unhealthy if row.report and row.report.drained]
     steps = [
-        *(f"raftctl undrain {row.name}" for row in unhealthy if row.report and row.report.drained),
+        *(f"raftctl undrain {shlex.quote(row.name)}" for row in drained),
         *(_describe_retry(cluster, row) for row in unhealthy if _is_backing_off(row)),
         *(f"fix the problem that makes {row.name} unhealthy" for row in unhealthy if row.report),
         *(
-            f"raftctl undrain {row.name}, if it is drained; otherwise run raftctl status there"
+            f"raftctl undrain {shlex.quote(row.name)}, if it is drained; otherwise run raftctl status there"
             for row in unhealthy
         ),
         'bring a host back, or give one a "priority" above 0',
@@ -486,7 +488,7 @@ def _unreachable_members(cluster: ClusterFacts, own: MemberRow) -> Iterator[Prob
         elif problem.code in _MAY_BE_LOST and (observers := _observers(cluster, row)):
             problem = problem._replace(code=ProblemCode.PEER_CUT_OFF, subject=own.name, names=observers)
         elif problem.code in _MAY_BE_LOST and cluster.status.leader_address:
-            problem = problem._replace(if_lost=f"raftctl remove {row.name}")
+            problem = problem._replace(if_lost=f"raftctl remove {shlex.quote(row.name)}")
         yield problem
     connecting = tuple(row.name for row in cluster.members if row.problem_code is ProblemCode.CONNECTING)
     if connecting:
@@ -667,7 +669,7 @@ def _unreported_stop_failure(cluster: ClusterFacts) -> Iterator[Problem]:
             ProblemCode.STOP_FAILED,
             row.name,
             detail="failed to stop its resources",
-            command=f"raftctl fence confirm {row.name}",
+            command=f"raftctl fence confirm {shlex.quote(row.name)}",
             reason=Reason.STOP_FAILED,
         )
 
@@ -765,7 +767,7 @@ def _divergence(cluster: ClusterFacts) -> Iterator[Problem]:
             subject=own.name,
             detail=next(iter(names), "NAME"),
             names=names,
-            command=f"raftctl join {abbreviate(own.address)} --discard-data",
+            command=f"raftctl join {shlex.quote(abbreviate(own.address))} --discard-data",
             number=drift.index,
         )
 

@@ -131,7 +131,7 @@ def _failed_stop(host: HostFacts) -> Iterator[Problem]:
     if report.record and (last is None or (last.index, last.done) <= (report.record, False)):
         is_retried = error.reason is not Reason.STOP_UNVERIFIABLE
         code = ProblemCode.STOP_FAILED if is_retried else ProblemCode.STOP_UNVERIFIABLE
-        command = f"raftctl fence confirm {host.name(host.address)}"
+        command = f"raftctl fence confirm {shlex.quote(host.name(host.address))}"
     else:
         is_observable = error.reason is Reason.STOP_FAILED
         code = ProblemCode.STILL_RUNNING if is_observable else ProblemCode.STOP_UNCONFIRMED

@@ -68,7 +68,7 @@ class Alerting(enum.Enum):
 
 _OK, _WARNING, _UNKNOWN, _PROBLEM, _CRITICAL = Severity
 _APPLY_ALL = "then run on each: raftctl apply"
-_UNLOCK = "run: raftctl del {subject}"
+_UNLOCK = "run: raftctl del {quoted_subject}"
 _CONFIRM_STOP = "make sure that the resources have stopped, then run: {command}"
 _DMESG = "check the kernel log (dmesg)"
 _KEEP_ONE = (
@@ -89,7 +89,8 @@ _VOTERS = "{number} of {total} voters are reachable, {limit} are needed"
 class ProblemCode(enum.Enum):
     """One row per code: its JSON value, severity, message, hint, topic, and when it triggers an alert.
 
-    The message and the hint are templates over the fields of `Problem`.
+    The message and the hint are templates over the fields of `Problem`. In a command, use `quoted_host`,
+    `quoted_subject` or `quoted_detail`: another host may have chosen the text, and root will paste it.
     """
 
     severity: Severity
@@ -240,7 +241,7 @@ class ProblemCode(enum.Enum):
         _PROBLEM,
         "{detail}",
         "it was admitted but stayed in its own "
-        "cluster; repeat the join on {host}, or run: raftctl remove {host}",
+        "cluster; repeat the join on {host}, or run: raftctl remove {quoted_host}",
     )
     DATA_OUTDATED = "data_outdated", _PROBLEM, "{detail}", "stop raftctl on {host}; " + REJOIN_HINT
     DATA_IN_USE = (
@@ -291,7 +292,8 @@ class ProblemCode(enum.Enum):
         "awaiting_log",
         _PROBLEM,
         "{detail}",
-        "wait if it is joining; if it was removed before it received any data, run: raftctl join {subject}",
+        "wait if it is joining; if it was removed before it received any data, run: "
+        "raftctl join {quoted_subject}",
     )
     TWO_CLUSTERS_LISTED = (
         "two_clusters_listed",
@@ -304,7 +306,7 @@ class ProblemCode(enum.Enum):
         "removed",
         _PROBLEM,
         "{detail}",
-        "stop this node, or rejoin with: raftctl join {subject} --discard-data",
+        "stop this node, or rejoin with: raftctl join {quoted_subject} --discard-data",
     )
     NOT_A_MEMBER = (
         "not_a_member",
@@ -360,8 +362,8 @@ class ProblemCode(enum.Enum):
         "no leader: members refuse each other's data as outdated or "
         "copied, as after a restore from disk images; {subject} has the newest data",
         "if a copy of a node is running, stop the copy; otherwise run on all hosts: systemctl stop "
-        "{service}; then on {subject}: raftctl recover --lost {detail} && systemctl start {service}; then on "
-        "the other hosts, move the data aside and start the service; see raftctl help images",
+        "{service}; then on {subject}: raftctl recover --lost {quoted_detail} && systemctl start {service}; "
+        "then on the other hosts, move the data aside and start the service; see raftctl help images",
     )
     SPLIT_BRAIN = (
         "split_brain",
@@ -389,7 +391,7 @@ class ProblemCode(enum.Enum):
         _CRITICAL,
         "the stores on {names} and {subject} differ at entry {number}, and no majority agrees on either",
         "compare them with raftctl get --stale; if {subject} is right, run: "
-        "raftctl remove {detail}, then on {detail}: {command}; otherwise do "
+        "raftctl remove {quoted_detail}, then on {detail}: {command}; otherwise do "
         "the reverse",
     )
     STORE_OUTVOTED = (
@@ -467,7 +469,7 @@ class ProblemCode(enum.Enum):
         "unit_unloadable",
         _PROBLEM,
         "{detail}",
-        "see systemctl status {subject}, fix it, then run: systemctl daemon-reload",
+        "see systemctl status {quoted_subject}, fix it, then run: systemctl daemon-reload",
     )
     INTERFACE_DOWN = (
         "interface_down",
@@ -556,7 +558,7 @@ class ProblemCode(enum.Enum):
         _CRITICAL,
         "failed to stop its resources{detail} and is no longer responding; no other host will take over",
         "start raftctl on {host}, which retries the stop; or make sure that {host} is powered off, then run: "
-        "raftctl fence confirm {host}",
+        "raftctl fence confirm {quoted_host}",
     )
     STOP_UNVERIFIABLE = (
         "stop_unverifiable",
@@ -586,7 +588,7 @@ class ProblemCode(enum.Enum):
         "awaiting_fence",
         _CRITICAL,
         "cannot take over: waiting for confirmation that {subject} is off{detail}",
-        "make sure that {subject} is powered off, then run: raftctl fence confirm {subject}",
+        "make sure that {subject} is powered off, then run: raftctl fence confirm {quoted_subject}",
     )
     AWAITING_EMERGENCY = (
         "awaiting_emergency",
@@ -599,14 +601,14 @@ class ProblemCode(enum.Enum):
         "unit_active_on_standby",
         _CRITICAL,
         "{subject} is active on a standby, so it may be running twice",
-        "systemctl stop {subject}",
+        "systemctl stop {quoted_subject}",
     )
     UNIT_PROCESSES_LEFT = (
         "unit_processes_left",
         _PROBLEM,
         "{subject} has stopped, but some of its processes have not, so they may be running twice",
-        "see systemctl status {subject}; if they will not exit by themselves, run: systemctl kill {subject}; "
-        "to have every stop end them, give the unit KillMode=mixed",
+        "see systemctl status {quoted_subject}; if they will not exit by themselves, run: "
+        "systemctl kill {quoted_subject}; to have every stop end them, give the unit KillMode=mixed",
     )
     UNIT_ENABLED = (
         "unit_enabled",
@@ -659,7 +661,7 @@ class ProblemCode(enum.Enum):
         "{subject} is also on another host, with MAC address {detail}",
         "look for that MAC address on the other members (ip link), or in your switch's MAC table; if the "
         'address belongs to that machine, correct "vip" on every host and run: raftctl apply; if it is a '
-        "leftover copy of the VIP, run on that machine: ip address flush to {subject}",
+        "leftover copy of the VIP, run on that machine: ip address flush to {quoted_subject}",
     )
     LEADER_LACKS_RESOURCES = (
         "leader_lacks_resources",
@@ -679,7 +681,7 @@ class ProblemCode(enum.Enum):
         "leader_lacks_command",
         _CRITICAL,
         "no resources are running: the leader lacks the raftctl lead command that is waiting on {names}",
-        "start it on {host}, or run: raftctl transfer {subject}",
+        "start it on {host}, or run: raftctl transfer {quoted_subject}",
     )
     VIP_DIFFERS = (
         "vip_differs",
@@ -728,7 +730,7 @@ class ProblemCode(enum.Enum):
         "the cluster is paused{detail}, and {subject} is not responding: its "
         "resources may be down, and no other host will start them",
         "start raftctl on {subject}; or, if it "
-        "is definitely off, run: raftctl fence confirm {subject}, then raftctl resume",
+        "is definitely off, run: raftctl fence confirm {quoted_subject}, then raftctl resume",
     )
     PAUSED_INTERRUPTED = (
         "paused_interrupted",
@@ -1001,13 +1003,14 @@ class Problem(NamedTuple):
 
     def render(self) -> ProblemReport:
         fields = {**self._asdict(), "names": join_names(self.names), "size": render_size(self.size)}
+        fields.update({f"quoted_{key}": shlex.quote(fields[key]) for key in ("host", "subject", "detail")})
         message = self.code.message.format_map(fields)
         hint = self.code.hint.format_map(fields)
         if self.if_lost:
             hint += f"; if that host is permanently lost, reinstall it or run: {self.if_lost}"
         if self.transfer_to:
             name = self.transfer_to
-            hint += f"; or, to run the resources of {name} now: raftctl transfer {name}"
+            hint += f"; or, to run the resources of {name} now: raftctl transfer {shlex.quote(name)}"
         return ProblemReport(
             f"{self.host}: {message}" if self.host else message,
             hint or None,

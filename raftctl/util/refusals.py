@@ -6,6 +6,7 @@ Nodes exchange `Refusal` records, and code branches on their `reason`. The text 
 from __future__ import annotations
 
 import enum
+import shlex
 from typing import NamedTuple
 
 from raftctl.util.error_codes import ErrorCode
@@ -106,7 +107,7 @@ class Refusal(NamedTuple):
     @property
     def hint(self) -> str:
         """The operator's next step; "" if the general hint for the code applies."""
-        return _ROWS[self.reason].hint.format(subject=self.subject)
+        return _ROWS[self.reason].hint.format(subject=self.subject, quoted_subject=shlex.quote(self.subject))
 
     @property
     def changed_nothing(self) -> bool:
@@ -121,7 +122,10 @@ class Refusal(NamedTuple):
 
 
 class _Row(NamedTuple):
-    """In `text`, {size} and {duration} stand for `Refusal.limit` as bytes and as nanoseconds."""
+    """In `text`, {size} and {duration} stand for `Refusal.limit` as bytes and as nanoseconds.
+
+    A command in `hint` uses {quoted_subject}, because another host may have chosen the name.
+    """
 
     text: str
     hint: str = ""
@@ -191,7 +195,7 @@ _ROWS = {
     ),
     RefusalReason.SUCCESSOR_INELIGIBLE: _Row(
         "{subject} is not eligible to lead (drained or unhealthy)",
-        "raftctl status shows why; if it is drained, run: raftctl undrain {subject}",
+        "raftctl status shows why; if it is drained, run: raftctl undrain {quoted_subject}",
         may_have_effect=True,
     ),
     RefusalReason.SUCCESSOR_IS_WITNESS: _Row("{subject} is a witness", _FIND_SUCCESSOR, may_have_effect=True),
@@ -228,7 +232,7 @@ _ROWS = {
     RefusalReason.MEMBER_MAY_BE_ACTIVE: _Row(
         "resources may still be running on {subject}",
         "wait until another host has taken over; if {subject} is definitely off, run: raftctl fence confirm "
-        "{subject}",
+        "{quoted_subject}",
     ),
     RefusalReason.LAST_VOTER: _Row("{subject} is the last voter and cannot be removed", "stop it instead"),
     RefusalReason.QUORUM_AT_RISK: _Row(
@@ -275,7 +279,7 @@ _ROWS = {
     ),
     RefusalReason.ACTIVE_HOST_UNREACHABLE: _Row(
         "{subject} runs the resources and is unreachable",
-        "start it; if it is definitely off, run: raftctl fence confirm {subject}",
+        "start it; if it is definitely off, run: raftctl fence confirm {quoted_subject}",
     ),
     RefusalReason.FENCE_NOT_NEEDED: _Row(
         "the leader is not waiting for {subject}",

@@ -272,8 +272,8 @@ def _check_members(edit: _Edit) -> None:
         if omitted and not config.join:
             raise UsageError(
                 f'{config.path}: the member {omitted.name} is not in "clusterNodes" or "witness"; nothing '
-                f"was changed; list it, or first remove it (raftctl remove {omitted.name}) or restart it at "
-                "its new address (raftctl help port)"
+                f"was changed; list it, or first remove it (raftctl remove {shlex.quote(omitted.name)}) or "
+                "restart it at its new address (raftctl help port)"
             )
 
 

@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import re
+import shlex
 import shutil
 import time
 from collections.abc import Sequence
@@ -74,7 +75,8 @@ def decode(record_type: type[T], item: Item) -> T:
     try:
         return parse_record(record_type, item.value)
     except ValueError:
-        raise JobError(f"{item.key} has an invalid value; to reset it, run: raftctl del {item.key}") from None
+        reset = f"raftctl del {shlex.quote(item.key)}"
+        raise JobError(f"{item.key} has an invalid value; to reset it, run: {reset}") from None
 
 
 def explain(error: RaftctlError) -> str:

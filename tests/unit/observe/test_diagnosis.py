@@ -487,3 +487,14 @@ def test_a_failed_stop_is_not_said_to_be_retried_while_its_host_is_down():
     status = node_status(leader_address=H1, last_record=Record(7, 1, down.instance, 1, 1, stop_failures=1))
     found = codes(row("h1", is_leader=True), down, row("h3"), status=status)
     assert Code.STOP_FAILED_HOST_DOWN in found and Code.STOP_FAILED not in found
+
+
+def test_suggested_commands_quote_a_members_name():
+    leader = row("h1", is_leader=True)
+    for member, command in (
+        (row("h2", Code.PEER_TIMEOUT), "remove"),
+        (row("h2", ineligible=UNHEALTHY), "undrain"),
+        (row("h2", ineligible=UNHEALTHY, report=report(drained=True)), "undrain"),
+    ):
+        found = problems(leader, member._replace(name="x;reboot"), row("h3", ineligible=WITNESS))
+        assert any(f"raftctl {command} 'x;reboot'" in problem.hint for problem in found)

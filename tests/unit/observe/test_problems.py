@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
+import shlex
+
 import pytest
 
 from raftctl.observe.problems import Problem, ProblemCode, ProblemReport, Severity
 from raftctl.observe.report import read_peer_report
 from raftctl.util.addresses import parse
+from raftctl.util.refusals import Refusal, RefusalReason
 
 
 def test_every_row_renders_and_is_named_after_its_value():
@@ -27,3 +31,12 @@ def test_a_code_from_a_newer_release_keeps_its_message_and_severity():
 )
 def test_peer_text_is_sanitized_but_keeps_backslashes(sent, expected):
     assert read_peer_report(ProblemReport, {"problem": sent}).problem == expected
+
+
+def test_commands_in_hints_quote_names():
+    name = "x;reboot"
+    fields = {"subject": name, "detail": name, "transfer_to": name, "peer": parse("tcp://h2:8089")}
+    hints = [Problem(code, name, **fields).render().hint for code in ProblemCode]
+    hints += [Refusal(reason, name).hint for reason in RefusalReason]
+    command = r"(?:(?:raftctl|systemctl) (?!on )[a-z]+(?: confirm| --lost)?|flush to) ('?x;reboot'?)"
+    assert set(re.findall(command, "\n".join(hints))) == {shlex.quote(name)}
