@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 
@@ -12,8 +13,9 @@ from raftctl.cli.main import main
 
 TIMEOUT_S = 60
 # The only real programs in PATH, so that a recipe cannot change this machine.
-HARMLESS = ("cat", "cut", "date", "grep", "ls", "sort", "tail")
+HARMLESS = ("cat", "cut", "date", "grep", "ls", "mkdir", "sort", "tail", "tr")
 IN_SYNC = "master_link_status:up"
+SECRET = "canary"
 
 
 @pytest.fixture
@@ -41,14 +43,29 @@ def contents(root):
     }
 
 
+def fake(root, *names, script=""):
+    """Create programs that append their command line to the file "arguments", and then run `script`."""
+    log = shlex.quote(str(root / "arguments"))
+    for name in names:
+        create(root, {f"bin/{name}": f'#!/bin/sh\necho {name} "$*" >> {log}\n{script}\n'})
+        (root / "bin" / name).chmod(0o755)
+
+
+def here_document(recipe_text, name):
+    """Return the literal text that a recipe writes to the file `name`."""
+    (text,) = re.findall(rf"{re.escape(name)} <<'END'\n(.*?)^END$", recipe_text, re.MULTILINE | re.DOTALL)
+    return text
+
+
 def run(root, script, **environment):
-    (root / "bin").mkdir()
+    (root / "bin").mkdir(exist_ok=True)
     for name in HARMLESS:
         (root / "bin" / name).symlink_to(shutil.which(name))
     return subprocess.run(
         ["/bin/sh", "-c", script],
         cwd=root,
-        env={"PATH": "bin", **environment},
+        env={"PATH": str(root / "bin"), **environment},
+        stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
@@ -109,7 +126,7 @@ def test_the_redis_hosts_are_set_once_for_the_configuration_and_the_script(tmp_p
 
 def expect_redis_verdict(root, script, event, may_lead, **environment):
     """Run the recipe's hook on the host with the ID "this". The last regular promotion was at time 100."""
-    (hook,) = re.findall(r"redis\.sh <<'END'\n(.*?)^END$", script, re.MULTILINE | re.DOTALL)
+    hook = here_document(script, "redis.sh")
     create(root, {"etc/raftctl/redis.password": "password", "var/lib/redis/raftctl.id": "this"})
     fakes = """
         HOSTS="h1 h2"
@@ -175,9 +192,43 @@ def test_only_the_redis_of_the_latest_emergency_is_promoted(tmp_path, recipe, ev
 def test_the_release_notes_replace_the_compose_script_only_with_a_whole_one(tmp_path, recipe, is_upgraded):
     settings = '#!/bin/sh -e\nDIR=/opt/shop PROJECT=shop SERVICES="web"\n'
     script = recipe("compose")
-    (body,) = re.findall(r"app\.sh <<'END'\n(.*?)^END$", script, re.MULTILINE | re.DOTALL)
+    body = here_document(script, "app.sh")
     create(tmp_path, {"app.sh": settings + "old\n", "recipe": script if is_upgraded else "esac\n"})
     steps = "".join(example("raftctl-stability.7", step) for step in ("> app.sh.new", "mv app.sh.new"))
     commands = "raftctl() { cat recipe; }\n" + steps.replace("/etc/raftctl", ".")
     subprocess.run(["sh", "-c", commands], cwd=tmp_path, timeout=TIMEOUT_S, check=is_upgraded)
     assert (tmp_path / "app.sh").read_text() == settings + (body if is_upgraded else "old\n")
+
+
+def prepare_redis(root):
+    files = {"etc/raftctl/redis.password": f"{SECRET}\n", "etc/redis/redis.conf": ""}
+    create(root, {**files, "var/backups/old": "", "var/lib/redis/dump.rdb": ""})
+    fake(root, "apt-get", "raftctl", "runuser", "systemctl")
+    fake(root, "redis-cli", script="{ cat; echo; } >> input; echo aof_last_bgrewrite_status:ok")
+
+
+def test_the_redis_password_is_in_no_argument(tmp_path, recipe):
+    prepare_redis(tmp_path)
+    assert run(tmp_path, recipe("redis")).returncode == 0
+    assert SECRET not in (tmp_path / "arguments").read_text()
+    assert (tmp_path / "input").read_text().split() == [SECRET, SECRET]
+
+
+@pytest.mark.parametrize("provider", ["hetzner", "ec2"])
+def test_the_token_of_a_cloud_api_is_in_no_argument(tmp_path, recipe, provider):
+    create(tmp_path, {"etc/raftctl/hcloud.token": f"{SECRET}\n"})
+    fake(tmp_path, "aws")
+    fake(tmp_path, "curl", script=f"case $* in */api/token) echo {SECRET} ;; *@-*) cat >> headers ;; esac")
+    hooks = {
+        "hetzner": here_document(recipe("floating"), "floating.sh"),
+        "ec2": example("raftctl-operations.7", "aws ec2"),
+    }
+    assert run(tmp_path, hooks[provider]).returncode == 0
+    assert SECRET not in (tmp_path / "arguments").read_text()
+    assert {line.split()[-1] for line in (tmp_path / "headers").read_text().splitlines()} == {SECRET}
+
+
+def test_the_url_of_a_webhook_is_in_no_argument(capfd):
+    assert main(["help", "webhook"]) == 0
+    (command,) = re.findall(r'"alert": "(curl .*)"', capfd.readouterr().out)
+    assert "://" not in command
