@@ -325,3 +325,8 @@ def test_every_lab_program_is_listed_for_the_release_checklist():
     programs = {path.name for path in (TOP / "tests" / "lab").iterdir() if path.is_file() and not path.suffix}
     programs.remove("lab")  # manages the hosts, and tests nothing
     assert programs <= set(re.findall(r"`([\w-]+)", first_column))
+
+
+@pytest.mark.parametrize("name", VISIBLE_COMMANDS)
+def test_no_example_in_help_names_a_file_that_another_user_can_create(name):
+    assert [example for example in VISIBLE_COMMANDS[name].examples if "/tmp/" in example] == []

@@ -13,9 +13,10 @@ from raftctl.cli.main import main
 
 TIMEOUT_S = 60
 # The only real programs in PATH, so that a recipe cannot change this machine.
-HARMLESS = ("cat", "cut", "date", "grep", "ls", "mkdir", "sort", "tail", "tr")
+HARMLESS = ("cat", "cut", "date", "dd", "grep", "ls", "mkdir", "sort", "tail", "tr")
 IN_SYNC = "master_link_status:up"
 SECRET = "canary"
+THIS_ID = "0a1b2c3d-0000-4000-8000-123456789abc"
 
 
 @pytest.fixture
@@ -109,10 +110,12 @@ def test_postgresql_is_copied_only_if_no_server_uses_its_directory(tmp_path, cap
     (copy,) = re.findall(r"^ +mount .*\n(?:\n* .*\n)*", capfd.readouterr().out, re.MULTILINE)
     if is_running:
         create(tmp_path, {"var/lib/postgresql/15/main/postmaster.pid": "100"})
-    programs = ("mount", "mkdir", "systemctl", "cp", "rmdir", "umount")
+    programs = ("mount", "mkdir", "systemctl", "chown", "runuser", "cp", "rmdir", "umount")
     fakes = "".join(f"{name}() {{ echo {name}; }}\n" for name in programs)
     done = run(tmp_path, fakes + copy.replace("/var/", "var/"))
-    assert done.stdout.split() == ["mount", "mkdir", "systemctl", "rmdir" if is_running else "cp", "umount"]
+    # Root must not copy from a directory that the user postgres controls.
+    steps = ["rmdir"] if is_running else ["chown", "runuser"]
+    assert done.stdout.split() == ["mount", "mkdir", "systemctl", *steps, "umount"]
     assert bool(done.returncode) == is_running
 
 
@@ -125,9 +128,10 @@ def test_the_redis_hosts_are_set_once_for_the_configuration_and_the_script(tmp_p
 
 
 def expect_redis_verdict(root, script, event, may_lead, **environment):
-    """Run the recipe's hook on the host with the ID "this". The last regular promotion was at time 100."""
+    """Run the recipe's hook on the host that "this" stands for. The last regular promotion was at 100."""
     hook = here_document(script, "redis.sh")
-    create(root, {"etc/raftctl/redis.password": "password", "var/lib/redis/raftctl.id": "this"})
+    create(root, {"etc/raftctl/redis.password": "password", "var/lib/redis/raftctl.id": THIS_ID})
+    environment = {name: value.replace("this", THIS_ID) for name, value in environment.items()}
     fakes = """
         HOSTS="h1 h2"
         raftctl() {
@@ -232,3 +236,59 @@ def test_the_url_of_a_webhook_is_in_no_argument(capfd):
     assert main(["help", "webhook"]) == 0
     (command,) = re.findall(r'"alert": "(curl .*)"', capfd.readouterr().out)
     assert "://" not in command
+
+
+@pytest.mark.parametrize("use", ["hook", "naming the primary", "emergency"])
+@pytest.mark.parametrize("is_link", [False, True])
+def test_root_reads_the_redis_id_through_no_link(tmp_path, capfd, recipe, use, is_link):
+    prepare_redis(tmp_path)
+    create(tmp_path, {"private" if is_link else "var/lib/redis/raftctl.id": THIS_ID})
+    if is_link:
+        (tmp_path / "var/lib/redis/raftctl.id").symlink_to(tmp_path / "private")
+    fake(tmp_path, "raftctl", script=f'[ "$*" != "get --stale redis.primary" ] || echo {THIS_ID}; cat')
+    assert main(["help", "redis"]) == 0
+    blocks = re.findall(r"(?:^    .*\n\n)+", capfd.readouterr().out.replace("/var/", "var/"), re.MULTILINE)
+    scripts = {
+        "hook": here_document(recipe("redis"), "redis.sh"),
+        "naming the primary": next(text for text in blocks if "put redis.primary" in text),
+        "emergency": next(text for text in blocks if "acl setuser" in text),
+    }
+    create(tmp_path, {"arguments": ""})
+    done = run(tmp_path, scripts[use], RAFTCTL_EVENT="leader")
+    assert bool(done.returncode) == is_link
+    assert (THIS_ID in done.stdout + (tmp_path / "arguments").read_text()) != is_link
+
+
+def test_the_redis_hook_passes_on_only_an_id(tmp_path, recipe):
+    prepare_redis(tmp_path)
+    create(tmp_path, {"var/lib/redis/raftctl.id": "--config=planted"})
+    fake(tmp_path, "raftctl", script="echo --config=planted")
+    assert run(tmp_path, here_document(recipe("redis"), "redis.sh"), RAFTCTL_EVENT="leader").returncode
+    assert not (tmp_path / "arguments").exists()
+
+
+def test_root_writes_the_redis_id_through_no_link(tmp_path, recipe):
+    """The shell's noclobber option protects only regular files, not a disk."""
+    prepare_redis(tmp_path)
+    (tmp_path / "var/lib/redis/raftctl.id").symlink_to("/dev/null")
+    assert "raftctl.id" in run(tmp_path, recipe("redis")).stderr
+
+
+@pytest.mark.parametrize(
+    "name, path",
+    [
+        ("redis", "etc/redis/redis.conf"),
+        ("postgresql", "etc/postgresql/15/main/start.conf"),
+        ("postgresql", "etc/postgresql/15/main/postgresql.conf"),
+        ("postgresql", "etc/postgresql/15/main/pg_hba.conf"),
+    ],
+)
+def test_a_configuration_that_belongs_to_a_service_is_edited_as_its_user(tmp_path, recipe, name, path):
+    prepare_redis(tmp_path)
+    create(tmp_path, {path: "old", "etc/raftctl/off.sh": "", "dev/disk/by-id/wwn-0x6001405b1c2d3e4f": ""})
+    fake(tmp_path, "sed")
+    run(tmp_path, recipe(name))
+    assert (tmp_path / path).read_text() == "old"
+    file = path.rpartition("/")[2]
+    (edit,) = (line for line in (tmp_path / "arguments").read_text().splitlines() if line.endswith(file))
+    assert edit.startswith(f"runuser -u {'postgres' if name == 'postgresql' else name} -- ")
