@@ -330,3 +330,9 @@ def test_every_lab_program_is_listed_for_the_release_checklist():
 @pytest.mark.parametrize("name", VISIBLE_COMMANDS)
 def test_no_example_in_help_names_a_file_that_another_user_can_create(name):
     assert [example for example in VISIBLE_COMMANDS[name].examples if "/tmp/" in example] == []
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_curl_reports_its_errors_in_every_example(name):
+    options = re.findall(r"curl \\-(\w+)", page(name))
+    assert [each for each in options if "s" in each and "S" not in each] == []
