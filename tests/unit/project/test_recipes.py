@@ -292,3 +292,21 @@ def test_a_configuration_that_belongs_to_a_service_is_edited_as_its_user(tmp_pat
     file = path.rpartition("/")[2]
     (edit,) = (line for line in (tmp_path / "arguments").read_text().splitlines() if line.endswith(file))
     assert edit.startswith(f"runuser -u {'postgres' if name == 'postgresql' else name} -- ")
+
+
+@pytest.mark.parametrize(
+    "failing, starts",
+    [
+        pytest.param("--no-start --no-deps", True, id="a service needs the volumes of one not yet created"),
+        pytest.param("-p app", False, id="the Compose file is invalid"),
+    ],
+)
+def test_the_compose_application_starts_whenever_compose_can_create_it(tmp_path, recipe, failing, starts):
+    settings = '#!/bin/sh -e\nDIR=. PROJECT=app SERVICES="web"\n'
+    create(tmp_path, {"app.sh": settings + here_document(recipe("compose"), "app.sh")})
+    (tmp_path / "app.sh").chmod(0o755)
+    fake(tmp_path, "docker", script=f'case $* in *"{failing}"*) exit 1 ;; esac')
+    fake(tmp_path, "seq", "timeout", script="echo 1")
+    fake(tmp_path, "sleep", "xargs")
+    assert (run(tmp_path, "./app.sh start").returncode == 0) == starts
+    assert ("up -d" in (tmp_path / "arguments").read_text()) == starts
