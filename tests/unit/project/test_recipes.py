@@ -310,3 +310,8 @@ def test_the_compose_application_starts_whenever_compose_can_create_it(tmp_path,
     fake(tmp_path, "sleep", "xargs")
     assert (run(tmp_path, "./app.sh start").returncode == 0) == starts
     assert ("up -d" in (tmp_path / "arguments").read_text()) == starts
+
+
+def test_the_keepalived_guide_maps_a_fault_to_the_hook_that_a_promotion_undoes():
+    (row,) = re.findall(r"^notify_fault .*", example("raftctl-recipes.7", "notify_fault"), re.MULTILINE)
+    assert row.split()[1] == '"follower"'
