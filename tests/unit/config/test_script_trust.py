@@ -176,6 +176,7 @@ def test_a_path_that_cannot_be_read_is_refused(app, monkeypatch):
         check(app, "sh {app}/file")
 
 
+@as_root
 def test_a_dead_mount_among_the_arguments_is_no_error(app, monkeypatch):
     fail_below(monkeypatch, app, errno.ENOTCONN)
     assert warnings(app, "timeout 5 sh {app}/health.sh") == []
