@@ -1,5 +1,6 @@
 """Runs documented commands on the operator's machine, whose ssh and scp reach the lab hosts."""
 
+import json
 import os
 import shlex
 import subprocess
@@ -36,12 +37,19 @@ def run_as_operator(lab, script, directory):
     return done.stdout
 
 
-def install_from_readme(lab):
-    """Run the first shell block in the README's section "Install", unchanged."""
-    commands = Section("Install").block("sh")
+def install_from_readme(lab, config):
+    """Run the shell block in the README's section "Install", with the dict `config` as config.json.
+
+    Without services, it skips the line that disables nginx. Returns the directory with the files.
+    """
+    lines = Section("Install").block("sh").splitlines(keepends=True)
+    commands = "".join(line for line in lines if "services" in config or "nginx" not in line)
     checkout = os.path.join(lab.directory, "checkout")
     os.mkdir(checkout)
     os.symlink(os.path.join(TOP, "raftctl.py"), os.path.join(checkout, "raftctl.py"))
+    with open(os.path.join(checkout, "config.json"), "w", encoding="utf-8") as file:
+        json.dump(config, file)
     print(run_as_operator(lab, commands, checkout), end="", flush=True)
     in_parallel(lab.expect_bytecode, HOSTS)
     in_parallel(lab.copy_program, HOSTS)  # used only by lab.state()
+    return checkout

@@ -14,13 +14,23 @@ def page(name):
 def literals(source):
     """Return the unescaped text of each `.Bd -literal` block in `source`."""
     blocks = re.findall(r"^\.Bd -literal.*?\n(.*?)^\.Ed$", source, re.MULTILINE | re.DOTALL)
-    return [text.replace(r"\-", "-").replace(r"\(aq", "'").replace(r"\e", "\\") for text in blocks]
+    return [_unescape(text) for text in blocks]
+
+
+def _unescape(text):
+    return text.replace(r"\-", "-").replace(r"\(aq", "'").replace(r"\(dq", '"').replace(r"\e", "\\")
 
 
 def example(name, marker):
     """Return the only example in a page that contains `marker`."""
     (text,) = (text for text in literals(page(name)) if marker in text)
     return text
+
+
+def display(name, marker):
+    """Return the only one-line example (`.Dl`) in a page that contains `marker`."""
+    (text,) = (text for text in re.findall(r"^\.Dl (.*)", page(name), re.MULTILINE) if marker in text)
+    return _unescape(text)
 
 
 def documented_monitors():

@@ -9,10 +9,10 @@ _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 class Section:
-    """The text under the heading `title`, including its subsections."""
+    """The text under the heading `title`, with its subsections. "raftctl" is only the introduction."""
 
     def __init__(self, title):
-        pattern = rf"^(##+) {re.escape(title)}\n(.*?)(?=^(?:##|\1) |\Z)"
+        pattern = rf"^(#+) {re.escape(title)}\n(.*?)(?=^(?:##|\1) |\Z)"
         self._text = re.search(pattern, README.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)[2]
         self.subtitles = re.findall(r"^###+ (.*)", self._text, re.MULTILINE)
 

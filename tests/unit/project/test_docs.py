@@ -7,9 +7,11 @@ import subprocess
 import sys
 
 import pytest
+from support.cluster import raftctl
 from support.keys import write_secret
 from support.man_pages import literals, page
 from support.paths import TOP
+from support.readme import Section
 
 from raftctl.actions import ACTIONS, Trait, has_trait
 from raftctl.cli.commands import CONFIG, NODE, VISIBLE_COMMANDS
@@ -43,6 +45,7 @@ PAGES = (
     "raftctl-stability.7",
 )
 MAX_LINE_LENGTH = 110
+MAX_README_WORDS = 1700
 TIMEOUT_S = 60
 
 
@@ -224,35 +227,32 @@ def test_hook_events_variables_and_fields_are_documented():
 # --- README.md
 
 
-@pytest.mark.parametrize("name", list(VISIBLE_COMMANDS))
-def test_readme_lists_command(name):
-    assert re.search(rf"^\|[^|]*`{name}[ `\[]", README, re.MULTILINE)
+def test_readme_is_short_enough_to_finish():
+    assert len(README.split()) <= MAX_README_WORDS, "caveats and details belong in the manual"
 
 
 def test_readme_mentions_only_existing_commands_and_options():
-    table = README.split("| Commands |")[1].split("\n\n")[0]
-    assert set(re.findall(r"`([a-z][a-z-]*)[^`]*`", table)) <= set(VISIBLE_COMMANDS)
+    code = re.sub("#.*", "", "\n".join(re.findall(r"`+([^`]+)`+", README)))
+    commands = set(re.findall(r"(?<!mail -s )\braftctl(?:\.py)? ([a-z][a-z-]+)", code))
+    assert "transfer" in commands and commands <= set(VISIBLE_COMMANDS)
     known = {
         flag for command in VISIBLE_COMMANDS.values() for flags, _ in command.arguments for flag in flags
     }
     assert set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) <= known | {"--config", "--node"}
 
 
-def test_readme_configuration_matches_the_manual():
-    (text,) = re.findall(r"echo '(\{.*\})' > config\.json", README)
-    assert text == example_configurations()[0].strip()
+@pytest.mark.parametrize("topic", sorted(set(re.findall(r"raftctl(?:\.py)? help (\w+)", README))))
+def test_help_finds_the_topics_that_the_readme_names(topic):
+    assert raftctl("help", topic).returncode == 0
 
 
-def test_readme_hook_script_matches_the_manual():
-    blocks = re.findall(r"^```sh\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
-    in_readme = next(text for text in blocks if text.startswith("#!"))
-    in_page = next(text for text in literals(page("raftctl-hooks.7")) if text.startswith("#!"))
-    assert in_page.split() == in_readme.split()
-    subprocess.run(["sh", "-n"], input=in_readme, text=True, timeout=TIMEOUT_S, check=True)
+def test_readme_configuration_loads(tmp_path):
+    write_secret(tmp_path / "secret")
+    load_text(Section("raftctl").block("json"), tmp_path)
 
 
-def test_readme_refers_only_to_existing_pages():
-    for path in re.findall(r"`(man/[^`]+)`", README):
+def test_readme_refers_only_to_existing_files():
+    for path in re.findall(r"(?:\]\(|`man )([^)#`]+)", README):
         assert (TOP / path).is_file(), path
 
 
@@ -332,7 +332,7 @@ def test_no_example_in_help_names_a_file_that_another_user_can_create(name):
     assert [example for example in VISIBLE_COMMANDS[name].examples if "/tmp/" in example] == []
 
 
-@pytest.mark.parametrize("name", PAGES)
+@pytest.mark.parametrize("name", ["README.md", *(f"man/{name}" for name in PAGES)])
 def test_curl_reports_its_errors_in_every_example(name):
-    options = re.findall(r"curl \\-(\w+)", page(name))
+    options = re.findall(r"curl \\?-(\w+)", (TOP / name).read_text(encoding="utf-8"))
     assert [each for each in options if "s" in each and "S" not in each] == []
