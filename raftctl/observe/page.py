@@ -90,14 +90,15 @@ def render(overview: Overview) -> bytes:
     members = status.members
     problems = status.problems
     state = status.state
-    page, body = _new_page(summary.headline(status))
+    outage = summary.outage(status)
+    page, body = _new_page("; ".join(filter(None, (outage, summary.headline(status)))))
     _add_header(
         body,
-        summary.describe_leader(status),
+        outage or summary.describe_leader(status),
         summary.verdict(status),
         "error" if problems else "ok",
         _facts(overview),
-        is_error=not summary.has_leader(status),
+        is_error=bool(outage) or not summary.has_leader(status),
     )
     if problems:
         _add_problems(body, problems)
@@ -138,6 +139,7 @@ def _facts(overview: Overview) -> list[str]:
     voters = f"{status.voters_reachable} of {status.voters} voters reachable, {status.voters_needed} needed"
     blocker = summary.why_not_promoted(status)
     return [
+        summary.describe_leader(status) if summary.outage(status) else "",
         " · ".join(filter(None, (tenure, voters))) if status.voters else "",
         summary.paused(status) or "",
         f"not promoted: {blocker}" if blocker else "",

@@ -9,7 +9,7 @@ from raftctl.failover.event_names import LEADER_HOOK
 from raftctl.failover.model import State
 from raftctl.ipc import LeadState
 from raftctl.observe.outage import find_stopped
-from raftctl.observe.problems import ProblemCode
+from raftctl.observe.problems import ProblemCode, join_names
 from raftctl.observe.report import MemberRow, StateReply, StatusReply
 from raftctl.util import node_states
 from raftctl.util.clock import readable
@@ -26,6 +26,20 @@ _NOTICED_LATE = (
     Reason.INTERFACE_DOWN,
     Reason.UNKNOWN,
 )
+# The headline of an outage names at most this many resources, and counts them if there are more.
+_NAMES_LIMIT = 3
+
+
+def outage(status: StatusReply) -> str | None:
+    """Say what is down; return None if no outage is known. The gap in a switchover is not an outage."""
+    codes = {problem.code for problem in status.problems}
+    if ProblemCode.RESOURCES_DOWN in codes:
+        names = status.resources_down
+        subject = join_names(names) if len(names) <= _NAMES_LIMIT else counted(len(names), "resource")
+        return f"{subject} {'is' if len(names) == 1 else 'are'} down"
+    if ProblemCode.MONITOR_FAILING in codes:
+        return "the service is down: its monitor keeps failing"
+    return None
 
 
 def paused(status: StatusReply) -> str | None:

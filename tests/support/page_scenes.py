@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftctl.observe.leaderships import Tenure
 from raftctl.observe.page import Overview
+from raftctl.observe.problems import Problem, ProblemCode
 from support.status_replies import read_status
 
 NOW_S = 1_782_000_000.0
@@ -60,6 +61,11 @@ def overview(rows, leaders, problems=(), commands=(), pause=None, **state):
             Tenure(f"tcp://{host}:8089", term, NOW_S - started * HOUR_S, cause, ended_s or NOW_S, ended_s)
         )
     return Overview(read_status(status), tuple(tenures), NOW_S)
+
+
+def _with_outage(scene, *names):
+    problem = Problem(ProblemCode.RESOURCES_DOWN, names=names, detail="are").render()
+    return scene._replace(status=scene.status._replace(problems=(problem,), resources_down=names))
 
 
 _DAY = [
@@ -167,6 +173,9 @@ SCENES = {
             )
         ],
         pause={"since": "2026-06-20T23:50:00.000Z", "by": "root@h1", "runsAt": "tcp://h2:8089"},
+    ),
+    "outage": _with_outage(
+        overview([row("h1"), row("h2", True), row("h3")], _DAY), "10.0.0.50", "nginx.service"
     ),
     "evil": overview(
         [row(EVIL, True, address="tcp://h1:8089"), row("h2", problem=EVIL)],

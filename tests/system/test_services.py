@@ -94,6 +94,7 @@ def test_every_host_says_what_is_down_until_a_broken_replacement_is_undone(tmp_p
                 lambda host=host: host.problem_codes() == ["resources_down", "addition_failed"], host.log_text
             )
             assert sorted(host.request("status")["resourcesDown"]) == ["bad.service", "web.service"]
+            assert host.raftctl("status").stdout.splitlines()[0].endswith(b".service are down")
 
         assert apply("web.service") == 0
         assert leader.systemd.state("web.service") == "active"

@@ -144,7 +144,7 @@ def _watch_screen(options: argparse.Namespace) -> list[str]:
 
 def describe(status: StatusReply, *, verbose: bool = False) -> list[str]:
     """Return the lines of the report. `verbose` adds Raft's internals."""
-    lines = list(filter(None, (summary.paused(status), summary.headline(status))))
+    lines = list(filter(None, (summary.outage(status), summary.paused(status), summary.headline(status))))
     notes = [*_notes(status)]
     for problem in status.problems:
         notes += [("problem", problem.problem), ("    try", problem.hint or "")]
@@ -335,6 +335,7 @@ def evaluate(status: StatusReply) -> tuple[int, str, str]:
     else:
         level = WARNING if status.problems else OK
     parts = [
+        summary.outage(status),
         summary.paused(status),
         summary.headline(status),
         summary.why_not_promoted(status),

@@ -110,6 +110,7 @@ def test_all_text_is_escaped():
         ("long-names", "reporting-database-primary-02 leads, 2 of 3 voters, 1 problem"),
         ("takeover", "h1 is elected but not promoted, 2 of 3 voters, 1 problem"),
         ("interim", "h1 is elected but not promoted, 1 of 1 voters"),
+        ("outage", "10.0.0.50 and nginx.service are down; h2 leads, 3 of 3 voters, 1 problem"),
     ],
 )
 def test_title_summarizes_the_cluster(scene, title):
@@ -121,6 +122,14 @@ def test_problems_and_hints_come_before_the_members():
     phrases = ["1 problem", "h2 leads", "h3: connection refused", "Hint: check that raftctl", "Members"]
     assert [body.index(phrase) for phrase in phrases] == sorted(body.index(phrase) for phrase in phrases)
     assert "no problems" in read("calm").body
+
+
+def test_outage_is_the_headline_and_the_leader_follows_it():
+    found = read("outage")
+    assert found.texts["h1"] == ["10.0.0.50 and nginx.service are down"]
+    assert ("h1", {"class": "error long"}) in found.elements
+    assert found.texts["p"][:2] == ["1 problem", "h2 leads"]
+    assert read("calm").body.count("h2 leads") == 1
 
 
 def test_p2_interim_leader_is_not_shown_as_the_leader():

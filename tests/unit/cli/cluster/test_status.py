@@ -269,6 +269,31 @@ def test_pause_is_shown_first():
     assert describe(dict(STATUS, pause=dict(pause, runsAt=None)))[0].endswith(", no host is active")
 
 
+@pytest.mark.parametrize("pause", [None, {"since": "2026-01-02T03:04:05.000Z", "by": "root@h1"}])
+@pytest.mark.parametrize(
+    ("codes", "down", "outage"),
+    [
+        (["resources_down"], ["web"], "web is down"),
+        (["resources_down"], ["10.0.0.50", "db", "web"], "10.0.0.50, db and web are down"),
+        (["resources_down"], ["10.0.0.50", "10.0.0.51", "db", "web"], "4 resources are down"),
+        (["monitor_failing"], [], "the service is down: its monitor keeps failing"),
+        (["monitor_failing", "resources_down"], ["web"], "web is down"),
+    ],
+)
+def test_outage_is_shown_before_the_pause_and_the_leader(codes, down, outage, pause):
+    problems = [{"problem": "text", "code": code, "critical": True} for code in codes]
+    reply = dict(HEALTHY, problems=problems, resourcesDown=down, pause=pause)
+    first, second, *_ = describe(reply)
+    assert first == outage
+    assert second.startswith("paused" if pause else "h2 leads")
+    assert evaluate(reply)[1].startswith(f"{first}; {second}; ")
+
+
+def test_gap_in_a_switchover_is_not_shown_as_an_outage():
+    reply = dict(HEALTHY, members=with_reports(h2={"state": "CANDIDATE"}), resourcesDown=["web"])
+    assert describe(reply)[0] == evaluate(reply)[1] == "h2 is elected but not promoted, 2 of 2 voters"
+
+
 DATA = "voters={};2:;2:;0;2 problems={};0;;0 behind=1;;;0 term=7c"
 
 
