@@ -358,6 +358,13 @@ h1.error { color: var(--error); }
 .changes li { padding: .5rem 0; border-top: 1px solid var(--line); }
 .changes time { margin-right: .8rem; color: var(--soft); }
 footer { margin-top: 1.8rem; }
+/* A browser keeps showing the old page while a reload hangs. Each successful reload restarts the delay. */
+body::before { content: "This page is out of date: its host is not responding."; visibility: hidden;
+  position: fixed; inset: 0 0 auto; z-index: 1; padding: .8rem 1rem; text-align: center; font-size: 1.5rem;
+  font-weight: 600; color: var(--paper); background: var(--error); animation: reveal 0s 25s forwards; }
+body > * { animation: gray 0s 25s forwards; }
+@keyframes reveal { to { visibility: visible; } }
+@keyframes gray { to { filter: grayscale(1); opacity: .5; } }
 @media (min-width: 1000px) { .columns { grid-template-columns: 3fr 2fr; } }
 @media (min-width: 1600px) {
   :root { font-size: 1.45vw; }

@@ -285,13 +285,13 @@ for (const [scene, page] of Object.entries(pages)) for (const width of widths) {
 </script>"""
 
 
-def test_pages_fit_phone_desktop_and_wall_screens_in_a_browser(tmp_path):
+def run_in_browser(tmp_path, template, pages, *options):
+    """Load `template` with `pages` in Chromium, and return the JSON that its script leaves in the body."""
     browser = shutil.which("chromium")
     if not browser:
         pytest.skip("needs chromium: apt-get install chromium")
-    pages = {name: render(scene).decode("utf-8") for name, scene in SCENES.items()}
     frames = tmp_path / "frames.html"
-    frames.write_text(_FRAMES % json.dumps(pages).replace("</", "<\\/"), encoding="utf-8")
+    frames.write_text(template % json.dumps(pages).replace("</", "<\\/"), encoding="utf-8")
     done = subprocess.run(
         # The sandbox is unavailable to root and in containers, and the pages are trusted.
         [
@@ -301,6 +301,7 @@ def test_pages_fit_phone_desktop_and_wall_screens_in_a_browser(tmp_path):
             "--no-sandbox",
             f"--user-data-dir={tmp_path / 'profile'}",
             "--virtual-time-budget=5000",
+            *options,
             "--dump-dom",
             frames.as_uri(),
         ],
@@ -309,7 +310,43 @@ def test_pages_fit_phone_desktop_and_wall_screens_in_a_browser(tmp_path):
         timeout=BROWSER_LIMIT_S,
         check=True,
     )
-    found = json.loads(re.search(r"<body>(\[\[.*\]\])</body>", done.stdout).group(1))
+    return json.loads(re.search(r"<body>(\[\[.*\]\])</body>", done.stdout).group(1))
+
+
+def test_pages_fit_phone_desktop_and_wall_screens_in_a_browser(tmp_path):
+    pages = {name: render(scene).decode("utf-8") for name, scene in SCENES.items()}
+    found = run_in_browser(tmp_path, _FRAMES, pages)
     assert len(found) == 3 * len(SCENES)
     assert [item for item in found if item[2] > item[1]] == [], "wider than its screen"
     assert {item[1]: round(item[3]) for item in found} == {360: 16, 1280: 18, 1920: 28}
+
+
+# Sets the clock of each page's animations to several ages, and reports what the page then looks like.
+_AGES = """<!DOCTYPE html><title>ages</title><body><script>
+const pages = %s, ages = [0, 24, 26, 86400], found = [];
+for (const page of pages) {
+  const frame = document.createElement("iframe");
+  frame.srcdoc = page;
+  frame.onload = () => {
+    const body = frame.contentDocument.body, animations = frame.contentDocument.getAnimations();
+    for (const age of ages) {
+      for (const animation of animations) animation.currentTime = 1000 * age;
+      const notice = getComputedStyle(body, "::before");
+      const isGray = [...body.children].map(child => getComputedStyle(child).filter == "grayscale(1)");
+      const hasNotice = notice.visibility == "visible" && notice.content.includes("out of date");
+      found.push([age, hasNotice, ...new Set(isGray)]);
+    }
+    if (found.length == pages.length * ages.length) document.body.textContent = JSON.stringify(found);
+  };
+  document.body.append(frame);
+}
+</script>"""
+
+
+@pytest.mark.parametrize(
+    "options", [(), ("--force-prefers-reduced-motion",)], ids=["default", "reduced motion"]
+)
+def test_page_that_is_not_reloaded_turns_gray_and_shows_a_notice_in_a_browser(tmp_path, options):
+    pages = [render(SCENES["calm"]).decode(), render_failure("h1", "the node was too busy", NOW_S).decode()]
+    expected = [[0, False, False], [24, False, False], [26, True, True], [86400, True, True]]
+    assert run_in_browser(tmp_path, _AGES, pages, *options) == expected * len(pages)
