@@ -34,7 +34,7 @@ _WITH_VALUE = ("-c", "--config", "--node", "--join", "--timeout")
 # Options that belong to a command, and so must follow it.
 _COMMAND_OPTIONS = ("--join", "--timeout", "--json")
 
-# Commands of etcdctl and similar tools → ours.
+# Commands of etcdctl, pcs and similar tools → ours.
 _SYNONYMS = {
     "set": "put",
     "rm": "del",
@@ -45,8 +45,18 @@ _SYNONYMS = {
     "reload": "apply",
     "failover": "transfer",
     "switchover": "transfer",
+    "move": "transfer",
+    "standby": "drain",
+    "unstandby": "undrain",
+    "maintenance": "pause",
+    "validate": "check-config",
 }
-_SERVICE_COMMANDS = ("stop", "restart")
+# Commands that raftctl leaves to systemd.
+_SERVICE_COMMANDS = {
+    "stop": "systemctl stop raftctl",
+    "restart": "systemctl restart raftctl",
+    "logs": "journalctl -u raftctl",
+}
 
 _DESCRIPTION = "Keep a virtual IP, systemd services and scripts on exactly one host."
 _EPILOG = """\
@@ -1132,7 +1142,7 @@ def require_command(name: str, topics: Sequence[str] = ()) -> None:
     if name in COMMANDS:
         return
     if name in _SERVICE_COMMANDS:
-        raise UsageError(f'"{name}" is not a command; run: systemctl {name} raftctl')
+        raise UsageError(f'"{name}" is not a command; run: {_SERVICE_COMMANDS[name]}')
     from raftctl.config.spelling import nearest
 
     suggestion = _SYNONYMS.get(name) or nearest(name, [*VISIBLE_COMMANDS, *topics])
