@@ -41,7 +41,7 @@ STORE_WARNING_PERCENT = 80
 # By default, `svcrestart` waits this long for a restarted node, then exits and leaves the lock in place.
 STALE_LOCK_NS = 600 * SECOND
 _MAY_NEED_RESTART = (ProblemCode.EDIT_PENDING, ProblemCode.EDIT_INVALID, ProblemCode.RESTART_LOCK_KEPT)
-# Losing the leader or the lease this many times within this many minutes counts as flapping.
+# This many lost leaders, lost leases or failovers by a check within this many minutes count as flapping.
 FLAPS = 5
 FLAP_WINDOW_MIN = 10
 
@@ -577,6 +577,19 @@ def _flapping(cluster: ClusterFacts) -> Iterator[Problem]:
         )
 
 
+def _check_flapping(cluster: ClusterFacts) -> Iterator[Problem]:
+    """Yield repeated failovers by a check, which may pass on every host between two of them."""
+    # An interim leader passes on the cause and its time, so both elections count as one failover.
+    causes = {
+        entry.cause_time or entry.time: entry.cause
+        for entry in entries_within(cluster.history, cluster.unix_time, 60 * FLAP_WINDOW_MIN)
+        if entry.event is HistoryEvent.ELECTED and entry.code is Reason.CHECK_FAILED
+    }
+    if len(causes) >= FLAPS:
+        latest = causes[max(causes)]
+        yield Problem(ProblemCode.CHECK_FLAPPING, detail=latest, number=len(causes), limit=FLAP_WINDOW_MIN)
+
+
 def _lost_leaders(history: Sequence[HistoryEntry]) -> list[HistoryEntry]:
     """Return the entries that record a new leader whose predecessor did not transfer leadership."""
     losses = []
@@ -819,6 +832,7 @@ _RULES = (
     _this_host,
     _divergence,
     _flapping,
+    _check_flapping,
     _compare_resources,
     _check_needs_leader,
     _replicas,

@@ -38,7 +38,7 @@ from raftctl.util.logs import Worker
 
 QUEUE_LIMIT = 256
 # How many entries stay in memory: enough for several minutes of flapping.
-RECENT_LIMIT = 64
+RECENT_LIMIT = 128
 # In characters. Both the cause and the operator's name may come from a client.
 CAUSE_LIMIT = 1024
 BY_LIMIT = 256
@@ -47,6 +47,8 @@ _KNOWN_LEADERS_LIMIT = 8
 # More entries than the file can hold.
 _ALL = 10_000
 _EMERGENCY_EVENTS = (HistoryEvent.EMERGENCY_STARTED, HistoryEvent.EMERGENCY_ENDED)
+# A failover records one entry per VIP, which would push the earlier failovers out of `History.recent`.
+_NOT_IN_MEMORY = (*PROGRAM_EVENTS, HistoryEvent.VIP_ADDED, HistoryEvent.VIP_REMOVED)
 
 _log = logging.getLogger(__name__)
 
@@ -101,8 +103,8 @@ class History:
         self._before_join: set[tuple[HistoryEvent, int, str]] = set()  # event, term and time
         self._emergency: Emergency | None = None  # None until the first report
         self._leaderships: Leaderships | None = None
-        # The newest entries, including those of the previous process but no `PROGRAM_EVENTS`. Any thread may
-        # read them without disk access.
+        # The newest entries, including those of the previous process but no `PROGRAM_EVENTS` and no new
+        # VIP entries. Any thread may read them without disk access.
         self.recent: tuple[HistoryEntry, ...] = ()
 
     def observe(self, status: NodeStatus, is_leader: bool, decisions: Sequence[Decision]) -> None:
@@ -285,7 +287,7 @@ class History:
             return
         if self._leaderships:
             self._leaderships.add(entry)
-        if entry.event not in PROGRAM_EVENTS:
+        if entry.event not in _NOT_IN_MEMORY:
             self.recent = (*self.recent[1 - RECENT_LIMIT :], entry)
         try:
             append_entries(self._path, [entry])

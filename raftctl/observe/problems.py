@@ -161,6 +161,14 @@ class ProblemCode(enum.Enum):
         "this node lost its lease {number} times in the last {limit} minutes, most recently: {detail}",
         "see raftctl history; raftctl doctor checks whether election min is too short",
     )
+    CHECK_FLAPPING = (
+        "check_flapping",
+        _PROBLEM,
+        "a failing check caused a failover {number} times in the last {limit} minutes, most recently: "
+        "{detail}",
+        "on that host, raftctl history shows why the check failed; if it fails under load, raise its "
+        '"timeout" or "fall" on all hosts, ' + _APPLY_ALL,
+    )
 
     # --- connections to peers
     CONNECTING = "connecting", _PROBLEM, "still connecting to {names}", "wait a moment"

@@ -5388,7 +5388,7 @@ MUTANTS = (
     Mutant(
         "program_events_evict_recent_entries",
         "observe/history.py",
-        "        if entry.event not in PROGRAM_EVENTS:",
+        "        if entry.event not in _NOT_IN_MEMORY:",
         "        if True:",
         ("unit observe/history",),
     ),

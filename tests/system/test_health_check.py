@@ -100,6 +100,30 @@ def treat_a_hung_check_as_failed(world):
     assert "timed out after 5 s" in first.request("state")["check"]["cause"]
 
 
+def test_every_host_reports_failovers_that_the_check_keeps_causing(tmp_path):
+    world = CheckedCluster(tmp_path)
+    for host in world.cluster.hosts:
+        host.settings["check"].update(interval="300 ms", fall=1, rise=1)
+        host.write_config()
+
+    def codes():
+        return [
+            [problem["code"] for problem in host.request("status").get("problems", ())]
+            for host in world.cluster.hosts
+        ]
+
+    with world:
+        for _ in range(5):
+            leader = world.wait_healthy()
+            wait_for(lambda: codes() == [[]] * 3, "no host reports a problem")
+            world.inject(leader, "fails")
+            world.assert_fails_over(leader, 10)
+            world.heal(leader)
+        wait_for(lambda: codes() == [["check_flapping"]] * 3, "every host reports the flapping")
+        result = raftctl("-c", leader.config, "status", "--check")
+        assert result.returncode == 1 and b"5 times" in result.stdout
+
+
 def test_failing_monitor_moves_the_resources_and_reload_clears_the_failure(tmp_path):
     world = CheckedCluster(tmp_path)
     events = tmp_path / "events"

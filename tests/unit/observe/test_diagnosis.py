@@ -237,6 +237,35 @@ def test_a_leader_change_during_an_orderly_restart_is_not_a_loss(end, count):
     assert len(flapping(history)) == count
 
 
+def switchovers(count, reason):
+    """Return the history of a node whose leader handed over `count` times, once a minute from 07:50."""
+    return [
+        entry._replace(code=reason, released_term=entry.term - 1) if entry.term > 1 else entry
+        for entry in elections(count)
+    ]
+
+
+def test_failovers_that_checks_keep_causing_are_a_problem_for_ten_minutes():
+    history = switchovers(5, Reason.CHECK_FAILED)
+    assert flapping(history) == [Code.CHECK_FLAPPING]
+    assert flapping(switchovers(4, Reason.CHECK_FAILED)) == flapping(history, 61) == []
+
+
+@pytest.mark.parametrize("reason", [reason for reason in Reason if reason is not Reason.CHECK_FAILED])
+def test_switchovers_for_other_reasons_are_not_blamed_on_the_check(reason):
+    assert flapping(switchovers(9, reason)) == []
+
+
+@pytest.mark.parametrize("count, expected", [(4, []), (5, [Code.CHECK_FLAPPING])])
+def test_failover_through_an_interim_leader_counts_once(count, expected):
+    history = [
+        entry._replace(time=entry.time.replace(".000", fraction), cause_time=entry.time)
+        for entry in switchovers(count, Reason.CHECK_FAILED)
+        for fraction in (".100", ".200")
+    ]
+    assert flapping(history) == expected
+
+
 def test_learner_that_stayed_in_its_own_cluster_is_an_abandoned_join():
     learner = row("h2", Code.CLUSTER_MISMATCH, role=MemberRole.LEARNER)
     assert codes(row("h1"), learner) == [Code.JOIN_ABANDONED]

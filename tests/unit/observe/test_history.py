@@ -11,6 +11,7 @@ from support.status_cluster import StatusProbe
 
 from raftctl.cluster.hello import PEER, RAFT, SUPERVISOR
 from raftctl.cluster.leader_changes import Downtime, Election, LeaderChange
+from raftctl.config.schema import LIST_LIMIT
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import Emergency, Kind, Report, Resource, State
@@ -450,6 +451,23 @@ def test_the_size_of_a_queued_entry_is_bounded():
     recorder.history.record(HistoryEvent.REQUESTED, "remove " + "x" * 1_000_000, by="y" * 1_000_000)
     (entry,) = recorder.entries
     assert len(entry.cause) <= 1024 and entry.cause.startswith("remove xxx") and len(entry.by) <= 1024
+
+
+def test_recent_entries_span_five_failovers_with_the_most_vips_and_checks(tmp_path):
+    failover = [
+        *[HistoryEvent.LEADERLESS, HistoryEvent.ELECTED, HistoryEvent.FOLLOWING] * 2,  # an interim leader
+        HistoryEvent.OUTAGE_ENDED,
+        *[HistoryEvent.CHECK] * 8,
+        *[HistoryEvent.VIP_ADDED, HistoryEvent.VIP_REMOVED] * LIST_LIMIT,
+    ]
+    history = History(str(tmp_path / "history"), str, term=1)
+    history.start()
+    for _ in range(5):
+        for event in failover:
+            history.record(event, "")
+        assert history.flush(TIMEOUT_S)
+    assert history.stop(TIMEOUT_S)
+    assert [entry.event for entry in history.recent].count(HistoryEvent.ELECTED) == 10
 
 
 def test_program_events_do_not_evict_recent_entries(tmp_path):
