@@ -57,6 +57,7 @@ class LeaderRole:
 
     def __init__(
         self,
+        *,
         own: Instance,
         core: Core,
         applier: Applier,
@@ -66,7 +67,6 @@ class LeaderRole:
         confirmations: FenceConfirmations,
         delay: int,
         report: Callable[[View | None, bytes], None],
-        *,
         needs_proof: bool = False,
         preempt_delay_ns: int | None = None,
     ) -> None:

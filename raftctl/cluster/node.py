@@ -84,6 +84,7 @@ class Node:
 
     def __init__(
         self,
+        *,
         identity: Identity,
         settings: NodeSettings,
         ports: Ports,
@@ -142,15 +143,15 @@ class Node:
         )
         self.applier: Applier = Applier(core, store, self.requests, settings.log_bytes)
         self.leadership: LeaderRole = LeaderRole(
-            own,
-            core,
-            self.applier,
-            self.requests,
-            switchovers,
-            pauses,
-            confirmations,
-            settings.takeover_delay_ns,
-            transport.send_notice,
+            own=own,
+            core=core,
+            applier=self.applier,
+            requests=self.requests,
+            switchovers=switchovers,
+            pauses=pauses,
+            confirmations=confirmations,
+            delay=settings.takeover_delay_ns,
+            report=transport.send_notice,
             needs_proof=settings.needs_proof,
             preempt_delay_ns=settings.preempt_delay_ns,
         )

@@ -132,9 +132,9 @@ class NodeStatus(NamedTuple):
         is_standby = state == node_states.FOLLOWER and self.leader_address is not None
         role = Role.LEADER if state == node_states.LEADER else Role.STANDBY if is_standby else Role.UNKNOWN
         view = ClusterView(
-            role,
-            self.view.term,
-            self.record if role is Role.LEADER else 0,
+            role=role,
+            term=self.view.term,
+            record=self.record if role is Role.LEADER else 0,
             pause_index=self.pause.index,
             paused=self.pause.is_on,
             probe=self.wait.probe if self.wait else 0,

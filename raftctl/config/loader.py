@@ -443,15 +443,15 @@ def _load(written: dict[str, Any], context: Context) -> Config:
     nodes = tuple(node._replace(description=description) for node in nodes)
     log_file = top.get("logFile")
     return Config(
-        os.path.abspath(context.path),
-        is_cluster,
-        nodes,
-        log_file and context.resolve(log_file),
-        top.get("logLevel", schema.LOG_LEVEL),
-        nodes[0].service_name,
-        description,
-        nodes[0].user,
-        top.get("hardened", False),
+        path=os.path.abspath(context.path),
+        is_cluster=is_cluster,
+        nodes=nodes,
+        log_file=log_file and context.resolve(log_file),
+        log_level=top.get("logLevel", schema.LOG_LEVEL),
+        service_name=nodes[0].service_name,
+        description=description,
+        user=nodes[0].user,
+        hardened=top.get("hardened", False),
     )
 
 

@@ -211,7 +211,14 @@ def decode_state(data: bytes) -> tuple[Record | None, Pause]:
         return None, pause
     done, is_managed, index, term, delay_ns, stop_limit_ns, failures = _RECORD.unpack_from(data)
     return Record(
-        index, term, _text(data[_RECORD.size :]), delay_ns, stop_limit_ns, done, is_managed, failures
+        index=index,
+        term=term,
+        instance=_text(data[_RECORD.size :]),
+        delay_ns=delay_ns,
+        stop_limit_ns=stop_limit_ns,
+        done=done,
+        is_managed=is_managed,
+        stop_failures=failures,
     ), pause
 
 

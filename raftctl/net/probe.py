@@ -37,7 +37,16 @@ def probe(
     `own` is the address sent in our hello. The probe identifies itself as a supervisor, so that peers do not
     record it as a returning member (P7).
     """
-    hello = Hello(VERSION, SUPERVISOR, "", str(own), "", clock.random_id(), 1, "")
+    hello = Hello(
+        version=VERSION,
+        role=SUPERVISOR,
+        cluster_id="",
+        address=str(own),
+        expected_address="",
+        instance=clock.random_id(),
+        incarnation=1,
+        start_id="",
+    )
     deadline_s = time.monotonic() + timeout_s
     found = {str(address): ProbeResult(None, "no response") for address in addresses}
     faults: list[BaseException] = []

@@ -64,13 +64,13 @@ def to_observation(status: StatusReply, time: str) -> StatusObservation:
     overview = (summary.paused(status), summary.headline(status), summary.why_not_promoted(status))
     is_planned = status.leader_change is not None and status.leader_change.code in _PLANNED
     seen = StatusObservation(
-        name,
-        time,
-        _role(status),
-        _severity(status),
-        tuple(_line(text) for text in overview if text),
-        tuple(_observe_problem(status, problem) for problem in problems[:PROBLEM_LIMIT]),
-        tuple(row.address for row in status.members if row.report is None),
+        name=name,
+        time=time,
+        role=_role(status),
+        severity=_severity(status),
+        overview=tuple(_line(text) for text in overview if text),
+        problems=tuple(_observe_problem(status, problem) for problem in problems[:PROBLEM_LIMIT]),
+        silent=tuple(row.address for row in status.members if row.report is None),
         outage=_find_outage(status),
         switchover_term=status.state.term if is_planned else 0,
         leader=_line(summary.describe_leader(status)),

@@ -144,12 +144,12 @@ class History:
         released = max(election.released_term, released_here if released_here < change.term else 0)
         self._enqueue(
             HistoryEntry(
-                clock.wall_text(election.at_ms / 1000),
-                HistoryEvent.ELECTED,
-                change.term,
-                election.leader,
-                self._explain(change),
-                change.cause.reason,
+                time=clock.wall_text(election.at_ms / 1000),
+                event=HistoryEvent.ELECTED,
+                term=change.term,
+                leader=election.leader,
+                cause=self._explain(change),
+                code=change.cause.reason,
                 released_term=released,
                 cause_time=clock.wall_text(change.at_ms / 1000) if change.at_ms else None,
             )
@@ -263,14 +263,14 @@ class History:
         )
         self._enqueue(
             HistoryEntry(
-                clock.wall_text(now_s if at_s is None else at_s),
-                event,
-                leader.term,
-                leader.address,
-                cause[:CAUSE_LIMIT],
-                code,
-                by and by[:BY_LIMIT],
-                released_term,
+                time=clock.wall_text(now_s if at_s is None else at_s),
+                event=event,
+                term=leader.term,
+                leader=leader.address,
+                cause=cause[:CAUSE_LIMIT],
+                code=code,
+                by=by and by[:BY_LIMIT],
+                released_term=released_term,
                 time_unknown=time_unknown,
             )
         )

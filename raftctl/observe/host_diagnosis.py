@@ -358,19 +358,21 @@ def summarize_resources(report: Report, *, with_output: bool = False) -> Resourc
         for last, count in _count_failures(report)
     )
     return ResourceSummary(
-        report.state,
-        report.eligibility,
-        _summarize(report.cause),
-        _summarize(report.stop_error),
-        failures,
-        report.waiting_for,
-        report.stop_limit_ns // MILLISECOND,
-        report.units,
-        tuple(
+        state=report.state,
+        eligibility=report.eligibility,
+        cause=_summarize(report.cause),
+        stop_error=_summarize(report.stop_error),
+        failures=failures,
+        waiting_for=report.waiting_for,
+        stop_limit_ms=report.stop_limit_ns // MILLISECOND,
+        units=report.units,
+        changes=tuple(
             ChangeSummary(each.name, each.action, each.state, _summarize(each.cause, with_output=with_output))
             for each in (*report.changes, *report.trials)
         ),
-        tuple(TrialSummary(each.name, clock.wall_text(each.ends_at)) for each in report.units_on_trial),
+        units_on_trial=tuple(
+            TrialSummary(each.name, clock.wall_text(each.ends_at)) for each in report.units_on_trial
+        ),
     )
 
 

@@ -81,6 +81,7 @@ class Core:
 
     def __init__(
         self,
+        *,
         own: Instance,
         incarnation: int,
         timing: Timing,
@@ -95,7 +96,16 @@ class Core:
         `random` must return floats in [0, 1). `given_name` returns a member's configured name, or "".
         """
         ranking = Ranking(own, report)
-        self._state = RaftState(own, incarnation, timing, restored, now, random, ranking, given_name)
+        self._state = RaftState(
+            own=own,
+            incarnation=incarnation,
+            timing=timing,
+            restored=restored,
+            now=now,
+            random=random,
+            ranking=ranking,
+            given_name=given_name,
+        )
         self._published: tuple[object, ...] = ()  # the state at the last `Ready`, to detect changes
         self._published_lease = LONG_AGO
         if self._state.configuration.voters == (own,):
@@ -143,20 +153,20 @@ class Core:
         move = state.ranking.pending_move
         state.ranking.pending_move = None
         ready = Ready(
-            tuple(effects.messages),
-            write,
-            committed,
-            reads,
-            tuple(effects.accepted),
-            tuple(effects.refused),
-            tuple(effects.transferred),
-            tuple(effects.decisions),
-            self._deadline(now),
-            view,
-            installed,
-            tuple(effects.chunks),
-            move if state.role == LEADER else None,
-            renews_lease,
+            messages=tuple(effects.messages),
+            write=write,
+            committed=committed,
+            reads=reads,
+            accepted=tuple(effects.accepted),
+            refused=tuple(effects.refused),
+            transferred=tuple(effects.transferred),
+            decisions=tuple(effects.decisions),
+            deadline=self._deadline(now),
+            view=view,
+            installed=installed,
+            chunks=tuple(effects.chunks),
+            move=move if state.role == LEADER else None,
+            renews_lease=renews_lease,
         )
         for taken in (
             effects.messages,
@@ -188,21 +198,21 @@ class Core:
         lease_end = leading.lease_end if leading and leading.reports_leader else LONG_AGO
         log = state.log
         return View(
-            state.role,
-            state.term,
-            state.leader,
-            lease_end,
-            state.commit_index,
-            log.last_index,
-            state.configuration,
-            state.hard.removed,
-            state.snapshot_index,
-            log.last_index - log.base.index,
-            log.size,
-            self.is_full,
-            state.disk.hang_watch.is_hung,
-            state.released_term,
-            leading.lease_end if leading else LONG_AGO,
+            role=state.role,
+            term=state.term,
+            leader=state.leader,
+            lease_end=lease_end,
+            commit_index=state.commit_index,
+            last_index=log.last_index,
+            configuration=state.configuration,
+            removed=state.hard.removed,
+            snapshot_index=state.snapshot_index,
+            log_count=log.last_index - log.base.index,
+            log_bytes=log.size,
+            is_full=self.is_full,
+            is_hung=state.disk.hang_watch.is_hung,
+            released_term=state.released_term,
+            holds_until=leading.lease_end if leading else LONG_AGO,
         )
 
     @property

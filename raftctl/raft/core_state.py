@@ -142,6 +142,7 @@ class RaftState:
 
     def __init__(
         self,
+        *,
         own: Instance,
         incarnation: int,
         timing: Timing,
@@ -441,7 +442,16 @@ class RaftState:
         self.writes.pending = _PendingWrite(
             self.writes.number, self.submitted_index, self.hard.term, now, now.plus(self.disk.hang_watch.span)
         )
-        return Write(self.writes.number, hard, entries, None, chunk, base, drop_upto, committed)
+        return Write(
+            number=self.writes.number,
+            hard_state=hard,
+            entries=entries,
+            seen_peers=None,
+            chunk=chunk,
+            base=base,
+            drop_upto=drop_upto,
+            committed=committed,
+        )
 
     def persisted(self, number: int) -> None:
         """Record that write `number` is durable, and send the messages that were waiting for it."""

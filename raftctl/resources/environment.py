@@ -28,16 +28,16 @@ def inherited_environment(environ: Mapping[str, str]) -> dict[str, str]:
 def hook_input(event: str, address: str, config: str | None, facts: Facts) -> HookInput:
     """Return the input of the hook for `event`, on the node with this `address` and `config` file."""
     return HookInput(
-        event,
-        facts.state,
-        facts.previous,
-        facts.term,
-        facts.leader,
-        address,
-        config,
-        facts.members,
-        facts.member,
-        facts.reason,
+        event=event,
+        state=facts.state,
+        previous_state=facts.previous,
+        term=facts.term,
+        leader=facts.leader,
+        address=address,
+        config=config,
+        members=facts.members,
+        member=facts.member,
+        reason=facts.reason,
     )
 
 

@@ -292,6 +292,7 @@ class NodePorts:
 
     def __init__(
         self,
+        *,
         identity: Identity,
         directory: Directory,
         writer: WalWriter,
@@ -419,14 +420,14 @@ class NodePorts:
         reason = self._handle.explain(change) if change else status.cause
         self._notify(
             ipc.StateChanged(
-                state,
-                self._previous,
-                view.term,
-                status.leader_address,
-                reason,
-                members,
-                status.cluster_id,
-                status.cluster_view(state),
+                state=state,
+                previous=self._previous,
+                term=view.term,
+                leader=status.leader_address,
+                reason=reason,
+                members=members,
+                cluster_id=status.cluster_id,
+                view=status.cluster_view(state),
             )
         )
         self._report_status_line(status, state)

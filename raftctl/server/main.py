@@ -262,14 +262,14 @@ class RunningNode:
         settings = _node_settings(config)
         drained = drain.is_on
         core = Core(
-            own.instance,
-            own.incarnation,
-            settings.timing,
-            data.restored,
-            clock.now(),
-            random_fraction,
-            EligibilityReport(config.priority, healthy=not (drained or config.checks)),
-            self._handle.given_name,
+            own=own.instance,
+            incarnation=own.incarnation,
+            timing=settings.timing,
+            restored=data.restored,
+            now=clock.now(),
+            random=random_fraction,
+            report=EligibilityReport(config.priority, healthy=not (drained or config.checks)),
+            given_name=self._handle.given_name,
         )
         self._write_origin()
         self._build_network(data)
@@ -278,14 +278,14 @@ class RunningNode:
         if not data.restored.entries and not own.cluster_id:
             bootstrap = Bootstrap(identity.address, own.instance, listed, self._join_address(), random_id)
         self._node: Node = Node(
-            identity,
-            settings,
-            self._make_ports(),
-            core,
-            data.store,
-            data.seen_peers,
-            own.cluster_id,
-            bootstrap,
+            identity=identity,
+            settings=settings,
+            ports=self._make_ports(),
+            core=core,
+            store=data.store,
+            seen_peers=data.seen_peers,
+            cluster_id=own.cluster_id,
+            bootstrap=bootstrap,
         )
         self._node.set_drained(drained)
         self._handle.attach(self._node)
@@ -307,10 +307,10 @@ class RunningNode:
             lambda: self._peers.listen_at_new_addresses() if self._peers else None,
         )
         self._dialer = Dialer(
-            self._hello,
-            config.secrets,
-            data.seen_peers,
-            self._inbox.post,
+            own_hello=self._hello,
+            secrets=config.secrets,
+            check_peer=data.seen_peers,
+            post=self._inbox.post,
             silence_ns=self._silence_ns,
             cached_addresses=self._peer_addresses.cached_addresses,
             max_backoff_s=lambda: JOINING_BACKOFF_S if self._handle.latest.fresh else MAX_BACKOFF_S,
@@ -382,31 +382,31 @@ class RunningNode:
             self._identity.instance, self._contacts, self._config.election_max_ns, self._handle.name
         )
         return NodePorts(
-            self._identity,
-            self._directory,
-            self._writer,
-            self._snapshotter,
-            self._dialer,
-            self._handlers,
-            self._handle,
-            self._lease_state,
-            self._notify,
-            self._members_changed,
-            self._history,
-            quorum,
-            remote.execute,
-            self._disconnect,
+            identity=self._identity,
+            directory=self._directory,
+            writer=self._writer,
+            snapshotter=self._snapshotter,
+            dialer=self._dialer,
+            handlers=self._handlers,
+            handle=self._handle,
+            lease_state=self._lease_state,
+            notify=self._notify,
+            members_changed=self._members_changed,
+            history=self._history,
+            quorum=quorum,
+            run_remote_action=remote.execute,
+            disconnect=self._disconnect,
         )
 
     def _bind_peers(self) -> PeerServer:
         config = self._config
         return PeerServer(
-            config.listen_host,
-            config.address.port,
-            self._hello,
-            config.secrets,
-            self._seen_peers,
-            self._on_frame,
+            host=config.listen_host,
+            port=config.address.port,
+            own_hello=self._hello,
+            secrets=config.secrets,
+            check_peer=self._seen_peers,
+            post=self._on_frame,
             silence_ns=self._silence_ns,
             insecure=config.insecure,
             accepted=self._accepted,
@@ -446,19 +446,19 @@ class RunningNode:
         identity = self._identity
         term, last = self._node.durable
         own = Hello(
-            VERSION,
-            PEER,
-            status.cluster_id,
-            identity.address,
-            expected,
-            identity.instance,
-            identity.incarnation,
-            identity.start_id,
-            term,
-            last,
-            status.fresh,
-            status.bootstrap_list,
-            generation,
+            version=VERSION,
+            role=PEER,
+            cluster_id=status.cluster_id,
+            address=identity.address,
+            expected_address=expected,
+            instance=identity.instance,
+            incarnation=identity.incarnation,
+            start_id=identity.start_id,
+            term=term,
+            last=last,
+            fresh=status.fresh,
+            bootstrap_list=status.bootstrap_list,
+            generation=generation,
             election_min_ns=config.election_min_ns,
             heartbeat_ns=config.heartbeat_ns,
             release=__version__,

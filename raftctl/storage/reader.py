@@ -162,7 +162,18 @@ def _survey_once(path: str, files: Files) -> Survey:
         check_base(os.path.join(path, "log"), log.base, marks)
     with _collecting(path, faults):
         members = _newest_members(path, log, marks, committed)
-    return Survey(path, identity, is_being_removed, holder, log, committed, members, segments, kept, faults)
+    return Survey(
+        path=path,
+        identity=identity,
+        is_being_removed=is_being_removed,
+        holder=holder,
+        log=log,
+        committed=committed,
+        members=members,
+        segments=segments,
+        snapshots=kept,
+        damage=faults,
+    )
 
 
 def find_holder(files: Files, lock_path: str, locks_path: str = LOCKS) -> LockHolder:

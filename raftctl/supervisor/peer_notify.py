@@ -73,15 +73,15 @@ class Sender(NamedTuple):
         """Return the hello for a connection, without the address of the expected peer."""
         node = self.node
         return Hello(
-            VERSION,
-            SUPERVISOR,
-            self.cluster_id,
-            str(node.address),
-            "",
-            self.instance,
-            self.incarnation,
-            "",
-            term,
+            version=VERSION,
+            role=SUPERVISOR,
+            cluster_id=self.cluster_id,
+            address=str(node.address),
+            expected_address="",
+            instance=self.instance,
+            incarnation=self.incarnation,
+            start_id="",
+            term=term,
             election_min_ns=node.election_min_ns,
             heartbeat_ns=node.heartbeat_ns,
         )

@@ -62,14 +62,14 @@ def examine(event: str, hook: Script, *, as_root: bool, search_path: str | None 
     except ValueError as error:
         problem = str(error)
     return CheckedScript(
-        event,
-        hook.argv,
-        hook.timeout_ns,
-        hook.retry,
-        mode,
-        owner,
-        interpreter,
-        problem and f"{path}: {problem}",
+        event=event,
+        argv=hook.argv,
+        timeout_ns=hook.timeout_ns,
+        retry=hook.retry,
+        mode=mode,
+        owner=owner,
+        interpreter=interpreter,
+        problem=problem and f"{path}: {problem}",
     )
 
 

@@ -78,7 +78,13 @@ class Node:
         )
         self._restore(disk.marks[-1] if disk.marks else None)
         self.core = Core(
-            self.name, self.incarnation, self.timing, restored, self.now, lambda: self.draw, self.report
+            own=self.name,
+            incarnation=self.incarnation,
+            timing=self.timing,
+            restored=restored,
+            now=self.now,
+            random=lambda: self.draw,
+            report=self.report,
         )
         self._carry_out(self.core.ready(self.now))
 

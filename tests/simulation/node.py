@@ -98,13 +98,13 @@ class Process(Ports):
         profile = self.world.profile
         eligibility = EligibilityReport(host.eligibility.priority, healthy=not profile.checks)
         core = Core(
-            self.instance,
-            self.incarnation,
-            self.timing,
-            data.restored,
-            self.now,
-            rng.child("core").fraction,
-            eligibility,
+            own=self.instance,
+            incarnation=self.incarnation,
+            timing=self.timing,
+            restored=data.restored,
+            now=self.now,
+            random=rng.child("core").fraction,
+            report=eligibility,
         )
         bootstrap = None
         if not data.restored.entries and not identity.cluster_id:
@@ -127,7 +127,14 @@ class Process(Ports):
         )
         own = Identity(self.address, self.instance, self.incarnation, self.start_id, host.listed)
         self.machine = Node(
-            own, settings, self, core, data.store, self.seen_peers, identity.cluster_id, bootstrap
+            identity=own,
+            settings=settings,
+            ports=self,
+            core=core,
+            store=data.store,
+            seen_peers=self.seen_peers,
+            cluster_id=identity.cluster_id,
+            bootstrap=bootstrap,
         )
         if host.is_drained:
             self.machine.set_drained(True)

@@ -79,12 +79,12 @@ class Host(Ports):
             loader.feed(self.snapshots[marks[-1]])
         store = Store(loader.finish() if marks else None)
         core = Core(
-            self.instance,
-            self.incarnation,
-            TIMING,
-            Restored(self.hard, tuple(self.log), self.base, marks, self.committed),
-            self.world.instant,
-            draw,
+            own=self.instance,
+            incarnation=self.incarnation,
+            timing=TIMING,
+            restored=Restored(self.hard, tuple(self.log), self.base, marks, self.committed),
+            now=self.world.instant,
+            random=draw,
         )
         bootstrap = None
         if not self.log and not self.cluster_id:
@@ -104,7 +104,14 @@ class Host(Ports):
             compare_every_ns=self.world.compare_every,
         )
         self.replica = Node(
-            identity, settings, self, core, store, admission.SeenPeers(), self.cluster_id, bootstrap
+            identity=identity,
+            settings=settings,
+            ports=self,
+            core=core,
+            store=store,
+            seen_peers=admission.SeenPeers(),
+            cluster_id=self.cluster_id,
+            bootstrap=bootstrap,
         )
         self.due = self.world.instant
 

@@ -41,7 +41,9 @@ class Leader:
         self.now = Instant(0, 0)
         timing = Timing(100 * MS, 500 * MS, 1000 * MS)
         restored = Restored(HardState(1), (entry,))
-        self.core = Core("n1", 1, timing, restored, self.now, lambda: 0.0)
+        self.core = Core(
+            own="n1", incarnation=1, timing=timing, restored=restored, now=self.now, random=lambda: 0.0
+        )
         self.sent = []
         self.accepted = self.refused = 0
         self.give(PeerConnected("n2", 1, 1))

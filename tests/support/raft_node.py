@@ -42,7 +42,13 @@ class Node:
         self.now = Instant(0, 0)
         restored = Restored(HardState(1), (BOOTSTRAP_ENTRY,))
         self.core = Core(
-            name, 1, Timing(100 * MS, 500 * MS, 1000 * MS), restored, self.now, lambda: 0.0, report
+            own=name,
+            incarnation=1,
+            timing=Timing(100 * MS, 500 * MS, 1000 * MS),
+            restored=restored,
+            now=self.now,
+            random=lambda: 0.0,
+            report=report,
         )
         self.sent = []
         self.replies = []

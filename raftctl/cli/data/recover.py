@@ -159,12 +159,12 @@ def _read(node: NodeConfig, identity: DirectoryIdentity, files: Files) -> Surviv
         )
         # This core only reads its log, so its time and randomness are dummies.
         core = Core(
-            identity.instance,
-            identity.incarnation,
-            Timing(node.heartbeat_ns, node.election_min_ns, node.election_max_ns),
-            restored,
-            Instant(0, 0),
-            lambda: 0.0,
+            own=identity.instance,
+            incarnation=identity.incarnation,
+            timing=Timing(node.heartbeat_ns, node.election_min_ns, node.election_max_ns),
+            restored=restored,
+            now=Instant(0, 0),
+            random=lambda: 0.0,
         )
         store = Store(load(snapshots.body(snapshots.marks[0]))) if snapshots.marks else Store()
     if core.view().removed != ORIGIN:

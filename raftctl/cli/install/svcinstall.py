@@ -98,12 +98,12 @@ def this_host(for_user: bool) -> SystemdHost:
     runtime = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}"
     share = base_directory(os.environ, "XDG_DATA_HOME", ".local/share") if installs_pages else None
     return SystemdHost(
-        is_root,
-        units,
-        others,
-        os.path.join(runtime, "systemd"),
-        ("systemctl", "--user"),
-        share,
+        is_root=is_root,
+        units=units,
+        other_units=others,
+        booted=os.path.join(runtime, "systemd"),
+        systemctl=("systemctl", "--user"),
+        share=share,
         restart_scripts="",
         for_user=True,
     )

@@ -298,14 +298,14 @@ def _row(name: str, record: JobRecord, run: Run, age_ms: int) -> _Row:
         status = _RunStatus.FAILED if run.exit_status else _RunStatus.SUCCEEDED
     skipped = _slot_text(record.skipped, run.period_s) if record.skipped else None
     return _Row(
-        name,
-        _slot_text(run.claim, run.period_s),
-        run.host,
-        status,
-        run.exit_status,
-        run.duration_s,
-        skipped,
-        _utc(record.last_success) if record.last_success else None,
+        name=name,
+        slot=_slot_text(run.claim, run.period_s),
+        host=run.host,
+        status=status,
+        exit_status=run.exit_status,
+        duration_s=run.duration_s,
+        skipped_slot=skipped,
+        last_success=_utc(record.last_success) if record.last_success else None,
     )
 
 

@@ -114,11 +114,11 @@ def _status(unit: str, block: dict[str, str]) -> UnitStatus:
     # Without task accounting: systemd removes the control group of a stopped unit as soon as it is empty.
     has_processes = int(tasks) > 0 if tasks.isdigit() and int(tasks) < 2**63 else bool(text("ControlGroup"))
     return UnitStatus(
-        Activity.AUTO_RESTART if text("SubState").startswith("auto-restart") else active,
-        text("LoadState"),
-        text("UnitFileState"),
-        text("Type"),
-        text("Result"),
+        active=Activity.AUTO_RESTART if text("SubState").startswith("auto-restart") else active,
+        load=text("LoadState"),
+        file=text("UnitFileState"),
+        type=text("Type"),
+        result=text("Result"),
         has_job=text("Job") not in ("", "0"),
         restarts=int(text("NRestarts") or 0),
         invocation=text("InvocationID"),

@@ -153,12 +153,12 @@ class Follower:
         entry = Entry(1, 1, CONFIGURATION, encode(configuration("c", members)))
         self.now = Instant(0, 0)
         self.core = Core(
-            "n2",
-            1,
-            Timing(100 * MS, 500 * MS, 1000 * MS),
-            Restored(HardState(1), (entry,)),
-            self.now,
-            lambda: 0.0,
+            own="n2",
+            incarnation=1,
+            timing=Timing(100 * MS, 500 * MS, 1000 * MS),
+            restored=Restored(HardState(1), (entry,)),
+            now=self.now,
+            random=lambda: 0.0,
         )
         self.write = None
         self.sent = []

@@ -26,7 +26,9 @@ class Follower:
         self.written = []
         entries = (Entry(1, 1, CONFIGURATION, MEMBERS), *entries)
         restored = Restored(HardState(1), entries, committed=committed)
-        self.core = Core("n1", 1, TIMING, restored, self.now, lambda: 0.0)
+        self.core = Core(
+            own="n1", incarnation=1, timing=TIMING, restored=restored, now=self.now, random=lambda: 0.0
+        )
 
     def give(self, given):
         self.core.step(self.now, given)

@@ -140,7 +140,12 @@ def test_a_long_log_is_applied_in_steps_and_reads_wait_for_it():
     entries = (first, *(Entry(1, index, COMMAND, b"") for index in range(2, 3 * APPLY_STEP)))
     now = Instant(0, 0)
     core = Core(
-        "n1", 1, Timing(100 * MS, 500 * MS, 1000 * MS), Restored(HardState(1), entries), now, lambda: 0.0
+        own="n1",
+        incarnation=1,
+        timing=Timing(100 * MS, 500 * MS, 1000 * MS),
+        restored=Restored(HardState(1), entries),
+        now=now,
+        random=lambda: 0.0,
     )
     readies = []
     for given in (TimerFired(), Persisted(1), Persisted(2), ReadRequested(7), TimerFired(), TimerFired()):

@@ -65,7 +65,12 @@ class Node:
         self.now = Instant(0, 0)
         entries = log_of(terms, base.index + 1)
         self.core = Core(
-            "n1", 1, TIMING, Restored(hard or HardState(3), entries, base, marks), self.now, lambda: 0.0
+            own="n1",
+            incarnation=1,
+            timing=TIMING,
+            restored=Restored(hard or HardState(3), entries, base, marks),
+            now=self.now,
+            random=lambda: 0.0,
         )
         self.stuck = False
         self.sent = []

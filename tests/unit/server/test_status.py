@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import json
 import os
@@ -77,12 +78,16 @@ def test_follower_reports_last_contact_and_the_error_for_a_dead_peer(world):
     assert problem["hint"].endswith(f"raftctl remove {dead.address[6:]}")
 
 
+def make_ports(probe, **parts):
+    """Return the `NodePorts` of `probe`'s node, with only these `parts` in use."""
+    unused = dict.fromkeys(inspect.signature(NodePorts).parameters, Unused())
+    return NodePorts(**{**unused, "identity": probe.node.replica.identity, "handle": probe.handle, **parts})
+
+
 def test_p2_leader_state_ends_before_messages_let_another_node_lead(world):
     """Those messages are sent during a tick, before `update`, while other threads serve requests."""
     probe = StatusProbe(roles(world)[0])
-    lease_state = SimpleNamespace(publish=id)
-    unused = [Unused()] * 5
-    ports = NodePorts(probe.node.replica.identity, *unused, probe.handle, lease_state, *unused, None)
+    ports = make_ports(probe, lease_state=SimpleNamespace(publish=id))
     view = probe.node.published.view
     ports.publish_lease(view, renews=False)
     assert probe.json()["state"]["state"] == "LEADER" and probe.handle.lease_left_s()
@@ -92,9 +97,7 @@ def test_p2_leader_state_ends_before_messages_let_another_node_lead(world):
 
 def test_p2_lease_renewal_applies_only_to_the_same_term(world):
     probe = StatusProbe(roles(world)[0])
-    lease_state = SimpleNamespace(publish=id)
-    unused = [Unused()] * 5
-    ports = NodePorts(probe.node.replica.identity, *unused, probe.handle, lease_state, *unused, None)
+    ports = make_ports(probe, lease_state=SimpleNamespace(publish=id))
     view = probe.node.published.view
     later = view.lease_end.plus(10**9)
     much_later = view.lease_end.plus(10**10)
@@ -108,22 +111,16 @@ def test_systemd_status_line_shows_the_wait_and_then_the_leader(world):
     leader, follower, _ = roles(world)
     probe = StatusProbe(follower)
     sent_messages = []
-    idle = Unused()
     quorum = SimpleNamespace(has_quorum=True, reason="", check=lambda now, shown: False)
     history = SimpleNamespace(observe=lambda *_: None)
     handlers = SimpleNamespace(deliver=None, watches=SimpleNamespace(wake_all=lambda: None))
-    ports = NodePorts(
-        probe.node.replica.identity,
-        *[idle] * 4,
-        handlers,
-        probe.handle,
-        idle,
-        sent_messages.append,
-        id,
-        history,
-        quorum,
-        None,
-        None,
+    ports = make_ports(
+        probe,
+        handlers=handlers,
+        notify=sent_messages.append,
+        members_changed=id,
+        history=history,
+        quorum=quorum,
     )
     for waiting_for in ("waits for h2", ""):
         ports.publish(
