@@ -57,7 +57,7 @@ from raftctl.storage.side_files import JoinTarget
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.clock import random_id
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader, UsageError
+from raftctl.util.errors import TimedOut, UsageError
 from raftctl.util.instants import Instant
 from raftctl.util.quantities import SECOND
 from raftctl.util.refusals import Refusal, RefusalReason
@@ -94,7 +94,7 @@ class AdminHandlers:
             while refusal and refusal.code is BootstrapCode.NOT_DIALED and time.monotonic() < deadline_s:
                 self._handle.wait_for_change(_POLL_S)
                 refusal = self._handle.bootstrap(timeout_s)
-        except NoLeader as error:
+        except TimedOut as error:
             # The node thread may still bootstrap the cluster later.
             raise CommandError(ErrorCode.UNKNOWN_OUTCOME, str(error), hint) from error
         if refusal:

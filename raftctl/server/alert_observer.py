@@ -10,7 +10,7 @@ from raftctl.failover.alerts import StatusObservation
 from raftctl.observe.alerts import to_observation
 from raftctl.observe.report import StatusReply
 from raftctl.util import clock
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 from raftctl.util.logs import Worker
 
 _TIMEOUT_S = 5.0
@@ -39,7 +39,7 @@ class AlertObserver:
     def _observe(self) -> None:
         try:
             status = self._status(_TIMEOUT_S)
-        except NoLeader as error:
+        except TimedOut as error:
             _log.debug("cannot check for alerts: %s", error)  # the supervisor polls again
             return
         self._send(to_observation(status, clock.readable_time(time.time())))

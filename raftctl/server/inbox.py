@@ -25,7 +25,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.net.rpc import EXPIRY_S, Pending, SendReply
 from raftctl.util.clock import random_fraction
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 from raftctl.util.instants import Instant
 from raftctl.util.refusals import Refusal, RefusalReason
 
@@ -150,9 +150,9 @@ class NodeCall(Generic[T]):
         self._function = None
 
     def wait(self, timeout_s: float) -> T:
-        """Return the result; raise `NoLeader` if the node thread has not run it within `timeout_s`."""
+        """Return the result; raise `TimedOut` if the node thread has not run it within `timeout_s`."""
         if not self._done.wait(timeout_s):
-            raise NoLeader(f"the node was too busy to respond within {timeout_s:g} s; try again")
+            raise TimedOut(f"the node was too busy to respond within {timeout_s:g} s; try again")
         return self._result
 
 

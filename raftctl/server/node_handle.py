@@ -29,7 +29,7 @@ from raftctl.storage.side_files import DrainMarker
 from raftctl.util import clock, node_states
 from raftctl.util.addresses import parse
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 from raftctl.util.instants import Instant
 from raftctl.util.member_names import member_name
 
@@ -229,16 +229,16 @@ class NodeHandle:
         return self.call(lambda node, now: node.bootstrap(now), timeout_s)
 
     def call(self, function: Callable[[Node, Instant], T], timeout_s: float) -> T:
-        """Run `function` in the event loop and return its result; raise `NoLeader` after `timeout_s`."""
+        """Run `function` in the event loop and return its result; raise `TimedOut` after `timeout_s`."""
         call = NodeCall(function)
         self.inbox.post(call)
         try:
             result: T = call.wait(timeout_s)
-        except NoLeader:
+        except TimedOut:
             call.drop()  # otherwise clients could queue more calls than they have connections (P8.4)
             raise
         return result
 
     def ping_loop(self, timeout_s: float) -> None:
-        """Return once the event loop has run; raise `NoLeader` after `timeout_s`."""
+        """Return once the event loop has run; raise `TimedOut` after `timeout_s`."""
         self.call(lambda node, now: None, timeout_s)

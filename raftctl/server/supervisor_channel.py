@@ -32,7 +32,7 @@ from raftctl.lease_state import LeaseState
 from raftctl.net.permissions import peer_credentials
 from raftctl.resources.vip.netlink import RouteSocket
 from raftctl.util import linux, process_groups
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 from raftctl.util.fs import reason
 from raftctl.util.process_id import Group
 
@@ -216,7 +216,7 @@ def resign(give_up: Callable[[], None]) -> None:
     """Release the term by calling `give_up`. If the node's loop is hung, `exec_after_stop` ends the lease."""
     try:
         give_up()
-    except NoLeader as error:
+    except TimedOut as error:
         _log.error("cannot release the term: %s", error)
 
 

@@ -17,7 +17,7 @@ from raftctl.server.node_handle import NodeHandle
 from raftctl.server.status import ReplyBuilder
 from raftctl.util import node_states
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 
 WAIT_POLL_S = 0.25
 
@@ -55,7 +55,7 @@ class ConditionWaiter:
             left_s = started_s + timeout_s - time.monotonic()
             try:
                 missing = condition(self, request, max(left_s, WAIT_POLL_S))
-            except NoLeader as error:
+            except TimedOut as error:
                 # The node is too busy to respond. Keep the previous check's reason, which is more useful.
                 missing = missing or str(error)
             if not missing:

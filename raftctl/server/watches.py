@@ -19,7 +19,7 @@ from raftctl.server.inbox import Inbox, NodeCall
 from raftctl.server.node_handle import NodeHandle
 from raftctl.util import node_states
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 from raftctl.util.instants import Instant
 
 # Leaves room for other commands below a listener's connection limit (`acceptor.CAP`).
@@ -64,7 +64,7 @@ class Watches:
     def wait(self, keys: KeyRange, request: WatchRequest, caller: Caller, timeout_s: float) -> Observation:
         """Return the local state of `keys` once it differs from `request.version`, or after its wait time.
 
-        `timeout_s` limits each call into the event loop. Raises `CommandError` or `NoLeader`.
+        `timeout_s` limits each call into the event loop. Raises `CommandError` or `TimedOut`.
         """
         if not request.wait_ms:
             return self.observe(keys, timeout_s)
@@ -116,7 +116,7 @@ class Watches:
         if not keys.is_prefix:
             return self._read(keys, timeout_s, notify)
         if not self._scanning.acquire(timeout=timeout_s):
-            raise NoLeader(f"the node was too busy to respond within {timeout_s:g} s; try again")
+            raise TimedOut(f"the node was too busy to respond within {timeout_s:g} s; try again")
         try:
             return self._read(keys, timeout_s, notify)
         finally:

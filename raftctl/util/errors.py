@@ -95,8 +95,8 @@ class Unreachable(RaftctlError):
     exit_status = UNREACHABLE
 
 
-class NoLeader(RaftctlError):
-    """No leader or quorum within the timeout. Nothing was changed."""
+class TimedOut(RaftctlError):
+    """A wait has ended without success: for a busy node, a quorum, the restart lock or a resource."""
 
     exit_status = NO_LEADER
 

@@ -12,7 +12,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.net.rpc import CommandServer, Stream
 from raftctl.net.unix_socket import connect_unix
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 from support.fake_network import DEADLINE_S, read_line
 
 
@@ -47,7 +47,7 @@ class Node:
         raise CommandError(ErrorCode.COMPARE_FAILED, "revision is 9", revision=9)
 
     def do_get(self, request):
-        raise NoLeader("no leader within 5 s")
+        raise TimedOut("no leader within 5 s")
 
     def do_backup(self, request):
         return Stream({"size": 200_000}, (b"\n" * 50_000 for _ in range(4)))

@@ -12,7 +12,7 @@ from support.cluster import SLOW_ELECTIONS, Cluster, wait_for
 
 from raftctl.cli.install import rolling_restart, svcinstall
 from raftctl.cli.install.svcinstall import run_systemctl
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 
 
 class Services:
@@ -70,7 +70,7 @@ def test_host_that_does_not_recover_keeps_restart_lock(services, monkeypatch):
     services.cluster.leader()
     services.comes_back = False
     for host in (first, second):
-        with pytest.raises(NoLeader):
+        with pytest.raises(TimedOut):
             services.restart(host, timeout=1.0)
     services.cluster.leader()
     assert third.request("get", key=rolling_restart.LOCK_KEY)["value"] == first.address
@@ -84,7 +84,7 @@ def test_host_keeps_restart_lock_if_systemctl_fails(services, monkeypatch):
     services.host = services.host._replace(systemctl=("sh", "-c", script, "systemctl"))
     leader = services.cluster.leader()
     host = next(each for each in services.cluster.hosts if each is not leader)
-    with pytest.raises(NoLeader, match="Access denied"):
+    with pytest.raises(TimedOut, match="Access denied"):
         services.restart(host)
     assert leader.request("get", key=rolling_restart.LOCK_KEY).get("value") == host.address
     wait_for(lambda: "restart_lock_kept" in leader.problem_codes(), "the node keeps the lock too")
@@ -130,7 +130,7 @@ def test_restart_waits_while_another_host_is_down(services, monkeypatch):
         ),
         "the disconnect is detected",
     )
-    with pytest.raises(NoLeader):
+    with pytest.raises(TimedOut):
         services.restart(first, timeout=1.0)
     assert not services.restarted
     assert first.request("get", key=rolling_restart.LOCK_KEY)["error"]["code"] == "not_found"
@@ -154,7 +154,7 @@ def test_broken_configuration_never_reaches_active_host(services, monkeypatch):
     for host in cluster.hosts:
         assert host is active or restart_with("false", host) == 0
     services.restarted.clear()
-    with pytest.raises(NoLeader):
+    with pytest.raises(TimedOut):
         restart_with("false", active)
     assert not services.restarted
     wait_for(lambda: active.request("status")["resources"]["state"] == "running", "the resources are back")

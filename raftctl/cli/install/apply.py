@@ -41,7 +41,7 @@ from raftctl.supervisor.preflight import DefectKind
 from raftctl.supervisor.reload_check import EditedNode
 from raftctl.util import clock
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader, RaftctlError, Unreachable, UsageError
+from raftctl.util.errors import RaftctlError, TimedOut, Unreachable, UsageError
 from raftctl.util.exit_status import DONE
 from raftctl.util.quantities import render_duration
 
@@ -503,15 +503,15 @@ def _wait_for_quorum(edit: _Edit, service: _Service) -> None:
     def has_quorum() -> bool:
         status = _status(edit.nodes[0].daemon)
         if status.members and status.voters_reachable < status.voters_needed:
-            raise NoLeader(f"the cluster has no quorum{rolling_restart.describe_missing_voters(status)}")
+            raise TimedOut(f"the cluster has no quorum{rolling_restart.describe_missing_voters(status)}")
         return True
 
     try:
         end_s = time.monotonic() + min(edit.limit_s, _QUORUM_TIMEOUT_S)
         rolling_restart.retry(has_quorum, end_s, "")
-    except NoLeader as error:
+    except TimedOut as error:
         name = service.unit.file_name
-        raise NoLeader(
+        raise TimedOut(
             f"{name} was not restarted: {error}; run raftctl apply again later or, to restart it anyway, "
             f"run: {shlex.join([*service.host.systemctl, 'restart', name])}"
         ) from None
@@ -526,7 +526,7 @@ def _wait_for_resources(edit: _Edit) -> list[ChangeSummary]:
         if not busy:
             return changes
         if time.monotonic() >= end_s:
-            raise NoLeader(f"timed out waiting for {join_names(busy)}; see: raftctl status")
+            raise TimedOut(f"timed out waiting for {join_names(busy)}; see: raftctl status")
         time.sleep(_POLL_INTERVAL_S)
 
 

@@ -71,7 +71,7 @@ from raftctl.supervisor import preflight
 from raftctl.util import node_states
 from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader, RaftctlError, UsageError
+from raftctl.util.errors import RaftctlError, TimedOut, UsageError
 from raftctl.util.exit_status import DONE, NO_LEADER, UNKNOWN, UNREACHABLE, USAGE
 from raftctl.util.fs import open_directory, reason
 from raftctl.util.installation import program
@@ -222,7 +222,7 @@ def _restart_under_lock(
 ) -> bool:
     """Restart the service while holding the restart lock. Return False if it was not running.
 
-    Raises `NoLeader` if a step times out, and `UsageError` if this release cannot read the data.
+    Raises `TimedOut` if a step times out, and `UsageError` if this release cannot read the data.
     Raises `RaftctlError` if the resources would stay down.
     """
     unit = f"{loaded.service_name}.service"
@@ -252,8 +252,8 @@ def _restart_under_lock(
         lock = _RestartLock(find, status) if status.members else None
         if lock:
             lock.acquire({lock.name, *together}, end_s)
-    except NoLeader as error:
-        raise NoLeader(f"{unit} was not restarted: {error}; to restart it anyway, run: {command}") from None
+    except TimedOut as error:
+        raise TimedOut(f"{unit} was not restarted: {error}; to restart it anyway, run: {command}") from None
     failure = _find_blocking_check(lock, {lock.name, *together}, loaded, limit_s) if lock else ""
     if failure:
         raise RaftctlError(
@@ -264,7 +264,7 @@ def _restart_under_lock(
         if lock:
             lock.move_resources({lock.name, *together}, time.monotonic() + limit_s)
     except RaftctlError as error:
-        raise NoLeader(
+        raise TimedOut(
             f"{unit} was not restarted, because its resources could not be moved: {error}; this "
             "host keeps the restart lock, so that no other host restarts; fix the cause, then "
             f"run: raftctl del {LOCK_KEY}"
@@ -276,7 +276,7 @@ def _restart_under_lock(
     except RaftctlError as error:
         if not lock:
             raise
-        raise NoLeader(
+        raise TimedOut(
             f"{unit} failed to restart: {error}; {lock.name} keeps the restart lock, so that no other host "
             "restarts; fix the cause and repeat the command, or to release the lock anyway, run: raftctl "
             f"del {LOCK_KEY}"
@@ -286,7 +286,7 @@ def _restart_under_lock(
     try:
         lock.release(time.monotonic() + limit_s)
     except RaftctlError as error:
-        raise NoLeader(
+        raise TimedOut(
             f"{unit} was restarted, but has not recovered: {error}; {lock.name} keeps the restart "
             "lock until it has, so that no other host restarts; fix the cause (see raftctl status), or to "
             f"release the lock anyway, run: raftctl del {LOCK_KEY}"
@@ -351,7 +351,7 @@ class _RestartLock:
         self._free_since = time.monotonic()
 
     def acquire(self, own: set[str], end_s: float) -> None:
-        """Block until the cluster can spare the nodes `own` and this node has the lock. Raises `NoLeader`."""
+        """Block until the cluster can spare the nodes `own` and this node has the lock. Raises `TimedOut`."""
         retry(lambda: self._try_acquire(own), end_s, "another host took the restart lock first")
 
     def cancel(self) -> None:
@@ -417,7 +417,7 @@ class _RestartLock:
             if obstacle and obstacle.step is RecoveryStep.NO_FAILURE:
                 raise RaftctlError(obstacle.text)
             if obstacle and obstacle.step in steps:
-                raise NoLeader(obstacle.text)
+                raise TimedOut(obstacle.text)
             return True
 
         retry(lambda: is_past(RecoveryStep.CATCH_UP, RecoveryStep.FIRST_CHECK), end_s, "")
@@ -429,14 +429,14 @@ class _RestartLock:
         holder = self._holder()
         if holder is not None and holder != self.name:
             self._free_since = time.monotonic()
-            raise NoLeader(
+            raise TimedOut(
                 f"the restart lock is held by {abbreviate(holder)}, which is restarting or has not recovered "
                 f"(see raftctl status); if it is permanently lost, run: raftctl del {LOCK_KEY}"
             )
         # All waiting precedes the write, so that a command that is killed meanwhile leaves nothing behind.
         status = self.status()
         if not can_spare(own, status.members, status.voters_needed):
-            raise NoLeader(f"too few of the other voters are connected{describe_missing_voters(status)}")
+            raise TimedOut(f"too few of the other voters are connected{describe_missing_voters(status)}")
         if holder == self.name:
             # An earlier attempt was interrupted, lost a reply, or left this host unhealthy. In the last case
             # this attempt must keep the lock too, so assume that the node was healthy before.
@@ -444,7 +444,7 @@ class _RestartLock:
             # A new revision keeps the node from releasing the lock on behalf of that attempt.
             return self._write(self._revision)
         if status.state.state == node_states.LEADER and time.monotonic() < self._free_since + _LEADER_DELAY_S:
-            raise NoLeader(f"the leader gives the other hosts {_LEADER_DELAY_S:.0f} s to restart first")
+            raise TimedOut(f"the leader gives the other hosts {_LEADER_DELAY_S:.0f} s to restart first")
         return self._write(if_revision=0)
 
     def _holder(self) -> str | None:
@@ -496,7 +496,7 @@ def describe_missing_voters(status: StatusReply) -> str:
 
 
 def retry(attempt: Callable[[], ResultT], end_s: float, otherwise: str) -> ResultT:
-    """Return the first true result of `attempt`; raise `NoLeader` with the last reason if there is none.
+    """Return the first true result of `attempt`; raise `TimedOut` with the last reason if there is none.
 
     The reason is the attempt's transient error, or else `otherwise`. A noticeable wait prints it on standard
     error. `end_s` is a value of `time.monotonic`.
@@ -514,7 +514,7 @@ def retry(attempt: Callable[[], ResultT], end_s: float, otherwise: str) -> Resul
                 raise
             why = str(error)
         if time.monotonic() >= end_s:
-            raise NoLeader(why)
+            raise TimedOut(why)
         if why != reported and time.monotonic() >= report_at_s:
             output.report(f"waiting: {why}")
             reported = why

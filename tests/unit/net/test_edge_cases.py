@@ -24,7 +24,7 @@ from raftctl.net import dialer, sockets
 from raftctl.net.listener import PeerServer
 from raftctl.net.protocol import CommandError
 from raftctl.util.addresses import parse
-from raftctl.util.errors import NoLeader, Unreachable
+from raftctl.util.errors import TimedOut, Unreachable
 
 
 def test_p8_timed_out_status_request_leaves_no_work_for_the_node():
@@ -34,7 +34,7 @@ def test_p8_timed_out_status_request_leaves_no_work_for_the_node():
     calls = []
     seen = StatusProbe(roles(bootstrapped()[0])[0])
     seen.handle.inbox = SimpleNamespace(post=posted.append)
-    with pytest.raises(NoLeader):
+    with pytest.raises(TimedOut):
         seen.handle.ping_loop(0)
     posted[0].run(replica, None)
     assert not calls

@@ -31,7 +31,7 @@ from raftctl.net.protocol import (
 )
 from raftctl.net.rpc import CommandServer
 from raftctl.util.error_codes import ERROR_CODES
-from raftctl.util.errors import DiskFull, NoLeader, ProtocolError, UsageError
+from raftctl.util.errors import DiskFull, ProtocolError, TimedOut, UsageError
 
 
 @pytest.fixture
@@ -740,7 +740,7 @@ def test_unknown_error_is_treated_as_refused(reply):
 
 
 def test_other_errors_map_to_codes_by_exit_status():
-    assert from_error(NoLeader("none")).code == "no_leader"
+    assert from_error(TimedOut("none")).code == "no_leader"
     assert from_error(UsageError("bad")).code == "bad_request"
     assert from_error(ProtocolError("x")).code == "refused"
 

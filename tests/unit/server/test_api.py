@@ -25,7 +25,7 @@ from raftctl.server.api import CommandHandlers
 from raftctl.server.inbox import Inbox, NodeCall, PendingRequests
 from raftctl.util.addresses import abbreviate
 from raftctl.util.error_codes import ErrorCode
-from raftctl.util.errors import NoLeader, RaftctlError, UsageError
+from raftctl.util.errors import RaftctlError, TimedOut, UsageError
 from raftctl.util.refusals import Refusal, RefusalReason
 
 ROOT = Caller(True, "root@h1", "unix")
@@ -187,7 +187,7 @@ def test_bootstrap_that_times_out_after_starting_is_an_unknown_outcome():
 def test_bootstrap_on_a_busy_node_is_an_unknown_outcome():
     class Busy(Node):
         def bootstrap(self, timeout_s):
-            raise NoLeader("too busy")
+            raise TimedOut("too busy")
 
     error = Busy().refusal({"action": "bootstrap"})
     assert (error.code, error.exit_status) == ("unknown_outcome", 5)

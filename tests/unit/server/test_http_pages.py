@@ -27,7 +27,7 @@ from raftctl.server.http_server import Pages
 from raftctl.server.inbox import Inbox
 from raftctl.server.watches import Watches
 from raftctl.util import clock
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 from raftctl.util.instants import Instant
 
 TIMEOUT_S = 20
@@ -161,7 +161,7 @@ def test_p6_ready_is_503_during_a_conflict_with_another_cluster(sites):
 
 
 def hang(timeout_s):
-    raise NoLeader("too busy")
+    raise TimedOut("too busy")
 
 
 @pytest.mark.parametrize("path, body", [("/live", "LIVE\n"), ("/ready", "READY\n")])

@@ -39,7 +39,7 @@ from raftctl.server.supervisor_channel import Directive, SupervisorChannel
 from raftctl.storage.datadir import open_directory, switch_instance
 from raftctl.storage.side_files import JoinTarget
 from raftctl.util.addresses import Address
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 from raftctl.util.logs import setup as setup_logs  # pytest 7 would call `setup` as a fixture
 
 TIMEOUT_S = 20
@@ -355,7 +355,7 @@ def busy(monkeypatch):
 
     def call_when_busy(self, function, timeout_s=call.__defaults__[0]):
         if timeout_s < CALL_TIMEOUT_S:
-            raise NoLeader("too busy")
+            raise TimedOut("too busy")
         return call(self, function, timeout_s)
 
     monkeypatch.setattr(RunningNode, "_on_node_thread", call_when_busy)

@@ -20,7 +20,7 @@ from raftctl.resources.vip.netlink import AssignedAddress, InterfaceAddress
 from raftctl.server import supervisor_channel
 from raftctl.server.supervisor_channel import Directive, SupervisorChannel
 from raftctl.util import linux, process_groups
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 
 EXEC_AFTER_STOP = r"""
 import os, sys
@@ -86,7 +86,7 @@ def test_p6_vips_are_removed_once_their_process_has_exited_and_the_kernel_has_no
 
 def test_resign_returns_if_the_event_loop_is_hung():
     def hangs():
-        raise NoLeader("busy")
+        raise TimedOut("busy")
 
     supervisor_channel.resign(hangs)
 

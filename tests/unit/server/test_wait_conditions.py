@@ -15,7 +15,7 @@ from raftctl.observe.report import StateReply
 from raftctl.server.api import CommandHandlers
 from raftctl.server.wait_conditions import WAIT_POLL_S, ConditionWaiter
 from raftctl.util import codec
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 
 UNPRIVILEGED = Caller(False, "nobody@h1", "unix")
 H2 = "tcp://h2:8089"
@@ -141,12 +141,12 @@ def test_wait_for_member_requires_a_healthy_voter(node, row, reason):
 
 
 def test_busy_node_reports_the_reason_from_the_previous_poll(node):
-    rows = [NoLeader("too busy"), node.rows, NoLeader("too busy")]
+    rows = [TimedOut("too busy"), node.rows, TimedOut("too busy")]
 
     def cluster(state, timeout_s):
         assert timeout_s >= WAIT_POLL_S
         found = rows.pop(0)
-        if isinstance(found, NoLeader):
+        if isinstance(found, TimedOut):
             raise found
         return read_status({"state": node.shown, "members": found})
 
@@ -154,7 +154,7 @@ def test_busy_node_reports_the_reason_from_the_previous_poll(node):
     node.rows[0]["problem"] = "connection refused"
     reason = node.refusal(timeout_s=WAIT_POLL_S * 1.9, **{"for": "member", "member": "h2"})
     assert reason == ("timeout", "h2: connection refused")
-    rows[:] = [NoLeader("too busy"), NoLeader("too busy")]
+    rows[:] = [TimedOut("too busy"), TimedOut("too busy")]
     assert node.refusal(**{"for": "member", "member": "h2"}) == ("timeout", "too busy")
 
 

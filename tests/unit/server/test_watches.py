@@ -13,7 +13,7 @@ from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
 from raftctl.server.watches import MAX_WATCHERS, Watches
 from raftctl.util import clock
-from raftctl.util.errors import NoLeader
+from raftctl.util.errors import TimedOut
 
 KEY = KeyRange(b"k", is_prefix=False)
 
@@ -110,7 +110,7 @@ def test_prefixes_are_scanned_one_at_a_time_without_delaying_single_keys(node):
 
     def during_the_scan():
         node.watches.observe(KEY, 0.01)
-        with pytest.raises(NoLeader):
+        with pytest.raises(TimedOut):
             node.watches.observe(prefix, 0.01)
 
     node.after_read = during_the_scan

@@ -34,7 +34,7 @@ from raftctl.resources import watchdog_device
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd import dropins
 from raftctl.supervisor import services_check, vip_check
-from raftctl.util.errors import NoLeader, RaftctlError, UsageError
+from raftctl.util.errors import RaftctlError, TimedOut, UsageError
 
 
 class Machine(World):
@@ -181,7 +181,7 @@ def test_the_daemon_can_ask_whether_the_unit_is_outdated(machine, capfd):
 def test_there_is_no_restart_without_a_quorum(machine):
     machine.changes = PendingChanges(restart=("priority",))
     machine.voters_reachable = 0
-    with pytest.raises(NoLeader):
+    with pytest.raises(TimedOut):
         machine.apply(timeout=0.01)
     assert machine.restarts == 0
 

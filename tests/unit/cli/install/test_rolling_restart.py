@@ -12,7 +12,7 @@ from raftctl.config import locate, own_address
 from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.storage.disk_io import SYSTEM
 from raftctl.storage.side_files import read_restart_record
-from raftctl.util.errors import NoLeader, RaftctlError, UsageError
+from raftctl.util.errors import RaftctlError, TimedOut, UsageError
 from raftctl.util.fs import open_directory
 from raftctl.version import FORMAT_LEVEL
 
@@ -168,7 +168,7 @@ def test_failed_start_keeps_the_lock(restart, monkeypatch):
             return super().on_state(request)
 
     daemon = Broken()
-    with pytest.raises(NoLeader) as failed:
+    with pytest.raises(TimedOut) as failed:
         restart(daemon, timeout=0.5)
     assert daemon.holder == OWN
     assert f"has not recovered: the node has not caught up; {OWN} keeps " in str(failed.value)
@@ -176,7 +176,7 @@ def test_failed_start_keeps_the_lock(restart, monkeypatch):
 
 def test_refused_restart_is_not_reported_as_a_restart(restart):
     daemon = Store()
-    with pytest.raises(NoLeader) as failed:
+    with pytest.raises(TimedOut) as failed:
         restart(daemon, error="Access denied")
     assert daemon.holder == OWN
     assert str(failed.value).startswith("raftctl.service failed to restart: Access denied; ")
@@ -195,7 +195,7 @@ def test_newly_ineligible_host_keeps_the_lock(restart, monkeypatch):
 
     monkeypatch.setattr(rolling_restart, "_HEALTH_TIMEOUT_S", 0.05)
     daemon = Changed()
-    with pytest.raises(NoLeader) as failed:
+    with pytest.raises(TimedOut) as failed:
         restart(daemon)
     assert daemon.holder == OWN
     assert f"can no longer lead: {NO_DEVICE['cause']}; {OWN} keeps " in str(failed.value)
@@ -219,7 +219,7 @@ def test_retry_on_an_unhealthy_host_keeps_the_lock(restart, monkeypatch):
     monkeypatch.setattr(rolling_restart, "_HEALTH_TIMEOUT_S", 0.05)
     daemon = Store(OWN)
     daemon.check = NO_DEVICE
-    with pytest.raises(NoLeader, match="can no longer lead"):
+    with pytest.raises(TimedOut, match="can no longer lead"):
         restart(daemon)
     assert daemon.holder == OWN
 
@@ -231,7 +231,7 @@ def test_previously_unhealthy_host_releases_the_lock(restart):
 
 
 def test_restart_waits_for_a_held_lock(restart):
-    with pytest.raises(NoLeader) as refused:
+    with pytest.raises(TimedOut) as refused:
         restart(Store(SECOND), timeout=0.1)
     assert restart.calls == []
     assert str(refused.value) == (
@@ -249,7 +249,7 @@ def test_lost_race_does_not_acquire_the_lock(restart):
             return answer
 
     daemon = Late()
-    with pytest.raises(NoLeader, match="was not restarted"):
+    with pytest.raises(TimedOut, match="was not restarted"):
         restart(daemon, timeout=0.1)
     assert (restart.calls, daemon.holder) == ([], SECOND)
 
@@ -265,7 +265,7 @@ def test_a_second_command_on_this_host_waits_for_the_first(restart, tmp_path):
     descriptor = open_directory(str(tmp_path / "data"))
     assert SYSTEM.try_lock(descriptor)
     for state in ("active", "inactive"):  # the first may be restarting the service just now
-        with pytest.raises(NoLeader, match="not restarted: another svcrestart or apply is still running"):
+        with pytest.raises(TimedOut, match="not restarted: another svcrestart or apply is still running"):
             restart(Store(OWN), state=state, timeout=0.1)
     assert restart.calls == []
     os.close(descriptor)
@@ -309,7 +309,7 @@ def test_restart_needs_quorum_without_this_host(voters, cut, may, restart):
     if may:
         assert restart(daemon) == RESTARTED
     else:
-        with pytest.raises(NoLeader, match="too few of the other voters are connected"):
+        with pytest.raises(TimedOut, match="too few of the other voters are connected"):
             restart(daemon, timeout=0.1)
         assert (restart.calls, daemon.holder) == ([], None)
 
@@ -318,7 +318,7 @@ def test_restart_needs_quorum_without_this_host(voters, cut, may, restart):
 def test_waiting_for_voters_neither_takes_nor_releases_the_lock(restart, holder):
     daemon = Store(holder)
     daemon.cut = {THIRD}
-    with pytest.raises(NoLeader, match=THIRD):
+    with pytest.raises(TimedOut, match=THIRD):
         restart(daemon, timeout=0.05)
     assert (daemon.holder, daemon.revision) == (holder, 7)
 
@@ -527,7 +527,7 @@ def test_the_active_host_moves_its_resources_before_it_restarts(restart):
 
 def test_the_active_host_does_not_restart_if_its_resources_fail_on_the_next(restart):
     daemon = Serving(broken=[SECOND])
-    with pytest.raises(NoLeader):
+    with pytest.raises(TimedOut):
         restart(daemon)
     assert (restart.calls, daemon.holder) == ([], OWN)
 
@@ -539,7 +539,7 @@ def test_resource_failure_on_a_single_host_keeps_the_lock(restart):
             return super().on_status(request)
 
     daemon = Failing(voters=(OWN,))
-    with pytest.raises(NoLeader, match="web.service failed"):
+    with pytest.raises(TimedOut, match="web.service failed"):
         restart(daemon)
     assert (restart.calls, daemon.holder) == (RESTARTED, OWN)
 
