@@ -14,7 +14,7 @@ OWN_ALLOWANCE = 1 << 20
 
 
 def counted_bytes(store: Store) -> int:
-    """Return the bytes that count against the limit. Call only from the node thread."""
+    """Return the bytes that count against the limit. Call only within a tick."""
     return store.bytes - min(store.own_bytes, OWN_ALLOWANCE)
 
 

@@ -28,7 +28,7 @@ from raftctl.util.quantities import SECOND
 # File systems refuse writes before their count of free blocks reaches zero.
 _FULL_BELOW_BYTES = 1 << 20
 _WRITE_INTERVAL_NS = 60 * SECOND
-# With the interval, this stays below the 90 s within which `status` must report a hung disk.
+# A write that takes this long counts as hung. With the interval, `status` reports a hung disk within 85 s.
 _STALLED_AFTER_NS = 25 * SECOND
 
 ProbeDisk = Callable[[Loop, str, Callable[[Optional[Cause]], None]], None]

@@ -71,7 +71,7 @@ class RemoteActions:
         self._waiting: dict[str, list[int]] = {}  # topic in progress → tokens of the waiting requests
 
     def execute(self, request: NodeRequest, action: RemoteAction) -> None:
-        """Start `action`, and respond to `request` when it is done. Node thread only."""
+        """Start `action`, and respond to `request` when it is done. Call only within a tick."""
         waiting = self._waiting.get(action.topic)
         if action.topic and action.topic not in self._topics:
             refusal = Refusal(RefusalReason.UNKNOWN_TOPIC, detail=action.topic)
@@ -113,7 +113,7 @@ class RemoteActions:
         return report
 
     def _respond(self, tokens: Callable[[], list[int]], response: NodeResponse) -> None:
-        """Send `response` to the requests with `tokens()`, which is called on the node thread."""
+        """Send `response` to the requests with `tokens()`, which is called within a tick."""
 
         def respond(node: Node, now: Instant) -> None:
             for token in tokens():

@@ -35,7 +35,7 @@ from raftctl.util.errors import Malformed, require
 from raftctl.util.limits import ID_LIMIT
 
 SECTOR = 512
-# Formats 1 and 2 were never released.
+# Of a segment's layout. It is unrelated to the cluster's format level.
 FORMAT_VERSION = 3
 MAGIC = b"raftctl\x00log\x00\x00\x00\x00\x00"
 BATCH = b"btch"
