@@ -25,7 +25,7 @@ from raftctl.failover.events import Facts
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.model import State
 from raftctl.net import protocol
-from raftctl.observe.problems import ProblemCode
+from raftctl.observe.problems import ProblemCode, Severity
 from raftctl.resources import environment
 from raftctl.util import codec
 from raftctl.util.error_codes import ERROR_CODES
@@ -207,6 +207,12 @@ def test_reason_codes_are_documented():
 
 def test_documented_problem_codes_exist():
     assert marked(section("raftctl-protocol.7", "Problem codes"), "Li") <= set(map(codec.encode, ProblemCode))
+
+
+def test_critical_problem_codes_are_documented():
+    listed = section("raftctl-protocol.7", "Problem codes").split("\n.El\n")[0].split("\n.Bl ")[1]
+    critical = {codec.encode(code) for code in ProblemCode if code.severity is Severity.CRITICAL}
+    assert marked(listed, "Li") == critical
 
 
 def test_protocol_limits_are_documented():
