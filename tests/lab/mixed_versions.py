@@ -29,7 +29,7 @@ from hosts import (
 # The oldest and the latest release.
 RELEASES = {
     "1.0.0": "9ef4b570a18075af2981392c949ad12d725e1387",
-    "1.4.0": "e45ee4ac345b7379d82ac0f7b2bb70b1c0e6842b",
+    "1.5.0": "85509691399933530b0bf7106933e9c758aa9ab1",
 }
 OLD = "release.pyz"
 NEW = "checkout.pyz"

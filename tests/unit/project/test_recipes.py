@@ -204,6 +204,26 @@ def test_the_release_notes_replace_the_compose_script_only_with_a_whole_one(tmp_
     assert (tmp_path / "app.sh").read_text() == settings + (body if is_upgraded else "old\n")
 
 
+@pytest.mark.parametrize(
+    "topic, name, old",
+    [
+        (
+            "floating",
+            "floating.sh",
+            'curl -fsS -H "Authorization: Bearer $(cat /etc/raftctl/hcloud.token)" \\',
+        ),
+        ("redis", "redis.sh", "ID=$(cat /var/lib/redis/raftctl.id) || exit"),
+        ("compose", "app.sh", "    $compose -p $PROJECT up --no-start --no-deps $SERVICES"),
+    ],
+)
+def test_the_release_notes_turn_a_line_of_1_5_0_into_that_of_the_recipe(tmp_path, capfd, topic, name, old):
+    create(tmp_path, {name: f"{old}\n"})
+    command = example("raftctl-stability.7", f"/etc/raftctl/{name}").replace(f"/etc/raftctl/{name}", name)
+    subprocess.run(["sh", "-ec", command * 2], cwd=tmp_path, timeout=TIMEOUT_S, check=True)
+    assert main(["help", "--example", topic]) == 0
+    assert (tmp_path / name).read_text().replace("'", '"') in capfd.readouterr().out.replace("'", '"')
+
+
 def prepare_redis(root):
     files = {"etc/raftctl/redis.password": f"{SECRET}\n", "etc/redis/redis.conf": ""}
     create(root, {**files, "var/backups/old": "", "var/lib/redis/dump.rdb": ""})
