@@ -237,12 +237,10 @@ class Cleanup:
         self._loop = loop
         self._exited = exited
         self._log = exited.log
-        node = exited.sender.node
         log = exited.log
         self._peers = PeerNotifier(loop, log)
         self._resources = ResourceManager(
-            NodeContext(loop, log),
-            node,
+            NodeContext(loop, log, exited.sender.node),
             LeaseWatch(loop, lambda: None),
             self._notify,
             lambda: self._pending.discard(_Task.STOP_RESOURCES),

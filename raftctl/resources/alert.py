@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 
 from raftctl import ipc
-from raftctl.config.schema import NodeConfig
 from raftctl.failover.alerts import Alerts, StatusObservation
 from raftctl.failover.event_names import ALERT
 from raftctl.resources.context import NodeContext
@@ -22,25 +21,25 @@ from raftctl.util.event_loop import Timer
 class AlertCommand:
     """Sends one report at a time; changes in the meantime go into the next. Runs on the event loop."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch) -> None:
+    def __init__(self, context: NodeContext, lease: LeaseWatch) -> None:
+        self._context = context
         self._loop = context.loop
-        self._log = context.log
         self._reports = context.reports
         self._lease = lease
-        self._node = node
-        self.runner = HookRunner(context, node, ALERT, self._finished)
+        self._had_command = bool(context.config.alert)  # for the next reload to compare with
+        self.runner = HookRunner(context, ALERT, self._finished)
         self._alerts = Alerts()
         self._is_sending = False
         self._status = ipc.AlertStatus()
         self._poll_timer = Timer()
-        self._reports.add(ipc.AlertPoll, lambda: ipc.AlertPoll() if self._node.alert else None)
+        self._reports.add(ipc.AlertPoll, lambda: ipc.AlertPoll() if context.config.alert else None)
         self._reports.add(ipc.AlertStatus, lambda: self._status)
 
-    def reload(self, node: NodeConfig) -> None:
-        """Use the command of `node` from now on, and clear its failure."""
-        if not self._node.alert:
+    def reload(self) -> None:
+        """Use the configured command from now on, and clear its failure."""
+        if not self._had_command:
             self._alerts = Alerts(self._lease.facts.term if self._lease.is_leader else 0)
-        self._node = node
+        self._had_command = bool(self._context.config.alert)
         self._alerts.reset_backoff()
         self._set_status(ipc.AlertStatus())
         self.poll()
@@ -48,22 +47,23 @@ class AlertCommand:
     def poll(self) -> None:
         """Ask the node for an observation, now and periodically. Does nothing without a command."""
         self._poll_timer.cancel()
-        if self._node.alert:
+        if self._context.config.alert:
             self._reports.send(ipc.AlertPoll)
             self._poll_timer = self._loop.after(self._alerts.poll_ns, self.poll)
 
     def observe(self, seen: StatusObservation) -> None:
         """Handle the node's reply to a poll."""
-        if not self._node.alert:
+        config = self._context.config
+        if not config.alert:
             return  # removed by a reload
         poll_ns = self._alerts.poll_ns
         self._alerts.observe(seen, self._loop.now())
         message = None if self._is_sending else self._alerts.take(self._loop.now())
         if message:
             self._is_sending = True
-            environment = alert_environment(os.environ, str(self._node.address), self._node.path, message)
+            environment = alert_environment(os.environ, str(config.address), config.path, message)
             report = indent_tildes(message.text)
-            self.runner.start(ALERT, self._node.alert, environment, report, message.summary)
+            self.runner.start(ALERT, config.alert, environment, report, message.summary)
         if self._alerts.poll_ns < poll_ns:
             self.poll()
 
@@ -75,7 +75,7 @@ class AlertCommand:
             return
         self.runner.count_failure()
         if self._alerts.is_failing:
-            self._log.error("[Event: %s] the command keeps failing; retrying in a minute", ALERT)
+            self._context.log.error("[Event: %s] the command keeps failing; retrying in a minute", ALERT)
             # The output is left out, because it may repeat the arguments, which may hold a token.
             self._set_status(ipc.AlertStatus(outcome._replace(line="").as_result(ALERT)))
 

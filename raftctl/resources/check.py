@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from typing import Callable
 
-from raftctl.config.schema import Check, NodeConfig
+from raftctl.config.schema import Check
 from raftctl.failover import monitors
 from raftctl.failover.causes import Reason
 from raftctl.failover.checks import CheckReport, CheckStatus, Result, Verdict
@@ -45,7 +45,6 @@ class Probe:
     def __init__(
         self,
         context: NodeContext,
-        node: NodeConfig,
         lease: LeaseWatch,
         trials: Trials,
         number: int,
@@ -53,7 +52,6 @@ class Probe:
     ) -> None:
         self._context = context
         self._loop = context.loop
-        self._node = node
         self._lease = lease
         self._trials = trials
         self._event = trials.key
@@ -77,7 +75,7 @@ class Probe:
         self._next_ns = 0
         if check:
             # The name is public. Until the script has run, its path may be a misplaced command line.
-            program = check.argv[0].removeprefix(os.path.dirname(self._node.path)).partition(" ")[0]
+            program = check.argv[0].removeprefix(os.path.dirname(self._context.config.path)).partition(" ")[0]
             self.status = status._replace(
                 name=os.path.basename(program), required=check.required, last=None, streak=0
             )
@@ -137,7 +135,8 @@ class Probe:
         process = self._process = self.process_type(
             self._loop, log_output, lambda outcome: self._exited(check, process, outcome)
         )
-        facts = hook_input(self._event, str(self._node.address), self._node.path, self._lease.facts)
+        config = self._context.config
+        facts = hook_input(self._event, str(config.address), config.path, self._lease.facts)
         process.start(check.argv, hook_environment(os.environ, facts), facts, None, spawned)
 
     def _time_out(self, check: Check, process: HookProcess) -> None:
@@ -266,28 +265,28 @@ class _ProbeSet:
 class HealthChecks(_ProbeSet):
     """The `check` scripts. Runs on the event loop."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
+    def __init__(self, context: NodeContext, lease: LeaseWatch, post: Post) -> None:
         super().__init__(
-            CHECK, post, lambda number: Probe(context, node, lease, self._trials, number, self._on_result)
+            CHECK, post, lambda number: Probe(context, lease, self._trials, number, self._on_result)
         )
-        self._reports = context.reports
+        self._context = context
         context.reports.add(CheckReport, lambda: self.report)
-        self._configure(node.checks, Verdict.UNKNOWN)
+        self._configure(context.config.checks, Verdict.UNKNOWN)
         self._publish(*self._probes)
 
     @property
     def report(self) -> CheckReport:
         return CheckReport(tuple(probe.status for probe in self._probes if probe.check))
 
-    def reload(self, node: NodeConfig) -> None:
-        """Use the checks of `node`. A new one starts out as passing, so that a reload alone moves nothing.
+    def reload(self) -> None:
+        """Use the configured checks. A new one starts out as passing, so that a reload alone moves nothing.
 
         On the active host, a new or changed one does not count until it has passed (P6.12).
         """
         for probe in self._probes:
             if probe.label in self._trials:
                 probe.configure(probe.check, probe.status)  # retry now, because its interval may be long
-        self._configure(node.checks, Verdict.PASSING)
+        self._configure(self._context.config.checks, Verdict.PASSING)
         self._publish(*self._probes)
 
     def follow(self, report: Report) -> None:
@@ -306,25 +305,25 @@ class HealthChecks(_ProbeSet):
             counts = probe.check and probe.label not in self._trials
             status = probe.status if counts else CheckStatus("", Verdict.PASSING)
             self._post(HealthChanged(probe.label, status.problem(), status.required, status.is_changing))
-        self._reports.send(CheckReport)
+        self._context.reports.send(CheckReport)
 
 
 class Monitors(_ProbeSet):
     """The `monitor` scripts. Runs on the event loop."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
+    def __init__(self, context: NodeContext, lease: LeaseWatch, post: Post) -> None:
         super().__init__(
-            MONITOR, post, lambda number: Probe(context, node, lease, self._trials, number, self._on_result)
+            MONITOR, post, lambda number: Probe(context, lease, self._trials, number, self._on_result)
         )
         self._lease = lease
-        self._reports = context.reports
+        self._context = context
         self._verdict = MonitorVerdict()
         context.reports.add(MonitorVerdict, lambda: self._verdict)
-        self.reload(node)
+        self.reload()
 
-    def reload(self, node: NodeConfig) -> None:
-        """Use the monitors of `node`. A new or changed one moves nothing until it has passed (P6.12)."""
-        for probe in self._configure(node.monitors, Verdict.PASSING):
+    def reload(self) -> None:
+        """Use the configured monitors. A new or changed one moves nothing until it has passed (P6.12)."""
+        for probe in self._configure(self._context.config.monitors, Verdict.PASSING):
             probe.status = CheckStatus(probe.status.name, Verdict.PASSING)  # not its predecessor's verdict
         self._publish()
 
@@ -358,4 +357,4 @@ class Monitors(_ProbeSet):
         verdict = MonitorVerdict(self._lease.facts.term, passed)
         if verdict != self._verdict:
             self._verdict = verdict
-            self._reports.send(MonitorVerdict)
+            self._context.reports.send(MonitorVerdict)

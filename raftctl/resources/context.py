@@ -1,4 +1,4 @@
-"""What the supervisor sends to a node: reports, history entries and the running process groups.
+"""What the supervisor's parts share for one node: its configuration, reports and running process groups.
 
 The groups are written to the node's lease state, so that the node or `after-stop` can terminate those that
 outlive the supervisor (P6). Each part of the supervisor registers its own report. Sending never blocks: the
@@ -13,6 +13,7 @@ import time
 from typing import Callable, TypeVar
 
 from raftctl import ipc
+from raftctl.config.schema import NodeConfig
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.lease_state import GROUPS_LIMIT, LeaseState
 from raftctl.util import process_groups
@@ -27,11 +28,15 @@ _Report = TypeVar("_Report", bound=ipc.ToNode)
 
 
 class NodeContext:
-    """The loop, log, process groups and reports of one node, across its restarts. Not thread-safe."""
+    """The loop, log, configuration, process groups and reports of one node, across its restarts.
 
-    def __init__(self, loop: Loop, log: logging.Logger) -> None:
+    A reload replaces `config`, so read it when you need it. Not thread-safe: give a worker thread a snapshot.
+    """
+
+    def __init__(self, loop: Loop, log: logging.Logger, config: NodeConfig) -> None:
         self.loop = loop
         self.log = log
+        self.config = config
         self.groups = RunningGroups()
         self.reports = NodeReports(loop)
         self.hook_failures: dict[str, int] = {}  # event → how often its hook has failed

@@ -6,7 +6,6 @@ import abc
 from collections.abc import Container, Sequence
 from typing import Callable
 
-from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.events import Facts
@@ -55,8 +54,8 @@ class Driver(abc.ABC):
     def on_emergency(self, emergency: Emergency) -> None:
         """Note that the emergency start has changed. Its resources may be observed, but not touched."""
 
-    def reload(self, node: NodeConfig) -> None:
-        """Apply a new configuration."""
+    def reload(self) -> None:
+        """React to a reload. `NodeContext.config` is already the new configuration."""
 
     def on_presence(self, absent: Container[str]) -> None:
         """Note which of the added VIPs the kernel did not have at its latest check."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftctl.config.schema import NodeConfig
 from raftctl.failover.events import SECOND_QUEUE, Changes, EventQueue, Facts, HookEvent
 from raftctl.failover.model import RETRY_DELAY_NS, Report, Script
 from raftctl.resources.context import NodeContext
@@ -20,24 +19,23 @@ _KILL_WAIT_NS = 1_000_000_000
 class EventHooks:
     """The queue of notification hooks. Runs on the event loop. Only the supervisor's exit waits for it."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig) -> None:
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
         self._loop = context.loop
         self._log = context.log
-        self.runner = HookRunner(context, node, "events", self._finished)
-        self._changes = Changes(str(node.address))
+        self.runner = HookRunner(context, "events", self._finished)
+        self._changes = Changes(str(context.config.address))
         self._queue = EventQueue()
-        self._hooks: dict[str, Script] = {}
         self._current: HookEvent | None = None  # the event whose hook is running or will be retried
         self._attempt = 1
         self._retry = Timer()
         # Whether `drain` has been called, and whether the last hook has finished since.
         self._is_draining = self.is_finished = False
         self._may_run = False
-        self.reload(node)
 
-    def reload(self, node: NodeConfig) -> None:
-        """Use the hooks of `node` from now on. Queued events of a removed hook are dropped later."""
-        self._hooks = {event: hook for event, hook in node.events if event in SECOND_QUEUE}
+    @property
+    def _hooks(self) -> dict[str, Script]:
+        return {event: hook for event, hook in self._context.config.events if event in SECOND_QUEUE}
 
     # --- input
 

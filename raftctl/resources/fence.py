@@ -11,7 +11,6 @@ its successor.
 from __future__ import annotations
 
 from raftctl import ipc
-from raftctl.config.schema import NodeConfig
 from raftctl.failover.events import FenceTarget
 from raftctl.failover.health import backoff_ns
 from raftctl.failover.history_entry import HistoryEvent
@@ -30,12 +29,12 @@ _POLL_NS = 50_000_000
 class Fence:
     """The fence hook of one node, across its restarts. Runs on the event loop."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch) -> None:
+    def __init__(self, context: NodeContext, lease: LeaseWatch) -> None:
+        self._context = context
         self._loop = context.loop
         self._reports = context.reports
         self._lease = lease
-        self._hook = node.fence
-        self.runner = HookRunner(context, node, EVENT, self._finished)
+        self.runner = HookRunner(context, EVENT, self._finished)
         self._target = FenceTarget()
         self._running: FenceTarget | None = None  # the target of the running script
         self._attempts = self._not_before_ns = 0
@@ -55,9 +54,8 @@ class Fence:
         """Kill the script, because the node process has exited. Call this before notifying the peers."""
         self.set_target(FenceTarget())
 
-    def reload(self, node: NodeConfig) -> None:
-        """Use the fence hook of `node` from now on; a pending retry runs at once."""
-        self._hook = node.fence
+    def reload(self) -> None:
+        """Run a pending retry at once, because the reload may have fixed the hook."""
         self._attempts = 0
         self._not_before_ns = 0
         self._reconcile()
@@ -78,12 +76,12 @@ class Fence:
                     if self._running == self._target
                     else "this fence attempt is no longer needed"
                 )
-        elif self._hook and self._target.record and not self._is_off:
+        elif (hook := self._context.config.fence) and self._target.record and not self._is_off:
             wait_ns = max(self._not_before_ns - self._loop.now(), 0 if left_ns else _POLL_NS)
             if wait_ns:
                 self._timer = self._loop.after(wait_ns, self._reconcile)
             else:
-                self._run(self._hook)
+                self._run(hook)
 
     @property
     def _is_off(self) -> bool:

@@ -15,7 +15,6 @@ import os
 import socket
 
 from raftctl import ipc
-from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import Call, CommandsChanged, Completed, Exited, HealthChanged, Op, Spawned
 from raftctl.net import permissions
@@ -36,9 +35,8 @@ _ACCEPTS_PER_TICK = 16
 class CommandDriver(Driver):
     """All `lead` commands of one node, as one resource."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
+    def __init__(self, context: NodeContext, lease: LeaseWatch, post: Post) -> None:
         self._context = context
-        self._node = node
         self._lease = lease
         self._post = post
         self._loop = context.loop
@@ -57,9 +55,10 @@ class CommandDriver(Driver):
         self._begin(call)
 
     def proceed(self, call: Call) -> None:
+        config = self._context.config
         for client in self._clients:
             if client.phase is Phase.OFFERED and client.group in call.groups:
-                client.go(hook_input("lead", str(self._node.address), self._node.path, self._lease.facts))
+                client.go(hook_input("lead", str(config.address), config.path, self._lease.facts))
 
     def stop(self, call: Call) -> None:
         self._set_paused(call, paused=False)

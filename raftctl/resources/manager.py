@@ -43,14 +43,14 @@ from raftctl.util.fs import reason, sync_directory, write_atomic
 from raftctl.util.quantities import SECOND
 
 
-def make_drivers(context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> dict[Kind, Driver]:
+def make_drivers(context: NodeContext, lease: LeaseWatch, post: Post) -> dict[Kind, Driver]:
     """Return the driver for each kind of resource."""
-    scripts = ScriptDriver(context, node, lease, post)
+    scripts = ScriptDriver(context, lease, post)
     return {
         Kind.VIP: VipDriver(context, lease, post),
-        Kind.UNIT: UnitDriver(context, node, lease, post),
+        Kind.UNIT: UnitDriver(context, lease, post),
         Kind.SCRIPT: scripts,
-        Kind.COMMAND: CommandDriver(context, node, lease, post),
+        Kind.COMMAND: CommandDriver(context, lease, post),
         Kind.ORPHANS: OrphanDriver(context, post),
         Kind.HOOK: scripts,
     }
@@ -89,7 +89,7 @@ def load_journal(text: str | None, node: NodeConfig, log: logging.Logger) -> Jou
 class Platform(NamedTuple):
     """The parts that touch the host. The simulator replaces them."""
 
-    make_drivers: Callable[[NodeContext, NodeConfig, LeaseWatch, Post], Mapping[Kind, Driver]] = make_drivers
+    make_drivers: Callable[[NodeContext, LeaseWatch, Post], Mapping[Kind, Driver]] = make_drivers
     save_journal: Callable[[Loop, str, Journal | None, Callable[[str], None]], None] = save_journal
     probe_disk: ProbeDisk = probe_disk
     probe_vips: ProbeVips = probe_vips
@@ -114,7 +114,6 @@ class ResourceManager:
     def __init__(
         self,
         context: NodeContext,
-        node: NodeConfig,
         lease: LeaseWatch,
         notify: Callable[[bytes], None],
         on_shutdown: Callable[[], None],
@@ -123,12 +122,11 @@ class ResourceManager:
     ) -> None:
         self._context = context
         self._lease = lease
-        self._data_dir = node.data_dir
         self._platform = platform
         self._notify = notify
         self._on_shutdown = on_shutdown
         self._on_report = on_report
-        self.controller = Controller(controller_settings(node))
+        self.controller = Controller(controller_settings(context.config))
         self.report = self.controller.report()
         self.is_saving = False
         self._journal_error = ""
@@ -138,8 +136,8 @@ class ResourceManager:
         self._timer = Timer()
         self._timer_ns = 0
         context.reports.add(Report, lambda: self.report)
-        self._emergency = self.emergency_type(context, node.data_dir, self.post)
-        self.drivers = platform.make_drivers(context, node, lease, self.post)
+        self._emergency = self.emergency_type(context, context.config.data_dir, self.post)
+        self.drivers = platform.make_drivers(context, lease, self.post)
 
     def post(self, event: model.Event) -> None:
         """Step the controller with `event`. An event posted during a step is handled right after it."""
@@ -153,10 +151,10 @@ class ResourceManager:
             self._step(self._events.popleft())
         self._is_stepping = False
 
-    def reload(self, node: NodeConfig) -> None:
+    def reload(self) -> None:
         for driver in self._distinct_drivers():
-            driver.reload(node)
-        self.post(model.Reload(controller_settings(node)))
+            driver.reload()
+        self.post(model.Reload(controller_settings(self._context.config)))
 
     def reap(self) -> None:
         """Collect child processes after SIGCHLD."""
@@ -202,7 +200,8 @@ class ResourceManager:
             getattr(self.drivers[action.resource.kind], action.op.value)(action)
         elif isinstance(action, model.WriteJournal):
             self.is_saving = True
-            self._platform.save_journal(self._context.loop, self._data_dir, action.journal, self._saved)
+            data_dir = self._context.config.data_dir
+            self._platform.save_journal(self._context.loop, data_dir, action.journal, self._saved)
         elif isinstance(action, model.WatchdogCall):
             self._operate_watchdog(action)
         elif isinstance(action, model.WatchdogUnfed):

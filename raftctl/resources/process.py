@@ -24,7 +24,6 @@ from typing import Callable, NamedTuple
 
 from raftctl import ipc
 from raftctl.config import interpreter, permissions
-from raftctl.config.schema import NodeConfig
 from raftctl.failover.events import Facts, HookInput
 from raftctl.failover.model import Script
 from raftctl.resources.context import NodeContext
@@ -332,7 +331,6 @@ class HookRunner:
     def __init__(
         self,
         context: NodeContext,
-        node: NodeConfig,
         queue: str,
         on_end: Callable[[Outcome], None],
         on_stuck: Callable[[], None] = lambda: None,
@@ -345,8 +343,6 @@ class HookRunner:
         self._is_resource = is_resource
         self._on_end = on_end
         self._on_stuck = on_stuck
-        self._address = str(node.address)
-        self._config = node.path
         self._event = ""
         self._process: HookProcess | None = None
         # Pipes of finished hooks, to which background processes may still write.
@@ -363,7 +359,8 @@ class HookRunner:
         """Run `script` for `event`. With `on_spawn`, it waits at its gate until `proceed` is called."""
         retry = f", attempt {attempt}" if attempt > 1 else ""
         why = f"term {facts.term}: {facts.reason or facts.state}{retry}"
-        document = hook_input(event, self._address, self._config, facts)
+        config = self._context.config
+        document = hook_input(event, str(config.address), config.path, facts)
         self.start(event, script, hook_environment(os.environ, document), document, why, on_spawn)
 
     def start(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from raftctl import ipc
-from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK
 from raftctl.failover.history_entry import HistoryEvent
@@ -24,11 +23,11 @@ def _hook_name(call: Call) -> str:
 class ScriptDriver(Driver):
     """Runs one hook at a time. A stop terminates a `leader` hook that is still running."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
+    def __init__(self, context: NodeContext, lease: LeaseWatch, post: Post) -> None:
         self._context = context
         self._lease = lease
         self._post = post
-        self._runner = HookRunner(context, node, "leader", self._finished, self._stuck, is_resource=True)
+        self._runner = HookRunner(context, "leader", self._finished, self._stuck, is_resource=True)
         self._running: Call | None = None
         self._next: Call | None = None
         self._group: Group | None = None
@@ -61,7 +60,7 @@ class ScriptDriver(Driver):
             self._last = ipc.HookResult(LEADER_HOOK, call.since, exit_text(0))
         super().detach(call)
 
-    def reload(self, node: NodeConfig) -> None:
+    def reload(self) -> None:
         self._failed_follower = None
         self._context.reports.send_soon(ipc.HookReport)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Callable
 
-from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.model import HealthChanged
 from raftctl.failover.watchdog_timing import timeout_s
@@ -18,15 +17,11 @@ class WatchdogCheck:
     """Inspects the node's device, if any, every second. Runs on the event loop: sysfs does not block."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        node: NodeConfig,
-        inspect: Callable[[str, int], str | None],
-        resources: ResourceManager,
+        self, context: NodeContext, inspect: Callable[[str, int], str | None], resources: ResourceManager
     ) -> None:
         self._context = context
-        self._device = node.watchdog
-        self._timeout_s = timeout_s(node.takeover_delay_ns)
+        self._device = context.config.watchdog
+        self._timeout_s = timeout_s(context.config.takeover_delay_ns)
         self._inspect = inspect
         self._resources = resources
         self._problem: Cause | None = None

@@ -209,12 +209,11 @@ class NodeSupervisor:
     def __init__(self, supervisor: SupervisorContext, node: NodeConfig, log: logging.Logger) -> None:
         self._supervisor = supervisor
         self._loop = supervisor.loop
-        self.config = node
         self.log = log
-        context = NodeContext(self._loop, log)
-        self._reports = context.reports
+        self._context = NodeContext(self._loop, log, node)
+        self._reports = self._context.reports
         self._peers = PeerNotifier(self._loop, log, supervisor.changed)
-        self._host = Host(context, node, self._send_notice, self._resources_stopped)
+        self._host = Host(self._context, self._send_notice, self._resources_stopped)
         self._reports.add(ipc.ReloadNode, self._settings)
         self._reports.add(ipc.ConfigStatus, lambda: self._config_status)
         self._backoff = Backoff()
@@ -238,6 +237,11 @@ class NodeSupervisor:
         self.status_text = "starting"
         # The exit status of a node that has failed and will not be restarted, otherwise None.
         self.fatal_status: int | None = None
+
+    @property
+    def config(self) -> NodeConfig:
+        """The node's current configuration."""
+        return self._context.config
 
     @property
     def shutdown_limit_ns(self) -> int:
@@ -321,7 +325,6 @@ class NodeSupervisor:
 
         Returns a message if a change is deferred until the next leadership, otherwise "".
         """
-        self.config = node
         if self._process:
             self._process.has_outdated_settings = True
         deferred = self._host.reload(node)

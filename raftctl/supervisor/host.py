@@ -54,39 +54,37 @@ class Host:
     def __init__(
         self,
         context: NodeContext,
-        node: NodeConfig,
         notify: Callable[[bytes], None],
         on_shutdown: Callable[[], None],
         now: Callable[[], Instant] = clock.now,
         platform: Platform = LINUX,
     ) -> None:
         self._context = context
-        self._node = node
         self._platform = platform
         self._view = ClusterView()
         self.lease = LeaseWatch(context.loop, self._lease_changed, now)
-        self.event_hooks = EventHooks(context, node)
-        self.fence = Fence(context, node, self.lease)
+        self.event_hooks = EventHooks(context)
+        self.fence = Fence(context, self.lease)
         self._probe = TakeoverProbe(
             context, platform.probe_vips, lambda vips: self.resources.drivers[Kind.VIP].on_unanswered(vips)
         )
-        self.alert = AlertCommand(context, node, self.lease)
-        self._monitors = Monitors(context, node, self.lease, lambda event: self.resources.post(event))
-        self._dropins = DropInWatch(context, node)
-        self._scripts = self.scripts_type(context, node)
+        self.alert = AlertCommand(context, self.lease)
+        self._monitors = Monitors(context, self.lease, lambda event: self.resources.post(event))
+        self._dropins = DropInWatch(context)
+        self._scripts = self.scripts_type(context)
         self._followers = [self._dropins.follow, self._monitors.follow, self._scripts.follow]
         self._presence = self.presence_type(
             context, lambda absent: self.resources.drivers[Kind.VIP].on_presence(absent)
         )
         self.resources: ResourceManager = ResourceManager(
-            context, node, self.lease, notify, on_shutdown, self._report_changed, platform
+            context, self.lease, notify, on_shutdown, self._report_changed, platform
         )
         post = self.resources.post
-        self.check = HealthChecks(context, node, self.lease, post)
+        self.check = HealthChecks(context, self.lease, post)
         self._followers.append(self.check.follow)  # only now, because creating it causes a report
-        self._disk = DiskCheck(context, node.data_dir, platform.probe_disk, post)
-        self._writes = self.writes_type(context, node.data_dir)
-        self._watchdog = WatchdogCheck(context, node, platform.inspect_watchdog, self.resources)
+        self._disk = DiskCheck(context, context.config.data_dir, platform.probe_disk, post)
+        self._writes = self.writes_type(context, context.config.data_dir)
+        self._watchdog = WatchdogCheck(context, platform.inspect_watchdog, self.resources)
         self._interfaces: dict[VirtualAddress, InterfaceWatch] = {}
         self._watch_interfaces(may_block=True)
 
@@ -103,10 +101,10 @@ class Host:
         if text is not None and same_boot and not same_lock:
             self._context.log.warning("the data directory is a copy; not stopping the original's resources")
             text = None
-        journal = load_journal(text, self._node, self._context.log)
+        journal = load_journal(text, self._context.config, self._context.log)
         if journal and not same_lock:
             # The journal comes from another host, where the same paths may refer to different scripts.
-            journal = Journal(resources=controller_settings(self._node).resources)
+            journal = Journal(resources=controller_settings(self._context.config).resources)
         was_reset = bool(journal and journal.watchdog and self._platform.has_watchdog_fired(journal.watchdog))
         self.resources.post(Recover(opened.instance, journal, same_boot, was_reset=was_reset))
         self._watchdog.poll()
@@ -144,11 +142,9 @@ class Host:
 
     def reload(self, node: NodeConfig) -> str:
         """Apply a new configuration. Return a message if part of it is deferred, otherwise ""."""
-        self._node = node
-        for part in (self.event_hooks, self.fence, self.resources, self.check, self._monitors, self._dropins):
-            part.reload(node)
-        self.alert.reload(node)
-        self._scripts.reload(node)
+        self._context.config = node
+        for part in (self.fence, self.resources, self.check, self._monitors, self.alert, self._scripts):
+            part.reload()
         self._watch_interfaces(may_block=False)
         deferred = [each.name for each in self.resources.report.changes if each.state is ChangeState.DEFERRED]
         if not deferred:
@@ -194,7 +190,7 @@ class Host:
             watch.close()
 
     def _watch_interfaces(self, *, may_block: bool) -> None:
-        vips = self._node.virtual_addresses
+        vips = self._context.config.virtual_addresses
         for vip in [each for each in self._interfaces if each not in vips]:
             self._interfaces.pop(vip).withdraw()
         for vip in [each for each in vips if each not in self._interfaces]:
@@ -203,7 +199,7 @@ class Host:
                 vip,
                 lambda: self.lease.is_leader,
                 self.resources.post,
-                election_min_ns=self._node.election_min_ns,
+                election_min_ns=self._context.config.election_min_ns,
                 may_block=may_block,
             )
 
@@ -215,6 +211,6 @@ class Host:
 
     def _lease_changed(self) -> None:
         self.resources.post(self._view)
-        self._probe.follow(self._view, self._node.virtual_addresses)
+        self._probe.follow(self._view, self._context.config.virtual_addresses)
         if self.lease.is_known:
             self.event_hooks.observe_state(self.lease.facts)

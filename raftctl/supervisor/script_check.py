@@ -121,9 +121,8 @@ class ScriptCheck:
     a thread of its own, and none starts while the previous one hangs.
     """
 
-    def __init__(self, context: NodeContext, node: NodeConfig) -> None:
+    def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._node = node
         self._is_running = False
         self._logged: tuple[CheckedScript, ...] = ()
         self._report = UnusableScripts()
@@ -131,8 +130,7 @@ class ScriptCheck:
         self._is_closed = False
         context.reports.add(UnusableScripts, lambda: self._report)
 
-    def reload(self, node: NodeConfig) -> None:
-        self._node = node
+    def reload(self) -> None:
         if self._timer.is_set:
             self._timer.cancel()
             self._check()
@@ -145,17 +143,17 @@ class ScriptCheck:
         self._timer.cancel()
 
     def _check(self) -> None:
-        node = self._node
+        snapshot = self._context.config
         was_running = self._is_running
 
         def finished(unusable: dict[CheckedScript, bool]) -> None:
             if self._is_closed:
                 return
-            if node == self._node:
+            if snapshot == self._context.config:
                 self._record(unusable, is_running=was_running and self._is_running)
             self._timer = self._context.loop.after(POLL_NS, self._check)
 
-        self._context.loop.in_thread("scripts", lambda: find_unusable(node), finished)
+        self._context.loop.in_thread("scripts", lambda: find_unusable(snapshot), finished)
 
     def _record(self, unusable: dict[CheckedScript, bool], *, is_running: bool) -> None:
         for script in unusable:

@@ -4327,8 +4327,8 @@ MUTANTS = (
     Mutant(
         "adding_a_unit_again_forgives_its_failed_stop",
         "resources/systemd/driver.py",
-        "(*self._node.services, *self._owned)",
-        "self._node.services",
+        "(*self._previous_units, *self._owned)",
+        "self._previous_units",
         ("system services",),
     ),
     # --- P6: `lead` commands

@@ -216,7 +216,8 @@ class Supervisor:
         self._finish_write: Callable[[], None] | None = None
         self.loop = Loop(self)
         log = _Log(host)
-        context = NodeContext(self.loop, log)
+        self.config = _configuration(host)
+        context = NodeContext(self.loop, log, self.config)
         context.groups = SimpleNamespace(attach=_ignore, register=_ignore)
         self._reports = context.reports
         platform = Platform(
@@ -229,10 +230,8 @@ class Supervisor:
             inspect_watchdog=host.watchdog.inspect,
             has_watchdog_fired=lambda path: False,
         )
-        self.config = _configuration(host)
         self.parts = _Parts(
             context,
-            self.config,
             self._notify,
             self._shut_down,
             lambda: host.clock.at(self.world.now),
@@ -250,13 +249,11 @@ class Supervisor:
                     "illegal combination of states", f"{self.host.name}: {controller.state}, {phase}"
                 )
 
-    def _make_drivers(
-        self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post
-    ) -> dict[Kind, Driver]:
+    def _make_drivers(self, context: NodeContext, lease: LeaseWatch, post: Post) -> dict[Kind, Driver]:
         return {
-            **make_drivers(context, node, lease, post),
+            **make_drivers(context, lease, post),
             Kind.ORPHANS: _OrphanDriver(self, post),
-            Kind.COMMAND: Commands(context, node, lease, post),
+            Kind.COMMAND: Commands(context, lease, post),
         }
 
     @property

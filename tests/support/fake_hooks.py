@@ -185,10 +185,9 @@ class World:
         self.journal = journal
         self.slow_writes = None
         self.node = node(names, retry, str(directory))._replace(services=services)
-        self.context = NodeContext(self.loop, LOG)
+        self.context = NodeContext(self.loop, LOG, self.node)
         self.host = Host(
             self.context,
-            self.node,
             self.notices.append,
             lambda: self.done.append(1),
             platform=Platform(save_journal=self._save),

@@ -36,12 +36,12 @@ class LiveResources:
         self.notices = []
         self.shutdowns = []
         self.history = []
-        self.context = NodeContext(self.loop, logging.getLogger("test"))
+        settings = node((), data_dir=str(directory))._replace(**config)
+        self.context = NodeContext(self.loop, logging.getLogger("test"), settings)
         self.context.reports.add_to_history = lambda event, text: self.history.append((event.value, text))
         self.lease = LeaseWatch(self.loop, lambda: self.manager.post(self.view))
         self.manager = ResourceManager(
             self.context,
-            node((), data_dir=str(directory))._replace(**config),
             self.lease,
             self.notices.append,
             lambda: self.shutdowns.append(True),

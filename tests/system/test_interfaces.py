@@ -55,7 +55,7 @@ class Watcher:
         self.loop = loop
         self.problem = None
         self.is_changing = False
-        context = NodeContext(loop, logging.getLogger("test"))
+        context = NodeContext(loop, logging.getLogger("test"), config=None)
         vip = VirtualAddress(address, prefix or (128 if ":" in address else 32), device)
         self.watch = InterfaceWatch(
             context, vip, lambda: is_leader, self._post, election_min_ns=election_min_ns
@@ -98,7 +98,7 @@ def test_three_short_losses_of_carrier_make_the_leader_unhealthy(loop):
 
 def test_a_held_vip_is_reported_as_missing_while_the_kernel_lacks_it(loop, monkeypatch):
     monkeypatch.setattr(presence, "_POLL_NS", 10_000_000)
-    context = NodeContext(loop, logging.getLogger("test"))
+    context = NodeContext(loop, logging.getLogger("test"), config=None)
     held = ipc.VipStatus("10.97.0.50", 60.0)
     being_added = ipc.VipStatus("10.97.0.51")
     watch = presence.PresenceWatch(context, lambda absent: None)

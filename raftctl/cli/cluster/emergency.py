@@ -316,7 +316,7 @@ def _operate(node: NodeConfig, call: Call) -> str:
     log.setLevel(logging.INFO)
     log.handlers = [_StandardError()]
     lease = _AssumedLease(loop, lambda: None)
-    driver = UnitDriver(NodeContext(loop, log), node._replace(services=(unit,)), lease, receive)
+    driver = UnitDriver(NodeContext(loop, log, node._replace(services=(unit,))), lease, receive)
     with contextlib.closing(loop), contextlib.closing(driver):
         loop.on_signal = lambda number: driver.reap()
         loop.catch((signal.SIGCHLD,))

@@ -11,7 +11,6 @@ from collections.abc import Collection, Generator, Iterable
 from typing import NamedTuple, TypeVar, Union
 
 from raftctl import ipc
-from raftctl.config.schema import NodeConfig
 from raftctl.failover import units
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import (
@@ -127,14 +126,14 @@ class _Routine:
 class UnitDriver(Driver):
     """Starts, stops and watches units. On every host it also reports unloadable and misplaced ones."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig, lease: LeaseWatch, post: Post) -> None:
+    def __init__(self, context: NodeContext, lease: LeaseWatch, post: Post) -> None:
         self._context = context
-        self._node = node
+        self._previous_units = context.config.services  # for the next reload to compare with
         self._lease = lease
         self._post = post
         self._loop = context.loop
         # The drop-ins name the service that is running, whatever a reload says.
-        self._service = node.service_name
+        self._service = context.config.service_name
         self._processes: list[HookProcess] = []
         self._operations: dict[str, _Routine] = {}
         self._watches: dict[str, UnitWatch] = {}
@@ -187,11 +186,12 @@ class UnitDriver(Driver):
         self._emergency_units = emergency.units
         self._poll_now()
 
-    def reload(self, node: NodeConfig) -> None:
-        removed = [unit for unit in self._node.services if unit not in node.services]
-        added = [unit for unit in node.services if unit not in (*self._node.services, *self._owned)]
+    def reload(self) -> None:
+        configured = self._context.config.services
+        removed = [unit for unit in self._previous_units if unit not in configured]
+        added = [unit for unit in configured if unit not in (*self._previous_units, *self._owned)]
         self._added_ns.update(dict.fromkeys(added, self._loop.now()))
-        self._node = node
+        self._previous_units = configured
         for unit in removed:
             self._post(HealthChanged(f"unit {unit}", None))
         self._poll_now()
@@ -341,11 +341,11 @@ class UnitDriver(Driver):
         return stop.advance(self._loop.now(), found, has_lease=self._lease.left_ns > 0, exiting=exiting)
 
     def _poll(self) -> _Steps[None]:
-        while self._node.services or self._watches or self._emergency_units:
+        while self._context.config.services or self._watches or self._emergency_units:
             # An operation may begin or finish while the query runs, which makes the response stale.
             watches = dict(self._watches)
             owned = set(self._owned)
-            found = yield from self._query((*self._node.services, *watches, *self._emergency_units))
+            found = yield from self._query((*self._context.config.services, *watches, *self._emergency_units))
             if found is not None:
                 self._survey(found, owned | self._owned)
                 for unit, watch in watches.items():
@@ -359,7 +359,7 @@ class UnitDriver(Driver):
         self._report(ipc.MisplacedUnits())
 
     def _survey(self, found: Statuses, owned: set[str]) -> None:
-        configured = self._node.services
+        configured = self._context.config.services
         unowned = [unit for unit in configured if unit not in owned]
         aliased = find_aliased(found)  # the preflight reports these instead
         enabled = tuple(unit for unit in configured if found[unit].starts_at_boot and unit not in aliased)
@@ -372,7 +372,9 @@ class UnitDriver(Driver):
                 down=tuple(unit for unit in self._emergency_units if found[unit].is_down),
                 orphaned=tuple(name for name, status in parts.items() if status.has_orphans),
                 unwatched=tuple(
-                    unit for unit in configured if found[unit].hides_crash and not self._node.monitors
+                    unit
+                    for unit in configured
+                    if found[unit].hides_crash and not self._context.config.monitors
                 ),
             )
         )

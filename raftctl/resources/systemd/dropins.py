@@ -103,9 +103,8 @@ def compare(service_name: str, wanted: Mapping[str, str], installed: Mapping[str
 class DropInWatch:
     """Reports the `GuardStatus` of an installed service to its node. Runs on the event loop."""
 
-    def __init__(self, context: NodeContext, node: NodeConfig) -> None:
+    def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._node = node
         self._journaled: tuple[str, ...] = ()
         self.status = GuardStatus()
         self._timer = Timer()
@@ -115,11 +114,8 @@ class DropInWatch:
         self._inputs: object = None
         self._expires_ns = 0
         context.reports.add(GuardStatus, lambda: self.status)
-        if guards.is_in_use(node.service_name):
+        if guards.is_in_use(context.config.service_name):
             self._poll()
-
-    def reload(self, node: NodeConfig) -> None:
-        self._node = node
 
     def follow(self, report: Report) -> None:
         """Also expect drop-ins for the units in `report`: a removed one needs it until it has stopped."""
@@ -130,10 +126,11 @@ class DropInWatch:
         self._timer.cancel()
 
     def _poll(self) -> None:
-        node = self._node._replace(services=tuple(dict.fromkeys((*self._node.services, *self._journaled))))
+        config = self._context.config
+        snapshot = config._replace(services=tuple(dict.fromkeys((*config.services, *self._journaled))))
         now_ns = self._context.loop.now()
-        if node.services or not self._expires_ns or self.status != GuardStatus() or self._wanted:
-            self._context.loop.in_thread("drop-ins", lambda: self._inspect(node, now_ns), self._report)
+        if snapshot.services or not self._expires_ns or self.status != GuardStatus() or self._wanted:
+            self._context.loop.in_thread("drop-ins", lambda: self._inspect(snapshot, now_ns), self._report)
         else:
             self._report(self.status)
 

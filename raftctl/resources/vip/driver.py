@@ -15,7 +15,6 @@ from collections.abc import Container, Iterator, Sequence
 from typing import Callable
 
 from raftctl import ipc
-from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.history_entry import HistoryEvent
@@ -80,13 +79,13 @@ class VipDriver(Driver):
     def adopt(self, call: Call) -> None:
         self.start(call)
 
-    def reload(self, node: NodeConfig) -> None:
+    def reload(self) -> None:
         self._established.update(
             (resource.name, resource.device)
             for resource, each in self._addresses.items()
             if each.status.since
         )
-        self._established &= {(vip.address, vip.device) for vip in node.virtual_addresses}
+        self._established &= {(vip.address, vip.device) for vip in self._context.config.virtual_addresses}
 
     def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
         self._probed_until_ns = dict.fromkeys(vips, self._context.loop.now() + TAKEOVER_PROBES_VALID_NS)

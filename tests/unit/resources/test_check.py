@@ -123,11 +123,11 @@ class Checks(HealthChecks):
     """`checked` is the last status sent to the node, and `eligibility` the controller's rating."""
 
     def __init__(self, loop, node):
-        self.context = NodeContext(loop, LOG)
+        self.context = NodeContext(loop, LOG, node)
         self.health = HealthTracker()
         self.sent = []
         self.trials = []
-        super().__init__(self.context, node, LEASE, self._receive)
+        super().__init__(self.context, LEASE, self._receive)
         self.context.reports.attach(self.sent.append)
 
     def _receive(self, event):
@@ -135,6 +135,10 @@ class Checks(HealthChecks):
             self.trials = [change.state for change in event.trials]
         else:
             self.health.update(event)
+
+    def reload(self, node):
+        self.context.config = node
+        super().reload()
 
     def start(self):
         super().start()
@@ -341,6 +345,12 @@ def test_unchanged_check_keeps_running_across_a_reload(check, clock):
     assert not FakeProcess.runs[-1].killed and check.checked.verdict == PASSING
 
 
+def test_unchanged_check_sees_the_new_configuration_after_a_reload(check, clock):
+    check.reload(NODE._replace(path="/new.json"))
+    check.start()
+    assert FakeProcess.runs[-1].input.config == "/new.json"
+
+
 def test_no_check_runs_after_stop(check, clock):
     check.start()
     check.stop()
@@ -490,7 +500,9 @@ def test_removing_a_check_ends_its_trial(check, clock):
 def monitors(clock):
     faults = []
     node = NODE._replace(monitors=(WEB._replace(rise=1, start_period_ns=10_000 * MS),))
-    made = Monitors(NodeContext(clock, LOG), node, LEASE, faults.append)
+    context = NodeContext(clock, LOG, node)
+    made = Monitors(context, LEASE, faults.append)
+    made.context = context
     made.faults = faults
     return made
 
@@ -597,7 +609,9 @@ def test_a_monitor_starts_over_after_an_interruption(monitors, clock, report):
     assert not monitors.faults
 
 
-EDITED = NODE._replace(monitors=(WEB._replace(rise=1),))
+def reload_edited(monitors):
+    monitors.context.config = NODE._replace(monitors=(WEB._replace(rise=1),))
+    monitors.reload()
 
 
 @pytest.mark.parametrize(
@@ -605,9 +619,9 @@ EDITED = NODE._replace(monitors=(WEB._replace(rise=1),))
 )
 def test_p6_a_changed_monitor_that_never_passed_counts_only_after_a_stop(monitors, clock, state, counts):
     monitors.follow(RUNNING)
-    monitors.reload(EDITED)
+    reload_edited(monitors)
     monitors.follow(RUNNING._replace(state=state))
-    monitors.reload(EDITED)
+    reload_edited(monitors)
     monitors.follow(RUNNING)
     clock.run(0)
     finish_runs(clock, 1, 1, 1)
@@ -623,7 +637,7 @@ def test_p6_a_changed_monitor_that_never_passed_counts_only_after_a_stop(monitor
 )
 def test_a_changed_monitor_that_cannot_run_is_not_in_progress(monitors, report, state):
     monitors.follow(report)
-    monitors.reload(EDITED)
+    reload_edited(monitors)
     assert [change.state for change in monitors.faults[-1].trials] == [state]
 
 

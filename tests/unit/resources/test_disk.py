@@ -72,7 +72,7 @@ def test_a_write_that_keeps_failing_is_reported_within_90_s(data_dir, monkeypatc
     errors = [OSError(number, os.strerror(number))] * times
     (data_dir / LOCK_FILE).touch()
     monkeypatch.setattr(os, "fsync", fsync)
-    context = NodeContext(FakeLoop(), LOG)
+    context = NodeContext(FakeLoop(), LOG, config=None)
     WriteCheck(context, str(data_dir))
     reports = []
     context.reports.attach(reports.append)

@@ -41,8 +41,8 @@ class World:
 
     def __init__(self, events=NOTIFICATIONS, retry=0):
         self.loop = FakeLoop()
-        self.context = NodeContext(self.loop, LOG)
-        self.hooks = EventHooks(self.context, node(events, retry))
+        self.context = NodeContext(self.loop, LOG, node(events, retry))
+        self.hooks = EventHooks(self.context)
         self.hooks.observe_cluster((OWN, OTHER), None, "")
         self.hooks.set_ready()
 
@@ -110,7 +110,7 @@ def test_event_without_a_hook_is_not_queued():
 
 
 def test_nothing_runs_before_the_node_is_ready():
-    hooks = EventHooks(NodeContext(FakeLoop(), LOG), node(NOTIFICATIONS))
+    hooks = EventHooks(NodeContext(FakeLoop(), LOG, node(NOTIFICATIONS)))
     hooks.observe_state(Facts("FOLLOWER", "", 1, OTHER))
     assert events() == []
     hooks.set_ready()
@@ -187,7 +187,7 @@ def test_queued_event_is_dropped_if_a_reload_removes_its_hook(caplog):
     caplog.set_level(logging.INFO)
     world = World(("state", "candidate"))
     world.state("CANDIDATE", 1)
-    world.hooks.reload(node(("leader change",)))
+    world.context.config = node(("leader change",))
     FakeProcess.started[0].exit(FAILED)
     assert events() == ["candidate(1)"]
     assert "[Event: state] dropped: its hook is no longer configured" in caplog.text

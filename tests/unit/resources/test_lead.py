@@ -49,6 +49,15 @@ def test_p6_go_is_sent_only_when_the_group_is_in_the_journal_and_in_the_lease_st
     assert world.report.record == 12 and not world.has_sent(Notice.STOPPED)
 
 
+def test_a_command_sees_the_new_configuration_after_a_reload(world):
+    client = world.client()
+    world.context.config = world.context.config._replace(path="/new.json")
+    world.manager.reload()
+    world.lead()
+    client.offer()
+    assert client.receive()["hookInput"]["config"] == "/new.json"
+
+
 def test_p6_nothing_starts_if_the_lease_expires_while_the_journal_is_written(world):
     client = world.client()
     world.lead()

@@ -20,7 +20,9 @@ def test_p6_an_interrupted_cleanup_kills_the_whole_session():
     with subprocess.Popen(["bash", "-c", script], stdout=subprocess.PIPE, start_new_session=True) as leader:
         pid = int(leader.stdout.readline())
         with contextlib.closing(Loop()) as loop:
-            driver = OrphanDriver(NodeContext(loop, logging.getLogger("test")), lambda event: None)
+            driver = OrphanDriver(
+                NodeContext(loop, logging.getLogger("test"), config=None), lambda event: None
+            )
             resource = Resource(Kind.ORPHANS, "orphans", HOUR)
             driver.stop(Call(Op.STOP, resource, groups=(process_groups.of(leader.pid),)))
             driver.close()

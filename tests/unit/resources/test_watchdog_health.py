@@ -37,7 +37,7 @@ def test_a_busy_device_counts_only_until_it_is_free(tmp_path, hooks, journal, ex
         inspect_watchdog=lambda path, timeout_s: problems.get((path, timeout_s)),
     )
     config = node(hooks, 0, str(tmp_path))._replace(watchdog=DEVICE, takeover_delay_ns=12 * SECOND)
-    host = Host(NodeContext(loop, LOG), config, lambda notice: None, lambda: None, platform=platform)
+    host = Host(NodeContext(loop, LOG, config), lambda notice: None, lambda: None, platform=platform)
     with contextlib.closing(host):
         host.recover(ipc.DirectoryOpened("n1", journal, same_lock=True, same_boot=True))
         assert bool(host.resources.report.problems) == expected
@@ -48,9 +48,9 @@ def test_a_busy_device_counts_only_until_it_is_free(tmp_path, hooks, journal, ex
 
 @pytest.mark.parametrize("has_fired", [True, False])
 def test_a_boot_that_ended_armed_is_logged_and_added_to_the_history(tmp_path, caplog, has_fired):
-    context = NodeContext(FakeLoop(), LOG)
+    context = NodeContext(FakeLoop(), LOG, node([], 0, str(tmp_path)))
     platform = Platform(save_journal=lambda *arguments: None, has_watchdog_fired=lambda path: has_fired)
-    host = Host(context, node([], 0, str(tmp_path)), lambda notice: None, lambda: None, platform=platform)
+    host = Host(context, lambda notice: None, lambda: None, platform=platform)
     sent = []
     with contextlib.closing(host):
         host.recover(ipc.DirectoryOpened("n1", ARMED, same_lock=True, same_boot=False))

@@ -256,7 +256,7 @@ def test_p6_a_journal_is_trusted_only_in_the_directory_that_wrote_it(
     make, text, same_lock, same_boot, scripts, record
 ):
     world = make()
-    host = Host(NodeContext(world.loop, world.context.log), world.node, lambda body: None, lambda: None)
+    host = Host(NodeContext(world.loop, world.context.log, world.node), lambda body: None, lambda: None)
     text = text or encode_journal(OLD_JOURNAL).decode()
     host.recover(ipc.DirectoryOpened("n1", text, same_lock, same_boot))
     assert [process.script for process in running()] == scripts and host.resources.report.record == record

@@ -29,9 +29,9 @@ class Checker:
     def __init__(self, loop, node):
         self.loop = loop
         self.reports = []
-        context = NodeContext(loop, logging.getLogger("n1"))
-        self.check = ScriptCheck(context, node)
-        context.reports.attach(self.reports.append)
+        self.context = NodeContext(loop, logging.getLogger("n1"), node)
+        self.check = ScriptCheck(self.context)
+        self.context.reports.attach(self.reports.append)
 
     def run_until(self, condition):
         expired = []
@@ -111,7 +111,8 @@ def test_a_hung_check_blocks_nothing_and_no_other_starts_meanwhile(loop, tmp_pat
     before = configure(tmp_path, fence="absent")
     checker = Checker(loop, before)
     checker.run_until(lambda: checked)
-    checker.check.reload(configure(tmp_path, alert="absent"))
+    checker.context.config = configure(tmp_path, alert="absent")
+    checker.check.reload()
     unblock.set()
     checker.expect("alert")
     checker.check.close()

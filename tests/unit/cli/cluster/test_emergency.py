@@ -172,7 +172,7 @@ def unprivileged_daemon(host):
     posted = []
     with contextlib.closing(Loop()) as loop, pytest.MonkeyPatch.context() as patch:
         patch.setattr(emergency_file, "delete", refuse)
-        context = NodeContext(loop, logging.getLogger("daemon"))
+        context = NodeContext(loop, logging.getLogger("daemon"), host.node)
         file = emergency_file.EmergencyFile(context, host.node.data_dir, posted.append)
         with contextlib.closing(file):
             file.refresh()

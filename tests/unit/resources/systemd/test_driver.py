@@ -46,11 +46,15 @@ class Harness:
         self.reports = []
         self.lease = SimpleNamespace(left_ns=HOUR)
         self.node = SimpleNamespace(services=(WEB,), service_name="raftctl")
-        context = NodeContext(self.loop, logging.getLogger("units"))
-        self.driver = systemd_driver.UnitDriver(context, self.node, self.lease, self.events.append)
-        context.reports.attach(self.reports.append)
+        self.context = NodeContext(self.loop, logging.getLogger("units"), self.node)
+        self.driver = systemd_driver.UnitDriver(self.context, self.lease, self.events.append)
+        self.context.reports.attach(self.reports.append)
         self.loop.on_signal = lambda number: self.driver.reap()
         self.loop.catch([signal.SIGCHLD])
+
+    def reload(self, node):
+        self.context.config = node
+        self.driver.reload()
 
     def run_until(self, condition):
         expired = []
@@ -159,7 +163,7 @@ def test_p5_a_start_fails_unless_the_unit_is_known_to_be_active(host, files, mon
 )
 def test_a_start_job_is_followed_to_its_end_if_systemd_re_executes_itself(host, state, properties, reason):
     # Without periodic polls, every query is one of the start's.
-    host.driver.reload(SimpleNamespace(services=()))
+    host.reload(SimpleNamespace(services=()))
     host.fake.write("reexec")
     host.fake.write(f"more-{WEB}", "Job=7")
     host.invoke(Op.START)
@@ -213,7 +217,7 @@ def test_p6_a_stop_does_not_wait_for_the_stop_of_raftctl(host, exiting):
 def test_p5_a_running_unit_is_watched_even_after_a_reload_removes_it(host, op):
     host.fake.write(WEB, "active")
     assert host.perform(op) is None
-    host.driver.reload(SimpleNamespace(services=()))
+    host.reload(SimpleNamespace(services=()))
     host.fake.write(WEB, "failed")
     assert host.next(Fault).cause[:2] == (Reason.RESOURCE_FAILED, WEB)
 
@@ -223,7 +227,7 @@ def test_p5_an_unloadable_unit_is_a_health_problem_until_it_is_repaired_or_remov
     assert host.perform(Op.START) is None
     for fix in (
         lambda: host.fake.write(f"load-{WEB}", "loaded"),
-        lambda: host.driver.reload(SimpleNamespace(services=())),
+        lambda: host.reload(SimpleNamespace(services=())),
     ):
         host.fake.write(f"load-{WEB}", "bad-setting")
         broken = host.next(HealthChanged, lambda event: event.problem)
@@ -246,13 +250,13 @@ def test_p6_a_failed_stop_counts_only_since_the_unit_was_added(host, failed_befo
             f"ActiveExitTimestampMonotonic={host.loop.now() // 1000 + (not failed_before_reload)}",
         )
 
-    host.driver.reload(SimpleNamespace(services=()))
+    host.reload(SimpleNamespace(services=()))
     if failed_before_reload:
         fail_by_hand()
-    host.driver.reload(host.node)
+    host.reload(host.node)
     if not failed_before_reload:
         fail_by_hand()
-    host.driver.reload(host.node)  # a later reload excuses nothing
+    host.reload(host.node)  # a later reload excuses nothing
     assert host.perform(Op.STOP) is reason
 
 
@@ -310,7 +314,7 @@ def test_an_enabled_alias_is_reported_only_if_disabling_it_is_safe(host, tmp_pat
     assert host.perform(Op.ADOPT) is None
     host.fake.write("real.service", "active")
     host.fake.write("file-real.service", "enabled")
-    host.driver.reload(SimpleNamespace(services=("real.service",)))
+    host.reload(SimpleNamespace(services=("real.service",)))
     host.run_until(lambda: host.reports[-1].active == ("real.service",))
     assert host.reports[-1].enabled == (() if is_removable else ("real.service",))
 

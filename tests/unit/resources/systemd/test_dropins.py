@@ -157,8 +157,8 @@ def test_the_supervisor_reports_each_problem_for_as_long_as_it_exists(machine):
         in_thread=lambda name, call, on_done: on_done(call()),
         after=lambda delay_ns, call: polls.append(call) or Timer(),
     )
-    context = NodeContext(loop, None)
-    watch = dropins.DropInWatch(context, node)
+    context = NodeContext(loop, None, node)
+    dropins.DropInWatch(context)
     context.reports.attach(sent.append)
 
     def poll():
@@ -167,7 +167,7 @@ def test_the_supervisor_reports_each_problem_for_as_long_as_it_exists(machine):
 
     healthy = {"missing": [], "leftover": [], "forced": False}
     assert poll() == healthy
-    watch.reload(machine.configure("b").nodes[0])
+    context.config = machine.configure("b").nodes[0]
     machine.flag.touch()
     assert poll() == {"missing": ["b.service"], "leftover": ["a.service"], "forced": True}
     machine.install()

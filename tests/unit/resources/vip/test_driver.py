@@ -200,7 +200,8 @@ def test_an_added_vip_without_an_interface_fails_alone(make, tmp_path):
     world = make()
     world.run_as_leader()
     vips = (VirtualAddress(OLD, 32), VirtualAddress(NEW, 32, "missing"))
-    world.manager.reload(node((), data_dir=str(tmp_path))._replace(virtual_addresses=vips))
+    world.context.config = node((), data_dir=str(tmp_path))._replace(virtual_addresses=vips)
+    world.manager.reload()
     world.until(lambda: "removed" in world.trace)
     world.until(lambda: world.report.vips == (OLD,))
     assert world.trace == ["set", "set", "removed"] and world.report.state is State.RUNNING
