@@ -181,6 +181,36 @@ class TakeoverPlan(NamedTuple):
     emergency: Instance = ""  # the host whose emergency start is waited for
 
 
+class _ProposalKey(NamedTuple):
+    """The entry `body`, as proposed in `term` while `pause_index` and `record` were the latest applied."""
+
+    term: int = 0
+    pause_index: int = 0
+    record: int = 0
+    body: bytes | None = None
+
+
+class _Evidence(NamedTuple):
+    """What the leader of `term` has learned about the host of `record`. Later evidence compares greater."""
+
+    term: int = 0
+    record: int = 0
+
+
+class _FailedStops(NamedTuple):
+    """How often a host has failed to stop under `record`. A later report compares greater."""
+
+    record: int = 0
+    failures: int = 0
+
+
+class _SentNotice(NamedTuple):
+    """This host's last notice about `record`, which is to be repeated at `repeat_at`."""
+
+    record: int = 0
+    repeat_at: Instant = LONG_AGO
+
+
 class Takeover:
     """Decides when this host may take over the resources from another. Call only within a tick."""
 
@@ -207,15 +237,15 @@ class Takeover:
         self._state = TakeoverState.FOLLOWING
         self._term = 0  # the term in which this node leads; 0 on a follower
         self._authorized = 0  # the last record under which the supervisor was told to start
-        self._proposed: tuple[int, int, int, bytes | None] = (0, 0, 0, None)
+        self._proposed = _ProposalKey()
         self._remote: dict[Instance, RemoteResources] = {}
         self._stopped: dict[Instance, int] = {}
-        self._failed: dict[Instance, tuple[int, int]] = {}  # (record, failed stops) as reported
-        # (term, record) of the last successful fence. A later leader needs new proof, because the host may
-        # have come back and continued under the same record.
-        self._fenced = (0, 0)
-        self._unanswered = (0, 0)  # (term, record) of the last probes that no host answered
-        self._reported = (0, LONG_AGO)
+        self._failed: dict[Instance, _FailedStops] = {}
+        # The last successful fence. A later leader needs new proof, because the host may have come back
+        # and continued under the same record.
+        self._fenced = _Evidence()
+        self._unanswered = _Evidence()  # the last probes that no host answered
+        self._reported = _SentNotice()
         # The last poll of the wait, and the end of the last stall. Both start at the election.
         self._polled_at = LONG_AGO
         self._resumed_at = LONG_AGO
@@ -232,7 +262,8 @@ class Takeover:
             return
         if notice in (Notice.STOP_FAILED, Notice.RETRY_FAILED):
             failures = FENCE_AFTER_FAILURES if notice is Notice.RETRY_FAILED else 1
-            self._failed[instance] = max(self._failed.get(instance, (0, 0)), (index, failures))
+            known = self._failed.get(instance, _FailedStops())
+            self._failed[instance] = max(known, _FailedStops(index, failures))
             return
         before = self._remote.get(instance, RemoteResources(0, LONG_AGO))
         if index < before.record:
@@ -248,11 +279,11 @@ class Takeover:
 
     def confirm_fenced(self, term: int, index: int) -> None:
         """Record that the leader of `term` has proof that the host of the open record `index` is off."""
-        self._fenced = max(self._fenced, (term, index))
+        self._fenced = max(self._fenced, _Evidence(term, index))
 
     def confirm_unanswered(self, term: int, index: int) -> None:
         """Record that no host answered the probes that the leader of `term` requested for record `index`."""
-        self._unanswered = (term, index)
+        self._unanswered = _Evidence(term, index)
 
     def _forget(self, instance: Instance, index: int) -> None:
         if instance in self._remote and self._remote[instance].is_covered_by(index):
@@ -332,15 +363,13 @@ class Takeover:
         """FOLLOWING: keep reporting the result of this host's stop until the record reflects it."""
         if not self.is_own(record) or not self._stop_entry(record):
             return TakeoverPlan()
-        index, again = self._reported
-        if index != record.index or now.reached(again):
-            again = now.plus(NOTICE_INTERVAL_NS)
-            self._reported = record.index, again
+        if self._reported.record != record.index or now.reached(self._reported.repeat_at):
+            self._reported = _SentNotice(record.index, repeat_at=now.plus(NOTICE_INTERVAL_NS))
             notice = (
                 Notice.STOPPED if self._has_stopped(record) else failure_notice(self._stop_failures(record))
             )
-            return TakeoverPlan(report=record.index, due=again, notice=notice)
-        return TakeoverPlan(due=again)
+            return TakeoverPlan(report=record.index, due=self._reported.repeat_at, notice=notice)
+        return TakeoverPlan(due=self._reported.repeat_at)
 
     def _catch_up(
         self, now: Instant, record: Record, leadership: LeaderView
@@ -363,8 +392,8 @@ class Takeover:
         first = holds[0]
         poll_at = now.plus(_POLL_INTERVAL_NS)
         return TakeoverPlan(
-            first.reason.value.format(host=self._name(first.instance)),
-            first.until,
+            blocker=first.reason.value.format(host=self._name(first.instance)),
+            until=first.until,
             propose=self._once(leadership, record, self._stop_entry(record)),
             due=min([*(hold.until for hold in holds if hold.until), poll_at], key=now.until),
             needs_proof=bool(proof),
@@ -407,8 +436,8 @@ class Takeover:
             return 0
         if self.is_own(record):
             return max(record.stop_failures, self.local_report.stop_failures if self.local_report else 0)
-        index, failures = self._failed.get(record.instance, (0, 0))
-        return max(record.stop_failures, failures if index == record.index else 0)
+        failed = self._failed.get(record.instance, _FailedStops())
+        return max(record.stop_failures, failed.failures if failed.record == record.index else 0)
 
     def _open_entry(self, report: Report) -> bytes:
         """Return an entry that opens a record for this host."""
@@ -495,7 +524,8 @@ class Takeover:
         """Return True if the resources under the open record `record` have stopped or never started."""
         if record.done:
             return False
-        if record.index == self._stopped.get(record.instance) or (self._term, record.index) == self._fenced:
+        is_fenced = self._fenced == _Evidence(self._term, record.index)
+        if record.index == self._stopped.get(record.instance) or is_fenced:
             return True
         if record.instance != self._own or self.local_report is None or not self.local_report.idle:
             return False
@@ -534,7 +564,8 @@ class Takeover:
         delay = max(record.delay_ns, self._delay) if record.allows_processes else record.delay_ns
         limit = leadership.since.plus(max(record.stop_limit_ns, delay))
         delay_end = self._silence_start(leadership, delay)
-        is_gone = self._may_probe(record, leadership) and self._unanswered == (self._term, record.index)
+        is_unanswered = self._unanswered == _Evidence(self._term, record.index)
+        is_gone = self._may_probe(record, leadership) and is_unanswered
         remote = self._remote.get(record.instance)
         if not now.reached(delay_end) and not is_gone:
             end = delay_end
@@ -599,7 +630,7 @@ class Takeover:
 
     def _once(self, leadership: LeaderView, record: Record, body: bytes | None) -> bytes | None:
         """Return `body`, or None if this leader has already proposed it."""
-        key = leadership.term, leadership.pause.index, record.index, body
+        key = _ProposalKey(leadership.term, leadership.pause.index, record.index, body)
         if body is None or key == self._proposed:
             return None
         self._proposed = key
@@ -618,6 +649,6 @@ class Takeover:
 
     def _opens(self, record: Record, term: int) -> bool:
         """Return True if the leader of `term` has proposed to open a record after `record`."""
-        in_term, _, after_index, body = self._proposed
-        is_open = body is not None and body[0] == takeover_record.OPEN
-        return is_open and (in_term, after_index) == (term, record.index)
+        proposed = self._proposed
+        is_open = proposed.body is not None and proposed.body[0] == takeover_record.OPEN
+        return is_open and proposed.term == term and proposed.record == record.index

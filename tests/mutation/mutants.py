@@ -3087,7 +3087,7 @@ MUTANTS = (
         "record_opened_before_the_wait",
         "cluster/takeover.py",
         "if not holds:",
-        "if not time_to_stop or self._proposed[0] != leadership.term:",
+        "if not time_to_stop or self._proposed.term != leadership.term:",
         ("unit cluster/takeover",),
     ),
     # --- P6.2: only a verified stop closes a record
@@ -3619,8 +3619,8 @@ MUTANTS = (
     Mutant(
         "probes_of_another_term_count",
         "cluster/takeover.py",
-        "self._unanswered == (self._term, record.index)",
-        "self._unanswered[1] == record.index",
+        "self._unanswered == _Evidence(self._term, record.index)",
+        "self._unanswered.record == record.index",
         ("unit cluster/takeover",),
     ),
     Mutant(
@@ -3900,8 +3900,8 @@ MUTANTS = (
     Mutant(
         "proof_holds_for_later_leaders",
         "cluster/takeover.py",
-        "(self._term, record.index) == self._fenced:",
-        "record.index == self._fenced[1]:",
+        "self._fenced == _Evidence(self._term, record.index)",
+        "self._fenced.record == record.index",
         ("unit resources/fence",),
     ),
     Mutant(
