@@ -514,7 +514,7 @@ class Takeover:
         ack = self._last_ack(instance)
         is_stopping = remote is not None and remote.record == index and not now.reached(remote.until)
         is_responsive = ack is not None and not now.reached(ack.plus(SILENT_NS))
-        is_silent = now.reached(self._silence_start(leadership, SILENT_NS))
+        is_silent = now.reached(self._delay_end(leadership, SILENT_NS))
         failures = self._stop_failures(record)
         if failures:
             is_late = failures >= FENCE_AFTER_FAILURES  # a responsive host gets one retry
@@ -563,7 +563,7 @@ class Takeover:
             return []
         delay = max(record.delay_ns, self._delay) if record.allows_processes else record.delay_ns
         limit = leadership.since.plus(max(record.stop_limit_ns, delay))
-        delay_end = self._silence_start(leadership, delay)
+        delay_end = self._delay_end(leadership, delay)
         is_unanswered = self._unanswered == _Evidence(self._term, record.index)
         is_gone = self._may_probe(record, leadership) and is_unanswered
         remote = self._remote.get(record.instance)
@@ -619,11 +619,8 @@ class Takeover:
                     self._remote[instance] = remote._replace(until=until)
         self._polled_at = now
 
-    def _silence_start(self, leadership: LeaderView, delay: int) -> Instant:
-        """Return when a host's silence starts to count as evidence that its resources have stopped.
-
-        That is `delay` after the election, or later if this node stalled for more than `STALL_NS`.
-        """
+    def _delay_end(self, leadership: LeaderView, delay: int) -> Instant:
+        """Return when `delay` ends: that long after the election, or later if this node has stalled."""
         end = leadership.since.plus(delay)
         has_stalled = self._resumed_at != leadership.since
         return later(end, self._resumed_at.plus(STALL_GRACE_NS)) if has_stalled else end
