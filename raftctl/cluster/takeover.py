@@ -256,6 +256,8 @@ class Takeover:
     def receive_notice(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a stop notice from a member or its supervisor; may raise `ProtocolError`."""
         notice, index = decode_notice(body)
+        # Notices can be reordered. If h1's late notice about an old record replaced a newer one, h2 could
+        # fence h1 after it has stopped (P6.9), or forget its failed stop and start beside it (P6.11).
         if notice is Notice.STOPPED:
             self._stopped[instance] = max(self._stopped.get(instance, 0), index)
             self._forget(instance, index)
@@ -268,6 +270,8 @@ class Takeover:
         before = self._remote.get(instance, RemoteResources(0, LONG_AGO))
         if index < before.record:
             return  # superseded by notices about a later record
+        # The last STOPPING of h1's dead supervisor can arrive after ORPHANED (P6.5). If it counted, it would
+        # cut the wait short, and h2 could start before h1's next process has reported the orphans.
         if notice is Notice.ORPHANED:
             self._remote[instance] = RemoteResources(index, now.plus(ORPHANED_TTL_NS), orphaned_at=now)
         elif (
@@ -323,6 +327,9 @@ class Takeover:
             self._authorized = max(self._authorized, record.index)
         if self._has_started(record):
             self._started_term = leadership.term
+        # h2 may finish its wait long before it can start, for example while it is ineligible. Without these
+        # checks it would ignore h1's late report of a failed stop (P6.11), or an emergency start on h3
+        # (P6.14), and start a second copy.
         if self._state is TakeoverState.CLEARED:
             self._observe_blockers(now, is_blocked=not leadership.may_start)
             if self._stop_failures(record):
@@ -475,6 +482,9 @@ class Takeover:
 
         That is so if it runs the resources, or will without any proof. `record` and `pause` must be current.
         """
+        # If h3 yielded to a leader that is held up by a pause, a failed stop or the need for proof, the
+        # resources would run nowhere. The record of h3 or of the leader needs no proof from a lost host, so
+        # there h3 must yield, or the leader would wait for its emergency forever.
         if not (self.local_report and self.local_report.emergency.resources) or pause.is_on:
             return False
         if record.done:
@@ -490,10 +500,16 @@ class Takeover:
 
     def _lacks_proof(self, record: Record) -> bool:
         """Return True if the resources under `record` may keep running however long their host is silent."""
+        # The delay assumes that h1 stops when its lease ends. A pause lifts that rule (P6.10), a failed stop
+        # has broken it (P6.11), and a required fence means that the operator does not trust it (P6.9). In
+        # each case h2 would otherwise start while h1 may still be running.
         return self._needs_proof or not record.is_managed or self._stop_failures(record) > 0
 
     def _may_probe(self, record: Record, leadership: LeaderView) -> bool:
         """Return True if unanswered probes can replace the takeover delay of `record` (P6.8)."""
+        # A probe finds only addresses, so h2 would otherwise start beside a database that h1 is still
+        # stopping. Without known silence, as after a RELEASE, h2 is elected so early that h1 may still
+        # have a VIP that the probes miss.
         return (
             self._is_remote(record)
             and not record.allows_processes
@@ -506,6 +522,8 @@ class Takeover:
 
         `is_late`: the host has used up its time to stop, so signs of life no longer protect it.
         """
+        # Without these checks, h2 would power off h1 during a pause (P6.10), when it cannot take over itself,
+        # or after h1 has reported its stop (P6.9). It would even fence itself over its own record.
         if not leadership.may_start or not self._is_remote(record) or self._has_stopped(record):
             return 0
         instance = record.instance
@@ -518,18 +536,26 @@ class Takeover:
         failures = self._stop_failures(record)
         if failures:
             is_late = failures >= FENCE_AFTER_FAILURES  # a responsive host gets one retry
+        # Until h1 is late, a notice or an acknowledgment protects it, or h2 would power it off in the middle
+        # of an orderly stop. `is_silent` gives h1 time to send either to the new leader (P6.9).
         return index if is_late or (is_silent and not is_stopping and not is_responsive) else 0
 
     def _has_stopped(self, record: Record) -> bool:
         """Return True if the resources under the open record `record` have stopped or never started."""
         if record.done:
             return False
+        # The index must match, or h1's report about its previous record would let h2 start beside the copy
+        # that h1 has started since (P6.2).
         is_fenced = self._fenced == _Evidence(self._term, record.index)
         if record.index == self._stopped.get(record.instance) or is_fenced:
             return True
         if record.instance != self._own or self.local_report is None or not self.local_report.idle:
             return False
         # Nothing can have started under a record that this supervisor never received.
+        # Being idle is not enough (P6.2): h1 is also idle just before it starts, and would close the record
+        # that it is about to use. The first comparison shows that the supervisor is finished with the record.
+        # The second covers a record that it never received, because h1 restarted or began a switchover first.
+        # Without it that record would stay open, and h2 would wait for an idle host.
         return record.index <= self.local_report.stopped_through or self._authorized < record.index
 
     def _may_have_started(self, record: Record) -> bool:
@@ -567,15 +593,22 @@ class Takeover:
         is_unanswered = self._unanswered == _Evidence(self._term, record.index)
         is_gone = self._may_probe(record, leadership) and is_unanswered
         remote = self._remote.get(record.instance)
+        # h1 may be cut off and unable to report. Without the delay, h2 would start before h1 has noticed the
+        # end of its lease and stopped (P6.4).
         if not now.reached(delay_end) and not is_gone:
             end = delay_end
         elif self.is_own(record) and self.local_report and not self.local_report.idle:
+            # This host is still stopping what its previous run left behind. If the delay ended the wait, it
+            # would be promoted in the middle of that stop.
             end = limit
         elif remote and remote.record == record.index:
+            # h1's stop is outlasting the delay, and h2 would start beside it (P6.3). The notice expires, so
+            # that h2 does not wait for the whole limit if h1 dies meanwhile.
             end = remote.until
         else:
             return []
         reason = HoldReason.STOPPING_HERE if self.is_own(record) else HoldReason.STOPPING
+        # Without the limit, a stop that hangs on h1 would block h2 for as long as h1 sends notices (P6.3).
         until = min(end, limit, key=now.until)
         return [] if now.reached(until) else [Hold(reason, record.instance, until)]
 
@@ -586,8 +619,11 @@ class Takeover:
         during an emergency start, whose notices name a record that does not exist yet (P6.14). Only the
         end of those notices ends the wait for an emergency.
         """
+        # Once h2 has started, waiting prevents no overlap. It would only take the resources from h2 (P6.14).
         if self._unblocked_at is None or self._started_term == self._term:
             return []
+        # A stop that hangs on h1 must not block h2 forever, unless the fence is required (P6.9). With only
+        # the delay as its limit, h2 would start before h1's next process has reported its orphans (P6.5).
         limit = None if self._needs_proof else self._unblocked_at.plus(max(self._delay, ORPHANED_TTL_NS))
         holds = []
         for instance, remote in sorted(self._remote.items(), key=lambda item: item[1].until, reverse=True):
@@ -596,12 +632,17 @@ class Takeover:
             if remote.record > record.index:
                 holds.append(Hold(HoldReason.EMERGENCY, instance))
             elif instance != record.instance or not remote.is_covered_by(record.index):
+                # The latest record does not cover these resources. Without this hold, h2 would start beside
+                # them as soon as that record is closed (P6.3).
                 until = min(remote.until, limit or remote.until, key=now.until)
                 holds.append(Hold(HoldReason.STOPPING, instance, until))
         return [hold for hold in holds if not (hold.until and now.reached(hold.until))]
 
     def _has_started(self, record: Record) -> bool:
         """Return True if this leader has opened `record`, or its resources under it are still intact."""
+        # After a pause, h1 may still run everything under an older term's record, and must not give that up
+        # for an emergency start on h3. If some of it has stopped, h1 has to wait, or it would restart that
+        # part beside h3's copy (P6.14).
         is_interrupted = self.local_report is not None and self.local_report.interrupted
         is_intact = self._is_running_under(record) and not is_interrupted
         return self.is_own(record) and (record.term == self._term or is_intact)
@@ -627,6 +668,9 @@ class Takeover:
 
     def _once(self, leadership: LeaderView, record: Record, body: bytes | None) -> bytes | None:
         """Return `body`, or None if this leader has already proposed it."""
+        # A proposal can be lost with its term, and a record that is committed during a pause is ignored
+        # (P6.10). Without the term and the pause in the key, h1 would never propose that record again, and
+        # would start nothing. `_opens` needs the record.
         key = _ProposalKey(leadership.term, leadership.pause.index, record.index, body)
         if body is None or key == self._proposed:
             return None

@@ -91,6 +91,12 @@ def test_p6_the_first_leader_opens_a_record_before_its_hook_may_start():
     assert node.poll(0, term=2).record == node.log.last.index == 20
 
 
+def test_p6_a_record_that_was_lost_with_its_term_is_proposed_again():
+    takeover = Node().takeover
+    lost = takeover.decide(at(0), NO_RECORD, LeaderView(2, at(0), True)).propose
+    assert lost and takeover.decide(at(10), NO_RECORD, LeaderView(4, at(10), True)).propose == lost
+
+
 def test_p6_leader_does_nothing_until_its_no_op_is_applied():
     node = Node()
     plan = node.takeover.decide(at(0), NO_RECORD, LeaderView(2, at(0), False))
@@ -156,6 +162,22 @@ def test_p6_stopped_notice_for_another_record_or_host_is_ignored():
     node.takeover.receive_notice(at(10), "n1", encode_notice(Notice.STOPPED, log.last.index - 10))
     node.takeover.receive_notice(at(10), "n3", encode_notice(Notice.STOPPED, log.last.index))
     assert node.poll(10, term=3).blocker
+
+
+def test_p6_stopped_notice_survives_a_late_one_for_an_earlier_record():
+    node = Node("n2", log=log_with_open_record(), needs_proof=True)
+    for index in (20, 10):
+        node.takeover.receive_notice(at(0), "n1", encode_notice(Notice.STOPPED, index))
+    plan = node.poll(5000, term=3)
+    assert not plan.fence and plan.record
+
+
+def test_p6_failed_stop_survives_a_late_notice_for_an_earlier_record():
+    node = Node("n2", log=log_with_open_record())
+    for index in (20, 10):
+        node.takeover.receive_notice(at(0), "n1", encode_notice(Notice.STOP_FAILED, index))
+    plan = node.poll(5000, term=3)
+    assert not plan.record and plan.needs_proof
 
 
 def test_p6_stopping_notices_extend_the_wait_up_to_the_record_limit():
@@ -437,6 +459,13 @@ def test_p6_last_notice_of_a_dead_supervisor_is_not_attributed_to_the_next_proce
     assert not node.poll(15_100, term=3).blocker
 
 
+def test_p6_notice_for_a_later_record_replaces_the_orphan_notice_immediately():
+    node = Node("n2", log=log_with_open_record())
+    orphan(node, 2900, before=10)
+    node.takeover.receive_notice(at(2910), "n1", encode_notice(Notice.STOPPING, node.log.last.index))
+    assert node.poll(3000, term=3).until == at(4610)
+
+
 def test_p6_orphan_notice_after_the_takeover_is_ignored():
     log = log_with_open_record()
     node = Node("n2", log=log)
@@ -527,6 +556,13 @@ def test_p6_a_record_whose_resources_are_being_recovered_is_not_used_again():
     node.supervisor(State.STOPPING, log.last.index)
     plan = node.poll(1000, term=5, since_ms=1000)
     assert plan.blocker and not plan.record
+
+
+def test_p6_leader_does_not_fence_itself_while_it_stops_leftover_resources():
+    node = Node("n1", log=log_with_open_record())
+    node.supervisor(State.STOPPING, node.log.last.index)
+    plan = node.poll(5000, term=5)
+    assert plan.blocker and not plan.fence
 
 
 def test_p6_record_stays_open_until_the_supervisor_has_reported():
@@ -670,6 +706,7 @@ def test_p6_stall_beyond_the_record_limit_adds_no_wait():
         (NO_RECORD, True, False, False),
         (Record(7, 2, "own", S, S), False, True, True),
         (Record(7, 2, "leader", S, S), False, True, True),
+        (Record(7, 2, "leader", S, S, stop_failures=1), False, False, False),
         (Record(7, 2, "lost", S, S), False, False, True),
         (Record(7, 2, "lost", S, S), False, True, False),
         (Record(7, 2, "lost", S, S, stop_failures=1), False, False, False),
