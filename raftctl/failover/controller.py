@@ -217,7 +217,8 @@ class Controller:
         write = self._journal.next_write(now.ns, self._wanted_journal())
         if write:
             self._actions.append(write)
-        self._is_due(self._journal.retry_at_ns)
+        if self._journal.retry_at_ns > now.ns:
+            self._wake_at(self._journal.retry_at_ns)
         return self._actions
 
     def report(self) -> Report:
@@ -417,7 +418,7 @@ class Controller:
             return
         if self._changes.has_failed(event.source):
             return  # it is waiting for its turn to be stopped
-        self._actions.append(model.Alert(cause))
+        self._actions.append(model.LogFailure(cause))
         adding = self._changes.adding
         if adding and adding.name == event.source:
             self._changes.fail_addition(adding.name, cause)
@@ -471,7 +472,7 @@ class Controller:
         self._watchdog.on_failed()
         cause = Cause(Reason.RESOURCE_FAILED, "watchdog", event.error)
         if self.state is State.UNMANAGED:
-            self._actions.append(model.Alert(cause))
+            self._actions.append(model.LogFailure(cause))
         adding = self._changes.adding
         self._on_fault(model.Fault(cause, adding.name if adding else ""))
 
@@ -553,7 +554,7 @@ class Controller:
     def _advance_stopping(self) -> None:
         run = self._run
         # Past the deadline another host may be about to start, so the stop order no longer matters (P6.4).
-        is_late = self._is_due(self._kill_at_ns)
+        is_late = self._is_due_else_wake(self._kill_at_ns)
         for resource in reversed(run.resources):
             task = run.tasks.get(resource)
             is_urgent = is_late and resource.traits.is_killed_at_deadline
@@ -562,7 +563,7 @@ class Controller:
             if task and task.call.op is Op.STOP:
                 self._supervise_stop(task, is_urgent)
         if run.tasks:
-            if self._is_due(self._notify_at_ns):
+            if self._is_due_else_wake(self._notify_at_ns):
                 self._notify_at_ns = self._now.ns + model.NOTICE_INTERVAL_NS
                 self._wake_at(self._notify_at_ns)
                 self._notify(Notice.STOPPING)
@@ -577,7 +578,7 @@ class Controller:
             self._finish(Trigger.CONFIRM)
         elif self._paused:
             self._detach()
-        elif run.is_worth_retrying and self._hooks.is_node_up and self._is_due(self._retry_at_ns):
+        elif run.is_worth_retrying and self._hooks.is_node_up and self._is_due_else_wake(self._retry_at_ns):
             self._stop_all(run.stop_cause or Cause(Reason.RECOVERY))
 
     def _advance_unmanaged(self) -> None:
@@ -723,7 +724,7 @@ class Controller:
             # The saved journal may name it from an earlier time, while the write in flight does not.
             if self._journal.is_at(self._wanted_journal()):
                 self._start_if_allowed(resource)
-        elif task.is_done or (task.progress is Progress.SETTLING and self._is_due(task.due_ns)):
+        elif task.is_done or (task.progress is Progress.SETTLING and self._is_due_else_wake(task.due_ns)):
             task.progress = Progress.DONE
             self._changes.complete_addition(self._now)
         else:
@@ -742,7 +743,7 @@ class Controller:
     def _advance_removal(self, resource: Resource) -> None:
         tasks = self._run.tasks
         self._supervise_stop(tasks[resource], is_urgent=False)
-        if tasks[resource].is_done and not self._paused and self._is_due(tasks[resource].due_ns):
+        if tasks[resource].is_done and not self._paused and self._is_due_else_wake(tasks[resource].due_ns):
             self._remove(resource)
 
     def _complete_removal(self, resource: Resource, error: Cause | None) -> None:
@@ -753,7 +754,7 @@ class Controller:
             self._changes.complete_removal()
             return
         if self._changes.phase is ChangePhase.REMOVING:
-            self._actions.append(model.Alert(error, stop_failed=True))
+            self._actions.append(model.LogFailure(error, stop_failed=True))
         self._changes.fail_removal(error)
         run.tasks[resource] = presumed_running(resource, self._now.ns + STOP_RETRY_NS)
 
@@ -810,12 +811,12 @@ class Controller:
         resource = task.call.resource
         if task.progress is Progress.BACKOFF:
             self._retry_if_due(task)
-        elif task.progress is Progress.PENDING and (is_urgent or self._is_due(task.due_ns)):
+        elif task.progress is Progress.PENDING and (is_urgent or self._is_due_else_wake(task.due_ns)):
             task.progress = Progress.KILLED
             task.due_ns = self._now.ns + KILL_WAIT_NS
             self._wake_at(task.due_ns)
             self._actions.append(task.call._replace(op=Op.KILL))
-        elif task.progress is Progress.KILLED and self._is_due(task.due_ns):
+        elif task.progress is Progress.KILLED and self._is_due_else_wake(task.due_ns):
             self._complete_stop(resource, Cause(Reason.STOP_FAILED, resource.name, "it survived SIGKILL"))
 
     def _complete_stop(self, resource: Resource, error: Cause | None) -> None:
@@ -832,7 +833,7 @@ class Controller:
     def _fail_stop(self, error: Cause) -> None:
         run = self._run
         if not run.stop_failures:
-            self._actions.append(model.Alert(error, stop_failed=True))
+            self._actions.append(model.LogFailure(error, stop_failed=True))
         run.fail_stop()
         self._retry_at_ns = self._now.ns + STOP_RETRY_NS
         self._fire(Trigger.FAIL, error)
@@ -897,7 +898,7 @@ class Controller:
         if is_exiting and self._run.stop_error:
             # No record holds this failure, so only a notice can cover a restart of the daemon.
             self._actions.append(model.Notify(Notice.ORPHANED, record))
-        elif self._hooks.phase is not HookPhase.DOWN and self._is_due(self._emergency_notice_at_ns):
+        elif self._hooks.phase is not HookPhase.DOWN and self._is_due_else_wake(self._emergency_notice_at_ns):
             self._emergency_notice_at_ns = self._now.ns + model.NOTICE_INTERVAL_NS
             self._wake_at(self._emergency_notice_at_ns)
             self._actions.append(model.Notify(Notice.STOPPING, record))
@@ -982,10 +983,10 @@ class Controller:
         return task
 
     def _retry_if_due(self, task: Task) -> None:
-        if task.progress is Progress.BACKOFF and self._is_due(task.due_ns):
+        if task.progress is Progress.BACKOFF and self._is_due_else_wake(task.due_ns):
             self._call(task.call.op, task.call.resource, task.call.attempt + 1)
 
-    def _is_due(self, at_ns: int) -> bool:
+    def _is_due_else_wake(self, at_ns: int) -> bool:
         """Return True if `at_ns` has come; otherwise ask for a step at that time."""
         if at_ns > self._now.ns:
             self._wake_at(at_ns)

@@ -476,7 +476,7 @@ class Transition(NamedTuple):
     cause: Optional[Cause] = None
 
 
-class Alert(NamedTuple):
+class LogFailure(NamedTuple):
     """Log a resource failure or a failed stop, and add it to the history."""
 
     cause: Cause
@@ -502,7 +502,7 @@ Action = Union[
     WatchdogUnfed,
     Notify,
     Transition,
-    Alert,
+    LogFailure,
     ShutdownComplete,
 ]
 

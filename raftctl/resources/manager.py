@@ -217,7 +217,7 @@ class ResourceManager:
         elif isinstance(action, model.Transition):
             why = f" ({self._explain(action.cause)})" if action.cause else ""
             log.info("resources: %s%s", action.state.value.replace("_", " "), why)
-        elif isinstance(action, model.Alert):
+        elif isinstance(action, model.LogFailure):
             log.error("%s", describe(action.cause))
             # The script driver records each failed attempt of a hook itself.
             if action.stop_failed or action.cause.reason is not Reason.SCRIPT_FAILED:

@@ -4264,7 +4264,7 @@ MUTANTS = (
     Mutant(
         "failed_stop_is_not_retried",
         "failover/controller.py",
-        "self._hooks.is_node_up and self._is_due(self._retry_at_ns)",
+        "self._hooks.is_node_up and self._is_due_else_wake(self._retry_at_ns)",
         "False",
         ("unit failover/controller",),
     ),
