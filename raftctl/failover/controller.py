@@ -236,10 +236,10 @@ class Controller:
             eligibility = Eligibility.INELIGIBLE
             cause = stop_error
         return Report(
-            self.state,
-            self._is_idle,
-            run.record,
-            self._stopped_through,
+            state=self.state,
+            idle=self._is_idle,
+            record=run.record,
+            stopped_through=self._stopped_through,
             has_resources=bool(resources),
             stop_limit_ns=self._stop_limit_ns,
             vip_expiry_ns=TAKEOVER_DELAY_NS if _expiring(resources) else 0,
@@ -652,7 +652,9 @@ class Controller:
         for group, resource in list(self._run.gated.items()):
             if saved and group in saved.groups:
                 del self._run.gated[group]
-                self._actions.append(Call(Op.PROCEED, resource, self._run.term, groups=(group,)))
+                self._actions.append(
+                    Call(op=Op.PROCEED, resource=resource, term=self._run.term, groups=(group,))
+                )
 
     # --- the watchdog (P6.13)
 
@@ -963,14 +965,14 @@ class Controller:
     def _call(self, op: Op, resource: Resource, attempt: int = 1) -> Task:
         run = self._run
         call = Call(
-            op,
-            resource,
-            run.term,
-            attempt,
-            tuple(run.groups),
-            run.stop_cause,
-            run.started_at if run.intact else 0.0,
-            run.started_ns,
+            op=op,
+            resource=resource,
+            term=run.term,
+            attempt=attempt,
+            groups=tuple(run.groups),
+            cause=run.stop_cause,
+            since=run.started_at if run.intact else 0.0,
+            started_ns=run.started_ns,
             is_addition=resource == self._changes.adding,
         )
         task = Task(call, self._now.ns + self._stop_timeout_ns(resource))
