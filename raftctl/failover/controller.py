@@ -192,9 +192,12 @@ class Controller:
         self._now = now
         self._actions = []
         self.deadline_ns = None
+        # While h1 holds the lease, h2 cannot start, so the kill can wait (P6.4). But nothing feeds an
+        # inherited watchdog, and it would reset h1 while h1 waited for a slow unit (P6.13).
         if now.lease_ns and self._watchdog.phase is not WatchdogPhase.INHERITED:
             self._kill_at_ns = now.ns + now.lease_ns + self._settings.kill_after_ns
         else:
+            # If each step moved the deadline, h1 would still be stopping when h2's takeover delay ends.
             self._kill_at_ns = min(self._kill_at_ns, now.ns + self._settings.kill_after_ns)
         _HANDLERS[type(event)](self, event)
         before = None
@@ -460,6 +463,8 @@ class Controller:
         run = self._run
         cause = Cause(Reason.JOURNAL_FAILED, detail=event.error)
         adding = self._changes.adding
+        # Whatever waits for this write fails, or h1 would keep leading with a full disk and never start it
+        # (P5.5). An addition fails alone (P6.12). If nothing waits, a failover would gain nothing.
         if adding and (adding not in run.tasks or adding in run.gated.values()):
             self._on_fault(model.Fault(cause, adding.name))
         if run.gated or (self.state is State.STARTING and not all(map(self._is_journaled, run.resources))):
@@ -481,15 +486,23 @@ class Controller:
     def _advance_stopped(self) -> None:
         view = self._view
         wanted = self._expected_resources()
+        # h1 may lose its record, or its last resource, before it has started anything. No stop will follow,
+        # so without this h1 would never report that nothing runs under that record (P6.2).
         if not (view.record and wanted):
             self._stopped_through = max(self._stopped_through, self._offered_record)
         if view.role is Role.LEADER and not wanted:
             self._changes.on_empty_leadership(view.term)
         if self._paused:
+            # Otherwise h1 would never confirm the pause, and could start or stop resources in it (P6.10).
             self._detach()
         elif not self._hooks.is_node_up or self._hooks.call or self._journal.may_be_paused:
+            # h1 must not act after its shutdown, or beside its `start` hook (P5.1). And if it started a VIP
+            # and crashed while the journal still said paused, its next run would leave the VIP alone (P6.10).
             return
         elif self._holds_lease and view.record > self._stopped_through and not self._health.is_backing_off:
+            # A record is used once. Otherwise h1 could start again under one that it has reported as stopped,
+            # and h2 would not wait for it (P6.2). Without the backoff, h1 would restart a failing unit in a
+            # tight loop (P5.5).
             self._run = Activation(
                 Journal(
                     record=view.record,
@@ -502,9 +515,12 @@ class Controller:
             self._changes.on_activation()
             self._fire(Trigger.START)
         elif self._emergency.phase is EmergencyPhase.UNMANAGED:
+            # h2 may lead and yet be unable to start. If h1 yielded to it, or ran its `follower` hook as a
+            # standby does below, the service would run nowhere (P6.14).
             if view.must_yield:
                 self._yield_emergency()
         elif view.role is Role.STANDBY:
+            # A unit that was started at boot or by hand on h1 would otherwise run beside the leader's (P6.7).
             workload = _workload(self._settings.resources)
             self._run.resources = workload if self._needs_initial_stop else self._changes.new_units
             self._needs_initial_stop = False
@@ -574,6 +590,8 @@ class Controller:
 
     def _advance_stop_failed(self) -> None:
         run = self._run
+        # Once the failure is committed, only proof closes the record (P6.11). Before that, h2 may have closed
+        # it because the takeover delay expired, and h1 would forget a unit that is still running.
         if run.is_confirmed or (run.blocks_cluster and self._is_record_closed):
             self._finish(Trigger.CONFIRM)
         elif self._paused:
@@ -584,6 +602,8 @@ class Controller:
     def _advance_unmanaged(self) -> None:
         run = self._run
         view = self._view
+        # If h1 has nothing left to run, it says so. Otherwise its record would stay open, and in a pause h2
+        # would wait for proof that h1 has stopped (P6.10).
         if self._has_only_finished_commands and run.is_settled:
             self._close_record()
         if self._is_idle:
@@ -595,7 +615,10 @@ class Controller:
         if self._is_idle:
             self._fire(Trigger.RESUME)
         elif run.intact and self._holds_lease and view.record == run.record and self._hooks.is_node_up:
+            # Adoption starts nothing, so after a reboot in the pause h1 would claim units that are down
+            # (P6.10). Without the other conditions, it would adopt resources that it must stop at once.
             if not all(map(self._is_guarded, self._established)):
+                # The pause disarmed the watchdog. If h1 hung now, nothing would reset it (P6.13).
                 return
             run.term = view.term
             self._fire(Trigger.ADOPT)
@@ -615,12 +638,16 @@ class Controller:
         view = self._view
         run = self._run
         if not self._hooks.is_node_up:
+            # h1 still leads during its shutdown, which would otherwise wait forever for a stop (P6.4).
             reason = Reason.SHUTDOWN
         elif view.role is not Role.LEADER:
             reason = Reason.DEMOTED
         elif not self._now.lease_ns:
+            # If h1's node hangs, its last view still says LEADER while h2 is being elected (P6.4).
             reason = Reason.LEASE_EXPIRED
         elif (view.term, view.record) != (run.term, run.record):
+            # h1 may have been reelected between two views. Its hooks would keep the old fencing token (P5.2),
+            # or its resources would run under a record that is no longer the latest (P6.1).
             reason = Reason.NEW_TERM
         else:
             return False
@@ -629,6 +656,8 @@ class Controller:
 
     def _is_journaled(self, resource: Resource) -> bool:
         # The kernel expires a VIP by itself, so a VIP can start on a host whose disk is slow or full.
+        # Anything else must be on disk, or after a crash h1 would not know that it has to stop it (P6.1). A
+        # journal of an earlier record does not count, because its deletion may be in flight.
         saved = self._journal.saved
         return resource.traits.expires_with_lease or (
             saved is not None and saved.record == self._run.record and resource in saved.resources
@@ -641,8 +670,11 @@ class Controller:
         return self._view.stop_limit_ns >= self._stop_limit_ns
 
     def _start_if_allowed(self, resource: Resource) -> None:
+        # h2 waits only as long as the committed record says. If h1 started a resource that the record does
+        # not cover, h2 could start before h1 has stopped it (P6.1) or has been reset (P6.13).
         if not self._is_guarded(resource):
             return
+        # A restarted node runs its `start` hook again, and nothing may start beside it (P5.1).
         if self._is_covered(resource) and self._is_journaled(resource) and not self._hooks.call:
             self._changes.on_managed(resource)
             self._call(Op.START, resource)
@@ -664,15 +696,22 @@ class Controller:
     def _advance_watchdog(self) -> None:
         run = self._run
         saved = self._journal.saved
+        # After a failed ExecStop, h1 may have no resource left to retry while its processes still run. The
+        # watchdog stays armed for them, because h2 may not know of the failure (P6.13).
         if not (_needs_watchdog(run.resources) or run.stop_error):
             self._actions += self._watchdog.disarm()
         elif self._pause_in_effect:
+            # Left armed, it would reset h1 when the lease ends in the pause. But until the pause is on disk,
+            # a crash of h1's supervisor still leads to a stop, which the watchdog must guard (P6.13).
             if saved and saved.pause == self._pause_in_effect:
                 self._actions += self._watchdog.disarm()
         elif self.state in (State.STARTING, State.RUNNING, State.UNMANAGED):
+            # It is never armed for a stop, or a slow cleanup after a reboot could reset h1 again.
             is_current = self._journal.is_at(self._wanted_journal())
             self._actions += self._watchdog.arm(is_journal_current=is_current)
         elif saved and is_reset_needless(saved):
+            # Without this, a switchover whose stop fails would reboot h1, and a hook that is broken
+            # everywhere would reboot the hosts in turn forever (P6.13).
             self._actions += self._watchdog.disarm()
 
     def _note_stop_request(self) -> None:
@@ -861,6 +900,8 @@ class Controller:
         """True if the cluster no longer waits for this host's resources."""
         view = self._view
         record = self._run.record
+        # A restarted node replays older records. If h1 took the closing of one of them for that of its own,
+        # it would drop a failed stop without proof (P6.11).
         return not record or view.last_record > record or (view.last_record == record and view.last_closed)
 
     def _stop_timeout_ns(self, resource: Resource) -> int:
@@ -919,6 +960,9 @@ class Controller:
             self._call(Op.DETACH, resource)
 
     def _has_applied_pause(self) -> bool:
+        # If h1 confirmed a pause that is not on disk, its next run would stop the resources in that pause. If
+        # it confirmed a resume before adopting them, h2 would trust the takeover delay again while nothing on
+        # h1 enforces it (P6.10).
         states = (State.UNMANAGED,) if self._paused else (State.STOPPED, State.RUNNING, State.STOP_FAILED)
         run = self._run
         # A change begins only after all resources are adopted, so a resume need not wait for it.
@@ -950,7 +994,12 @@ class Controller:
     def _wanted_journal(self) -> Journal | None:
         run = self._run
         pause = self._pause_in_effect
-        # Cleaning up after a run that left no journal needs none either.
+        # The journal exists while h1's next run would go wrong without it:
+        # - In a pause, that run would stop what the operator expects it to leave alone (P6.10).
+        # - After a failed stop, it would report "stopped", even if no retry can verify that (P6.11).
+        # - With resources under a record, it would not stop them, and h2 would start beside them (P6.1).
+        # - With resources from an earlier journal, whose record may belong to another cluster, a second crash
+        #   would lose the only list of them. Cleaning up after a run that left no journal needs none either.
         has_journal = self._journal.saved not in (None, _FOLLOWS_FAILED_STOP)
         if not (pause or run.stop_error or (run.resources and (run.record or has_journal))):
             return _FOLLOWS_FAILED_STOP if self._watchdog.follows_failed_stop else None

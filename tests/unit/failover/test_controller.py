@@ -319,6 +319,50 @@ def test_p6_a_record_is_used_once():
     assert host.take() == ["start db"]
 
 
+@pytest.mark.parametrize("paused", [False, True])
+def test_p6_a_record_that_is_withdrawn_before_the_start_is_reported_as_stopped(paused):
+    host = Host(DB, start_hook=START)
+    host.see(pause_index=5, paused=paused)
+    host.lead()
+    host.demote(lease=True)
+    assert host.settle() == ["start start"] and host.report.stopped_through == 10
+
+
+def test_p6_a_record_with_nothing_left_to_start_is_reported_as_stopped():
+    host = Host(DB, start_hook=START)
+    host.lead()
+    host.reload()
+    assert host.report.stopped_through == 10
+
+
+def test_a_host_that_has_shut_down_ignores_a_record():
+    host = Host(DB)
+    host.post(model.Shutdown(orderly=True))
+    host.lead()
+    assert host.is_down and host.take() == []
+
+
+def test_p6_the_journal_of_an_earlier_record_allows_no_start():
+    host = running(DB)
+    host.disk_is_slow = True
+    host.demote(lease=True)
+    assert host.settle() == ["stop db"]
+    host.lead(record=12)
+    host.sync()
+    assert host.take() == [] and host.journal is None
+    host.sync()
+    assert host.take() == ["start db"]
+
+
+def test_p6_a_command_waits_until_the_journal_names_it():
+    host = running(DB)
+    host.disk_is_slow = True
+    host.post(model.CommandsChanged(1))
+    assert host.take() == []
+    host.sync()
+    assert host.take() == ["start commands"]
+
+
 def test_p6_only_the_vip_starts_before_the_journal_is_on_disk():
     host = Host(VIP, DB)
     host.settle()
@@ -347,6 +391,32 @@ def test_a_journal_that_cannot_be_written_is_a_resource_failure():
     host.lead()
     host.sync("no space left")
     assert host.take() == ["stop db"] and host.report.cause.reason is Reason.JOURNAL_FAILED
+
+
+def test_a_process_that_cannot_be_journaled_is_a_resource_failure():
+    host = Host(HOOKS)
+    host.lead()
+    host.disk_is_slow = True
+    host.post(model.Spawned(HOOKS, GROUP))
+    host.sync("no space left")
+    assert host.take() == ["start hooks", "stop hooks"]
+
+
+def test_a_failed_write_that_nothing_waits_for_stops_nothing_and_is_retried():
+    host = Host(VIP)
+    host.settle()
+    host.disk_is_slow = True
+    host.lead()
+    host.sync("no space left")
+    assert host.settle() == ["start vip"] and host.write is None
+    assert host.wait(1) == [] and host.write.journal.resources == (VIP,)
+
+
+@pytest.mark.parametrize("change", [{"role": Role.UNKNOWN}, {"record": 12}], ids=["role", "record"])
+def test_p6_resources_stop_when_the_role_or_the_record_changes_under_the_lease(change):
+    host = running(DB)
+    host.see(**change)
+    assert host.take() == ["stop db"]
 
 
 def test_p5_a_new_term_stops_and_restarts_the_resources():
@@ -429,6 +499,14 @@ def test_p5_the_start_and_stop_hooks_run_in_sequence_with_the_resources():
     assert host.settle() == ["start start"]
     host.post(model.Shutdown(orderly=True))
     assert not host.is_down and host.settle() == ["start stop"] and host.is_down
+
+
+def test_p5_nothing_starts_beside_the_start_hook_of_a_restarted_node():
+    host = running(DB, start_hook=START)
+    host.post(model.NodeReady("i1"))
+    host.reload(DB, WEB)
+    assert host.take() == ["start start"]
+    assert host.settle() == ["start web"]
 
 
 def test_a_failed_start_hook_is_retried_until_a_shutdown():
@@ -545,6 +623,25 @@ def test_a_journal_that_cannot_be_written_fails_only_the_addition():
     host.reload(DB, WEB)
     host.sync("no space left")
     assert host.take() == [] and host.changes == ["add web: failed"]
+
+
+def test_a_failed_write_does_not_fail_an_addition_that_has_started():
+    host = running(DB)
+    host.disk_is_slow = True
+    host.reload(DB, WEB)
+    host.sync()
+    host.see(is_stop_requested=True)  # any change to the journal
+    host.sync("no space left")
+    assert host.take() == ["start web"]
+
+
+def test_a_process_that_cannot_be_journaled_fails_only_its_addition():
+    host = running(VIP)
+    host.reload(VIP, HOOKS)
+    host.disk_is_slow = True
+    host.post(model.Spawned(HOOKS, GROUP))
+    host.sync("no space left")
+    assert host.settle() == ["start hooks", "stop hooks"] and host.changes == ["add hooks: failed"]
 
 
 def test_an_addition_that_hangs_is_canceled_by_removing_it():
@@ -722,6 +819,37 @@ def test_p6_a_failed_stop_is_forgotten_when_the_cluster_has_closed_its_record_on
     assert host.report.idle
 
 
+def test_p6_a_failed_stop_is_cleared_by_closing_its_own_record_and_not_an_older_one():
+    host = stop_failed(UNVERIFIABLE)
+    host.see(last_stop_failed=True)
+    host.see(last_record=7, last_closed=True, last_stop_failed=False)  # a restarted node replays its log
+    assert host.report.state is State.STOP_FAILED
+    host.see(last_record=10)
+    assert host.report.idle
+
+
+def test_a_reload_clears_a_failed_stop_that_has_no_record():
+    host = Host(DB, journal=stop_failed(UNVERIFIABLE).journal._replace(instance="other"))
+    host.settle()
+    assert host.report.state is State.STOP_FAILED
+    host.post(model.Reload(host.settings))
+    assert host.report.idle
+
+
+def test_a_stop_that_no_retry_can_verify_is_retried_only_once():
+    host = stop_failed(UNVERIFIABLE)
+    host.wait(5)
+    host.settle()
+    host.wait(60)
+    assert host.notices.count((Notice.RETRY_FAILED, 10)) == 1
+
+
+def test_a_failed_stop_is_not_retried_after_a_shutdown():
+    host = stop_failed(BUSY)
+    host.post(model.Shutdown(orderly=True))
+    assert host.is_down and host.wait(60) == []
+
+
 def test_p6_a_failed_stop_that_the_cluster_never_saw_stays_until_a_reload():
     host = stop_failed(UNVERIFIABLE)
     host.see(last_record=14)
@@ -786,6 +914,19 @@ def test_p6_recovery_removes_the_journaled_and_the_configured_vips():
     assert host.take() == ["stop db", "stop vip", "stop other"]
 
 
+def test_p6_recovery_without_a_record_keeps_the_journal_until_the_stop_is_verified():
+    host = Host(DB, journal=running(DB).journal._replace(instance="other"))
+    assert host.take() == ["stop db"] and host.journal.resources == (DB,)
+    host.complete(DB)
+    assert host.journal is None
+
+
+def test_the_initial_stop_of_a_standby_writes_no_journal():
+    host = Host(DB)
+    host.see(role=Role.STANDBY)
+    assert host.take() == ["stop db"] and host.journal is None
+
+
 def test_p6_a_journal_of_another_instance_closes_no_record():
     host = Host(DB, journal=running(DB).journal._replace(instance="other"))
     assert (host.settle(), host.notices, host.report.stopped_through) == (["stop db"], [], 0)
@@ -832,12 +973,53 @@ def test_p6_in_a_pause_resources_outlive_the_lease_and_the_daemon_and_are_adopte
     assert host.settle() == ["adopt vip", "adopt db"] and host.report.pause_index == 21
 
 
+def test_p6_an_idle_host_remembers_the_pause_after_a_restart():
+    host = Host(VIP, DB)
+    host.settle()
+    host.see(pause_index=20, paused=True)
+    host = Host(VIP, DB, journal=host.journal)
+    host.see(role=Role.STANDBY)
+    assert host.take() == []
+
+
 def test_p6_a_host_that_does_not_lead_at_the_end_of_a_pause_stops():
     host = paused(DB)
     host.demote(lease=False)
     host.wait(60)
     host.see(pause_index=21, paused=False)
     assert host.wait(1.9) == ["stop db"] and host.report.pause_index == 0
+
+
+def test_p6_resources_are_not_adopted_under_another_record():
+    host = paused(DB)
+    host.lead(record=12)
+    host.see(pause_index=21, paused=False)
+    assert host.take() == ["stop db"]
+
+
+def test_p6_resources_are_not_adopted_during_a_shutdown():
+    host = paused(DB)
+    host.post(model.Shutdown(orderly=True))
+    host.see(pause_index=21, paused=False)
+    assert host.take() == ["stop db"]
+
+
+def test_p6_a_pause_is_not_confirmed_while_a_start_waits_for_its_record():
+    host = Host(DB)
+    host.lease_ns = S
+    host.see(role=Role.LEADER, term=2, record=10)
+    host.see(pause_index=20, paused=True)
+    assert (host.report.state, host.report.pause_index) == (State.STARTING, 0)
+
+
+def test_p6_the_record_is_closed_in_a_pause_once_only_finished_commands_are_left():
+    host = Host()
+    host.post(model.CommandsChanged(1))
+    host.lead()
+    host.settle()
+    host.see(pause_index=20, paused=True)
+    host.settle()
+    assert host.notices == [(Notice.STOPPED, 10)] and host.report.idle
 
 
 def test_p6_after_a_reboot_in_a_pause_the_resources_are_restarted_not_adopted():
@@ -896,6 +1078,23 @@ def test_p6_an_interrupted_adoption_stops_all_resources_of_the_emergency(units):
     host.demote(lease=False)
     assert host.settle() == ["start vip", "stop vip", "stop web", "stop db"]
     assert not host.report.emergency.resources
+
+
+def test_p6_a_standby_does_not_run_the_follower_hook_during_an_emergency():
+    host = in_emergency(VIP, DB, WEB, HOOKS)
+    host.see(role=Role.STANDBY)
+    assert host.take() == []
+
+
+def test_p6_emergency_stop_clears_a_failed_yield():
+    host = in_emergency(VIP, DB, WEB)
+    host.see(must_yield=True)
+    host.complete(VIP)
+    host.complete(WEB, BUSY)
+    host.settle()
+    assert host.report.state is State.STOP_FAILED
+    host.post(model.Emergency())
+    assert host.report.idle
 
 
 def test_p6_a_leader_without_a_record_keeps_announcing_its_emergency():
