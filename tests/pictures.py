@@ -23,11 +23,17 @@ IMAGES = TOP / "man" / "images"
 # The chart's layout, in pixels.
 WIDTH = 760
 MARGIN = 20
-BARS_LEFT = 170
-BARS_WIDTH = 510
+BARS_LEFT = 110
+BARS_WIDTH = 570
 ROW_HEIGHT = 28
-COLORS = {"raftctl": "#6cb0f5", "keepalived": "#c4cad1"}
-HEADINGS = {False: "Default timeouts", True: "Tuned: only for clusters with nothing but VIPs"}
+COLORS = {"raftctl": "#6cb0f5", "keepalived": "#c4cad1", "Pacemaker": "#c4cad1"}
+# The groups of bars: (resource, is_tuned) → heading.
+HEADINGS = {
+    ("VIP", False): "A VIP alone, with default timeouts",
+    ("VIP", True): "A VIP alone, with tuned timeouts",
+    ("nginx", False): "A VIP and nginx, with default timeouts",
+    ("nginx", True): "A VIP and nginx, with an election or token timeout of 1 s",
+}
 
 HTTP_PORT = 9080
 WINDOW_SIZE = "1100,560"
@@ -43,7 +49,7 @@ def draw_bar(cluster, y, pixels_per_s):
     median_s = statistics.median(cluster["times_s"])
     dots = [BARS_LEFT + time_s * pixels_per_s for time_s in cluster["times_s"]]
     return [
-        label(MARGIN, y, f"{cluster['program']}, {cluster['resource']}"),
+        label(MARGIN, y, cluster["program"]),
         f'<rect x="{BARS_LEFT}" y="{y - 10}" width="{median_s * pixels_per_s:.1f}" height="20" '
         f'fill="{COLORS[cluster["program"]]}"/>',
         *(f'<circle cx="{x:.1f}" cy="{y}" r="2.5" opacity="0.6"/>' for x in dots),
@@ -52,20 +58,19 @@ def draw_bar(cluster, y, pixels_per_s):
 
 
 def draw_chart(clusters):
-    """Return an SVG bar chart of the list that `tests/lab/timing --json` writes."""
+    """Return an SVG bar chart of the rows that the lab programs `timing` and `pacemaker` write."""
     limit_s = math.ceil(max(max(cluster["times_s"]) for cluster in clusters))
     pixels_per_s = BARS_WIDTH / limit_s
-    trials = len(clusters[0]["times_s"])
     y = 2 * ROW_HEIGHT
     shapes = [
         label(MARGIN, ROW_HEIGHT, "Failover time after a power loss", "font-size:18px;font-weight:bold"),
-        label(MARGIN, y, f"Bars show the median of {trials} trials, and dots each trial. Shorter is better."),
+        label(MARGIN, y, "Bars show the median, and dots each trial. Shorter is better."),
     ]
-    for is_tuned, heading in HEADINGS.items():
+    for group, heading in HEADINGS.items():
         y += ROW_HEIGHT + 8
         shapes.append(label(MARGIN, y, heading, "font-weight:bold"))
         for cluster in clusters:
-            if cluster["is_tuned"] == is_tuned:
+            if (cluster["resource"], cluster["is_tuned"]) == group:
                 y += ROW_HEIGHT
                 shapes += draw_bar(cluster, y, pixels_per_s)
     y += MARGIN
@@ -87,7 +92,7 @@ def draw_chart(clusters):
 
 
 def make_chart(options):
-    chart = draw_chart(json.load(options.times))
+    chart = draw_chart([*json.load(options.timing), *json.load(options.pacemaker)])
     (IMAGES / "failover-times.svg").write_text(chart, encoding="utf-8")
 
 
@@ -137,7 +142,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     pictures = parser.add_subparsers(dest="picture", required=True)
     chart = pictures.add_parser("chart", help="draw the failover times")
-    chart.add_argument("times", type=argparse.FileType(), help="written by tests/lab/timing --json")
+    for program in ("timing", "pacemaker"):
+        chart.add_argument(program, type=argparse.FileType(), help=f"written by tests/lab/{program} --json")
     chart.set_defaults(make=make_chart)
     status = pictures.add_parser("status", help="capture the status page; needs root and chromium")
     status.set_defaults(make=make_status_page)

@@ -551,7 +551,6 @@ class Takeover:
             return True
         if record.instance != self._own or self.local_report is None or not self.local_report.idle:
             return False
-        # Nothing can have started under a record that this supervisor never received.
         # Being idle is not enough (P6.2): h1 is also idle just before it starts, and would close the record
         # that it is about to use. The first comparison shows that the supervisor is finished with the record.
         # The second covers a record that it never received, because h1 restarted or began a switchover first.
