@@ -53,7 +53,7 @@ def draw_bar(cluster, y, pixels_per_s):
         f'<rect x="{BARS_LEFT}" y="{y - 10}" width="{median_s * pixels_per_s:.1f}" height="20" '
         f'fill="{COLORS[cluster["program"]]}"/>',
         *(f'<circle cx="{x:.1f}" cy="{y}" r="2.5" opacity="0.6"/>' for x in dots),
-        label(max(dots) + 10, y, f"{median_s:#.2g} s"),
+        label(max(dots) + 10, y, f"{median_s:.{2 if median_s < 1 else 1}f} s"),
     ]
 
 
