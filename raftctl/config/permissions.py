@@ -140,6 +140,15 @@ def install_hint(program: Sequence[str], arguments: Sequence[str] = ()) -> str:
     return f"install raftctl in /usr/local/bin and continue from there: {line}"
 
 
+def is_foreign(data_dir: str) -> bool:
+    """Return True if `data_dir` has files but no node's data, as when "dataDir" names an application's."""
+    try:
+        names = set(os.listdir(data_dir)) - {"lost+found"}
+    except OSError:
+        return False  # only its owner can list a node's directory
+    return bool(names) and names.isdisjoint(("instance", "lock"))
+
+
 def reclaim_command(data_dir: str) -> str:
     """Return the command that gives the real path `data_dir` to root, without what its former user planted.
 
@@ -288,5 +297,7 @@ def _first_problem(paths: Iterable[str], directory: str = "", hint: str = "") ->
             is_content = path.startswith(f"{directory}/") and component.startswith(f"{real}/")
             if directory and (component == real or is_content):
                 hint = f"stop the service, then run: {reclaim_command(real)}"
+                if is_foreign(real):
+                    hint = 'it is not a data directory but has other files, so use another "dataDir"'
             return f"{path}: unsafe permissions: {component} {why}; {hint or _hint_for(path)}"
     return ""

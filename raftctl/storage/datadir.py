@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Iterator
 from typing import Callable, NamedTuple
 
-from raftctl.config.permissions import reclaim_command
+from raftctl.config.permissions import is_foreign, reclaim_command
 from raftctl.raft.messages import INCARNATION, is_id
 from raftctl.storage import side_files
 from raftctl.storage.disk_io import (
@@ -346,6 +346,10 @@ def require_private(data_dir: str, user: int | None = None) -> None:
         command = f"chmod go-w {quoted}"
     elif user is not None and found.st_uid not in (0, user):
         problem = f"belongs to user {found.st_uid}"
+        if is_foreign(data_dir):
+            raise UsageError(
+                f'{data_dir}: the directory {problem} and has other files; use another "dataDir"'
+            )
         command = f"chown -R {user} {quoted}" if user else reclaim_command(os.path.realpath(data_dir))
     else:
         return

@@ -138,6 +138,16 @@ def test_hint_for_switching_to_root_trusts_nothing_of_the_former_user(config, fi
     assert permissions.problems(load(str(config), environ={}), ()) == []
 
 
+@pytest.mark.parametrize("find_hint", [service_hint, manual_start_hint])
+def test_hint_takes_no_directory_from_an_application(config, find_hint):
+    data = config.parent / "d"
+    data.mkdir()
+    os.chown(data, 1234, 0)
+    assert "chown" in find_hint(config)
+    (data / "current").symlink_to("releases/1")
+    assert "chown" not in find_hint(config) and "dataDir" in find_hint(config)
+
+
 def test_hint_does_not_follow_another_users_link_to_the_data(config):
     (config.parent / "victim").mkdir()
     (config.parent / "d").symlink_to("victim")
