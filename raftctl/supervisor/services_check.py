@@ -10,7 +10,7 @@ from raftctl.config.schema import NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import Resource
 from raftctl.failover.units import Statuses
-from raftctl.observe.problems import Problem, ProblemCode
+from raftctl.observe.problems import Problem, ProblemCode, join_names
 from raftctl.resources import emergency
 from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.systemctl import disable_hint, find_aliased, is_removable_alias, query
@@ -161,21 +161,20 @@ def _init_script_warnings(node: NodeConfig, states: Statuses) -> list[str]:
     return [f"{report.problem}; {report.hint}" for report in reports]
 
 
-def init_script_notes(node: NodeConfig, units: Sequence[str]) -> list[str]:
-    """Return a note for each of `units` that `warnings` omits only because `node` has a monitor.
+def init_script_note(node: NodeConfig, units: Sequence[str]) -> str:
+    """Return a note about the `units` that `warnings` omits only because `node` has a monitor, or "".
 
     raftctl cannot tell what a monitor tests, so a lasting warning could never be cleared.
     """
     try:
         states = query(units if node.monitors else ())
     except RaftctlError:
-        return []  # `why_unavailable` reports the error
-    return [
-        f"note: {unit} comes from an init script, so it needs a monitor of its own; make sure that one of "
-        "your monitors tests its daemon; see: raftctl help init scripts"
-        for unit, state in states.items()
-        if state.hides_crash
-    ]
+        return ""  # `why_unavailable` reports the error
+    names = join_names(unit for unit, state in states.items() if state.hides_crash)
+    return names and (
+        f"note: {names}: a unit that comes from an init script needs a monitor of its own; make sure that "
+        "one of your monitors tests its daemon (see: raftctl help init scripts)"
+    )
 
 
 def _docker_warnings(node: NodeConfig, states: Statuses) -> list[str]:

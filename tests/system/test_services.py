@@ -128,6 +128,17 @@ def test_an_init_script_is_never_run_and_is_reported_until_there_is_a_monitor(tm
     assert os.listdir(script.parent) == [script.name]
 
 
+def test_doctor_names_every_init_script(tmp_path):
+    units = ["dhcp.service", "slapd.service"]
+    with Cluster(tmp_path, 1, services=units, monitor="true") as cluster:
+        start(cluster)
+        leader = cluster.leader()
+        for unit in units:
+            leader.systemd.write(f"more-{unit}", f"SourcePath=/etc/init.d/{unit}\nRemainAfterExit=yes")
+        (line,) = (line for line in leader.raftctl("doctor").stdout.decode().splitlines() if "note:" in line)
+        assert all(unit in line for unit in units)
+
+
 def test_p6_removing_a_unit_and_adding_it_again_does_not_forgive_its_failed_stop(tmp_path):
     with Cluster(tmp_path, 2, services=["db.service", "web.service"]) as cluster:
         start(cluster)

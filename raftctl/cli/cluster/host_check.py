@@ -97,8 +97,8 @@ def _configuration(node: NodeConfig, findings: Sequence[Defect]) -> list[Problem
     texts += check_config.dropin_warnings(node)
     warnings = [Problem(ProblemCode.CONFIG_WARNING, detail=text) for text in texts]
     # A note is no warning, because nothing that the operator does can clear it.
-    passed = ([] if warnings else ["valid"]) + services_check.init_script_notes(node, node.services)
-    return warnings + [Problem(ProblemCode.CONFIG_OK, detail=text) for text in passed]
+    note = services_check.init_script_note(node, node.services)
+    return warnings or [Problem(ProblemCode.CONFIG_OK, detail=f"valid; {note}" if note else "valid")]
 
 
 def _scripts(node: NodeConfig, findings: Sequence[Defect]) -> list[Problem]:

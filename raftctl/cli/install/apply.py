@@ -172,7 +172,7 @@ def run(options: argparse.Namespace) -> int:
     _check_members(edit)
     _check_host(edit, configured)
     for config in configured:
-        for note in services_check.init_script_notes(config, _added_units(edit, config)):
+        if note := services_check.init_script_note(config, _added_units(edit, config)):
             output.report(note)
     steps = list(_plan(edit))
     if edit.keys:

@@ -58,7 +58,7 @@ def run(options: argparse.Namespace) -> int:
     for warning in (warning for node in found["nodes"] for warning in node["warnings"]):
         output.report(f"{loaded.path}: warning: {warning}")
     for node in nodes:
-        for note in services_check.init_script_notes(node, node.services):
+        if note := services_check.init_script_note(node, node.services):
             output.report(note)
     preflight.refuse(findings, preflight.STOPS_START)
     check_data_location(loaded)

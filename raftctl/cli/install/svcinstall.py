@@ -196,7 +196,7 @@ def _report_findings(host: SystemdHost, loaded: Config, unit: Unit, findings: li
     for warning in (*unit.warnings, *(finding.warning for finding in findings)):
         output.report(f"warning: {warning}")
     for node in loaded.nodes:
-        for note in services_check.init_script_notes(node, find_new_units(host, node)):
+        if note := services_check.init_script_note(node, find_new_units(host, node)):
             output.report(note)
 
 
