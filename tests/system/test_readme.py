@@ -1,4 +1,4 @@
-"""The example under "Several nodes in one file" in README.md works, apart from ports and directories."""
+"""The examples of README.md that need no hosts, apart from ports and directories."""
 
 import json
 import re
@@ -34,3 +34,17 @@ def test_two_nodes_of_one_file_join_each_other(tmp_path):
         daemon.terminate()
         daemon.wait(WAIT_TIMEOUT_S)
     assert all((tmp_path / node["logFile"]).read_text() for node in config["nodes"])
+
+
+def test_install_changes_no_service_after_the_configuration_is_refused():
+    stand_ins = """
+        python3() { :; }; scp() { :; }; mkdir() { :; }
+        ssh() { shift; eval "$*"; }
+        systemctl() { echo systemctl; }
+        raftctl() { echo "$1"; [ "$1" != check-config ]; }
+    """
+    script = stand_ins + Section("Install").block("sh")
+    done = subprocess.run(
+        ["sh", "-c", script], capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True
+    )
+    assert done.stdout.split() == ["check-config", "wait", "status"]
