@@ -29,9 +29,11 @@ def test_p6_a_switchover_or_shutdown_waits_for_a_slow_unit(tmp_path):
             leader = cluster.leader()
             wait_for(lambda host=leader: host.systemd.state("db.service") == "active", leader.log_text)
             leader.systemd.write("slow-db.service", "2")
+            # On a busy machine, the stop with which this host became a standby may have ended in a kill.
+            earlier = len(leader.systemd.calls())
             assert demote(leader) == 0
             assert leader.systemd.state("db.service") == "inactive"
-            assert not [call for call in leader.systemd.calls() if call.startswith("kill")]
+            assert not [call for call in leader.systemd.calls()[earlier:] if call.startswith("kill")]
 
 
 def test_p6_units_are_active_only_on_the_leader(tmp_path):
