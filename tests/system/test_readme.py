@@ -36,15 +36,28 @@ def test_two_nodes_of_one_file_join_each_other(tmp_path):
     assert all((tmp_path / node["logFile"]).read_text() for node in config["nodes"])
 
 
-def test_install_changes_no_service_after_the_configuration_is_refused():
+def commands_run_by(title, failing=""):
+    """Return the subcommands of raftctl, and the calls of systemctl, that a section's shell block runs."""
     stand_ins = """
         python3() { :; }; scp() { :; }; mkdir() { :; }
         ssh() { shift; eval "$*"; }
-        systemctl() { echo systemctl; }
-        raftctl() { echo "$1"; [ "$1" != check-config ]; }
+        systemctl() { echo systemctl "$@"; }
+        raftctl() { echo "$1"; [ "$1" != "$FAILING" ]; }
     """
-    script = stand_ins + Section("Install").block("sh")
+    script = f"FAILING={failing}\n" + stand_ins + Section(title).block("sh")
     done = subprocess.run(
         ["sh", "-c", script], capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True
     )
-    assert done.stdout.split() == ["check-config", "wait", "status"]
+    return done.stdout.splitlines()
+
+
+def test_install_touches_no_other_service():
+    assert set(commands_run_by("Install")) == {"check-config", "pack", "svcinstall", "wait", "status"}
+
+
+def test_install_changes_no_service_after_the_configuration_is_refused():
+    assert commands_run_by("Install", failing="check-config") == ["check-config", "wait", "status"]
+
+
+def test_a_service_stays_enabled_if_raftctl_refuses_to_manage_it():
+    assert commands_run_by("Run a service on the leader only", failing="apply") == ["apply"]
