@@ -429,6 +429,10 @@ def _release_units(host: SystemdHost, service_name: str) -> None:
     _report_dropins(removals)
     if units:
         _remove(guards.flag_path(service_name))
+        output.report(
+            f"left disabled: {', '.join(units)}; once raftctl is uninstalled on all hosts, enable and start "
+            "what you still need, on one host only; see: raftctl help uninstall"
+        )
 
 
 def _disable(host: SystemdHost, unit: str) -> None:
