@@ -180,7 +180,11 @@ def require_trusted_script(
 
 def _script_hint(file: str) -> str:
     if os.path.lexists(file):
-        return _hint_for(file)
+        # After `chown` alone, root would still run whatever the script imports from that user.
+        return (
+            "run an application's script as its user (see: raftctl help runuser), or, if it uses no other "
+            f"user's files, {_hint_for(file)}"
+        )
     return f"cannot find {file}; install it where only root can write, or give its mount point to root"
 
 

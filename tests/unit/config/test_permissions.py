@@ -82,7 +82,9 @@ def test_acl_write_access_is_untrusted(config):
     with pytest.raises(ValueError) as refused:
         permissions.require_trusted_script("/bin/sh", [str(config)], 0)
     written = f"{config.parent} is writable by others (mode 0775)"
-    assert str(refused.value) == f"refusing to run it as root: {written}{HINT}"
+    problem, hint = str(refused.value).split("; ")
+    assert problem == f"refusing to run it as root: {written}"
+    assert hint.index("raftctl help runuser") < hint.index("chown root")
 
 
 def test_writable_data_is_untrusted(config):

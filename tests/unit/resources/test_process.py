@@ -273,10 +273,8 @@ def test_file_writable_only_by_root_is_trusted():
 def test_root_refuses_a_script_that_others_can_write(loop, script):
     path = script("hook", "#!/bin/sh\necho ran\n", 0o777)
     hook = run_hook(loop, (path,))
-    assert hook.lines == [
-        f"{path}: refusing to run it as root: {path} is writable by others (mode 0777); "
-        "fix it with chown root and chmod go-w"
-    ]
+    (line,) = hook.lines
+    assert line.startswith(f"{path}: refusing to run it as root: {path} is writable by others (mode 0777); ")
     assert hook.outcomes == [process.Outcome(False, "status 126")]
 
 

@@ -67,7 +67,7 @@ def test_root_service_with_untrusted_files_is_refused(world, file, problem):
     with pytest.raises(UsageError) as caught:
         world.install()
     assert problem.format(**named) in str(caught.value)
-    assert str(caught.value).endswith("; fix it with chown root and chmod go-w; nothing was changed")
+    assert str(caught.value).endswith(" fix it with chown root and chmod go-w; nothing was changed")
     assert world.calls() == []
 
 
