@@ -19,6 +19,9 @@ active host proves nothing during the pause, nor afterward until that host repor
 on the lease again (`Record.is_managed`).
 
 `leadership.py` executes each `TakeoverPlan` and passes on the supervisor's `Report`.
+
+In the comments, h1 is the previous host, whose resources may still be running, and h2 is the leader that
+takes over. h3 is a host with an emergency start. This node can be any of them.
 """
 
 from __future__ import annotations
@@ -639,8 +642,8 @@ class Takeover:
 
     def _has_started(self, record: Record) -> bool:
         """Return True if this leader has opened `record`, or its resources under it are still intact."""
-        # After a pause, h1 may still run everything under an older term's record, and must not give that up
-        # for an emergency start on h3. If some of it has stopped, h1 has to wait, or it would restart that
+        # After a pause, h2 may still run everything under an older term's record, and must not give that up
+        # for an emergency start on h3. If some of it has stopped, h2 has to wait, or it would restart that
         # part beside h3's copy (P6.14).
         is_interrupted = self.local_report is not None and self.local_report.interrupted
         is_intact = self._is_running_under(record) and not is_interrupted
@@ -668,7 +671,7 @@ class Takeover:
     def _once(self, leadership: LeaderView, record: Record, body: bytes | None) -> bytes | None:
         """Return `body`, or None if this leader has already proposed it."""
         # A proposal can be lost with its term, and a record that is committed during a pause is ignored
-        # (P6.10). Without the term and the pause in the key, h1 would never propose that record again, and
+        # (P6.10). Without the term and the pause in the key, h2 would never propose that record again, and
         # would start nothing. `_opens` needs the record.
         key = _ProposalKey(leadership.term, leadership.pause.index, record.index, body)
         if body is None or key == self._proposed:

@@ -47,7 +47,8 @@ _INTERPRETERS = {
 }
 # Programs whose arguments are another command.
 _LAUNCHERS = ("busybox", "env")
-# Programs that run their arguments as another user, on another host or in a container.
+# Programs that usually run their arguments as another user, on another host or in a container.
+# `su -c` does not.
 _DELEGATES = ("docker", "docker-compose", "kubectl", "podman", "runuser", "setpriv", "ssh", "su")
 _SUDO_USER_OPTION = re.compile("-[a-zA-Z]*u|--user")
 

@@ -26,6 +26,8 @@ drives four smaller machines. They never call each other, and each is coupled on
 
 A step applies one event, and then advances all of them until the state no longer changes. `COMBINATIONS`
 lists the phases that may accompany each state after that, and the simulator checks it at every step.
+
+In the comments, h1 is this host, and h2 is another host that leads or may take over.
 """
 
 from __future__ import annotations

@@ -129,14 +129,15 @@ def become_owner(node: NodeConfig) -> None:
     """If running as root, switch to the node's user, so that the node can read the files written.
 
     If the data directory is missing and the service has a user, first create the directory for that user.
-    Raises `UsageError` if a service's user could have chosen the directory.
+    Raises `UsageError` if a system service's user could have chosen the directory.
     """
     if os.geteuid() != 0:
         return
     with with_hints(node):
         name = installed_unit.service_user(node)
         found = os.stat(node.data_dir) if os.path.isdir(node.data_dir) else None
-        # Whoever can edit the file can also drop "user" and change "serviceName", but not hide its unit.
+        # Whoever can edit the file can also drop "user" and change "serviceName", so look for its unit too.
+        # That finds only a system service, and not if the file is named through a link.
         if name is not None or installed_unit.find_unit(node.path)[0]:
             why = why_untrusted(node.path, found.st_uid if found else 0)
             if why:
