@@ -45,6 +45,19 @@ InvocationID=e1a9c454b1594b17883e0a0fec94257a
 DHCP_CRASHED = DHCP_RUNNING.replace("=running", "=exited").replace(
     "ControlGroup=/system.slice/isc-dhcp-server.service\n", ""
 )
+# systemd-cryptsetup@data.service, which is generated from /etc/crypttab.
+CRYPTSETUP_STOPPED = """\
+Type=oneshot
+TimeoutStopUSec=infinity
+RemainAfterExit=yes
+Result=success
+KillMode=control-group
+LoadState=loaded
+ActiveState=inactive
+SubState=dead
+SourcePath=/etc/crypttab
+UnitFileState=generated
+"""
 # A unit like Zabbix's, whose main process was killed, and whose child ignores SIGTERM.
 HUNG_AFTER_CRASH = """\
 Type=forking

@@ -11,7 +11,7 @@ from support.fake_hooks import LOG, FakeLoop
 
 from raftctl.failover.causes import Cause, Reason
 from raftctl.resources.context import NodeContext
-from raftctl.resources.disk import WriteCheck, find_disk_problem
+from raftctl.resources.disk import WriteCheck, find_disk_problem, sync_lock_file
 from raftctl.storage.datadir import IDENTITY_FILE, LOCK_FILE
 
 ROOMY = {"f_frsize": 4096, "f_blocks": 9000, "f_bfree": 900, "f_bavail": 256, "f_files": 100, "f_favail": 1}
@@ -58,6 +58,15 @@ def test_the_probe_changes_nothing(data_dir):
         os.utime(path, (0, 0))
     assert find_disk_problem(str(data_dir)) is None
     assert [path.stat().st_mtime for path in paths] == [0, 0]
+
+
+def test_the_write_does_not_follow_a_link_in_place_of_the_lock_file(data_dir):
+    target = data_dir / IDENTITY_FILE
+    os.utime(target, (0, 0))
+    (data_dir / LOCK_FILE).symlink_to(target)
+    error = sync_lock_file(str(data_dir))
+    assert target.stat().st_mtime == 0
+    assert error
 
 
 @pytest.mark.parametrize(

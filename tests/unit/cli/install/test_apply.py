@@ -421,6 +421,15 @@ def init_script_messages(capfd):
     return [line for line in capfd.readouterr().err.splitlines() if "init script" in line]
 
 
+def test_a_unit_from_another_generator_needs_no_monitor(machine, monkeypatch, capfd):
+    status = unit_properties.parse(unit_properties.CRYPTSETUP_STOPPED)
+    monkeypatch.setattr(services_check, "query", lambda units: dict.fromkeys(units, status))
+    machine.changes = PendingChanges(reload=("services",))
+    machine.configure(services=["systemd-cryptsetup@data.service"])
+    assert machine.apply() == 0
+    assert not init_script_messages(capfd)
+
+
 @pytest.mark.parametrize("command", [Machine.apply, Machine.install])
 def test_an_init_script_gets_a_warning_with_a_monitor_to_paste(machine, init_scripts, capfd, command):
     machine.configure(services=init_scripts)
