@@ -37,19 +37,27 @@ def run_as_operator(lab, script, directory):
     return done.stdout
 
 
-def install_from_readme(lab, config):
-    """Run the shell block in the README's section "Install", with the dict `config` as config.json.
+def follow_readme(lab, title, config):
+    """Run the shell block in the README's section `title`, with the dict `config` as config.json.
 
-    Without services, it skips the line that disables nginx. Returns the directory with the files.
+    As in a terminal, a failed command does not end the block, so the caller must check the result.
+    Returns the directory with the files, which is the same for each call.
     """
-    lines = Section("Install").block("sh").splitlines(keepends=True)
-    commands = "".join(line for line in lines if "services" in config or "nginx" not in line)
     checkout = os.path.join(lab.directory, "checkout")
-    os.mkdir(checkout)
-    os.symlink(os.path.join(TOP, "raftctl.py"), os.path.join(checkout, "raftctl.py"))
+    if not os.path.exists(checkout):
+        os.mkdir(checkout)
+        os.symlink(os.path.join(TOP, "raftctl.py"), os.path.join(checkout, "raftctl.py"))
     with open(os.path.join(checkout, "config.json"), "w", encoding="utf-8") as file:
         json.dump(config, file)
+    commands = f"set +e\n{Section(title).block('sh')}true"
     print(run_as_operator(lab, commands, checkout), end="", flush=True)
+    return checkout
+
+
+def install_from_readme(lab, config):
+    """Call `follow_readme` for "Install", and expect that raftctl runs on every host."""
+    checkout = follow_readme(lab, "Install", config)
+    in_parallel(lambda host: lab.run(host, "raftctl wait quorum", quiet=True), HOSTS)
     in_parallel(lab.expect_bytecode, HOSTS)
     in_parallel(lab.copy_program, HOSTS)  # used only by lab.state()
     return checkout

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 
 import pytest
-from support.man_pages import example
+from support.man_pages import display, example
 
 from raftctl.cli.main import main
 
@@ -332,6 +332,28 @@ def test_the_compose_application_starts_whenever_compose_can_create_it(tmp_path,
     assert ("up -d" in (tmp_path / "arguments").read_text()) == starts
 
 
-def test_the_keepalived_guide_maps_a_fault_to_the_hook_that_a_promotion_undoes():
-    (row,) = re.findall(r"^notify_fault .*", example("raftctl-recipes.7", "notify_fault"), re.MULTILINE)
-    assert row.split()[1] == '"follower"'
+@pytest.mark.parametrize("event, program", [("leader", "ip"), ("follower", "ip"), ("state", "mail")])
+def test_the_keepalived_example_separates_the_route_from_the_mail(tmp_path, event, program):
+    events = json.loads(example("raftctl-recipes.7", '"preempt delay":'))["events"]
+    markers = {"route.sh": "leader) ip route", "mail.sh": "is $RAFTCTL_STATE"}
+    fake(tmp_path, "ip", "mail")
+    script = "hostname() { :; }\n" + example("raftctl-recipes.7", markers[events[event]])
+    assert run(tmp_path, script, RAFTCTL_EVENT=event).returncode == 0
+    (command,) = (tmp_path / "arguments").read_text().splitlines()
+    assert command.split()[0] == program
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize("has_route", [False, True])
+def test_a_floating_ip_gets_one_route_once_the_provider_has_moved_it(tmp_path, recipe, has_moved, has_route):
+    create(tmp_path, {"etc/raftctl/hcloud.token": SECRET})
+    fake(tmp_path, "curl", script="" if has_moved else "case $* in */assign) exit 22 ;; esac")
+    fake(tmp_path, "ip", script="echo default via 10.0.0.1" + " src 10.0.0.50" * has_route)
+    hook = here_document(recipe("floating"), "floating.sh") + display("raftctl-recipes.7", "|| ip route")
+    assert (run(tmp_path, hook).returncode == 0) == has_moved
+    assert ("prepend" in (tmp_path / "arguments").read_text()) == (has_moved and not has_route)
+
+
+def test_the_playbook_shows_no_diff_of_the_secret(recipe):
+    (task,) = (task for task in recipe("ansible").split("- name:") if "src: secret" in task)
+    assert "\n    diff: false" in task

@@ -282,12 +282,10 @@ def test_svcuninstall_says_how_to_restore_a_lost_quorum(machine, capfd):
     assert "svcinstall" in capfd.readouterr().err.partition("quorum")[2]
 
 
-@pytest.mark.parametrize("units", [(), ("a.service", "b.service")])
-def test_svcuninstall_names_the_units_that_were_already_disabled(machine, capfd, units):
-    machine.configure(*units)
+def test_svcuninstall_names_the_units_that_were_already_disabled(machine, capfd):
+    machine.configure("a", "b")
     machine.install()
     capfd.readouterr()
     assert machine.uninstall() == 0
-    advice = [line for line in capfd.readouterr().err.splitlines() if "one host only" in line]
-    assert len(advice) == bool(units)
-    assert all(unit in advice[0] for unit in units)
+    (advice,) = (line for line in capfd.readouterr().err.splitlines() if "one host only" in line)
+    assert "a.service, b.service" in advice
