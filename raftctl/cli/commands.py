@@ -388,7 +388,8 @@ COMMANDS: dict[str, Command] = {
         "stop and remove the systemd service",
         'Also disables the units listed in "services" and removes their drop-ins. Data and configuration '
         "are kept. The node remains a member, so the others may lose their quorum unless you first run: "
-        "raftctl remove NAME",
+        "raftctl remove NAME\n"
+        "Before you remove the whole cluster, see: raftctl help uninstall",
         ("svcuninstall",),
         (
             _DRY_RUN,

@@ -203,7 +203,9 @@ def _render(source: str) -> str:
 
 def _paragraphs(source: str, width: int) -> Iterator[str]:
     # The rows of a table, whose cells are separated by Ta, are the body of its Bl.
-    first, *rest = re.split(r"^\.(Sh|Ss|Pp|Bl|It(?!.* Ta )|El|Dl)\b(.*)\n", source, flags=re.MULTILINE)
+    # Consecutive Dl lines form one display, so they are all the argument of the first.
+    pattern = r"^\.(Sh|Ss|Pp|Bl|It(?!.* Ta )|El|Dl)\b((?<=Dl).*(?:\n\.Dl .*)*|.*)\n"
+    first, *rest = re.split(pattern, source, flags=re.MULTILINE)
     indent = ""
     for macro, argument, body in [("Pp", "", first), *zip(rest[::3], rest[1::3], rest[2::3])]:
         if macro == "Bl" and "-column" in argument:
@@ -212,7 +214,7 @@ def _paragraphs(source: str, width: int) -> Iterator[str]:
         if macro in ("Sh", "Ss"):
             yield _unescape(argument.strip())
         elif macro == "Dl":
-            yield f"    {_unescape(argument.strip())}"
+            yield "\n".join(f"    {_unescape(line.strip())}" for line in argument.split("\n.Dl "))
         elif macro in ("It", "El"):
             indent = "  " if macro == "It" else ""
         tag = _join([f".No{argument}"]) if macro == "It" else ""

@@ -150,6 +150,15 @@ class ClusterFacts(NamedTuple):
         return None
 
     @property
+    def only_monitors_failed(self) -> bool:
+        """Whether monitors account for all failed changes or, if there are none, for all recent failures."""
+        summaries = [row.resources for row in self.members]
+        changes = [each for one in summaries for each in one.changes if each.state is ChangeState.FAILED]
+        causes = {change.cause.code if change.cause else Reason.UNKNOWN for change in changes}
+        failures = {failure.code for one in summaries for failure in one.failures}
+        return (causes or failures) == {Reason.MONITOR_FAILED}
+
+    @property
     def store_limit(self) -> int:
         """The limit that the leader enforces, which may differ from this node's."""
         limits = (report.store_limit for row, report in self.reports if row.is_leader)
@@ -186,7 +195,8 @@ def _hold_back_edit(cluster: ClusterFacts, problem: ProblemReport) -> ProblemRep
     """Replace the advice to apply an edit that may be the one that has failed on another host."""
     if problem.code is not ProblemCode.EDIT_PENDING or cluster.failed_edit_host in (None, problem.host):
         return problem
-    return problem._replace(hint=f"first fix or undo the edit that failed on {cluster.failed_edit_host}")
+    fix = "fix or remove the monitor" if cluster.only_monitors_failed else "fix or undo the edit"
+    return problem._replace(hint=f"first {fix} that failed on {cluster.failed_edit_host}")
 
 
 def _defer_restart(cluster: ClusterFacts, problem: ProblemReport) -> ProblemReport:
@@ -634,6 +644,12 @@ def _resources_down(cluster: ClusterFacts) -> Iterator[Problem]:
         step = "see the other problems for the cause; if it was an edit, undo that and run: raftctl apply"
     else:
         return
+    if cluster.only_monitors_failed:
+        # Undoing the whole edit would also stop a working unit that came with the monitor.
+        step = (
+            "see the other problems for the cause; if the monitor is wrong, fix or remove it on each host "
+            "and run: raftctl apply"
+        )
     yield Problem(
         ProblemCode.RESOURCES_DOWN, names=names, detail="is" if len(names) == 1 else "are", command=step
     )

@@ -31,6 +31,7 @@ from raftctl.config.pending import PendingChanges, quote_keys
 from raftctl.config.running import require_same_file
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.causes import Reason
+from raftctl.failover.event_names import FOLLOWER_HOOK
 from raftctl.failover.model import ChangeAction, ChangeState, State
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import RERUN_HINT, ProblemCode, join_names
@@ -103,6 +104,12 @@ class _Node(NamedTuple):
     @property
     def is_active(self) -> bool:
         return self.status.resources.state is State.RUNNING
+
+    @property
+    def is_standby(self) -> bool:
+        # While the cluster is paused, the resources need not be on the leader.
+        active = self.status.pause.runs_at if self.status.pause else self.status.state.leader
+        return active != self.status.state.address
 
     @property
     def units_left(self) -> list[str]:
@@ -360,9 +367,13 @@ def _remove_dropins(edit: _Edit, service: _Service) -> None:
     _wait_for_resources(edit)
     running = [unit for node in edit.nodes for unit in _status(node.daemon).resources.units]
     paths = _unused_dropins(edit, service, running)
+    guarded = dropins.read_installed(service.host.units, edit.loaded.service_name)
     svcinstall.update_dropins(service.host, dict.fromkeys(paths, ""))
     for path in paths:
         output.line(f"removed {path}")
+    for unit in guarded:
+        if dropins.path_of(service.host.units, unit) in paths:
+            output.report(f"{unit} is no longer managed, and stays stopped; see: raftctl help undo")
 
 
 def _preview_reload(edit: _Edit, node: _Node) -> Iterator[str]:
@@ -410,6 +421,22 @@ def _reload(edit: _Edit, node: _Node) -> None:
             output.line(f"starting {name}")
         if node.changes.new_monitor:
             output.line(f"waiting for the new monitor to pass{_describe_start_period(edit, node)}")
+    if node.is_standby and "events" in node.changes.reload and not edit.needs_restart:
+        _report_skipped_follower(edit, node)
+
+
+def _report_skipped_follower(edit: _Edit, node: _Node) -> None:
+    """Unlike a start, a reload does not run the hook, so a former primary would remain one."""
+    config = pick(edit.loaded, node.status.state.address)
+    if FOLLOWER_HOOK not in dict(config.events):
+        return
+    command = installed_unit.raftctl_command(config.path)
+    if len(edit.loaded.nodes) > 1:
+        command += f" --node {shlex.quote(str(config.address))}"
+    output.report(
+        f"the follower hook was not run; if {node.status.state.name} used to be the active host, wait until "
+        f"the leader has run its leader hook, then run here: {command} hook test follower"
+    )
 
 
 def _describe_start_period(edit: _Edit, node: _Node) -> str:
@@ -602,4 +629,7 @@ def _raise_failure(changes: Sequence[ChangeSummary]) -> None:
     if any(change.name in deferred for change in failed):
         raise RaftctlError(f"{reasons}; fix the cause or undo the edit; {RERUN_HINT}")
     if failed:
-        raise RaftctlError(f"{reasons}; fix the cause or undo the edit, then run: raftctl apply")
+        # Undoing the whole edit would also stop a working unit that came with the monitor.
+        only_monitors = all(change.cause and change.cause.code is Reason.MONITOR_FAILED for change in failed)
+        fix = "fix or remove the monitor" if only_monitors else "fix the cause or undo the edit"
+        raise RaftctlError(f"{reasons}; {fix}, then run: raftctl apply")

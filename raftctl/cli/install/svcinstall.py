@@ -36,7 +36,7 @@ from raftctl.resources.systemd import dropins, guards
 from raftctl.resources.systemd.systemctl import find_linked_file
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
-from raftctl.supervisor import preflight, services_check
+from raftctl.supervisor import preflight, services_check, vip_check
 from raftctl.supervisor.preflight import DefectKind
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
@@ -463,7 +463,18 @@ def _check_service(loaded: Config, host: SystemdHost, unit: Unit, before: str) -
     is_repeated = origin_of(before) == unit.origin and unit_file.runs(before, program())
     stops = preflight.STOPS_INSTALL if is_repeated else preflight.STOPS_NEW_SERVICE
     preflight.refuse(findings, stops, "nothing was changed")
+    if not origin_of(before):
+        for node in loaded.nodes:
+            _refuse_member_address(node)
     return findings
+
+
+def _refuse_member_address(node: NodeConfig) -> None:
+    """Raise `UsageError` if a VIP is the address of a member, which the first leader would take from it."""
+    why = vip_check.why_unusable(node)
+    # A reason that remains without the members is a missing interface, which may still be configured later.
+    if why and why != vip_check.why_unusable(node._replace(cluster_nodes=())):
+        raise UsageError(f"{node.path}: {why}; nothing was changed")
 
 
 def _refuse_foreign(host: SystemdHost, before: str | None, unit: Unit) -> None:

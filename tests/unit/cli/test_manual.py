@@ -27,6 +27,7 @@ def test_without_a_topic_only_commands_are_listed(capfd):
     "word, passage",
     [
         ("nagios", "raftctl status --check"),
+        ("shutdown", "systemctl poweroff"),
         ("logs", "journalctl -u raftctl"),
         ("selinux", "NRPE"),
         ("fips", "TLS 1.3"),
@@ -171,6 +172,11 @@ def test_the_redis_password_is_not_derived_from_the_cluster_secret(capfd):
 def test_a_table_has_aligned_columns():
     source = ".Bl -column x\n.It Sy name Ta Sy meaning\n.It Ev A Ta see Xr raftctl 1\n.El\n"
     assert manual._render(source) == "    name  meaning\n    A     see raftctl(1)\n"
+
+
+def test_consecutive_commands_form_one_display():
+    source = "Run:\n.Dl one &&\n.Dl two\nThen:\n.Pp\n.Dl three\n"
+    assert manual._render(source) == "Run:\n\n    one &&\n    two\n\nThen:\n\n    three\n"
 
 
 def test_a_list_has_its_bullets():

@@ -162,3 +162,13 @@ def test_a_script_that_has_failed_its_trial_is_not_recommended_to_the_standby(na
     leader = host("h1", State.RUNNING, changes=(ChangeSummary(name, ChangeAction.ADD, ChangeState.FAILED),))
     (problem,) = diagnose(cluster_facts(leader, host("h2", problems=[Code.EDIT_PENDING])))
     assert problem.code is Code.EDIT_PENDING and "raftctl apply" not in problem.hint
+
+
+@pytest.mark.parametrize("reason", [Reason.MONITOR_FAILED, Reason.CHECK_FAILED])
+def test_a_failed_monitor_alone_is_no_reason_to_undo_the_edit(reason):
+    failed = ChangeSummary("curl", ChangeAction.ADD, ChangeState.FAILED, CauseSummary(reason))
+    on_trial = host("h1", State.RUNNING, changes=(failed,)), host("h2", problems=[Code.EDIT_PENDING])
+    after_failover = host("h1", failures=(FailureSummary(reason),)), host("h2")
+    for members in on_trial, after_failover:
+        (problem,) = diagnose(cluster_facts(*members))
+        assert ("undo" in problem.hint) == (reason is not Reason.MONITOR_FAILED)

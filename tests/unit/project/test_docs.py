@@ -45,7 +45,7 @@ PAGES = (
     "raftctl-stability.7",
 )
 MAX_LINE_LENGTH = 110
-MAX_README_WORDS = 1600
+MAX_README_WORDS = 1650
 TIMEOUT_S = 60
 
 

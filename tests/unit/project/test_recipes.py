@@ -267,7 +267,7 @@ def test_root_reads_the_redis_id_through_no_link(tmp_path, capfd, recipe, use, i
         (tmp_path / "var/lib/redis/raftctl.id").symlink_to(tmp_path / "private")
     fake(tmp_path, "raftctl", script=f'[ "$*" != "get --stale redis.primary" ] || echo {THIS_ID}; cat')
     assert main(["help", "redis"]) == 0
-    blocks = re.findall(r"(?:^    .*\n\n)+", capfd.readouterr().out.replace("/var/", "var/"), re.MULTILINE)
+    blocks = re.findall(r"(?:^    .*\n)+", capfd.readouterr().out.replace("/var/", "var/"), re.MULTILINE)
     scripts = {
         "hook": here_document(recipe("redis"), "redis.sh"),
         "naming the primary": next(text for text in blocks if "put redis.primary" in text),
@@ -357,3 +357,9 @@ def test_a_floating_ip_gets_one_route_once_the_provider_has_moved_it(tmp_path, r
 def test_the_playbook_shows_no_diff_of_the_secret(recipe):
     (task,) = (task for task in recipe("ansible").split("- name:") if "src: secret" in task)
     assert "\n    diff: false" in task
+
+
+def test_the_ocf_agent_is_told_the_stop_timeout_of_its_unit(recipe):
+    script = recipe("ocf")
+    timeout_s = int(re.search(r"TimeoutStopSec=(\d+)", script)[1])
+    assert f"\nexport OCF_RESKEY_CRM_meta_timeout={timeout_s * 1000} " in script

@@ -25,6 +25,7 @@ from raftctl.observe.report import (
     ChangeSummary,
     CheckSummary,
     MemberRow,
+    PauseSummary,
     ResourceSummary,
     StateReply,
     StatusReply,
@@ -52,6 +53,8 @@ class Machine(World):
         self.worst_check = None
         self.guarded_at_reload = None
         self.restarts = 0
+        self.leader = SINGLE["address"]
+        self.pause = None
 
     def configure(self, **keys):
         write_config(self.directory, {**SINGLE, "dataDir": "data", **keys})
@@ -67,12 +70,13 @@ class Machine(World):
             self.resources = self.reloaded
             return Empty()
         return StatusReply(
-            StateReply("LEADER", address=SINGLE["address"], check=self.worst_check),
+            StateReply("LEADER", address=SINGLE["address"], check=self.worst_check, leader=self.leader),
             (MemberRow(SINGLE["address"]),),
             voters_reachable=self.voters_reachable,
             voters_needed=1,
             resources=self.resources,
             checks=self.checks,
+            pause=self.pause,
         )
 
     def restart(self, *args):
@@ -401,6 +405,56 @@ def test_a_failed_addition_that_stays_deferred_fails_with_the_command_that_start
     machine.resources = machine.reloaded = ResourceSummary(State.RUNNING, changes=changes)
     with pytest.raises(RaftctlError, match="raftctl hook rerun"):
         machine.apply()
+
+
+OTHER = "tcp://localhost:1"
+NEW_HOOKS = PendingChanges(reload=("events",))
+
+
+@pytest.mark.parametrize(
+    "hook, changes, leader, pause, is_reported",
+    [
+        ("follower", NEW_HOOKS, OTHER, None, True),
+        ("follower", NEW_HOOKS, None, None, True),
+        ("follower", NEW_HOOKS, SINGLE["address"], None, False),
+        ("follower", NEW_HOOKS, SINGLE["address"], PauseSummary("", runs_at=OTHER), True),
+        ("follower", NEW_HOOKS, OTHER, PauseSummary("", runs_at=SINGLE["address"]), False),
+        ("follower", NEW_HOOKS._replace(restart=("priority",)), OTHER, None, False),
+        ("follower", PendingChanges(reload=("logLevel",)), OTHER, None, False),
+        ("leader", NEW_HOOKS, OTHER, None, False),
+    ],
+)
+def test_a_standby_is_told_to_run_its_new_follower_hook(
+    machine, capfd, hook, changes, leader, pause, is_reported
+):
+    machine.configure(services=["a"], events={hook: "true"})
+    machine.resources = machine.reloaded = ResourceSummary(State.UNMANAGED if pause else State.STOPPED)
+    machine.changes = changes
+    machine.leader = leader
+    machine.pause = pause
+    assert machine.apply() == 0
+    assert (f"raftctl -c {machine.config} hook test follower" in capfd.readouterr().err) == is_reported
+
+
+@pytest.mark.parametrize("others", [(), (Reason.CHECK_FAILED,)])
+def test_a_failed_monitor_alone_is_no_reason_to_undo_the_edit(machine, others):
+    changes = tuple(
+        ChangeSummary(reason.value, ChangeAction.ADD, ChangeState.FAILED, CauseSummary(reason))
+        for reason in (Reason.MONITOR_FAILED, *others)
+    )
+    machine.resources = machine.reloaded = ResourceSummary(State.RUNNING, changes=changes)
+    with pytest.raises(RaftctlError, match="undo the edit" if others else "remove the monitor"):
+        machine.apply()
+
+
+@pytest.mark.parametrize("still_running", [(), ("a.service",)])
+def test_a_released_unit_is_said_to_stay_stopped(machine, capfd, still_running):
+    machine.configure(services=["b"])
+    machine.changes = PendingChanges(reload=("services",))
+    machine.reloaded = ResourceSummary(State.RUNNING, units=(*still_running, "b.service"))
+    assert machine.apply() == 0
+    lines = [line for line in capfd.readouterr().err.splitlines() if "raftctl help undo" in line]
+    assert ["a.service" in line for line in lines] == ([] if still_running else [True])
 
 
 @pytest.fixture
