@@ -29,7 +29,7 @@ from hosts import (
 # The oldest and the latest release.
 RELEASES = {
     "1.0.0": "9ef4b570a18075af2981392c949ad12d725e1387",
-    "1.6.0": "e05f9ba9518a302d3ffa2d5b0fa1d5e30fe41605",
+    "1.6.1": "aeeffe29e606ae990b622b923bdd1f09814d370c",
 }
 OLD = "release.pyz"
 NEW = "checkout.pyz"
