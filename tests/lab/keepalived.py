@@ -10,7 +10,7 @@ vrrp_instance beside {{
     nopreempt
     interface eth0
     virtual_router_id {router_id}
-    {timers}
+    {options}
     priority {priority}
     virtual_ipaddress {{
         {address}/32 dev eth0
@@ -31,7 +31,7 @@ def install(lab, hosts, address, *, is_tuned=False):
             priority=100 + hosts.index(host),
             address=address,
             router_id=address.rpartition(".")[2],
-            timers=TUNED_TIMERS if is_tuned else "",
+            options=TUNED_TIMERS if is_tuned else "",
         )
         lab.write(host, {"keepalived.conf": (config, 0o644)})
         repository.add(lab, host, archive)

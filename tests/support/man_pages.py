@@ -27,9 +27,16 @@ def example(name, marker):
     return text
 
 
-def display(name, marker):
-    """Return the only one-line example (`.Dl`) in a page that contains `marker`."""
-    (text,) = (text for text in re.findall(r"^\.Dl (.*)", page(name), re.MULTILINE) if marker in text)
+def steps(name, marker):
+    """Like `example`, but return (command, hosts) for its lines, which read `COMMAND  # on HOSTS; REMARK`."""
+    lines = example(name, marker).splitlines()
+    return [re.match(r"(.*?) +# on ([^;]+)", line).groups() for line in lines]
+
+
+def display(name, marker, unless=None):
+    """Return the only one-line example (`.Dl`) in a page that contains `marker`, but not `unless`."""
+    lines = re.findall(r"^\.Dl (.*)", page(name), re.MULTILINE)
+    (text,) = (text for text in lines if marker in text and not (unless and unless in text))
     return _unescape(text)
 
 
