@@ -72,10 +72,10 @@ _UNLOCK = "run: raftctl del {quoted_subject}"
 _CONFIRM_STOP = "make sure that the resources have stopped, then run: {command}"
 _DMESG = "check the kernel log (dmesg)"
 _KEEP_ONE = (
-    "keep one cluster (after recover or restore, the new one). To keep this one, move the data "
-    "aside on every host of the other (raftctl help aside). To keep {subject}'s, do that on every "
-    "host of this one; on this host: {command}. If {subject} does not belong here, remove it from "
-    '"clusterNodes" and run: raftctl apply'
+    "keep one cluster (after recover or restore, the new one), and first read: raftctl help split. "
+    "To keep this one, move the data aside on every host of the other (raftctl help aside). To keep "
+    "{subject}'s, do that on every host of this one; on this host: {command}. If {subject} does not belong "
+    'here, remove it from "clusterNodes" and run: raftctl apply'
 )
 _KEYS = "; keys there: {number}, here: {total}"
 _RAISE_ELECTION = (
