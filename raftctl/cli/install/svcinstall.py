@@ -13,8 +13,10 @@ import grp
 import os
 import shlex
 import shutil
+import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -31,12 +33,13 @@ from raftctl.config.locate import OTHER_UNITS, SYSTEM_UNITS, base_directory, con
 from raftctl.config.own_address import assume_first
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.journal import peek_journal
+from raftctl.net.deadlines import resolve_host
 from raftctl.net.permissions import GROUP, find_user, group_id, user_name
 from raftctl.resources.systemd import dropins, guards
 from raftctl.resources.systemd.systemctl import find_linked_file
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
-from raftctl.supervisor import preflight, services_check, vip_check
+from raftctl.supervisor import preflight, services_check
 from raftctl.supervisor.preflight import DefectKind
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, NO
@@ -53,6 +56,7 @@ RESTART_SCRIPTS = "/etc/needrestart/restart.d"
 PACKAGED_PROGRAM = "/usr/bin/raftctl"
 _COMMAND_TIMEOUT_S = 60.0
 _STATE_TIMEOUT_S = 5.0
+_LOOKUP_TIMEOUT_S = 1.0
 # These systemctl commands wait for READY, or for the stop; systemd has its own timeouts for both.
 _SLOW = ("start", "restart", "disable")
 _SLOW_S = 3600.0
@@ -471,10 +475,29 @@ def _check_service(loaded: Config, host: SystemdHost, unit: Unit, before: str) -
 
 def _refuse_member_address(node: NodeConfig) -> None:
     """Raise `UsageError` if a VIP is the address of a member, which the first leader would take from it."""
-    why = vip_check.why_unusable(node)
-    # A reason that remains without the members is a missing interface, which may still be configured later.
-    if why and why != vip_check.why_unusable(node._replace(cluster_nodes=())):
-        raise UsageError(f"{node.path}: {why}; nothing was changed")
+    owners = _find_member_addresses(node) if node.virtual_addresses else {}
+    for vip in node.virtual_addresses:
+        if vip.address in owners:
+            raise UsageError(
+                f'{node.path}: "vip": {vip.address} is the address of {owners[vip.address]}; choose an '
+                "unused address; nothing was changed"
+            )
+
+
+def _find_member_addresses(node: NodeConfig) -> dict[str, str]:
+    """Return IP address → host name. A member may have no DNS record or route yet, which is not an error."""
+    owners = {}
+    for member in node.cluster_nodes:
+        found: Sequence[tuple[Any, ...]] = ()
+        with contextlib.suppress(OSError, UnicodeError):
+            found = resolve_host(member.host, member.port, time.monotonic() + _LOOKUP_TIMEOUT_S)
+        for family, *_, target in found:
+            owners[target[0]] = member.host
+            # On Debian, this host's own name resolves to 127.0.1.1, so also take its source address.
+            with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect(target)  # sends nothing
+                owners[probe.getsockname()[0]] = node.address.host
+    return owners
 
 
 def _refuse_foreign(host: SystemdHost, before: str | None, unit: Unit) -> None:

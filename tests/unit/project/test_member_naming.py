@@ -14,6 +14,7 @@ ABOUT_ADDRESSES = {
     "cli/completion.py": {"member.address"},
     "cli/data/recover.py": {"parse(other.address).short"},
     "cli/install/check_config.py": {"origin.address"},
+    "cli/install/svcinstall.py": {"vip.address"},
     "cli/install/unit_file.py": {"chosen.address"},
     "supervisor/vip_check.py": {"vip.address"},
     "cli/start.py": {"node.address"},

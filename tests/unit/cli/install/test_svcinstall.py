@@ -22,7 +22,7 @@ from raftctl.config import installed_unit
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
 from raftctl.storage.datadir_origin import Origin, write_origin
-from raftctl.supervisor import preflight, vip_check
+from raftctl.supervisor import preflight
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.installation import program
 from raftctl.version import __version__
@@ -719,7 +719,7 @@ def test_only_a_first_installation_refuses_a_members_address_as_the_vip(world, m
         write_config(world.directory, {**SINGLE, "clusterNodes": [SINGLE["address"]], "vip": vip})
         return world.install(**options)
 
-    monkeypatch.setattr(vip_check, "resolve_host", lambda *args: [(0, 0, 0, "", ("192.0.2.11", 0))])
+    monkeypatch.setattr(svcinstall, "resolve_host", lambda *args: [(0, 0, 0, "", ("192.0.2.11", 0))])
     with pytest.raises(UsageError, match="address of localhost"):
         install("192.0.2.11", now=True)
     assert (list(world.units.iterdir()), world.calls()) == ([], [])
