@@ -5,10 +5,12 @@ import re
 import shlex
 import subprocess
 
+import pytest
 from support.cluster import PROGRAM, WAIT_TIMEOUT_S, free_ports, raftctl
 from support.readme import Section
 
 PORT = re.compile(r"\b\d{4,5}\b")
+SECOND_STEP = "Run a service on the leader only"
 
 
 def test_two_nodes_of_one_file_join_each_other(tmp_path):
@@ -36,7 +38,7 @@ def test_two_nodes_of_one_file_join_each_other(tmp_path):
     assert all((tmp_path / node["logFile"]).read_text() for node in config["nodes"])
 
 
-def commands_run_by(title, failing=""):
+def commands_run_by(title, failing="", directory=None):
     """Return the subcommands of raftctl, and the calls of systemctl, that a section's shell block runs."""
     stand_ins = """
         python3() { :; }; scp() { :; }; mkdir() { :; }
@@ -46,7 +48,12 @@ def commands_run_by(title, failing=""):
     """
     script = f"FAILING={failing}\n" + stand_ins + Section(title).block("sh")
     done = subprocess.run(
-        ["sh", "-c", script], capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True
+        ["sh", "-c", script],
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=True,
     )
     return done.stdout.splitlines()
 
@@ -59,5 +66,13 @@ def test_install_changes_no_service_after_the_configuration_is_refused():
     assert commands_run_by("Install", failing="check-config") == ["check-config", "wait", "status"]
 
 
-def test_a_service_stays_enabled_if_raftctl_refuses_to_manage_it():
-    assert commands_run_by("Run a service on the leader only", failing="apply") == ["apply"]
+def test_a_service_stays_enabled_if_raftctl_refuses_to_manage_it(tmp_path):
+    (tmp_path / "config.json").write_text("{" + Section(SECOND_STEP).block("json") + "}")
+    assert commands_run_by(SECOND_STEP, failing="apply", directory=tmp_path) == ["apply"]
+
+
+@pytest.mark.parametrize("comment", ["", '  // "services": ["nginx.service"]\n'])
+def test_a_service_stays_enabled_if_the_file_does_not_list_it(tmp_path, comment):
+    (tmp_path / "config.json").write_text(comment + Section("raftctl").block("json"))
+    (message,) = commands_run_by(SECOND_STEP, directory=tmp_path)
+    assert "nginx.service" in message
