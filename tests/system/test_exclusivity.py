@@ -127,7 +127,6 @@ def test_p6_successor_waits_out_the_delay_if_the_old_supervisor_is_dead(applicat
         started = time.monotonic()
         first.kill()
         others = [host for host in world.cluster.hosts if host is not first]
-        other = others[0]
         waiting = wait_for(
             lambda: next(
                 (
@@ -146,7 +145,7 @@ def test_p6_successor_waits_out_the_delay_if_the_old_supervisor_is_dead(applicat
         )
         assert time.monotonic() - started > 5
         # The orphaned application keeps running, as raftctl-guarantees(7) documents.
-        assert other.request("put", key="k", value="v").get("ok")
+        assert [line[2] for line in world.lines() if line[1] == str(first.port)][-1] == "begin"
 
 
 def test_p6_restarted_host_stops_its_leftover_application_first(applications):
