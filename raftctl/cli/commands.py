@@ -315,7 +315,8 @@ COMMANDS: dict[str, Command] = {
         "test a hook script, or rerun the hooks on the leader",
         '"hook test" really runs the script, and shows its arguments, user, environment, output and exit '
         "status. It asks for confirmation before running leader on a standby, follower on the leader, or "
-        "fence anywhere. RAFTCTL_TERM is 0, so a resource that checks the fencing token rejects the script.\n"
+        "fence anywhere. RAFTCTL_TERM is 0, so a resource that checks the fencing token rejects the script. "
+        "RAFTCTL_LEADER comes from the running daemon, unless the event implies its value.\n"
         '"hook rerun" applies changed scripts: the leader stops its resources with the old follower '
         "script, then starts them with the new scripts.\n"
         "Exit status: 0 the script succeeded, 1 it failed, 6 refused.",

@@ -4498,7 +4498,7 @@ MUTANTS = (
     Mutant(
         "hook_test_stops_the_leaders_resources",
         "cli/install/hook_test.py",
-        "is_leader = (pause.runs_at if pause else state.leader) == str(node.address)",
+        "is_leader = _find_active_host(status) == str(node.address)",
         "is_leader = False",
         ("unit cli/install/hook_test",),
     ),

@@ -62,7 +62,7 @@ class _Leader(enum.Enum):
 
     NONE = enum.auto()
     SELF = enum.auto()
-    OTHER = enum.auto()
+    CURRENT = enum.auto()  # as the daemon reports it; without a daemon, any other member
 
 
 class _Daemon(enum.Enum):
@@ -85,7 +85,7 @@ _EVENT_FACTS = {
     FENCE: (node_states.CANDIDATE, node_states.FOLLOWER, _Leader.SELF),
     MONITOR: (node_states.LEADER, node_states.CANDIDATE, _Leader.SELF),
 }
-_DEFAULT_FACTS = (node_states.FOLLOWER, node_states.CANDIDATE, _Leader.OTHER)
+_DEFAULT_FACTS = (node_states.FOLLOWER, node_states.CANDIDATE, _Leader.CURRENT)
 # The damage that running an event's script would do in each state of the daemon.
 _HARM: dict[tuple[str, _Daemon], str] = {
     ("follower", _Daemon.LEADER): "this node leads, so it would stop the resources, and nothing would "
@@ -122,7 +122,7 @@ def run(options: argparse.Namespace) -> int:
         raise UsageError("hook test fence needs --member NAME, the host to power off")
     account = service_account(node)
     members, state = _daemon_state(status, node)
-    facts = _facts(event, str(node.address), members, options.term or 0)
+    facts = _facts(event, str(node.address), members, options.term or 0, status)
     if options.member:
         facts = facts._replace(member=_find_member(options.member, members))
     harm = "" if options.force else _describe_risk(event, state, node.data_dir, facts.member)
@@ -251,13 +251,20 @@ def _choose(node: NodeConfig, name: str) -> tuple[str, list[Script]]:
     return event, scripts
 
 
-def _facts(event: str, own: str, members: tuple[str, ...], term: int) -> Facts:
+def _facts(event: str, own: str, members: tuple[str, ...], term: int, status: StatusReply | None) -> Facts:
     """Return plausible facts for a hook of `event`, such as a daemon would pass to it."""
     state, previous, leads = _EVENT_FACTS.get(event, _DEFAULT_FACTS)
     another = next((member for member in members if member != own), None)
-    leader = {_Leader.NONE: None, _Leader.SELF: own, _Leader.OTHER: another}[leads]
+    # The script really runs, and may point a replica at this address.
+    current = _find_active_host(status) if status else another
+    leader = {_Leader.NONE: None, _Leader.SELF: own, _Leader.CURRENT: current}[leads]
     member = (another or own) if event in (JOIN, LEAVE) else None
     return Facts(state, previous, term, leader, "raftctl hook test", members, member)
+
+
+def _find_active_host(status: StatusReply) -> str | None:
+    """Return the address of the leader or, during a pause, of the host with the resources, if any."""
+    return status.pause.runs_at if status.pause else status.state.leader
 
 
 def _find_member(name: str, members: tuple[str, ...]) -> str:
@@ -273,12 +280,9 @@ def _daemon_state(status: StatusReply | None, node: NodeConfig) -> tuple[tuple[s
     listed = tuple(map(str, node.cluster_nodes)) or (str(node.address),)
     if not status:
         return listed, _Daemon.DOWN
-    state = status.state
-    pause = status.pause
-    # While the cluster is paused, the resources need not be on the leader.
-    is_leader = (pause.runs_at if pause else state.leader) == str(node.address)
+    is_leader = _find_active_host(status) == str(node.address)
     members = tuple(row.address for row in status.members) or listed
-    return members, _Daemon.LEADER if is_leader else _Daemon.PAUSED if pause else _Daemon.STANDBY
+    return members, _Daemon.LEADER if is_leader else _Daemon.PAUSED if status.pause else _Daemon.STANDBY
 
 
 def _describe_risk(event: str, state: _Daemon, data_dir: str, member: str | None) -> str:

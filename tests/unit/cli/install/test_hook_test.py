@@ -8,7 +8,7 @@ import shutil
 import sys
 
 import pytest
-from support.fake_daemon import FakeDaemon
+from support.fake_daemon import FakeDaemon, run_with_daemon
 
 from raftctl.cli.install import hook_test
 from raftctl.cli.main import main
@@ -219,6 +219,7 @@ def every(tmp_path, monkeypatch, capfd):
 
 OWN = "tcp://127.0.0.1:8089"
 OTHER = "tcp://127.0.0.1:8090"
+THIRD = "tcp://127.0.0.1:8091"
 
 
 @pytest.mark.parametrize(
@@ -249,6 +250,50 @@ def test_each_event_gets_plausible_input(every, event, state, previous, leader, 
     )
     assert f"RAFTCTL_EVENT={event}" in found["output"]
     assert f"RAFTCTL_MEMBER={member or ''}" in found["output"]
+
+
+@pytest.fixture
+def named_leader(tmp_path, monkeypatch, capfd):
+    """Run `hook test` beside a daemon that reports `leader` and `pause`; return the script's leader."""
+    monkeypatch.setattr(hook_test, "adopt", lambda account: None)
+
+    def run(event, leader, pause=None):
+        state = {"state": "LEADER" if leader == OWN else "FOLLOWER", "address": OWN, "leader": leader}
+        daemon = FakeDaemon(status={"state": state, "members": [], "pause": pause})
+        daemon.keys = {
+            "clusterNodes": [OWN, OTHER, THIRD],
+            "events": dict.fromkeys(EVENTS, "printenv RAFTCTL_LEADER"),
+            "check": {"run": "printenv RAFTCTL_LEADER", "timeout": "30 s"},
+        }
+        status, printed, _ = run_with_daemon(
+            tmp_path, capfd, daemon, "hook", "test", event, "--json", "--force"
+        )
+        assert status == 0
+        found = json.loads(printed)
+        named = found["standardInput"]["leader"]
+        assert "".join(found["output"]) == (named or "")
+        return named
+
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leader", [THIRD, OWN, None])
+@pytest.mark.parametrize(
+    "event", ["follower", "state", "leader change", "join", "leave", "unhealthy", "healthy", "check"]
+)
+def test_script_gets_the_leader_that_the_daemon_reports(named_leader, event, leader):
+    assert named_leader(event, leader) == leader
+
+
+@pytest.mark.parametrize("active", [THIRD, OWN, None])
+def test_script_gets_the_active_host_as_the_leader_during_a_pause(named_leader, active):
+    assert named_leader("follower", OTHER, {"since": "2026-01-01T00:00:00Z", "runsAt": active}) == active
+
+
+@pytest.mark.parametrize("event, implied", [("leader", OWN), ("quorum lost", None)])
+def test_event_that_implies_its_leader_ignores_the_daemons(named_leader, event, implied):
+    assert named_leader(event, THIRD) == implied
 
 
 @pytest.mark.parametrize(
