@@ -164,11 +164,20 @@ def test_a_script_that_has_failed_its_trial_is_not_recommended_to_the_standby(na
     assert problem.code is Code.EDIT_PENDING and "raftctl apply" not in problem.hint
 
 
-@pytest.mark.parametrize("reason", [Reason.MONITOR_FAILED, Reason.CHECK_FAILED])
-def test_a_failed_monitor_alone_is_no_reason_to_undo_the_edit(reason):
-    failed = ChangeSummary("curl", ChangeAction.ADD, ChangeState.FAILED, CauseSummary(reason))
-    on_trial = host("h1", State.RUNNING, changes=(failed,)), host("h2", problems=[Code.EDIT_PENDING])
-    after_failover = host("h1", failures=(FailureSummary(reason),)), host("h2")
+@pytest.mark.parametrize(
+    "reasons, should_undo",
+    [
+        ([Reason.MONITOR_FAILED], False),
+        ([Reason.CHECK_FAILED], True),
+        ([Reason.MONITOR_FAILED, Reason.CHECK_FAILED], True),
+    ],
+)
+def test_a_failed_monitor_alone_is_no_reason_to_undo_the_edit(reasons, should_undo):
+    failed = tuple(
+        ChangeSummary("curl", ChangeAction.ADD, ChangeState.FAILED, CauseSummary(each)) for each in reasons
+    )
+    on_trial = host("h1", State.RUNNING, changes=failed), host("h2", problems=[Code.EDIT_PENDING])
+    after_failover = host("h1", failures=tuple(map(FailureSummary, reasons))), host("h2")
     for members in on_trial, after_failover:
         (problem,) = diagnose(cluster_facts(*members))
-        assert ("undo" in problem.hint) == (reason is not Reason.MONITOR_FAILED)
+        assert ("undo" in problem.hint) == should_undo

@@ -5,9 +5,11 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import stat
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.config_files import CLUSTER, SINGLE, write_config
@@ -725,3 +727,28 @@ def test_only_a_first_installation_refuses_a_members_address_as_the_vip(world, m
     assert (list(world.units.iterdir()), world.calls()) == ([], [])
     assert install({"address": "192.0.2.50", "dev": "missing0"}) == 0
     assert install("192.0.2.11") == 0
+
+
+def test_a_hosts_own_address_is_refused_as_the_vip_despite_debians_hosts_file(world, monkeypatch):
+    """No name resolves to the address, so only the route to another member reveals it."""
+    resolved = {"h1": "127.0.1.1", "h2": "192.0.2.12"}
+    sources = {"127.0.1.1": "127.0.0.1", "192.0.2.12": "192.0.2.11"}
+
+    class RoutedSocket(socket.socket):
+        def connect(self, target):
+            self.source = sources[target[0]]
+
+        def getsockname(self):
+            return self.source, 0
+
+    def resolve(host, port, deadline):
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (resolved[host], port))]
+
+    monkeypatch.setattr(svcinstall, "resolve_host", resolve)
+    monkeypatch.setattr(svcinstall, "socket", SimpleNamespace(**{**vars(socket), "socket": RoutedSocket}))
+    write_secret(world.directory / "secret")
+    cluster = {"address": "tcp://h1:8089", "clusterNodes": ["h1", "h2"]}
+    write_config(world.directory, {**SINGLE, **cluster, "vip": "192.0.2.11"})
+    with pytest.raises(UsageError, match="address of h1"):
+        world.install()
+    assert not world.unit.exists()
