@@ -40,6 +40,13 @@ def display(name, marker, unless=None):
     return _unescape(text)
 
 
+def display_block(name, marker):
+    """Return the only series of consecutive `.Dl` lines in a page that contains `marker`."""
+    blocks = re.findall(r"(?:^\.Dl .*\n)+", page(name), re.MULTILINE)
+    (text,) = (text for text in blocks if marker in text)
+    return _unescape(text.replace(".Dl ", ""))
+
+
 def documented_monitors():
     """Return unit → `monitor` for the packages to which `raftctl help tested` gives one."""
     entries = re.findall(r"// (\S+)\n *({.*})", example("raftctl-recipes.7", "// exim4"))

@@ -363,3 +363,8 @@ def test_the_ocf_agent_is_told_the_stop_timeout_of_its_unit(recipe):
     script = recipe("ocf")
     timeout_s = int(re.search(r"TimeoutStopSec=(\d+)", script)[1])
     assert f"\nexport OCF_RESKEY_CRM_meta_timeout={timeout_s * 1000} " in script
+
+
+def test_the_ocf_agent_does_not_cut_a_slow_stop_short(recipe):
+    """In a reboot during a pause, the mount stops while the service on it is still saving."""
+    assert "OCF_RESKEY_fast_stop" not in recipe("ocf")
