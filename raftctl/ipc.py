@@ -307,7 +307,7 @@ class MisplacedUnits(NamedTuple):
 
     `down` are the units of an emergency start that are not running. `orphaned` are the stopped units that
     still have processes, as KillMode=process allows. `unwatched` are the init scripts that need a monitor.
-    `disable_commands` has a shell command for each of `enabled`.
+    `disable_commands` has a shell command for each of `enabled`. `is_stale`: polls of systemd keep failing.
     """
 
     active: tuple[str, ...] = ()
@@ -316,6 +316,7 @@ class MisplacedUnits(NamedTuple):
     orphaned: tuple[str, ...] = ()
     unwatched: tuple[str, ...] = ()
     disable_commands: tuple[str, ...] = ()
+    is_stale: bool = False
 
 
 class GuardStatus(NamedTuple):

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 MARKER = "# written by raftctl svcinstall"
 ORIGIN = "# for "
 NODE_OF_ORIGIN = " --node "
+HARDENED = "# option: --hardened"
 _USER = "User="
 # systemd applies these to a running service at daemon-reload. Other settings shape the process at its start.
 _LIVE_SETTINGS = (

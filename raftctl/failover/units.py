@@ -24,7 +24,7 @@ CLEAN_RUN_NS = 5 * SECOND
 LONGEST_STOP_NS = HOUR
 # systemd gets this long to act on its own timeout before raftctl kills the unit.
 STOP_MARGIN_NS = 5 * SECOND
-# How long leftover processes get to exit, and how long a killed unit gets to disappear.
+# How long leftover processes get to exit or to release a disk, and how long a killed unit gets to disappear.
 LEFTOVER_WAIT_NS = 2 * SECOND
 KILLED_WAIT_NS = 8 * SECOND
 # How long a busy mount is retried at shutdown, after which no raftctl is left to retry it.
@@ -85,6 +85,8 @@ class UnitStatus(NamedTuple):
     """The unit was made from an init script, and stays active when its daemon dies."""
     alias_of: str = ""
     """The unit's real name, if it was queried by another."""
+    device: str = ""
+    """The path in /dev of this mount's disk. A bind mount has one only while it is active."""
 
     @property
     def parts(self) -> tuple[str, ...]:
@@ -118,15 +120,28 @@ _LOAD_PROBLEMS = {"not-found": "it is not installed", "masked": "it is masked"}
 
 def group_of(unit: str, statuses: Statuses, *, with_triggered: bool = True) -> dict[str, UnitStatus]:
     """Return the statuses of `unit` and, recursively, of its parts."""
+    group = {}
     names = [unit]
     for name in names:
-        status = statuses[name]
-        names += [
-            part
-            for part in dict.fromkeys(status.parts if with_triggered else status.members)
-            if part not in names
-        ]
-    return {name: statuses[name] for name in names}
+        if name not in group:
+            status = group[name] = statuses[name]
+            names += status.parts if with_triggered else status.members
+    return group
+
+
+def sample_instances(statuses: Statuses) -> dict[str, UnitStatus]:
+    """Return `statuses` with at most one instance for each socket, because clients decide their number.
+
+    The instances share a template and stop together, so one shows how long their stop may take.
+    """
+    omitted = {name for each in statuses.values() if each.accepts for name in sorted(each.triggered)[1:]}
+    return {
+        unit: status._replace(
+            members=tuple(name for name in status.members if name not in omitted),
+            triggered=tuple(name for name in status.triggered if name not in omitted),
+        )
+        for unit, status in statuses.items()
+    }
 
 
 def load_problem(unit: str, status: UnitStatus) -> Cause | None:
@@ -293,6 +308,24 @@ def _has_leftovers(status: UnitStatus) -> bool:
     return status.has_orphans and status.kill_mode != "process"
 
 
+def held_mounts(statuses: Statuses, disks: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the mounts that are down although their disk is still mounted, in the order of `disks`.
+
+    `disks` is unit → mounted disk, for a stopping group and the units that stop after it. Of several mounts
+    of one disk, only the last to stop must find it released. That cannot be left to a bind mount, which
+    requires its source, and has no device once it is down.
+    """
+    return tuple(
+        unit
+        for unit, disk in disks.items()
+        if all(
+            statuses[other].is_down or unit in statuses[other].pulls_in
+            for other in disks
+            if disks[other] == disk
+        )
+    )
+
+
 def _stop_command_failed(status: UnitStatus, since_ns: int) -> bool:
     """Return True if ExecStop= was the only way to stop the unit, and has failed after `since_ns`."""
     # Without RemainAfterExit=, the service is the unit's processes, so having none proves the stop.
@@ -310,6 +343,7 @@ def _stop_command_failed(status: UnitStatus, since_ns: int) -> bool:
 
 
 _STILL_MOUNTED = "it is still mounted"
+_DISK_HELD = "its disk is still mounted elsewhere on this host"
 _PROCESSES_LEFT = "some of its processes are still running"
 
 
@@ -328,7 +362,7 @@ class StopState(enum.Enum):
     """How far an unfinished stop has come. `UnitStop` has one method for each state."""
 
     STOPPING = "stopping"  # systemd is stopping the units
-    LINGERING = "lingering"  # all units are down, but some of their processes are left
+    LINGERING = "lingering"  # all units are down, but some of their processes or disks are left
     KILLING = "killing"  # the deadline has passed
     OVERDUE = "overdue"  # killing has not helped within `KILLED_WAIT_NS`
 
@@ -351,13 +385,14 @@ TRANSITIONS = {
 
 
 class _StopPoll(NamedTuple):
-    """What a poll has found of a group. See `UnitStop.advance` for `has_lease` and `exiting`."""
+    """What a poll has found of a group. See `UnitStop.advance` for the last three fields."""
 
     now_ns: int
     busy: Statuses
     """The units that are not down."""
     leftovers: tuple[str, ...]
     """The units that are down, but still have processes."""
+    held: tuple[str, ...]
     has_lease: bool
     exiting: Statuses | None
 
@@ -376,11 +411,13 @@ class UnitStop:
     """One attempt to stop a group: `first_step`, then `advance` after each poll.
 
     Failures from before `since_ns`, when the resources were started or the unit was added, do not count.
+    If this is a retry, `last_error` is the result of the previous attempt.
     """
 
-    def __init__(self, unit: str, since_ns: int) -> None:
+    def __init__(self, unit: str, since_ns: int, last_error: Cause | None = None) -> None:
         self._unit = unit
         self._since_ns = since_ns
+        self._last_error = last_error
         self._requested = {unit}
         self._parts: dict[str, None] = {}
         self._mount_busy_since_ns: dict[str, int] = {}
@@ -407,14 +444,20 @@ class UnitStop:
         self._transition(now_ns, StopTrigger.FORCE)
 
     def advance(
-        self, now_ns: int, statuses: Statuses | None, *, has_lease: bool, exiting: Statuses | None = None
+        self,
+        now_ns: int,
+        statuses: Statuses | None,
+        *,
+        has_lease: bool,
+        exiting: Statuses | None = None,
+        held: Collection[str] = (),
     ) -> StopStep:
         """Decide the next step.
 
         `statuses` covers `units` and their parts, or is None if systemd did not respond.
         `exiting` is given while systemd is stopping raftctl or the host. Managed units are ordered before
         raftctl, so their stop jobs would wait for raftctl, which is waiting for them. It holds the statuses
-        of the other units that the group is ordered before.
+        of the other units that the group is ordered before. `held` is the result of `held_mounts`.
         """
         if now_ns - self._entered_ns >= KILLED_WAIT_NS:
             self._transition(now_ns, StopTrigger.KILL_TIMEOUT)
@@ -426,9 +469,10 @@ class UnitStop:
         self._parts = {name: None for name in group if name != self._unit}
         busy = {name: status for name, status in group.items() if not status.is_down}
         leftovers = tuple(name for name, status in group.items() if _has_leftovers(status))
+        held = tuple(name for name in group if name in held)
         if not busy:
             error = self._stop_command_error(group)
-            if error or not leftovers:
+            if error or not (leftovers or held):
                 return StopStep(True, error)
         self._transition(now_ns, StopTrigger.SOME_BUSY if busy else StopTrigger.ALL_DOWN)
         steps = {
@@ -437,7 +481,7 @@ class UnitStop:
             StopState.KILLING: self._kill,
             StopState.OVERDUE: self._give_up,
         }
-        return steps[self._state](_StopPoll(now_ns, busy, leftovers, has_lease, exiting))
+        return steps[self._state](_StopPoll(now_ns, busy, leftovers, held, has_lease, exiting))
 
     def _transition(self, now_ns: int, trigger: StopTrigger) -> None:
         if (self._state, trigger) in TRANSITIONS:
@@ -466,7 +510,14 @@ class UnitStop:
         )
 
     def _linger(self, poll: _StopPoll) -> StopStep:
-        """LINGERING: give the leftover processes time to exit."""
+        """LINGERING: give the leftover processes time to exit, and the kernel time to release a disk."""
+        if not poll.leftovers:
+            failure = _failed(poll.held[0], _DISK_HELD)
+            # `status` lacks the cause for as long as a retry lasts, so the same failure is not awaited twice.
+            wait_ns = 0 if failure.error == self._last_error else LEFTOVER_WAIT_NS
+            if poll.exiting is not None:
+                wait_ns = UNMOUNT_RETRY_NS
+            return failure if poll.now_ns - self._entered_ns >= wait_ns else StopStep()
         # Without the lease, a failure may never reach the cluster, so leftovers are killed at the deadline.
         if poll.has_lease and poll.now_ns - self._entered_ns >= LEFTOVER_WAIT_NS:
             return _failed(poll.leftovers[0], _PROCESSES_LEFT)
@@ -487,6 +538,8 @@ class UnitStop:
             return _failed(poll.leftovers[0], _PROCESSES_LEFT)
         if mount := self._busy_mount(poll):
             return _failed(mount, _STILL_MOUNTED)
+        if poll.held:
+            return _failed(poll.held[0], _DISK_HELD)
         return _failed(next(iter(poll.busy)), "it is still running after SIGKILL")
 
     def _busy_mount(self, poll: _StopPoll) -> str | None:

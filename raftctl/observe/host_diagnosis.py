@@ -136,7 +136,9 @@ def _failed_stop(host: HostFacts) -> Iterator[Problem]:
         is_observable = error.reason is Reason.STOP_FAILED
         code = ProblemCode.STILL_RUNNING if is_observable else ProblemCode.STOP_UNCONFIRMED
         command = host.reload_command
-    yield Problem(code, detail=host.describe(error), command=command, reason=error.reason)
+    yield Problem(
+        code, detail=host.describe(error), command=command, reason=error.reason, unstopped=(error.subject,)
+    )
 
 
 def _health(host: HostFacts) -> Iterator[Problem]:
@@ -218,7 +220,14 @@ def _changes(host: HostFacts) -> Iterator[Problem]:
             code = ProblemCode.REMOVAL_UNVERIFIABLE
         else:
             code = ProblemCode.REMOVAL_FAILED
-        yield Problem(code, subject=name, detail=host.describe(cause), command=command, reason=cause.reason)
+        yield Problem(
+            code,
+            subject=name,
+            detail=host.describe(cause),
+            command=command,
+            reason=cause.reason,
+            unstopped=(cause.subject,) if code is ProblemCode.REMOVAL_FAILED else (),
+        )
 
 
 def _vips(host: HostFacts) -> Iterator[Problem]:
@@ -252,6 +261,9 @@ def _emergency_elsewhere(host: HostFacts) -> Iterator[Problem]:
 
 def _units(host: HostFacts) -> Iterator[Problem]:
     units = host.supervisor.units
+    if units.is_stale:
+        log = host.config.log_file or f"journalctl -u {host.config.service_name}"
+        yield Problem(ProblemCode.UNIT_POLL_FAILED, command=log)
     # The supervisor polls only every few seconds; a node that leads by now has started the units itself.
     active = () if host.is_leader else units.active
     emergency = host.resources.emergency

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import NamedTuple, Optional
 
 from raftctl.failover.causes import Reason
+from raftctl.failover.units import is_mount
 from raftctl.util.addresses import Address
 from raftctl.util.errors import REJOIN_HINT
 from raftctl.util.quantities import render_size
@@ -633,6 +634,12 @@ class ProblemCode(enum.Enum):
         Topic.CLUSTER,
         Alerting.DELAYED,
     )
+    UNIT_POLL_FAILED = (
+        "unit_poll_failed",
+        _PROBLEM,
+        "cannot query systemd, so a failure of a unit would go unnoticed",
+        "see the cause in raftctl's log: {command}",
+    )
     DROP_IN_MISSING = (
         "drop_in_missing",
         _PROBLEM,
@@ -1008,12 +1015,16 @@ class Problem(NamedTuple):
     reason: Optional[Reason] = None  # the resource controller's reason code
     if_lost: str = ""  # what to run if the host is permanently lost
     transfer_to: str = ""  # a standby that has resources which the leader lacks
+    unstopped: tuple[str, ...] = ()  # the resources that have failed to stop
 
     def render(self) -> ProblemReport:
         fields = {**self._asdict(), "names": join_names(self.names), "size": render_size(self.size)}
         fields.update({f"quoted_{key}": shlex.quote(fields[key]) for key in ("host", "subject", "detail")})
         message = self.code.message.format_map(fields)
         hint = self.code.hint.format_map(fields)
+        if any(map(is_mount, self.unstopped)):
+            # The unit may look stopped, and an operator who confirmed that would mount the disk twice.
+            hint = "find what keeps it mounted (raftctl keeps retrying); see: raftctl help mounted"
         if self.if_lost:
             hint += f"; if that host is permanently lost, reinstall it or run: {self.if_lost}"
         if self.transfer_to:

@@ -1,4 +1,4 @@
-"""Reads and rate-limits the output of hooks and checks, and formats its last line for `status`."""
+"""Reads the output of hooks, checks and system programs, and formats its last line for `status`."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ _BURST_BYTES = 256 * 1024
 _BYTES_PER_SECOND = 8 * 1024
 # The approximate size of a log line's prefix: time, address and event.
 _PREFIX_BYTES = 80
+# `systemctl show` prints about 1 KiB for each unit.
+PROGRAM_LIMIT_BYTES = 32 * 1024 * 1024
 # The number of characters that `status` shows from the last line of a hook or check.
 SHOWN_LIMIT = 200
 
@@ -45,9 +47,12 @@ class Output:
             data = os.read(self._fd, _CHUNK)
         except BlockingIOError:
             return
-        if not data:
+        if data:
+            self._receive(data)
+        else:
             self.close()
-            return
+
+    def _receive(self, data: bytes) -> None:
         *lines, self._rest = (self._rest + data).split(b"\n")
         for line in lines:
             self._add_line(line)
@@ -98,6 +103,33 @@ class Output:
             self._log_line(self._newest)
         self._loop.forget(self._fd)
         os.close(self._fd)
+
+
+class ProgramOutput(Output):
+    """Output that is parsed, not logged: once the program has exited, `on_line` gets every line, whole.
+
+    Beyond `PROGRAM_LIMIT_BYTES` it gets only a message, so that a part is never mistaken for the whole.
+    """
+
+    def __init__(self, loop: Loop, fd: int, on_line: Callable[[str], None]) -> None:
+        super().__init__(loop, fd, on_line)
+        self._data = bytearray()
+
+    def _receive(self, data: bytes) -> None:
+        self._data += data
+        if len(self._data) > PROGRAM_LIMIT_BYTES:
+            self._data[:] = b"the output is too long"
+            self.close()
+
+    def drain(self) -> None:
+        # With large pages, a pipe holds more than the 64 KiB that suffice for a log.
+        size = None
+        while self.is_open and size != len(self._data):
+            size = len(self._data)
+            self._read()
+        self.close()
+        for line in self._data.decode("utf-8", "backslashreplace").split("\n"):
+            self._on_line(line)
 
 
 def shown_line(line: str) -> str:

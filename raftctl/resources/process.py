@@ -28,7 +28,7 @@ from raftctl.failover.events import Facts, HookInput
 from raftctl.failover.model import Script
 from raftctl.resources.context import NodeContext
 from raftctl.resources.environment import hook_environment, hook_input
-from raftctl.resources.output import Output, shown_line
+from raftctl.resources.output import Output, ProgramOutput, shown_line
 from raftctl.util import codec, process_groups
 from raftctl.util.errors import RaftctlError
 from raftctl.util.event_loop import Loop, Timer
@@ -179,7 +179,7 @@ class HookProcess:
             if not resolved.argv:
                 self._add_line(resolved.error)
                 self._fail(Outcome(False, exit_text(resolved.status), self.line))
-            elif self._spawn(resolved.argv, environment):
+            elif self._spawn(resolved.argv, environment, Output):
                 (on_spawn or (lambda group: self.proceed()))(process_groups.of(self.pid or 0))
 
         text = document if isinstance(document, str) else json.dumps(codec.encode(document)) + "\n"
@@ -194,9 +194,9 @@ class HookProcess:
     def start_program(
         self, argv: Sequence[str], environment: Mapping[str, str], timeout_ns: int | None
     ) -> None:
-        """Run a system program from the PATH at once, without the checks that a user's script needs."""
+        """Run a system program from the PATH at once, without the checks and limits of a user's script."""
         self._set_timeout(timeout_ns)
-        if self._spawn(argv, environment):
+        if self._spawn(argv, environment, ProgramOutput):
             self.proceed()
 
     def proceed(self) -> None:
@@ -213,10 +213,10 @@ class HookProcess:
             why = f"timed out after {timeout_ns / SECOND:g} s"
             self._timeout = self._loop.after(timeout_ns, lambda: self.terminate(why))
 
-    def _spawn(self, argv: Sequence[str], environment: Mapping[str, str]) -> bool:
+    def _spawn(self, argv: Sequence[str], environment: Mapping[str, str], output_type: type[Output]) -> bool:
         try:
             reader, writer = os.pipe()
-            self.output = Output(self._loop, reader, self._add_line)
+            self.output = output_type(self._loop, reader, self._add_line)
             try:
                 self._process = subprocess.Popen(
                     [*_GATE, *argv],

@@ -110,6 +110,8 @@ class Service(NamedTuple):
     """None: if it is running."""
     install_arguments: Sequence[str] | None = None
     """Those of the `svcinstall` that is about to make it run this program. None: it keeps its program."""
+    is_hardened: bool = False
+    """By the key, or by the option of `svcinstall`."""
 
     @property
     def is_root(self) -> bool:
@@ -140,7 +142,8 @@ def find_service(loaded: Config) -> Service:
     if unit:
         manager = Manager.SYSTEM if os.path.dirname(path) == locate.SYSTEM_UNITS else Manager.USER
     user = installed_unit.service_user(loaded.nodes[0])
-    return Service(loaded, user, manager, find_search_path(loaded.path))
+    is_hardened = loaded.hardened or installed_unit.HARDENED in unit.split("\n")
+    return Service(loaded, user, manager, find_search_path(loaded.path), is_hardened=is_hardened)
 
 
 def find_own_service(loaded: Config) -> Service:
@@ -392,6 +395,8 @@ def _advise(service: Service, node: NodeConfig) -> Iterator[str]:
         yield from permissions.untrusted_arguments(node, service.search_path)
     yield from settings_check.listener_warnings(node)
     yield from services_check.warnings(node)
+    # With a watchdog, the sandbox denies access to devices without hiding them.
+    yield from services_check.disk_warnings(node, hides_devices=service.is_hardened and not node.watchdog)
     yield from vip_check.warnings(node)
     if _has_only_vips(node):
         for text in _check_watchdog(service, node):

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import Resource
-from raftctl.failover.units import Statuses
+from raftctl.failover.units import Statuses, UnitStatus, is_mount
 from raftctl.observe.problems import Problem, ProblemCode, join_names
 from raftctl.resources import emergency
-from raftctl.resources.systemd import guards
+from raftctl.resources.systemd import dropins, guards
 from raftctl.resources.systemd.systemctl import disable_hint, find_aliased, is_removable_alias, query
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import find_orphaned
@@ -185,6 +185,50 @@ def _docker_warnings(node: NodeConfig, states: Statuses) -> list[str]:
         'policy, a "monitor", and a "takeover delay" above their stop timeout; see: raftctl help compose'
         for unit, state in states.items()
         if "docker.service" in state.pulls_in or "docker.socket" in state.pulls_in
+    ]
+
+
+def disk_warnings(node: NodeConfig, *, hides_devices: bool) -> list[str]:
+    """Return warnings about the disks that could stay mounted after a switchover, without a failed stop."""
+    try:
+        managed = dropins.find_managed(node.service_name, node.services)
+        unlisted = _disk_mounts(_pulled_in(managed))
+        hidden = _disk_mounts(managed) if hides_devices else []
+    except RaftctlError:
+        return []  # `why_unavailable` reports the error
+    return [
+        f"{unit} starts with a managed unit, but raftctl does not unmount it; if its disk is shared, a "
+        'switchover mounts it on two hosts; add it to "services", before the units that need it'
+        for unit in unlisted
+    ] + [
+        f"--hardened hides the disk of {unit}, so raftctl cannot check that it is really unmounted; see: "
+        "raftctl help mounted"
+        for unit in hidden
+    ]
+
+
+def _pulled_in(managed: Statuses) -> Statuses:
+    """Return the other units that start with `managed`, even indirectly, and not at boot."""
+    targets = query((*_SYSTEM_TARGETS, "multi-user.target") if managed else ())
+    seen = {"-.mount", *managed, *targets, *(unit for each in targets.values() for unit in each.pulls_in)}
+    # An automount that starts at boot, as for /home, stands for its mount.
+    seen |= {unit.replace(".automount", ".mount") for unit in seen}
+    found: dict[str, UnitStatus] = {}
+    latest = managed
+    while names := sorted({unit for each in latest.values() for unit in each.pulls_in} - seen):
+        seen.update(names)
+        latest = {unit: state for unit, state in query(names).items() if not state.starts_at_boot}
+        found.update(latest)
+    return found
+
+
+def _disk_mounts(states: Statuses) -> list[str]:
+    """Return the mounts of block devices. A bind mount is ordered after another mount of its device."""
+    return [
+        unit
+        for unit, state in states.items()
+        if state.device
+        and all(each.device != state.device for each in query([*filter(is_mount, state.after)]).values())
     ]
 
 

@@ -4376,8 +4376,15 @@ MUTANTS = (
     Mutant(
         "leftover_processes_count_as_stopped",
         "failover/units.py",
+        "if error or not (leftovers or held):",
+        "if error or not held:",
+        ("unit failover/units",),
+    ),
+    Mutant(
+        "held_disk_counts_as_unmounted",
+        "failover/units.py",
+        "if error or not (leftovers or held):",
         "if error or not leftovers:",
-        "if True:",
         ("unit failover/units",),
     ),
     Mutant(

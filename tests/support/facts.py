@@ -16,6 +16,7 @@ from raftctl.util.instants import Instant
 CONFIG = SimpleNamespace(
     name="h1",
     service_name="raftctl",
+    log_file=None,
     services=(),
     data_dir="/data",
     path="/etc/raftctl.json",

@@ -9,6 +9,7 @@ Other files control its behavior:
 - `reexec`: systemd re-executes itself during the next start, which leaves the unit activating.
 - `ends-UNIT`: it exits immediately.
 - `unresponsive`: systemd responds only after the next `show`, or never with `stays-unresponsive`.
+- `prelude`: shell commands that every call runs first.
 - `type-UNIT`, `parts-UNIT`, `triggers-UNIT`, `triggered-UNIT`: Type, ConsistsOf, Triggers and TriggeredBy.
 - `more-UNIT`: any other properties.
 - `succeeded-INVOCATION`: the fake journalctl has an entry about the success of this run.
@@ -19,13 +20,14 @@ from __future__ import annotations
 SCRIPT = """\
 #!/bin/sh
 cd "$(dirname "$0")/units" || exit 9
+[ ! -e prelude ] || . ./prelude
 if [ -e unresponsive ]; then
     [ "$1" != show ] || [ -e stays-unresponsive ] || rm unresponsive
     echo 'Failed to connect to bus' >&2
     exit 1
 fi
 case $1 in
-show) echo >> ../queries ;;
+show) echo >> ../queries; echo "$@" >> ../queried ;;
 *) echo "$@" | sed 's/--no-ask-password //' >> ../calls ;;
 esac
 while [ "$1" != "${1#-}" ]; do shift; done
@@ -94,6 +96,11 @@ class FakeSystemctl:
     def query_count(self):
         found = self.directory / "queries"
         return found.stat().st_size if found.exists() else 0
+
+    def queried(self):
+        """Return the units that `show` has been called for."""
+        lines = (self.directory / "queried").read_text().splitlines()
+        return {unit for line in lines for unit in line.partition(" -- ")[2].split()}
 
     def calls(self):
         found = self.directory / "calls"

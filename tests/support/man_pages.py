@@ -18,6 +18,7 @@ def literals(source):
 
 
 def _unescape(text):
+    text = text.replace(r"\&", "")
     return text.replace(r"\-", "-").replace(r"\(aq", "'").replace(r"\(dq", '"').replace(r"\e", "\\")
 
 

@@ -265,6 +265,7 @@ def _start_resources(node: NodeConfig, emergency: Emergency) -> None:
 
 
 def _stop_resources(node: NodeConfig, emergency: Emergency) -> None:
+    node = node._replace(services=emergency.units)  # the file may have changed since the start
     errors = []
     for resource in reversed(emergency.resources):
         _require_in_effect(node, emergency)
@@ -308,7 +309,7 @@ def _operate(node: NodeConfig, call: Call) -> str:
         nonlocal timer
         if isinstance(event, Completed):
             results.append(event)
-        elif isinstance(event, StopTimeoutChanged) and timer.is_set:
+        elif isinstance(event, StopTimeoutChanged) and event.name == unit and timer.is_set:
             timer.cancel()
             timer = loop.at(began_ns + event.timeout_ns, kill)
 
@@ -316,7 +317,7 @@ def _operate(node: NodeConfig, call: Call) -> str:
     log.setLevel(logging.INFO)
     log.handlers = [_StandardError()]
     lease = _AssumedLease(loop, lambda: None)
-    driver = UnitDriver(NodeContext(loop, log, node._replace(services=(unit,))), lease, receive)
+    driver = UnitDriver(NodeContext(loop, log, node), lease, receive)
     with contextlib.closing(loop), contextlib.closing(driver):
         loop.on_signal = lambda number: driver.reap()
         loop.catch((signal.SIGCHLD,))

@@ -396,7 +396,7 @@ def plan_dropins(
         services = (*node.services, *(unit for unit in running if unit not in node.services))
     with _failure_as_warning():
         wanted = dropins.find_wanted(loaded.service_name, services, tuple(installed))
-        return {
+        return dropins.plan_pins(host.units, loaded.service_name, services) | {
             dropins.path_of(host.units, unit): wanted.get(unit, "")
             for unit in {**wanted, **installed}
             if wanted.get(unit) != installed.get(unit)
@@ -429,6 +429,7 @@ def _release_units(host: SystemdHost, service_name: str) -> None:
         for warning in services_check.fstab_warnings(units):
             output.report(f"warning: {warning}")
     removals = {dropins.path_of(host.units, unit): "" for unit in units}
+    removals.update(dropins.plan_pins(host.units, service_name, ()))
     _change_dropins(removals)
     _report_dropins(removals)
     if units:
@@ -545,7 +546,8 @@ def refuse_duplicate_or_orphan(host: SystemdHost, unit: Unit) -> None:
 def plan_service(loaded: Config, host: SystemdHost) -> preflight.Service:
     """Return the service as it will be once the unit for `loaded` is written."""
     manager = preflight.Manager.USER if host.for_user else preflight.Manager.SYSTEM
-    return preflight.Service(loaded, loaded.user, manager, preflight.service_search_path())
+    search_path = preflight.service_search_path()
+    return preflight.Service(loaded, loaded.user, manager, search_path, is_hardened=loaded.hardened)
 
 
 # --- svcuninstall
@@ -579,6 +581,7 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
                     [
                         "rm",
                         *(dropins.path_of(host.units, unit) for unit in managed),
+                        *dropins.plan_pins(host.units, name.removesuffix(".service"), ()),
                         os.path.join(host.units, name),
                     ]
                 )

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from raftctl.cli.install.mailers import runs_mailer
 from raftctl.config import locate
 from raftctl.config.installed_unit import (
+    HARDENED,
     MARKER,
     NODE_OF_ORIGIN,
     ORIGIN,
@@ -41,8 +42,7 @@ STOP_MARGIN_S = 30
 # timeouts are long.
 USUAL_STOP_S = 100
 _SECOND_NS = 1_000_000_000
-# These comments record the options of `svcinstall` that override keys, so that `apply` can keep them.
-_HARDENED = "# option: --hardened"
+# Like `HARDENED`, this records an option of `svcinstall` that overrides a key, so that `apply` can keep it.
 _RUN_AS = "# option: --run-as "
 
 # The restrictions that `--hardened` applies to every service.
@@ -115,12 +115,12 @@ class Overrides(NamedTuple):
         """Return the options that the unit `text` was installed with."""
         lines = text.split("\n")
         users = [line.removeprefix(_RUN_AS) for line in lines if line.startswith(_RUN_AS)]
-        return cls(users[0] if users else None, _HARDENED in lines)
+        return cls(users[0] if users else None, HARDENED in lines)
 
     def comments(self) -> list[str]:
         """Return the lines from which `of_unit` reads these options."""
         lines = [_RUN_AS + _one_line("user", self.run_as)] if self.run_as else []
-        return [*lines, _HARDENED] if self.hardened else lines
+        return [*lines, HARDENED] if self.hardened else lines
 
 
 def render(

@@ -1,5 +1,6 @@
 """The systemd units of `services`.
 
 - `driver`, `systemctl`: starting, stopping and querying units
+- `disks`: whether the disk of a mount unit is still mounted
 - `dropins`, `guards`: the drop-ins and the flag file that keep a unit from starting on a standby (P6.7)
 """

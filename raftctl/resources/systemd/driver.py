@@ -6,6 +6,7 @@ loop. If systemd does not respond, neither a start nor a stop succeeds, and a po
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Collection, Generator, Iterable
 from typing import NamedTuple, TypeVar, Union
@@ -29,7 +30,7 @@ from raftctl.resources.driver import Driver, Post
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookProcess, HookRunner, Outcome
-from raftctl.resources.systemd import guards
+from raftctl.resources.systemd import disks, guards
 from raftctl.resources.systemd.systemctl import (
     RESPONSE_TIMEOUT_NS,
     SHOW,
@@ -37,13 +38,16 @@ from raftctl.resources.systemd.systemctl import (
     find_aliased,
     find_success,
     parse_statuses,
+    show_timeout_ns,
     shows_success,
 )
-from raftctl.util.event_loop import Loop
+from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.quantities import HOUR, SECOND
 
 ACTIVE_POLL_NS = SECOND
 STANDBY_POLL_NS = 5 * SECOND
+# Polls may fail for this long, for example while systemd reloads, before `status` reports it.
+POLL_GRACE_NS = 30 * SECOND
 # A stop is polled often at first, because most take milliseconds.
 _FIRST_STOP_POLL_NS = SECOND // 100
 _LONGEST_STOP_POLL_NS = SECOND // 2
@@ -61,10 +65,11 @@ class _Command(NamedTuple):
 
 
 class _Reply(NamedTuple):
-    """The output of a command, and an error message if it failed."""
+    """The output of a command, an error message if it failed, and how it ended."""
 
     lines: tuple[str, ...] = ()
     error: str = ""
+    outcome: str = ""
 
 
 _T = TypeVar("_T")
@@ -111,11 +116,10 @@ class _Routine:
 
     def _run(self, command: _Command) -> None:
         def finished(outcome: Outcome) -> None:
-            if process.output:
-                process.output.close()
             self._processes.remove(process)
             self._process = None
-            self._resume(_Reply(tuple(lines), "" if outcome.succeeded else outcome.line or outcome.text))
+            error = "" if outcome.succeeded else outcome.line or outcome.text
+            self._resume(_Reply(tuple(lines), error, outcome.full_text))
 
         lines: list[str] = []
         process = self._process = HookRunner.process_type(self._loop, lines.append, finished)
@@ -138,6 +142,7 @@ class UnitDriver(Driver):
         self._operations: dict[str, _Routine] = {}
         self._watches: dict[str, UnitWatch] = {}
         self._stops: dict[str, UnitStop] = {}
+        self._stop_errors: dict[str, Cause] = {}  # of the units whose last operation was a failed stop
         # The units that may be active here: from their start until a verified stop.
         self._owned: set[str] = set()
         # When a reload added each unit. A stop that failed before then is not raftctl's concern.
@@ -145,6 +150,8 @@ class UnitDriver(Driver):
         self._emergency_units: tuple[str, ...] = ()
         self._misplaced = ipc.MisplacedUnits()
         self._query_error = ""
+        # A timer, because a poll that hangs has no result. It runs from the first poll after a success.
+        self._poll_grace = Timer()
         context.reports.add(ipc.MisplacedUnits, lambda: self._misplaced)
         self._poller = self._spawn(self._poll())
 
@@ -154,11 +161,12 @@ class UnitDriver(Driver):
 
     def stop(self, call: Call) -> None:
         unit = call.resource.name
+        last_error = self._stop_errors.get(unit)
         self._take(unit)
         # The units share one flag, without which those that keep running could not be restarted (P6.12).
         if not (self._watches and call.cause and call.cause.reason is Reason.RECONFIGURED):
             self._warn(guards.forbid(self._service, unit))
-        self._stops[unit] = UnitStop(unit, max(call.started_ns, self._added_ns.get(unit, 0)))
+        self._stops[unit] = UnitStop(unit, max(call.started_ns, self._added_ns.get(unit, 0)), last_error)
         self._operations[unit] = self._spawn(self._stop(call, self._stops[unit]))
 
     def kill(self, call: Call) -> None:
@@ -201,6 +209,7 @@ class UnitDriver(Driver):
             process.reap()
 
     def close(self) -> None:
+        self._poll_grace.cancel()
         for process in self._processes:
             process.abandon()
         for routine in (self._poller, *self._operations.values()):
@@ -215,6 +224,7 @@ class UnitDriver(Driver):
             self._operations.pop(unit).cancel()
         self._watches.pop(unit, None)
         self._stops.pop(unit, None)
+        self._stop_errors.pop(unit, None)
         self._owned.add(unit)
         active = tuple(each for each in self._misplaced.active if each != unit)
         self._report(self._misplaced._replace(active=active))
@@ -238,22 +248,26 @@ class UnitDriver(Driver):
 
     # --- routines
 
-    def _query(self, names: Iterable[str]) -> _Steps[Statuses | None]:
-        """Return the statuses of `names` and all their parts, or None if systemd does not respond."""
+    def _query(self, names: Iterable[str], *, all_instances: bool = True) -> _Steps[Statuses | None]:
+        """Return the statuses of `names` and their parts, or None if systemd does not respond."""
         found: dict[str, UnitStatus] = {}
         missing = tuple(dict.fromkeys(names))
         while missing:
-            reply = yield _Command((*SHOW, *missing))
+            reply = yield _Command((*SHOW, *missing), show_timeout_ns(missing))
             try:
                 if reply.error:
-                    raise ValueError(reply.error)
+                    raise ValueError(reply.outcome)
                 found.update(parse_statuses(missing, reply.lines))
             except ValueError as error:
                 if str(error) != self._query_error:
                     self._context.log.warning("cannot query systemd: %s", error)
                 self._query_error = str(error)
                 return None
-            missing = tuple(sorted({part for each in found.values() for part in each.parts} - set(found)))
+            if not all_instances:
+                found = units.sample_instances(found)
+            parts = sorted({part for each in found.values() for part in each.parts} - set(found))
+            # Sockets go first, because the other members of their target may be their instances.
+            missing = tuple([part for part in parts if part.endswith(".socket")] or parts)
         self._query_error = ""
         return found
 
@@ -326,6 +340,8 @@ class UnitDriver(Driver):
         del self._stops[unit]
         if step.error is None:
             self._owned.discard(unit)
+        else:
+            self._stop_errors[unit] = step.error
         self._post(Completed(call.resource, Op.STOP, step.error))
 
     def _poll_stop(self, stop: UnitStop) -> _Steps[StopStep]:
@@ -338,15 +354,26 @@ class UnitDriver(Driver):
         ):
             later = yield from self._query(name for unit in stop.units for name in found[unit].before)
             exiting = {name: status for name, status in (later or {}).items() if name != own_unit}
-        return stop.advance(self._loop.now(), found, has_lease=self._lease.left_ns > 0, exiting=exiting)
+        if found and disks.find_mounted(found):
+            # The units that stop after this one, or keep running, may have mounted the same disk.
+            earlier = itertools.takewhile(lambda unit: unit != stop.units[0], self._context.config.services)
+            others = yield from self._query((*earlier, *self._watches), all_instances=False)
+            found = None if others is None else {**others, **found}
+        held = units.held_mounts(found, disks.find_mounted(found)) if found else ()
+        has_lease = self._lease.left_ns > 0
+        return stop.advance(self._loop.now(), found, has_lease=has_lease, exiting=exiting, held=held)
 
     def _poll(self) -> _Steps[None]:
         while self._context.config.services or self._watches or self._emergency_units:
             # An operation may begin or finish while the query runs, which makes the response stale.
             watches = dict(self._watches)
             owned = set(self._owned)
-            found = yield from self._query((*self._context.config.services, *watches, *self._emergency_units))
+            if not self._poll_grace.is_set:
+                self._poll_grace = self._loop.after(POLL_GRACE_NS, self._report_stale)
+            names = (*self._context.config.services, *watches, *self._emergency_units)
+            found = yield from self._query(names, all_instances=False)
             if found is not None:
+                self._poll_grace.cancel()
                 self._survey(found, owned | self._owned)
                 for unit, watch in watches.items():
                     clean_runs = yield from self._successful(watch.long_runs(found))
@@ -356,7 +383,11 @@ class UnitDriver(Driver):
                     if self._watches.get(unit) is watch:
                         self._post(Restarting(unit, watch.is_restarting, watch.restarts))
             yield ACTIVE_POLL_NS if self._watches or self._emergency_units else STANDBY_POLL_NS
+        self._poll_grace.cancel()
         self._report(ipc.MisplacedUnits())
+
+    def _report_stale(self) -> None:
+        self._report(self._misplaced._replace(is_stale=True))
 
     def _survey(self, found: Statuses, owned: set[str]) -> None:
         configured = self._context.config.services

@@ -3,6 +3,10 @@
 A drop-in requires the flag of `raftctl.resources.systemd.guards`. It also orders its unit before raftctl, so
 that at shutdown raftctl stops first and stops the units itself. This module decides which drop-ins there
 should be; `svcinstall` writes them. Except for `DropInWatch`, everything here may block.
+
+A *pin* is a drop-in that keeps a stopped group loaded. Without one, systemd unloads the group after each
+member that raftctl queries, so that a poll takes quadratic time. The pin orders the group after system.slice,
+which is always loaded and never has a job, so it can cause no ordering cycle. Earlier releases ignore it.
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from raftctl.config import locate
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.model import Report
+from raftctl.failover.units import Statuses
 from raftctl.ipc import GuardStatus
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import guards
@@ -33,6 +38,11 @@ _BODY = """\
 # See: raftctl help emergency
 [Unit]
 ConditionPathExists={flag}
+"""
+_PIN = """\
+# Keeps this unit loaded while it is stopped, so that raftctl can query its parts quickly. It starts nothing.
+[Unit]
+Before={unit}
 """
 # These start after raftctl, so a unit that is ordered after one of them cannot also be before raftctl.
 _LATE_TARGETS = ("multi-user.target", "graphical.target", "default.target")
@@ -59,20 +69,44 @@ def render(service_name: str, unit: str, after: Sequence[str] = ()) -> str:
 
 def read_installed(directory: str, service_name: str) -> dict[str, str]:
     """Return the drop-ins of this service in the unit directory `directory`: unit → text."""
+    found = _read_own(path_of(glob.escape(directory), "*"), service_name)
+    return {os.path.basename(os.path.dirname(path)).removesuffix(".d"): text for path, text in found.items()}
+
+
+def _read_own(pattern: str, service_name: str) -> dict[str, str]:
     found = {}
-    for path in sorted(glob.glob(path_of(glob.escape(directory), "*"))):
+    for path in sorted(glob.glob(pattern)):
         try:
             with open(path, encoding="utf-8", errors="replace") as file:
                 text = file.read()
         except OSError:
             continue  # reported as missing, if it is needed
         if text.startswith(_HEADER.format(service=service_name)):
-            found[os.path.basename(os.path.dirname(path)).removesuffix(".d")] = text
+            found[path] = text
     return found
 
 
+def plan_pins(directory: str, service_name: str, services: Sequence[str]) -> dict[str, str]:
+    """Return the changes to the pins in `directory`: path → text, or "" to remove. Raise `RaftctlError`."""
+    prefix = os.path.join(directory, "system.slice.d", "50-raftctl-")
+    installed = _read_own(f"{glob.escape(prefix)}*.conf", service_name)
+    wanted = {
+        f"{prefix}{unit}.conf": (_HEADER + _PIN).format(service=service_name, unit=unit)
+        for unit, status in query(services).items()
+        if set(status.members) & set(status.pulls_in)
+    }
+    texts = {**dict.fromkeys(installed, ""), **wanted}
+    return {path: text for path, text in texts.items() if text != installed.get(path)}
+
+
 def find_wanted(service_name: str, services: Sequence[str], installed: Sequence[str]) -> dict[str, str]:
-    """Return the drop-ins for `services` and their parts: unit → text. Raise `RaftctlError`.
+    """Return the drop-ins for `services` and their parts: unit → text. Raise `RaftctlError`."""
+    managed = find_managed(service_name, services, installed)
+    return {unit: render(service_name, unit, status.after) for unit, status in managed.items()}
+
+
+def find_managed(service_name: str, services: Sequence[str], installed: Sequence[str] = ()) -> Statuses:
+    """Return the statuses of `services` and their parts. Raise `RaftctlError`.
 
     systemd lists only the parts that it has loaded, so the PartOf= of `installed` units counts too.
     """
@@ -89,7 +123,7 @@ def find_wanted(service_name: str, services: Sequence[str], installed: Sequence[
         new = [part for part in dict.fromkeys(parts) if part not in (*managed, f"{service_name}.service")]
         statuses.update(query([part for part in new if part not in statuses]))
         managed += new
-    return {unit: render(service_name, unit, statuses[unit].after) for unit in managed}
+    return {unit: statuses[unit] for unit in managed}
 
 
 def compare(service_name: str, wanted: Mapping[str, str], installed: Mapping[str, str]) -> GuardStatus:

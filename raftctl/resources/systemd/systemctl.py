@@ -11,18 +11,21 @@ from collections.abc import Iterable, Sequence
 
 from raftctl.config import locate
 from raftctl.failover.causes import Reason
-from raftctl.failover.units import LONGEST_STOP_NS, Activity, Statuses, UnitStatus
+from raftctl.failover.units import LONGEST_STOP_NS, Activity, Statuses, UnitStatus, is_mount
 from raftctl.util.errors import RaftctlError
 from raftctl.util.quantities import SECOND
 
 # systemd responds within milliseconds, unless it is reloading or hangs.
 RESPONSE_TIMEOUT_NS = 5 * SECOND
+# Until a stopped group has its pin (see `dropins`), systemd loads all of it again for each member in a query.
+_TIMEOUT_PER_UNIT_NS = SECOND // 2
+_LONGEST_TIMEOUT_NS = 120 * SECOND
 _PROPERTIES = (
     "LoadState,ActiveState,SubState,UnitFileState,Type,Result,Job,NRestarts,TasksCurrent,ControlGroup,"
     "KillMode,RemainAfterExit,ConditionResult,TimeoutStopUSec,TimeoutUSec,ExecStop,ConsistsOf,Triggers,"
     "TriggeredBy,Before,InactiveExitTimestampMonotonic,ActiveExitTimestampMonotonic,"
     "ExecMainStartTimestampMonotonic,ExecMainExitTimestampMonotonic,After,PartOf,Accept,Wants,Requires,"
-    "BindsTo,Upholds,InvocationID,SourcePath,Id"
+    "BindsTo,Upholds,InvocationID,SourcePath,Id,What"
 )
 SHOW = ("systemctl", "show", f"--property={_PROPERTIES}", "--")
 # SD_MESSAGE_UNIT_SUCCESS in sd-messages.h: a unit has become inactive without a failure.
@@ -54,6 +57,11 @@ _TIME_UNITS = {
     "y": 31557600,
 }
 _COMMAND_SUCCEEDED = re.compile(r"; code=exited ; status=0\S* }$|; ignore_errors=yes ;")
+
+
+def show_timeout_ns(units: Sequence[str]) -> int:
+    """Return how long `SHOW` may take for `units`."""
+    return min(max(RESPONSE_TIMEOUT_NS, len(units) * _TIMEOUT_PER_UNIT_NS), _LONGEST_TIMEOUT_NS)
 
 
 def find_success(invocation: str) -> tuple[str, ...]:
@@ -142,7 +150,16 @@ def _status(unit: str, block: dict[str, str]) -> UnitStatus:
         hides_crash="/init.d/" in text("SourcePath") and text("RemainAfterExit") == "yes",
         alias_of="" if text("Id") == unit else text("Id"),
         pulls_in=(*names("Wants"), *names("Requires"), *names("BindsTo"), *names("Upholds")),
+        device=_device(text("What")) if is_mount(unit) else "",
     )
+
+
+def _device(source: str) -> str:
+    """Return the path in /dev for a source of mount(8), or "". Looking at any other path could hang."""
+    tag, _, value = source.partition("=")
+    if tag in ("UUID", "LABEL", "PARTUUID", "PARTLABEL"):
+        return f"/dev/disk/by-{tag.lower()}/" + value.strip('"')
+    return source if source.startswith("/dev/") else ""
 
 
 def _timeout_ns(text: str) -> int:
@@ -213,8 +230,11 @@ def shutdown_reason(timeout_ns: int) -> Reason | None:
     return next((reason for target, reason in _SHUTDOWN_TARGETS.items() if statuses[target].has_job), None)
 
 
-def query(units: Sequence[str], timeout_ns: int = RESPONSE_TIMEOUT_NS) -> dict[str, UnitStatus]:
-    """Return the status of each of `units`. Blocks for up to `timeout_ns`; raises `RaftctlError`."""
+def query(units: Sequence[str], timeout_ns: int | None = None) -> dict[str, UnitStatus]:
+    """Return the status of each of `units`. Blocks for `timeout_ns` at most; raises `RaftctlError`.
+
+    The default is `show_timeout_ns`.
+    """
     if not units:
         return {}
     try:
@@ -225,7 +245,7 @@ def query(units: Sequence[str], timeout_ns: int = RESPONSE_TIMEOUT_NS) -> dict[s
             check=False,
             encoding="utf-8",
             errors="replace",
-            timeout=timeout_ns / SECOND,
+            timeout=(show_timeout_ns(units) if timeout_ns is None else timeout_ns) / SECOND,
         )
     except OSError as error:
         raise RaftctlError(f"cannot run systemctl: {error.strerror}") from None

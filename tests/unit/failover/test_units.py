@@ -279,3 +279,50 @@ def test_p5_a_unit_that_would_hang_for_ever_after_a_crash_fails_and_is_killed(st
         for exiting in None, {}:
             step = UnitStop(WEB, STARTED_NS).advance(now_ns, {WEB: status}, has_lease=True, exiting=exiting)
             assert step == StopStep(kill=(WEB,) * is_due)
+
+
+def advance_held(stop, now_ns, **options):
+    return stop.advance(now_ns, {MOUNT: INACTIVE}, held=[MOUNT], **{"has_lease": True, **options})
+
+
+@pytest.mark.parametrize(
+    ("options", "is_forced", "wait_ns"),
+    [
+        ({}, False, units.LEFTOVER_WAIT_NS),
+        ({"has_lease": False}, False, units.LEFTOVER_WAIT_NS),
+        ({"exiting": {}}, False, units.UNMOUNT_RETRY_NS),
+        ({"has_lease": False}, True, units.KILLED_WAIT_NS),
+    ],
+)
+def test_p6_a_mount_fails_to_stop_if_its_disk_is_not_released_in_time(options, is_forced, wait_ns):
+    stop = UnitStop(MOUNT, STARTED_NS)
+    if is_forced:
+        stop.force(0)
+    assert advance_held(stop, 0, **options) == advance_held(stop, wait_ns - 1, **options) == StopStep()
+    assert advance_held(stop, wait_ns, **options).error[:2] == (Reason.STOP_FAILED, MOUNT)
+
+
+def test_a_retry_waits_for_the_disk_only_if_the_last_attempt_failed_for_another_reason():
+    busy = UnitStop(MOUNT, STARTED_NS).advance(0, {MOUNT: ACTIVE}, has_lease=True).error
+    second = UnitStop(MOUNT, STARTED_NS, busy)
+    assert not advance_held(second, 0).is_finished
+    held = advance_held(second, HOUR).error
+    assert advance_held(UnitStop(MOUNT, STARTED_NS, held), 0) == StopStep(True, held)
+
+
+def test_the_held_disk_of_another_group_does_not_fail_a_stop():
+    assert UnitStop(WEB, STARTED_NS).advance(0, {WEB: INACTIVE}, has_lease=True, held=[MOUNT]).is_finished
+
+
+@pytest.mark.parametrize(
+    ("other", "disk", "is_held"),
+    [
+        (ACTIVE, "sda", False),
+        (ACTIVE, "sdb", True),
+        (INACTIVE, "sda", True),
+        (ACTIVE._replace(pulls_in=(MOUNT,)), "sda", True),
+    ],
+)
+def test_p6_only_a_mount_that_will_check_the_same_disk_excuses_another(other, disk, is_held):
+    held = units.held_mounts({MOUNT: INACTIVE, "b.mount": other}, {MOUNT: "sda", "b.mount": disk})
+    assert (MOUNT in held) is is_held

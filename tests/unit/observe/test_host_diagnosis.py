@@ -149,3 +149,8 @@ def test_only_a_unit_that_is_reported_as_enabled_gets_the_advice_to_disable_it()
     )
     hints = [problem.render().hint for problem in diagnose_host(host_facts(units))]
     assert [hint for hint in hints if "disable" in hint] == ["disable web"]
+
+
+def test_failing_polls_of_systemd_are_a_problem_but_not_critical():
+    (problem,) = (each.render() for each in diagnose_host(host_facts(ipc.MisplacedUnits(is_stale=True))))
+    assert (problem.code.value, problem.critical) == ("unit_poll_failed", False)

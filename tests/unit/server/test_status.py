@@ -559,7 +559,6 @@ def test_resources_that_stopped_during_a_pause_are_critical(world):
 
 
 UNIT_FAILED = Cause(Reason.RESOURCE_FAILED, "a.service", "status 1")
-STILL_MOUNTED = Cause(Reason.STOP_FAILED, "srv.mount", "still mounted", "pw=x")
 
 
 def test_ineligible_host_gives_the_cause_once(world):
@@ -601,9 +600,11 @@ def test_unhealthy_leader_reports_that_it_keeps_its_resources(three):
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])
-def test_p6_a_failed_stop_is_critical_on_every_host(three, is_reachable):
+@pytest.mark.parametrize("unit", ["a.service", "srv.mount"])
+def test_p6_a_failed_stop_is_critical_on_every_host(three, is_reachable, unit):
+    error = Cause(Reason.STOP_FAILED, unit, "it is busy", "pw=x")
     failed = three[1]
-    failed.handle.resources = Report(State.STOP_FAILED, record=7, stop_error=STILL_MOUNTED, stop_failures=1)
+    failed.handle.resources = Report(State.STOP_FAILED, record=7, stop_error=error, stop_failures=1)
     for host in three:
         record = Record(7, 1, failed.node.instance, 1, 1, stop_failures=1)
         host.node.published = host.node.published._replace(last_record=record)
@@ -611,8 +612,19 @@ def test_p6_a_failed_stop_is_critical_on_every_host(three, is_reachable):
     for host in three:
         (problem,) = host.json()["problems"]
         assert (problem["code"], problem["critical"]) == ("stop_failed", True)
-        assert "raftctl fence confirm " in problem["hint"]
+        knows_mount = unit == "srv.mount" and (is_reachable or host is failed)
+        assert ("raftctl help mounted" in problem["hint"]) == knows_mount
+        assert ("raftctl fence confirm " in problem["hint"]) != knows_mount
         assert ("pw=x" in problem["problem"]) == (host is failed)
+
+
+def test_no_host_advises_a_confirmation_while_the_stop_of_a_mount_is_retried(three):
+    failed = three[1]
+    failed.handle.resources = Report(State.STOPPING, record=7, stop_failures=1, waiting_for=("srv.mount",))
+    record = Record(7, 1, failed.node.instance, 1, 1, stop_failures=1)
+    for host in three:
+        host.node.published = host.node.published._replace(last_record=record)
+        assert "fence confirm" not in host.problems_by_code()["stop_failed"]["hint"]
 
 
 def test_failed_stop_of_an_old_record_is_cleared_by_a_reload(three):

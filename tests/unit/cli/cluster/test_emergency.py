@@ -10,6 +10,7 @@ import logging
 import os
 
 import pytest
+from support.fake_kernel_disk import DEVICE, mount_disk
 from support.fake_systemctl import FakeSystemctl
 from support.future_kind import FutureKind
 from support.live_resources import LiveResources
@@ -20,6 +21,7 @@ from raftctl.cli.main import main
 from raftctl.cluster.hello import PEER, VERSION, ClusterState, Hello
 from raftctl.config import locate
 from raftctl.config.loader import default_node
+from raftctl.failover import units
 from raftctl.failover.model import Resource, Script, State
 from raftctl.net.probe import ProbeResult
 from raftctl.observe.report import CauseSummary, ResourceSummary, StateReply, StatusReply
@@ -28,6 +30,8 @@ from raftctl.resources.context import NodeContext
 from raftctl.util.addresses import parse
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Loop
+
+OPERATE = emergency._operate
 
 
 class Host:
@@ -225,3 +229,23 @@ def test_status_names_a_dead_unit_while_the_daemon_is_down(dead_unit, tmp_path, 
     assert main(["-c", str(config), "status", "--check"]) == 2
     shown = capfd.readouterr().out
     assert "systemctl start web" in shown and "systemctl start db" not in shown
+
+
+@pytest.mark.slow
+def test_only_the_last_mount_of_a_held_disk_fails_the_stop(host, tmp_path, monkeypatch):
+    fake = FakeSystemctl(tmp_path / "bin")
+    monkeypatch.setenv("PATH", f"{fake.directory}:{os.environ['PATH']}")
+    monkeypatch.setattr(emergency, "_operate", OPERATE)
+    monkeypatch.setattr(units, "LEFTOVER_WAIT_NS", 0)
+    entry = mount_disk(tmp_path, monkeypatch)
+    host.node = host.node._replace(services=("a.mount", "b.mount"))
+    for unit in host.node.services:
+        fake.write(f"more-{unit}", f"What={DEVICE}")
+    run("start")
+    host.node = host.node._replace(services=())
+    with pytest.raises(RaftctlError) as failure:
+        run("stop")
+    assert "a.mount" in str(failure.value) and "b.mount" not in str(failure.value)
+    entry.rmdir()
+    run("stop")
+    assert host.running == ()

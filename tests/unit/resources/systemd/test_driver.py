@@ -9,10 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 from support import unit_properties
+from support.fake_kernel_disk import DEVICE, mount_disk
 from support.fake_systemctl import FakeSystemctl
 
 from raftctl import ipc
 from raftctl.config import locate
+from raftctl.failover import units
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import (
     Call,
@@ -27,6 +29,7 @@ from raftctl.failover.model import (
     StopTimeoutChanged,
 )
 from raftctl.failover.units import Activity
+from raftctl.resources import output
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import driver as systemd_driver
 from raftctl.resources.systemd import guards
@@ -317,6 +320,101 @@ def test_an_enabled_alias_is_reported_only_if_disabling_it_is_safe(host, tmp_pat
     host.reload(SimpleNamespace(services=("real.service",)))
     host.run_until(lambda: host.reports[-1].active == ("real.service",))
     assert host.reports[-1].enabled == (() if is_removable else ("real.service",))
+
+
+def stop_unit(host, unit):
+    host.driver.stop(Call(Op.STOP, Resource(Kind.UNIT, unit)))
+    return host.next(Completed).error
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("driver", ["/proc/fs/ext4", "/sys/fs/xfs"])
+def test_p6_the_last_mount_of_a_disk_stops_only_once_it_is_released(host, tmp_path, monkeypatch, driver):
+    entry = mount_disk(tmp_path, monkeypatch, driver)
+    for unit in "a.mount", "b.mount":
+        host.fake.write(unit, "active")
+        host.fake.write(f"more-{unit}", f"What={DEVICE}")
+    host.fake.write("parts-a.target", "a.mount")
+    host.reload(SimpleNamespace(services=("a.target", "b.mount")))
+    monkeypatch.setattr(units, "LEFTOVER_WAIT_NS", 0)
+    assert stop_unit(host, "b.mount") is None
+    error = stop_unit(host, "a.target")
+    assert error[:2] == (Reason.STOP_FAILED, "a.mount")
+    monkeypatch.setattr(units, "LEFTOVER_WAIT_NS", HOUR)  # a retry does not wait
+    assert stop_unit(host, "a.target") == error
+    entry.rmdir()
+    assert stop_unit(host, "a.target") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["tmpfs", "/srv/data", "/dev/missing", "/dev/shm", "server:/export"])
+def test_a_mount_without_a_disk_has_stopped_when_its_unit_has(host, tmp_path, monkeypatch, source):
+    mount_disk(tmp_path, monkeypatch)
+    host.fake.write("more-a.mount", f"What={source}")
+    assert stop_unit(host, "a.mount") is None
+
+
+@pytest.mark.slow
+def test_p5_a_crash_is_noticed_in_a_response_that_exceeds_the_limits_for_hooks(host):
+    assert host.perform(Op.START) is None
+    host.fake.write("failed.service", "failed")
+    host.fake.write("more-failed.service", f"InactiveExitTimestampMonotonic={host.loop.now() // 1000 + 1}")
+    host.fake.write(f"more-{WEB}", "Before=" + "other.service " * 30_000)
+    host.fake.write(f"parts-{WEB}", " " * 10_000 + "failed.service")
+    assert host.next(Fault).cause[:2] == (Reason.RESOURCE_FAILED, "failed.service")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("listed", ["echo.socket", "all.target"])
+def test_a_poll_queries_one_instance_of_a_socket_but_a_stop_covers_all(host, listed):
+    instances = [f"echo@{number}.service" for number in range(3)]
+    for unit in instances:
+        host.fake.write(unit, "active")
+        host.fake.write(f"more-{unit}", "TimeoutStopUSec=10min")
+    host.fake.write("more-echo.socket", "Accept=yes")
+    host.fake.write("triggers-echo.socket", " ".join(instances))
+    host.fake.write("parts-all.target", " ".join(["echo.socket", *instances]))
+    host.reload(SimpleNamespace(services=(listed,)))
+    assert host.next(StopTimeoutChanged) == StopTimeoutChanged(listed, 605 * SECOND)
+    assert host.fake.queried() == {listed, "echo.socket", instances[0]}
+    assert stop_unit(host, listed) is None
+    assert {host.fake.state(unit) for unit in instances} == {"inactive"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["exit 1", "exec sleep 60", "exec yes"])
+def test_failing_polls_are_reported_until_one_succeeds_and_move_nothing(host, monkeypatch, fault):
+    assert host.perform(Op.START) is None
+    host.next(Restarting)
+    monkeypatch.setattr(systemd_driver, "POLL_GRACE_NS", SECOND // 5)
+    monkeypatch.setattr(output, "PROGRAM_LIMIT_BYTES", 10_000)
+    host.fake.write("prelude", fault)
+    host.run_until(lambda: host.reports[-1].is_stale)
+    monkeypatch.setattr(systemd_driver, "POLL_GRACE_NS", HOUR)
+    host.fake.write("prelude")
+    host.reload(host.node)  # ends the poll that hangs
+    host.run_until(lambda: not host.reports[-1].is_stale)
+    assert not [each for each in host.events if isinstance(each, Fault) or getattr(each, "problem", None)]
+
+
+def test_one_failed_poll_is_not_reported(host):
+    host.fake.write("unresponsive")
+    host.next(StopTimeoutChanged)
+    assert not any(report.is_stale for report in host.reports)
+
+
+@pytest.mark.parametrize(
+    ("source", "device"),
+    [
+        ("/dev/mapper/data", "/dev/mapper/data"),
+        ("UUID=12-ab", "/dev/disk/by-uuid/12-ab"),
+        ('PARTLABEL="data"', "/dev/disk/by-partlabel/data"),
+        ("/srv/may-hang", ""),
+    ],
+)
+def test_only_a_source_in_dev_is_a_device(source, device):
+    lines = [f"What={source}", "LoadState=loaded", "ActiveState=inactive"]
+    assert parse_statuses(["a.mount"], lines)["a.mount"].device == device
 
 
 def parse(*lines):

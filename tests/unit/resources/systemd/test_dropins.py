@@ -10,6 +10,7 @@ from support.config_files import SINGLE, write_config
 from support.install_host import World
 
 from raftctl.cli.install import check_config, svcinstall
+from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.failover.units import UnitStatus
@@ -289,3 +290,67 @@ def test_svcuninstall_names_the_units_that_were_already_disabled(machine, capfd)
     assert machine.uninstall() == 0
     (advice,) = (line for line in capfd.readouterr().err.splitlines() if "one host only" in line)
     assert "a.service, b.service" in advice
+
+
+def unlist_group(machine):
+    svcinstall.sync_dropins(machine.host, machine.configure("a"))
+
+
+@pytest.mark.parametrize("release", [unlist_group, Machine.uninstall])
+def test_a_group_is_kept_loaded_while_it_is_managed_without_a_change_to_the_service(machine, release):
+    machine.statuses = {"pool.target": UnitStatus(members=("w@1.service",), pulls_in=("w@1.service",))}
+    pins = machine.units / "system.slice.d"
+    machine.configure("a")
+    machine.install()
+    unit = machine.unit.read_text()
+    assert not pins.exists()
+    machine.configure("a", "pool.target")
+    machine.install()
+    (pin,) = pins.iterdir()
+    assert pin.read_text().splitlines()[-2:] == ["[Unit]", "Before=pool.target"]
+    assert machine.unit.read_text() == unit and machine.install(diff=True) == 0
+    # Earlier releases would report any other drop-in that they find as a leftover.
+    assert set(machine.guarded()) == {"a.service", "pool.target", "w@1.service"}
+    assert dropins.plan_pins(str(machine.units), "another", ()) == {}
+    release(machine)
+    assert not pins.exists()
+
+
+DISK = UnitStatus(device="/dev/sdb", after=("-.mount",))
+NEEDS_DISK = UnitStatus(pulls_in=("-.mount", "srv.mount"))
+
+
+@pytest.mark.parametrize(
+    "statuses, is_reported",
+    [
+        ({}, True),
+        ({"multi-user.target": UnitStatus(pulls_in=("a.service",))}, True),
+        ({"a.service": UnitStatus(pulls_in=("b.service",)), "b.service": NEEDS_DISK}, True),
+        ({"a.service": UnitStatus(triggered=("b.service",)), "b.service": NEEDS_DISK}, True),
+        ({"a.service": NEEDS_DISK._replace(members=("srv.mount",))}, False),
+        ({"local-fs.target": NEEDS_DISK}, False),
+        ({"remote-fs.target": NEEDS_DISK}, False),
+        ({"local-fs.target": UnitStatus(pulls_in=("srv.automount",))}, False),
+        ({"srv.mount": DISK._replace(file="enabled")}, False),
+        ({"srv.mount": DISK._replace(device="")}, False),
+        ({"srv.mount": DISK._replace(device="/dev/sda")}, False),  # an active bind mount
+    ],
+)
+def test_a_disk_that_only_a_managed_unit_pulls_in_is_reported(machine, capfd, statuses, is_reported):
+    root = UnitStatus(device="/dev/sda")
+    machine.statuses = {"-.mount": root, "srv.mount": DISK, "a.service": NEEDS_DISK, **statuses}
+    for services, expected in (["a"], is_reported), (["srv.mount", "a"], False):
+        machine.configure(*services)
+        assert machine.install() == 0
+        warnings = [line for line in capfd.readouterr().err.splitlines() if "two hosts" in line]
+        assert ["srv.mount" in line for line in warnings] == [True] * expected
+
+
+def test_a_disk_is_reported_for_as_long_as_the_sandbox_hides_it(machine, capfd):
+    machine.statuses = {"srv.mount": DISK}
+    machine.configure("srv.mount", "tmp.mount")
+    for hardened in True, False:
+        assert machine.install(hardened=hardened) == 0
+        assert capfd.readouterr().err.count("help mounted") == hardened
+        assert main(["check-config", str(machine.config)]) == 0
+        assert capfd.readouterr().err.count("help mounted") == hardened
