@@ -29,7 +29,7 @@ from hosts import (
 # The oldest and the latest release.
 RELEASES = {
     "1.0.0": "9ef4b570a18075af2981392c949ad12d725e1387",
-    "1.6.2": "bfa8962349aa142de7ca8144233d98539a838ea4",
+    "1.6.3": "3dcb902d4396188115aabe6e574f732d9795ea71",
 }
 OLD = "release.pyz"
 NEW = "checkout.pyz"
