@@ -209,15 +209,16 @@ def disk_warnings(node: NodeConfig, *, hides_devices: bool) -> list[str]:
 
 def _pulled_in(managed: Statuses) -> Statuses:
     """Return the other units that start with `managed`, even indirectly, and not at boot."""
-    targets = query((*_SYSTEM_TARGETS, "multi-user.target") if managed else ())
+    targets = query((*_SYSTEM_TARGETS, "multi-user.target", "default.target") if managed else ())
     seen = {"-.mount", *managed, *targets, *(unit for each in targets.values() for unit in each.pulls_in)}
-    # An automount that starts at boot, as for /home, stands for its mount.
-    seen |= {unit.replace(".automount", ".mount") for unit in seen}
+    # An automount, as for /home, stands for its mount, unless _netdev suggests that the disk is shared.
+    remote = targets.get("remote-fs.target", UnitStatus()).pulls_in
+    seen |= {unit.replace(".automount", ".mount") for unit in seen if unit not in remote}
     found: dict[str, UnitStatus] = {}
     latest = managed
     while names := sorted({unit for each in latest.values() for unit in each.pulls_in} - seen):
         seen.update(names)
-        latest = {unit: state for unit, state in query(names).items() if not state.starts_at_boot}
+        latest = query(names)
         found.update(latest)
     return found
 

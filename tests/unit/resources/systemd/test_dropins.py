@@ -331,7 +331,9 @@ NEEDS_DISK = UnitStatus(pulls_in=("-.mount", "srv.mount"))
         ({"local-fs.target": NEEDS_DISK}, False),
         ({"remote-fs.target": NEEDS_DISK}, False),
         ({"local-fs.target": UnitStatus(pulls_in=("srv.automount",))}, False),
-        ({"srv.mount": DISK._replace(file="enabled")}, False),
+        ({"srv.mount": DISK._replace(file="enabled")}, True),  # as with RequiredBy=a.service
+        ({"multi-user.target": NEEDS_DISK}, False),
+        ({"remote-fs.target": UnitStatus(pulls_in=("srv.automount",))}, True),
         ({"srv.mount": DISK._replace(device="")}, False),
         ({"srv.mount": DISK._replace(device="/dev/sda")}, False),  # an active bind mount
     ],
