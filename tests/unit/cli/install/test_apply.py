@@ -466,7 +466,9 @@ def init_scripts(machine, monkeypatch):
         "dhcp.service": unit_properties.parse(stopped),
         "slapd.service": unit_properties.parse(stopped.replace("RemainAfterExit=yes", "RemainAfterExit=no")),
     }
-    monkeypatch.setattr(services_check, "query", lambda units: {unit: statuses[unit] for unit in units})
+    monkeypatch.setattr(
+        services_check, "query", lambda units: {unit: statuses.get(unit, UnitStatus()) for unit in units}
+    )
     machine.changes = PendingChanges(reload=("services",))
     return list(statuses)
 
