@@ -131,10 +131,10 @@ class CommandHandlers:
         replies: ReplyBuilder,
         joining: ClusterJoiner,
         history: History,
-        report: Callable[[], DoctorReport],
+        report: Callable[[float], DoctorReport],
         notify: Callable[[ipc.FromNode], None],
     ) -> None:
-        """`report()` builds this node's report for `doctor`. `notify` sends a message to the supervisor."""
+        """`report` is `DoctorReporter.make`. `notify` sends a message to the supervisor."""
         self._handle = handle
         self._replies = replies
         self._history = history

@@ -28,11 +28,12 @@ from raftctl.version import __version__
 
 # The topic under which members request each other's report.
 DOCTOR = "doctor"
-# The time limit for `host-check`; a host that is merely busy needs far less.
+# The shortest time limit for `host-check`. It gets half of a longer timeout, which an overloaded host needs.
 HOST_CHECK_S = 8.0
 # The time limit for a new connection. TCP resends a lost SYN after 1 s.
 _PROBE_S = 3.0
-_REPORT_S = _PROBE_S + HOST_CHECK_S
+# What a report may take apart from `host-check`.
+_OVERHEAD_S = _PROBE_S + REPORT_TIMEOUT_S
 _DAY_S = 86_400
 
 
@@ -44,8 +45,9 @@ class DoctorReporter:
         self._dialer = dialer
         self.config = config  # the running configuration; a reload replaces it
 
-    def make(self) -> DoctorReport:
-        """Return the report. This may block for a little longer than `_REPORT_S`."""
+    def make(self, timeout_s: float) -> DoctorReport:
+        """Return the report within `timeout_s`, unless that leaves `host-check` less than `HOST_CHECK_S`."""
+        check_s = max(HOST_CHECK_S, timeout_s - _OVERHEAD_S)
         config = self.config
         probe_problems = self._probe_peers(config)
         syncs = self._counters.recent_syncs
@@ -66,7 +68,7 @@ class DoctorReporter:
                 for peer, state in self._dialer.status().items()
             },
             fingerprints=tuple(secret.fingerprint for secret in config.secrets),
-            host=check_host(["-c", config.path or "", "--node", str(config.address)], HOST_CHECK_S),
+            host=check_host(["-c", config.path or "", "--node", str(config.address)], check_s),
         )
 
     def _probe_peers(self, config: NodeConfig) -> dict[Address, str]:
@@ -83,19 +85,22 @@ class DoctorReporter:
 
 def examine_cluster(
     status: StatusReply,
-    own_report: Callable[[], DoctorReport],
+    own_report: Callable[[float], DoctorReport],
     pending: PendingRequests,
     history: History,
     timeout_s: float,
 ) -> DoctorReply:
     """Collect the reports of all members within `timeout_s`, and apply the rules to them."""
     deadline_s = time.monotonic() + timeout_s
+    report_s = min(timeout_s, max(HOST_CHECK_S, round(timeout_s / 2)) + _OVERHEAD_S)
     own = status.state.address
     local: dict[str, object] = {}
-    thread = threading.Thread(target=lambda: local.update({own: codec.encode(own_report())}), daemon=True)
+    thread = threading.Thread(
+        target=lambda: local.update({own: codec.encode(own_report(report_s))}), daemon=True
+    )
     thread.start()
     peers = [row.address for row in status.members if row.version and row.connected and row.address != own]
-    remote = fetch_reports(pending, DOCTOR, peers, min(timeout_s, _REPORT_S + REPORT_TIMEOUT_S))
+    remote = fetch_reports(pending, DOCTOR, peers, report_s)
     thread.join(max(deadline_s - time.monotonic(), 0.001))
     try:
         entries = history.read(MAX_HISTORY_ENTRIES, programs=False)

@@ -376,7 +376,9 @@ class RunningNode:
 
     def _make_ports(self) -> Ports:
         remote = RemoteActions(
-            self._inbox, self._handlers.handle, {STATUS: self._replies.report, DOCTOR: self._report.make}
+            self._inbox,
+            self._handlers.handle,
+            {STATUS: lambda timeout_s: self._replies.report(), DOCTOR: self._report.make},
         )
         quorum = Quorum(
             self._identity.instance, self._contacts, self._config.election_max_ns, self._handle.name

@@ -58,10 +58,10 @@ class RemoteActions:
         self,
         inbox: Inbox,
         handle: Callable[[dict[str, Any], Caller], Any],
-        topics: Mapping[str, Callable[[], object]],
+        topics: Mapping[str, Callable[[float], object]],
     ) -> None:
         """`handle` is `CommandHandlers.handle`. `topics` maps each topic to the function that builds its
-        report.
+        report, given how many seconds the requester waits.
 
         A `RaftctlError` or `OSError` from these functions is sent to the requester as a refusal.
         """
@@ -105,7 +105,8 @@ class RemoteActions:
             drain = DrainRequest(force=action.action is RemoteActionKind.FORCE_DRAIN)
             reply = self._handle(actions.DRAIN.message(drain, action.timeout_ms), caller)
             return (codec.decode(DrainReply, reply).problem or "").encode("ascii", "backslashreplace")
-        report = json.dumps(codec.encode(self._topics[action.topic]()), separators=(",", ":")).encode("ascii")
+        content = self._topics[action.topic](action.timeout_ms / 1000)
+        report = json.dumps(codec.encode(content), separators=(",", ":")).encode("ascii")
         if len(report) > REPORT_LIMIT:
             raise RequestRefused(
                 Refusal(RefusalReason.REPORT_TOO_LARGE, actual=len(report), limit=REPORT_LIMIT)

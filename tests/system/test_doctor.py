@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import os
 import signal
+import time
 
 import pytest
-from support.cluster import SLOW_ELECTIONS, Cluster, node_of, wait_for
+from support.cluster import SLOW_ELECTIONS, WITH_SITE, Cluster, node_of, wait_for
 from support.proxy import Proxy
+
+from raftctl.server.doctor import HOST_CHECK_S
 
 
 @pytest.fixture
@@ -77,6 +80,19 @@ def test_doctor_passes_a_healthy_cluster_and_then_finds_each_fault(cluster, tmp_
     assert len(texts(findings, "code", "script_unusable")) == 2
 
 
+def test_a_longer_timeout_gives_slow_hosts_time_for_their_checks(tmp_path, monkeypatch):
+    delay = f"if 'host-check' in sys.argv: time.sleep({HOST_CHECK_S})"
+    (tmp_path / "sitecustomize.py").write_text(f"import sys, time\n{delay}\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr("support.cluster.PROGRAM", WITH_SITE)
+    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+        leader = cluster.start().leader()
+        started = time.monotonic()
+        _, checks, findings = run_doctor(leader)
+        assert time.monotonic() - started > HOST_CHECK_S
+        assert "space" in checks and not texts(findings, "result", "unknown")
+
+
 def test_doctor_finds_a_host_that_accepts_no_new_connections(tmp_path):
     cluster = Cluster(tmp_path, 3, **SLOW_ELECTIONS)
     first, second, _ = cluster.hosts
@@ -88,7 +104,8 @@ def test_doctor_finds_a_host_that_accepts_no_new_connections(tmp_path):
         cluster.start().leader()
         wait_for(lambda: all(map(is_connected, cluster.hosts)), "all members are connected")
         logs = [host.log_text() for host in cluster.hosts]
-        assert run_doctor(first)[0] == 0
+        status, _, findings = run_doctor(first)
+        assert status == 0, findings
         for host, before in zip(cluster.hosts, logs):
             assert "connection" not in host.log_text().removeprefix(before)
         firewall.intercept = lambda connection: None

@@ -89,10 +89,10 @@ def test_p6_failed_follower_hook_is_reported_and_runs_again_after_a_restart(tmp_
         def problems():
             """Return only this host's problems. The hook also failed on the others when they started."""
             found = host.request("status").get("problems")
-            return found and [one for one in found if one["problem"].startswith(host.address[6:])]
+            return found and [one["code"] for one in found if one["problem"].startswith(host.address[6:])]
 
-        (problem,) = wait_for(problems, host.log_text)
-        assert problem["code"] == "follower_hook_failed"
+        # On a busy machine, the restarted node is also reported as lagging until it has caught up.
+        wait_for(lambda: problems() == ["follower_hook_failed"], host.log_text)
         fixed.touch()
         assert host.stop() == 0
         host.start()

@@ -83,7 +83,8 @@ def _run_checks(options: argparse.Namespace) -> DoctorReply:
             problems.append(Problem(ProblemCode.NO_STATUS, detail=str(failure)))
     node = daemon.node or options.node
     argv = [*(["-c", options.config] if options.config else []), *(["--node", node] if node else [])]
-    return DoctorReply(status, (*map(to_finding, problems), *check_host(argv, _HOST_CHECK_S).findings), {})
+    host = check_host(argv, max(_HOST_CHECK_S, options.timeout / 2))
+    return DoctorReply(status, (*map(to_finding, problems), *host.findings), {})
 
 
 def _check_offline(config: str | None) -> list[Problem]:

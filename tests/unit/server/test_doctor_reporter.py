@@ -22,6 +22,6 @@ def test_report_has_the_fingerprints_of_the_keys_in_use_rather_than_of_the_file(
         SimpleNamespace(round_trips=dict, status=dict, endpoints=dict),
     )
     write_secret(tmp_path / "secret", KEY_B, KEY_A)
-    assert reporter.make().fingerprints == (KEY_A.fingerprint,)
+    assert reporter.make(15).fingerprints == (KEY_A.fingerprint,)
     reporter.config = load(str(config), environ={}).nodes[0]
-    assert reporter.make().fingerprints == (KEY_B.fingerprint, KEY_A.fingerprint)
+    assert reporter.make(15).fingerprints == (KEY_B.fingerprint, KEY_A.fingerprint)

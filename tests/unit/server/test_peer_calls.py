@@ -67,12 +67,12 @@ def test_concurrent_requests_share_one_report_up_to_a_limit():
     release = threading.Event()
     builds = []
 
-    def status():
+    def status(timeout_s):
         assert release.wait(DEADLINE_S)
-        builds.append(1)
+        builds.append(timeout_s)
         return {"version": "1"}
 
-    target = Target(status=status, other=dict)
+    target = Target(status=status, other=lambda timeout_s: {})
     for token in range(_WAITING_LIMIT + 1):
         target.request(token)
     assert target.run_next() == {_WAITING_LIMIT: NodeResponse(ErrorCode.BUSY)}
@@ -80,12 +80,12 @@ def test_concurrent_requests_share_one_report_up_to_a_limit():
     assert target.run_next()[99] == NodeResponse(None, 0, b"{}")  # a hung topic blocks no other
     release.set()
     replies = target.run_next()
-    assert builds == [1]
+    assert builds == [0.5]
     assert [replies[token] for token in range(_WAITING_LIMIT)] == (
         [NodeResponse(None, 0, b'{"version":"1"}')] * _WAITING_LIMIT
     )
     target.request(100)
-    assert target.run_next()[100].code is None and builds == [1, 1]
+    assert target.run_next()[100].code is None and builds == [0.5, 0.5]
 
 
 def fail(error):
@@ -103,9 +103,9 @@ def fail(error):
 )
 def test_failed_report_is_refused_with_a_reason(topic, refusal):
     target = Target(
-        refuses=lambda: fail(RaftctlError("not h\xfcbsch")),
-        disk=lambda: fail(OSError(28, "No space left on device")),
-        long=lambda: {"a": "x" * (REPORT_LIMIT + 1 - len('{"a":""}'))},
+        refuses=lambda timeout_s: fail(RaftctlError("not h\xfcbsch")),
+        disk=lambda timeout_s: fail(OSError(28, "No space left on device")),
+        long=lambda timeout_s: {"a": "x" * (REPORT_LIMIT + 1 - len('{"a":""}'))},
     )
     target.request(1, topic)
     assert target.run_next() == {1: refuse(refusal)}
