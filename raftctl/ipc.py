@@ -308,6 +308,7 @@ class MisplacedUnits(NamedTuple):
     `down` are the units of an emergency start that are not running. `orphaned` are the stopped units that
     still have processes, as KillMode=process allows. `unwatched` are the init scripts that need a monitor.
     `disable_commands` has a shell command for each of `enabled`. `is_stale`: polls of systemd keep failing.
+    `mounted` are the mount units, other than `active`, whose disk is mounted, but not by raftctl.
     """
 
     active: tuple[str, ...] = ()
@@ -317,6 +318,7 @@ class MisplacedUnits(NamedTuple):
     unwatched: tuple[str, ...] = ()
     disable_commands: tuple[str, ...] = ()
     is_stale: bool = False
+    mounted: tuple[str, ...] = ()
 
 
 class GuardStatus(NamedTuple):

@@ -277,6 +277,10 @@ def _units(host: HostFacts) -> Iterator[Problem]:
     # Without a leader, a unit that was started by hand in an emergency is the only copy.
     if host.status.leader_address is not None or not (emergency.resources or host.supervisor.guards.forced):
         yield from (Problem(ProblemCode.UNIT_ACTIVE_ON_STANDBY, subject=unit) for unit in active)
+    # A restarted supervisor may poll before it stops or adopts the mounts of its previous run.
+    is_idle = host.resources.state in (State.STOPPED, State.UNMANAGED)
+    if is_idle and not (host.resources.stop_error or emergency.resources):
+        yield from (Problem(ProblemCode.DISK_MOUNTED_ON_STANDBY, subject=unit) for unit in units.mounted)
     yield from (Problem(ProblemCode.UNIT_PROCESSES_LEFT, subject=unit) for unit in units.orphaned)
     commands = dict(zip(units.enabled, units.disable_commands))  # a supervisor before 1.5.0 sends none
     for unit in units.enabled:

@@ -612,6 +612,12 @@ class ProblemCode(enum.Enum):
         "{subject} is active on a standby, so it may be running twice",
         "systemctl stop {quoted_subject}",
     )
+    DISK_MOUNTED_ON_STANDBY = (
+        "disk_mounted_on_standby",
+        _CRITICAL,
+        "the disk of {subject} is mounted, but not by raftctl, so it may be mounted on two hosts",
+        "unmount it; see: raftctl help mounted",
+    )
     UNIT_PROCESSES_LEFT = (
         "unit_processes_left",
         _PROBLEM,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 from collections.abc import Sequence
@@ -145,13 +146,24 @@ def warnings(node: NodeConfig) -> list[str]:
             for trigger, unit in triggers.items()
         ),
         *(
-            f"{unit} stays active when {' or '.join(state.parts)} fails; list that unit instead"
+            f"{unit} stays active when {' or '.join(state.parts)} fails; if that is the daemon, list it "
+            "instead"
             for unit, state in states.items()
             if state.type == "oneshot" and state.parts
         ),
+        *_order_warnings(states),
         *_init_script_warnings(node, states),
         *_docker_warnings(node, states),
         *mounted,
+    ]
+
+
+def _order_warnings(states: Statuses) -> list[str]:
+    # systemd unloads a stopped unit, so an order may show only in the unit whose file declares it.
+    return [
+        f'{unit} needs {later}, so list the mount first in "services"; otherwise its stop can fail'
+        for unit, later in itertools.combinations(states, 2)
+        if is_mount(later) and (later in states[unit].after or unit in states[later].before)
     ]
 
 

@@ -11,7 +11,7 @@ Other files control its behavior:
 - `unresponsive`: systemd responds only after the next `show`, or never with `stays-unresponsive`.
 - `prelude`: shell commands that every call runs first.
 - `type-UNIT`, `parts-UNIT`, `triggers-UNIT`, `triggered-UNIT`: Type, ConsistsOf, Triggers and TriggeredBy.
-- `more-UNIT`: any other properties.
+- `more-UNIT`: any other properties. `show` prints only those that it is asked for.
 - `succeeded-INVOCATION`: the fake journalctl has an entry about the success of this run.
 """
 
@@ -36,6 +36,7 @@ verb=$1
 shift
 for unit; do
     case $verb/$unit in
+    show/--property=*) asked=$(echo "${unit#*=}" | tr , '|') ;;
     */-*) ;;
     start/*) if [ -e "fails-$unit" ]; then echo failed > "$unit"; echo "Job for $unit failed" >&2; exit 1; fi
         if [ -e reexec ]; then mv reexec unresponsive; echo activating > "$unit"; exit 1; fi
@@ -45,7 +46,7 @@ for unit; do
             (sleep "$(cat "slow-$unit")"; echo inactive > "$unit") >/dev/null 2>&1 &
         elif [ ! -e "stays-$unit" ]; then echo inactive > "$unit"; fi ;;
     kill/*) echo failed > "$unit" ;;
-    show/*) cat <<END ;;
+    show/*) grep -E "^($asked)=|^$" <<END ;;
 $(read_or "more-$unit" Result=success)
 LoadState=$(read_or "load-$unit" loaded)
 ActiveState=$(read_or "$unit" inactive)

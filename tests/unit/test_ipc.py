@@ -94,6 +94,8 @@ def test_unknown_enum_values_are_skipped_only_in_messages_that_are_just_displaye
 def test_fields_that_an_older_release_omits_take_their_defaults():
     data = b'{"kind":"hook_report","failures":{"leader":1}}\n'
     assert receive(data, ipc.TO_NODE) == typed([ipc.HookReport({"leader": 1})])
+    data = b'{"kind":"misplaced_units","active":["a.mount"]}\n'
+    assert receive(data, ipc.TO_NODE) == typed([ipc.MisplacedUnits(("a.mount",), mounted=())])
 
 
 def test_a_report_replaces_only_the_previous_one_of_its_type():

@@ -395,8 +395,9 @@ def plan_dropins(
             running = [each.name for each in journal.resources if each.traits.is_systemd_unit]
         services = (*node.services, *(unit for unit in running if unit not in node.services))
     with _failure_as_warning():
-        wanted = dropins.find_wanted(loaded.service_name, services, tuple(installed))
-        return dropins.plan_pins(host.units, loaded.service_name, services) | {
+        managed = dropins.find_managed(loaded.service_name, services, tuple(installed))
+        wanted = dropins.render_all(loaded.service_name, managed)
+        return dropins.plan_pins(host.units, loaded.service_name, services, managed) | {
             dropins.path_of(host.units, unit): wanted.get(unit, "")
             for unit in {**wanted, **installed}
             if wanted.get(unit) != installed.get(unit)
@@ -429,7 +430,7 @@ def _release_units(host: SystemdHost, service_name: str) -> None:
         for warning in services_check.fstab_warnings(units):
             output.report(f"warning: {warning}")
     removals = {dropins.path_of(host.units, unit): "" for unit in units}
-    removals.update(dropins.plan_pins(host.units, service_name, ()))
+    removals.update(dropins.plan_pins(host.units, service_name, (), {}))
     _change_dropins(removals)
     _report_dropins(removals)
     if units:
@@ -581,7 +582,7 @@ def uninstall(options: argparse.Namespace, host: SystemdHost | None = None) -> i
                     [
                         "rm",
                         *(dropins.path_of(host.units, unit) for unit in managed),
-                        *dropins.plan_pins(host.units, name.removesuffix(".service"), ()),
+                        *dropins.plan_pins(host.units, name.removesuffix(".service"), (), {}),
                         os.path.join(host.units, name),
                     ]
                 )

@@ -227,7 +227,7 @@ class UnitDriver(Driver):
         self._stop_errors.pop(unit, None)
         self._owned.add(unit)
         active = tuple(each for each in self._misplaced.active if each != unit)
-        self._report(self._misplaced._replace(active=active))
+        self._report(self._misplaced._replace(active=active, mounted=()))
 
     def _watch(self, unit: str, watch: UnitWatch) -> None:
         self._watches[unit] = watch
@@ -395,9 +395,11 @@ class UnitDriver(Driver):
         aliased = find_aliased(found)  # the preflight reports these instead
         enabled = tuple(unit for unit in configured if found[unit].starts_at_boot and unit not in aliased)
         parts = {name: status for unit in unowned for name, status in units.group_of(unit, found).items()}
+        active = tuple(unit for unit in unowned if found[unit].is_active)
         self._report(
             ipc.MisplacedUnits(
-                active=tuple(unit for unit in unowned if found[unit].is_active),
+                active=active,
+                mounted=tuple(unit for unit in self._find_foreign_mounts(found, parts) if unit not in active),
                 enabled=enabled,
                 disable_commands=tuple(map(disable_hint, enabled)),
                 down=tuple(unit for unit in self._emergency_units if found[unit].is_down),
@@ -414,3 +416,10 @@ class UnitDriver(Driver):
             self._post(HealthChanged(f"unit {unit}", problem))
             if problem is None:
                 self._post(StopTimeoutChanged(unit, units.stop_timeout_ns(units.group_of(unit, found))))
+
+    def _find_foreign_mounts(self, found: Statuses, unowned: Statuses) -> Iterable[str]:
+        """Return the units whose disk is mounted, unless raftctl may have mounted one of these disks."""
+        mounted = disks.find_mounted(found)
+        # An emergency start creates the flag before it mounts, but `on_emergency` is called up to 2 s later.
+        may_mount = self._emergency_units or os.path.exists(guards.flag_path(self._service))
+        return () if may_mount or any(unit not in unowned for unit in mounted) else mounted

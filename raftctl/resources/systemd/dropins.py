@@ -7,6 +7,8 @@ should be; `svcinstall` writes them. Except for `DropInWatch`, everything here m
 A *pin* is a drop-in that keeps a stopped group loaded. Without one, systemd unloads the group after each
 member that raftctl queries, so that a poll takes quadratic time. The pin orders the group after system.slice,
 which is always loaded and never has a job, so it can cause no ordering cycle. Earlier releases ignore it.
+A timer must never be pinned: one that stays loaded remembers its last run on this host, so after a failback
+it repeats a run that another host has made, and skips its OnBootSec=.
 """
 
 from __future__ import annotations
@@ -44,6 +46,8 @@ _PIN = """\
 [Unit]
 Before={unit}
 """
+# A group with up to this many parts is quick to query without a pin.
+_SMALL_GROUP_PARTS = 16
 # These start after raftctl, so a unit that is ordered after one of them cannot also be before raftctl.
 _LATE_TARGETS = ("multi-user.target", "graphical.target", "default.target")
 _POLL_NS = 2 * SECOND
@@ -67,6 +71,11 @@ def render(service_name: str, unit: str, after: Sequence[str] = ()) -> str:
     )
 
 
+def render_all(service_name: str, managed: Statuses) -> dict[str, str]:
+    """Return the drop-ins for the result of `find_managed`: unit → text."""
+    return {unit: render(service_name, unit, status.after) for unit, status in managed.items()}
+
+
 def read_installed(directory: str, service_name: str) -> dict[str, str]:
     """Return the drop-ins of this service in the unit directory `directory`: unit → text."""
     found = _read_own(path_of(glob.escape(directory), "*"), service_name)
@@ -86,23 +95,36 @@ def _read_own(pattern: str, service_name: str) -> dict[str, str]:
     return found
 
 
-def plan_pins(directory: str, service_name: str, services: Sequence[str]) -> dict[str, str]:
-    """Return the changes to the pins in `directory`: path → text, or "" to remove. Raise `RaftctlError`."""
+def plan_pins(
+    directory: str, service_name: str, services: Sequence[str], managed: Statuses
+) -> dict[str, str]:
+    """Return the changes to the pins in `directory`: path → text, or "" to remove.
+
+    `managed` is the result of `find_managed` for `services`.
+    """
     prefix = os.path.join(directory, "system.slice.d", "50-raftctl-")
     installed = _read_own(f"{glob.escape(prefix)}*.conf", service_name)
     wanted = {
         f"{prefix}{unit}.conf": (_HEADER + _PIN).format(service=service_name, unit=unit)
-        for unit, status in query(services).items()
-        if set(status.members) & set(status.pulls_in)
+        for unit in services
+        if _needs_pin(unit, managed)
     }
     texts = {**dict.fromkeys(installed, ""), **wanted}
     return {path: text for path, text in texts.items() if text != installed.get(path)}
 
 
+def _needs_pin(unit: str, managed: Statuses) -> bool:
+    loaded = [unit]
+    for name in loaded:  # grows to what a pin would keep loaded
+        if status := managed.get(name):
+            loaded += {*status.pulls_in, *(() if status.accepts else status.triggered)} - set(loaded)
+    parts = [name for name in loaded[1:] if name in managed and managed[name].part_of]
+    return len(parts) > _SMALL_GROUP_PARTS and not any(name.endswith(".timer") for name in loaded)
+
+
 def find_wanted(service_name: str, services: Sequence[str], installed: Sequence[str]) -> dict[str, str]:
     """Return the drop-ins for `services` and their parts: unit → text. Raise `RaftctlError`."""
-    managed = find_managed(service_name, services, installed)
-    return {unit: render(service_name, unit, status.after) for unit, status in managed.items()}
+    return render_all(service_name, find_managed(service_name, services, installed))
 
 
 def find_managed(service_name: str, services: Sequence[str], installed: Sequence[str] = ()) -> Statuses:

@@ -17,7 +17,7 @@ from raftctl.util.quantities import SECOND
 
 # systemd responds within milliseconds, unless it is reloading or hangs.
 RESPONSE_TIMEOUT_NS = 5 * SECOND
-# Until a stopped group has its pin (see `dropins`), systemd loads all of it again for each member in a query.
+# Unless a stopped group has a pin (see `dropins`), systemd loads all of it again for each member in a query.
 _TIMEOUT_PER_UNIT_NS = SECOND // 2
 _LONGEST_TIMEOUT_NS = 120 * SECOND
 _PROPERTIES = (

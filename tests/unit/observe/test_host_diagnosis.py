@@ -106,6 +106,22 @@ def test_a_unit_that_was_added_to_an_emergency_by_hand_is_no_duplicate_without_a
     assert codes(ipc.MisplacedUnits(active=("db.service",)), **facts) == ["emergency_start"]
 
 
+@pytest.mark.parametrize(
+    "resources, is_reported",
+    [
+        (Report(State.STOPPED), True),
+        (Report(State.UNMANAGED), True),
+        (Report(State.STOPPING), False),
+        (Report(State.UNMANAGED, stop_error=Cause(Reason.STOP_FAILED, "a.mount")), False),
+        (Report(emergency=EMERGENCY), False),
+    ],
+)
+def test_a_mounted_disk_is_critical_on_a_host_that_should_run_nothing(resources, is_reported):
+    problems = diagnose_host(host_facts(ipc.MisplacedUnits(mounted=("a.mount",)), resources=resources))
+    found = [each.render() for each in problems if each.code.value == "disk_mounted_on_standby"]
+    assert [each.critical and "help mounted" in each.hint for each in found] == [True] * is_reported
+
+
 def test_a_lost_alert_is_reported():
     assert codes(ipc.AlertStatus(ipc.HookResult("alert", 0.0, "status 1"))) == ["alert_failed"]
 

@@ -74,8 +74,27 @@ def test_a_unit_that_hides_the_failure_of_its_parts_is_named(host):
         host.write(f"parts-{unit}", "a@1.service")
     host.write("type-a.service", "oneshot")
     assert services_check.warnings(node) == [
-        "a.service stays active when a@1.service fails; list that unit instead"
+        "a.service stays active when a@1.service fails; if that is the daemon, list it instead"
     ]
+
+
+@pytest.mark.parametrize(
+    "services, unit, order, is_reported",
+    [
+        (["a", "b", "srv.mount"], "a.service", "After=srv.mount", True),
+        (["a", "srv.mount"], "srv.mount", "Before=a.service", True),
+        (["bind.mount", "srv.mount"], "bind.mount", "After=srv.mount", True),
+        (["srv.mount", "a"], "a.service", "After=srv.mount", False),
+        (["a", "srv.mount"], "srv.mount", "After=a.service", False),
+        (["a", "srv.mount"], "a.service", "After=var.mount", False),
+        (["a", "b"], "a.service", "After=b.service", False),
+    ],
+)
+def test_a_unit_listed_before_its_mount_gets_a_warning(host, capfd, services, unit, order, is_reported):
+    host.configure(services=services)
+    host.write(f"more-{unit}", order)
+    assert main(["check-config", str(host.path)]) == 0
+    assert ["srv.mount" in line for line in capfd.readouterr().err.splitlines()] == [True] * is_reported
 
 
 def test_a_socket_that_starts_a_service_on_each_host_is_named(host):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -352,6 +353,64 @@ def test_a_mount_without_a_disk_has_stopped_when_its_unit_has(host, tmp_path, mo
     mount_disk(tmp_path, monkeypatch)
     host.fake.write("more-a.mount", f"What={source}")
     assert stop_unit(host, "a.mount") is None
+
+
+@pytest.fixture
+def foreign_mount(host, tmp_path, monkeypatch):
+    """The result of `mount_disk`, once the driver has reported the disk for both of its stopped units."""
+    entry = mount_disk(tmp_path, monkeypatch)
+    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run"))
+    for unit in "a.mount", "b.mount":
+        host.fake.write(f"more-{unit}", f"What={DEVICE}")
+    host.fake.write("parts-b.target", "b.mount")
+    host.reload(SimpleNamespace(services=("a.mount", "b.target")))
+    assert next_poll(host) == ipc.MisplacedUnits(mounted=("a.mount", "b.mount"))
+    return entry
+
+
+def next_poll(host):
+    """Return the report of a poll that begins after this call."""
+    for _ in range(2):
+        host.events.clear()
+        host.next(StopTimeoutChanged)
+    host.context.reports.flush()
+    return host.reports[-1]
+
+
+@pytest.mark.slow
+def test_a_disk_mounted_by_hand_is_only_reported_until_it_is_unmounted(host, foreign_mount):
+    assert not [each for each in host.events if isinstance(each, Fault) or getattr(each, "problem", None)]
+    foreign_mount.rmdir()
+    assert next_poll(host) == ipc.MisplacedUnits()
+    assert not host.verbs()
+
+
+@pytest.mark.slow
+def test_a_disk_mounted_by_hand_at_the_path_of_its_unit_is_reported_once(host, foreign_mount):
+    for unit in "a.mount", "b.mount":
+        host.fake.write(unit, "active")
+    assert next_poll(host) == ipc.MisplacedUnits(active=("a.mount",), mounted=("b.mount",))
+
+
+@pytest.mark.slow
+def test_a_disk_that_fails_to_stop_is_not_also_reported_as_mounted_by_hand(host, foreign_mount, monkeypatch):
+    monkeypatch.setattr(units, "LEFTOVER_WAIT_NS", 0)
+    host.driver.stop(Call(Op.STOP, Resource(Kind.UNIT, "a.mount")))
+    host.context.reports.flush()
+    assert not host.reports[-1].mounted
+    assert host.next(Completed).error.reason is Reason.STOP_FAILED
+    assert next_poll(host) == ipc.MisplacedUnits()
+
+
+@pytest.mark.slow
+def test_the_disk_of_an_emergency_is_not_reported_even_before_the_daemon_knows_of_it(host, foreign_mount):
+    flag = Path(guards.flag_path("raftctl"))
+    flag.parent.mkdir(parents=True)
+    flag.touch()
+    assert not next_poll(host).mounted
+    host.driver.on_emergency(Emergency((Resource(Kind.UNIT, "a.mount"),)))
+    flag.unlink()  # the first step of `emergency stop`
+    assert not next_poll(host).mounted
 
 
 @pytest.mark.slow

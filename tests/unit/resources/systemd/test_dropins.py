@@ -292,13 +292,23 @@ def test_svcuninstall_names_the_units_that_were_already_disabled(machine, capfd)
     assert "a.service, b.service" in advice
 
 
+PART = UnitStatus(part_of=("pool.target",))
+WANTS_TIMER = PART._replace(pulls_in=("job.timer",))
+
+
+def pool(size, *others):
+    """Return the statuses of a target that pulls in `size` workers and `others`, all of them its parts."""
+    parts = (*(f"w@{number}.service" for number in range(size)), *others)
+    return {"pool.target": UnitStatus(members=parts, pulls_in=parts), **dict.fromkeys(parts, PART)}
+
+
 def unlist_group(machine):
     svcinstall.sync_dropins(machine.host, machine.configure("a"))
 
 
 @pytest.mark.parametrize("release", [unlist_group, Machine.uninstall])
 def test_a_group_is_kept_loaded_while_it_is_managed_without_a_change_to_the_service(machine, release):
-    machine.statuses = {"pool.target": UnitStatus(members=("w@1.service",), pulls_in=("w@1.service",))}
+    machine.statuses = pool(17)
     pins = machine.units / "system.slice.d"
     machine.configure("a")
     machine.install()
@@ -310,10 +320,51 @@ def test_a_group_is_kept_loaded_while_it_is_managed_without_a_change_to_the_serv
     assert pin.read_text().splitlines()[-2:] == ["[Unit]", "Before=pool.target"]
     assert machine.unit.read_text() == unit and machine.install(diff=True) == 0
     # Earlier releases would report any other drop-in that they find as a leftover.
-    assert set(machine.guarded()) == {"a.service", "pool.target", "w@1.service"}
-    assert dropins.plan_pins(str(machine.units), "another", ()) == {}
+    assert set(machine.guarded()) == {"a.service", *machine.statuses}
+    assert dropins.plan_pins(str(machine.units), "another", (), {}) == {}
     release(machine)
     assert not pins.exists()
+
+
+@pytest.mark.parametrize(
+    "statuses, is_pinned",
+    [
+        pytest.param(pool(17), True, id="the timer is only listed"),
+        pytest.param(pool(16), False, id="small"),
+        pytest.param(pool(17, "job.timer"), False, id="the timer is a part"),
+        pytest.param({**pool(17), "w@3.service": WANTS_TIMER}, False, id="a part pulls in the timer"),
+        pytest.param(
+            {
+                **pool(17, "a.socket"),
+                "a.socket": PART._replace(triggered=("a.service",)),
+                "a.service": WANTS_TIMER,
+            },
+            False,
+            id="a triggered part pulls in the timer",
+        ),
+        pytest.param(
+            {**pool(17), **pool(0, "b.target"), "b.target": pool(17)["pool.target"]}, True, id="nested"
+        ),
+    ],
+)
+def test_only_a_large_group_without_a_timer_keeps_its_pin(machine, statuses, is_pinned):
+    machine.statuses = pool(17)
+    loaded = machine.configure("pool.target", "job.timer")
+    machine.install()
+    (pin,) = (machine.units / "system.slice.d").iterdir()
+    machine.statuses = statuses
+    svcinstall.sync_dropins(machine.host, loaded)  # as svcrestart does in an upgrade
+    assert pin.exists() == is_pinned
+
+
+def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
+    machine.statuses = pool(17)
+    loaded = machine.configure("pool.target")
+    machine.install()
+    queried = []
+    monkeypatch.setattr(dropins, "query", lambda units: queried.extend(units) or machine.query(units))
+    svcinstall.sync_dropins(machine.host, loaded)
+    assert sorted(queried) == sorted(machine.statuses)
 
 
 DISK = UnitStatus(device="/dev/sdb", after=("-.mount",))
