@@ -29,7 +29,7 @@ from hosts import (
 # The oldest and the latest release.
 RELEASES = {
     "1.0.0": "9ef4b570a18075af2981392c949ad12d725e1387",
-    "1.6.3": "3dcb902d4396188115aabe6e574f732d9795ea71",
+    "1.6.4": "751eb309badd70cfc91d1fba0bdbf3d39277847f",
 }
 OLD = "release.pyz"
 NEW = "checkout.pyz"
@@ -45,12 +45,15 @@ ExecStopPost=/bin/sh -c 'date +%%s.%%N >> {RUNS}'
 """
 
 
-def pack_versions(directory, version):
-    """Create OLD and NEW in `directory`. Raises CannotRun if the release is not in git."""
+def pack_versions(directory, version, commit=None):
+    """Create OLD and NEW in `directory`. Raises CannotRun if the release is not in git.
+
+    `commit` is required for a version that is not in RELEASES.
+    """
     if shutil.which("git") is None:
         raise CannotRun(f"install git, which is needed to check out release {version}")
     archive = subprocess.run(
-        ["git", "-C", TOP, "archive", RELEASES[version]], capture_output=True, check=False
+        ["git", "-C", TOP, "archive", commit or RELEASES[version]], capture_output=True, check=False
     )
     if archive.returncode:
         raise CannotRun(f"release {version} needs a full git clone: {archive.stderr.decode().strip()}")

@@ -13,9 +13,10 @@ from hosts import CannotRun
 INSTALL_LIMIT_S = 300
 
 
-def download(lab, host, packages):
+def download(lab, host, packages, release=None):
     """Download packages and the dependencies that `host` lacks; return a tar archive of an apt repository.
 
+    They come from the Debian `release`, such as "trixie", or by default from this machine's own sources.
     Raises CannotRun if this machine cannot provide them.
     """
     top = tempfile.mkdtemp(dir=lab.directory)
@@ -36,6 +37,7 @@ def download(lab, host, packages):
         f"Dir::State::status={status}",
         "-o",
         f"Dir::Cache::archives={directory}",
+        *(_fetch_lists(top, release) if release else ()),
         *packages,
     )
     for path in glob.glob(os.path.join(directory, "*%3a*")):
@@ -44,6 +46,24 @@ def download(lab, host, packages):
         index.write(_run_tool(directory, "dpkg-scanpackages", "-m", "."))
     _run_tool(top, "tar", "-cf", "packages.tar", "packages")
     return os.path.join(top, "packages.tar")
+
+
+def _fetch_lists(directory, release):
+    """Download the package lists of `release`, and return the options that make apt-get use only those."""
+    os.makedirs(os.path.join(directory, "lists", "partial"))
+    with open(os.path.join(directory, "sources.list"), "w", encoding="ascii") as sources:
+        sources.write(f"deb http://deb.debian.org/debian {release} main\n")
+        sources.write(f"deb http://deb.debian.org/debian-security {release}-security main\n")
+    settings = {
+        "APT::Sandbox::User": "root",
+        "Dir::Cache": directory,
+        "Dir::Etc::SourceList": sources.name,
+        "Dir::Etc::SourceParts": "-",
+        "Dir::State::Lists": os.path.join(directory, "lists"),
+    }
+    options = [f"--option={name}={value}" for name, value in settings.items()]
+    _run_tool(directory, "apt-get", "update", *options)
+    return options
 
 
 def _run_tool(directory, *argv):

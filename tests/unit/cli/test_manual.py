@@ -133,7 +133,7 @@ def test_a_topic_has_its_title_text_and_indented_commands(capfd, monkeypatch):
 
 def test_help_references_in_the_manual_resolve(capfd):
     source = "".join(page(path.name) for path in TOP.glob("man/*.[1-9]"))
-    for topic in set(re.findall(r"Ic raftctl help ([a-z][a-z ]*)", source)):
+    for topic in set(re.findall(r"Ic raftctl help ([a-z][a-z_ ]*)", source)):
         assert explained(capfd, *topic.split())
 
 

@@ -14,7 +14,9 @@ from raftctl.cli.main import main
 TIMEOUT_S = 60
 # The only real programs in PATH, so that a recipe cannot change this machine.
 HARMLESS = ("cat", "cut", "date", "dd", "grep", "ls", "mkdir", "sort", "tail", "tr")
+SYSTEM_PATH = r"/(?=(etc|var|srv|usr|dev/disk)/)"
 IN_SYNC = "master_link_status:up"
+JUST_DOWN = "master_link_down_since_seconds:5"
 SECRET = "canary"
 THIS_ID = "0a1b2c3d-0000-4000-8000-123456789abc"
 
@@ -25,7 +27,7 @@ def recipe(capfd):
 
     def script(name):
         assert main(["help", "--example", name]) == 0
-        return re.sub(r"/(?=(etc|var|srv|usr|dev/disk)/)", "", capfd.readouterr().out)
+        return re.sub(SYSTEM_PATH, "", capfd.readouterr().out)
 
     return script
 
@@ -167,6 +169,9 @@ def expect_redis_verdict(root, script, event, may_lead, **environment):
         pytest.param("other", "master_link_down_since_seconds:59", True, id="recently in sync"),
         pytest.param("other", "master_link_down_since_seconds:100", False, id="outdated"),
         pytest.param("other", "role:master", False, id="a former primary"),
+        pytest.param("other", f"{JUST_DOWN}\r\nslave_repl_offset:1", False, id="failed to load its copy"),
+        pytest.param("other", f"{JUST_DOWN}\r\nslave_repl_offset:14", True, id="has its copy"),
+        pytest.param("this", "slave_repl_offset:1", True, id="the last primary needs no copy"),
     ],
 )
 def test_redis_is_promoted_only_with_current_data(tmp_path, recipe, event, primary, replication, may_lead):
@@ -310,8 +315,43 @@ def test_a_configuration_that_belongs_to_a_service_is_edited_as_its_user(tmp_pat
     run(tmp_path, recipe(name))
     assert (tmp_path / path).read_text() == "old"
     file = path.rpartition("/")[2]
-    (edit,) = (line for line in (tmp_path / "arguments").read_text().splitlines() if line.endswith(file))
-    assert edit.startswith(f"runuser -u {'postgres' if name == 'postgresql' else name} -- ")
+    edits = [line for line in (tmp_path / "arguments").read_text().splitlines() if line.endswith(file)]
+    user = "postgres" if name == "postgresql" else name
+    assert {edit.partition(" -- ")[0] for edit in edits} == {f"runuser -u {user}"}
+
+
+@pytest.mark.parametrize("is_repair", [False, True])
+def test_postgresql_has_one_data_directory_and_refuses_pg_upgradecluster(tmp_path, capfd, is_repair):
+    config = "etc/postgresql/15/main/postgresql.conf"
+    owner = "etc/systemd/system/postgresql@15-main.service.d/owner.conf"
+    shared = f"data_directory = '{tmp_path}/srv/pg/main'"
+    create(tmp_path, {config: "data_directory = '/var/lib/postgresql/15/main'\n" + shared * is_repair})
+    if is_repair:
+        create(tmp_path, {owner: "[Service]\n"})
+        script = example("raftctl-stability.7", "repaired") * 2
+    else:
+        files = "etc/raftctl/off.sh", "etc/postgresql/15/main/start.conf", "etc/systemd/system/other.service"
+        create(tmp_path, dict.fromkeys((*files, "dev/disk/by-id/wwn-0x6001405b1c2d3e4f"), ""))
+        assert main(["help", "--example", "postgresql"]) == 0
+        script = capfd.readouterr().out
+    fake(tmp_path / "usr", "pg_upgradecluster")
+    fake(tmp_path, "apt-get", "raftctl", "systemctl")
+    fake(tmp_path, "runuser", script='shift 3; exec "$@"')
+    fake(tmp_path, "dpkg-divert", script='[ -e "$3.distrib" ] || mv "$3" "$3.distrib"')
+    for name in "chmod", "mv", "sed", "tee":
+        (tmp_path / "bin" / name).symlink_to(shutil.which(name))
+    script += "! /usr/bin/pg_upgradecluster -m upgrade 15 main && /usr/bin/pg_upgradecluster 15 other"
+    done = run(tmp_path, re.sub(SYSTEM_PATH, f"{tmp_path}/", script))
+    assert done.returncode == 0, done.stderr
+    assert re.findall("data_directory.*", (tmp_path / config).read_text()) == [shared]
+    assert (tmp_path / owner).read_text().count("TimeoutStopSec=") == 1
+    assert (tmp_path / "usr/arguments").read_text() == "pg_upgradecluster 15 other\n"
+
+
+def test_the_steps_of_a_major_upgrade_cannot_be_printed_as_one_script(capfd):
+    assert main(["help", "pg_upgradecluster"]) == 0
+    assert "pg_dropcluster" in capfd.readouterr().out
+    assert main(["help", "--example", "pg_upgradecluster"]) != 0
 
 
 @pytest.mark.parametrize(
