@@ -114,12 +114,23 @@ def plan_pins(
 
 
 def _needs_pin(unit: str, managed: Statuses) -> bool:
-    loaded = [unit]
-    for name in loaded:  # grows to what a pin would keep loaded
-        if status := managed.get(name):
-            loaded += {*status.pulls_in, *(() if status.accepts else status.triggered)} - set(loaded)
-    parts = [name for name in loaded[1:] if name in managed and managed[name].part_of]
+    started = _dependencies(unit, managed, with_references=False)
+    parts = [name for name in started if name in managed and managed[name].part_of]
+    loaded = (unit, *_dependencies(unit, managed, with_references=True))
     return len(parts) > _SMALL_GROUP_PARTS and not any(name.endswith(".timer") for name in loaded)
+
+
+def _dependencies(unit: str, managed: Statuses, *, with_references: bool) -> list[str]:
+    """Return the units that `unit` starts through `managed`, and optionally those it only keeps loaded."""
+    found = [unit]
+    for name in found:  # grows as units are found
+        if status := managed.get(name):
+            others = {*status.pulls_in, *(() if status.accepts else status.triggered)}
+            if with_references:
+                # A trigger adds itself to its service's After=, which does not keep the trigger loaded.
+                others |= {*status.after, *status.part_of} - set(status.triggers)
+            found += others - set(found)
+    return found[1:]
 
 
 def find_wanted(service_name: str, services: Sequence[str], installed: Sequence[str]) -> dict[str, str]:

@@ -357,6 +357,20 @@ def test_only_a_large_group_without_a_timer_keeps_its_pin(machine, statuses, is_
     assert pin.exists() == is_pinned
 
 
+@pytest.mark.parametrize("after, is_pinned", [("web.service", False), ("job.timer", True)])
+def test_no_pin_keeps_the_timer_of_another_group_loaded(machine, after, is_pinned):
+    parts = "web.service", "job.timer"
+    machine.statuses = {
+        **pool(17),
+        "w@3.service": PART._replace(after=(after,), triggers=("job.timer",)),
+        "app.target": UnitStatus(members=parts, pulls_in=parts),
+        **dict.fromkeys(parts, UnitStatus(part_of=("app.target",))),
+    }
+    machine.configure("app.target", "pool.target")
+    machine.install()
+    assert (machine.units / "system.slice.d").exists() == is_pinned
+
+
 def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
     machine.statuses = pool(17)
     loaded = machine.configure("pool.target")
