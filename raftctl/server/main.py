@@ -375,11 +375,8 @@ class RunningNode:
         )
 
     def _make_ports(self) -> Ports:
-        remote = RemoteActions(
-            self._inbox,
-            self._handlers.handle,
-            {STATUS: lambda timeout_s: self._replies.report(), DOCTOR: self._report.make},
-        )
+        topics = {STATUS: lambda timeout_s: self._replies.report(), DOCTOR: self._report.make}
+        remote = RemoteActions(self._inbox, self._handlers.handle, topics)
         quorum = Quorum(
             self._identity.instance, self._contacts, self._config.election_max_ns, self._handle.name
         )

@@ -40,6 +40,9 @@ class Guards:
         self.flags.discard(service_name)
         return ""
 
+    def is_allowed(self, service_name: str) -> bool:
+        return service_name in self.flags
+
 
 GUARDS = Guards()
 

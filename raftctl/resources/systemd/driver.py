@@ -421,5 +421,5 @@ class UnitDriver(Driver):
         """Return the units whose disk is mounted, unless raftctl may have mounted one of these disks."""
         mounted = disks.find_mounted(found)
         # An emergency start creates the flag before it mounts, but `on_emergency` is called up to 2 s later.
-        may_mount = self._emergency_units or os.path.exists(guards.flag_path(self._service))
+        may_mount = self._emergency_units or guards.is_allowed(self._service)
         return () if may_mount or any(unit not in unowned for unit in mounted) else mounted

@@ -62,6 +62,11 @@ def forbid(service_name: str, unit: str) -> str:
     return ""
 
 
+def is_allowed(service_name: str) -> bool:
+    """Return True if the flag exists, whoever has created it."""
+    return os.path.exists(flag_path(service_name))
+
+
 def is_forced(service_name: str) -> bool:
     """Return True if an operator has created the flag by hand."""
     try:
