@@ -513,7 +513,7 @@ class UnitStop:
         """LINGERING: give the leftover processes time to exit, and the kernel time to release a disk."""
         if not poll.leftovers:
             failure = _failed(poll.held[0], _DISK_HELD)
-            # `status` lacks the cause for as long as a retry lasts, so the same failure is not awaited twice.
+            # The kernel has had time since the last attempt, and a fence waits for the result of this one.
             wait_ns = 0 if failure.error == self._last_error else LEFTOVER_WAIT_NS
             if poll.exiting is not None:
                 wait_ns = UNMOUNT_RETRY_NS

@@ -700,7 +700,7 @@ def _unreported_stop_failure(cluster: ClusterFacts) -> Iterator[Problem]:
             detail="failed to stop its resources",
             command=f"raftctl fence confirm {shlex.quote(row.name)}",
             reason=Reason.STOP_FAILED,
-            unstopped=row.resources.waiting_for,  # during a retry
+            unstopped=row.resources.waiting_for,  # before 1.6.6, a host reports no cause during a retry
         )
 
 
