@@ -110,7 +110,7 @@ def leave_alone(world: World, rng: Rng, survivor: Host) -> None:
     for host in others:
         when_ms += rng.between(0, rng.choice((500, 2 * _LONGEST_DELAY_MS)))
         world.after(when_ms * MILLISECOND, plug_in, host)
-        world.after((when_ms + rng.between(0, _LONGEST_DELAY_MS)) * MILLISECOND, _confirm_off, world)
+        world.follow_up((when_ms + rng.between(0, _LONGEST_DELAY_MS)) * MILLISECOND, _confirm_off, world)
 
 
 def _start_unless_refused(host: Host, rng: Rng) -> None:

@@ -60,6 +60,8 @@ class Pauses:
         elif (
             response.refusal
             and response.refusal.reason is RefusalReason.ACTIVE_HOST_UNREACHABLE
+            # After healing every host is reachable, so a confirmation could only hide a fault.
+            and not self._world.is_healed
             and not any(map(self._may_run_at, self._world.hosts))
         ):
             self._world.transfers.request(process, response.refusal.subject, RequestKind.FENCED)

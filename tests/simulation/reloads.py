@@ -141,7 +141,7 @@ def reconfigure(world: World, rng: Rng, leader: Host) -> None:
         _mistype_check(world, rng)
     for host in world.hosts:
         if rng.chance(0.9):
-            world.after(rng.between(0, rng.choice((5, 800))) * MS, host.file.apply, (*vips, *services))
+            world.follow_up(rng.between(0, rng.choice((5, 800))) * MS, host.file.apply, (*vips, *services))
 
 
 def add_units(world: World, rng: Rng, leader: Host) -> None:
@@ -150,19 +150,19 @@ def add_units(world: World, rng: Rng, leader: Host) -> None:
     if not added:
         return
     for host in world.hosts:
-        world.after(rng.between(0, 800) * MS, host.file.apply, (*leader.file.names, *added))
+        world.follow_up(rng.between(0, 800) * MS, host.file.apply, (*leader.file.names, *added))
     if rng.chance(0.7):
         unit = leader.units[rng.choice(added)]
         crash_ms = rng.between(1000, 10_000)
-        world.after(crash_ms * MS, lambda: unit.crash(restarts=False))
-        world.after((crash_ms + rng.between(0, 6000)) * MS, lambda: leader.file.apply(leader.file.names))
+        world.follow_up(crash_ms * MS, lambda: unit.crash(restarts=False))
+        world.follow_up((crash_ms + rng.between(0, 6000)) * MS, lambda: leader.file.apply(leader.file.names))
 
 
 def _mistype_check(world: World, rng: Rng) -> None:
     """Give every host a check that always fails, and undo that a little later."""
     undo_ms = rng.between(300, 1500)
     for host in world.hosts:
-        world.after(rng.between(0, 200) * MS, host.file.apply_checks, MISTYPED_CHECK)
+        world.follow_up(rng.between(0, 200) * MS, host.file.apply_checks, MISTYPED_CHECK)
         world.after(undo_ms * MS, host.file.apply_checks, *world.profile.checks)
 
 

@@ -71,6 +71,8 @@ class World:
         self.excuses: list[str] = []
         self.overlaps: list[str] = []  # the excuses for resources that have run on two hosts
         self.started_at: dict[str, int] = {}  # when each resource last started, on any host
+        self.is_healed = False
+        self.allows_follow_ups = True
         self.clocks_stopped = False  # any host's clocks have ever been stopped
         self.left_behind_until = 0  # until when peers may wait for a killed supervisor's resources
         self.bootstrapped: Host | None = None  # the target of a manual bootstrap
@@ -101,6 +103,10 @@ class World:
 
     def after(self, span: int, action: Callable, *arguments: Any) -> None:
         self.at(self.now + span, action, *arguments)
+
+    def follow_up(self, span: int, action: Callable, *arguments: Any) -> None:
+        """Schedule a further step of a fault. It may come after healing, but not in the last failover."""
+        self.after(span, lambda: self.allows_follow_ups and action(*arguments))
 
     def run_until(self, when: int, done: Callable[[], bool] | None = None) -> bool:
         """Process events until time `when` or until `done()` is true, and return whether it is."""
