@@ -302,6 +302,14 @@ class MissingVips(NamedTuple):
     addresses: tuple[str, ...] = ()
 
 
+class StrayDaemon(NamedTuple):
+    """The running process `pid`, which was found in `pid_file`, the PIDFile= of the stopped `unit`."""
+
+    unit: str
+    pid_file: str
+    pid: int
+
+
 class MisplacedUnits(NamedTuple):
     """The managed units that are active although raftctl did not start them, and those enabled at boot.
 
@@ -319,6 +327,7 @@ class MisplacedUnits(NamedTuple):
     disable_commands: tuple[str, ...] = ()
     is_stale: bool = False
     mounted: tuple[str, ...] = ()
+    strays: tuple[StrayDaemon, ...] = ()
 
 
 class GuardStatus(NamedTuple):

@@ -182,7 +182,7 @@ def _example(matches: dict[str, str]) -> str:
     if len(matches) != 1:
         raise UsageError("--example needs a topic; for a list, run: raftctl help topics")
     ((title, source),) = matches.items()
-    blocks = re.findall(r"^\.Bd .*\n((?:(?!\.Ed).*\n)*)", source, re.MULTILINE)
+    blocks = re.findall(r"^\.Bd -literal.*\n((?:(?!\.Ed).*\n)*)", source, re.MULTILINE)
     if not blocks:
         raise UsageError(f'"{title}" has no example')
     return _unescape("".join(blocks))

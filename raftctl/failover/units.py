@@ -87,6 +87,7 @@ class UnitStatus(NamedTuple):
     """The unit's real name, if it was queried by another."""
     device: str = ""
     """The path in /dev of this mount's disk. A bind mount has one only while it is active."""
+    pid_file: str = ""
 
     @property
     def parts(self) -> tuple[str, ...]:

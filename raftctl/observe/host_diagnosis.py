@@ -281,6 +281,8 @@ def _units(host: HostFacts) -> Iterator[Problem]:
     is_idle = host.resources.state in (State.STOPPED, State.UNMANAGED)
     if is_idle and not (host.resources.stop_error or emergency.resources):
         yield from (Problem(ProblemCode.DISK_MOUNTED_ON_STANDBY, subject=unit) for unit in units.mounted)
+        for unit, pid_file, pid in units.strays:
+            yield Problem(ProblemCode.DAEMON_OUTSIDE_UNIT, subject=unit, detail=pid_file, number=pid)
     yield from (Problem(ProblemCode.UNIT_PROCESSES_LEFT, subject=unit) for unit in units.orphaned)
     commands = dict(zip(units.enabled, units.disable_commands))  # a supervisor before 1.5.0 sends none
     for unit in units.enabled:

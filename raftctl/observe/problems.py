@@ -618,6 +618,12 @@ class ProblemCode(enum.Enum):
         "the disk of {subject} is mounted, but not by raftctl, so it may be mounted on two hosts",
         "unmount it; see: raftctl help mounted",
     )
+    DAEMON_OUTSIDE_UNIT = (
+        "daemon_outside_unit",
+        _PROBLEM,
+        "{subject} is stopped, but process {number} from {detail} is running, so a takeover may fail",
+        'identify it with "systemctl status {number}" before you stop it; see: raftctl help standby',
+    )
     UNIT_PROCESSES_LEFT = (
         "unit_processes_left",
         _PROBLEM,

@@ -29,7 +29,7 @@ from hosts import (
 # The oldest and the latest release.
 RELEASES = {
     "1.0.0": "9ef4b570a18075af2981392c949ad12d725e1387",
-    "1.6.4": "751eb309badd70cfc91d1fba0bdbf3d39277847f",
+    "1.6.5": "a4b4a5236d4561c598dc2ccca79b62f2b608e48a",
 }
 OLD = "release.pyz"
 NEW = "checkout.pyz"

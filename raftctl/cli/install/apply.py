@@ -358,7 +358,7 @@ def _write_dropins(service: _Service, texts: dict[str, str]) -> None:
 def _unused_dropins(edit: _Edit, service: _Service, running: Sequence[str]) -> list[str]:
     # Without a daemon to ask, the journal says which units may be running.
     units = running if edit.nodes else None
-    planned = svcinstall.plan_dropins(service.host, edit.loaded, service.unit.text, units)
+    planned = svcinstall.plan_dropins(service.host, edit.loaded, service.unit.text, units, warn=False)
     return [path for path, text in planned.items() if not text]
 
 

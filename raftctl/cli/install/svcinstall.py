@@ -378,12 +378,17 @@ def update_dropins(host: SystemdHost, changes: dict[str, str]) -> None:
 
 
 def plan_dropins(
-    host: SystemdHost, loaded: Config, unit_text: str, running: Sequence[str] | None = None
+    host: SystemdHost,
+    loaded: Config,
+    unit_text: str,
+    running: Sequence[str] | None = None,
+    *,
+    warn: bool = True,
 ) -> dict[str, str]:
     """Return the changes that the service of `unit_text` needs: path → new text, or "" to remove it.
 
     A unit that is no longer in `services` keeps its drop-in while it may be `running` (P6.7). By default, the
-    journal says which those are.
+    journal says which those are. With `warn`, this also reports the timers of large groups.
     """
     installed = dropins.read_installed(host.units, loaded.service_name)
     services: Sequence[str] = ()
@@ -396,6 +401,8 @@ def plan_dropins(
         services = (*node.services, *(unit for unit in running if unit not in node.services))
     with _failure_as_warning():
         managed = dropins.find_managed(loaded.service_name, services, tuple(installed))
+        for warning in dropins.timer_warnings(services, managed) if warn else ():
+            output.report(f"warning: {warning}")
         wanted = dropins.render_all(loaded.service_name, managed)
         return dropins.plan_pins(host.units, loaded.service_name, services, managed) | {
             dropins.path_of(host.units, unit): wanted.get(unit, "")

@@ -2,5 +2,6 @@
 
 - `driver`, `systemctl`: starting, stopping and querying units
 - `disks`: whether the disk of a mount unit is still mounted
+- `pid_files`: whether the daemon of a stopped unit runs outside it
 - `dropins`, `guards`: the drop-ins and the flag file that keep a unit from starting on a standby (P6.7)
 """

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Collection, Generator, Iterable
+from collections.abc import Collection, Generator, Iterable, Iterator
 from typing import NamedTuple, TypeVar, Union
 
 from raftctl import ipc
@@ -30,7 +30,7 @@ from raftctl.resources.driver import Driver, Post
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.process import HookProcess, HookRunner, Outcome
-from raftctl.resources.systemd import disks, guards
+from raftctl.resources.systemd import disks, guards, pid_files
 from raftctl.resources.systemd.systemctl import (
     RESPONSE_TIMEOUT_NS,
     SHOW,
@@ -42,6 +42,7 @@ from raftctl.resources.systemd.systemctl import (
     shows_success,
 )
 from raftctl.util.event_loop import Loop, Timer
+from raftctl.util.process_id import Group
 from raftctl.util.quantities import HOUR, SECOND
 
 ACTIVE_POLL_NS = SECOND
@@ -148,6 +149,8 @@ class UnitDriver(Driver):
         # When a reload added each unit. A stop that failed before then is not raftctl's concern.
         self._added_ns: dict[str, int] = {}
         self._emergency_units: tuple[str, ...] = ()
+        # The daemons found outside their units, by PID file. A failed start of the unit removes that file.
+        self._strays: dict[str, Group] = {}
         self._misplaced = ipc.MisplacedUnits()
         self._query_error = ""
         # A timer, because a poll that hangs has no result. It runs from the first poll after a success.
@@ -227,7 +230,7 @@ class UnitDriver(Driver):
         self._stop_errors.pop(unit, None)
         self._owned.add(unit)
         active = tuple(each for each in self._misplaced.active if each != unit)
-        self._report(self._misplaced._replace(active=active, mounted=()))
+        self._report(self._misplaced._replace(active=active, mounted=(), strays=()))
 
     def _watch(self, unit: str, watch: UnitWatch) -> None:
         self._watches[unit] = watch
@@ -400,6 +403,7 @@ class UnitDriver(Driver):
             ipc.MisplacedUnits(
                 active=active,
                 mounted=tuple(unit for unit in self._find_foreign_mounts(found, parts) if unit not in active),
+                strays=tuple(self._find_strays(parts)),
                 enabled=enabled,
                 disable_commands=tuple(map(disable_hint, enabled)),
                 down=tuple(unit for unit in self._emergency_units if found[unit].is_down),
@@ -416,6 +420,18 @@ class UnitDriver(Driver):
             self._post(HealthChanged(f"unit {unit}", problem))
             if problem is None:
                 self._post(StopTimeoutChanged(unit, units.stop_timeout_ns(units.group_of(unit, found))))
+
+    def _find_strays(self, unowned: Statuses) -> Iterator[ipc.StrayDaemon]:
+        """Yield the daemons that run outside their stopped units, and remember them until they exit."""
+        self._strays = {path: each for path, each in self._strays.items() if pid_files.is_running(each)}
+        if guards.is_allowed(self._service):
+            return  # systemd may have started a unit since the query
+        for unit, status in unowned.items():
+            path = status.pid_file
+            is_empty = status.is_down and not status.has_processes
+            if is_empty and (process := self._strays.get(path) or pid_files.find_process(path)):
+                self._strays[path] = process
+                yield ipc.StrayDaemon(unit, path, process.number)
 
     def _find_foreign_mounts(self, found: Statuses, unowned: Statuses) -> Iterable[str]:
         """Return the units whose disk is mounted, unless raftctl may have mounted one of these disks."""

@@ -7,8 +7,8 @@ should be; `svcinstall` writes them. Except for `DropInWatch`, everything here m
 A *pin* is a drop-in that keeps a stopped group loaded. Without one, systemd unloads the group after each
 member that raftctl queries, so that a poll takes quadratic time. The pin orders the group after system.slice,
 which is always loaded and never has a job, so it can cause no ordering cycle. Earlier releases ignore it.
-A timer must never be pinned: one that stays loaded remembers its last run on this host, so after a failback
-it repeats a run that another host has made, and skips its OnBootSec=.
+A timer that stays loaded remembers its last run on this host, so after a failback it repeats a run that
+another host has made, and skips its OnBootSec=. A group with a timer is therefore pinned only if it is large.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ Before={unit}
 """
 # A group with up to this many parts is quick to query without a pin.
 _SMALL_GROUP_PARTS = 16
+# With more parts and no pin, a query can outlast the deadline of a stop, which is worse than a repeated job.
+_LARGE_GROUP_PARTS = 32
 # These start after raftctl, so a unit that is ordered after one of them cannot also be before raftctl.
 _LATE_TARGETS = ("multi-user.target", "graphical.target", "default.target")
 _POLL_NS = 2 * SECOND
@@ -113,11 +115,32 @@ def plan_pins(
     return {path: text for path, text in texts.items() if text != installed.get(path)}
 
 
+def timer_warnings(services: Sequence[str], managed: Statuses) -> list[str]:
+    """Return a warning for each group that is slow without a pin, but has a timer. See `plan_pins`."""
+    warnings = []
+    for unit in services:
+        parts = _count_parts(unit, managed)
+        if parts > _SMALL_GROUP_PARTS and (timer := _find_timer(unit, managed)):
+            harm = "that timer can repeat or skip its job" if _needs_pin(unit, managed) else "it is slow"
+            warnings.append(
+                f"{unit} has {parts} parts and refers to {timer}, so {harm}; see: raftctl help standby"
+            )
+    return warnings
+
+
 def _needs_pin(unit: str, managed: Statuses) -> bool:
+    limit = _LARGE_GROUP_PARTS if _find_timer(unit, managed) else _SMALL_GROUP_PARTS
+    return _count_parts(unit, managed) > limit
+
+
+def _count_parts(unit: str, managed: Statuses) -> int:
     started = _dependencies(unit, managed, with_references=False)
-    parts = [name for name in started if name in managed and managed[name].part_of]
+    return len([name for name in started if name in managed and managed[name].part_of])
+
+
+def _find_timer(unit: str, managed: Statuses) -> str | None:
     loaded = (unit, *_dependencies(unit, managed, with_references=True))
-    return len(parts) > _SMALL_GROUP_PARTS and not any(name.endswith(".timer") for name in loaded)
+    return min((name for name in loaded if name.endswith(".timer")), default=None)
 
 
 def _dependencies(unit: str, managed: Statuses, *, with_references: bool) -> list[str]:

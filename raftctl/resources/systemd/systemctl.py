@@ -25,7 +25,7 @@ _PROPERTIES = (
     "KillMode,RemainAfterExit,ConditionResult,TimeoutStopUSec,TimeoutUSec,ExecStop,ConsistsOf,Triggers,"
     "TriggeredBy,Before,InactiveExitTimestampMonotonic,ActiveExitTimestampMonotonic,"
     "ExecMainStartTimestampMonotonic,ExecMainExitTimestampMonotonic,After,PartOf,Accept,Wants,Requires,"
-    "BindsTo,Upholds,InvocationID,SourcePath,Id,What"
+    "BindsTo,Upholds,InvocationID,SourcePath,Id,What,PIDFile"
 )
 SHOW = ("systemctl", "show", f"--property={_PROPERTIES}", "--")
 # SD_MESSAGE_UNIT_SUCCESS in sd-messages.h: a unit has become inactive without a failure.
@@ -151,6 +151,7 @@ def _status(unit: str, block: dict[str, str]) -> UnitStatus:
         alias_of="" if text("Id") == unit else text("Id"),
         pulls_in=(*names("Wants"), *names("Requires"), *names("BindsTo"), *names("Upholds")),
         device=_device(text("What")) if is_mount(unit) else "",
+        pid_file=text("PIDFile"),
     )
 
 

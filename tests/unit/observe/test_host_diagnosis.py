@@ -21,6 +21,7 @@ from raftctl.failover.model import (
 )
 from raftctl.observe.host_diagnosis import diagnose_host
 from raftctl.observe.problems import Alerting
+from raftctl.util import codec
 
 
 def codes(*reports, **fields):
@@ -120,6 +121,15 @@ def test_a_mounted_disk_is_critical_on_a_host_that_should_run_nothing(resources,
     problems = diagnose_host(host_facts(ipc.MisplacedUnits(mounted=("a.mount",)), resources=resources))
     found = [each.render() for each in problems if each.code.value == "disk_mounted_on_standby"]
     assert [each.critical and "help mounted" in each.hint for each in found] == [True] * is_reported
+
+
+def test_a_daemon_outside_its_unit_is_a_warning_that_names_its_process():
+    sent = ipc.MisplacedUnits(strays=(ipc.StrayDaemon("nginx.service", "/run/nginx.pid", 812),))
+    units = codec.decode(ipc.MisplacedUnits, codec.encode(sent))
+    (report,) = [each.render() for each in diagnose_host(host_facts(units))]
+    assert (report.code.value, report.critical) == ("daemon_outside_unit", False)
+    assert "/run/nginx.pid" in report.problem and "systemctl status 812" in report.hint
+    assert codes(units, resources=Report(emergency=EMERGENCY)) == ["emergency_start"]
 
 
 def test_a_lost_alert_is_reported():

@@ -348,10 +348,14 @@ def test_postgresql_has_one_data_directory_and_refuses_pg_upgradecluster(tmp_pat
     assert (tmp_path / "usr/arguments").read_text() == "pg_upgradecluster 15 other\n"
 
 
-def test_the_steps_of_a_major_upgrade_cannot_be_printed_as_one_script(capfd):
-    assert main(["help", "pg_upgradecluster"]) == 0
-    assert "pg_dropcluster" in capfd.readouterr().out
-    assert main(["help", "--example", "pg_upgradecluster"]) != 0
+@pytest.mark.parametrize(
+    "topic, command",
+    [("pg_upgradecluster", "pg_dropcluster"), ("certbot", "certonly"), ("letsencrypt", "certonly")],
+)
+def test_the_steps_of_a_procedure_cannot_be_printed_as_one_script(capfd, topic, command):
+    assert main(["help", topic]) == 0
+    assert command in capfd.readouterr().out
+    assert main(["help", "--example", topic]) != 0
 
 
 @pytest.mark.parametrize(

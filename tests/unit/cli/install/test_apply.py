@@ -103,6 +103,20 @@ def machine(tmp_path, monkeypatch, permanent_files):
     return made
 
 
+def test_the_timer_of_a_large_group_is_reported_once(machine, monkeypatch, capfd):
+    parts = ("job.timer", *(f"w@{number}.service" for number in range(40)))
+    statuses = {
+        "a.service": UnitStatus(),
+        "pool.target": UnitStatus(members=parts, pulls_in=parts),
+        **dict.fromkeys(parts, UnitStatus(part_of=("pool.target",))),
+    }
+    monkeypatch.setattr(dropins, "query", lambda units: {unit: statuses[unit] for unit in units})
+    machine.configure(services=["pool.target"])
+    assert machine.apply() == 0
+    assert "a.service" not in machine.guarded()  # that removal plans the drop-ins again
+    assert capfd.readouterr().err.count("job.timer") == 1
+
+
 def test_with_nothing_pending_nothing_happens(machine, capfd):
     assert machine.apply() == 0
     assert capfd.readouterr().out == ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -33,7 +34,7 @@ from raftctl.failover.units import Activity
 from raftctl.resources import output
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import driver as systemd_driver
-from raftctl.resources.systemd import guards
+from raftctl.resources.systemd import guards, pid_files
 from raftctl.resources.systemd.systemctl import parse_statuses
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
@@ -411,6 +412,54 @@ def test_the_disk_of_an_emergency_is_not_reported_even_before_the_daemon_knows_o
     host.driver.on_emergency(Emergency((Resource(Kind.UNIT, "a.mount"),)))
     flag.unlink()  # the first step of `emergency stop`
     assert not next_poll(host).mounted
+
+
+@pytest.fixture
+def stray(host, tmp_path, monkeypatch):
+    """A daemon outside the stopped unit, which the driver has reported."""
+    monkeypatch.setattr(pid_files, "RUNTIME", str(tmp_path))
+    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "raftctl"))
+    path = tmp_path / "web.pid"
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        path.write_text(f"{process.pid}\n")
+        host.fake.write(f"more-{WEB}", f"PIDFile={path}")
+        report = ipc.MisplacedUnits(strays=(ipc.StrayDaemon(WEB, str(path), process.pid),))
+        assert next_poll(host) == report
+        yield SimpleNamespace(process=process, path=path, report=report)
+
+
+@pytest.mark.slow
+def test_a_daemon_outside_its_unit_is_only_reported_until_it_exits(host, stray):
+    assert host.next(HealthChanged).problem is None
+    assert stray.process.poll() is None and not host.verbs()
+    stray.process.kill()
+    os.waitid(os.P_PID, stray.process.pid, os.WEXITED | os.WNOWAIT)  # leaves a zombie
+    assert next_poll(host) == ipc.MisplacedUnits()
+
+
+@pytest.mark.slow
+def test_a_daemon_outside_its_unit_is_still_reported_after_a_failed_start_has_removed_its_file(host, stray):
+    host.fake.write(f"fails-{WEB}")
+    assert host.perform(Op.START) is Reason.RESOURCE_FAILED
+    stray.path.unlink()
+    assert not next_poll(host).strays
+    assert host.perform(Op.STOP) is None
+    host.reload(host.node)
+    assert next_poll(host) == stray.report
+
+
+@pytest.mark.slow
+def test_a_daemon_that_may_be_inside_its_unit_is_not_reported_as_outside(host, stray):
+    host.fake.write(WEB, "active")
+    assert next_poll(host) == ipc.MisplacedUnits(active=(WEB,))
+    host.fake.write(WEB, "inactive")
+    host.fake.write(f"more-{WEB}", f"PIDFile={stray.path}\nTasksCurrent=1")
+    assert next_poll(host) == ipc.MisplacedUnits(orphaned=(WEB,))
+    host.fake.write(f"more-{WEB}", f"PIDFile={stray.path}")
+    flag = Path(guards.flag_path("raftctl"))
+    flag.parent.mkdir(parents=True)
+    flag.touch()
+    assert next_poll(host) == ipc.MisplacedUnits()
 
 
 @pytest.mark.slow

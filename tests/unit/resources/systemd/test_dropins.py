@@ -347,7 +347,7 @@ def test_a_group_is_kept_loaded_while_it_is_managed_without_a_change_to_the_serv
         ),
     ],
 )
-def test_only_a_large_group_without_a_timer_keeps_its_pin(machine, statuses, is_pinned):
+def test_a_group_of_medium_size_keeps_its_pin_only_without_a_timer(machine, statuses, is_pinned):
     machine.statuses = pool(17)
     loaded = machine.configure("pool.target", "job.timer")
     machine.install()
@@ -371,8 +371,31 @@ def test_no_pin_keeps_the_timer_of_another_group_loaded(machine, after, is_pinne
     assert (machine.units / "system.slice.d").exists() == is_pinned
 
 
+@pytest.mark.parametrize(
+    "parts, is_pinned, harm",
+    [(16, False, None), (17, False, "slow"), (32, False, "slow"), (33, True, "repeat")],
+)
+def test_a_group_with_a_timer_is_reported_once_and_pinned_if_it_is_large(
+    machine, capfd, parts, is_pinned, harm
+):
+    machine.statuses = pool(parts - 1, "job.timer")
+    loaded = machine.configure("pool.target")
+    for command in machine.install, lambda: svcinstall.sync_dropins(machine.host, loaded):
+        command()
+        assert (machine.units / "system.slice.d").exists() == is_pinned
+        warnings = [line for line in capfd.readouterr().err.splitlines() if "help standby" in line]
+        assert ["job.timer" in line and harm in line for line in warnings] == [True] * bool(harm)
+
+
+def test_a_timer_that_is_listed_beside_a_large_group_is_not_reported(machine, capfd):
+    machine.statuses = pool(33)
+    machine.configure("pool.target", "job.timer")
+    machine.install()
+    assert "help standby" not in capfd.readouterr().err
+
+
 def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
-    machine.statuses = pool(17)
+    machine.statuses = pool(33, "job.timer")
     loaded = machine.configure("pool.target")
     machine.install()
     queried = []
