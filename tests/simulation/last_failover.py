@@ -38,7 +38,8 @@ def must_take_over(world: World, follow_advice: Callable[[World], None]) -> None
     others = [host for host in world.hosts if host is not serving]
     if 2 * len(others) <= len(world.hosts) or not any(host.eligibility.priority for host in others):
         return
-    latest = world.now + _takeover_limit_ns(world, serving)
+    # If its supervisor has just died in a pause, the peers still wait for that notice to expire (P6.5).
+    latest = max(world.now, world.left_behind_until) + _takeover_limit_ns(world, serving)
     world.trace("fault", "the last power loss")
     serving.is_down = True
     serving.lose_power()
