@@ -121,7 +121,8 @@ def timer_warnings(services: Sequence[str], managed: Statuses) -> list[str]:
     for unit in services:
         parts = _count_parts(unit, managed)
         if parts > _SMALL_GROUP_PARTS and (timer := _find_timer(unit, managed)):
-            harm = "that timer can repeat or skip its job" if _needs_pin(unit, managed) else "it is slow"
+            is_pinned = _needs_pin(unit, managed)
+            harm = "that timer can repeat or skip its job" if is_pinned else "the group is slow"
             warnings.append(
                 f"{unit} has {parts} parts and refers to {timer}, so {harm}; see: raftctl help standby"
             )
