@@ -23,5 +23,5 @@ its process.
 - `role_state`: the state that only a candidate or a leader has
 - `inputs`, `messages`, `wire_format`: types and their encoding
 
-raftctl/README.md explains where the core departs from the paper, and why that is safe.
+raftctl/GUARANTEES.md explains where the core departs from the paper, and why that is safe.
 """

@@ -7,10 +7,11 @@ import pytest
 from support.paths import TOP
 
 INTERNALS = (TOP / "raftctl" / "README.md").read_text(encoding="utf-8")
-PAGES = ("README.md", "raftctl/README.md", "tests/README.md", "tests/peer-faults.md")
+REFERENCE = (TOP / "raftctl" / "GUARANTEES.md").read_text(encoding="utf-8")
+PAGES = ("README.md", "raftctl/README.md", "raftctl/GUARANTEES.md", "tests/README.md", "tests/peer-faults.md")
 
-GUARANTEES = re.findall(r"^### (P[1-9]) ", INTERNALS, re.MULTILINE)
-RULES = re.findall(r"^- \*\*(P[1-9]\.\d+)\b", INTERNALS, re.MULTILINE)
+GUARANTEES = re.findall(r"^### (P[1-9]) ", REFERENCE, re.MULTILINE)
+RULES = re.findall(r"^- \*\*(P[1-9]\.\d+)\b", REFERENCE, re.MULTILINE)
 CITATION = re.compile(r"\bP[1-9](?:\.\d+)?\b")
 # Matches "Raft §5.2, §5.4.1", "the [dissertation] (§4.2.3)" and "RFC 5227 §3".
 SECTION_WITH_SOURCE = re.compile(
@@ -65,7 +66,7 @@ def test_cited_scenarios_exist():
     # Scenarios are cited in parentheses: (`lease_*`, `voter_cannot_be_demoted`).
     patterns = [
         pattern
-        for group in re.findall(r"\((`\w+\*?`(?:,\s+`\w+\*?`)*)\)", INTERNALS)
+        for group in re.findall(r"\((`\w+\*?`(?:,\s+`\w+\*?`)*)\)", INTERNALS + REFERENCE)
         for pattern in re.findall(r"`(\w+\*?)`", group)
     ]
     assert len(patterns) > 20
@@ -77,7 +78,7 @@ def test_cited_scenarios_exist():
 def test_linked_files_and_cited_modules_exist(page):
     path = TOP / page
     text = path.read_text(encoding="utf-8")
-    links = [link for link in re.findall(r"\]\(([^)#]+)\)", text) if "://" not in link]
+    links = [link for link in re.findall(r"\]\(([^)#]+)[)#]", text) if "://" not in link]
     assert [link for link in links if not (path.parent / link).exists()] == []
     modules = [
         module.as_posix() for directory in ("raftctl", "tests") for module in (TOP / directory).rglob("*.py")
