@@ -9,7 +9,7 @@ import signal
 import subprocess
 
 from support import application
-from support.cluster import PROGRAM, WAIT_TIMEOUT_S, Cluster, processes, wait_for
+from support.cluster import NEVER_S, PROGRAM, WAIT_TIMEOUT_S, Cluster, processes, wait_for
 
 # When a node starts, `follower` usually has nothing to stop, so skip starting Python.
 HOOK = """#!/bin/sh
@@ -27,7 +27,7 @@ class HookCluster:
         for number, host in enumerate(self.cluster.hosts):
             argv = [self._hook(str(host.port)), self.directory, str(host.port), str(slow_s[number])]
             host.settings["events"] = {"leader": argv, "follower": {"run": argv, "required": True}}
-            host.settings["takeoverDelay"] = delays[number] if delays else "20 s"
+            host.settings["takeoverDelay"] = delays[number] if delays else f"{NEVER_S} s"
             host.write_config()
 
     def _hook(self, port):
@@ -129,7 +129,7 @@ class HookCluster:
 class LeadCluster(HookCluster):
     """A cluster without hooks, in which each host runs the application under `raftctl lead`."""
 
-    def __init__(self, directory, slow_s=(0.0, 0.0, 0.0), delay="20 s", **settings):
+    def __init__(self, directory, slow_s=(0.0, 0.0, 0.0), delay=f"{NEVER_S} s", **settings):
         self.directory = str(directory)
         self.cluster = Cluster(directory, len(slow_s), takeoverDelay=delay, **settings)
         self.slow_s = slow_s

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import os
@@ -13,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Callable, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, ClassVar, NamedTuple, NoReturn
 
 from raftctl.client import CommandClient
 from raftctl.util.errors import RaftctlError
@@ -33,6 +34,8 @@ UNPRIVILEGED = ["unshare", "--user"] if os.geteuid() == 0 else []
 SLOW_ELECTIONS = {"election min": "10 seconds", "election max": "15 seconds"}
 # Generous, because the machine may be busy. Only a failing test waits this long.
 WAIT_TIMEOUT_S = 60.0
+# For a timeout, lease or expiry that must not produce the result that a test waits for.
+NEVER_S = 600
 # A node is LEADER before its hook starts, and the application runs before that hook exits.
 LEADER_HOOK_FINISHED = "[Event: leader] finished: status 0"
 
@@ -85,22 +88,39 @@ def free_ports(count: int) -> list[int]:
     return found
 
 
+class MissedReply(AssertionError):
+    """A test read a field of a reply, but the daemon did not respond or replied with an error."""
+
+
+class Reply(dict[str, Any]):
+    """A daemon's reply, which is empty if there was none."""
+
+    def __missing__(self, key: str) -> NoReturn:
+        if self.get("ok"):
+            raise KeyError(key)
+        raise MissedReply(f"expected a reply with {key!r}, but got {self or 'none'}")
+
+
 def wait_for(condition: Callable[[], Any], what: str | Callable[[], str]) -> Any:
     """Poll `condition` and return its first true value; fail after WAIT_TIMEOUT_S.
 
     `what` describes the expected state. If it is a function, it is called only on failure, so it can report
-    the actual state. Polling backs off from 10 to 50 ms to save CPU time.
+    the actual state. A `MissedReply` counts as false. Polling backs off from 10 to 50 ms to save CPU time.
     """
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     pause_s = 0.01
+    missed = None
     while time.monotonic() < deadline:
-        value = condition()
-        if value:
-            return value
+        try:
+            if value := condition():
+                return value
+            missed = None
+        except MissedReply as error:
+            missed = error
         time.sleep(pause_s)
         pause_s = min(pause_s * 1.5, 0.05)
     description = what if isinstance(what, str) else what()
-    raise AssertionError(f"timed out after {WAIT_TIMEOUT_S:g} s waiting for: {description}")
+    raise AssertionError(f"timed out after {WAIT_TIMEOUT_S:g} s waiting for: {description}") from missed
 
 
 def raftctl(*args: str, **options: Any) -> subprocess.CompletedProcess[bytes]:
@@ -113,10 +133,26 @@ def raftctl(*args: str, **options: Any) -> subprocess.CompletedProcess[bytes]:
 def has_exited(pid: int) -> bool:
     """Return True if the process is gone or is a zombie that has not been reaped yet."""
     try:
-        with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as file:
-            return file.read().rpartition(")")[2].split()[0] == "Z"
+        return _process_state(pid) == "Z"
     except (FileNotFoundError, ProcessLookupError):  # it may exit between open and read
         return True
+
+
+def freeze(pid: int) -> None:
+    """Send SIGSTOP, and wait until it has taken effect. Until then, a thread could still reply."""
+
+    def states() -> Iterator[str]:
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has exited
+                yield _process_state(int(thread))
+
+    os.kill(pid, signal.SIGSTOP)
+    wait_for(lambda: set(states()) == {"T"}, f"process {pid} has stopped")
+
+
+def _process_state(pid: int) -> str:
+    with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as file:
+        return file.read().rpartition(")")[2].split()[0]
 
 
 class ProcessEntry(NamedTuple):
@@ -210,20 +246,27 @@ class Host:
             stdin=subprocess.DEVNULL,
         )
 
-    def request(self, action: str, **fields: Any) -> dict[str, Any]:
-        """Send a request to the command socket; return the reply, or {} if the daemon does not respond."""
+    def read_json(self, *args: str) -> Any:
+        """Run a command with --json and return what it prints. Raises `MissedReply` if it fails."""
+        result = self.raftctl(*args, "--json")
+        if result.returncode:
+            raise MissedReply(result)
+        return json.loads(result.stdout)
+
+    def request(self, action: str, **fields: Any) -> Reply:
+        """Send a request to the command socket. It expires during the wait only if `timeoutMs` is given."""
         path = os.path.join(self.directory, "data", "command.sock")
         try:
             with CommandClient([("unix", path)], timeout_s=20) as client:
-                return client.request({"action": action, "timeoutMs": 10000, **fields})
+                return Reply(client.request({"action": action, "timeoutMs": NEVER_S * 1000, **fields}))
         except RaftctlError:
-            return {}
+            return Reply()
 
     def state(self) -> str:
         return self.request("state").get("state", "")
 
     def problem_codes(self) -> list[str]:
-        return [problem["code"] for problem in self.request("status").get("problems", ())]
+        return [problem["code"] for problem in self.request("status")["problems"]]
 
     @property
     def node_pid(self) -> int:
@@ -313,6 +356,12 @@ class Cluster:
         for host in self.hosts:
             host.start()
         return self
+
+    def restore_election_timeouts(self) -> None:
+        """Undo SLOW_ELECTIONS from each host's next start, for a step that needs an election timeout."""
+        for host in self.hosts:
+            host.settings.update(self.SETTINGS)
+            host.write_config()
 
     def leaders(self) -> list[Host]:
         return [host for host in self.hosts if host.supervisor is not None and host.state() == "LEADER"]

@@ -14,7 +14,8 @@ from raftctl.util.addresses import parse
 from support.keys import KEY_A, KEY_B
 
 DEADLINE_S = 10.0
-LONG_NS = 600 * 1_000_000_000  # a timeout that no test reaches
+LONG_S = 600  # a timeout that no test reaches
+LONG_NS = LONG_S * 1_000_000_000
 SECRET = KEY_A
 OTHER = KEY_B
 
@@ -60,6 +61,15 @@ def wait_until(condition):
     while not condition():
         assert time.monotonic() < end_s
         threading.Event().wait(0.005)
+
+
+def assert_returns(function, *args):
+    """Call `function` in another thread, and fail if it blocks or raises."""
+    results = []
+    thread = threading.Thread(target=lambda: results.append(function(*args)), daemon=True)
+    thread.start()
+    thread.join(DEADLINE_S)
+    assert results, f"{function.__qualname__} did not return"
 
 
 def connect(port, host="127.0.0.1"):
@@ -175,7 +185,9 @@ class Incoming:
     def next(self, *, skip=()):
         while True:
             while not self._frames:
-                self._frames = feed(self._reader, self._decrypt(self.sock.recv(1 << 16)))
+                data = self.sock.recv(1 << 16)
+                assert data, "the connection was closed"
+                self._frames = feed(self._reader, self._decrypt(data))
             frame = self._frames.pop(0)
             if frame.kind not in skip:
                 return frame

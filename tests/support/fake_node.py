@@ -38,7 +38,8 @@ def main() -> None:
     reader = ipc.MessageReader(ipc.TO_NODE)
     ignores_pings = False
     while True:
-        for key, _ in selector.select():
+        # The supervisor goes first, so that the reply to a command follows all that it had sent by then.
+        for key, _ in sorted(selector.select(), key=lambda ready: ready[0].fileobj is control):
             if key.fileobj is control:
                 command = json.loads(commands.readline() or '{"name": "exit", "status": 70}')
                 ignores_pings = ignores_pings or command["name"] in ("ignore_pings", "close")
@@ -49,7 +50,9 @@ def main() -> None:
                 if "ping" in kinds and not ignores_pings:
                     with contextlib.suppress(BrokenPipeError):  # the next read returns EOF
                         supervisor.sendall(ipc.encode(ipc.Pong()))
-                control.sendall("".join(json.dumps({"received": kind}) + "\n" for kind in kinds).encode())
+                # Reporting pings would keep the test's reads from ever timing out.
+                lines = [json.dumps({"received": kind}) + "\n" for kind in kinds if kind != "ping"]
+                control.sendall("".join(lines).encode())
                 if not data:
                     os._exit(70)
 

@@ -15,11 +15,12 @@ from raftctl import ipc
 from raftctl.failover.model import Kind, Notice
 from raftctl.util import linux
 from raftctl.util.quantities import SECOND
+from support.cluster import NEVER_S
 from support.live_resources import TIMEOUT_S, LiveResources
 
 
 class World(LiveResources):
-    def __init__(self, directory, delay_s=2.0, journal=None):
+    def __init__(self, directory, delay_s=NEVER_S, journal=None):
         super().__init__(directory, takeover_delay_ns=int(delay_s * SECOND))
         self.clients = []
         self.path = str(directory / "lead.sock")
@@ -133,6 +134,6 @@ class Client:
 
 @pytest.fixture
 def world(tmp_path, request):
-    made = World(tmp_path, getattr(request, "param", 2.0))
+    made = World(tmp_path, getattr(request, "param", NEVER_S))
     yield made
     made.close()

@@ -138,6 +138,11 @@ class LiveResources:
         end = time.monotonic() + duration_s
         self.until(lambda: time.monotonic() >= end)
 
+    def skip(self, duration_ns):
+        """Advance the loop's clock, so that its timers fire without a wait. The lease is not affected."""
+        now = self.loop.now
+        self.loop.now = lambda: now() + duration_ns
+
     def close(self):
         self.manager.close()
         self.until(lambda: not self.manager.is_saving, "the journal is written")

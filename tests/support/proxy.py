@@ -1,4 +1,4 @@
-"""A TCP proxy in front of a host's peer port, which plays an attacker on the network path."""
+"""A TCP proxy in front of a host's peer port, which plays a slow network or an attacker on the path."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Proxy:
     """Relays and records the connections to `host`, which must not be running yet. A context manager.
 
     `tamper(connection, data)` returns what to deliver in place of the dialer's `data`. If `intercept` is set,
-    it is called with each new connection instead of relaying it.
+    it is called with each new connection instead of relaying it. New connections wait while `gate` is clear.
     """
 
     def __init__(self, host: Host) -> None:
@@ -44,6 +44,8 @@ class Proxy:
         self.connections: list[Connection] = []
         self.tamper: Callable[[Connection, bytes], bytes] | None = None
         self.intercept: Callable[[Connection], None] | None = None
+        self.gate = threading.Event()
+        self.gate.set()
         self._server = socket.create_server(("127.0.0.1", host.port))
         self._acceptor = threading.Thread(target=self._accept, daemon=True)
         self._acceptor.start()
@@ -55,6 +57,7 @@ class Proxy:
         self._server.shutdown(socket.SHUT_RDWR)
         self._acceptor.join(WAIT_TIMEOUT_S)
         self._server.close()
+        self.gate.set()
         self.cut()
 
     def cut(self) -> None:
@@ -68,6 +71,7 @@ class Proxy:
                 threading.Thread(target=self._serve, args=self._server.accept()[:1], daemon=True).start()
 
     def _serve(self, dialer: socket.socket) -> None:
+        self.gate.wait()
         with dialer, socket.socket() as listener:
             if listener.connect_ex(self.target):
                 return

@@ -13,7 +13,7 @@ from raftctl.net.rpc import CommandServer, Stream
 from raftctl.net.unix_socket import connect_unix
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import TimedOut
-from support.fake_network import DEADLINE_S, read_line
+from support.fake_network import DEADLINE_S, LONG_S, read_line
 
 
 class Node:
@@ -54,7 +54,7 @@ class Node:
 
     def do_wait(self, request):
         self.waiting.set()
-        assert self.release.wait(DEADLINE_S)
+        assert self.release.wait(LONG_S)
         return {"waited": True}
 
 
@@ -69,6 +69,11 @@ def serving(has_secret=False, tcp=("127.0.0.1", 0), unix=None, node=None, **sett
     finally:
         node.release.set()
         listener.close(DEADLINE_S)
+
+
+def limit_send_buffer(listener):
+    """Make sure that 1 MB of unread replies fills the buffers of a new TCP connection."""
+    listener._listeners[0]._servers[0].socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
 
 
 def exchange(sock, *requests):
@@ -86,6 +91,7 @@ class BlockingNode(Node):
     def __call__(self, request, caller, may_wait):
         if request["action"] != "wait":
             return super().__call__(request, caller, may_wait)
+        self.waiting.set()
         while not (caller.is_disconnected() or self.release.wait(0.005)):
             pass
         raise CommandError(ErrorCode.TIMEOUT, "the client disconnected")

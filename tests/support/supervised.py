@@ -25,7 +25,7 @@ from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import ClusterView, Journal, Role, Script
 from raftctl.resources.settings import controller_settings
 from raftctl.util.addresses import Address
-from support.cluster import TOP, WAIT_TIMEOUT_S, wait_for
+from support.cluster import NEVER_S, TOP, WAIT_TIMEOUT_S, wait_for
 
 # The supervisor's messages that require the node to act, and the end of the stream.
 DIRECTIVES = ("stop_node", "resources_stopped", "eof")
@@ -121,7 +121,7 @@ class FakeNode(Connection):
         self.send(ipc.PeersResolved(tuple(peer.endpoint() for peer in peers)))
         return self.send(ipc.NodeListening())
 
-    def publish(self, term, lease_s=600, leading=True):
+    def publish(self, term, lease_s=NEVER_S, leading=True):
         return self.command(
             "publish", incarnation=self.incarnation, term=term, leading=leading, lease_s=lease_s
         )
@@ -135,7 +135,7 @@ class FakeNode(Connection):
             ipc.StateChanged(state, previous, term, leader, reason, (self.address,), "c" * 32, view)
         )
 
-    def lead(self, term, lease_s=600, record=None):
+    def lead(self, term, lease_s=NEVER_S, record=None):
         """Become the leader. The takeover record `record` defaults to the term."""
         return self.publish(term, lease_s).state("LEADER", term, self.address, record=record)
 
@@ -148,6 +148,11 @@ class FakeNode(Connection):
             line = self._received.pop(0) if self._received else self.read()
             if not line or line["received"] in DIRECTIVES:
                 return line and line["received"]
+
+    def pending_directives(self):
+        """Return the directives that the supervisor has sent and `next_directive` has not returned yet."""
+        self.command("noop")
+        return [line["received"] for line in self._received if line["received"] in DIRECTIVES]
 
     def exit(self, status):
         self.command("exit", status=status)
@@ -197,7 +202,7 @@ class SupervisorProcess:
         count=1,
         events=("leader", "follower"),
         *,
-        timeout_s=60,
+        timeout_s=NEVER_S,
         retry=0,
         environ=None,
         stderr=None,
@@ -304,6 +309,12 @@ class SupervisorProcess:
     def wait_for_messages(self, count):
         """Wait until the supervisor has processed `count` messages from its nodes."""
         wait_for(lambda: len(self.message_kinds()) >= count, lambda: f"{count} in {self.message_kinds()}")
+
+    def catch_up_with(self, node):
+        """Wait until the supervisor has processed every message that `node` has sent."""
+        before = self.message_kinds().count("status_line")
+        node.send(ipc.StatusLine("barrier"))
+        wait_for(lambda: self.message_kinds().count("status_line") > before, "the status line is processed")
 
     def message_kinds(self):
         *lines, _partial = (self.directory / "messages").read_text().split("\n")

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import glob
 import os
 import signal
 import socket
 
 import pytest
-from support.cluster import SLOW_ELECTIONS, Cluster, free_ports, wait_for
+from support.cluster import NEVER_S, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, free_ports, freeze, wait_for
 
 from raftctl.client import CommandClient
+from raftctl.util.errors import OutcomeUnknown
 
 
 def socket_path(host):
@@ -22,11 +22,6 @@ def endpoint_of(host, kind):
     if kind == "unix":
         return ("unix", socket_path(host))
     return ("tcp", "127.0.0.1", host.settings["command_port"])
-
-
-def is_stopped(thread):
-    with open(thread, encoding="ascii") as file:
-        return file.read().rpartition(")")[2].split()[0] == "T"
 
 
 def test_client_that_leaks_connections_cannot_exhaust_file_descriptors(tmp_path):
@@ -51,35 +46,36 @@ def test_client_that_leaks_connections_cannot_exhaust_file_descriptors(tmp_path)
 
 
 def test_node_waiting_for_its_port_replies_no_leader(tmp_path):
-    """The request arrives after the unix socket is bound, but before the node finds its port in use."""
+    """The first request may arrive before the node finds its port in use, and then has to expire."""
     with Cluster(tmp_path, 3) as cluster:
         host = cluster.start().leader()
         host.stop()
         with socket.create_server(("127.0.0.1", host.port)):
             host.start()
-            wait_for(lambda: os.path.exists(socket_path(host)), "the socket exists")
-            replies = []
-            while not replies:
-                with (
-                    contextlib.suppress(Exception),
-                    CommandClient([("unix", socket_path(host))], timeout_s=9) as client,
-                ):
-                    replies.append(client.request({"action": "get", "key": "k", "timeoutMs": 1000}))
-        assert replies[0]["error"]["code"] == "no_leader", replies
+            early = wait_for(lambda: host.request("get", key="k", timeoutMs=1000), "the node responds")
+            wait_for(lambda: "not_listening" in host.problem_codes(), "the node finds its port in use")
+            late = host.request("get", key="k")
+        assert early["error"]["code"] == late["error"]["code"] == "no_leader"
+        assert "not listening" in late["error"]["message"]
 
 
 @pytest.mark.parametrize("kind", ["unix", "tcp"])
-def test_join_is_canceled_when_its_client_disconnects(tmp_path, kind):
+def test_join_is_canceled_when_its_client_disconnects(tmp_path, monkeypatch, kind):
+    def time_out_during_the_join(deadline_s):
+        wait_for(lambda: host.request("state")["joining"], "the join has started")
+        raise socket.timeout
+
     with Cluster(tmp_path, 1, command_port=free_ports(1)[0]) as cluster:
         (host,) = cluster.hosts
         del host.settings["clusterNodes"]
         host.write_config()
         cluster.start().leader()
         endpoint = endpoint_of(host, kind)
-        with CommandClient([endpoint], timeout_s=1) as client, contextlib.suppress(Exception):
-            client.request(
-                {"action": "join", "address": "tcp://127.0.0.1:9", "discardData": True, "timeoutMs": 15_000}
-            )
+        join = {"action": "join", "address": "tcp://127.0.0.1:9", "discardData": True}
+        with CommandClient([endpoint], timeout_s=WAIT_TIMEOUT_S) as client:
+            monkeypatch.setattr(client, "_read_line", time_out_during_the_join)
+            with pytest.raises(OutcomeUnknown):
+                client.request({**join, "timeoutMs": NEVER_S * 1000})
         wait_for(lambda: host.request("state")["joining"] is None, "the join is canceled")
 
 
@@ -93,11 +89,11 @@ def test_request_that_timed_out_on_a_frozen_node_does_not_overwrite_a_newer_writ
         host = next(host for host in cluster.hosts if host is not leader)
         endpoint = endpoint_of(host, kind)
         pid = host.node_pid
-        with CommandClient([endpoint], timeout_s=0.5) as client:
+        with CommandClient([endpoint], timeout_s=WAIT_TIMEOUT_S) as client:
             assert client.request({"action": "put", "key": "k", "value": "old"})["ok"]
-            os.kill(pid, signal.SIGSTOP)
-            wait_for(lambda: all(map(is_stopped, glob.glob(f"/proc/{pid}/task/*/stat"))), "it is frozen")
-            with contextlib.suppress(Exception):
+            freeze(pid)
+            client.timeout_s = 0.5
+            with pytest.raises(OutcomeUnknown):
                 client.request({"action": "put", "key": "k", "value": "late"})
         assert leader.request("put", key="k", value="newer")["ok"]
         os.kill(pid, signal.SIGCONT)

@@ -10,6 +10,7 @@ import signal
 import stat
 import subprocess
 import threading
+from concurrent import futures
 
 import pytest
 from support.cluster import (
@@ -23,6 +24,7 @@ from support.cluster import (
     raftctl,
     wait_for,
 )
+from support.proxy import Proxy
 
 
 def cold_start(cluster: Cluster, seed: int) -> Host:
@@ -170,41 +172,59 @@ def test_join_to_a_full_cluster_exits_with_1_and_reports_the_reason(tmp_path, se
         assert eighth.state() == "LEADER"
 
 
-def test_transfer_succeeds_right_after_the_target_starts_or_is_undrained(tmp_path):
-    """A script may send the transfer before the leader has learned of either event."""
-    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
-        leader = cluster.start().leader()
-        successor = next(host for host in cluster.hosts if host is not leader)
-        assert successor.stop() == 0
-        successor.start()
-        assert leader.request("transfer", to=successor.address).get("leader") == successor.address
-        assert cluster.leader() is successor
-        assert leader.request("drain")["ok"]
-        assert successor.request("undrain", member=leader.address)["ok"]
-        assert successor.request("transfer", to=leader.address).get("leader") == leader.address
-        assert successor.stop() == 0
-        successor.start()
-        wait_for(successor.state, "the node responds")  # but it knows no leader yet
-        reply = successor.request("transfer", to=successor.address)
-        assert reply.get("leader") == successor.address, reply
-
-
-def test_drain_by_name_succeeds_right_after_either_node_starts(tmp_path):
-    """A node starts serving clients slightly before it learns the names of its peers."""
+@pytest.fixture
+def proxied(tmp_path):
+    """Yield a running cluster of three named hosts, and the proxies in front of them."""
     cluster = Cluster(tmp_path, 3, **SLOW_ELECTIONS)
     for number, host in enumerate(cluster.hosts):
         host.settings["name"] = f"n{number}"
         host.write_config()
-    with cluster:
-        leader = cluster.start().leader()
-        receiver, drained = (host for host in cluster.hosts if host is not leader)
-        for restarted, action in ((drained, "drain"), (receiver, "undrain")):
-            assert restarted.stop() == 0
-            restarted.start()
-            wait_for(restarted.state, "the node responds")
-            reply = receiver.request(action, member=drained.settings["name"])
-            assert reply["ok"], reply
-            assert drained.request("state")["drained"] == (action == "drain")
+    with contextlib.ExitStack() as stack:
+        proxies = [stack.enter_context(Proxy(host)) for host in cluster.hosts]
+        yield stack.enter_context(cluster).start(), proxies
+
+
+def request_during_restart(proxies, restarted, receiver, action, **fields):
+    """Return the reply to a request that is sent after `restarted` is up, but before it has any peer."""
+    assert restarted.stop() == 0
+    for proxy in proxies:
+        proxy.gate.clear()
+    restarted.start()
+    wait_for(restarted.state, "the node responds")
+    with futures.ThreadPoolExecutor() as pool:
+        reply = pool.submit(receiver.request, action, **fields)
+        # Nothing shows that a request is waiting, so leave time for one that does not wait to fail.
+        futures.wait([reply], timeout=0.3)
+        for proxy in proxies:
+            proxy.gate.set()
+        return reply.result()
+
+
+def test_transfer_succeeds_right_after_the_target_starts_or_is_undrained(proxied):
+    """A script may send the transfer before the leader has learned of either event."""
+    cluster, proxies = proxied
+    leader = cluster.leader()
+    successor = next(host for host in cluster.hosts if host is not leader)
+    reply = request_during_restart(proxies, successor, leader, "transfer", to=successor.address)
+    assert reply["leader"] == successor.address
+    assert cluster.leader() is successor
+    assert leader.request("drain")["ok"]
+    assert successor.request("undrain", member=leader.address)["ok"]
+    assert successor.request("transfer", to=leader.address)["leader"] == leader.address
+    # This time the request goes to the restarted node, which knows no leader yet.
+    reply = request_during_restart(proxies, successor, successor, "transfer", to=successor.address)
+    assert reply["leader"] == successor.address
+
+
+def test_drain_by_name_succeeds_right_after_either_node_starts(proxied):
+    """A node starts serving clients slightly before it learns the names of its peers."""
+    cluster, proxies = proxied
+    leader = cluster.leader()
+    receiver, drained = (host for host in cluster.hosts if host is not leader)
+    for restarted, action in ((drained, "drain"), (receiver, "undrain")):
+        reply = request_during_restart(proxies, restarted, receiver, action, member=drained.settings["name"])
+        assert reply["ok"], reply
+        assert drained.request("state")["drained"] == (action == "drain")
 
 
 def test_follower_and_leader_both_report_a_frozen_or_dead_member(tmp_path):

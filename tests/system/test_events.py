@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import time
 
 import pytest
 from support.cluster import Cluster, Host, free_ports, has_exited, raftctl, wait_for
@@ -219,7 +218,7 @@ def test_p6_no_script_outlives_a_killed_supervisor(tmp_path):
     stubborn = script("stubborn", f"trap '' TERM; {save_pid}; while :; do sleep 1; done")
     check = script("check", f'[ -e "{tmp_path}/state.pid" ] || exit 0; sleep 600 & {save_pid}; {HANG}')
     leader = script("leader", f"{save_pid}; {HANG}")
-    follower = script("follower", f"echo >> {tmp_path}/follower_ran")
+    follower = script("follower", f"cd {tmp_path}; cut -d' ' -f3 /proc/$(cat state.pid)/stat >> follower_ran")
     events = {"leader": leader, "follower": follower, "state": stubborn}
     names = [tmp_path / f"{name}.pid" for name in ("leader", "state", "check")]
     settings = {"events": events, "check": {"run": check, "interval": "200 ms", "timeout": "10 min"}}
@@ -233,12 +232,10 @@ def test_p6_no_script_outlives_a_killed_supervisor(tmp_path):
             lambda: set(pids) <= published_groups(node),
             lambda: f"{pids} are in the lease state: {published_groups(node)}",
         )
-        started = time.monotonic()
         os.kill(host.supervisor.pid, signal.SIGKILL)
         host.supervisor.wait(20)
         host.supervisor = None
         wait_for((tmp_path / "follower_ran").exists, "follower runs")
-        waited_s = time.monotonic() - started
         assert has_exited(pids[0])
         wait_for(lambda: has_exited(node), "the node has exited")
         assert [has_exited(pid) for pid in pids] == [True] * 3
@@ -247,7 +244,8 @@ def test_p6_no_script_outlives_a_killed_supervisor(tmp_path):
         for pid in pids:
             assert f"terminating leftover process group {pid}" in log, log
         # `follower` waits for the `leader` hook's group, but not for the one that ignores SIGTERM.
-        assert (tmp_path / "follower_ran").read_text() == "\n" and waited_s < 20
+        stubborn_state = (tmp_path / "follower_ran").read_text()
+        assert stubborn_state in ("R\n", "S\n", "D\n")
 
 
 def published_groups(node):

@@ -8,18 +8,26 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import time
 
 import pytest
 from support import application
 from support.applications import HookCluster
-from support.cluster import LEADER_HOOK_FINISHED, has_exited, raftctl, wait_for
+from support.cluster import has_exited, raftctl, wait_for
 
 
 @pytest.fixture
 def applications(tmp_path):
     return lambda *args, **options: HookCluster(tmp_path, *args, **options)
+
+
+def wait_started(world):
+    """Return the leader once its `leader` hook has exited. The application runs before that."""
+    host = world.wait_healthy()
+    wait_for(lambda: host.request("status")["resources"]["state"] == "running", "the hook has finished")
+    return host
 
 
 def test_p6_application_stops_first_and_fails_over_without_the_takeover_delay(applications):
@@ -32,7 +40,7 @@ def test_p6_application_stops_first_and_fails_over_without_the_takeover_delay(ap
 
 
 def fail_over_from_a_killed_node(world):
-    """The supervisor reports the stop, so the successor skips the 20 s takeover delay."""
+    """The supervisor reports the stop, so the successor skips the takeover delay."""
     first = world.wait_healthy()
     first.kill_node()
     second = world.assert_fails_over(first, 10)
@@ -40,13 +48,23 @@ def fail_over_from_a_killed_node(world):
     world.assert_fails_over(second, 10)
 
 
+def freeze_until_failover(world, host, node):
+    """Check the cause of the stop, because killing the hung node would lead to a failover too."""
+    before = len(host.log_text())
+    os.kill(node, signal.SIGSTOP)
+    world.assert_fails_over(host, 10)
+    causes = wait_for(
+        lambda: re.findall(r"resources: stopping \((.*)\)", host.log_text()[before:]), "the stop is logged"
+    )
+    assert "the lease expired" in causes
+
+
 def fail_over_from_a_frozen_node(world):
     """Only the supervisor sees the lease expire."""
     first = world.wait_healthy()
     pid = first.node_pid
-    os.kill(pid, signal.SIGSTOP)
     try:
-        world.assert_fails_over(first, 10)
+        freeze_until_failover(world, first, pid)
     finally:
         with contextlib.suppress(ProcessLookupError):  # its supervisor may have killed it by now
             os.kill(pid, signal.SIGCONT)
@@ -56,8 +74,7 @@ def fail_over_and_restart_a_hung_node(world):
     """The application stops when the lease expires, and the node is killed 10 s later."""
     first = world.wait_healthy()
     node = first.node_pid
-    os.kill(node, signal.SIGSTOP)
-    world.assert_fails_over(first, 10)
+    freeze_until_failover(world, first, node)
     wait_for(lambda: has_exited(node), "the supervisor kills it")
     wait_for(lambda: first.state() == "FOLLOWER", "it is started again")
 
@@ -93,8 +110,7 @@ def test_p6_successor_waits_for_the_application_even_after_the_delay(application
 
 def wait_while_the_old_host_is_stopping(world):
     """Pitfall 9.1."""
-    first = world.wait_healthy()
-    first.wait_for_log(LEADER_HOOK_FINISHED)
+    first = wait_started(world)
     first.kill_node()
     world.wait_running(other_than=first)
     world.assert_exclusive(2)
@@ -102,8 +118,7 @@ def wait_while_the_old_host_is_stopping(world):
 
 def wait_across_two_leader_changes(world):
     """L2 dies while waiting for L1's application, so L3 must wait for it too (pitfall 9.2)."""
-    first = world.wait_healthy()
-    first.wait_for_log(LEADER_HOOK_FINISHED)
+    first = wait_started(world)
     first.kill_node()
 
     def waits_for_first(host):
@@ -231,9 +246,8 @@ def switch_over_on_leave(world):
 
 
 def block_takeover_until_a_failed_stop_succeeds(world):
-    first = world.wait_healthy()
+    first = wait_started(world)
     before = len(world.lines())
-    first.wait_for_log(LEADER_HOOK_FINISHED)
     stop_fails = application.stop_fails_file(world.directory, str(first.port))
     open(stop_fails, "w").close()
     assert raftctl("-c", first.config, "transfer", "--timeout", "40").returncode == 1
@@ -260,8 +274,7 @@ def test_p6_frozen_host_is_fenced_before_the_application_starts_elsewhere(applic
     script.chmod(0o755)
     fence = {"run": str(script), "required": True}
     with applications((0.0, 0.0, 0.0), delays=("1 s",) * 3, fence=fence) as world:
-        first = world.wait_healthy()
-        first.wait_for_log(LEADER_HOOK_FINISHED)
+        first = wait_started(world)
         with open(application.pid_file(world.directory, str(first.port)), encoding="ascii") as file:
             frozen = [first.supervisor.pid, first.node_pid, int(file.read())]
         for pid in frozen:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import itertools
 import os
+import signal
 
 import pytest
-from support.cluster import Cluster, Host, wait_for
+from support.cluster import SLOW_ELECTIONS, Cluster, Host, wait_for
 from support.small_disks import filler, small_disks
 
 VALUE = "x" * 200_000
@@ -25,6 +26,22 @@ def put_until_refused(host: Host, first: int):
     raise AssertionError("never refused")
 
 
+def count_full_disks(cluster: Cluster) -> int:
+    return sum(host.request("status")["diskFull"] for host in cluster.hosts)
+
+
+def wait_for_leader(cluster: Cluster, after_term: int = 0):
+    """Return the reply to `state` of a leader of a later term."""
+
+    def find():
+        replies = (host.request("state") for host in cluster.hosts)
+        return next(
+            (each for each in replies if each["state"] == "LEADER" and each["term"] > after_term), None
+        )
+
+    return wait_for(find, f"a leader after term {after_term}")
+
+
 def check_values(host: Host, upto: int):
     for number in range(upto - 20, upto):
         assert host.request("get", key=f"key {number % 20}")["value"].startswith(f"{number} xxx")
@@ -32,48 +49,38 @@ def check_values(host: Host, upto: int):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting small file systems needs root")
 def test_p3_full_disks_reject_writes_still_elect_and_recover_when_space_is_freed(tmp_path):
-    cluster = Cluster(tmp_path, 3)
+    cluster = Cluster(tmp_path, 3, **SLOW_ELECTIONS)
     with small_disks(cluster.hosts), cluster:
         leader = cluster.start().leader()
         count, error = put_until_refused(leader, 0)
         assert error["code"] == "store_full", error
         assert 40 < count < 100
+        wait_for(lambda: count_full_disks(cluster) == 3, "every disk is full")
         for _ in range(20):
             assert put(leader, count)["error"]["code"] == "store_full"
         check_values(leader, count)  # no rejected write took effect
-        full = wait_for(
-            lambda: [host for host in cluster.hosts if host.request("status")["diskFull"]],
-            "status reports a full disk",
-        )
-        for host in full:
+        for host in cluster.hosts:
             host.wait_for_log("no space left")
             host.wait_for_log(os.path.join(host.directory, "data", "log"))
-        # Voting needs no space, so a killed leader is still replaced.
-        term = leader.request("state")["term"]
-        leader.kill_node()
-        wait_for(
-            lambda: any(
-                host.request("state").get("term", 0) > term and host.state() == "LEADER"
-                for host in cluster.hosts
-            ),
-            "another leader",
-        )
+        # Voting needs no space, so a killed leader is still replaced. The first one may have switched over.
+        state = wait_for_leader(cluster)
+        os.kill(state["pid"], signal.SIGKILL)
+        wait_for_leader(cluster, after_term=state["term"])
         leader = cluster.leader()
         check_values(leader, count)
         for host in cluster.hosts:
             os.unlink(filler(host))
+        wait_for(lambda: count_full_disks(cluster) == 0, "no disk is full")
+        # The leader learns that from the followers' next replies.
         wait_for(lambda: put(leader, count).get("ok"), "a write after space was freed")
         assert put(leader, count + 1)["ok"]
         wait_for(
             lambda: any("free space again" in host.log_text() for host in cluster.hosts), "recovery is logged"
         )
-        wait_for(
-            lambda: not any(host.request("status")["diskFull"] for host in cluster.hosts), "no disk is full"
-        )
         for host in cluster.hosts:
             assert host.stop() == 0
-        for host in cluster.hosts:
-            host.start()
+        cluster.restore_election_timeouts()
+        cluster.start()
         check_values(cluster.leader(), count + 2)
 
 

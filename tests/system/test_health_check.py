@@ -7,13 +7,21 @@ import signal
 import time
 
 from support.applications import HookCluster
-from support.cluster import raftctl, wait_for
+from support.cluster import TOP, WITH_SITE, raftctl, wait_for
 
 SCRIPT = """#!/bin/sh
 cd '{directory}'
 [ -e {port}.hangs ] && sleep 600
 [ -e {port}.fails ] && {{ echo no route; exit 7; }}
 exit 0
+"""
+# A new leader normally stays for 10 s even if it prefers another host, which would hide a failback.
+NO_TENURE = """
+import os
+from raftctl.raft import priority
+assert priority.MIN_TENURE
+priority.MIN_TENURE = 0
+open(f"{__file__}.{os.getpid()}", "w").close()
 """
 
 
@@ -51,8 +59,15 @@ class CheckedCluster(HookCluster):
         )
 
 
-def test_p6_host_whose_check_fails_or_hangs_does_not_lead(tmp_path):
-    with CheckedCluster(tmp_path) as world:
+def test_p6_host_whose_check_fails_or_hangs_does_not_lead(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(NO_TENURE)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), TOP]))
+    world = CheckedCluster(tmp_path)
+    for host in world.cluster.hosts:
+        host.program = WITH_SITE
+    with world:
+        for host in world.cluster.hosts:
+            assert (tmp_path / f"sitecustomize.py.{host.node_pid}").exists(), "the node is not patched"
         switch_over_without_failback(world)
         keep_resources_until_a_healthy_host_exists(world)
         treat_a_hung_check_as_failed(world)
@@ -107,10 +122,7 @@ def test_every_host_reports_failovers_that_the_check_keeps_causing(tmp_path):
         host.write_config()
 
     def codes():
-        return [
-            [problem["code"] for problem in host.request("status").get("problems", ())]
-            for host in world.cluster.hosts
-        ]
+        return [host.problem_codes() for host in world.cluster.hosts]
 
     with world:
         for _ in range(5):

@@ -87,7 +87,8 @@ def test_history_names_the_operator_and_survives_a_restart_and_a_torn_tail(clust
     wait_for(follower.state, "the follower is back")
     after = history(follower)
     assert after[: len(before)] == before
-    assert [entry["event"] for entry in after[len(before) :]][:2] == ["stopping", "started"]
+    added = [entry["event"] for entry in after[len(before) :]]
+    assert [event for event in added if event in ("stopping", "exited", "started")] == ["stopping", "started"]
 
 
 def agreed_cause(cluster, former):

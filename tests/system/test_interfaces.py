@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support import namespaces
+from support.cluster import NEVER_S
 from support.namespaces import Network, run
 
 from raftctl import ipc
@@ -19,6 +20,7 @@ from raftctl.resources.vip import interfaces, presence
 from raftctl.resources.vip.interfaces import InterfaceWatch
 from raftctl.resources.vip.netlink import PAUSED_LIFETIME_S, RouteSocket
 from raftctl.util.event_loop import Loop
+from raftctl.util.quantities import SECOND
 
 TIMEOUT_NS = 20_000_000_000
 
@@ -70,7 +72,8 @@ class Watcher:
         run_until(self.loop, lambda: self.problem, problem)
 
 
-def test_lost_carrier_or_subnet_is_debounced_and_the_leader_recovers_at_once(loop):
+def test_lost_carrier_or_subnet_is_debounced_and_the_leader_recovers_at_once(loop, monkeypatch):
+    monkeypatch.setattr(interfaces, "STABLE_NS", NEVER_S * SECOND)  # only a follower waits for this
     watcher = Watcher(loop, is_leader=True, election_min_ns=2_600_000_000)
     until = watcher.until
     started = loop.now()

@@ -12,6 +12,22 @@ import threading
 import pytest
 from support.cluster import PROGRAM, WAIT_TIMEOUT_S, WITH_SITE, has_exited, wait_for
 
+# A sitecustomize module. Once the cluster's directory exists, startup pauses until standard input is closed.
+PAUSE_AFTER_MKDIR = """
+import os, sys
+real_mkdir = os.mkdir
+
+def mkdir(path, *args, **options):
+    real_mkdir(path, *args, **options)
+    if os.path.dirname(path) == os.environ["TMPDIR"]:
+        os.mkdir = real_mkdir
+        real_mkdir("paused")
+        os.read(0, 1)
+
+if "--local" in sys.argv:
+    os.mkdir = mkdir
+"""
+
 
 class Local:
     def __init__(self, directory, *args):
@@ -91,16 +107,18 @@ def test_local_cluster_prints_working_commands_fails_over_and_cleans_up(tmp_path
 def test_signal_during_startup_leaves_nothing_behind(tmp_path, number):
     temporary = tmp_path / "tmp"
     temporary.mkdir()
-    environment = dict(os.environ, TMPDIR=str(temporary))
+    (tmp_path / "sitecustomize.py").write_text(PAUSE_AFTER_MKDIR)
+    environment = dict(os.environ, TMPDIR=str(temporary), PYTHONPATH=str(tmp_path))
     process = subprocess.Popen(
-        [*PROGRAM, "start", "--local", "3"],
+        [*WITH_SITE, "start", "--local", "3"],
         env=environment,
         cwd=tmp_path,
+        stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         start_new_session=True,
     )
-    wait_for(lambda: list(temporary.iterdir()), "its directory")
+    wait_for((tmp_path / "paused").exists, "startup has paused")
     process.send_signal(number)
-    process.wait(WAIT_TIMEOUT_S)
-    assert list(temporary.iterdir()) == []
+    process.stdin.close()
+    assert (process.wait(WAIT_TIMEOUT_S), list(temporary.iterdir())) == (0, [])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import signal
 
@@ -63,7 +62,7 @@ class Job:
         return process
 
     def row(self, host):
-        rows = json.loads(host.raftctl("lock", "--list", "--json").stdout)["locks"]
+        rows = host.read_json("lock", "--list")["locks"]
         return next((row for row in rows if row["name"] == self.name), None)
 
     def revision(self, host):

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import time
 
 import pytest
-from support.cluster import WAIT_TIMEOUT_S, wait_for
+from support.cluster import SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
 from support.web import fetch, web_cluster
 
 from raftctl.kv.jobs import JOB_PREFIX
@@ -17,7 +16,7 @@ METRIC = "raftctl_once_last_success_timestamp_seconds"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with web_cluster(tmp_path_factory.mktemp("once"), 3) as hosts:
+    with web_cluster(tmp_path_factory.mktemp("once"), 3, **SLOW_ELECTIONS) as hosts:
         hosts.start().leader()
         yield hosts
 
@@ -41,7 +40,7 @@ def statuses(processes):
 
 
 def row(host, name):
-    rows = json.loads(host.raftctl("once", "--list", "--json").stdout)["jobs"]
+    rows = host.read_json("once", "--list")["jobs"]
     return next((each for each in rows if each["name"] == name), {})
 
 
@@ -98,12 +97,13 @@ def test_live_run_makes_the_next_slot_skip(cluster, tmp_path):
     assert row(leader, "slow")["status"] == "succeeded"
 
 
-def test_run_that_falls_into_a_failover_happens_on_the_new_leader(cluster, tmp_path):
-    former = cluster.leader()
-    waiters = spawn([host for host in cluster.hosts if host is not former], tmp_path / "late")
-    former.kill()
-    assert statuses(waiters) == {0}
-    leader = cluster.leader()
-    former.start()
-    assert statuses(spawn([former], tmp_path / "late")) == {0}
-    assert (tmp_path / "late").read_text().split() == [str(leader.port)]
+def test_run_that_falls_into_a_failover_happens_on_the_new_leader(tmp_path):
+    with Cluster(tmp_path, 3) as cluster:
+        former = cluster.start().leader()
+        waiters = spawn([host for host in cluster.hosts if host is not former], tmp_path / "late")
+        former.kill()
+        assert statuses(waiters) == {0}
+        leader = cluster.leader()
+        former.start()
+        assert statuses(spawn([former], tmp_path / "late")) == {0}
+        assert (tmp_path / "late").read_text().split() == [str(leader.port)]

@@ -8,7 +8,7 @@ import re
 import subprocess
 import threading
 
-from support.cluster import Cluster, Host, free_ports, wait_for
+from support.cluster import SLOW_ELECTIONS, Cluster, Host, free_ports, wait_for
 
 
 def move(host, port, listed=None):
@@ -26,15 +26,15 @@ def move(host, port, listed=None):
 
 def members(host):
     """Return the host's map from instance to address."""
-    return {row["instance"]: row["address"] for row in host.request("status").get("members", ())}
+    return {row["instance"]: row["address"] for row in host.request("status")["members"]}
 
 
 def identities(cluster):
-    return {host.request("state").get("instance"): host.address for host in cluster.hosts}
+    return {host.request("state")["instance"]: host.address for host in cluster.hosts}
 
 
 def test_p7_members_can_change_ports_but_a_clone_cannot_take_over(tmp_path):
-    with Cluster(tmp_path, 3) as cluster:
+    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
         leader = cluster.start().leader()
         before = set(identities(cluster))
         check_port_change_under_writes(cluster, leader)
@@ -101,6 +101,7 @@ def check_all_ports_change(cluster):
     listed = [f"tcp://127.0.0.1:{port}" for port in ports]
     for host, port in zip(cluster.hosts, ports):
         move(host, port, listed)
+    cluster.restore_election_timeouts()
     leader = cluster.start().leader()
     assert leader.request("get", key="kept")["value"] == "yes"
     for host in cluster.hosts:

@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support import packing
-from support.cluster import SLOW_ELECTIONS, TOP, Cluster, wait_for
+from support.blocking_reads import instrument, wait_until_blocked
+from support.cluster import SLOW_ELECTIONS, TOP, WAIT_TIMEOUT_S, Cluster, freeze, wait_for
 
 import raftctl
 from raftctl.client import MAX_WAIT_S
@@ -20,13 +21,13 @@ from raftctl.util.error_codes import ErrorCode
 @pytest.fixture(scope="module")
 def host(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("client"), 1, **SLOW_ELECTIONS) as cluster:
-        yield cluster.start().leader()
+        yield instrument(cluster).start().leader()
 
 
 @pytest.fixture
 def client(host):
     wait_for(lambda: host.state() == "LEADER", "the node leads")
-    with raftctl.connect(host.config, timeout=MAX_WAIT_S) as client:
+    with raftctl.connect(host.config, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 
@@ -60,13 +61,16 @@ def test_items_and_watch_join_the_pages_of_a_long_reply(client):
     assert client.items("long/") == next(client.watch("long/", prefix=True)) == expected
 
 
-def test_watch_yields_each_state_while_the_client_is_used_for_other_requests(client):
+def test_watch_yields_each_state_while_the_client_is_used_for_other_requests(host, client):
     states = client.watch("watched")
     assert next(states) == []
     revision = client.put("watched", "v")
     assert next(states) == [("watched", b"v", revision)]
-    client.delete("watched")
-    assert next(states) == []
+    with ThreadPoolExecutor(1) as pool:
+        change = pool.submit(next, states)
+        wait_until_blocked(host, "watched")
+        client.delete("watched")
+        assert change.result() == []
 
 
 @pytest.mark.parametrize(("key", "size"), [("", 1), ("k" * 2000, 1), ("k", 500_000)], ids=range(3))
@@ -85,7 +89,7 @@ def test_a_bytes_key_is_a_type_error(client, method, arguments):
         next(getattr(client, method)(b"k", *arguments))
 
 
-def test_threads_that_share_a_client_get_their_own_replies_even_during_a_watch(client):
+def test_threads_that_share_a_client_get_their_own_replies_even_during_a_watch(host, client):
     keys = [f"thread/{number}" for number in range(4)]
     items = [(key, b"v", client.put(key, "v")) for key in keys]
     states = client.watch("thread/done")
@@ -93,6 +97,7 @@ def test_threads_that_share_a_client_get_their_own_replies_even_during_a_watch(c
     with ThreadPoolExecutor(1 + len(keys)) as pool:
         change = pool.submit(next, states)
         try:
+            wait_until_blocked(host, "thread/done")
             assert list(pool.map(client.get, keys * 25)) == items * 25
         finally:
             revision = client.put("thread/done", "v")
@@ -133,7 +138,7 @@ def test_an_interrupted_request_does_not_leave_its_reply_to_the_next(client, mon
 def test_without_a_reply_only_a_write_has_an_unknown_outcome(host, client):
     pid = host.node_pid
     client.timeout = 0.01
-    os.kill(pid, signal.SIGSTOP)
+    freeze(pid)
     try:
         with pytest.raises(raftctl.OutcomeUnknown) as unknown:
             client.put("frozen", "v")

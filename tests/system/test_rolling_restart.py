@@ -8,7 +8,7 @@ import shutil
 import threading
 
 import pytest
-from support.cluster import SLOW_ELECTIONS, Cluster, wait_for
+from support.cluster import NEVER_S, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
 
 from raftctl.cli.install import rolling_restart, svcinstall
 from raftctl.cli.install.svcinstall import run_systemctl
@@ -40,7 +40,7 @@ class Services:
         if self.comes_back:
             host.start()
 
-    def restart(self, host, timeout=60.0):
+    def restart(self, host, timeout=NEVER_S):
         options = argparse.Namespace(config=host.config, node=None, all=False, user=False, timeout=timeout)
         return rolling_restart.restart(options, self.host)
 
@@ -54,12 +54,22 @@ def services(tmp_path, monkeypatch):
         yield Services(cluster.start(), tmp_path, monkeypatch)
 
 
-def test_hosts_restart_one_at_a_time_and_leader_last(services):
+def test_hosts_restart_one_at_a_time_and_leader_last(services, monkeypatch):
+    holders = []
+
+    def systemctl(*arguments):
+        # The check for a quorum also holds the others back, but only once this host is down.
+        holders.append(leader.request("get", key=rolling_restart.LOCK_KEY).get("value"))
+        services.systemctl(*arguments)
+
+    monkeypatch.setattr(svcinstall, "run_systemctl", systemctl)
     cluster = services.cluster
     leader = cluster.leader()
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         # On one host, both the package manager and an operator request a restart.
-        assert list(pool.map(services.restart, [*cluster.hosts, leader])) == [0] * 4
+        statuses = pool.map(lambda host: services.restart(host, WAIT_TIMEOUT_S), [*cluster.hosts, leader])
+        assert list(statuses) == [0] * 4
+    assert holders == [host.address for host in services.restarted]
     assert len(services.restarted) == 4 and services.restarted[-2:] == [leader, leader]
     assert cluster.leader().request("get", key=rolling_restart.LOCK_KEY)["error"]["code"] == "not_found"
 

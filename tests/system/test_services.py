@@ -7,7 +7,7 @@ import os
 import time
 from pathlib import Path
 
-from support.cluster import WAIT_TIMEOUT_S, Cluster, wait_for
+from support.cluster import SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
 from support.fake_systemctl import FakeSystemctl
 from support.reloading import reload
 
@@ -79,7 +79,7 @@ def test_p6_units_are_active_only_on_the_leader(tmp_path):
 
 
 def test_every_host_says_what_is_down_until_a_broken_replacement_is_undone(tmp_path):
-    with Cluster(tmp_path, 2, services="web.service") as cluster:
+    with Cluster(tmp_path, 2, services="web.service", **SLOW_ELECTIONS) as cluster:
         start(cluster)
         leader = cluster.leader()
         wait_for(lambda: leader.request("status")["resources"]["state"] == "running", leader.log_text)
@@ -142,7 +142,7 @@ def test_doctor_names_every_init_script(tmp_path):
 
 
 def test_p6_removing_a_unit_and_adding_it_again_does_not_forgive_its_failed_stop(tmp_path):
-    with Cluster(tmp_path, 2, services=["db.service", "web.service"]) as cluster:
+    with Cluster(tmp_path, 2, services=["db.service", "web.service"], **SLOW_ELECTIONS) as cluster:
         start(cluster)
         leader = cluster.leader()
         (standby,) = [host for host in cluster.hosts if host is not leader]
@@ -170,7 +170,7 @@ def test_p6_removing_a_unit_and_adding_it_again_does_not_forgive_its_failed_stop
 
 
 def test_a_job_that_waited_for_a_failover_starts_after_the_units(tmp_path):
-    with Cluster(tmp_path, 2, services="db.service") as cluster:
+    with Cluster(tmp_path, 2, services="db.service", **SLOW_ELECTIONS) as cluster:
         start(cluster)
         leader = cluster.leader()
         (standby,) = [host for host in cluster.hosts if host is not leader]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 
-from support.cluster import Cluster, Host, raftctl, wait_for
+from support.cluster import SLOW_ELECTIONS, Cluster, Host, raftctl, wait_for
 
 from raftctl.storage.snapshots import is_snapshot_name
 
@@ -39,7 +39,7 @@ def fill(host: Host, first: int, count: int) -> None:
 
 def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_path):
     """Pitfall 4.2."""
-    with Cluster(tmp_path, 3) as cluster:
+    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
         leader = cluster.start().leader()
         lagging = next(host for host in cluster.hosts if host is not leader)
         fill(leader, 0, 3)
@@ -63,9 +63,8 @@ def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_pat
         fill(leader, ROUNDS + 3, 2)
         for host in cluster.hosts:
             assert host.stop() == 0
-        for host in cluster.hosts:
-            host.start()
-        leader = cluster.leader()
+        cluster.restore_election_timeouts()
+        cluster.start().leader()
         for host in cluster.hosts:
             wait_for(lambda host=host: status_of(host)["snapshotIndex"] > 50, "the snapshot is loaded")
             found = host.request("get", key=f"key {(ROUNDS + 4) % KEYS}")["value"]
@@ -75,7 +74,7 @@ def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_pat
 
 
 def test_p9_full_store_rejects_only_writes_that_exceed_limit(tmp_path):
-    with Cluster(tmp_path, 2, storeLimit="1 MiB") as cluster:
+    with Cluster(tmp_path, 2, storeLimit="1 MiB", **SLOW_ELECTIONS) as cluster:
         leader = cluster.start().leader()
         follower = next(host for host in cluster.hosts if host is not leader)
         for key in range(5):

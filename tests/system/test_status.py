@@ -11,7 +11,7 @@ import subprocess
 import time
 
 import pytest
-from support.cluster import PROGRAM, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, raftctl, wait_for
+from support.cluster import PROGRAM, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, freeze, raftctl, wait_for
 
 
 @pytest.fixture(scope="module")
@@ -51,8 +51,8 @@ def test_frozen_member_delays_status_only_briefly(cluster):
     leader = cluster.leader()
     frozen = next(host for host in cluster.hosts if host is not leader)
     pid = frozen.node_pid
-    os.kill(frozen.supervisor.pid, signal.SIGSTOP)  # otherwise it would kill the frozen node
-    os.kill(pid, signal.SIGSTOP)
+    freeze(frozen.supervisor.pid)  # otherwise it would kill the frozen node
+    freeze(pid)
     try:
         started = time.monotonic()
         row = rows(leader)[frozen.address]
@@ -69,6 +69,8 @@ def test_cluster_file_commands_pick_a_node_automatically(cluster):
         assert result.returncode == 0, result.stderr
         return result.stdout
 
+    # Another test may just have frozen a member.
+    wait_for(lambda: not any(host.problem_codes() for host in cluster.hosts), "no host reports a problem")
     run("put", "a/1", "one")
     run("put", "a/2", "two\nlines")
     assert run("get", "a/1") == b"one" and run("keys", "a/") == b"a/1\na/2\n"

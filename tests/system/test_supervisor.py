@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import socket
 
 import pytest
-from support.cluster import WAIT_TIMEOUT_S, has_exited, wait_for
+from support.cluster import NEVER_S, WAIT_TIMEOUT_S, freeze, has_exited, wait_for
 from support.journal_file import write_journal
 from support.release_peer import Peer
 from support.supervised import start_supervisor  # noqa: F401 (fixture)
@@ -16,6 +15,9 @@ from support.supervised import start_supervisor  # noqa: F401 (fixture)
 from raftctl import ipc
 from raftctl.cluster import hello
 from raftctl.raft.messages import Release
+
+# Logged as soon as the supervisor decides to run `leader`, even if the hook never gets to start.
+RESOURCES_STARTING = "resources: starting"
 
 # --- startup and graceful shutdown
 
@@ -29,7 +31,9 @@ def test_shutdown_runs_follower_and_stop_hooks_before_node_exits(start_superviso
     supervisor.signal()
     node.acknowledge_stop()
     supervisor.hook("follower(7)").exit()
-    supervisor.hook("stop(7)").exit()
+    stop = supervisor.hook("stop(7)")
+    assert node.pending_directives() == []
+    stop.exit()
     node.finish_stop()
     assert supervisor.wait() == 0
     assert supervisor.message_kinds() == [
@@ -53,6 +57,7 @@ def test_sigterm_and_sigint_stop_follower_without_running_hooks(start_supervisor
     node.acknowledge_stop()
     node.finish_stop()
     assert supervisor.wait() == 0
+    assert supervisor.log().count("[Event: follower] starting") == 1
 
 
 def test_p5_hook_gets_environment_and_json_and_its_output_is_logged(start_supervisor):
@@ -106,20 +111,24 @@ def test_p2_leader_hook_does_not_start_without_published_lease(start_supervisor)
     supervisor = start_supervisor()
     node = supervisor.node().start_up()
     node.state("LEADER", 5, node.address)
+    supervisor.catch_up_with(node)
     node.follow(6)
     supervisor.hook("follower(6)").exit()
     # A lease for a different term does not count.
     node.publish(6).state("LEADER", 7, node.address)
+    supervisor.catch_up_with(node)
     node.follow(8)
     node.lead(9)
     supervisor.hook("leader(9)").exit()
     stop_leading(supervisor, node, 9)
+    assert supervisor.log().count(RESOURCES_STARTING) == 1
 
 
 def test_p2_lease_published_after_state_change_starts_hook(start_supervisor):
     supervisor = start_supervisor()
     node = supervisor.node().start_up()
     node.state("LEADER", 5, node.address)
+    supervisor.catch_up_with(node)
     node.publish(5)
     supervisor.hook("leader(5)").exit()
     stop_leading(supervisor, node, 5)
@@ -150,7 +159,7 @@ def test_p5_renewed_lease_keeps_leader_hook_running(start_supervisor):
     node = supervisor.node().start_up()
     node.lead(5, lease_s=2)
     hook = supervisor.hook("leader(5)", meanwhile=lambda: node.publish(5, lease_s=2))
-    node.publish(5, lease_s=600)
+    node.publish(5, lease_s=NEVER_S)
     # Wait until the earlier leases would have expired.
     with pytest.raises(socket.timeout):
         hook.connection.settimeout(2.2)
@@ -243,11 +252,14 @@ def test_p4_node_death_kills_leader_hook_despite_valid_lease(start_supervisor):
     supervisor.signal(signal.SIGKILL)
 
 
-def test_p4_term_that_this_node_did_not_lead_is_not_released(start_supervisor):
+@pytest.mark.parametrize("has_lock", [False, True], ids=["no lock", "another incarnation"])
+def test_p4_term_that_this_node_did_not_lead_is_not_released(start_supervisor, has_lock):
     """Pitfall 1.3: a second daemon that finds the directory locked must not release the leader's term."""
     supervisor = start_supervisor()
     peer = Peer("tcp://h2:8089")
     node = supervisor.node()
+    if has_lock:
+        node.send(ipc.NodeLoaded("n1", node.incarnation + 1, 0, "c" * 32))
     node.send(ipc.PeersResolved((peer.endpoint(),)))
     node.publish(7)
     node.exit(6)
@@ -275,7 +287,7 @@ def test_unread_messages_of_dead_node_still_lead_to_release(start_supervisor):
     supervisor = start_supervisor(events=())
     peer = Peer("tcp://h2:8089")
     node = supervisor.node()
-    os.kill(supervisor.process.pid, signal.SIGSTOP)
+    freeze(supervisor.process.pid)
     node.start_up(incarnation=9, peers=[peer]).lead(7)
     node.kill()
     os.kill(supervisor.process.pid, signal.SIGCONT)
@@ -362,14 +374,21 @@ def test_node_that_leaves_its_cluster_runs_follower_and_restarts_immediately(sta
 def test_p6_every_node_sees_supervisor_death_while_other_children_run(start_supervisor):
     """Pitfalls 9.4 and 11.3: no other child inherits the supervisor's end of a socket."""
     supervisor = start_supervisor(2)
-    nodes = [supervisor.node().start_up(), supervisor.node().start_up()]
-    nodes[0].follow(1)
+    first, second = sorted([supervisor.node(), supervisor.node()], key=lambda node: node.address)
+    second.start_up()
+    first.start_up().follow(1)
     hook = supervisor.hook()
-    supervisor.signal(signal.SIGKILL)
-    assert [node.next_directive() for node in nodes] == ["eof", "eof"]
-    # Cleanup only. The hook may already have died on its broken output pipe.
-    with contextlib.suppress(BrokenPipeError):
-        hook.exit()
+    # A child that exits closes what it has inherited. The hook would exit on writing to a broken pipe, and
+    # the second node at its own EOF.
+    wait_for(lambda: "hook output" in supervisor.log(), supervisor.log)
+    freeze(second.pid)
+    try:
+        supervisor.signal(signal.SIGKILL)
+        assert first.next_directive() == "eof"
+    finally:
+        os.kill(second.pid, signal.SIGCONT)
+    assert second.next_directive() == "eof"
+    hook.exit()
 
 
 # --- unresponsive nodes
@@ -437,10 +456,14 @@ def test_p6_second_daemon_ignores_journal_of_running_one(start_supervisor):
 def test_p6_leftover_resources_are_stopped_first(start_supervisor):
     supervisor = start_supervisor()
     node = supervisor.node().start_up(journal=supervisor.journal(12, 7))
-    supervisor.hook("follower(7)").exit()
+    cleanup = supervisor.hook("follower(7)")
     node.lead(9, record=20)
+    supervisor.catch_up_with(node)
+    cleanup.exit()
     supervisor.hook("leader(9)").exit()
     stop_leading(supervisor, node, 9)
+    log = supervisor.log()
+    assert log.index("[Event: follower] finished: status 0") < log.index(RESOURCES_STARTING)
 
 
 def test_exception_in_thread_ends_supervisor(start_supervisor):
@@ -493,13 +516,14 @@ def test_second_signal_kills_running_hook_and_skips_stop_hook(start_supervisor):
 
 
 def test_second_signal_does_not_wait_for_hung_node(start_supervisor):
-    supervisor = start_supervisor(events=())
+    supervisor = start_supervisor(events=(), patch=f"child._REPLY_TIMEOUT_NS = {NEVER_S} * 10**9")
     node = supervisor.node().start_up()
-    os.kill(node.pid, signal.SIGSTOP)
+    freeze(node.pid)
     supervisor.signal(signal.SIGINT)
     # The kernel may merge two identical signals, so send a different one.
     supervisor.signal(signal.SIGTERM)
     assert supervisor.wait() == 0 and has_exited(node.pid)
+    assert "killing the node process: a second stop signal was received" in supervisor.log()
 
 
 def test_sighup_stops_supervisor_only_if_terminal_is_lost(start_supervisor):
@@ -509,8 +533,9 @@ def test_sighup_stops_supervisor_only_if_terminal_is_lost(start_supervisor):
     os.close(theirs)
     node = supervisor.node().start_up()
     supervisor.signal(signal.SIGHUP)
-    node.send(ipc.StatusLine("still here"))
-    wait_for(lambda: "status_line" in supervisor.message_kinds(), "the status line is processed")
+    wait_for(lambda: "SIGHUP" in supervisor.own_log(), supervisor.own_log)
+    supervisor.catch_up_with(node)
+    assert node.pending_directives() == []
     os.close(ours)
     supervisor.signal(signal.SIGHUP)
     node.acknowledge_stop()
@@ -527,8 +552,10 @@ def test_leader_hook_does_not_start_during_shutdown(start_supervisor):
     supervisor.signal()
     node.acknowledge_stop()
     node.lead(2)
+    supervisor.catch_up_with(node)
     node.finish_stop()
     assert supervisor.wait() == 0
+    assert RESOURCES_STARTING not in supervisor.log()
     assert "[Event: leader]" not in supervisor.log()
 
 
@@ -593,6 +620,8 @@ def test_supervisor_and_each_node_have_separate_logs(start_supervisor):
         node.start_up()
     nodes[0].follow(1)
     supervisor.hook().exit()
+    # A thread writes the log, and it follows the rotation from its next line on.
+    wait_for(lambda: "[Event: follower]" in supervisor.log(), supervisor.log)
     os.rename(supervisor.directory / "8001.log", supervisor.directory / "rotated")
     supervisor.signal(signal.SIGHUP)
     nodes[0].lead(2)

@@ -303,7 +303,8 @@ class Writer:
     def run(self):
         while not self._stop.is_set():
             key = f"{self.host.port}/{len(self.acknowledged) + len(self.errors)}"
-            reply = self.host.request("put", key=key, value="v")
+            # If the leader's reply is lost with its connection, a forwarded write ends only by expiring.
+            reply = self.host.request("put", key=key, value="v", timeoutMs=10_000)
             if reply["ok"]:
                 self.acknowledged.append(key)
             else:

@@ -178,9 +178,15 @@ def test_p6_pause_during_conflict_keeps_vip():
     assert (
         run("""
 on_other_host("ip", "address", "add", "10.0.0.50/32", "dev", "far")
+set_timing("PROBE_TIMEOUT_NS", 600 * 10**9)         # normally 1 s, after which the VIP is taken anyway
+replies = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
+replies.bind(("near", 0x0806))
+replies.settimeout(20)
 pid, sock = vip_process.start(lambda: 10**9)
 send(sock, timing.VipGoal.HOLD)
-time.sleep(0.3)
+for _ in range(timing._PROBES + 1):                 # a second check shows that the first found the conflict
+    replies.recv(100)
+assert "10.0.0.50" not in ip("address", "show", "near")
 send(sock, timing.VipGoal.KEEP)
 print(stop_vip(pid, sock), "10.0.0.50" in ip("address", "show", "near"))
 """)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
+import os
+import socket
 import subprocess
-import time
 
 import pytest
-from support.cluster import PROGRAM, WAIT_TIMEOUT_S, Cluster, raftctl, wait_for
+from support.cluster import NEVER_S, PROGRAM, WAIT_TIMEOUT_S, Cluster, raftctl, wait_for
+
+from raftctl.net.unix_socket import connect_unix
 
 
 @pytest.fixture
@@ -50,10 +54,13 @@ def test_pending_wait_does_not_delay_shutdown(cluster):
     host = cluster.hosts[0]
     host.start()
     wait_for(host.state, "the node to answer")
-    wait = waiting(host, "leader", "--timeout", "3")
-    time.sleep(0.5)
-    started = time.monotonic()
-    assert host.stop() == 0
-    assert time.monotonic() - started < 10
-    assert wait.wait(WAIT_TIMEOUT_S) in (3, 4)
-    wait.stderr.close()
+    wait = json.dumps({"action": "wait", "for": "leader", "timeoutMs": NEVER_S * 1000})
+    with socket.socket(socket.AF_UNIX) as sock, sock.makefile("rb") as replies:
+        sock.settimeout(WAIT_TIMEOUT_S)
+        connect_unix(sock, os.path.join(host.settings["dataDir"], "command.sock"))
+        # The reply to the first request shows that the node has read both.
+        sock.sendall(b'{"action": "state"}\n%s\n' % wait.encode())
+        assert json.loads(replies.readline())["ok"]
+        assert host.stop() == 0
+        # A request that delays the shutdown loses its connection without a reply.
+        assert [json.loads(line)["error"]["code"] for line in replies] == ["stopping"]

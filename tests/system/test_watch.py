@@ -10,6 +10,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support.blocking_reads import instrument, wait_until_blocked
 from support.cluster import PROGRAM, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
 
 import raftctl
@@ -22,7 +23,7 @@ from raftctl.util.error_codes import ErrorCode
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("watch"), 3, **SLOW_ELECTIONS) as cluster:
-        yield cluster.start()
+        yield instrument(cluster).start()
 
 
 @pytest.fixture
@@ -40,16 +41,17 @@ def store(cluster):
 @pytest.fixture
 def alone(tmp_path):
     with Cluster(tmp_path, 1) as cluster:
-        yield cluster.start().leader()
+        yield instrument(cluster).start().leader()
 
 
 def connect(host):
-    return raftctl.connect(host.config, timeout=MAX_WAIT_S)
+    return raftctl.connect(host.config, timeout=WAIT_TIMEOUT_S)
 
 
 @contextlib.contextmanager
 def watching(host, *args):
-    with subprocess.Popen([*PROGRAM, "-c", host.config, "watch", *args], stdout=subprocess.PIPE) as process:
+    argv = [*PROGRAM, "-c", host.config, "watch", "--timeout", str(WAIT_TIMEOUT_S), *args]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE) as process:
         try:
             yield process
         finally:
@@ -64,9 +66,11 @@ def test_a_key_is_printed_when_it_is_created_changed_and_deleted(follower, store
     with watching(follower, "color") as watch:
         absent = {"key": "color", "value": None, "revision": 0}
         assert next_state(watch) == absent
+        wait_until_blocked(follower, "color")
         store.put("color/other", "not watched")
         revision = store.put("color", "red")
         assert next_state(watch) == {"key": "color", "value": "red", "revision": revision}
+        wait_until_blocked(follower, "color")
         revision = store.put("color", b"\xff")
         assert next_state(watch) == {
             "key": "color",
@@ -74,6 +78,7 @@ def test_a_key_is_printed_when_it_is_created_changed_and_deleted(follower, store
             "encoding": "base64",
             "revision": revision,
         }
+        wait_until_blocked(follower, "color")
         store.delete("color")
         assert next_state(watch) == absent
 
@@ -85,9 +90,11 @@ def test_a_prefix_is_printed_as_a_whole(follower, store):
     store.put("app/b", "1")
     with watching(follower, "--prefix", "app/") as watch:
         assert keys() == ["app/b"]
+        wait_until_blocked(follower, "app/")
         store.put("apple", "not watched")
         store.put("app/a", "2")
         assert keys() == ["app/a", "app/b"]
+        wait_until_blocked(follower, "app/")
         store.delete("app/b")  # the newest revision stays the same
         assert keys() == ["app/a"]
 
@@ -105,6 +112,7 @@ def test_once_exits_after_the_first_change(follower, store):
     store.put("once", "old")
     with watching(follower, "once", "--once") as watch:
         assert next_state(watch)["value"] == "old"
+        wait_until_blocked(follower, "once")
         store.put("once", "new")
         assert next_state(watch)["value"] == "new"
         assert watch.wait(WAIT_TIMEOUT_S) == 0
@@ -230,6 +238,7 @@ def test_a_node_serves_200_watchers_beside_other_commands_and_refuses_more(alone
             return found.item.value
 
         values = pool.map(next_value, clients, states)
+        wait_until_blocked(alone, "k", MAX_WATCHERS)
         with connect(alone) as extra, pytest.raises(raftctl.Unavailable) as refused:
             next(extra.watch("k"))
         assert (refused.value.code, refused.value.reason) == (ErrorCode.BUSY.value, TOO_MANY_WATCHERS)
@@ -247,5 +256,8 @@ def test_a_node_serves_200_watchers_beside_other_commands_and_refuses_more(alone
 def test_a_graceful_shutdown_ends_a_blocking_read(alone):
     with connect(alone) as client, ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(client.poll, "k", since=client.poll("k"), wait_s=MAX_WAIT_S)
+        wait_until_blocked(alone, "k")
         assert alone.stop() == 0
-        assert isinstance(waiting.exception(WAIT_TIMEOUT_S), raftctl.Unavailable)
+        with pytest.raises(raftctl.Unavailable) as ended:
+            waiting.result(WAIT_TIMEOUT_S)
+        assert ended.value.code == ErrorCode.STOPPING.value  # a closed connection has no code

@@ -45,6 +45,17 @@ def test_writer_killed_during_publish_leaves_the_previous_value_intact():
     lease_state.close()
 
 
+def test_half_written_value_is_never_returned():
+    """The test with a real writer hits this moment only by luck."""
+    lease_state = LeaseState.create()
+    term = b"the term"
+    lease_state.publish(PublishedLease(3, int.from_bytes(term, sys.byteorder), True, Instant(5, 5)))
+    lease_state._memory[lease_state._memory.find(term, 0)] = 0
+    with pytest.raises(InvariantError):
+        lease_state.read()
+    lease_state.close()
+
+
 @pytest.mark.slow
 def test_reader_never_sees_a_torn_value():
     lease_state = LeaseState.create()

@@ -16,6 +16,7 @@ import threading
 import time
 
 import pytest
+from support.cluster import NEVER_S
 from support.journal_file import write_journal
 from support.release_peer import Peer
 
@@ -352,7 +353,7 @@ def script(directory, name, text):
     path = directory / name
     path.write_text("#!/bin/sh\n" + text)
     path.chmod(0o755)
-    return Script((str(path),), 20 * SECOND, 0)
+    return Script((str(path),), NEVER_S * SECOND, 0)
 
 
 @pytest.fixture
@@ -418,14 +419,20 @@ def test_internal_error_while_reading_the_log_propagates(tmp_path):
         after_stop.clean_up([exited(None)._replace(read_term=read)])
 
 
-@pytest.mark.slow
-def test_p5_other_groups_are_terminated_without_delaying_follower(tmp_path, group, monkeypatch):
-    monkeypatch.setattr(after_stop, "GRACE_NS", SECOND)
-    hook = script(tmp_path, "follower", f"kill -0 {group.pid} && echo lives > {tmp_path}/ran\n")
+def test_p5_other_groups_are_terminated_without_delaying_follower(tmp_path, group, monkeypatch, caplog):
+    """The group outlasts the test unless `follower` ends it, with a signal that the cleanup never sends."""
+    monkeypatch.setattr(after_stop, "GRACE_NS", NEVER_S * SECOND)
+    hook = script(tmp_path, "follower", f"kill -USR1 {group.pid}\n")
     node = node_of(tmp_path, (("follower", hook),))
     others = (process_groups.of(group.pid),)
     after_stop.clean_up([exited(None, left=journal(hook), others=others, node=node)])
-    assert (tmp_path / "ran").read_text() == "lives\n"
+    assert group.poll() == -signal.SIGUSR1
+    assert f"terminating leftover process group {group.pid}" in caplog.messages
+
+
+def test_p5_other_group_that_ignores_sigterm_is_killed(group, monkeypatch):
+    monkeypatch.setattr(after_stop, "GRACE_NS", SECOND // 20)
+    after_stop.clean_up([exited(None, others=(process_groups.of(group.pid),))])
     assert not process_groups.is_alive(group.pid)
 
 

@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 
 import pytest
 from support.paths import TOP
@@ -25,6 +26,7 @@ from raftctl.util.errors import RaftctlError
 from raftctl.util.exit_status import OWN_FAILURE, TIMED_OUT
 
 WAITING = "raftctl: waiting for this node to become the leader\n"
+WAITING_AFTER_S = 1.0
 
 
 def write_config(directory, data_dir):
@@ -85,8 +87,10 @@ def send(sock, kind, **fields):
 def test_waiting_is_reported_after_a_delay(lead):
     """Otherwise a cron job on the leader would send mail on every run."""
     command, sock = lead
+    started = time.monotonic()
     send(sock, "lead_wait")
     assert command.stderr.readline() == WAITING
+    assert time.monotonic() - started > 0.9 * WAITING_AFTER_S
     send(sock, "lead_refused", reason="enough")
     assert command.communicate(timeout=20)[1] == "raftctl: rejected by the daemon: enough\n"
 
@@ -118,6 +122,7 @@ def test_nothing_is_printed_if_cmd_starts_immediately(lead):
     command, sock = lead
     send(sock, "lead_wait")
     start_cmd(sock)
+    select.select([command.stderr], [], [], 1.2 * WAITING_AFTER_S)  # until the message would be due
     send(sock, "lead_finished", lost=False)
     assert (command.communicate(timeout=20)[1], command.returncode) == ("", 0)
 

@@ -6,7 +6,7 @@ import os
 import signal
 
 import pytest
-from support.cluster import WAIT_TIMEOUT_S, has_exited, wait_for
+from support.cluster import NEVER_S, has_exited, wait_for
 
 from raftctl.cli import process
 from raftctl.cli.process import FORWARDED_SIGNALS, Prefork, Waiter
@@ -147,7 +147,7 @@ def test_signal_ends_a_script_and_its_current_step(script, tmp_path, number):
     child, step = script(TWO_STEPS)
     with Waiter(child, FORWARDED_SIGNALS) as waiter:
         signal.raise_signal(number)
-        assert waiter.wait_for_session(WAIT_TIMEOUT_S)
+        assert waiter.wait_for_session(NEVER_S)
     assert has_exited(step) and not (tmp_path / "second-step").exists()
     assert (waiter.received, child.reap()) == (number, 128 + number)
 
@@ -158,7 +158,7 @@ def test_signal_reaches_the_rest_of_the_session_only_after_the_command_has_exite
         signal.raise_signal(signal.SIGTERM)
         assert not waiter.wait_for_session(0.1) and not has_exited(step)
         os.kill(child.pid, signal.SIGKILL)
-        assert waiter.wait_for_session(WAIT_TIMEOUT_S)
+        assert waiter.wait_for_session(NEVER_S)
     assert has_exited(step)
 
 
@@ -196,7 +196,7 @@ def test_long_wait_for_the_rest_of_the_group_is_reported_once(script, monkeypatc
         waiter.wait_for_command()
         assert not any(waiter.wait_for_session(0) for _ in range(3))
         os.kill(leftover, signal.SIGKILL)
-        assert waiter.wait_for_session(WAIT_TIMEOUT_S)
+        assert waiter.wait_for_session(NEVER_S)
     assert child.reap() == 3
     assert capfd.readouterr().err == f"raftctl: CMD has exited; waiting for sleep (pid {leftover}); a hint\n"
 
@@ -206,7 +206,7 @@ def test_daemon_in_its_own_session_is_neither_signaled_nor_waited_for(script):
     try:
         with Waiter(child, FORWARDED_SIGNALS) as waiter:
             signal.raise_signal(signal.SIGTERM)
-            assert waiter.wait_for_session(WAIT_TIMEOUT_S)
+            assert waiter.wait_for_session(NEVER_S)
         assert not has_exited(daemon)
     finally:
         os.kill(daemon, signal.SIGKILL)

@@ -230,11 +230,13 @@ def test_timeout_is_not_extended_by_a_slow_reply():
         stop.set()
 
 
-def test_error_reply_is_read_even_if_sending_failed():
-    def busy(sock):
-        sock.sendall(b'{"ok":false,"error":{"code":"busy","message":"full","hint":""}}\n')
-
-    with stub(busy) as port, CommandClient([tcp(port)]) as client:
+def test_error_reply_is_read_even_if_sending_failed(monkeypatch):
+    # Over TCP, the first send to a closed connection would still succeed.
+    ours, theirs = socket.socketpair()
+    with theirs:
+        theirs.sendall(b'{"ok":false,"error":{"code":"busy","message":"full","hint":""}}\n')
+    monkeypatch.setattr("raftctl.client.transport._connect", lambda *_: ours)
+    with CommandClient([("unix", "command.sock")]) as client:
         assert client.request({"action": "put"})["error"]["code"] == "busy"
 
 

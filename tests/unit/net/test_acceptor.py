@@ -8,7 +8,7 @@ import socket
 import threading
 
 import pytest
-from support.fake_network import DEADLINE_S, wait_until
+from support.fake_network import DEADLINE_S, LONG_S, wait_until
 
 from raftctl.net import acceptor
 from raftctl.net.acceptor import OpenConnections, is_closed
@@ -68,14 +68,14 @@ def test_unauthenticated_limit_ignores_trusted_connections(monkeypatch):
 def test_new_connection_waits_for_evicted_ones_to_close(monkeypatch):
     """Otherwise a burst would be rejected while the evicted threads are still exiting."""
     monkeypatch.setattr(acceptor, "_HEADROOM", 1)
-    monkeypatch.setattr(acceptor, "_EVICTION_WAIT_S", DEADLINE_S)
+    monkeypatch.setattr(acceptor, "_EVICTION_WAIT_S", LONG_S)
     connections = OpenConnections(cap=1)
     admitted = []
     with contextlib.ExitStack() as stack:
         socks = [sock for _ in range(2) for sock in map(stack.enter_context, socket.socketpair())]
         assert connections.admit(socks[0])
         assert connections.admit(socks[1])  # evicts the first, which is still open
-        newcomer = threading.Thread(target=lambda: admitted.append(connections.admit(socks[2])))
+        newcomer = threading.Thread(target=lambda: admitted.append(connections.admit(socks[2])), daemon=True)
         newcomer.start()
         newcomer.join(0.05)
         assert not admitted

@@ -13,12 +13,14 @@ import pytest
 from support.fake_network import (
     DEADLINE_S,
     LONG_NS,
+    LONG_S,
     OTHER,
     SECRET,
     Acceptor,
     EventLog,
     Incoming,
     admit,
+    assert_returns,
     hello,
     read_all,
     wait_until,
@@ -34,6 +36,12 @@ from raftctl.net.tcp_info import TcpInfo, read_tcp_info
 from raftctl.util import linux
 from raftctl.util.addresses import Address, parse
 from raftctl.util.errors import ProtocolError
+
+
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch):
+    """Keep a timeout from closing a connection that a test expects to be closed for another reason."""
+    monkeypatch.setattr(dialer, "HANDSHAKE_S", LONG_S)
 
 
 @contextlib.contextmanager
@@ -223,8 +231,9 @@ def test_connection_survives_adding_a_secret():
         sock, established = peer.accept_peer()
         events.wait_kind(ConnectionUp)
         outbound.set_secrets((OTHER, SECRET))
-        outbound.send(peer.address, RAFT, b"still here")
-        assert Incoming(sock, established).next() == Frame(RAFT, b"still here")
+        # Only the connection's thread can send this much, and it checks the secrets between writes.
+        outbound.send(peer.address, RAFT, bytes(4 << 20))
+        assert len(Incoming(sock, established).next().body) == 4 << 20
         sock.close()
 
 
@@ -426,7 +435,8 @@ def test_stalled_connection_is_closed_if_the_new_handshake_fails(stalled):
         up = events.wait_kind(ConnectionUp)
         stalled.add(old.getpeername())
         outbound.send(peer.address, RAFT, b"lost")
-        peer.accept().close()
+        with peer.accept() as attempt:
+            attempt.recv(4096)  # otherwise, chance decides between a reset and end of stream
         assert events.wait_kind(ConnectionDown) == ConnectionDown(peer.address, up.generation, "timed out")
         old.close()
 
@@ -531,7 +541,8 @@ def test_close_does_not_wait_for_a_stalled_peer():
 def test_close_interrupts_a_hung_handshake():
     with Acceptor() as peer, dialing(peer.address) as (outbound, _):
         sock = peer.accept()
-        outbound.close(DEADLINE_S)
+        assert sock.recv(1)  # the handshake has started
+        assert_returns(outbound.close, LONG_S)
         read_all(sock)
         sock.close()
 

@@ -16,10 +16,12 @@ import pytest
 from support.fake_network import (
     DEADLINE_S,
     LONG_NS,
+    LONG_S,
     OTHER,
     SECRET,
     EventLog,
     admit,
+    assert_returns,
     connect,
     dial,
     hello,
@@ -39,6 +41,12 @@ from raftctl.net.frames import MORE, PART, PART_SIZE, encode
 from raftctl.net.handshake import Handshake, LockedSeenPeers, Refused
 from raftctl.net.listener import FrameIn, PeerServer
 from raftctl.util.errors import InvariantError, ProtocolError, UsageError
+
+
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch):
+    """Keep a timeout from closing a connection that a test expects to be closed for another reason."""
+    monkeypatch.setattr("raftctl.net.listener.HANDSHAKE_S", LONG_S)
 
 
 @contextlib.contextmanager
@@ -181,8 +189,10 @@ def test_revoking_a_secret_closes_its_connections():
 
 
 def test_revoking_the_secret_that_the_listener_presented_closes_the_connection():
-    with listening((OTHER, SECRET)) as (listener, _), connect(listener.port) as sock:
-        shake(sock, Handshake(True, hello("h1"), (SECRET, OTHER), admit))
+    with listening((OTHER, SECRET)) as (listener, events), connect(listener.port) as sock:
+        established = shake(sock, Handshake(True, hello("h1"), (SECRET, OTHER), admit))
+        sock.sendall(wire(established, RAFT, b"in use"))
+        events.wait_kind(FrameIn)
         listener.set_secrets((SECRET,))
         assert read_all(sock) == b""
 
@@ -519,15 +529,16 @@ def test_secret_mismatch_and_its_recovery_are_each_logged_once(caplog):
     assert lines[0].startswith("refused 127.0.0.1:")
 
 
-def test_close_is_prompt_with_or_without_connections(monkeypatch):
+def test_close_is_prompt_with_or_without_connections():
     with listening() as (listener, _):
         silent = connect(listener.port)
         peer, _ = dial(listener.port, hello("h1"))
+        assert_returns(listener.close, LONG_S)
     for sock in (silent, peer):
         assert read_all(sock) == b""
         sock.close()
     unstarted = PeerServer("127.0.0.1", 0, lambda *_: hello(), (), admit, print, silence_ns=1)
-    unstarted.close(DEADLINE_S)
+    assert_returns(unstarted.close, LONG_S)
 
 
 def test_descriptors_are_not_inheritable():

@@ -15,8 +15,17 @@ import tempfile
 import threading
 
 import pytest
-from support.fake_network import DEADLINE_S, EventLog, connect, read_all, read_line, wait_until
-from support.rpc_server import BlockingNode, Node, exchange, serving, unix
+from support.fake_network import (
+    DEADLINE_S,
+    LONG_S,
+    EventLog,
+    assert_returns,
+    connect,
+    read_all,
+    read_line,
+    wait_until,
+)
+from support.rpc_server import BlockingNode, Node, exchange, limit_send_buffer, serving, unix
 
 from raftctl.actions import ACTIONS
 from raftctl.net import acceptor, permissions, rpc, sockets, unix_socket
@@ -32,6 +41,13 @@ from raftctl.net.protocol import (
 from raftctl.net.rpc import CommandServer
 from raftctl.util.error_codes import ERROR_CODES
 from raftctl.util.errors import DiskFull, ProtocolError, TimedOut, UsageError
+
+
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch):
+    """Keep a timeout from closing a connection that a test expects to be closed for another reason."""
+    monkeypatch.setattr(rpc, "LINE_S", LONG_S)
+    monkeypatch.setattr(rpc, "SEND_S", LONG_S)
 
 
 @pytest.fixture
@@ -134,9 +150,14 @@ def test_newline_after_the_reply_causes_no_reset(port):
         sock.sendall(b"\n")
 
 
-def test_object_and_newline_in_two_segments_are_one_request(port):
+def test_object_and_newline_in_two_segments_are_one_request(port, monkeypatch):
+    monkeypatch.setattr(rpc, "UNTERMINATED_S", LONG_S)
+    reads = EventLog()
+    receive = LineReader.receive
+    monkeypatch.setattr(LineReader, "receive", lambda self, data: (receive(self, data), reads(data)))
     with connect(port) as sock:
         sock.sendall(b'{"action":"state"}')
+        reads.wait(lambda data: data.endswith(b"}"))
         sock.sendall(b"\n")
         assert json.loads(read_line(sock))["state"] == "LEADER"
         assert len(exchange(sock, {"action": "state"})) == 1
@@ -150,11 +171,21 @@ def test_object_at_end_of_stream_is_handled_immediately(port, monkeypatch):
         assert json.loads(read_all(sock))["state"] == "LEADER"
 
 
-def test_incomplete_object_waits_for_more_input(port):
+def test_incomplete_object_waits_for_more_input(port, monkeypatch):
+    has_paused = threading.Event()
+
+    def is_readable(sock, until_s):
+        if acceptor.is_readable(sock, until_s):
+            return True
+        has_paused.set()
+        return False
+
+    monkeypatch.setattr(rpc, "is_readable", is_readable)
+    monkeypatch.setattr(rpc, "UNTERMINATED_S", 0)
     with connect(port) as sock:
-        for byte in b'{"action":"put","value":"}"}':
-            sock.sendall(bytes([byte]))
-        sock.sendall(b"\n")
+        sock.sendall(b'{"action":"put","value":"}')
+        assert has_paused.wait(DEADLINE_S)
+        sock.sendall(b'"}\n')
         assert json.loads(read_line(sock)) == {"ok": True, "revision": 1}
 
 
@@ -233,12 +264,14 @@ def test_p8_first_line_timeout_is_not_extended_by_slow_input(has_secret, monkeyp
     with serving(has_secret) as listener, connect(listener.port) as sock:
         if has_secret:
             with contextlib.suppress(ConnectionError):
-                while True:
+                for _ in range(PUBLIC_LINE_LIMIT // 2):  # an oversized line would also close it
                     sock.sendall(b" ")
                     sock.settimeout(0.005)
                     with contextlib.suppress(socket.timeout):
                         if sock.recv(1) == b"":
                             break
+                else:
+                    pytest.fail("the server waited for a line sent byte by byte")
         sock.settimeout(DEADLINE_S)
         assert read_all(sock) == b""
 
@@ -264,6 +297,8 @@ def test_timeout_applies_within_a_request_but_not_between_requests(monkeypatch):
         exchange(sock, {"action": "state"})
         # Shorten it only now, since the first line may be slow on a busy machine.
         monkeypatch.setattr(rpc, "LINE_S", 0.05)
+        listener.node.release.set()
+        exchange(sock, {"action": "wait"})  # wakes the connection's thread, which then sees the new value
         threading.Event().wait(0.15)
         exchange(sock, {"action": "state"})
         sock.sendall(b'{"action"')
@@ -334,12 +369,13 @@ def test_idle_connections_do_not_evict_a_client_with_write_access():
         assert read_all(idle[0]) == b""  # they evict each other
 
 
-IDLE = """
+IDLE = f"""
 import os, socket, sys
 os.setgroups([]); os.setgid(65534); os.setuid(65534)
 socks = [socket.socket(socket.AF_UNIX) for _ in range(110)]
 for sock in socks:
     sock.connect("s")
+socks[0].settimeout({DEADLINE_S})
 socks[0].recv(1)
 print("evicted", flush=True)
 sys.stdin.read()
@@ -371,6 +407,8 @@ def test_evicted_clients_in_long_requests_release_their_threads():
         for _ in range(1 + acceptor._HEADROOM):
             sock = stack.enter_context(connect(listener.port))
             sock.sendall(b'{"action": "wait"}\n')
+            assert listener.node.waiting.wait(DEADLINE_S)
+            listener.node.waiting.clear()
         wait_until(lambda: len(listener._listeners[0].connections) == 1)
         with connect(listener.port) as late:
             assert exchange(late, {"action": "state"})[0]["ok"]
@@ -378,9 +416,8 @@ def test_evicted_clients_in_long_requests_release_their_threads():
 
 def test_tcp_clients_do_not_count_against_the_unix_socket_limit(tmp_path):
     path = str(tmp_path / "s")
-    with serving(has_secret=True, unix=path, cap=1) as listener, contextlib.ExitStack() as stack:
-        for _ in range(3):
-            stack.enter_context(connect(listener.port))
+    with serving(unix=path, cap=1) as listener, connect(listener.port) as tcp:
+        exchange(tcp, {"action": "put", "value": ""})  # from now on it cannot be evicted to make room
         with unix(path) as sock:
             assert exchange(sock, {"action": "put", "value": ""})[0]["ok"]
 
@@ -393,15 +430,17 @@ def test_client_over_the_limit_gets_busy():
         assert exchange(old, {"action": "state"})[0]["ok"]
 
 
-def test_client_that_never_reads_blocks_only_its_own_thread(monkeypatch):
-    monkeypatch.setattr(rpc, "SEND_S", 0)
+def test_client_that_never_reads_blocks_only_its_own_thread():
     node = Node()
-    node.do_state = lambda request: {"state": "x" * 1_000_000}
-    with serving(node=node) as listener, connect(listener.port) as greedy, connect(listener.port) as other:
-        with contextlib.suppress(OSError):
-            greedy.settimeout(0.2)
-            greedy.sendall(b'{"action":"state"}\n' * 100_000)
-        assert exchange(other, {"action": "put", "value": ""})[0]["ok"]
+    node.do_state = lambda request: {"state": "x" * 2_000_000}
+    with serving(node=node) as listener:
+        limit_send_buffer(listener)
+        with connect(listener.port) as greedy, connect(listener.port) as other:
+            for sock in (greedy, other):  # only later requests share the dispatcher
+                exchange(sock, {"action": "put", "value": ""})
+            greedy.sendall(b'{"action":"state"}\n')
+            assert greedy.recv(1, socket.MSG_PEEK)
+            assert exchange(other, {"action": "put", "value": ""})[0]["ok"]
 
 
 def test_pipelined_requests_are_dropped_after_a_disconnect():
@@ -417,6 +456,8 @@ def test_pipelined_requests_are_dropped_after_a_disconnect():
 
 def test_blocking_request_does_not_delay_other_clients():
     with serving() as listener, connect(listener.port) as slow, connect(listener.port) as quick:
+        for sock in (slow, quick):  # only later requests share the dispatcher
+            exchange(sock, {"action": "state"})
         slow.sendall(b'{"action":"wait"}\n')
         assert listener.node.waiting.wait(DEADLINE_S)
         assert exchange(quick, {"action": "state"})[0]["ok"]
@@ -429,7 +470,7 @@ def test_close_lets_a_request_in_flight_finish():
         exchange(idle, {"action": "state"})
         sock.sendall(b'{"action":"wait"}\n')
         assert listener.node.waiting.wait(DEADLINE_S)
-        closer = threading.Thread(target=listener.close, args=(DEADLINE_S,))
+        closer = threading.Thread(target=listener.close, args=(LONG_S,), daemon=True)
         closer.start()
         assert read_all(idle) == b""
         listener.node.release.set()
@@ -441,7 +482,7 @@ def test_close_respects_its_deadline():
     with serving() as listener, connect(listener.port) as sock:
         sock.sendall(b'{"action":"wait"}\n')
         assert listener.node.waiting.wait(DEADLINE_S)
-        listener.close(0.05)
+        assert_returns(listener.close, 0.05)
         assert read_all(sock) == b""
 
 

@@ -35,7 +35,7 @@ from raftctl.raft.messages import (
     Vote,
     VoteReply,
 )
-from raftctl.raft.priority import Ranking
+from raftctl.raft.priority import MIN_TENURE, Ranking
 from raftctl.util.instants import Instant
 
 
@@ -205,6 +205,13 @@ def test_a_recovered_leader_reports_leader_in_the_same_term(leader):
     assert not leader.is_leased
     leader.give(EligibilityChanged(True))
     assert leader.is_leased and leader.core.view().term == 2
+
+
+def test_leadership_does_not_move_to_a_voter_that_has_recovered(leader):
+    leader.give(reports("n2"), reports("n2", healthy=False), reports("n2"))
+    for beat in range(1, 2 * MIN_TENURE * 10):  # election max is 10 heartbeats
+        leader.at(beat * 100).give(TimerFired(), ack("n2", 2, beat + 1), ack("n3", 2, beat + 1))
+    assert leader.taken(TimeoutNow) == [] and leader.is_leased
 
 
 def test_an_unhealthy_node_campaigns_one_election_max_later(follower):

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import ClassVar
 
 import pytest
+from support.cluster import NEVER_S
 from support.fake_hooks import MS, FakeLoop
 
 from raftctl.config import schema
@@ -698,14 +699,16 @@ def test_run_receives_hook_input_and_may_leave_a_child_holding_its_pipe(tmp_path
     loop, check = real_check(
         tmp_path,
         """
-import os, json, sys, time
+import os, json, select, sys
 document = json.load(sys.stdin)
 if os.fork():
     print(document["event"], os.environ["RAFTCTL_EVENT"], os.getpid() == os.getpgid(0))
 else:
-    time.sleep(3)
+    poller = select.poll()
+    poller.register(sys.stdout, select.POLLERR)
+    poller.poll()  # until the other end is closed
 """,
-        timeout_ms=20_000,
+        timeout_ms=NEVER_S * 1000,
     )
     try:
         check.start()
@@ -724,7 +727,7 @@ def test_p8_command_line_mistaken_for_a_path_is_reported_without_its_arguments(t
     directory = tmp_path / "my files"
     directory.mkdir(0o755)
     (directory / "my check.py").write_text("pass")
-    key = WEB._replace(argv=(str(directory / written),), timeout_ns=20_000 * MS)
+    key = WEB._replace(argv=(str(directory / written),), timeout_ns=NEVER_S * 1000 * MS)
     loop = Loop()
     check = Checks(loop, NODE._replace(path=str(directory / "config.json"), checks=(key,)))
     try:

@@ -8,9 +8,12 @@ import shlex
 import signal
 import subprocess
 import sys
+import threading
 import time
+from unittest import mock
 
 import pytest
+from support.cluster import NEVER_S
 from support.lead_commands import world  # noqa: F401 (fixtures)
 from support.live_resources import TIMEOUT_S
 
@@ -20,7 +23,7 @@ from raftctl.failover.causes import Reason
 from raftctl.failover.model import Eligibility, Kind, NodeReady, Notice, Signal, State
 from raftctl.lease_state import GROUPS_LIMIT
 from raftctl.net import permissions
-from raftctl.resources import lead_process
+from raftctl.resources import lead_process, manager
 from raftctl.storage.datadir import JOURNAL_FILE
 from raftctl.util import linux, process_groups
 from raftctl.util.quantities import SECOND
@@ -37,10 +40,16 @@ def test_p6_no_process_is_requested_without_an_open_record_that_covers_processes
     assert client.receive_kind() == "lead_prepare"
 
 
-def test_p6_go_is_sent_only_when_the_group_is_in_the_journal_and_in_the_lease_state(world):
+def test_p6_go_is_sent_only_when_the_group_is_in_the_journal_and_in_the_lease_state(world, monkeypatch):
     client = world.client()
     world.lead(term=5, record=12)
     client.offer()
+    may_write = threading.Event()
+    write = manager.write_atomic
+    monkeypatch.setattr(manager, "write_atomic", lambda *args: may_write.wait(TIMEOUT_S) and write(*args))
+    world.until(lambda: world.groups, "the journal is being written")
+    assert client.receives_nothing()
+    may_write.set()
     go = client.receive()
     assert (go["kind"], go["hookInput"]["term"], go["hookInput"]["event"]) == ("lead_go", 5, "lead")
     group = process_groups.of(client.process.pid)
@@ -72,11 +81,13 @@ def test_p6_nothing_starts_if_the_lease_expires_while_the_journal_is_written(wor
 def test_p6_the_record_stays_open_until_the_group_has_exited(world):
     client = world.client()
     world.lead(record=12)
-    client.run_command("while :; do sleep 0.05; done", trap="trap 'sleep 0.3; exit 0' TERM")
+    client.run_command(trap="trap '' TERM")
     world.lose()
     found = client.receive()
     assert found == {"kind": "lead_terminating", "reason": "the lease expired"}
+    assert client.receives_nothing()
     assert world.report.record == 12 and not world.has_sent(Notice.STOPPED)
+    client.process.kill()
     assert client.receive() == {"kind": "lead_finished", "lost": True}
     world.until_record_is_closed()
     world.until(lambda: world.journal is None)
@@ -87,11 +98,13 @@ def test_p6_the_record_is_closed_when_the_lease_of_a_hung_node_expires(world):
     """The successor should not have to wait for the node to be killed, or for `takeover delay`."""
     client = world.client()
     world.lead(record=12)
-    client.run_command("while :; do sleep 0.05; done", trap="trap 'sleep 0.3; exit 0' TERM")
+    client.run_command(trap="trap '' TERM")
     world.hang()
     assert client.receive()["kind"] == "lead_terminating"
     world.hang()
+    assert client.receives_nothing()
     assert world.report.record == 12 and not world.has_sent(Notice.STOPPED)
+    client.process.kill()
     assert client.receive() == {"kind": "lead_finished", "lost": True}
     world.until_record_is_closed()
     # The node resumes as leader in the same term, but nothing starts under a closed record.
@@ -125,13 +138,18 @@ def test_p6_the_rest_of_the_session_is_stopped_when_the_command_exits(world):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("world", [2.0], indirect=True)
 def test_p6_a_group_that_ignores_sigterm_is_killed_before_the_takeover_delay_ends(world):
     """A background child keeps the group alive, so the group is polled until it is empty."""
     client = world.client()
     world.lead()
     client.run_command("sleep 600 & echo; while :; do wait; done", trap="trap '' TERM")
+    driver = world.manager.drivers[Kind.COMMAND]
+    driver.kill = mock.Mock(wraps=driver.kill)
     started = time.monotonic()
     world.lose()
+    # Timers fire in order, however slow the machine is.
+    world.loop.after(2 * SECOND, driver.kill.assert_called)
     assert [client.receive_kind(), client.receive_kind()] == ["lead_terminating", "lead_finished"]
     assert 1.5 < time.monotonic() - started < 2.0 + 1.5
     assert not process_groups.is_alive(client.process.pid)
@@ -149,6 +167,7 @@ def test_p6_in_a_switchover_a_command_is_not_killed_while_the_lease_holds(world)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("world", [2.0], indirect=True)
 def test_p6_a_command_that_survives_sigkill_is_a_failed_stop_until_it_exits(world, monkeypatch):
     monkeypatch.setattr(process_groups, "KILL_TIMEOUT_NS", SECOND // 50)
     monkeypatch.setattr(controller, "KILL_WAIT_NS", SECOND // 10)
@@ -168,6 +187,7 @@ def test_p6_a_command_that_survives_sigkill_is_a_failed_stop_until_it_exits(worl
     assert world.report.eligibility is Eligibility.ELIGIBLE
 
 
+@pytest.mark.parametrize("world", [2.0], indirect=True)
 def test_p6_peers_are_notified_while_a_command_is_stopping(world):
     client = world.client()
     world.lead(record=12)
@@ -345,7 +365,8 @@ def test_a_client_that_the_daemon_cannot_signal_is_refused_at_once(world, monkey
 @pytest.mark.parametrize(
     "data", [b"{}\n", b"no json\n", b'{"kind": "lead_hello"}\n', b'{"kind": "lead_offer"}\n', b"x" * 300_000]
 )
-def test_p8_a_malformed_message_closes_the_connection(world, data):
+def test_p8_a_malformed_message_closes_the_connection(world, data, monkeypatch):
+    monkeypatch.setattr(lead_process, "_HELLO_TIMEOUT_NS", NEVER_S * SECOND)
     client = world.client(hello=False)
     rest = data
     while rest and not client.is_closed:
@@ -400,11 +421,12 @@ def test_p6_a_full_lease_state_has_room_for_a_command_that_replaces_another(worl
 
 
 def test_a_client_that_hangs_does_not_hold_up_the_others(world, monkeypatch):
-    monkeypatch.setattr(lead_process, "_OFFER_TIMEOUT_NS", SECOND // 10)
+    monkeypatch.setattr(lead_process, "_OFFER_TIMEOUT_NS", NEVER_S * SECOND)
     world.client()
     other = world.client()
     world.lead()
     other.run_command()
+    world.skip(lead_process._OFFER_TIMEOUT_NS)
     world.until_state(State.RUNNING)
     world.lose()
     world.until_record_is_closed()

@@ -189,9 +189,10 @@ def test_p6_a_client_that_reconnects_soon_after_the_pause_keeps_its_command(succ
     successor.resume()
     found = reconnect(successor, running)
     assert found.receive() == RESUMED
-    successor.run_for(0.1)
-    assert is_running(running)
+    successor.until(lambda: successor.rows[0].command == "the test", "the hello has arrived")
     successor.until_applied(RESUME)
+    successor.skip(lead_process._HELLO_TIMEOUT_NS)  # past the deadline for reconnecting
+    assert found.receives_nothing() and is_running(running)
 
 
 def test_p6_a_client_that_reconnects_while_its_command_is_stopping_waits(successor, running):

@@ -14,6 +14,7 @@ import threading
 import time
 
 import pytest
+from support.cluster import NEVER_S
 from support.paths import TOP
 
 from raftctl.config import permissions
@@ -41,6 +42,12 @@ def loop():
     loop.close()
 
 
+@pytest.fixture(autouse=True)
+def endless_grace_period(monkeypatch):
+    """Otherwise SIGKILL would soon make up for any signal that was not sent."""
+    monkeypatch.setattr(process, "GRACE_NS", NEVER_S * SECOND)
+
+
 @pytest.fixture
 def script(tmp_path):
     """Make a script: `script("x.sh", text, mode)`."""
@@ -57,7 +64,7 @@ def script(tmp_path):
 class Hook:
     """Runs a hook on `loop` until it exits or `until` returns True."""
 
-    def __init__(self, loop, argv, environ=None, timeout_s=10.0, on_spawn=None):
+    def __init__(self, loop, argv, environ=None, timeout_s=NEVER_S, on_spawn=None):
         self.loop = loop
         self.lines = []
         self.outcomes = []
@@ -498,10 +505,8 @@ def test_p5_unreaped_zombies_do_not_keep_a_group_alive(loop):
     """Otherwise every stop takes the full grace period in a container whose PID 1 is slow to reap."""
     hook = Hook(loop, sh("sleep 600 & echo $!; exec sleep 600"))
     hook.run(until=lambda: hook.lines)
-    started = loop.now()
     hook.process.terminate("the lease expired")
     hook.run()
-    assert loop.now() - started < process.GRACE_NS
     assert is_gone(int(hook.lines[0])) and len(hook.lines) == 1
     os.killpg(hook.process.pid, 0)
 

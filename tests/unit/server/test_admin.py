@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from support.admin_node import MEMBERS, Node
+from support.admin_node import MEMBERS, ROOT, Node
 from support.fake_cluster import World
 
 from raftctl.cluster.records import encode_record
@@ -27,6 +27,7 @@ from raftctl.net.protocol import CommandError
 from raftctl.raft.configuration import configuration
 from raftctl.raft.inputs import FOLLOWER
 from raftctl.server.admin import ClusterJoiner
+from raftctl.server.api import CommandHandlers
 from raftctl.server.inbox import Expiry
 from raftctl.storage.side_files import DrainMarker
 from raftctl.util.error_codes import ErrorCode
@@ -253,6 +254,16 @@ def test_a_refused_removal_suggests_stopping_the_leader_only_if_it_has_no_succes
     error = caught.value.as_object()
     assert (error["code"], error["reason"]) == ("refused", reason.value)
     assert ("stop h2:1" in error["hint"]) == (reason is RefusalReason.NO_SUCCESSOR)
+
+
+def test_join_can_tell_when_its_client_disconnects(tmp_path):
+    seen = []
+    joiner = SimpleNamespace(join=lambda address, timeout_s, is_gone, discards: seen.append(is_gone()))
+    node = Node(tmp_path)
+    handlers = CommandHandlers(node, node, node, joiner, node, None, None)
+    for caller in (ROOT, ROOT._replace(is_disconnected=lambda: True)):
+        handlers.handle({"action": "join", "address": "tcp://h2:1"}, caller)
+    assert seen == [False, True]
 
 
 def test_repeated_join_keeps_the_admitted_instance():

@@ -7,9 +7,12 @@ import http.client
 import socket
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
+from support.cluster import NEVER_S
 
+from raftctl.server import http_server
 from raftctl.server.http_server import HEAD_LIMIT, HttpServer, Page, read_head, reply_to, text_page
 from raftctl.util.errors import ProtocolError, UsageError
 
@@ -18,6 +21,12 @@ PAGES = {
     "/leader": text_page(503, "FOLLOWER"),
     "/status": Page(200, "application/json", b"{}\n", (("Referrer-Policy", "no-referrer"),)),
 }
+
+
+@pytest.fixture(autouse=True)
+def no_idle_timeout(monkeypatch):
+    """The timeout must not close a connection that a test expects to be evicted or dropped."""
+    monkeypatch.setattr(http_server, "IO_TIMEOUT_S", NEVER_S)
 
 
 def route_path(path, host):
@@ -146,15 +155,9 @@ def test_request_may_arrive_byte_by_byte():
     ours, theirs = socket.socketpair()
     with ours, theirs:
         head = b"GET / HTTP/1.1\r\n\r\n"
-
-        def trickle():
-            for at in range(len(head)):
-                theirs.send(head[at : at + 1])
-
-        writer = threading.Thread(target=trickle)
-        writer.start()
-        assert read_head(ours, time.monotonic() + TIMEOUT_S) == head
-        writer.join()
+        theirs.sendall(head)
+        trickle = SimpleNamespace(fileno=ours.fileno, recv=lambda size: ours.recv(1))
+        assert read_head(trickle, time.monotonic() + TIMEOUT_S) == head
 
 
 def test_p8_slow_request_has_an_overall_deadline():

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import threading
 import time
+from types import SimpleNamespace
+
+from support.cluster import NEVER_S, wait_for
 
 from raftctl.server.inbox import FRAME_BYTES_LIMIT, FRAME_COST, TICK_LIMIT, Inbox
 
@@ -46,14 +49,15 @@ def test_consumer_receives_all_items_in_order():
 
     def take():
         while "end" not in taken:
-            taken.extend(inbox.take(60))
+            taken.extend(inbox.take(NEVER_S))
 
-    consumer = threading.Thread(target=take)
+    consumer = threading.Thread(target=take, daemon=True)
     consumer.start()
     for number in range(2000):
         inbox.post(number)
         if number % 3 == 0:
             inbox.post_frame("h1", 1, None)
+    wait_for(lambda: inbox.is_awaited, "the consumer sleeps")
     inbox.post("end")
     consumer.join(60)
     assert not consumer.is_alive()
@@ -74,18 +78,15 @@ def test_timed_out_wait_leaves_no_spurious_wakeup():
 
 def test_item_posted_as_a_wait_times_out_is_not_lost():
     inbox = Inbox()
-    taken = []
+    wakeup = inbox._wakeup
 
-    def post():
-        for number in range(500):
-            time.sleep(0.0001)
-            inbox.post(number)
+    def acquire(timeout=-1):
+        is_notified = wakeup.acquire(timeout=timeout)
+        if not is_notified:
+            inbox.post("late")
+        return is_notified
 
-    producer = threading.Thread(target=post)
-    producer.start()
-    deadline = time.monotonic() + 60
-    while len(taken) < 500 and time.monotonic() < deadline:
-        taken += inbox.take(0.0001)
-    producer.join(60)
-    assert taken == list(range(500))
+    inbox._wakeup = SimpleNamespace(acquire=acquire, release=wakeup.release)
+    # A wakeup that was left over from the first wait would end the second one early, with nothing.
+    assert [inbox.take(0.001), inbox.take(0.001)] == [["late"], ["late"]]
     assert inbox.take(0.0) == []

@@ -7,20 +7,34 @@ import queue
 import threading
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
+from support.cluster import NEVER_S
 
 from raftctl.net.listener import FrameIn
 from raftctl.observe.metrics import Counters
 from raftctl.raft.inputs import FOLLOWER
 from raftctl.server.inbox import Inbox, NodeCall
-from raftctl.server.loop import MAX_WAIT_S, Alarm, HangLog, TickLoop
+from raftctl.server.loop import Alarm, HangLog, TickLoop
 from raftctl.util import clock
 from raftctl.util.errors import ProtocolError
 from raftctl.util.instants import Instant
 
 MS = 1_000_000
 TIMEOUT_S = 20
+
+
+@pytest.fixture(autouse=True)
+def no_periodic_wakeup(monkeypatch):
+    """The node thread must not wake up by itself when a test expects it to be woken."""
+    monkeypatch.setattr("raftctl.server.loop.MAX_WAIT_S", NEVER_S)
+    monkeypatch.setattr("raftctl.server.loop.MAX_WAIT_NS", NEVER_S * 1000 * MS)
+
+
+def stopped_clock():
+    """Keep a deadline from passing before the test has replaced it."""
+    return mock.patch.object(clock, "now", return_value=clock.now())
 
 
 @pytest.fixture
@@ -40,9 +54,10 @@ def test_alarm_rings_at_the_latest_deadline_set(rung, close_later):
     alarm = Alarm(rung.set)
     close_later(alarm)
     for first_ms, then_ms in ((60_000, 20), (20, 60)):
-        alarm.set(clock.now().plus(first_ms * MS))
-        end = clock.now().plus(then_ms * MS)
-        alarm.set(end)
+        with stopped_clock():
+            alarm.set(clock.now().plus(first_ms * MS))
+            end = clock.now().plus(then_ms * MS)
+            alarm.set(end)
         assert rung.wait(TIMEOUT_S) and clock.now().reached(end)
         rung.clear()
 
@@ -50,9 +65,11 @@ def test_alarm_rings_at_the_latest_deadline_set(rung, close_later):
 def test_none_cancels_the_alarm(rung, close_later):
     alarm = Alarm(rung.set)
     close_later(alarm)
-    alarm.set(clock.now().plus(20 * MS))
-    alarm.set(None)
-    alarm._timer.join(TIMEOUT_S)
+    with stopped_clock():
+        alarm.set(clock.now().plus(20 * MS))
+        timer = alarm._timer
+        alarm.set(None)
+    timer.join(TIMEOUT_S)
     assert not rung.is_set()
 
 
@@ -71,7 +88,7 @@ def test_longest_tick_is_measured():
     counters = Counters()
     busy_s = 0.03
     loop = TickLoop(idle_node(), inbox, counters, print)
-    thread = threading.Thread(target=loop.run)
+    thread = threading.Thread(target=loop.run, daemon=True)
     thread.start()
     loop.start()
     quiet = NodeCall(lambda node, now: None)
@@ -164,8 +181,8 @@ def test_inline_tick_wakes_the_node_thread_for_an_earlier_deadline():
     running.wait_ns = 0
     running.deliver(b"1")
     running.wait_ns = 10**12
-    soon_s = MAX_WAIT_S - 1  # before it would wake up by itself
-    assert [running.ticks.get(timeout=soon_s) for _ in range(2)] == [threading.current_thread().name, "node"]
+    threads = [running.ticks.get(timeout=TIMEOUT_S) for _ in range(2)]
+    assert threads == [threading.current_thread().name, "node"]
     running.stop()
 
 

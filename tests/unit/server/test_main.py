@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -21,6 +22,7 @@ from support.keys import KEY_A, KEY_B
 from support.paths import TOP
 
 from raftctl import ipc
+from raftctl.actions import MAX_WATCH_MS, WATCH, WatchRequest
 from raftctl.client import CommandClient
 from raftctl.config.loader import load
 from raftctl.config.locate import command_socket
@@ -36,6 +38,7 @@ from raftctl.server.admin import AcceptedJoin, ClusterJoiner
 from raftctl.server.loop import TickLoop
 from raftctl.server.main import CALL_TIMEOUT_S, RunningNode
 from raftctl.server.supervisor_channel import Directive, SupervisorChannel
+from raftctl.server.watches import Watches
 from raftctl.storage.datadir import open_directory, switch_instance
 from raftctl.storage.side_files import JoinTarget
 from raftctl.util.addresses import Address
@@ -232,6 +235,24 @@ def test_state_reports_current_log_indexes(running, supervisor, node):
             result = client.request({"action": "state"})
             assert result["commitIndex"] == result["lastApplied"] == revision
     stop(supervisor, thread)
+
+
+@pytest.mark.slow
+def test_shutdown_ends_a_blocking_read_with_an_error_reply(running, supervisor, node, monkeypatch):
+    blocked = threading.Event()
+    sleep = Watches._sleep
+    monkeypatch.setattr(Watches, "_sleep", lambda *args: (blocked.set(), sleep(*args)))
+    thread = running()
+    supervisor.wait_for(ipc.NodeListening)
+    client = CommandClient([("unix", command_socket(node))], timeout_s=TIMEOUT_S)
+    with client, ThreadPoolExecutor(1) as pool:
+        assert client.request({"action": "wait", "for": "leader", "timeoutMs": TIMEOUT_S * 1000})["ok"]
+        version = client.call(WATCH, WatchRequest("k")).version
+        watch = {"action": "watch", "key": "k", "version": version, "waitMs": MAX_WATCH_MS}
+        reply = pool.submit(client.request, watch)
+        assert blocked.wait(TIMEOUT_S)
+        stop(supervisor, thread)
+        assert reply.result()["error"]["code"] == "stopping"
 
 
 def reload(node, message):
@@ -487,9 +508,11 @@ def test_command_port_in_use_does_not_block_startup(running, supervisor, node, t
         deadline = time.monotonic() + TIMEOUT_S
         while is_reported() and time.monotonic() < deadline:
             time.sleep(0.01)
+        is_still_reported = is_reported()
     with CommandClient([("tcp", "127.0.0.1", port)], timeout_s=TIMEOUT_S) as client:
         assert client.request({"action": "state"})["ok"]
     stop(supervisor, thread)
+    assert not is_still_reported
 
 
 def test_slow_lookup_of_the_own_name_is_reported(running, supervisor, monkeypatch, busy):

@@ -109,7 +109,9 @@ def test_p3_disk_failure_is_reported_and_stops_the_thread():
     image = store_of(3).image()
     world.snapshotter.take(mark_of(image), image)
     assert isinstance(world.next_result(), DiskError)
-    assert world.snapshotter.stop(TIMEOUT_S) and world.results.empty()
+    thread = world.snapshotter._thread
+    thread.join(TIMEOUT_S)  # not `stop`, which would end the thread anyway
+    assert not thread.is_alive() and world.results.empty()
 
 
 def test_p3_disk_full_after_preallocation_is_a_failure(monkeypatch):

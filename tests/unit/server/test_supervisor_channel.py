@@ -41,9 +41,9 @@ def test_p6_only_groups_in_the_lease_state_are_terminated(caplog):
     supervisor_channel.terminate_groups(lease_state, spared=lease_state.groups()[0])
     assert not caplog.records, "the cluster is paused"
     supervisor_channel.terminate_groups(lease_state)
-    assert hook.wait(20) == -signal.SIGTERM and other.poll() is None
+    assert hook.wait(20) == -signal.SIGTERM
     other.kill()
-    other.wait(20)
+    assert other.wait(20) == -signal.SIGKILL  # the first fatal signal decides the status
     lease_state.close()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 
 import pytest
@@ -37,7 +36,6 @@ class Node:
         self.rows = [{"address": H2, "name": "h2", "role": "voter", "problem": None}]
         self.voters = (2, 2)
         self.problem = None
-        self.changed = threading.Condition()
         self.polls = 0
         self.stopping = False
         self.confirmed = "LEADER"
@@ -60,13 +58,10 @@ class Node:
         )
 
     def wait_for_change(self, timeout_s):
-        with self.changed:
-            self.changed.wait(timeout_s)
+        time.sleep(timeout_s)
 
     def change(self, **fields):
         self.shown.update(fields)
-        with self.changed:
-            self.changed.notify_all()
 
     def wait(self, timeout_s=0.01, **request):
         waiter = ConditionWaiter(
@@ -177,10 +172,9 @@ def test_p2_leader_state_is_confirmed_by_a_quorum(node):
 
 def test_state_change_wakes_the_waiter(node):
     node.change(leader=None)
-    threading.Timer(0.05, node.change, kwargs={"leader": H2}).start()
-    started = time.monotonic()
+    # A waiter that only polls never sees this change.
+    node.wait_for_change = lambda timeout_s: node.change(leader=H2)
     assert node.wait(20, **{"for": "leader"})["leader"] == H2
-    assert time.monotonic() - started < 20
 
 
 @pytest.mark.slow

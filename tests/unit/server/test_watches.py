@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import threading
+import time
 from types import SimpleNamespace
 
 import pytest
+from support.cluster import NEVER_S
+from support.fake_network import DEADLINE_S
 
-from raftctl.actions import MAX_WATCH_MS, TOO_MANY_WATCHERS, WatchRequest
+from raftctl.actions import TOO_MANY_WATCHERS, WatchRequest
 from raftctl.cluster.key_changes import ChangeTracker, KeyRange
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
+from raftctl.server import watches
 from raftctl.server.watches import MAX_WATCHERS, Watches
 from raftctl.util import clock
 from raftctl.util.errors import TimedOut
@@ -48,11 +52,18 @@ class InlineNode:
         self.changes.changed.append(key)
         self.changes.flush(clock.now(), self.store)
 
-    def wait(self, after_read=None, *, wait_ms=MAX_WATCH_MS, is_disconnected=lambda: False):
+    def wait(self, after_read=None, *, wait_ms=NEVER_S * 1000, is_disconnected=lambda: False):
+        """Do a blocking read. By default it fails rather than expires, which would also show a change."""
+        deadline_s = time.monotonic() + DEADLINE_S
+
+        def poll():
+            assert time.monotonic() < deadline_s, "nothing woke the watcher"
+            return is_disconnected()
+
         request = WatchRequest("k", False, self.watches.observe(KEY, 1).version, wait_ms)
         self.after_read = after_read
         self.reads = 0
-        return self.watches.wait(KEY, request, Caller(True, "test", "unix", is_disconnected), 1)
+        return self.watches.wait(KEY, request, Caller(True, "test", "unix", poll), 1)
 
 
 @pytest.fixture
@@ -79,14 +90,17 @@ def test_other_keys_cause_no_reads_until_the_wait_time_ends(node):
     assert node.reads <= 2
 
 
-def test_a_disconnect_ends_the_wait(node):
+def test_a_disconnect_ends_the_wait(node, monkeypatch):
+    monkeypatch.setattr(watches, "_DISCONNECT_CHECK_S", 0.001)
+    answers = iter([False, True])
     with pytest.raises(CommandError):
-        node.wait(is_disconnected=lambda: True)
+        node.wait(is_disconnected=lambda: next(answers))
 
 
 def test_a_shutdown_ends_the_wait(node):
     with pytest.raises(CommandError):
-        node.wait(node.watches.close)
+        node.wait(is_disconnected=node.watches.close)  # the last call before the watcher sleeps
+    assert node.reads == 2, "only a wakeup causes another read; the periodic check does not"
 
 
 def test_a_connection_keeps_one_place_until_it_is_closed(node):

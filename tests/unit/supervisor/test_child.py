@@ -1,4 +1,4 @@
-"""What the supervisor releases for a dead node (P4), regardless of which messages it had already read."""
+"""How the supervisor stops a node, and what it releases for a dead one (P4)."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ import os
 import signal
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from support.cluster import NEVER_S
 from support.paths import TOP
 from support.release_peer import Peer
 
@@ -24,6 +26,7 @@ from raftctl.supervisor.child import NodeSupervisor, SupervisorContext
 from raftctl.supervisor.lifecycle import NodePhase
 from raftctl.util.addresses import Address
 from raftctl.util.event_loop import Loop
+from raftctl.util.quantities import SECOND
 
 NODE = r"""
 import json, socket, sys, time
@@ -106,6 +109,11 @@ def crash_node(loop, monkeypatch, messages, *, term, incarnation, status=70, clo
     return node
 
 
+def run_due_timers(loop):
+    loop.after(0, lambda: None)  # so that the loop does not wait for a later one
+    loop.run_once()
+
+
 def peers_resolved(*peers):
     return ipc.FROM_NODE.encode(ipc.PeersResolved(tuple(peer.endpoint() for peer in peers)))
 
@@ -151,20 +159,24 @@ def test_dead_node_that_sent_an_invalid_message_is_reaped(loop, monkeypatch):
 @pytest.mark.parametrize("hangs", [False, True])
 def test_p6_supervisor_exit_waits_for_journal_removal_unless_the_disk_hangs(loop, monkeypatch, hangs):
     """Otherwise `after-stop` would run the `follower` hook a second time."""
-    monkeypatch.setattr(child, "_JOURNAL_TIMEOUT_NS", 0 if hangs else 60_000_000_000)
+    monkeypatch.setattr(child, "_JOURNAL_TIMEOUT_NS", 0 if hangs else NEVER_S * SECOND)
     node = crash_node(loop, monkeypatch, [], term=7, incarnation=3)
     resources = node._host.resources
     resources.is_saving = True
     loop.run(until=lambda: node.phase is NodePhase.FINISHED and node._host.event_hooks.is_finished)
-    if not hangs:
+    if hangs:
+        run_due_timers(loop)
+    else:
         assert not node.is_finished
         resources.is_saving = False
-    loop.run(until=lambda: node.is_finished)
+    assert node.is_finished
 
 
 def test_leader_state_from_a_dead_node_is_ignored(loop, monkeypatch):
     node = crash_node(loop, monkeypatch, [LOCKED, STATE], term=7, incarnation=3)
-    assert node._host.lease.facts.state != "LEADER"
+    # The exit ends any leadership, so only the term shows whether the message was applied before that.
+    facts = node._host.lease.facts
+    assert facts.state != "LEADER" and facts.term == 0
 
 
 def test_p6_node_that_becomes_ready_during_shutdown_is_pinged(loop, monkeypatch):
@@ -202,3 +214,43 @@ def test_p4_a_node_that_only_closed_its_socket_is_not_released(loop, monkeypatch
     node.reap()
     loop.run(until=lambda: node.is_finished)
     assert peer.join().frames == [(hello.RAFT, Release("n1", 3, 7))]
+
+
+# --- stopping
+
+
+@pytest.fixture
+def stopping(loop, monkeypatch):
+    """A node that has been asked to stop, with a mock process and a mock host."""
+    host_type = Mock(return_value=Mock(shutdown_limit_ns=NEVER_S * SECOND))
+    monkeypatch.setattr(child, "Host", host_type)
+    monkeypatch.setattr(child, "_REPLY_TIMEOUT_NS", NEVER_S * SECOND)
+    context = SupervisorContext(loop, [], lambda *_: None, lambda: None)
+    node = NodeSupervisor(context, CONFIG, logging.getLogger("test node"))
+    process = node._process = Mock()
+    node.phase = NodePhase.UP
+    node.stop()
+    yield SimpleNamespace(node=node, process=process, on_shutdown=host_type.call_args.args[-1])
+    node._process = None
+    node.close()
+
+
+def test_node_is_told_to_exit_only_after_its_resources_have_stopped(stopping):
+    def sent():
+        return [type(call.args[0]) for call in stopping.process.send.call_args_list]
+
+    stopping.node._receive(ipc.NodeStopping())
+    assert sent() == [ipc.StopNode]
+    stopping.on_shutdown()
+    assert sent() == [ipc.StopNode, ipc.ResourcesStopped]
+
+
+@pytest.mark.parametrize("is_exiting", [False, True])
+def test_second_stop_signal_kills_a_hung_node(stopping, loop, monkeypatch, is_exiting):
+    monkeypatch.setattr(child, "_FORCE_STOP_TIMEOUT_NS", 0)
+    if is_exiting:
+        stopping.node._receive(ipc.NodeStopping())
+        stopping.on_shutdown()
+    stopping.node.force_stop()
+    run_due_timers(loop)
+    stopping.process.signal.assert_called_once_with(signal.SIGKILL)

@@ -8,6 +8,7 @@ import os
 import threading
 
 import pytest
+from support.cluster import wait_for
 from support.keys import KEY_A, KEY_B
 
 from raftctl import ipc
@@ -176,7 +177,7 @@ def test_hung_read_times_out_and_its_late_result_is_discarded(world, monkeypatch
     monkeypatch.setattr(config_reload, "read", hang)
     world.write(logFile="b.log")
     reloaded, problem = world.read()
-    assert reloaded is None and "read timed out" in problem and started.is_set()
+    assert reloaded is None and "read timed out" in problem and started.wait(TIMEOUT_S)
     unblock.set()
     world.loop.run_once()
     assert world.results == [] and open_in(world.directory) == []
@@ -196,6 +197,7 @@ def test_no_read_starts_while_another_is_hung(world, monkeypatch):
     monkeypatch.setattr(config_reload, "DEADLINE_NS", 50_000_000)
     monkeypatch.setattr(config_reload, "read", hang)
     assert "read timed out" in world.read()[1]
+    wait_for(lambda: started, "the read has started")
     for _ in range(3):
         reloaded, problem = world.read()
         assert reloaded is None and "an earlier reload is still busy" in problem
@@ -266,13 +268,18 @@ def test_nodes_of_one_daemon_may_replace_their_key_together(world):
         reload_check.require_usable(service, edited[:1])
 
 
-def test_requests_during_a_read_are_coalesced(world):
+def test_requests_during_a_read_are_coalesced(world, monkeypatch):
+    results = []
+    # Each read happens at once, so that the first cannot see the edit. The test decides when it ends.
+    monkeypatch.setattr(world.loop, "in_thread", lambda name, call, done: results.append((done, call())))
     world.reader.start()
     world.write(logLevel="debug", logFile="a.log")
     world.reader.start()
     world.reader.start()
-    reloaded, _ = world.wait(2)
-    assert reloaded.nodes[0].log_level == "debug"
+    while results:
+        done, result = results.pop()
+        done(result)
+    assert [reloaded.nodes[0].log_level for reloaded, _ in world.results] == ["info", "debug"]
 
 
 def test_log_switches_file_and_level(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 
 import pytest
+from support.cluster import NEVER_S, WAIT_TIMEOUT_S
 from support.keys import KEY_A, KEY_B
 from support.release_peer import Peer
 
@@ -25,8 +26,11 @@ SECRET = (KEY_A,)
 
 
 @pytest.fixture
-def loop():
+def loop(monkeypatch):
+    # The deadline completes any delivery, so it has to outlast the test.
+    monkeypatch.setattr(peer_notify, "DEADLINE_NS", NEVER_S * SECOND)
     loop = Loop()
+    loop.after(int(WAIT_TIMEOUT_S * SECOND), lambda: pytest.fail("the delivery did not complete"))
     yield loop
     loop.close()
 

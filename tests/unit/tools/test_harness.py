@@ -1,4 +1,4 @@
-"""The time limit of conftest.py, and the exit status of a lab program that cannot run."""
+"""The time limit of conftest.py, `wait_for`, and the exit status of a lab program that cannot run."""
 
 import argparse
 import os
@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from support.cluster import Host, Reply, wait_for
 from support.paths import TOP
 
 pytestmark = pytest.mark.slow
@@ -31,6 +32,17 @@ def test_a_hanging_test_fails_and_the_next_one_still_runs(tmp_path):
     assert done.returncode == 1
     assert "FAILED test_hang.py::test_hangs" in done.stdout
     assert (tmp_path / "ran").exists()
+
+
+def test_a_missed_reply_neither_ends_a_wait_nor_satisfies_it(tmp_path):
+    replies = [Host(str(tmp_path), 1, {}).request("status"), Reply(ok=False), Reply(ok=True, problems=[])]
+    wait_for(lambda: not replies.pop(0)["problems"], "no problems")
+    assert not replies
+
+
+def test_a_misspelled_field_ends_a_wait():
+    with pytest.raises(KeyError):
+        wait_for(lambda: Reply(ok=True, problems=[])["porblems"], "a problem")
 
 
 def test_a_lab_program_that_cannot_run_exits_nonzero(tmp_path, monkeypatch):

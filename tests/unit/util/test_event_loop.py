@@ -58,7 +58,14 @@ def test_signal_wakes_the_loop_and_close_restores_the_handlers():
     received = []
     loop.on_signal = received.append
     loop.catch([signal.SIGUSR2])
-    os.kill(os.getpid(), signal.SIGUSR2)
+    select = loop._selector.select
+
+    def signal_and_select(timeout_s):
+        signal.raise_signal(signal.SIGUSR2)  # any earlier, and the loop would not wait at all
+        return select(timeout_s)
+
+    loop._selector.select = signal_and_select
+    loop.after(20_000 * MS, lambda: received.append("too late"))
     loop.run_once()
     assert received == [signal.SIGUSR2]
     loop.close()

@@ -29,8 +29,9 @@ def joining(*states, join=None):
 
 
 def test_join_waits_to_become_a_voter_and_prints_cluster_nodes(cli):
-    daemon = joining(LEAVING, WAITING, LEARNER, JOINED)
+    daemon = joining(LEAVING, WAITING, LEARNER, LEARNER, JOINED)
     status, out, errors = cli(daemon, "join", TARGET)
+    assert LEARNER not in daemon.replies["state"]
     assert (status, out) == (0, '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n')
     assert errors.startswith("raftctl: h1 is a voter")
     sent = next(request for request in daemon.requests if request["action"] == "join")
@@ -74,6 +75,13 @@ def test_suggested_cluster_nodes_drop_the_hosts_of_a_former_cluster(cli):
         "clusterNodes": ["tcp://h1:8089", "tcp://h3:8089"],
     }
     assert cli(daemon, "join", TARGET)[:2] == (0, '"clusterNodes": ["tcp://h1:8089", "tcp://h10:8089"]\n')
+
+
+def test_join_does_not_return_while_the_node_is_a_learner(cli, monkeypatch):
+    monkeypatch.setattr(members, "time", Clock())
+    monkeypatch.setattr(members, "_POLL_INTERVAL_S", 20.0)
+    status, out, errors = cli(joining(LEARNER), "join", TARGET, "--timeout", "60")
+    assert (status, out) == (5, "") and "LEARNER" in errors
 
 
 def test_join_does_not_take_a_cluster_that_the_node_forms_meanwhile_for_the_target(cli):

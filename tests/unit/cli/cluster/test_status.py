@@ -504,11 +504,22 @@ def test_write_is_refused_if_the_file_spans_two_slow_clusters(tmp_path, capfd, m
 
 
 def test_hung_node_delays_a_request_only_briefly(tmp_path, monkeypatch):
-    monkeypatch.setattr(discovery, "_PROBE_S", 0.5)
+    probe = discovery._probe
+    waits_s = []
+
+    def recording_probe(daemon, limit_s):
+        if ("tcp", "127.0.0.1", healthy.port) in daemon.endpoints:
+            return probe(daemon, 20.0)  # it must not look hung on a loaded machine
+        waits_s.append(limit_s)
+        return probe(daemon, limit_s)
+
+    monkeypatch.setattr(discovery, "_PROBE_S", 0.2)
+    monkeypatch.setattr(discovery, "_probe", recording_probe)
     healthy = FakeDaemon(state=STATE, put={"revision": 8})
     with socket.create_server(("127.0.0.1", 0)) as listener, healthy:
         hung = SimpleNamespace(port=listener.getsockname()[1])
         assert run(cluster_file(tmp_path, hung, healthy), "put", "k", "v") == 0
+    assert waits_s == [0.2]
 
 
 def test_nodes_are_probed_in_parallel(tmp_path):

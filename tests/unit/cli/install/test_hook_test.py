@@ -8,6 +8,7 @@ import shutil
 import sys
 
 import pytest
+from support.cluster import NEVER_S, processes, wait_for
 from support.fake_daemon import FakeDaemon, run_with_daemon
 
 from raftctl.cli.install import hook_test
@@ -82,10 +83,10 @@ def test_failing_script_exits_1(hook):
 
 
 def test_timeout_kills_the_process_group(hook, tmp_path):
-    marker = tmp_path / "late"
-    status, printed, _ = hook(f"(sleep 3; touch {marker}) & sleep 60", timeout="200 ms")
+    status, printed, _ = hook(f"(sleep {NEVER_S}; true) & wait", timeout="200 ms")
     assert status == 1 and "timed out after 0.2 s" in printed
-    assert not marker.exists()
+    # The subshell has the same command line as the script.
+    wait_for(lambda: all(f"{tmp_path}/hook.sh" not in each.argv for each in processes()), "it has exited")
 
 
 def test_background_child_does_not_delay_completion(hook):

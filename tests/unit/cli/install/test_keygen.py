@@ -8,6 +8,7 @@ import shutil
 import stat
 
 import pytest
+from support.cluster import processes
 from support.config_files import SINGLE, write_config
 from support.keys import KEY_A
 
@@ -151,3 +152,4 @@ def test_hung_openssl_is_killed(openssl, secret, monkeypatch):
     monkeypatch.setattr(keygen, "_TIMEOUT_S", 0.05)
     openssl.write_text("#!/bin/sh\nkill -STOP $$\n")
     assert main(["keygen", str(secret)]) == USAGE
+    assert not [each for each in processes() if str(openssl) in each.argv]

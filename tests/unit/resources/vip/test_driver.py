@@ -7,9 +7,11 @@ import os
 import shlex
 import signal
 import socket
+import time
 from types import SimpleNamespace
 
 import pytest
+from support.cluster import NEVER_S
 from support.fake_hooks import node
 from support.live_resources import PAUSE, RESUME, LiveResources
 
@@ -46,6 +48,7 @@ class World(LiveResources):
         self._trace = directory / "trace"
         self._trace.touch()
         self.messages = [HELD]
+        self.hold_delay_s = 0
         self.removal = VipOutcome.REMOVED
         self.pids = []
         driver = self.manager.drivers[Kind.VIP]
@@ -76,6 +79,7 @@ class World(LiveResources):
         if job.goal is VipGoal.HOLD and job.vip.device == "missing":
             return "set", [NO_INTERFACE]
         if job.goal is VipGoal.HOLD and left_ns:
+            time.sleep(self.hold_delay_s)
             return "set-at-once" if job.is_probed else "set", self.messages
         return "removed", [HELD._replace(outcome=self.removal)] if self.removal else []
 
@@ -111,7 +115,9 @@ def make(tmp_path):
     worlds = []
 
     def build(addresses=(OLD,), journal=None, **hooks):
-        events = tuple((name, Script(("/bin/sh", "-c", text), 20 * SECOND)) for name, text in hooks.items())
+        events = tuple(
+            (name, Script(("/bin/sh", "-c", text), NEVER_S * SECOND)) for name, text in hooks.items()
+        )
         world = World(tmp_path, addresses, events)
         worlds.append(world)
         world.boot(journal)
@@ -146,7 +152,7 @@ def test_p6_the_vip_needs_an_open_record_and_is_removed_before_the_record_is_clo
     report = world.report
     assert (report.has_resources, report.stop_limit_ns, report.vip_expiry_ns) == (True, 0, TAKEOVER_DELAY_NS)
     world.lead(record=0)
-    assert world.pids == []
+    assert world.report.state is State.STOPPED and world.pids == []
     world.lead(allows_processes=False)
     world.until_state(State.RUNNING)
     world.demote()
@@ -168,8 +174,10 @@ def test_status_and_history_show_conflicts_and_problems(make):
 
 
 def test_p6_the_vip_starts_first_and_stops_last(make, tmp_path):
-    # The sleep would let a VIP that does not wait overtake the hook.
-    world = make(**{name: f"sleep 0.2; echo {name} >>{tmp_path}/trace" for name in ("leader", "follower")})
+    # The earlier step is slow each time, so that a later one that does not wait would overtake it.
+    trace = shlex.quote(str(tmp_path / "trace"))
+    world = make(leader=f"echo leader >>{trace}", follower=f"sleep 0.2; echo follower >>{trace}")
+    world.hold_delay_s = 0.2
     world.run_as_leader()
     world.demote()
     world.until_state(State.STOPPED)
@@ -460,4 +468,5 @@ def test_a_shutdown_completes_when_the_vip_is_removed(make):
     assert world.shutdowns == []
     world.until(lambda: world.shutdowns)
     world.lead(term=8, record=20)
+    assert world.report.state is State.STOPPED
     assert world.trace == ["set", "removed"] and len(world.pids) == 1
