@@ -49,30 +49,34 @@ def abbreviate(address: str) -> str:
 @functools.lru_cache(256)
 def parse(text: str) -> Address:
     """Parse `tcp://host:port`. Raises `UsageError`."""
+    return _parse(text, text)
+
+
+def _parse(text: str, written: str) -> Address:
     found = _FORM.match(text)
     if not found:
-        raise UsageError(f'"{text}" is not a valid address; expected tcp://host:port')
+        raise UsageError(f'"{written}" is not a valid address; expected tcp://host:port')
     # Peers compare addresses as ASCII text.
     if not (text.isascii() and text.isprintable()):
-        raise UsageError(f'"{text}": a host must be written in ASCII; use its punycode form: xn--...')
+        raise UsageError(f'"{written}": a host must be written in ASCII; use its punycode form: xn--...')
     if found.group(2) and not is_host(found.group(2)):
-        raise UsageError(f'"{text}": "{found.group(2)}" is not a valid host name or IP address')
+        raise UsageError(f'"{written}": "{found.group(2)}" is not a valid host name or IP address')
     port = int(found.group(3))
     if not 1 <= port <= 65535:
-        raise UsageError(f'port {port} in "{text}" is out of range; use 1 to 65535')
+        raise UsageError(f'port {port} in "{written}" is out of range; use 1 to 65535')
     return Address((found.group(1) or found.group(2)).lower(), port)
 
 
 def complete(text: str) -> Address:
     """Parse an address typed by a user, where the scheme and port are optional: `h1`, `[::1]:9000`.
 
-    Raises `UsageError`.
+    Raises `UsageError`, which quotes `text` as it was typed.
     """
     if "://" in text:
         return parse(text)
     host = f"[{text}]" if text.count(":") > 1 and "[" not in text else text
     port = "" if ":" in host.rpartition("]")[2] else f":{DEFAULT_PORT}"
-    return parse(f"tcp://{host}{port}")
+    return _parse(f"tcp://{host}{port}", text)
 
 
 def canonical(address: Address) -> Address:

@@ -100,6 +100,27 @@ def test_lead_does_not_parse_options_of_its_command(args, expected):
     assert (options.cmd, options.timeout, options.config) == (*expected, "lead")
 
 
+@pytest.mark.parametrize("command", ["stop", "restart", "logs"])
+@pytest.mark.parametrize(
+    "text, service",
+    [
+        ('{"serviceName": "raft-two", "nodes": [{"address": "h1:1"}, {"address": "h1:2"}]}', "raft-two"),
+        ('{"service name": "raft-two", "typo": 1}', "raft-two"),
+        ('{"serviceName": "a; reboot"}', "raftctl"),
+        ("{", "raftctl"),
+    ],
+)
+def test_advice_to_use_systemd_names_the_service_of_the_file(
+    capfd, tmp_path, monkeypatch, command, text, service
+):
+    path = tmp_path / "two.json"
+    path.write_text(text)
+    results = [run(capfd, "-c", str(path), command), run(capfd, command, "-f", f"--config={path}")]
+    monkeypatch.setenv("RAFTCTL_CONFIG", str(path))
+    results.append(run(capfd, command))
+    assert [(status, errors.split()[-1]) for status, _, errors in results] == [(2, service)] * 3
+
+
 @pytest.mark.parametrize("arguments", (["version"], ["-v"], ["--version"], ["--version", "state"]))
 def test_version_is_the_bare_number(capfd, arguments):
     assert run(capfd, *arguments) == (0, f"{__version__}\n", "")
@@ -111,6 +132,15 @@ def test_version_is_the_bare_number(capfd, arguments):
     (
         ([], "no command; see: raftctl --help"),
         (["sttae"], '"sttae" is not a command; did you mean "state"?'),
+        (
+            ["--confg", "a.json", "state"],
+            'unknown option "--confg" before the command; did you mean "--config"?',
+        ),
+        (["--local", "3", "start"], 'unknown option "--local" before the command; see: raftctl --help'),
+        (
+            ["-ca.json", "--node=1", "-v", "--json", "sttae", "--is"],
+            '"sttae" is not a command; did you mean "state"?',
+        ),
         (["nodee"], '"nodee" is not a command; see: raftctl help'),
         (["help", "xyzzy"], '"xyzzy" is not a command; see: raftctl help topics'),
         (["help", "topic"], '"topic" is not a command; did you mean "topics"?'),
@@ -200,7 +230,12 @@ def test_version_is_the_bare_number(capfd, arguments):
         (["get", "k" * 1025], "the key has 1025 bytes; the limit is 1024"),
         (["get", os.fsdecode(b"a\xff")], "the key b'a\\xff' must be valid UTF-8"),
         (["put", "k", "v" * 262145], "the value has 262145 bytes; the limit is 262144"),
-        (["join", "h 1"], '"tcp://h 1:8089" is not a valid address; expected tcp://host:port'),
+        (["join", "h 1"], '"h 1" is not a valid address; expected tcp://host:port'),
+        (
+            ["join", "tcp:/localhost:8089"],
+            '"tcp:/localhost:8089" is not a valid address; expected tcp://host:port',
+        ),
+        (["join", "h1:0"], 'port 0 in "h1:0" is out of range; use 1 to 65535'),
         (["-c", "/nowhere/c.json", "state"], "/nowhere/c.json: no such file; check the path"),
     ),
 )

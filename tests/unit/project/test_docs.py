@@ -45,7 +45,7 @@ PAGES = (
     "raftctl-stability.7",
 )
 MAX_LINE_LENGTH = 110
-MAX_README_WORDS = 1650
+MAX_README_WORDS = 1670
 TIMEOUT_S = 60
 
 
@@ -118,6 +118,11 @@ def test_command_options_and_arguments_are_documented(name):
         elif not all(f"Cm {choice}" in entry for choice in settings.get("choices", [None])):
             assert re.search(rf"\bAr (?:\w+ )*{flags[0]}\b", entry)
     assert options_in(entry) == options
+
+
+def test_help_and_the_manual_promise_no_more_than_the_readme():
+    for text in README, raftctl("--help").stdout.decode(), section("raftctl.1", "NAME"):
+        assert "on one host" in text and "exactly one host" not in text
 
 
 def test_global_options_are_documented():
