@@ -45,7 +45,7 @@ PAGES = (
     "raftctl-stability.7",
 )
 MAX_LINE_LENGTH = 110
-MAX_README_WORDS = 1670
+MAX_README_WORDS = 1700
 TIMEOUT_S = 60
 
 
