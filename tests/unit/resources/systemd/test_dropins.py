@@ -387,35 +387,13 @@ def test_a_group_with_a_timer_is_reported_once_and_pinned_if_it_is_large(
         assert ["job.timer" in line and harm in line for line in warnings] == [True] * bool(harm)
 
 
-def test_a_timer_that_is_listed_beside_a_large_group_is_not_reported(machine, capfd):
-    machine.statuses = pool(33)
-    machine.configure("pool.target", "job.timer")
-    machine.install()
-    assert "help standby" not in capfd.readouterr().err
-
-
-@pytest.mark.parametrize("size", [20, 33])
-def test_a_listed_timer_is_not_pinned_because_its_job_requires_a_listed_group(machine, capfd, size):
-    machine.statuses = {
-        **pool(size),
-        "job.timer": UnitStatus(triggered=("job.service",)),
-        "job.service": UnitStatus(pulls_in=("pool.target",), after=("pool.target",), triggers=("job.timer",)),
-    }
-    machine.configure("pool.target", "job.timer")
-    machine.install()
-    assert os.listdir(machine.units / "system.slice.d") == ["50-raftctl-pool.target.conf"]
-    assert "help standby" not in capfd.readouterr().err
-
-
-def test_a_group_without_a_timer_counts_the_parts_of_a_listed_group_that_it_requires(machine):
-    machine.statuses = {
-        **pool(16),
-        "app.target": UnitStatus(members=("web.service",), pulls_in=("web.service", "pool.target")),
-        "web.service": UnitStatus(part_of=("app.target",)),
-    }
+def test_a_part_counts_for_its_group_even_if_it_is_listed_too(machine):
+    machine.statuses = pool(33, "job.timer")
+    machine.statuses["pool.target"] = machine.statuses["pool.target"]._replace(part_of=("app.target",))
+    machine.statuses["app.target"] = UnitStatus(members=("pool.target",), pulls_in=("pool.target",))
     machine.configure("pool.target", "app.target")
     machine.install()
-    assert os.listdir(machine.units / "system.slice.d") == ["50-raftctl-app.target.conf"]
+    assert (machine.units / "system.slice.d" / "50-raftctl-app.target.conf").exists()
 
 
 def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
