@@ -155,26 +155,37 @@ def unit_of(config: str | None, service_name: str) -> str:
     return text if split_origin(origin_of(text))[0] == os.path.abspath(config or "") else ""
 
 
+def _find_service(node: NodeConfig | Location) -> str:
+    """Return the name of the system service that runs `node`, or "" if there is none."""
+    if unit_of(node.path, node.service_name):
+        return node.service_name
+    # The file may only point at one node of another file's service.
+    for unit, text in read_units(locate.SYSTEM_UNITS).items():
+        if node.data_dir in data_dirs_of(text):
+            return unit.removesuffix(".service")
+    return ""
+
+
 def start_hint(found: Location) -> str:
     """Suggest how to start the daemon and, for a service, how to find out why it is down."""
-    command = start_command(found)
-    name = found.service_name
-    is_service = unit_of(found.path, name)
-    return f"{command}, or see why it is down: systemctl status {name}" if is_service else command
+    service = _find_service(found)
+    command = _format_start(service, found.path)
+    return f"{command}, or see why it is down: systemctl status {service}" if service else command
 
 
-def start_command(node: NodeConfig | Location) -> str:
+def start_command(node: NodeConfig) -> str:
     """Return the command that starts the daemon of `node`: systemctl, if `svcinstall` wrote a unit."""
-    is_service = unit_of(node.path, node.service_name)
-    return shlex.join(
-        ["systemctl", "start", node.service_name] if is_service else ["raftctl", "-c", node.path, "start"]
-    )
+    return _format_start(_find_service(node), node.path)
+
+
+def _format_start(service: str, config: str) -> str:
+    return shlex.join(["systemctl", "start", service] if service else ["raftctl", "-c", config, "start"])
 
 
 def stop_command(node: NodeConfig) -> str:
     """Suggest how to stop the daemon of `node`."""
-    is_service = unit_of(node.path, node.service_name)
-    return f"systemctl stop {node.service_name}" if is_service else "send Ctrl-C or SIGTERM to raftctl start"
+    service = _find_service(node)
+    return f"systemctl stop {service}" if service else "send Ctrl-C or SIGTERM to raftctl start"
 
 
 def service_user(node: NodeConfig) -> str | None:

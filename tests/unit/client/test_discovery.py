@@ -11,9 +11,10 @@ import threading
 from pathlib import Path
 
 import pytest
-from support.config_files import write_config
+from support.config_files import CLUSTER, write_config
 from support.fake_daemon import FakeDaemon
 from support.fake_network import DEADLINE_S
+from support.install_host import World
 from support.keys import write_secret
 from support.paths import TOP
 
@@ -92,6 +93,27 @@ def test_start_hint_prefers_the_installed_service(second_line, expected, tmp_pat
     assert installed_unit.start_hint(location) == expected.format(path=path)
     (tmp_path / "raftctl.service").unlink()
     assert installed_unit.start_hint(location) == f"raftctl -c {path} start"
+
+
+def test_hints_name_the_service_that_a_file_points_into(tmp_path, monkeypatch, capfd, permanent_files):
+    world = World(tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(world.units))
+    nodes = [{**node, "dataDir": f"d{number}"} for number, node in enumerate(CLUSTER["nodes"])]
+    write_config(tmp_path, {"serviceName": "pair", "nodes": nodes})
+    assert world.install() == 0
+
+    def hints(keys):
+        path = write_config(tmp_path, keys, "one.json")
+        capfd.readouterr()
+        assert main(["-c", path, "state"]) == 3
+        (node,) = load(path, environ={}).nodes
+        return capfd.readouterr().err, installed_unit.start_command(node), installed_unit.stop_command(node)
+
+    error, start, stop = hints(nodes[1])
+    assert "systemctl start pair," in error and error.endswith("systemctl status pair\n")
+    assert (start, stop) == ("systemctl start pair", "systemctl stop pair")
+    assert not any("systemctl" in hint for hint in hints({**nodes[1], "dataDir": "unrelated"}))
 
 
 @pytest.mark.parametrize(
