@@ -36,6 +36,8 @@ SLOW_ELECTIONS = {"election min": "10 seconds", "election max": "15 seconds"}
 WAIT_TIMEOUT_S = 60.0
 # For a timeout, lease or expiry that must not produce the result that a test waits for.
 NEVER_S = 600
+# With its default timeout, `doctor` gives up on the checks of an overloaded machine.
+DOCTOR = ("doctor", "--timeout", f"{WAIT_TIMEOUT_S:g}")
 # A node is LEADER before its hook starts, and the application runs before that hook exits.
 LEADER_HOOK_FINISHED = "[Event: leader] finished: status 0"
 

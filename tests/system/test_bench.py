@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -287,7 +288,12 @@ def test_clients_are_in_a_closed_loop_with_a_bare_server(load, reply, sessions):
 def test_window_lasts_until_each_client_has_a_reply(load):
     """Each client must have written its key before the following read run."""
     bare = importlib.import_module("bare")
-    with bare.server(bare.reply_to_line) as port:
+
+    def reply_slowly(data):
+        time.sleep(0.1)  # replies that arrive together would all be counted anyway
+        return bare.reply_to_line(data)
+
+    with bare.server(reply_slowly) as port:
         found = load.drive(port, 9, 0, 0)
     assert len(found.latencies_ns) >= 9 and 0 < found.per_second < 1e9
 

@@ -8,7 +8,7 @@ import signal
 import time
 
 import pytest
-from support.cluster import SLOW_ELECTIONS, WITH_SITE, Cluster, node_of, wait_for
+from support.cluster import DOCTOR, SLOW_ELECTIONS, WITH_SITE, Cluster, node_of, wait_for
 from support.proxy import Proxy
 
 from raftctl.server.doctor import HOST_CHECK_S
@@ -26,7 +26,7 @@ def cluster(tmp_path):
 
 def run_doctor(host):
     """Return the exit status, the checks that ran, and the findings that are not ok."""
-    result = host.raftctl("doctor", "--json", "--timeout", "60")
+    result = host.raftctl(*DOCTOR, "--json")
     findings = json.loads(result.stdout)["findings"]
     return (
         result.returncode,

@@ -9,7 +9,7 @@ import urllib.error
 import urllib.request
 
 import pytest
-from support.cluster import LEADER_HOOK_FINISHED, PROGRAM, Cluster, free_ports, wait_for
+from support.cluster import DOCTOR, LEADER_HOOK_FINISHED, PROGRAM, Cluster, free_ports, wait_for
 from support.reloading import reload
 
 
@@ -165,7 +165,7 @@ def test_every_host_reports_a_hook_that_can_no_longer_run_but_apply_continues(tm
         script.unlink()
         for host in hosts.hosts:
             wait_for(lambda host=host: host.problem_codes().count("script_unusable") == 2, host.log_text)
-        findings = json.loads(host.raftctl("doctor", "--json").stdout)["findings"]
+        findings = json.loads(host.raftctl(*DOCTOR, "--json").stdout)["findings"]
         assert [each["code"] for each in findings].count("script_unusable") == 2
         host.settings["logLevel"] = "debug"
         host.write_config()

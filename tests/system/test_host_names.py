@@ -1,6 +1,6 @@
 """A host has one name in all output for people: the one in the NAME column of `status`."""
 
-from support.cluster import Cluster, wait_for
+from support.cluster import DOCTOR, Cluster, wait_for
 
 from raftctl.util.addresses import parse
 
@@ -42,7 +42,7 @@ def test_commands_and_the_log_call_each_host_by_its_name(tmp_path):
         wait_for(lambda: "peer_down" in north.problem_codes(), "west is reported as down")
         assert run("undrain", "west") != 0
         assert run("wait", "--timeout", "0.2", "member=west") != 0
-        run("doctor")
+        run(*DOCTOR)
         lines += [
             line for line in north.raftctl("status").stdout.decode().splitlines() if " voter " not in line
         ]

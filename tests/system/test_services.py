@@ -7,7 +7,7 @@ import os
 import time
 from pathlib import Path
 
-from support.cluster import SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
+from support.cluster import DOCTOR, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
 from support.fake_systemctl import FakeSystemctl
 from support.reloading import reload
 
@@ -124,8 +124,8 @@ def test_an_init_script_is_never_run_and_is_reported_until_there_is_a_monitor(tm
         assert applied.returncode == 0 and b"200 ms" in applied.stdout
         wait_for(lambda: not leader.problem_codes(), leader.log_text)
         # The monitor may test something else.
-        for command in "check-config", "doctor":
-            result = leader.raftctl(command)
+        for command in ("check-config",), DOCTOR:
+            result = leader.raftctl(*command)
             assert result.returncode == 0 and b"note: dhcp.service" in result.stdout + result.stderr
     assert os.listdir(script.parent) == [script.name]
 
@@ -137,7 +137,7 @@ def test_doctor_names_every_init_script(tmp_path):
         leader = cluster.leader()
         for unit in units:
             leader.systemd.write(f"more-{unit}", f"SourcePath=/etc/init.d/{unit}\nRemainAfterExit=yes")
-        (line,) = (line for line in leader.raftctl("doctor").stdout.decode().splitlines() if "note:" in line)
+        (line,) = (line for line in leader.raftctl(*DOCTOR).stdout.decode().splitlines() if "note:" in line)
         assert all(unit in line for unit in units)
 
 

@@ -5,10 +5,25 @@ from __future__ import annotations
 import os
 import shutil
 
-from support.cluster import SLOW_ELECTIONS, Cluster, Host, raftctl, wait_for
+from support.cluster import SLOW_ELECTIONS, TOP, WITH_SITE, Cluster, Host, raftctl, wait_for
 
 from raftctl.storage.snapshots import is_snapshot_name
 
+# A sitecustomize module. Reading a chunk for a peer creates the file "reading", and waits for "continue".
+PAUSE_READS = """
+import pathlib, time
+from raftctl.server.snapshotter import Snapshotter
+real_read = Snapshotter._read
+
+def read(*args):
+    directory = pathlib.Path(__file__).parent
+    (directory / "reading").touch()
+    while not (directory / "continue").exists():
+        time.sleep(0.01)
+    real_read(*args)
+
+Snapshotter._read = read
+"""
 # Enough writes for two snapshots, which are taken after every 8 MiB of log.
 ROUNDS = 95
 KEYS = 80
@@ -39,7 +54,10 @@ def fill(host: Host, first: int, count: int) -> None:
 
 def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_path):
     """Pitfall 4.2."""
+    (tmp_path / "sitecustomize.py").write_text(PAUSE_READS)
     with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+        for host in cluster.hosts:
+            host.program = ["env", f"PYTHONPATH={tmp_path}:{TOP}", *WITH_SITE]
         leader = cluster.start().leader()
         lagging = next(host for host in cluster.hosts if host is not leader)
         fill(leader, 0, 3)
@@ -50,6 +68,10 @@ def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_pat
         assert status["logBytes"] < 30 << 20 and status["logEntries"] < ROUNDS
         term = status["state"]["term"]
         lagging.start()
+        # A leader that waited for the read would miss its heartbeats, but slow elections hide that.
+        wait_for((tmp_path / "reading").exists, "the leader reads the snapshot")
+        assert leader.request("put", key="during the read", value="v")["ok"]
+        (tmp_path / "continue").touch()
         wait_for(lambda: status_of(lagging).get("snapshotIndex", 0) > 50, "an installed snapshot")
         assert lagging.request("get", key="key 5")["value"].startswith("85 xxx")
         lagging.wait_for_log("discards log")

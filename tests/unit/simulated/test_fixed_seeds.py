@@ -28,21 +28,21 @@ MAIN_PROFILES = (
 
 
 @pytest.mark.parametrize(
-    "profiles, seeds",
+    "profile, seeds",
     [
-        *(pytest.param([name], range(1, 16), id=name) for name in MAIN_PROFILES),
+        *(pytest.param(name, range(1, 16), id=name) for name in MAIN_PROFILES),
         *(
-            pytest.param([name], range(16, 151), id=f"{name}-long", marks=pytest.mark.long)
+            pytest.param(name, range(16, 151), id=f"{name}-long", marks=pytest.mark.long)
             for name in MAIN_PROFILES
         ),
-        pytest.param(sorted({*PROFILES}.difference(MAIN_PROFILES)), range(1, 4), id="others"),
+        *(pytest.param(name, range(1, 4), id=name) for name in sorted(PROFILES) if name not in MAIN_PROFILES),
     ],
 )
-def test_p1_p2_p3_p4_p7_hold_in_fixed_seeds(profiles, seeds, capsys):
-    status = run_series([name + SHORT for name in profiles], seeds, os.cpu_count() or 1)
+def test_p1_p2_p3_p4_p7_hold_in_fixed_seeds(profile, seeds, capsys):
+    status = run_series([profile + SHORT], seeds, os.cpu_count() or 1)
     output = capsys.readouterr().out
     assert status == 0, output
-    assert f"{len(seeds) * len(profiles)} runs of {len(profiles)} profiles" in output
+    assert f"{len(seeds)} runs of 1 profiles" in output
 
 
 @pytest.mark.long

@@ -542,6 +542,7 @@ def test_all_services_of_this_program_are_removed_without_their_configurations(w
     by_hand = world.units / "by-hand.service"
     others = world.units / "others.service"
     by_hand.write_text("[Unit]\n")
+    (world.units / "second.service").write_text(world.unit.read_text())
     others.write_text(world.unit.read_text().replace(program()[1], "/opt/raftctl.pyz"))
     os.unlink(world.config)
     assert world.uninstall(all=True, config=None) == 0
