@@ -143,7 +143,7 @@ def test_version_is_the_bare_number(capfd, arguments):
         ),
         (["statsu", "-help"], '"statsu" is not a command; did you mean "status"?'),
         (["statsu", "-c"], '"statsu" is not a command; did you mean "status"?'),
-        (["--node", "statsu", "statsu"], '"statsu" is not a command; did you mean "status"?'),
+        (["-vv", "--node", "statsu", "statsu"], '"statsu" is not a command; did you mean "status"?'),
         (["stop", "-help", "-c", "/nowhere"], '"stop" is not a command; run: systemctl stop raftctl'),
         (["nodee"], '"nodee" is not a command; see: raftctl help'),
         (["help", "xyzzy"], '"xyzzy" is not a command; see: raftctl help topics'),
