@@ -56,8 +56,9 @@ def serve(directory: str, host: str, slow_s: float, *, logs_killed: bool = False
         os.ftruncate(lock, 0)
         if former:
             record(directory, former[0], "killed", int(former[1]))
+    began_ns = time.monotonic_ns()  # before the first heartbeat, which may become the time of the kill
     beat()
-    record(directory, host, "begin")
+    record(directory, host, "begin", began_ns)
     try:
         os.write(1, b"ready\n")
     except BrokenPipeError:  # the hook has been killed
