@@ -112,8 +112,31 @@ def test_hints_name_the_service_that_a_file_points_into(tmp_path, monkeypatch, c
 
     error, start, stop = hints(nodes[1])
     assert "systemctl start pair," in error and error.endswith("systemctl status pair\n")
-    assert (start, stop) == ("systemctl start pair", "systemctl stop pair")
+    assert start == "systemctl start pair"
+    # The service may be stopped, and this node started by hand.
+    assert stop.startswith("systemctl stop pair;") and "SIGTERM" in stop
     assert not any("systemctl" in hint for hint in hints({**nodes[1], "dataDir": "unrelated"}))
+
+
+@pytest.mark.parametrize("code", [errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR])
+def test_a_client_works_if_it_cannot_list_the_units(code, tmp_path, monkeypatch, capfd):
+    """Under Landlock, or after seteuid(2), access(2) still reports the directory as readable."""
+    units = tmp_path / "units"
+    units.mkdir()
+    listdir = os.listdir
+
+    def list_confined(path):
+        if path == str(units):
+            raise OSError(code, os.strerror(code), path)
+        return listdir(path)
+
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(units))
+    monkeypatch.setattr(os, "listdir", list_confined)
+    with FakeDaemon(get={"key": "k", "value": "v", "revision": 8}) as daemon:
+        config = daemon.config(tmp_path, with_socket=True)
+        assert main(["-c", config, "get", "k"]) == 0
+    assert capfd.readouterr() == ("v", "")
+    assert main(["-c", config, "state"]) == 3
 
 
 @pytest.mark.parametrize(
