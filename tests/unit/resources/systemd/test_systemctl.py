@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from raftctl.failover.causes import Reason
-from raftctl.resources.systemd.systemctl import SHOW, query, shutdown_reason
+from raftctl.resources.systemd.systemctl import SHOW, find_logins, query, shutdown_reason
 
 
 @pytest.mark.parametrize(
@@ -32,3 +32,34 @@ def test_a_query_waits_while_systemd_loads_a_large_group_for_each_member(monkeyp
 
     monkeypatch.setattr(subprocess, "run", show)
     assert len(query([f"worker@{number}.service" for number in range(100)])) == 100
+
+
+@pytest.mark.parametrize("layout", ["{}LoadState=loaded\n", "LoadState=loaded\n{}"])
+def test_logins_are_found_in_either_order_of_the_properties(monkeypatch, layout):
+    commands = {
+        "a.timer": [],
+        "b.service": ["/bin/sh -c one\n\ntwo"],
+        "c.service": ["/bin/su - app -c one\n\ntwo"],
+        "d.service": ["/bin/sh -c one\n\ntwo", "/bin/su - app -c job"],
+        "e.service": ["/bin/job"],
+    }
+
+    def block(unit):
+        lines = [f"ExecStart={{ path={each.split()[0]} ; argv[]={each} }}\n" for each in commands[unit]]
+        return layout.format("".join(lines))
+
+    def show(argv, **options):
+        return subprocess.CompletedProcess(argv, 0, "\n".join(map(block, commands)), "")
+
+    monkeypatch.setattr(subprocess, "run", show)
+    assert find_logins(tuple(commands)) == ["c.service", "d.service"]
+    # If a block is missing, the others might be attributed to the wrong units.
+    assert find_logins(("missing.service", *commands)) == []
+
+
+def test_no_logins_are_found_if_systemd_does_not_respond(monkeypatch):
+    def show(argv, timeout, **options):
+        raise subprocess.TimeoutExpired(argv, timeout)
+
+    monkeypatch.setattr(subprocess, "run", show)
+    assert find_logins(["a.service"]) == []
