@@ -156,6 +156,24 @@ def last_line(output):
     return output.splitlines()[-1]
 
 
+FAILING_THREAD = """
+import threading
+def test_one():
+    thread = threading.Thread(target=lambda: 1 / 0)
+    thread.start()
+    thread.join()
+"""
+
+
+def test_exception_in_a_thread_fails_each_part_only_with_strict_threads(tree):
+    write_test(tree, FAILING_THREAD)
+    (tree / "tests" / "system" / "test_all.py").write_text(FAILING_THREAD)
+    assert run(tree).returncode == 0
+    done = run(tree, "--strict-threads")
+    assert done.returncode == 1, done.stdout
+    assert last_line(done.stdout).startswith("FAILED: 0 passed, 2 failed")
+
+
 def test_quick_runs_each_unit_test_once_and_in_parallel_unless_it_is_slow(tree):
     places = [str(tree.parent / name) for name in ("one", "other")]
     write_test(tree, MEETING.format(*places) + "import pytest\n@pytest.mark.slow\ndef test_slow(): pass\n")
