@@ -3,5 +3,5 @@
 Keep this module free of imports: setuptools reads it without importing raftctl.
 """
 
-__version__ = "1.6.8"
+__version__ = "1.6.9"
 FORMAT_LEVEL = 1
