@@ -88,6 +88,7 @@ def test_a_unit_that_starts_a_login_session_gets_a_warning(host, command, warns)
     host.write("more-b.service", shown)
     found = services_check.warnings(node)
     assert [text.partition(",")[0] for text in found] == ["b.service uses su or runuser -l"] * warns
+    assert all(text.endswith("raftctl help login") for text in found)
     assert "hunter2" not in "".join(found)
 
 
