@@ -19,7 +19,7 @@ def main():
     if not os.path.isfile(os.path.join(here, "raftctl", "__init__.py")):
         return refuse(
             "%s is only a launcher, and the raftctl/ directory next to it is missing; to deploy"
-            " a single file, run: raftctl pack -o raftctl.pyz" % os.path.realpath(__file__)
+            " a single file, run this in the checkout: python3 raftctl.py pack" % os.path.realpath(__file__)
         )
     from raftctl.cli.main import main as run
 

@@ -263,7 +263,7 @@ def test_p9_launcher_without_its_package_is_reported(tmp_path):
     assert done.returncode == 2
     assert done.stderr.decode() == (
         f"raftctl: {tmp_path.resolve()}/raftctl.py is only a launcher, and the raftctl/ directory next to it "
-        "is missing; to deploy a single file, run: raftctl pack -o raftctl.pyz\n"
+        "is missing; to deploy a single file, run this in the checkout: python3 raftctl.py pack\n"
     )
 
 
