@@ -267,9 +267,8 @@ def test_one():
 """
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_signal_stops_the_tests_and_cleans_up(tree, number):
-    write_test(tree, INTERRUPTED)
+def interrupt(tree, number):
+    """Send the runner one signal once a test prints RUNNING. Return its exit status and further output."""
     with subprocess.Popen(
         command(tree, "-s"),
         cwd=tree.parent,
@@ -286,8 +285,56 @@ def test_signal_stops_the_tests_and_cleans_up(tree, number):
         running.send_signal(number)
         output = running.stdout.read()
         watchdog.cancel()
-    assert running.returncode == 128 + number
+    return running.returncode, output
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_stops_the_tests_and_cleans_up(tree, number):
+    write_test(tree, INTERRUPTED)
+    status, output = interrupt(tree, number)
+    assert status == 128 + number
     assert "KeyboardInterrupt" in output
+    assert files(tree.parent / "temporary") == []
+
+
+SWALLOWING = """
+import os, time
+def test_one():
+    runner = os.getppid()
+    while os.getppid() == runner:
+        try:
+            print("RUNNING", flush=True)
+            time.sleep(5)
+        except KeyboardInterrupt:
+            print("SWALLOWED", flush=True)
+"""
+
+
+def test_one_signal_stops_a_test_that_swallows_the_interrupt(tree):
+    write_test(tree, SWALLOWING)
+    status, output = interrupt(tree, signal.SIGTERM)
+    assert (status, output.count("SWALLOWED")) == (128 + signal.SIGTERM, 1)
+    assert files(tree.parent / "temporary") == []
+
+
+def test_alarm_during_the_cleanup_changes_nothing(tree):
+    mark = str(os.getpid())
+    write_test(tree, ORPHAN.replace("MARK", mark))
+    # Only code in the runner's process can deliver the signal at this point.
+    code = """
+import runpy, signal, sys
+def trace(frame, event, argument):
+    if frame.f_code.co_name == "kill_orphans":
+        print("ALARM")
+        signal.raise_signal(signal.SIGALRM)
+sys.settrace(trace)
+runpy.run_path("tests/run", run_name="__main__")
+"""
+    output = subprocess.check_output(
+        [sys.executable, "-c", code], cwd=tree, env=environment(tree.parent), text=True, timeout=120
+    )
+    assert "ALARM" in output
+    assert f"sleep 600.{mark}" not in processes()
     assert files(tree.parent / "temporary") == []
 
 
