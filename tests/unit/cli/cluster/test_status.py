@@ -46,6 +46,7 @@ def with_reports(**reports):
     "code, version, is_named",
     [
         ("edit_invalid", "1.0.0", True),
+        ("edit_invalid", "1.6.9", True),  # as text, it sorts after 1.6.10
         ("edit_invalid", __version__, False),
         ("edit_invalid", "10.0.0", False),
         ("edit_pending", "1.0.0", False),
