@@ -267,10 +267,10 @@ def test_one():
 """
 
 
-def interrupt(tree, number):
+def interrupt(tree, number, argument="-s"):
     """Send the runner one signal once a test prints RUNNING. Return its exit status and further output."""
     with subprocess.Popen(
-        command(tree, "-s"),
+        command(tree, argument),
         cwd=tree.parent,
         env=environment(tree.parent),
         text=True,
@@ -315,6 +315,23 @@ def test_one_signal_stops_a_test_that_swallows_the_interrupt(tree):
     status, output = interrupt(tree, signal.SIGTERM)
     assert (status, output.count("SWALLOWED")) == (128 + signal.SIGTERM, 1)
     assert files(tree.parent / "temporary") == []
+
+
+SLOW_TO_STOP = f"""
+import time
+try:
+    print("RUNNING", flush=True)
+    time.sleep(600)
+except KeyboardInterrupt:
+    time.sleep({runner.STOP_TIMEOUT_S} + 2)
+    print("SUMMARY")
+"""
+
+
+def test_interrupted_program_may_take_longer_to_stop_than_a_test(tree):
+    (tree / "tests" / "simulation").mkdir()
+    (tree / "tests" / "simulation" / "__main__.py").write_text(SLOW_TO_STOP)
+    assert interrupt(tree, signal.SIGINT, "simulation") == (128 + signal.SIGINT, "SUMMARY\n")
 
 
 def test_alarm_during_the_cleanup_changes_nothing(tree):
