@@ -35,7 +35,10 @@ def test_two_nodes_of_one_file_join_each_other(tmp_path):
     finally:
         daemon.terminate()
         daemon.wait(WAIT_TIMEOUT_S)
-    assert all((tmp_path / node["logFile"]).read_text() for node in config["nodes"])
+    for node in config["nodes"]:
+        log = (tmp_path / node["logFile"]).read_text()
+        assert " INFO " in log
+        assert " ERROR " not in log
 
 
 def commands_run_by(title, failing="", directory=None):

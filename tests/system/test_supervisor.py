@@ -371,6 +371,20 @@ def test_node_that_leaves_its_cluster_runs_follower_and_restarts_immediately(sta
     assert "restarting the node in" not in supervisor.log()
 
 
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_crash_of_a_node_is_logged_as_an_error(start_supervisor, is_stopping):
+    supervisor = start_supervisor(events=())
+    node = supervisor.node().start_up()
+    if is_stopping:  # as in a join
+        node.send(ipc.NodeStopping())
+        assert node.next_directive() == "resources_stopped"
+    node.exit(70)
+    supervisor.node().start_up(incarnation=1).kill()
+    wait_for(lambda: "node exited, signal 9" in supervisor.log(), supervisor.log)
+    assert "ERROR node exited, status 70" in supervisor.log()
+    assert "ERROR node exited, signal 9" in supervisor.log()
+
+
 def test_p6_every_node_sees_supervisor_death_while_other_children_run(start_supervisor):
     """Pitfalls 9.4 and 11.3: no other child inherits the supervisor's end of a socket."""
     supervisor = start_supervisor(2)
