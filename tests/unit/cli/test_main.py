@@ -174,6 +174,7 @@ def test_version_is_the_bare_number(capfd, arguments):
         ),
         (["state", "h1", "x"], 'argument PORT: "x" is not an integer >= 0; see: raftctl help state'),
         (["state", "h1"], "specify both HOST and PORT, or neither"),
+        (["state", "config.json"], "specify both HOST and PORT, or neither; use --config for a file"),
         (
             ["put", "k", "v", "--if-rev", "-1"],
             'argument --if-rev: "-1" is not an integer >= 0; see: raftctl help put',
