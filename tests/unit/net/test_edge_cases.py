@@ -14,13 +14,24 @@ from types import SimpleNamespace
 
 import pytest
 from support.fake_cluster import bootstrapped
-from support.fake_network import DEADLINE_S, LONG_NS, LONG_S, EventLog, admit, connect, hello, wait_until
+from support.fake_network import (
+    DEADLINE_S,
+    LONG_NS,
+    LONG_S,
+    EventLog,
+    admit,
+    connect,
+    hello,
+    shake,
+    wait_until,
+)
 from support.rpc_server import BlockingNode, exchange, serving
 from support.status_cluster import StatusProbe, roles
 
 from raftctl import actions
 from raftctl.client import CommandClient, transport
 from raftctl.net import dialer, sockets
+from raftctl.net.handshake import Handshake
 from raftctl.net.listener import PeerServer
 from raftctl.net.protocol import CommandError
 from raftctl.util.addresses import parse
@@ -75,6 +86,10 @@ def test_address_can_be_added_before_the_peer_server_starts(monkeypatch):
         address["h1"] = "127.0.0.3"
         server.listen_at_new_addresses()
         server.start()
+        # The kernel completes a connection even if nothing accepts it, so require a handshake.
+        with connect(server.port, "127.0.0.3") as sock:
+            established = shake(sock, Handshake(True, hello("h3"), (), admit))
+        assert established.theirs.address == hello("h2").address
     finally:
         server.close(DEADLINE_S)
 

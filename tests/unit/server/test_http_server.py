@@ -34,8 +34,8 @@ def route_path(path, host):
 
 
 @contextlib.contextmanager
-def listening(route=route_path, **options):
-    listener = HttpServer("127.0.0.1", 0, route, **options)
+def listening(route=route_path, host="127.0.0.1", **options):
+    listener = HttpServer(host, 0, route, **options)
     listener.start()
     try:
         yield listener
@@ -232,6 +232,5 @@ def test_port_in_use_error_names_the_configuration_key():
 
 
 def test_p8_public_address_needs_no_secret():
-    listener = HttpServer("0.0.0.0", 0, route_path)
-    listener.start()
-    listener.close(1.0)
+    with listening(host="0.0.0.0") as listener:
+        assert fetch(listener, "GET", "/status")[:2] == (200, b"{}\n")

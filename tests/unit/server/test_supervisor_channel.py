@@ -84,11 +84,17 @@ def test_p6_vips_are_removed_once_their_process_has_exited_and_the_kernel_has_no
     lease_state.close()
 
 
-def test_resign_returns_if_the_event_loop_is_hung():
-    def hangs():
-        raise TimedOut("busy")
+def test_resign_makes_one_attempt_and_logs_its_timeout(caplog):
+    attempts = []
 
-    supervisor_channel.resign(hangs)
+    def time_out():
+        attempts.append(True)
+        raise TimedOut("the event loop is busy")
+
+    supervisor_channel.resign(time_out)
+    assert len(attempts) == 1
+    (record,) = (record for record in caplog.records if "the event loop is busy" in record.getMessage())
+    assert record.levelname == "ERROR"
 
 
 @pytest.mark.slow
