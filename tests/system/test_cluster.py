@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import random
+import shlex
 import signal
 import stat
 import subprocess
@@ -24,7 +25,10 @@ from support.cluster import (
     raftctl,
     wait_for,
 )
+from support.man_pages import example
 from support.proxy import Proxy
+
+from raftctl.util.exit_status import DONE, NO_LEADER
 
 
 def cold_start(cluster: Cluster, seed: int) -> Host:
@@ -74,6 +78,29 @@ def test_value_written_on_one_node_is_readable_on_another(seven):
     assert raftctl("-c", first.config, "put", "color", "red", "--if-absent").returncode == 1
     assert raftctl("-c", first.config, "del", "color").returncode == 0
     assert leader.request("get", key="color")["error"]["code"] == "not_found"
+
+
+def test_example_that_distributes_a_file_keeps_it_without_a_quorum(tmp_path):
+    put, get = example("raftctl.1", "raftctl get motd").replace("/etc/", "etc/").splitlines()
+    motd = tmp_path / "etc" / "motd"
+    motd.parent.mkdir()
+
+    def run(host, line):
+        script = f'raftctl() {{ {shlex.join([*PROGRAM, "-c", host.config])} "$@"; }}\n{line}'
+        return subprocess.call(["sh", "-c", script], cwd=tmp_path, timeout=WAIT_TIMEOUT_S)
+
+    with Cluster(tmp_path, 2, **SLOW_ELECTIONS) as cluster:
+        leader = cluster.start().leader()
+        (follower,) = (host for host in cluster.hosts if host is not leader)
+        motd.write_text("published\n")
+        assert run(leader, put) == DONE
+        motd.write_text("local\n")
+        assert run(follower, get) == DONE
+        assert motd.read_text() == "published\n"
+        leader.kill()
+        motd.write_text("local\n")
+        assert run(follower, get) == NO_LEADER
+        assert motd.read_text() == "local\n"
 
 
 def test_state_has_exact_output_and_exit_status(seven):
