@@ -97,6 +97,7 @@ def test_example_that_distributes_a_file_keeps_it_without_a_quorum(tmp_path):
         motd.write_text("local\n")
         assert run(follower, get) == DONE
         assert motd.read_text() == "published\n"
+        assert not list(tmp_path.glob("motd*")), "another user may control root's working directory"
         leader.kill()
         motd.write_text("local\n")
         assert run(follower, get) == NO_LEADER
