@@ -189,6 +189,17 @@ def _restart_unit(host: Host, span_ns: int = SECOND) -> None:
     host.world.after(span_ns, host.unit.start)
 
 
+def _lose_database(host: Host, span_ns: int) -> None:
+    """Let all running units exit every 2 s, as workers with Restart=always do without their database."""
+
+    def crash_all() -> None:
+        for unit in host.units.values():
+            unit.crash(restarts=True)
+
+    for delay_ns in range(0, span_ns, 2 * SECOND):
+        host.world.after(delay_ns, crash_all)
+
+
 def _transfer(host: Host) -> None:
     host.world.transfers.request(
         _leader(host.world).process, host.process.instance, timeout_ms=200_000, by=f"root@{host.name}"
@@ -224,6 +235,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "unit crashes on HOST": lambda host: host.unit.crash(restarts=False),
     "unit crashes on HOST, and systemd restarts it": lambda host: host.unit.crash(restarts=True),
     "unit exits with success on HOST, and systemd restarts it": lambda host: host.unit.recycle(),
+    "the units lose their database for N s on HOST": _lose_database,
     "unit cannot start on HOST": _set("is_broken", True, of_unit=True),
     "unit file is invalid on HOST": _set("is_unloadable", True, of_unit=True),
     "unit needs N s to stop on HOST": lambda host, ns: setattr(host.unit, "stop_ms", (ns // MS, ns // MS)),
