@@ -1,4 +1,4 @@
-"""An upgrade replaces the zipapp while daemons and clients are running from it."""
+"""The zipapp is replaced or moved while daemons and clients are running from it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 
-from support.cluster import Cluster, raftctl, wait_for
+from support.cluster import SLOW_ELECTIONS, Cluster, raftctl, wait_for
 
 
 def test_daemons_survive_replacement_of_their_zipapp(tmp_path):
@@ -86,3 +86,24 @@ with raftctl.connect(sys.argv[2], timeout=60) as cluster:
             finally:
                 watch.kill()
                 python.kill()
+
+
+def test_status_reports_a_moved_program_until_it_is_back(tmp_path):
+    program = tmp_path / "raftctl.pyz"
+    assert raftctl("pack", "-o", str(program)).returncode == 0
+    with Cluster(tmp_path, 3, **SLOW_ELECTIONS) as cluster:
+        host, other, _ = cluster.hosts
+        host.program = [sys.executable, "-S", str(program)]
+        leader = cluster.start().leader()
+        wait_for(lambda: other.raftctl("status", "--check").returncode == 0, "there are no problems")
+        before = leader.request("state")["term"], host.node_pid
+
+        moved = program.rename(tmp_path / "raftctl")
+        for each in (host, other):
+            wait_for(lambda each=each: each.problem_codes() == ["path_unusable"], "status reports the move")
+        check = other.raftctl("status", "--check")
+        assert check.returncode == 1 and os.fsencode(program) in check.stdout
+
+        moved.rename(program)
+        wait_for(lambda: other.raftctl("status", "--check").returncode == 0, "the problem is cleared")
+        assert (cluster.leader().request("state")["term"], host.node_pid) == before
