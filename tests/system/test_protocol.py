@@ -47,12 +47,13 @@ def test_request_without_newline_gets_reply_and_connection_closes(host):
 
 
 def test_pipelined_requests_get_ordered_replies_with_ids(host):
-    lines = b"".join(
-        b'{"id":%d,"action":"put","key":"k","value":"%d"}\n' % (number, number) for number in range(50)
-    )
-    replies = [json.loads(line) for line in exchange(host, lines).splitlines()]
-    assert [reply["id"] for reply in replies] == list(range(50))
-    assert all(one["revision"] < other["revision"] for one, other in zip(replies, replies[1:]))
+    # `state` is answered at once, so its reply could overtake that of a `put`, which waits for the disk.
+    requests = [{"action": "put", "key": "k", "value": "v"}] * 2 + [{"action": "state"}]
+    lines = "".join(json.dumps({"id": number, **each}) + "\n" for number, each in enumerate(requests * 25))
+    replies = [json.loads(line) for line in exchange(host, lines.encode()).splitlines()]
+    assert [reply["id"] for reply in replies] == list(range(75))
+    revisions = [reply["revision"] for reply in replies if "state" not in reply]
+    assert len(revisions) == 50 and revisions == sorted(set(revisions))
 
 
 def test_request_can_arrive_byte_by_byte(host):

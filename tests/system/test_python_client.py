@@ -75,9 +75,12 @@ def test_watch_yields_each_state_while_the_client_is_used_for_other_requests(hos
 
 @pytest.mark.parametrize(("key", "size"), [("", 1), ("k" * 2000, 1), ("k", 500_000)], ids=range(3))
 def test_a_refused_write_changed_nothing_and_is_not_worth_repeating(client, key, size):
+    before = client.items("k")
     with pytest.raises(raftctl.NothingChanged) as refused:
         client.put(key, b"x" * size)
     assert type(refused.value) is raftctl.NothingChanged and ErrorCode(refused.value.code)
+    client.put("barrier", "")  # a read alone could overtake a write that is still in progress
+    assert client.items("k") == before
     assert client.is_leader()
 
 

@@ -62,9 +62,25 @@ def test_hosts_restart_one_at_a_time_and_leader_last(services, monkeypatch):
         holders.append(leader.request("get", key=rolling_restart.LOCK_KEY).get("value"))
         services.systemctl(*arguments)
 
+    def assert_waits(host):
+        with pytest.raises(TimedOut):
+            services.restart(host, timeout=0.0)  # one attempt
+        assert not services.restarted
+
     monkeypatch.setattr(svcinstall, "run_systemctl", systemctl)
     cluster = services.cluster
     leader = cluster.leader()
+    first, second = (host for host in cluster.hosts if host is not leader)
+    wait_for(lambda: not (leader.problem_codes() or second.problem_codes()), "all hosts are connected")
+
+    # The race below can end in the right order by luck, so first try each wrong order.
+    with monkeypatch.context() as patch:
+        patch.setattr(rolling_restart, "_LEADER_DELAY_S", NEVER_S)
+        assert_waits(leader)
+    assert leader.request("put", key=rolling_restart.LOCK_KEY, value=first.address)["ok"]
+    assert_waits(second)
+    assert leader.request("del", key=rolling_restart.LOCK_KEY)["ok"]
+
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         # On one host, both the package manager and an operator request a restart.
         statuses = pool.map(lambda host: services.restart(host, WAIT_TIMEOUT_S), [*cluster.hosts, leader])

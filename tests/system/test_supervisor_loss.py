@@ -87,6 +87,7 @@ def test_after_stop_is_silent_if_daemon_never_ran(tmp_path):
     host = Host(str(tmp_path), free_ports(1)[0], {})
     result = raftctl("-c", host.config, "after-stop")
     assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
+    assert host.log_text() == ""
     assert not os.path.exists(os.path.join(host.directory, "data"))
 
 
