@@ -118,6 +118,8 @@ def test_unconfirmed_rerun_is_an_unknown_outcome(tmp_path):
 def test_transfer_to_a_named_member_fails_if_another_is_elected(tmp_path):
     node = Node(tmp_path, taken_over=NodeResponse(None, 0, b"i3"))
     assert node.reason("transfer", to="h2") == ("refused", "successor_not_elected")
+    _, message = node.refusal("transfer", to="h2")
+    assert "transferred to h2:1" in message and "h3:1 is the leader" in message
     assert node.request("transfer") == {"leader": "tcp://h3:1"}
 
 
