@@ -65,7 +65,7 @@ def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_pat
         fill(leader, 3, ROUNDS)
         wait_for(lambda: status_of(leader).get("snapshotIndex", 0) > 50, "the leader has a snapshot")
         status = status_of(leader)
-        assert status["logBytes"] < 30 << 20 and status["logEntries"] < ROUNDS
+        assert status["logEntries"] < ROUNDS
         term = status["state"]["term"]
         lagging.start()
         # A leader that waited for the read would miss its heartbeats, but slow elections hide that.
@@ -91,8 +91,18 @@ def test_lagging_member_installs_snapshot_and_all_restart_from_snapshots(tmp_pat
             wait_for(lambda host=host: status_of(host)["snapshotIndex"] > 50, "the snapshot is loaded")
             found = host.request("get", key=f"key {(ROUNDS + 4) % KEYS}")["value"]
             assert found.startswith(f"{ROUNDS + 4} ")
-            # Segments are 16 MiB, and one is preallocated.
-            assert log_size(host) <= 5 * (16 << 20)
+
+
+def test_the_log_stays_small_in_memory_and_on_disk(tmp_path):
+    memory_limit = 30 << 20
+    # Segments are 16 MiB, and one is preallocated.
+    disk_limit = 5 * (16 << 20)
+    with Cluster(tmp_path, 1) as cluster:
+        leader = cluster.start().leader()
+        # Without compaction, this exceeds both limits.
+        fill(leader, 0, disk_limit // len(VALUE) + 1)
+        wait_for(lambda: status_of(leader)["logBytes"] < memory_limit, "the log in memory is compacted")
+        wait_for(lambda: log_size(leader) <= disk_limit, "old segments are deleted")
 
 
 def test_p9_full_store_rejects_only_writes_that_exceed_limit(tmp_path):
