@@ -13,6 +13,7 @@ Other files control its behavior:
 - `type-UNIT`, `parts-UNIT`, `triggers-UNIT`, `triggered-UNIT`: Type, ConsistsOf, Triggers and TriggeredBy.
 - `more-UNIT`: any other properties. `show` prints only those that it is asked for.
 - `succeeded-INVOCATION`: the fake journalctl has an entry about the success of this run.
+- `systemd-run`: shell commands that the fake systemd-run runs after it has recorded its call.
 """
 
 from __future__ import annotations
@@ -70,6 +71,12 @@ case $* in
 *) echo 'web.service: Succeeded.' ;;
 esac
 """
+SYSTEMD_RUN = """\
+#!/bin/sh
+cd "$(dirname "$0")/units" || exit 9
+printf 'systemd-run %s\\n' "$*" >> ../calls
+[ ! -e systemd-run ] || . ./systemd-run
+"""
 
 
 class FakeSystemctl:
@@ -79,7 +86,7 @@ class FakeSystemctl:
         self.directory = directory
         self._units = directory / "units"
         self._units.mkdir(parents=True)
-        for name, text in ("systemctl", SCRIPT), ("journalctl", JOURNALCTL):
+        for name, text in ("systemctl", SCRIPT), ("journalctl", JOURNALCTL), ("systemd-run", SYSTEMD_RUN):
             script = directory / name
             script.write_text(text)
             script.chmod(0o755)
