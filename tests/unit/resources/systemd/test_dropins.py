@@ -165,6 +165,11 @@ ORDERS = {
     "needs a late unit without an order": ([APP], {APP: UnitStatus(pulls_in=(DB,)), DB: after(BOOT)}, []),
     "before a late unit": ([APP], {APP: UnitStatus(before=(DB,), pulls_in=(DB,)), DB: after(BOOT)}, []),
     "after an enabled unit": ([APP], {APP: after(DB), DB: after(BOOT), **enabled(DB)}, [APP]),
+    "after a unit that an enabled one starts": (
+        [APP],
+        {APP: after(DB), DB: after(BOOT), PROXY: UnitStatus(pulls_in=(DB,)), **enabled(PROXY)},
+        [APP],
+    ),
     "after a disabled unit": ([APP], {APP: after(DB), DB: after(BOOT)}, []),
     "an enabled unit declares it": ([APP], {DB: after(BOOT, before=(APP,)), **enabled(DB)}, [APP]),
     "a disabled unit declares it": ([APP], {DB: after(BOOT, before=(APP,))}, []),
@@ -221,6 +226,18 @@ def test_a_dropin_that_closes_a_cycle_is_reported_until_it_is_rewritten(machine)
     svcinstall.sync_dropins(machine.host, loaded)
     assert machine.guarded() == {**before, APP: before[APP].removesuffix(f"Before={OWN_UNIT}\n")}
     assert check_config.dropin_warnings(loaded.nodes[0]) == []
+
+
+@pytest.mark.parametrize(("services", "warnings"), [((DB, APP), 1), ((APP, DB), 0)])
+def test_a_unit_that_loses_its_place_in_the_stop_order_is_reported_once(machine, capfd, services, warnings):
+    loaded = machine.configure(*services)
+    machine.install()
+    svcinstall.sync_dropins(machine.host, loaded)
+    machine.statuses = {DB: needs(PROXY), PROXY: after(BOOT)}
+    for _ in range(2):
+        svcinstall.sync_dropins(machine.host, loaded)
+    errors = capfd.readouterr().err
+    assert errors.count("warning") == errors.count(f"After={DB}") == warnings
 
 
 @pytest.mark.parametrize("also_wants", [(), (BOOT,)])
