@@ -85,12 +85,13 @@ def dropin_warnings(node: NodeConfig) -> list[str]:
         return []
     installed = dropins.read_installed(locate.SYSTEM_UNITS, name)
     try:
-        wanted = dropins.find_wanted(name, node.services, tuple(installed))
+        managed = dropins.find_managed(name, node.services, tuple(installed))
+        late = dropins.find_late(name, managed)
     except RaftctlError:
         return []  # the preflight reports the error
-    status = dropins.compare(name, wanted, installed)
+    status = dropins.compare(name, dropins.render_all(name, managed, late), installed)
     problems = [problem.render() for problem in drop_in_problems(name, status)]
-    return [f"{each.problem}; to fix it: {each.hint}" for each in problems]
+    return [f"{each.problem}; to fix it: {each.hint}" for each in problems] + dropins.order_warnings(late)
 
 
 def _move_warnings(node: NodeConfig) -> list[str]:

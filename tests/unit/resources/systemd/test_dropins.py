@@ -222,22 +222,56 @@ def test_a_dropin_that_closes_a_cycle_is_reported_until_it_is_rewritten(machine)
     machine.install()
     before = machine.guarded()
     machine.statuses = {APP: needs(DB, before=(OWN_UNIT,)), DB: after(BOOT)}
-    assert len(check_config.dropin_warnings(loaded.nodes[0])) == 1
+    outdated, order = check_config.dropin_warnings(loaded.nodes[0])
+    assert APP in outdated
     svcinstall.sync_dropins(machine.host, loaded)
     assert machine.guarded() == {**before, APP: before[APP].removesuffix(f"Before={OWN_UNIT}\n")}
+    assert check_config.dropin_warnings(loaded.nodes[0]) == [order]
+
+
+@pytest.mark.parametrize("root", [BOOT, OWN_UNIT])
+@pytest.mark.parametrize(
+    ("listed", "files", "count"),
+    [
+        pytest.param(DB, {}, 0, id="its own order"),
+        pytest.param(APP, {APP: needs(DB)}, 1, id="one step"),
+        pytest.param(APP, {APP: needs(PROXY), PROXY: needs(DB)}, 1, id="two steps"),
+        pytest.param("a.socket", {"a.socket": UnitStatus(triggered=(APP,)), APP: needs(DB)}, 1, id="socket"),
+        pytest.param(GROUP, {GROUP: needs(APP, members=(APP,)), APP: needs(DB)}, 1, id="group"),
+    ],
+)
+def test_a_line_that_changes_the_stop_order_of_other_units_is_named_until_it_is_removed(
+    machine, capfd, root, listed, files, count
+):
+    advice = f"remove After={root} from {DB}"
+    machine.statuses = {**files, DB: after(root)}
+    loaded = machine.configure(listed)
+    machine.install()
+    assert capfd.readouterr().err.count(advice) == count
+    svcinstall.sync_dropins(machine.host, loaded)
+    assert capfd.readouterr().err.count(advice) == count
+    assert [advice in each for each in check_config.dropin_warnings(loaded.nodes[0])] == [True] * count
+
+    machine.statuses[DB] = after()
+    svcinstall.sync_dropins(machine.host, loaded)
+    assert all(f"Before={OWN_UNIT}" in text for text in machine.guarded().values())
     assert check_config.dropin_warnings(loaded.nodes[0]) == []
 
 
-@pytest.mark.parametrize(("services", "warnings"), [((DB, APP), 1), ((APP, DB), 0)])
-def test_a_unit_that_loses_its_place_in_the_stop_order_is_reported_once(machine, capfd, services, warnings):
-    loaded = machine.configure(*services)
+@pytest.mark.parametrize("kind", ["simple", "oneshot"])
+def test_one_warning_names_all_lines_that_must_be_removed_together_and_no_other(machine, kind):
+    files = {
+        APP: needs(PROXY),
+        PROXY: after(BOOT, DB),
+        DB: after(BOOT, type=kind),
+        "unrelated.service": after(OWN_UNIT, before=(BOOT,)),
+        **enabled(PROXY, DB, "unrelated.service"),
+    }
+    machine.statuses = as_shown(files, files)
+    loaded = machine.configure(APP)
     machine.install()
-    svcinstall.sync_dropins(machine.host, loaded)
-    machine.statuses = {DB: needs(PROXY), PROXY: after(BOOT)}
-    for _ in range(2):
-        svcinstall.sync_dropins(machine.host, loaded)
-    errors = capfd.readouterr().err
-    assert errors.count("warning") == errors.count(f"After={DB}") == warnings
+    (warning,) = check_config.dropin_warnings(loaded.nodes[0])
+    assert [unit for unit in files if f"from {unit}" in warning] == [PROXY, DB]
 
 
 @pytest.mark.parametrize("also_wants", [(), (BOOT,)])
@@ -257,7 +291,7 @@ def test_the_order_of_an_ordinary_service_takes_one_query_of_few_units(machine, 
     }
     queries = []
     monkeypatch.setattr(dropins, "query", lambda units: queries.append(units) or machine.query(units))
-    assert dropins.find_late(SERVICE, {}) == dropins.find_late(SERVICE, {"nginx.service": nginx}) == []
+    assert dropins.find_late(SERVICE, {}) == dropins.find_late(SERVICE, {"nginx.service": nginx}) == {}
     assert queries == [ORDER_QUERY]
 
 
