@@ -4,4 +4,5 @@
 - `disks`: whether the disk of a mount unit is still mounted
 - `pid_files`: whether the daemon of a stopped unit runs outside it
 - `dropins`, `guards`: the drop-ins and the flag file that keep a unit from starting on a standby (P6.7)
+- `cycles`: the warning about an ordering cycle that a drop-in can close
 """

@@ -1,7 +1,6 @@
 """The drop-ins and the flag that keep a standby from starting a managed unit (P6.7)."""
 
 import contextlib
-import itertools
 import os
 import subprocess
 from types import SimpleNamespace
@@ -16,13 +15,12 @@ from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.failover.units import UnitStatus
 from raftctl.resources.context import NodeContext
-from raftctl.resources.systemd import dropins, guards
+from raftctl.resources.systemd import cycles, dropins, guards
 from raftctl.resources.systemd.systemctl import disable_hint
 from raftctl.supervisor import services_check
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Timer
-from raftctl.util.quantities import HOUR
 
 SERVICE = "raft-daemon-1"
 
@@ -55,7 +53,7 @@ def machine(tmp_path, monkeypatch, permanent_files):
     monkeypatch.setattr(locate, "SYSTEM_UNITS", str(made.units))
     monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run"))
     monkeypatch.setattr(services_check, "FSTAB", str(tmp_path / "fstab"))
-    for module in (dropins, services_check):
+    for module in (cycles, dropins, services_check):
         monkeypatch.setattr(module, "query", made.query)
     return made
 
@@ -115,184 +113,72 @@ def test_p6_svcinstall_guards_the_units_their_parts_and_what_they_trigger(machin
 
 OWN_UNIT = f"{SERVICE}.service"
 BOOT = "multi-user.target"
-APP, DB, PROXY, GROUP = "app.service", "db.service", "proxy.service", "group.target"
-ORDER_QUERY = ["default.target", "graphical.target", BOOT, OWN_UNIT]
+APP, DB, GROUP = "app.service", "db.service", "group.target"
+NEEDS_DB = UnitStatus(after=(DB,), pulls_in=(DB,))
 
 
-def after(*names, **properties):
-    return UnitStatus(after=names, **properties)
+def ordered(machine):
+    """Return the units whose drop-in orders them before raftctl."""
+    return [unit for unit, text in machine.guarded().items() if f"Before={OWN_UNIT}\n" in text]
 
 
-def needs(*names, **properties):
-    return after(*names, pulls_in=names, **properties)
+@pytest.mark.parametrize("late", [OWN_UNIT, BOOT, "graphical.target"])
+def test_p6_only_a_unit_that_is_itself_after_raftctl_loses_its_order(machine, late):
+    machine.statuses = {APP: NEEDS_DB, DB: UnitStatus(after=("network.target", late))}
+    machine.configure(DB, APP)
+    assert machine.install() == 0
+    assert list(machine.guarded()) == [APP, DB] and ordered(machine) == [APP]
 
 
-def as_shown(files, loaded):
-    """Return what systemd shows for these unit files: also the order that `loaded` units declare."""
-
-    def declaring(field, unit):
-        return tuple(other for other in loaded if unit in getattr(files[other], field))
-
-    statuses = {OWN_UNIT: UnitStatus(), BOOT: UnitStatus(), **files}
-    return {
-        unit: status._replace(
-            after=status.after + declaring("before", unit), before=status.before + declaring("after", unit)
-        )
-        for unit, status in statuses.items()
-    }
-
-
-def loaded_at_boot(files):
-    found = [BOOT] if BOOT in files else []
-    for unit in found:  # grows as units are found
-        status = files[unit]
-        found += {*status.pulls_in, *status.after, *status.before} & files.keys() - set(found)
-    return found
-
-
-def enabled(*names):
-    return {BOOT: UnitStatus(pulls_in=names)}
-
-
-# A name → the listed units, all unit files, and the units that cannot be ordered before raftctl.
-ORDERS = {
-    "no order": ([APP], {APP: needs(DB), DB: after("network.target")}, []),
-    "after raftctl": ([APP], {APP: after("network.target", OWN_UNIT)}, [APP]),
-    "after the boot": ([APP], {APP: after(BOOT)}, [APP]),
-    "needs a unit after raftctl": ([APP, PROXY], {APP: needs(DB), DB: after(OWN_UNIT)}, [APP]),
-    "needs a unit after the boot": ([APP], {APP: needs(DB), DB: after(BOOT)}, [APP]),
-    "two steps": ([APP], {APP: needs(PROXY), PROXY: needs(DB), DB: after(BOOT)}, [APP]),
-    "needs a late unit without an order": ([APP], {APP: UnitStatus(pulls_in=(DB,)), DB: after(BOOT)}, []),
-    "before a late unit": ([APP], {APP: UnitStatus(before=(DB,), pulls_in=(DB,)), DB: after(BOOT)}, []),
-    "after an enabled unit": ([APP], {APP: after(DB), DB: after(BOOT), **enabled(DB)}, [APP]),
-    "after a unit that an enabled one starts": (
-        [APP],
-        {APP: after(DB), DB: after(BOOT), PROXY: UnitStatus(pulls_in=(DB,)), **enabled(PROXY)},
-        [APP],
-    ),
-    "after a disabled unit": ([APP], {APP: after(DB), DB: after(BOOT)}, []),
-    "an enabled unit declares it": ([APP], {DB: after(BOOT, before=(APP,)), **enabled(DB)}, [APP]),
-    "a disabled unit declares it": ([APP], {DB: after(BOOT, before=(APP,))}, []),
-    "a listed unit declares it": ([DB, APP], {DB: after(BOOT, before=(APP,))}, [DB, APP]),
-    "a needed unit declares it": (
-        [APP],
-        {APP: UnitStatus(pulls_in=(DB,)), DB: after(BOOT, before=(APP,))},
-        [APP],
-    ),
-    "a needed unit is before an enabled one": (
-        [APP],
-        {
-            APP: after(PROXY, pulls_in=(DB,)),
-            DB: after(BOOT, before=(PROXY,)),
-            PROXY: UnitStatus(),
-            **enabled(PROXY),
-        },
-        [APP],
-    ),
-    "a group with a late part": (
-        [GROUP],
-        {GROUP: needs(APP, PROXY, members=(APP, PROXY)), APP: after(BOOT)},
-        [GROUP, APP],
-    ),
-    "a oneshot unit that exits": ([APP], {APP: needs(DB), DB: after(BOOT, type="oneshot")}, []),
-    "a oneshot unit that remains": (
-        [APP],
-        {APP: needs(DB), DB: after(BOOT, type="oneshot", remains_after_exit=True)},
-        [APP],
-    ),
-    "after a unit that is listed by an alias": (
-        ["sql.service", APP],
-        {"sql.service": after(BOOT, alias_of=DB), DB: after(BOOT), APP: after(DB)},
-        ["sql.service", APP],
-    ),
-}
-
-
-@pytest.mark.parametrize("is_all_loaded", [False, True])
-@pytest.mark.parametrize("name", ORDERS)
-def test_a_dropin_omits_its_order_only_to_avoid_a_cycle_whatever_is_loaded(machine, name, is_all_loaded):
-    services, files, late = ORDERS[name]
-    machine.statuses = as_shown(files, files if is_all_loaded else loaded_at_boot(files))
-    wanted = dropins.find_wanted(SERVICE, services, ())
-    assert [unit for unit, text in wanted.items() if f"Before={OWN_UNIT}" not in text] == late
-
-
-def test_a_dropin_that_closes_a_cycle_is_reported_until_it_is_rewritten(machine):
-    loaded = machine.configure(APP, PROXY)
+def test_the_order_that_release_1_6_14_omitted_is_reported_until_it_is_restored(machine):
+    machine.statuses = {APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
+    loaded = machine.configure(APP)
     machine.install()
-    before = machine.guarded()
-    machine.statuses = {APP: needs(DB, before=(OWN_UNIT,)), DB: after(BOOT)}
-    outdated, order = check_config.dropin_warnings(loaded.nodes[0])
+    dropin = machine.units / f"{APP}.d" / "50-raftctl.conf"
+    dropin.write_text(dropin.read_text().replace(f"Before={OWN_UNIT}\n", ""))
+    outdated, cycle = check_config.dropin_warnings(loaded.nodes[0])
     assert APP in outdated
     svcinstall.sync_dropins(machine.host, loaded)
-    assert machine.guarded() == {**before, APP: before[APP].removesuffix(f"Before={OWN_UNIT}\n")}
-    assert check_config.dropin_warnings(loaded.nodes[0]) == [order]
+    assert ordered(machine) == [APP]
+    assert check_config.dropin_warnings(loaded.nodes[0]) == [cycle]
 
 
-@pytest.mark.parametrize("root", [BOOT, OWN_UNIT])
 @pytest.mark.parametrize(
-    ("listed", "files", "count"),
+    ("listed", "statuses"),
     [
-        pytest.param(DB, {}, 0, id="its own order"),
-        pytest.param(APP, {APP: needs(DB)}, 1, id="one step"),
-        pytest.param(APP, {APP: needs(PROXY), PROXY: needs(DB)}, 1, id="two steps"),
-        pytest.param("a.socket", {"a.socket": UnitStatus(triggered=(APP,)), APP: needs(DB)}, 1, id="socket"),
-        pytest.param(GROUP, {GROUP: needs(APP, members=(APP,)), APP: needs(DB)}, 1, id="group"),
+        (APP, {}),
+        ("a.socket", {"a.socket": UnitStatus(triggered=(APP,))}),
+        (GROUP, {GROUP: UnitStatus(members=(APP,), pulls_in=(APP,), after=(APP,))}),
     ],
 )
-def test_a_line_that_changes_the_stop_order_of_other_units_is_named_until_it_is_removed(
-    machine, capfd, root, listed, files, count
+def test_a_line_that_causes_a_cycle_is_named_until_it_is_removed_and_changes_no_dropin(
+    machine, capfd, listed, statuses
 ):
-    advice = f"remove After={root} from {DB}"
-    machine.statuses = {**files, DB: after(root)}
+    advice = f"remove After={BOOT} from {DB}"
+    machine.statuses = {**statuses, APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
     loaded = machine.configure(listed)
-    machine.install()
-    assert capfd.readouterr().err.count(advice) == count
-    svcinstall.sync_dropins(machine.host, loaded)
-    assert capfd.readouterr().err.count(advice) == count
-    assert [advice in each for each in check_config.dropin_warnings(loaded.nodes[0])] == [True] * count
+    for command in machine.install, lambda: svcinstall.sync_dropins(machine.host, loaded):
+        command()
+        assert capfd.readouterr().err.count(advice) == 1
+    assert main(["check-config", str(machine.config)]) == 0
+    assert capfd.readouterr().err.count(advice) == 1
 
-    machine.statuses[DB] = after()
-    svcinstall.sync_dropins(machine.host, loaded)
-    assert all(f"Before={OWN_UNIT}" in text for text in machine.guarded().values())
+    machine.statuses[DB] = UnitStatus()
+    assert machine.install(diff=True) == 0
     assert check_config.dropin_warnings(loaded.nodes[0]) == []
 
 
-@pytest.mark.parametrize("kind", ["simple", "oneshot"])
-def test_one_warning_names_all_lines_that_must_be_removed_together_and_no_other(machine, kind):
-    files = {
-        APP: needs(PROXY),
-        PROXY: after(BOOT, DB),
-        DB: after(BOOT, type=kind),
-        "unrelated.service": after(OWN_UNIT, before=(BOOT,)),
-        **enabled(PROXY, DB, "unrelated.service"),
-    }
-    machine.statuses = as_shown(files, files)
+def test_p6_the_dropins_are_written_even_if_the_search_for_cycles_fails(machine, monkeypatch, capfd):
+    def fail(units):
+        raise RaftctlError("cannot query systemd: Failed to get properties: Invalid argument")
+
+    monkeypatch.setattr(cycles, "query", fail)
+    machine.statuses = {APP: NEEDS_DB}
     loaded = machine.configure(APP)
-    machine.install()
+    assert machine.install() == 0
+    assert ordered(machine) == [APP]
     (warning,) = check_config.dropin_warnings(loaded.nodes[0])
-    assert [unit for unit in files if f"from {unit}" in warning] == [PROXY, DB]
-
-
-@pytest.mark.parametrize("also_wants", [(), (BOOT,)])
-def test_the_order_of_an_ordinary_service_takes_one_query_of_few_units(machine, monkeypatch, also_wants):
-    """The properties are those of Debian 12 with nginx."""
-    nginx = UnitStatus(
-        pulls_in=("network-online.target", "sysinit.target", "system.slice", *also_wants),
-        after=("network-online.target", "remote-fs.target", "nss-lookup.target", "basic.target"),
-    )
-    machine.statuses = {
-        OWN_UNIT: UnitStatus(before=(BOOT, "shutdown.target")),
-        BOOT: needs(
-            "cron.service",
-            OWN_UNIT,
-            before=("graphical.target", "shutdown.target", "systemd-update-utmp-runlevel.service"),
-        ),
-    }
-    queries = []
-    monkeypatch.setattr(dropins, "query", lambda units: queries.append(units) or machine.query(units))
-    assert dropins.find_late(SERVICE, {}) == dropins.find_late(SERVICE, {"nginx.service": nginx}) == {}
-    assert queries == [ORDER_QUERY]
+    assert DB in warning and warning in capfd.readouterr().err
 
 
 def test_a_part_that_systemd_has_unloaded_keeps_its_dropin(machine):
@@ -355,36 +241,21 @@ def test_the_supervisor_reports_each_problem_for_as_long_as_it_exists(machine):
     assert poll() == healthy
 
 
-def test_the_supervisor_follows_the_order_of_other_units_only_if_it_may_have_changed(machine, monkeypatch):
-    machine.statuses = {APP: needs(DB)}
+def test_the_supervisor_queries_only_the_managed_units(machine, monkeypatch):
+    machine.statuses = {APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
     node = machine.configure(APP).nodes[0]
     machine.install()
     machine.flag.parent.mkdir()
-    runtime = machine.directory / "systemd"
-    runtime.mkdir()
-    monkeypatch.setattr(dropins, "SYSTEMD_RUNTIME", str(runtime))
     queried = []
-    monkeypatch.setattr(dropins, "query", lambda units: queried.extend(units) or machine.query(units))
-    polls = []
+    for module in cycles, dropins:
+        monkeypatch.setattr(module, "query", lambda units: queried.extend(units) or machine.query(units))
     loop = SimpleNamespace(
-        now=itertools.count(0, HOUR).__next__,
+        now=lambda: 1,
         in_thread=lambda name, call, on_done: on_done(call()),
-        after=lambda delay_ns, call: polls.append(call) or Timer(),
+        after=lambda delay_ns, call: Timer(),
     )
     watch = dropins.DropInWatch(NodeContext(loop, None, node))
-
-    def poll(statuses):
-        machine.statuses.update(statuses)
-        queried.clear()
-        polls.pop()()
-        return watch.status.missing
-
-    assert poll({}) == () and queried == [APP]
-    os.utime(runtime, ns=(1, 1))  # a daemon-reload
-    assert poll({DB: after(BOOT)}) == (APP,)
-    # systemd reads the file of a unit that it has unloaded even without a daemon-reload.
-    assert poll({DB: after()}) == ()
-    assert poll({APP: after(BOOT)}) == (APP,)
+    assert watch.status.missing == () and queried == [APP]
 
 
 def test_without_an_installed_service_no_dropin_is_expected(machine):
@@ -614,7 +485,7 @@ def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
     queried = []
     monkeypatch.setattr(dropins, "query", lambda units: queried.extend(units) or machine.query(units))
     svcinstall.sync_dropins(machine.host, loaded)
-    assert sorted(queried) == sorted([*machine.statuses, *ORDER_QUERY])
+    assert sorted(queried) == sorted(machine.statuses)
 
 
 DISK = UnitStatus(device="/dev/sdb", after=("-.mount",))
