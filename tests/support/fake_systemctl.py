@@ -76,6 +76,10 @@ SYSTEMD_RUN = """\
 cd "$(dirname "$0")/units" || exit 9
 printf 'systemd-run %s\\n' "$*" >> ../calls
 [ ! -e systemd-run ] || . ./systemd-run
+for option; do case $option in --unit=*) unit=${option#*=}; esac; done
+# The name is taken until the unit has been stopped.
+if [ "$(cat "$unit" 2>/dev/null)" = activating ]; then echo "Unit $unit already exists." >&2; exit 1; fi
+echo activating > "$unit"
 """
 
 
