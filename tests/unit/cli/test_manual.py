@@ -155,6 +155,19 @@ def test_error_messages_about_the_secret_lead_to_just_their_topics(capfd, topic,
     assert [line for line in explained(capfd, topic).splitlines() if line in manual.topics()] == titles
 
 
+@pytest.mark.parametrize(
+    "topic, subjects",
+    [
+        ("order", ["stop in reverse", "multi-user.target", "systemctl edit --full"]),
+        ("standby", ["PIDFile=", "Accept=yes", "Persistent=true", "raftctl help order"]),
+        ("subnets", ['{"address": "10.0.0.50/24", "dev": "eth0"}', "behind a router"]),
+    ],
+)
+def test_the_topic_that_a_warning_names_covers_its_subject(capfd, topic, subjects):
+    text = " ".join(explained(capfd, topic).split())
+    assert [subject for subject in subjects if subject not in text] == []
+
+
 def test_recipes_are_listed_by_their_titles(capfd):
     source = page("raftctl-recipes.7").split(".Sh MIGRATING")[0]
     recipes = re.findall(r"^\.Ss (.+)", source, re.MULTILINE)

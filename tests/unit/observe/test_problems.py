@@ -20,6 +20,12 @@ def test_every_row_renders_and_is_named_after_its_value():
         assert (rendered.code, rendered.critical) == (code, code.severity is Severity.CRITICAL)
 
 
+def test_the_hint_for_a_vip_outside_the_local_subnets_does_not_advise_an_interface():
+    """Behind a router, "dev" would clear the problem, but no client would reach the VIP."""
+    hint = Problem(ProblemCode.INTERFACE_DOWN, detail="10.0.0.50 is not in a local subnet").render().hint
+    assert hint.endswith("raftctl help subnets") and '"dev"' not in hint
+
+
 def test_a_code_from_a_newer_release_keeps_its_message_and_severity():
     sent = {"problem": "new", "critical": True, "code": "from_the_future"}
     assert read_peer_report(ProblemReport, sent) == ProblemReport("new", None, True, ProblemCode.OTHER)

@@ -68,6 +68,14 @@ def test_p9_vip_without_an_interface_is_reported(files, monkeypatch):
     ]
 
 
+def test_the_warning_about_a_vip_outside_the_local_subnets_does_not_advise_an_interface(files, monkeypatch):
+    """Behind a router, "dev" would end the warning, but no client would reach the VIP."""
+    monkeypatch.setattr(vip_check, "find_interface", find_interface)
+    monkeypatch.setattr(RouteSocket, "route_to", lambda kernel, address: Route(1, has_gateway=True))
+    (warning,) = vip_check.warnings(node(files, "10.0.0.50"))
+    assert warning.endswith("raftctl help subnets") and '"dev"' not in warning
+
+
 @pytest.mark.parametrize("label, count", [("lo:web", 0), ("ol:web", 1)])
 def test_label_that_names_no_interface_is_reported(files, label, count):
     assert len(vip_check.warnings(node(files, {"address": "10.0.0.50", "label": label}))) == count
