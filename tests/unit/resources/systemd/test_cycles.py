@@ -75,6 +75,7 @@ CYCLES = {
         for kind in ("timer", "path", "socket")
     },
     "through a target": ([APP], {APP: after(GROUP), GROUP: needs(DB), DB: after(BOOT)}),
+    "through a mount": ([APP], {APP: needs("srv.mount"), "srv.mount": after(DB), DB: after(BOOT)}),
     "through a oneshot service that remains": (
         [APP],
         {APP: needs(DB), DB: after(BOOT, type="oneshot", remains_after_exit=True)},
@@ -123,6 +124,13 @@ def test_an_order_that_closes_no_cycle_gets_no_warning(systemd, name):
 def test_a_unit_that_is_listed_by_an_alias_is_named_as_it_is_listed(systemd, late):
     systemd.files = {"shop.service": UnitStatus(alias_of=APP, pulls_in=(DB,)), DB: after(late, before=(APP,))}
     assert systemd.advice("shop.service") == [("shop.service", [(DB, late)])]
+
+
+@pytest.mark.parametrize(("late", "is_reported"), [("web-ha.service", True), (RAFTCTL, False)])
+def test_only_an_order_after_the_configured_service_closes_a_cycle(systemd, late, is_reported):
+    systemd.files = {DB: after(late)}
+    warnings = cycles.warnings("web-ha", {APP: needs(DB)})
+    assert [f"After={late} from {DB}" in text for text in warnings] == [True] * is_reported
 
 
 def test_two_separate_causes_get_a_warning_each(systemd):

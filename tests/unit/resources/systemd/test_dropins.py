@@ -469,6 +469,15 @@ def test_a_group_with_a_timer_is_reported_once_and_pinned_if_it_is_large(
         assert ["job.timer" in line and harm in line for line in warnings] == [True] * bool(harm)
 
 
+def test_a_slow_group_and_an_ordering_cycle_are_both_reported_with_their_topics(machine, capfd):
+    machine.statuses = {**pool(17, "job.timer"), APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
+    machine.configure("pool.target", APP)
+    assert machine.install() == 0
+    timer, cycle = (line for line in capfd.readouterr().err.splitlines() if "raftctl help" in line)
+    assert "job.timer" in timer and timer.endswith("raftctl help standby")
+    assert f"After={BOOT} from {DB}" in cycle and cycle.endswith("raftctl help order")
+
+
 def test_a_part_counts_for_its_group_even_if_it_is_listed_too(machine):
     machine.statuses = pool(33, "job.timer")
     machine.statuses["pool.target"] = machine.statuses["pool.target"]._replace(part_of=("app.target",))
