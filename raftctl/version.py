@@ -3,5 +3,5 @@
 Keep this module free of imports: setuptools reads it without importing raftctl.
 """
 
-__version__ = "1.6.15"
+__version__ = "1.6.16"
 FORMAT_LEVEL = 1
