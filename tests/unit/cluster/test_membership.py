@@ -72,6 +72,7 @@ def admits(address, *, count=3, ack_ms=None, led_ms=60_000, reached="new"):
         may_change=True,
         caught_up_index=7,
         progress={member.instance: progress for member in members},
+        last_ack=lambda peer: progress.last_ack,
         led_since=NOW.plus(-led_ms * MS),
     )
     additions = Additions(HEARTBEAT, ELECTION_MAX)
