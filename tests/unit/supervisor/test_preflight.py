@@ -218,6 +218,113 @@ def test_a_unit_that_depends_on_docker_needs_the_recipe(world, capfd, monkeypatc
     assert not refusing and {"raftctl help compose" in text for text in reports.values()} == {warns}
 
 
+# --- sockets
+
+
+# As on Debian 12, where MariaDB does not require its socket.
+MARIADB = {
+    "mariadb.socket": UnitStatus(triggered=("mariadb.service",), before=("mariadb.service",)),
+    "mariadb.service": UnitStatus(triggers=("mariadb.socket",), after=("mariadb.socket",)),
+    "mysql.service": UnitStatus(alias_of="mariadb.service"),
+}
+
+
+def report_mariadb(monkeypatch, pulls_in=(), active=()):
+    """Report `MARIADB` with the `active` units running. `pulls_in` maps a unit to another that it starts."""
+
+    def status(unit):
+        known = MARIADB.get(unit, UnitStatus())
+        return known._replace(
+            active=Activity.ACTIVE if (known.alias_of or unit) in active else Activity.INACTIVE,
+            pulls_in=tuple(dict(pulls_in).get(unit, "").split()),
+        )
+
+    for module in (dropins, services_check):
+        monkeypatch.setattr(module, "query", lambda units: {unit: status(unit) for unit in units})
+
+
+@pytest.mark.parametrize(
+    ("earlier", "pulls_in"),
+    [
+        pytest.param(["mariadb"], {}, id="its service"),
+        pytest.param(["mariadb", "app"], {}, id="its service and another"),
+        pytest.param(["mysql"], {}, id="an alias of its service"),
+        pytest.param(["app"], {"app.service": "mariadb.service"}, id="a unit that starts its service"),
+        pytest.param(
+            ["app"],
+            {"app.service": "api.service", "api.service": "app.service mariadb.service"},
+            id="through an unlisted unit",
+        ),
+        pytest.param(
+            ["app"],
+            {"app.service": "mariadb.service", "multi-user.target": "mariadb.service"},
+            id="its service is enabled",
+        ),
+    ],
+)
+def test_a_late_socket_stops_only_its_addition(world, capfd, monkeypatch, earlier, pulls_in):
+    report_mariadb(monkeypatch, pulls_in)
+    text = "mariadb.socket cannot start after mariadb.service; see: raftctl help sockets"
+    before = configure(world, services=earlier)
+    after = configure(world, services=[*earlier, "mariadb.socket"])
+    with pytest.raises(UsageError, match=text):
+        check_reload(before, after)
+    refusing, reports = run_commands(world, capfd)
+    assert not refusing
+    assert {name: report for name, report in reports.items() if text not in report} == {}
+    check_reload(after, configure(world, services=[*earlier, "mariadb.socket", "web"]))
+    check_reload(configure(world, services=["mariadb.socket", *earlier]), after)
+
+
+@pytest.mark.parametrize(
+    ("services", "pulls_in"),
+    [
+        pytest.param(["mariadb.socket", "mariadb"], {}, id="before its service"),
+        pytest.param(["app", "mariadb.socket"], {}, id="without its service"),
+        pytest.param(
+            ["mariadb.socket", "app"], {"app.service": "mariadb.service"}, id="before a unit that starts it"
+        ),
+        pytest.param(
+            ["mariadb", "mariadb.socket"], {"mariadb.service": "mariadb.socket"}, id="its service requires it"
+        ),
+        pytest.param(
+            ["app", "mariadb.socket"],
+            {"app.service": "mariadb.service", "mariadb.service": "mariadb.socket"},
+            id="its unlisted service requires it",
+        ),
+        pytest.param(
+            ["app", "mariadb.socket"],
+            {"app.service": "mariadb.service mariadb.socket"},
+            id="an earlier unit starts both",
+        ),
+    ],
+)
+def test_a_socket_that_starts_before_its_service_is_accepted(world, capfd, monkeypatch, services, pulls_in):
+    report_mariadb(monkeypatch, pulls_in)
+    before = configure(world, services=[unit for unit in services if unit != "mariadb.socket"])
+    check_reload(before, configure(world, services=services))
+    refusing, reports = run_commands(world, capfd)
+    assert not refusing and not any("help sockets" in report for report in reports.values())
+
+
+@pytest.mark.parametrize("service", ["mariadb", "mysql"])
+def test_a_stopped_socket_and_its_running_service_take_two_edits(world, monkeypatch, service):
+    report_mariadb(monkeypatch, active=["mariadb.service"])
+    empty = configure(world)
+    first = configure(world, services=[service])
+    second = configure(world, services=["mariadb.socket", service])
+    with pytest.raises(UsageError, match=r"mariadb\.socket cannot start while mariadb\.service is running"):
+        check_reload(empty, second)
+    check_reload(empty, first)
+    check_reload(first, second)
+
+
+@pytest.mark.parametrize("active", [[], ["mariadb.socket"], ["mariadb.socket", "mariadb.service"]])
+def test_a_socket_that_is_active_or_can_start_is_added_with_its_service(world, monkeypatch, active):
+    report_mariadb(monkeypatch, active=active)
+    check_reload(configure(world), configure(world, services=["mariadb.socket", "mariadb"]))
+
+
 # --- temporary directories
 
 
