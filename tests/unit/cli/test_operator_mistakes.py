@@ -41,6 +41,7 @@ def test_p7_bootstrap_is_refused_if_a_live_host_hides_its_cluster():
     found.connected(0, H3, fresh(H3))
     found.disconnected(H1, "the secret differs", is_up=True)
     assert found.bootstrap(1)[:2] == (BootstrapCode.PEER_REFUSES, (H1,))
+    assert "stop" not in found.bootstrap(1).message  # that would only hide its cluster from this check
     assert found.effects() == ()
 
 

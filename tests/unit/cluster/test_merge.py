@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.fake_cluster import World
+from support.fake_cluster import World, bootstrapped
 
 from raftctl.cluster.membership import encode_removal
 from raftctl.cluster.requests import RequestKind
@@ -106,6 +106,14 @@ def test_join_requires_consent_to_discard_keys():
     assert node.published.joining is None
     assert join(node, "tcp://h:9", discards=True) is None
     assert join(node, "tcp://h:8", discards=True).reason is RefusalReason.NODE_BUSY
+
+
+def test_a_member_that_is_told_to_join_is_not_advised_to_leave():
+    """The command was probably meant for the new host. Both clusters would then run the service."""
+    _, leader = bootstrapped(2)
+    leader.listed = ()
+    refusal = join(leader, "tcp://h:9")
+    assert refusal.reason is RefusalReason.HAS_PEERS and "leave" not in refusal.hint
 
 
 @pytest.fixture

@@ -83,6 +83,12 @@ def test_a_timeout_beyond_the_limits_in_sysfs_is_refused_without_opening_the_dev
     assert not driver.calls
 
 
+def test_a_device_with_a_short_limit_is_no_reason_to_lower_the_delay(driver):
+    """The next leader would no longer wait for a slow stop."""
+    (driver.sysfs / "max_timeout").write_text("7\n")
+    assert "lower" not in inspect(os.devnull, 8)
+
+
 @pytest.mark.parametrize("name", ["min_timeout", "max_timeout"])
 @pytest.mark.parametrize("limit", [b"8\n", b"0\n", b"", b"\xff", None])
 def test_a_limit_that_is_met_or_zero_or_unreadable_is_no_obstacle(driver, name, limit):

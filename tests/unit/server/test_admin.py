@@ -249,13 +249,13 @@ def test_a_superseded_pause_keeps_its_reason(tmp_path):
 @pytest.mark.parametrize(
     "reason", [RefusalReason.NO_SUCCESSOR, RefusalReason.QUORUM_AT_RISK, RefusalReason.MEMBER_PAUSED]
 )
-def test_a_refused_removal_suggests_stopping_the_leader_only_if_it_has_no_successor(tmp_path, reason):
+def test_a_refused_removal_suggests_neither_force_nor_stopping_the_member(tmp_path, reason):
     node = Node(tmp_path, remove=refuse(Refusal(reason)))
     with pytest.raises(CommandError) as caught:
         node.request("remove", address="h2")
     error = caught.value.as_object()
     assert (error["code"], error["reason"]) == ("refused", reason.value)
-    assert ("stop h2:1" in error["hint"]) == (reason is RefusalReason.NO_SUCCESSOR)
+    assert "stop" not in error["hint"] and "--force" not in error["hint"]
 
 
 def test_join_can_tell_when_its_client_disconnects(tmp_path):

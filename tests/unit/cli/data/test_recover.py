@@ -199,7 +199,7 @@ def test_damaged_log_prints_a_command_that_preserves_the_snapshots(config, survi
     assert main(["-c", config, *recover_args(ports), "--yes"]) == 1
     printed = capfd.readouterr().err
     assert "old.*/snapshots" in printed
-    move = printed.partition("newest snapshot: ")[2].partition(", then")[0]
+    move = printed.partition("backup or snapshot: ")[2].partition(", then")[0]
     own = os.listdir(survivor)
     subprocess.run(["sh", "-c", move], check=True, timeout=10)
     (old,) = os.listdir(survivor)
@@ -292,6 +292,17 @@ def test_restore_never_replaces_existing_cluster_data(config, survivor, backup, 
     printed = capfd.readouterr().err
     assert "already belongs to cluster c1; nothing was changed" in printed and "--into-running" in printed
     assert open_directory(survivor, new_instance=lambda: "fresh").identity.instance == "i1"
+
+
+def test_restore_does_not_advise_stopping_a_host_that_may_have_a_cluster(
+    config, backup, sockets, capfd, monkeypatch
+):
+    """That host would come back with its own cluster."""
+    monkeypatch.setattr(backup_and_restore, "PROBE_S", 0.2)
+    sockets[1].listen()  # accepts but never responds, like a hung node
+    assert main(["-c", config, "restore", str(backup)]) == 1
+    message = capfd.readouterr().err
+    assert "cannot determine whether" in message and "stop raftctl" not in message
 
 
 def test_restore_on_a_running_node_suggests_into_running(config, survivor, backup, capfd, monkeypatch):

@@ -317,7 +317,7 @@ def test_suspicious_settings_get_warnings(tmp_path, capfd, monkeypatch):
         ),
         (
             f"raftctl: {path}: warning: h1: h1 resolves to 127.0.1.1 (see /etc/hosts), which peers "
-            'cannot reach, so the node listens on all addresses; set "listen" to choose one'
+            "cannot reach, so the node listens on all addresses"
         ),
     ]
 
@@ -418,7 +418,7 @@ def test_p6_follower_timeout_above_the_takeover_delay_gets_a_warning(tmp_path, t
     if warned:
         assert found == [
             '"follower" may take 5 s, but a new leader waits only 3 s for an unreachable host; '
-            'raise "takeover delay", or lower the "timeout"'
+            'raise "takeover delay", or lower the "timeout" if the hook never needs more than 3 s'
         ]
 
 

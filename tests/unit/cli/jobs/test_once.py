@@ -203,6 +203,14 @@ def test_unclaimed_slot_is_reported_after_the_timeout(cluster, capfd, is_down):
     assert cluster.now == pytest.approx(START + 60, abs=1)
 
 
+def test_a_standby_is_not_told_to_force_an_unclaimed_job(cluster, capfd):
+    """The job would run without its service, and the leader would skip the slot."""
+    cluster.leads = False
+    assert cluster.once() == TIMED_OUT
+    message = capfd.readouterr().err
+    assert "on the leader" in message and "--force" not in message
+
+
 @pytest.mark.parametrize("fault", [lose_request, lose_reply])
 def test_unknown_outcome_repeats_the_same_write_and_runs_once(cluster, fault):
     cluster.faults = [fault]
