@@ -3,5 +3,5 @@
 Keep this module free of imports: setuptools reads it without importing raftctl.
 """
 
-__version__ = "1.6.16"
+__version__ = "1.6.17"
 FORMAT_LEVEL = 1
