@@ -2,12 +2,17 @@
 
 import contextlib
 import errno
+import inspect
 import os
+import shutil
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from raftctl import storage
 from raftctl.cli.data.recover import write_data, write_new_cluster
+from raftctl.config.permissions import is_foreign
 from raftctl.kv.snapshot_format import Contents, Image, load
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import Pause, Record
@@ -110,6 +115,41 @@ def test_node_starts_from_the_new_snapshot_and_old_data_is_kept(path):
     former = os.path.join(path, "former")
     assert sorted(os.listdir(former)) == ["instance", "log", "snapshots"]
     assert not os.path.exists(os.path.join(path, "next"))
+
+
+def test_no_subdirectory_of_the_storage_layer_makes_a_data_directory_foreign(tmp_path, monkeypatch):
+    """The operator would then get no command that moves or repairs the directory."""
+    monkeypatch.setattr(wal_module, "SEGMENT_SIZE", 1 << 16)
+    data = tmp_path / "data"
+    reached = set()
+
+    class Checked(Unsynced):
+        def make_directory(self, *given):
+            caller = inspect.stack(0)[1]
+            reached.add((Path(caller.filename).name, caller.lineno))
+            super().make_directory(*given)
+            assert not is_foreign(str(data)), given
+
+        def rename(self, *given):
+            super().rename(*given)
+            assert not is_foreign(str(data)), given
+
+    files = Checked()
+    open_directory(str(data), new_instance=lambda: "fresh", files=files).close()
+    for name, position in (("old", OLD), ("new", NEW)):
+        write(str(data), name, position, files)
+    snapshots = Snapshots.open(str(data / "snapshots"), files)
+    shutil.rmtree(data / "snapshots")
+    snapshots.drop_missing()
+    snapshots.close()
+    assert not is_foreign(str(data))
+    calls = {
+        (module.name, number)
+        for module in Path(storage.__file__).parent.glob("*.py")
+        for number, line in enumerate(module.read_text(encoding="utf-8").splitlines(), 1)
+        if "make_directory(" in line
+    }
+    assert reached == calls, "this test must reach each call that creates a directory"
 
 
 @pytest.mark.parametrize(("runs_at", "kept"), [("old", "new"), ("lost", "lost")])

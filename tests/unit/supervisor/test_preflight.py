@@ -3,9 +3,11 @@
 import os
 import socket
 import sys
+from pathlib import Path
 
 import pytest
 from support.config_files import SINGLE, write_config
+from support.directories import populate
 from support.install_host import World
 from support.keys import write_secret
 
@@ -114,6 +116,16 @@ def test_all_callers_agree_on_a_broken_file(world, capfd, monkeypatch, keys, tex
         check_reload(before, after)
 
 
+def test_a_oneshot_that_does_not_stay_active_gets_a_warning_but_stops_no_command(world, capfd, monkeypatch):
+    report_units_as(monkeypatch, UnitStatus(type="oneshot"))
+    before = configure(world)
+    after = configure(world, services=["migrate"])
+    refusing, reports = run_commands(world, capfd)
+    assert refusing == set()
+    assert [name for name, report in reports.items() if "RemainAfterExit=yes" not in report] == []
+    check_reload(before, after)
+
+
 def test_programs_are_looked_up_as_the_service_does(world, capfd, monkeypatch):
     add_program(world.directory / "service/probe", "#!/usr/bin/env runner\n")
     add_program(world.directory / "service/runner")
@@ -151,6 +163,68 @@ def test_files_are_judged_for_the_user_of_the_service(world):
     assert f"cannot read {world.directory}/probe" in examine(Manager.SYSTEM)
     assert f"cannot write to {world.directory};" in examine(Manager.SYSTEM)
     assert examine(Manager.USER) == ""
+
+
+def access_warnings(world, **keys):
+    """Return what the user daemon, who owns none of the test's files, is told about those in `var`."""
+    loaded = configure(world, **keys)
+    service = Service(loaded, "daemon", Manager.SYSTEM, None)
+    found = preflight.examine(service, loaded.nodes, {DefectKind.ACCESS_DENIED})
+    return [each.text for each in found if f"{world.directory}/var" in each.text]
+
+
+@pytest.fixture
+def var(world, monkeypatch):
+    """A directory like /var/log. Unlike pytest's own directories, those above it are open to all users."""
+    made = world.directory / "var"
+    made.mkdir(0o755)
+    permits = preflight._permits
+    monkeypatch.setattr(
+        preflight,
+        "_permits",
+        lambda user, path, modes: Path(path) in made.parents or permits(user, path, modes),
+    )
+    return made
+
+
+@pytest.mark.parametrize("keys", [{"logFile": "var/raftctl.log"}, {"dataDir": "var/raftctl/data"}])
+def test_the_user_of_the_service_is_not_given_an_existing_directory(world, var, keys):
+    (warning,) = access_warnings(world, **keys)
+    assert warning == f"daemon cannot write to {var}; use a new directory that belongs to daemon"
+
+
+def test_the_user_of_the_service_is_given_an_existing_log_file_but_not_the_directory_that_hides_it(
+    world, var
+):
+    log = var / "raftctl.log"
+    log.touch(0o644)
+    assert access_warnings(world, logFile=str(log)) == [f"daemon cannot write to {log}; change its owner"]
+    var.chmod(0o700)
+    (warning,) = access_warnings(world, logFile=str(log))
+    assert "owner" not in warning
+
+
+def test_the_user_of_the_service_is_not_given_the_directory_that_hides_a_script(world, var):
+    add_program(var / "probe")
+    var.chmod(0o700)
+    assert access_warnings(world, check="var/probe") == [
+        f"daemon cannot read {var}/probe: no access to {var}"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("names", "advice"),
+    [
+        (["instance", "log/", "raftctl.log", "lost+found/", "old.Ab12Cd/"], "chown -R daemon"),
+        (["instance", "log/", "redis/"], 'another "dataDir"'),
+        (["redis/"], 'another "dataDir"'),
+        (["lost+found/"], None),
+    ],
+)
+def test_a_new_user_is_given_the_data_directory_only_if_it_is_not_shared(world, var, names, advice):
+    populate(var, *names)
+    found = access_warnings(world, dataDir="var")
+    assert [advice in text for text in found] == ([True] if advice else [])
 
 
 def test_an_unusable_watchdog_is_only_a_warning_if_there_are_only_vips(world, capfd):

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.config_files import CLUSTER, SINGLE, write_config
+from support.directories import populate
 from support.fake_daemon import FakeDaemon
 from support.install_host import World
 from support.journal_file import write_journal
@@ -215,6 +216,33 @@ def test_new_data_directory_is_refused_until_the_data_is_moved(world):
     assert world.install() == 0
 
 
+@pytest.mark.parametrize(
+    ("in_previous", "in_new", "is_moved"),
+    [
+        (["redis/"], [], False),
+        ([], ["redis/"], False),
+        ([], ["dump.rdb"], False),
+        (["raftctl.log", "lost+found/", "old.Ab12Cd/"], [], True),
+        ([], ["lost+found/", "old.Ab12Cd/"], True),
+    ],
+)
+@pytest.mark.parametrize("is_linked", [False, True], ids=["mv", "cp"])
+def test_no_command_moves_data_from_or_to_a_shared_directory(world, in_previous, in_new, is_moved, is_linked):
+    previous = world.directory / "previous"
+    new = world.directory / "new"
+    world.config = write_config(world.directory, {**SINGLE, "dataDir": str(previous)})
+    assert world.install() == 0
+    populate(previous, "instance", "log/", *in_previous)
+    if is_linked:
+        populate(world.directory / "disk")
+        new.symlink_to("disk")
+    populate(new, *in_new)
+    world.config = write_config(world.directory, {**SINGLE, "dataDir": str(new)})
+    with pytest.raises(NotAllowed) as caught:
+        world.install()
+    assert bool(re.search("&& (mv|cp) ", str(caught.value))) == is_moved
+
+
 def test_data_move_is_suggested_before_removing_the_old_unit(world):
     previous = world.directory / "previous"
     new = world.directory / "new"
@@ -326,7 +354,7 @@ def test_p9_non_root_install_suggests_sudo(world, monkeypatch):
         ("[Unit]\nDescription=by hand\n", "exists and was not written by raftctl"),
         (
             f"{installed_unit.MARKER}\n# for /etc/raftctl/other.json\n",
-            "is for /etc/raftctl/other.json, not for .*; choose another",
+            "is for /etc/raftctl/other.json, not for .*; choose another .* if this is a different cluster",
         ),
     ],
 )
