@@ -92,14 +92,14 @@ def test_member_without_the_shared_resources_is_reported_before_it_leads():
 @pytest.mark.parametrize(
     "on_leader, on_standby, ineligible, hints",
     [
-        ((), ("a",), None, 2),
-        (("a",), ("a", "b"), None, 1),
+        ((), ("a",), None, 1),
+        (("a",), ("a", "b"), None, 0),  # halfway through a rollout, the leader may still run b by itself
         (("a", "b"), ("a",), None, 0),
         (("a",), ("b",), None, 0),
         ((), ("a",), UNHEALTHY, 0),
     ],
 )
-def test_transfer_is_suggested_if_the_leader_has_fewer_resources(on_leader, on_standby, ineligible, hints):
+def test_transfer_is_suggested_only_if_the_leader_has_no_resources(on_leader, on_standby, ineligible, hints):
     def having(services):
         return report(has_workload=bool(services), configured=ConfiguredResources((), services))
 
