@@ -13,7 +13,7 @@ import time
 from unittest import mock
 
 import pytest
-from support.cluster import NEVER_S
+from support.cluster import NEVER_S, has_exited
 from support.lead_commands import world  # noqa: F401 (fixtures)
 from support.live_resources import TIMEOUT_S
 
@@ -130,11 +130,12 @@ def test_p6_the_rest_of_the_session_is_stopped_when_the_command_exits(world):
     path = world.directory / "pid"
     client = world.client()
     world.lead()
-    client.run_command(f"timeout 60 sh -c 'echo $PPID > {path}; exec sleep 60'; true")
+    client.run_command(f"timeout 60 sh -c 'echo $PPID $$ > {path}; exec sleep 60'; true")
     world.until(lambda: path.exists() and path.read_text().endswith("\n"), "the work runs")
     client.process.terminate()
     assert [client.receive_kind(), client.receive_kind()] == ["lead_terminating", "lead_finished"]
-    assert not process_groups.is_alive(int(path.read_text()))
+    # Init reaps these orphans at any moment, and `is_alive` counts one that vanishes during its scan.
+    assert [has_exited(int(pid)) for pid in path.read_text().split()] == [True, True]
 
 
 @pytest.mark.slow
