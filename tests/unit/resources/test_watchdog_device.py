@@ -116,3 +116,4 @@ def test_the_user_of_the_service_needs_write_access(driver, monkeypatch, uid, gi
         patch.setattr(os, "stat", lambda path: device)
         problem = inspect(os.devnull, 8, user=pwd.struct_passwd(("someone", "", uid, gid, "", "", "")))
     assert (problem is None) == is_usable
+    assert is_usable or "at every boot" in problem  # /dev does not keep a mode across a reboot
