@@ -197,6 +197,31 @@ def test_a_write_for_an_abandoned_transfer_acknowledges_nothing():
     assert node.sent == [] and node.writes[-1].chunk == Chunk(mark_of(3, 8), 0, b"")
 
 
+def test_a_chunk_that_waited_for_space_is_dropped_after_a_leader_change():
+    """Installing it would take the store back to before entries that have been applied since."""
+    node = Node((1, 3, 3, 3, 3), hard=HardState(4, None, 500 * MS))
+    node.stuck = True
+    node.install(mark_of(3, 3), 0, b"x" * 100)
+    reservation = node.writes[-1]
+    node.append(Position(3, 5), commit=5, term=5)
+    assert node.committed == [1, 2, 3, 4, 5]
+    node.stuck = False
+    node.give(Persisted(reservation.number))
+    assert (node.installed, node.committed) == ([], [1, 2, 3, 4, 5])
+
+
+def test_an_append_whose_entries_a_snapshot_discards_is_not_acknowledged():
+    node = Node(hard=HardState(4, None, 500 * MS))
+    node.stuck = True
+    node.install(mark_of(4, 9), 0, b"x" * 100)
+    reservation = node.writes[-1]
+    assert node.append(Position(1, 1), Entry(4, 2, COMMAND, b"y")) is None
+    node.give(Persisted(reservation.number))
+    assert node.core.is_installing and node.sent == []
+    node.give(Persisted(node.writes[-1].number))
+    assert node.sent == [AppendReply(4, 1, 1, True, 9, ORIGIN)]
+
+
 def test_p3_an_installing_follower_acknowledges_no_entries():
     node = Node((1, 2, 2, 2), hard=HardState(4, None, 500 * MS))
     node.append(Position(2, 2), commit=2)
