@@ -3,5 +3,5 @@
 Keep this module free of imports: setuptools reads it without importing raftctl.
 """
 
-__version__ = "1.6.18"
+__version__ = "1.6.19"
 FORMAT_LEVEL = 1
