@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from typing import NamedTuple
 
 from raftctl.cli.jobs.common import encode as encode_json
 from raftctl.cluster import admission
@@ -109,6 +110,29 @@ JOURNAL = Journal(
     blocks_cluster=True,
 )
 
+
+class Files(NamedTuple):
+    """The contents that differ between the recorded releases."""
+
+    journal: Journal
+    history: list[HistoryEntry]
+    restart: side_files.RestartRecord | None = None
+
+
+FILES = {
+    "1.0": Files(JOURNAL, HISTORY),
+    "1.6.19": Files(
+        JOURNAL._replace(
+            resources=(JOURNAL.resources[0]._replace(label="eth0:vip"), *JOURNAL.resources[1:]),
+            watchdog="/dev/watchdog0",
+            is_stop_requested=True,
+            follows_failed_stop=True,
+        ),
+        [HISTORY[0]._replace(cause_time="2027-01-15T07:59:59.000Z", outage_ms=1500)],
+        side_files.RestartRecord(revision=12, incarnation=3, was_healthy=True, had_resources=False),
+    ),
+}
+
 _BODIES = (
     (CONFIGURATION, configuration.encode(MEMBERS)),
     (NOOP, b""),
@@ -147,8 +171,8 @@ def encode_backup():
     return b"".join(snapshots.encode(*_take_snapshot()))
 
 
-def write_data_directory(path):
-    """Create the data directory `path`, with every kind of file but the journal."""
+def write_data_directory(path, contents):
+    """Create the data directory `path` from one of `FILES`, with every kind of file but the journal."""
     path.mkdir(0o700)
     (path / "lock").touch()
     (path / "instance").write_bytes(encode_identity(IDENTITY))
@@ -166,4 +190,6 @@ def write_data_directory(path):
     side_files.write_join_target(str(path), JOIN_TARGET)
     side_files.write_peers(str(path), PEERS)
     side_files.DrainMarker(str(path)).set(True)
-    history_file.append_entries(str(path / "history"), HISTORY)
+    history_file.append_entries(str(path / "history"), contents.history)
+    if contents.restart:
+        side_files.write_restart_record(str(path), contents.restart)

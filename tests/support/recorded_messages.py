@@ -11,8 +11,10 @@ from raftctl.cluster import hello, membership, requests
 from raftctl.cluster.admission import PeerRefusalCode, read_cluster_id
 from raftctl.cluster.consistency import Digest, encode_digest, read_digest
 from raftctl.cluster.leader_changes import (
+    Downtime,
     Election,
     LeaderChange,
+    RunState,
     decode_change,
     decode_elections,
     encode_elections,
@@ -26,7 +28,7 @@ from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.checks import Verdict
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.failover.notices import decode_notice, encode_notice
-from raftctl.ipc import LeadState
+from raftctl.ipc import LeadState, MonitorVerdict
 from raftctl.kv.command_format import encode_put
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import encode_pause
@@ -44,8 +46,11 @@ from raftctl.util.refusals import Refusal, RefusalReason
 from raftctl.util.strict_json import parse_object
 from support.recorded_data import ADDRESS, ENTRIES, MEMBERS, PEER_ADDRESS, TIME
 
-# The enums whose values appear in messages or files.
+# The enums whose values appear in messages or files, besides those that `recorded_json` finds.
 CODES = (
+    ErrorCode,
+    RequestKind,
+    model.Notice,
     hello.ClusterState,
     PeerRefusalCode,
     RefusalReason,
@@ -275,7 +280,7 @@ _DOCTOR_REPORT = doctor.DoctorReport(
     fingerprints=("01:23:45:67",),
 )
 
-MESSAGES = {
+_MESSAGES_1_0 = {
     "hello": Sample(hello.HELLO, _HELLO, hello.encode_hello, hello.decode_hello),
     "hello/supervisor": Sample(
         hello.HELLO,
@@ -383,3 +388,39 @@ MESSAGES = {
     "reply/status": _report(_MEMBER_REPORT),
     "reply/doctor": _report(_DOCTOR_REPORT),
 }
+
+_TIMED_CHANGE = _CHANGE._replace(at_ms=1_799_999_999_000)
+_MESSAGES_1_6_19 = {
+    **_MESSAGES_1_0,
+    "step-down": _MESSAGES_1_0["step-down"]._replace(value=_TIMED_CHANGE),
+    "leader-change": _MESSAGES_1_0["leader-change"]._replace(
+        value=(
+            Election(
+                leader=PEER_ADDRESS,
+                at_ms=1_800_000_000_000,
+                released_term=2,
+                change=_TIMED_CHANGE,
+                run_state=RunState.RUNNING,
+                outage=Downtime(since_ms=1_799_999_998_000, duration_ms=2500),
+            ),
+        )
+    ),
+    "forward/undrain": _action(RemoteActionKind.UNDRAIN),
+    "forward/force-drain": _action(RemoteActionKind.FORCE_DRAIN),
+    "reply/status": _report(
+        _MEMBER_REPORT._replace(
+            resources=_MEMBER_REPORT.resources._replace(
+                units_on_trial=(report.TrialSummary(name="db.service", until=TIME),)
+            ),
+            monitors=MonitorVerdict(term=3, passed=False),
+        )
+    ),
+    "reply/doctor": _report(
+        _DOCTOR_REPORT._replace(
+            peers={PEER_ADDRESS: _DOCTOR_REPORT.peers[PEER_ADDRESS]._replace(probe_problem="refused")}
+        )
+    ),
+}
+
+# Release → name → sample.
+MESSAGES = {"1.0": _MESSAGES_1_0, "1.6.19": _MESSAGES_1_6_19}

@@ -1,58 +1,75 @@
-"""This version reads the files and messages of release 1.0, and at format level 1 writes what 1.0 reads."""
+"""This version reads the files and messages of the recorded releases, and writes what they read."""
 
 from __future__ import annotations
 
 import ast
+import contextlib
 import json
+import os
+import shutil
+import sys
 import tarfile
 import typing
 from pathlib import Path
 
 import pytest
 from support import recorded_data as expected
+from support import recorded_host, recorded_json
 from support.cluster import Cluster, raftctl, wait_for
 from support.paths import TOP
-from support.recorded_messages import CODES, MESSAGES
+from support.recorded_messages import MESSAGES
 
+from raftctl import ipc
+from raftctl.cli import commands
+from raftctl.cli import main as cli
 from raftctl.cli.data.backup import read_backup
+from raftctl.cli.install import unit_file
 from raftctl.cluster import admission, hello
 from raftctl.cluster.requests import RequestKind, apply_entry
+from raftctl.config import installed_unit, locate, running
 from raftctl.failover.journal import encode_journal, parse_journal
+from raftctl.failover.model import Emergency
 from raftctl.kv.jobs import JOB_PREFIX, JobRecord
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
 from raftctl.kv.records import parse_record
 from raftctl.kv.state_machine import Store
 from raftctl.kv.takeover_record import Pause, Record
+from raftctl.lease_state import LeaseState, PublishedLease
 from raftctl.net.frames import FrameReader
 from raftctl.raft.messages import Message
+from raftctl.resources import emergency
+from raftctl.resources.systemd import dropins, guards
 from raftctl.storage import history_file, side_files
 from raftctl.storage.datadir import read_journal
 from raftctl.storage.datadir_origin import read_origin
 from raftctl.storage.reader import survey
 from raftctl.storage.wal_records import SECTOR, decode_segment
 
-RELEASE = TOP / "tests/compatibility/1.0"
-BACKUP = str(RELEASE / "backup.bin")
+RELEASES = [TOP / "tests/compatibility" / name for name in MESSAGES]
+# The release from which hosts are upgraded while they run. It alone has `records.txt` and `host/`.
+LATEST = RELEASES[-1]
 RECORD = Record(
     index=7, term=2, instance="one", delay_ns=2_000_000_000, stop_limit_ns=3_000_000_000, stop_failures=1
 )
 
 
-def read_frames():
+def read_frames(release):
     frames = {}
-    for line in (RELEASE / "messages.txt").read_text(encoding="ascii").splitlines():
+    for line in (release / "messages.txt").read_text(encoding="ascii").splitlines():
         name, literal = line.split(" ", 1)
         (frames[name],) = FrameReader().receive(ast.literal_eval(literal))
     return frames
 
 
-FRAMES = read_frames()
+FRAMES = {release.name: read_frames(release) for release in RELEASES}
+FRAME_NAMES = [(version, name) for version, frames in FRAMES.items() for name in frames]
+JSON_LINES = dict(line.split(b" ", 1) for line in (LATEST / "records.txt").read_bytes().splitlines(True))
 
 
-def unpack_data(path):
+def unpack_data(release, path):
     """Unpack the recorded data directory, with modes that do not depend on the umask."""
     path.mkdir(0o700)
-    with tarfile.open(RELEASE / "data.tar.gz") as archive:
+    with tarfile.open(release / "data.tar.gz") as archive:
         for member in archive:
             file = path / member.name
             file.parent.mkdir(0o700, exist_ok=True)
@@ -61,13 +78,18 @@ def unpack_data(path):
     return path
 
 
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.name)
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def data(tmp_path_factory):
-    return unpack_data(tmp_path_factory.mktemp("recorded") / "data")
+def data(release, tmp_path_factory):
+    return unpack_data(release, tmp_path_factory.mktemp("recorded") / "data")
 
 
 def without_additions(value, recorded):
-    """Return the JSON `value` without the members that `recorded` lacks, which 1.0 ignores."""
+    """Return the JSON `value` without the members that `recorded` lacks, which its release ignores."""
     if isinstance(value, dict) and isinstance(recorded, dict):
         return {name: without_additions(value[name], recorded[name]) for name in value if name in recorded}
     if isinstance(value, list) and isinstance(recorded, list) and len(value) == len(recorded):
@@ -92,38 +114,48 @@ def get(host, key):
 # --- messages
 
 
-@pytest.mark.parametrize("name", FRAMES)
-def test_a_recorded_message_is_decoded(name):
-    sample = MESSAGES[name]
-    found = sample.decode(FRAMES[name].body)
-    assert (FRAMES[name].kind, type(found), found) == (sample.kind, type(sample.value), sample.value)
+@pytest.mark.parametrize(("version", "name"), FRAME_NAMES)
+def test_a_recorded_message_is_decoded(version, name):
+    sample, frame = MESSAGES[version][name], FRAMES[version][name]
+    found = sample.decode(frame.body)
+    assert (frame.kind, type(found), found) == (sample.kind, type(sample.value), sample.value)
 
 
-@pytest.mark.parametrize("name", FRAMES)
-def test_a_message_is_encoded_as_recorded(name):
+@pytest.mark.parametrize(("version", "name"), FRAME_NAMES)
+def test_a_message_is_encoded_as_recorded(version, name):
     """This also finds a renamed field, which a decoder silently replaces with its default."""
-    sample = MESSAGES[name]
-    assert_same_format(sample.encode(sample.value), FRAMES[name].body)
+    sample = MESSAGES[version][name]
+    assert_same_format(sample.encode(sample.value), FRAMES[version][name].body)
 
 
-def test_every_type_of_message_is_recorded():
-    assert FRAMES.keys() == MESSAGES.keys()
+def test_every_type_of_message_is_recorded(release):
+    frames, samples = FRAMES[release.name], MESSAGES[release.name]
+    assert frames.keys() == samples.keys()
     numbers = {name: value for name, value in vars(hello).items() if name.isupper() and type(value) is int}
     kinds = {value for name, value in numbers.items() if name[0] != "_" and value < 64 and name != "VERSION"}
-    assert {frame.kind for frame in FRAMES.values()} == kinds
-    raft_types = {type(sample.value) for sample in MESSAGES.values() if sample.kind == hello.RAFT}
+    assert {frame.kind for frame in frames.values()} == kinds
+    raft_types = {type(sample.value) for sample in samples.values() if sample.kind == hello.RAFT}
     assert raft_types == set(typing.get_args(Message))
-    decode = MESSAGES["forward/read"].decode
-    forwarded = {decode(frame.body).kind for frame in FRAMES.values() if frame.kind == hello.FORWARD}
+    decode = samples["forward/read"].decode
+    forwarded = {decode(frame.body).kind for frame in frames.values() if frame.kind == hello.FORWARD}
     assert forwarded == set(RequestKind) - {RequestKind.RERUN}
 
 
-def test_every_recorded_code_is_still_known():
-    known = {enum.__name__: {member.value for member in enum} for enum in CODES}
-    recorded = json.loads((RELEASE / "codes.json").read_bytes())
+def test_every_recorded_code_is_still_known(release):
+    known = recorded_json.find_codes()
+    recorded = json.loads((release / "codes.json").read_bytes())
     assert [
         (name, code) for name, codes in recorded.items() for code in codes if code not in known[name]
     ] == []
+
+
+@pytest.mark.parametrize("name", JSON_LINES, ids=bytes.decode)
+def test_a_recorded_json_record_is_read_and_written_back_with_all_its_members(name):
+    """A member that was renamed or removed is missing afterwards; one that was added must have a default."""
+    form = recorded_json.FORMS[name.decode().partition("/")[0]]
+    recorded = json.loads(JSON_LINES[name])
+    written = json.loads(form.encode(form.decode(JSON_LINES[name])))
+    assert without_additions(written, recorded) == recorded
 
 
 # --- files
@@ -152,40 +184,43 @@ def test_the_snapshot_and_the_log_rebuild_the_store(data):
     assert items == {"clé".encode(): (b"\x00\xff", 3), b"changed": (b"new", 11)}
 
 
-def test_the_side_files_are_read(data):
+def test_the_side_files_are_read(release, data):
+    contents = expected.FILES[release.name]
     assert read_origin(str(data)) == expected.ORIGIN_FILE
     assert side_files.read_join_target(str(data)) == expected.JOIN_TARGET
     assert side_files.read_peers(str(data)) == expected.PEERS
     assert side_files.DrainMarker(str(data)).is_on
-    assert history_file.read(str(data / "history"), 10) == expected.HISTORY
+    assert history_file.read(str(data / "history"), 10) == contents.history
+    assert side_files.read_restart_record(str(data)) == contents.restart
 
 
-def test_the_journal_is_read_and_written_as_recorded(tmp_path):
-    recorded = (RELEASE / "resources.json").read_bytes()
+def test_the_journal_is_read_and_written_as_recorded(release, tmp_path):
+    journal = expected.FILES[release.name].journal
+    recorded = (release / "resources.json").read_bytes()
     (tmp_path / "resources.json").touch(0o600)
     (tmp_path / "resources.json").write_bytes(recorded)
-    assert parse_journal(read_journal(str(tmp_path))) == expected.JOURNAL
-    assert_same_format(encode_journal(expected.JOURNAL), recorded)
+    assert parse_journal(read_journal(str(tmp_path))) == journal
+    assert_same_format(encode_journal(journal), recorded)
 
 
 def test_p3_7_files_are_written_as_recorded_so_that_an_upgrade_can_be_rolled_back(
-    data, tmp_path, monkeypatch
+    release, data, tmp_path, monkeypatch
 ):
     # The checksums of a segment start from a random seed.
     segment, _ = decode_segment((data / "log/0000000001").read_bytes()[:SECTOR])
     monkeypatch.setattr("os.urandom", lambda size: segment.seed.to_bytes(size, "big"))
-    expected.write_data_directory(tmp_path / "data")
+    expected.write_data_directory(tmp_path / "data", expected.FILES[release.name])
     for recorded in filter(Path.is_file, data.rglob("*")):
         written = tmp_path / "data" / recorded.relative_to(data)
         # A segment is padded with zeros, and its size is not part of the format.
         assert_same_format(written.read_bytes().rstrip(b"\0"), recorded.read_bytes().rstrip(b"\0"))
-    assert expected.encode_backup() == Path(BACKUP).read_bytes()
+    assert expected.encode_backup() == (release / "backup.bin").read_bytes()
 
 
-def test_a_daemon_serves_the_recorded_data_directory(tmp_path):
+def test_a_daemon_serves_the_recorded_data_directory(release, tmp_path):
     with Cluster(tmp_path, 1) as cluster:
         (host,) = cluster.hosts
-        unpack_data(Path(host.settings["dataDir"]))
+        unpack_data(release, Path(host.settings["dataDir"]))
         host.start()
         assert get(host, "changed") == ("new", 11)
         assert host.request("get", key="clé")["revision"] == 3
@@ -194,12 +229,142 @@ def test_a_daemon_serves_the_recorded_data_directory(tmp_path):
         assert {member["instance"] for member in host.request("status")["members"]} == {"one", "two"}
 
 
-def test_the_recorded_backup_is_inspected_and_restored(tmp_path):
-    found = json.loads(raftctl("inspect", "--json", BACKUP).stdout)
+def test_the_recorded_backup_is_inspected_and_restored(release, tmp_path):
+    backup = str(release / "backup.bin")
+    found = json.loads(raftctl("inspect", "--json", backup).stdout)
     assert (found["clusterId"], found["index"], found["keys"]) == ("cluster", 10, 5)
     assert found["members"] == [expected.ADDRESS, expected.PEER_ADDRESS]
     with Cluster(tmp_path, 1) as cluster:
         (host,) = cluster.hosts
-        assert host.raftctl("restore", BACKUP).returncode == 0
+        assert host.raftctl("restore", backup).returncode == 0
         host.start()
         assert (get(host, "changed"), get(host, "deleted")) == (("old", 4), ("value", 10))
+
+
+# --- what a running host has when its program is replaced
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """A copy of the recorded `host/`, whose `run/` stands in for /run/raftctl."""
+    copy = shutil.copytree(LATEST / "host", tmp_path / "host")
+    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(copy / "run"))
+    return copy
+
+
+@pytest.mark.parametrize("name", recorded_host.SERVICES)
+def test_a_recorded_unit_is_understood(host, name):
+    service = recorded_host.SERVICES[name]
+    text = installed_unit.read_units(str(host / "system"), service.config)[f"{name}.service"]
+    assert installed_unit.split_origin(installed_unit.origin_of(text)) == (service.config, service.node)
+    assert installed_unit.data_dirs_of(text) == (service.data_dir,)
+    assert installed_unit.program_of(text) == service.program
+    assert unit_file.runs(text, service.program)
+    assert unit_file.Overrides.of_unit(text) == service.overrides
+    assert unit_file.supports_dropins(text, name) == (service.overrides.run_as is None)
+
+
+@pytest.mark.parametrize("name", recorded_host.SERVICES)
+@pytest.mark.parametrize(
+    ("key", "command"),
+    [("ExecStart=", "start"), ("ExecReload=", "svcreload"), ("ExecStopPost=", "after-stop")],
+)
+def test_the_commands_of_a_recorded_unit_are_accepted(host, name, key, command):
+    service = recorded_host.SERVICES[name]
+    text = installed_unit.read_unit(str(host / f"system/{name}.service"))
+    arguments = installed_unit.command_of(text, key)[len(service.program) :]
+    assert commands.find_command(arguments) == command
+    options = commands.parse(command, arguments)
+    assert (options.config, options.node) == (service.config, service.node)
+
+
+def test_the_recorded_drop_in_and_pin_belong_to_their_service(host):
+    system = str(host / "system")
+    assert list(dropins.read_installed(system, "raftctl")) == ["app.target"]
+    assert dropins.read_installed(system, "second") == {}
+    pin = f"{system}/system.slice.d/50-raftctl-app.target.conf"
+    assert dropins.plan_pins(system, "raftctl", (), {}) == {pin: ""}
+    assert dropins.plan_pins(system, "second", (), {}) == {}
+
+
+def test_the_recorded_flag_allows_a_start_and_does_not_count_as_made_by_hand(host):
+    assert (guards.is_allowed("raftctl"), guards.is_forced("raftctl")) == (True, False)
+
+
+def test_the_flag_controls_a_unit_that_still_has_the_recorded_drop_in(host):
+    text = (host / "system/app.target.d/50-raftctl.conf").read_text()
+    (required,) = installed_unit.command_of(text, "ConditionPathExists=")
+    flag = host / "run" / Path(required).relative_to("/run/raftctl")
+    assert (guards.forbid("raftctl", "app.target"), flag.exists()) == ("", False)
+    # The recorded release takes an empty flag for an operator's.
+    assert (guards.allow("raftctl", "app.target"), flag.stat().st_size > 0) == ("", True)
+
+
+def test_the_recorded_emergency_file_is_read_and_written(host):
+    assert emergency.read(recorded_host.DATA_DIR) == recorded_host.EMERGENCY
+    (file,) = (host / "run").glob("emergency-*.json")
+    recorded = file.read_bytes()
+    file.unlink()
+    emergency.write(recorded_host.DATA_DIR, recorded_host.EMERGENCY)
+    assert_same_format(file.read_bytes(), recorded)
+
+
+def test_the_recorded_marker_ends_the_emergency(host):
+    data_dir = str(host / "data")
+    os.rename(emergency.path_of(recorded_host.DATA_DIR), emergency.path_of(data_dir))
+    assert emergency.read(data_dir) == Emergency()
+
+
+def test_the_record_of_a_running_node_is_read(host, monkeypatch):
+    def held_by_the_node(*_):
+        raise BlockingIOError
+
+    monkeypatch.setattr(os, "lockf", held_by_the_node)
+    node = running._read_node(recorded_host.CONFIG, recorded_host.DATA_DIR)
+    assert (node.address, node.service_name, node.takeover_delay) == (expected.ADDRESS, "raftctl", 7000)
+    assert (node.command_host, node.command_port, node.user) == ("127.0.0.2", 6, "root")
+    assert node.matches("h1")
+
+
+native_bytes = pytest.mark.skipif(sys.byteorder != "little", reason="recorded on a little-endian host")
+
+
+@native_bytes
+def test_the_recorded_lease_state_is_read(host):
+    with contextlib.closing(LeaseState.attach(os.open(host / "lease-state.bin", os.O_RDWR))) as shared:
+        assert (shared.read(), shared.groups()) == (recorded_host.LEASE, recorded_host.GROUPS)
+
+
+@native_bytes
+def test_a_node_writes_the_lease_state_as_the_recorded_supervisor_reads_it(host):
+    file = host / "lease-state.bin"
+    recorded = file.read_bytes()
+    file.write_bytes(recorded[:8].ljust(len(recorded), b"\0"))  # only the magic number
+    with contextlib.closing(LeaseState.attach(os.open(file, os.O_RDWR))) as shared:
+        shared.publish(PublishedLease())
+        shared.publish_groups(())
+        recorded_host.publish(shared)
+    assert file.read_bytes() == recorded
+
+
+def test_a_node_starts_with_the_arguments_of_the_recorded_supervisor(host, monkeypatch):
+    recorded = json.loads((host / "values.json").read_bytes())["nodeArguments"]
+    config = recorded_host.write_config(host)
+    (host / "stdin").write_bytes(b"the configuration in the form of another release\n")
+    started = []
+    monkeypatch.setattr("raftctl.server.main.run", lambda *arguments: started.extend(arguments))
+    with open(host / "stdin", "rb") as stdin:
+        monkeypatch.setattr("raftctl.server.main._STANDARD_INPUT", stdin.fileno())
+        cli.run([config if each == recorded_host.CONFIG else each for each in recorded])
+    node, supervisor_fd, lease_fd, _ = started
+    assert (str(node.address), node.name, supervisor_fd, lease_fd) == (expected.ADDRESS, "h1", 5, 6)
+
+
+def test_values_that_both_releases_compute_are_the_same(host):
+    """With other digests, `doctor` would report during an upgrade that the hosts' scripts differ."""
+    recorded = json.loads((host / "values.json").read_bytes())
+    assert ipc._supervisor_name(recorded_host.DATA_DIR) == recorded["supervisorSocket"]
+    assert locate.sockets_of(recorded_host.DATA_DIR)[0] == recorded["commandSocket"].replace(
+        "/run/raftctl", str(host / "run")
+    )
+    assert recorded_host.digest_scripts(host) == recorded["scriptDigests"]
