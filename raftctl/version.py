@@ -3,5 +3,5 @@
 Keep this module free of imports: setuptools reads it without importing raftctl.
 """
 
-__version__ = "1.6.19"
+__version__ = "2.0.0.dev0"
 FORMAT_LEVEL = 1

@@ -60,7 +60,8 @@ def test_package_contains_program_pages_and_completions(package):
         "./usr/share/zsh/vendor-completions/_raftctl",
         "./usr/share/fish/vendor_completions.d/raftctl.fish",
     } <= set(files)
-    assert f"\nVersion: {__version__}\n" in unpack(parts["control.tar.gz"])["./control"][1].decode()
+    version = __version__.replace(".dev", "~dev")
+    assert f"\nVersion: {version}\n" in unpack(parts["control.tar.gz"])["./control"][1].decode()
 
 
 @pytest.mark.slow
