@@ -2,7 +2,7 @@
 
 import argparse
 
-from raftctl.cli.install import svcinstall
+from raftctl.cli.install import svcinstall, systemd_host
 from support.config_files import SINGLE, write_config
 
 SYSTEMCTL = """#!/bin/sh
@@ -29,7 +29,7 @@ class World:
         self.others.mkdir()
         (directory / "run").mkdir()
         self.systemctl()
-        self.host = svcinstall.SystemdHost(
+        self.host = systemd_host.SystemdHost(
             True,
             str(self.units),
             (str(self.others),),

@@ -10,8 +10,8 @@ import threading
 import pytest
 from support.cluster import NEVER_S, SLOW_ELECTIONS, WAIT_TIMEOUT_S, Cluster, wait_for
 
-from raftctl.cli.install import rolling_restart, svcinstall
-from raftctl.cli.install.svcinstall import run_systemctl
+from raftctl.cli.install import rolling_restart, systemd_host
+from raftctl.cli.install.systemd_host import run_systemctl
 from raftctl.util.errors import TimedOut
 
 
@@ -23,9 +23,9 @@ class Services:
         self.restarted = []
         self.down = 0
         self.lock = threading.Lock()
-        self.host = svcinstall.SystemdHost(True, booted=str(directory), systemctl=("true",))
+        self.host = systemd_host.SystemdHost(True, booted=str(directory), systemctl=("true",))
         self.comes_back = True
-        monkeypatch.setattr(svcinstall, "run_systemctl", self.systemctl)
+        monkeypatch.setattr(systemd_host, "run_systemctl", self.systemctl)
 
     def systemctl(self, _, argv):
         (host,) = (host for host in self.cluster.hosts if argv == ["restart", f"raft{host.port}.service"])
@@ -67,7 +67,7 @@ def test_hosts_restart_one_at_a_time_and_leader_last(services, monkeypatch):
             services.restart(host, timeout=0.0)  # one attempt
         assert not services.restarted
 
-    monkeypatch.setattr(svcinstall, "run_systemctl", systemctl)
+    monkeypatch.setattr(systemd_host, "run_systemctl", systemctl)
     cluster = services.cluster
     leader = cluster.leader()
     first, second = (host for host in cluster.hosts if host is not leader)
@@ -105,7 +105,7 @@ def test_host_that_does_not_recover_keeps_restart_lock(services, monkeypatch):
 
 def test_host_keeps_restart_lock_if_systemctl_fails(services, monkeypatch):
     """The old daemon is still running and healthy, so only the exit status shows the failure."""
-    monkeypatch.setattr(svcinstall, "run_systemctl", run_systemctl)
+    monkeypatch.setattr(systemd_host, "run_systemctl", run_systemctl)
     script = 'if [ "$1" = restart ]; then echo "Access denied" >&2; exit 1; fi'
     services.host = services.host._replace(systemctl=("sh", "-c", script, "systemctl"))
     leader = services.cluster.leader()
@@ -121,7 +121,7 @@ def test_node_releases_the_lock_of_an_interrupted_command_once_healthy(services,
         services.systemctl(*arguments)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(svcinstall, "run_systemctl", interrupted)
+    monkeypatch.setattr(systemd_host, "run_systemctl", interrupted)
     leader = services.cluster.leader()
     host = next(each for each in services.cluster.hosts if each is not leader)
     host.settings["check"] = shutil.which("false")

@@ -17,7 +17,7 @@ from support.paths import TOP
 
 from raftctl.cli import output
 from raftctl.cli.data import offline
-from raftctl.cli.install import check_config, rolling_restart, svcinstall
+from raftctl.cli.install import check_config, rolling_restart, systemd_host
 from raftctl.cli.main import main
 from raftctl.cluster.bootstrap_status import BootstrapCode
 from raftctl.net.protocol import CommandError
@@ -169,7 +169,7 @@ def test_group_hint_creates_a_missing_group():
 
 
 def test_svcrestart_says_that_it_found_no_service(tmp_path, capfd):
-    host = svcinstall.SystemdHost(True, str(tmp_path), booted=str(tmp_path), systemctl=("true",))
+    host = systemd_host.SystemdHost(True, str(tmp_path), booted=str(tmp_path), systemctl=("true",))
     options = SimpleNamespace(all=True, config=None, node=None, user=False, timeout=1.0)
     assert rolling_restart.restart(options, host) == 0
     assert capfd.readouterr().err.endswith("; nothing was restarted\n")

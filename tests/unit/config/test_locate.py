@@ -14,7 +14,7 @@ from support.keys import write_secret
 from raftctl import client
 from raftctl.cli.data.backup import read_backup
 from raftctl.cli.install import check_config, rolling_restart
-from raftctl.cli.install.svcinstall import SystemdHost
+from raftctl.cli.install.systemd_host import SystemdHost
 from raftctl.cli.install.unit_file import render
 from raftctl.config import locate as default_paths
 from raftctl.config import own_address

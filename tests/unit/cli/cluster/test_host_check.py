@@ -9,7 +9,7 @@ import pytest
 from support.keys import KEY_A, KEY_B, write_secret
 
 from raftctl.cli.cluster import host_check
-from raftctl.cli.install import svcinstall
+from raftctl.cli.install import svcinstall, systemd_host
 from raftctl.cli.main import main
 from raftctl.config.loader import load
 from raftctl.observe.problems import ProblemCode
@@ -22,10 +22,10 @@ def host(tmp_path, monkeypatch):
     """A configured host whose systemd units are in a temporary directory."""
     units = tmp_path / "units"
     units.mkdir()
-    monkeypatch.setattr(svcinstall, "BOOTED", str(tmp_path))
+    monkeypatch.setattr(systemd_host, "BOOTED", str(tmp_path))
     monkeypatch.setattr(host_check, "SYSTEM_UNITS", str(units))
     monkeypatch.setattr(
-        svcinstall, "this_host", lambda for_user: svcinstall.SystemdHost(True, str(units), ())
+        svcinstall, "this_host", lambda for_user: systemd_host.SystemdHost(True, str(units), ())
     )
     config = tmp_path / "node.json"
 

@@ -20,7 +20,7 @@ from support.journal_file import write_journal
 from support.keys import write_secret
 
 import raftctl
-from raftctl.cli.install import svcinstall
+from raftctl.cli.install import svcinstall, systemd_host
 from raftctl.config import installed_unit
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
@@ -724,11 +724,11 @@ def test_concurrent_installs_can_write_the_same_file(tmp_path, monkeypatch):
 
     def late(*arguments, **options):
         while others:
-            assert svcinstall._write(path, others.pop())
+            assert systemd_host.write_file(path, others.pop())
         rename(*arguments, **options)
 
     monkeypatch.setattr(os, "rename", late)
-    assert svcinstall._write(path, b"text")
+    assert systemd_host.write_file(path, b"text")
     assert os.listdir(tmp_path) == ["raftctl.1"]
 
 

@@ -9,7 +9,7 @@ import pytest
 from support.config_files import SINGLE, write_config
 from support.install_host import World
 
-from raftctl.cli.install import check_config, svcinstall
+from raftctl.cli.install import check_config, dropin_files
 from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.config.loader import load
@@ -138,7 +138,7 @@ def test_the_order_that_release_1_6_14_omitted_is_reported_until_it_is_restored(
     dropin.write_text(dropin.read_text().replace(f"Before={OWN_UNIT}\n", ""))
     outdated, cycle = check_config.dropin_warnings(loaded.nodes[0])
     assert APP in outdated
-    svcinstall.sync_dropins(machine.host, loaded)
+    dropin_files.sync_dropins(machine.host, loaded)
     assert ordered(machine) == [APP]
     assert check_config.dropin_warnings(loaded.nodes[0]) == [cycle]
 
@@ -157,7 +157,7 @@ def test_a_line_that_causes_a_cycle_is_named_until_it_is_removed_and_changes_no_
     advice = f"remove After={BOOT} from {DB}"
     machine.statuses = {**statuses, APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
     loaded = machine.configure(listed)
-    for command in machine.install, lambda: svcinstall.sync_dropins(machine.host, loaded):
+    for command in machine.install, lambda: dropin_files.sync_dropins(machine.host, loaded):
         command()
         assert capfd.readouterr().err.count(advice) == 1
     assert main(["check-config", str(machine.config)]) == 0
@@ -205,7 +205,7 @@ def test_missing_and_leftover_dropins_are_reported_until_they_are_synchronized(m
     assert machine.install(diff=True) == 1 and machine.install(dry_run=True) == 0
     machine.calls()
     for _ in range(2):
-        svcinstall.sync_dropins(machine.host, loaded)
+        dropin_files.sync_dropins(machine.host, loaded)
     assert machine.calls() == ["daemon-reload"]
     assert list(machine.guarded()) == ["c.service"]
     assert own.exists() and not (machine.units / "a.service.d").exists()
@@ -260,7 +260,7 @@ def test_the_supervisor_queries_only_the_managed_units(machine, monkeypatch):
 
 def test_without_an_installed_service_no_dropin_is_expected(machine):
     loaded = machine.configure("a")
-    svcinstall.sync_dropins(machine.host, loaded)
+    dropin_files.sync_dropins(machine.host, loaded)
     assert machine.guarded() == {} and check_config.dropin_warnings(loaded.nodes[0]) == []
 
 
@@ -268,7 +268,7 @@ def test_dropins_stay_if_systemd_does_not_respond(machine):
     machine.configure("a")
     machine.install()
     machine.statuses = None
-    svcinstall.sync_dropins(machine.host, machine.configure("b"))
+    dropin_files.sync_dropins(machine.host, machine.configure("b"))
     assert list(machine.guarded()) == ["a.service"]
 
 
@@ -385,7 +385,7 @@ def pool(size, *others):
 
 
 def unlist_group(machine):
-    svcinstall.sync_dropins(machine.host, machine.configure("a"))
+    dropin_files.sync_dropins(machine.host, machine.configure("a"))
 
 
 @pytest.mark.parametrize("release", [unlist_group, Machine.uninstall])
@@ -435,7 +435,7 @@ def test_a_group_of_medium_size_keeps_its_pin_only_without_a_timer(machine, stat
     machine.install()
     (pin,) = (machine.units / "system.slice.d").iterdir()
     machine.statuses = statuses
-    svcinstall.sync_dropins(machine.host, loaded)  # as svcrestart does in an upgrade
+    dropin_files.sync_dropins(machine.host, loaded)  # as svcrestart does in an upgrade
     assert pin.exists() == is_pinned
 
 
@@ -462,7 +462,7 @@ def test_a_group_with_a_timer_is_reported_once_and_pinned_if_it_is_large(
 ):
     machine.statuses = pool(parts - 1, "job.timer")
     loaded = machine.configure("pool.target")
-    for command in machine.install, lambda: svcinstall.sync_dropins(machine.host, loaded):
+    for command in machine.install, lambda: dropin_files.sync_dropins(machine.host, loaded):
         command()
         assert (machine.units / "system.slice.d").exists() == is_pinned
         warnings = [line for line in capfd.readouterr().err.splitlines() if "help standby" in line]
@@ -493,7 +493,7 @@ def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
     machine.install()
     queried = []
     monkeypatch.setattr(dropins, "query", lambda units: queried.extend(units) or machine.query(units))
-    svcinstall.sync_dropins(machine.host, loaded)
+    dropin_files.sync_dropins(machine.host, loaded)
     assert sorted(queried) == sorted(machine.statuses)
 
 

@@ -1,0 +1,142 @@
+"""Writes and removes the drop-ins of the units in `services` (P6.7).
+
+`raftctl.resources.systemd.dropins` decides which there should be, and what they say.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from raftctl.cli import output
+from raftctl.cli.install import unit_file
+from raftctl.cli.install.systemd_host import (
+    SystemdHost,
+    call_systemctl,
+    failure_as_warning,
+    read_file,
+    remove_file,
+    run_command,
+    run_systemctl,
+    write_file,
+)
+from raftctl.config.installed_unit import origin_of, split_origin
+from raftctl.config.loader import pick
+from raftctl.config.schema import Config, NodeConfig
+from raftctl.failover.journal import peek_journal
+from raftctl.resources.systemd import cycles, dropins, guards
+from raftctl.resources.systemd.systemctl import find_linked_file
+from raftctl.storage.datadir import read_journal
+from raftctl.supervisor import services_check
+
+
+def find_new_units(host: SystemdHost, node: NodeConfig) -> list[str]:
+    """Return the units in `services` that have no drop-in yet."""
+    installed = dropins.read_installed(host.units, node.service_name)
+    return [unit for unit in node.services if unit not in installed]
+
+
+def sync_dropins(host: SystemdHost, loaded: Config) -> None:
+    """Make the drop-ins of the installed service match `services`; raise `RaftctlError`."""
+    text = read_file(os.path.join(host.units, f"{loaded.service_name}.service")) or ""
+    is_own = split_origin(origin_of(text))[0] == loaded.path
+    changes = plan_dropins(host, loaded, text) if is_own else {}
+    update_dropins(host, changes)
+    report_dropins(changes)
+
+
+def update_dropins(host: SystemdHost, changes: dict[str, str]) -> None:
+    """Carry out the result of `plan_dropins`, and have systemd load it. Raises `RaftctlError`."""
+    if changes:
+        change_dropins(changes)
+        run_systemctl(host, ["daemon-reload"])
+
+
+def plan_dropins(
+    host: SystemdHost,
+    loaded: Config,
+    unit_text: str,
+    running: Sequence[str] | None = None,
+    *,
+    warn: bool = True,
+) -> dict[str, str]:
+    """Return the changes that the service of `unit_text` needs: path → new text, or "" to remove it.
+
+    A unit that is no longer in `services` keeps its drop-in while it may be `running` (P6.7). By default, the
+    journal says which those are. With `warn`, this also reports the timers of large groups, and the
+    ordering cycles that the drop-ins can close.
+    """
+    installed = dropins.read_installed(host.units, loaded.service_name)
+    services: Sequence[str] = ()
+    if unit_file.supports_dropins(unit_text, loaded.service_name):
+        _, address = split_origin(origin_of(unit_text))
+        node = pick(loaded, address) if address else loaded.nodes[0]
+        if running is None:
+            journal = peek_journal(read_journal(node.data_dir))
+            running = [each.name for each in journal.resources if each.traits.is_systemd_unit]
+        services = (*node.services, *(unit for unit in running if unit not in node.services))
+    with failure_as_warning():
+        managed = dropins.find_managed(loaded.service_name, services, tuple(installed))
+        if warn:
+            found = dropins.timer_warnings(services, managed) + cycles.warnings(loaded.service_name, managed)
+            for warning in found:
+                output.report(f"warning: {warning}")
+        wanted = dropins.render_all(loaded.service_name, managed)
+        return dropins.plan_pins(host.units, loaded.service_name, services, managed) | {
+            dropins.path_of(host.units, unit): wanted.get(unit, "")
+            for unit in {**wanted, **installed}
+            if wanted.get(unit) != installed.get(unit)
+        }
+    return {}
+
+
+def change_dropins(changes: dict[str, str]) -> None:
+    for path, text in changes.items():
+        if text:
+            write_file(path, text.encode())
+        else:
+            remove_file(path)
+            if not os.listdir(os.path.dirname(path)):
+                os.rmdir(os.path.dirname(path))
+
+
+def report_dropins(changes: dict[str, str]) -> None:
+    for path, text in changes.items():
+        output.report(f"{path}: {'written' if text else 'removed'}")
+
+
+def release_units(host: SystemdHost, service_name: str) -> None:
+    """Disable the managed units, so that they do not start on every host at boot, and remove the drop-ins."""
+    units = list(dropins.read_installed(host.units, service_name))
+    for unit in find_enabled(host, units):
+        _disable(host, unit)
+        output.report(f"{unit}: disabled, so that it does not start on every host at boot")
+    with failure_as_warning():
+        for warning in services_check.fstab_warnings(units):
+            output.report(f"warning: {warning}")
+    removals = {dropins.path_of(host.units, unit): "" for unit in units}
+    removals.update(dropins.plan_pins(host.units, service_name, (), {}))
+    change_dropins(removals)
+    report_dropins(removals)
+    if units:
+        remove_file(guards.flag_path(service_name))
+        output.report(
+            f"left disabled: {', '.join(units)}; once raftctl is uninstalled on all hosts, enable and start "
+            "what you still need, on one host only; see: raftctl help uninstall"
+        )
+
+
+def _disable(host: SystemdHost, unit: str) -> None:
+    """Disable `unit` and those in its Also=, but keep the links to their unit files."""
+    targets = {name: find_linked_file(host.units, name) for name in os.listdir(host.units)}
+    try:
+        run_systemctl(host, ["disable", unit])
+    finally:
+        for name, target in targets.items():
+            path = os.path.join(host.units, name)
+            if target and not os.path.lexists(path):
+                run_command(["ln", "-s", target, path])
+
+
+def find_enabled(host: SystemdHost, units: Sequence[str]) -> list[str]:
+    return [unit for unit in units if call_systemctl(host, ["is-enabled", unit]).stdout.strip() == "enabled"]
