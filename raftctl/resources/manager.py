@@ -33,6 +33,7 @@ from raftctl.resources.orphans import OrphanDriver
 from raftctl.resources.script import ScriptDriver
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd.driver import UnitDriver
+from raftctl.resources.systemd.guards import StartFlag
 from raftctl.resources.vip.driver import VipDriver
 from raftctl.resources.vip.probe import ProbeVips, probe_vips
 from raftctl.storage.datadir import JOURNAL_FILE
@@ -43,12 +44,12 @@ from raftctl.util.fs import reason, sync_directory, write_atomic
 from raftctl.util.quantities import SECOND
 
 
-def make_drivers(context: NodeContext, lease: LeaseWatch, post: Post) -> dict[Kind, Driver]:
+def make_drivers(context: NodeContext, lease: LeaseWatch, post: Post, flag: StartFlag) -> dict[Kind, Driver]:
     """Return the driver for each kind of resource."""
     scripts = ScriptDriver(context, lease, post)
     return {
         Kind.VIP: VipDriver(context, lease, post),
-        Kind.UNIT: UnitDriver(context, lease, post),
+        Kind.UNIT: UnitDriver(context, lease, post, flag),
         Kind.SCRIPT: scripts,
         Kind.COMMAND: CommandDriver(context, lease, post),
         Kind.ORPHANS: OrphanDriver(context, post),
@@ -89,10 +90,11 @@ def load_journal(text: str | None, node: NodeConfig, log: logging.Logger) -> Jou
 class Platform(NamedTuple):
     """The parts that touch the host. The simulator replaces them."""
 
-    make_drivers: Callable[[NodeContext, LeaseWatch, Post], Mapping[Kind, Driver]] = make_drivers
+    make_drivers: Callable[[NodeContext, LeaseWatch, Post, StartFlag], Mapping[Kind, Driver]] = make_drivers
     save_journal: Callable[[Loop, str, Journal | None, Callable[[str], None]], None] = save_journal
     probe_disk: ProbeDisk = probe_disk
     probe_vips: ProbeVips = probe_vips
+    start_flag: Callable[[str], StartFlag] = StartFlag
     arm_watchdog: Callable[[str, int], watchdog_device.ArmedDevice] = watchdog_device.arm
     disarm_watchdog: Callable[[str], None] = watchdog_device.disarm
     inspect_watchdog: Callable[[str, int], str | None] = watchdog_device.inspect
@@ -137,7 +139,8 @@ class ResourceManager:
         self._timer_ns = 0
         context.reports.add(Report, lambda: self.report)
         self._emergency = self.emergency_type(context, context.config.data_dir, self.post)
-        self.drivers = platform.make_drivers(context, lease, self.post)
+        flag = platform.start_flag(context.config.service_name)
+        self.drivers = platform.make_drivers(context, lease, self.post, flag)
 
     def post(self, event: model.Event) -> None:
         """Step the controller with `event`. An event posted during a step is handled right after it."""

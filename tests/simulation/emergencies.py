@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, Callable
 from raftctl.cluster.requests import RequestKind
 from raftctl.cluster.takeover import STOPPING_TTL_NS
 from raftctl.failover.model import Emergency, Kind, Resource, State
+from raftctl.resources.systemd.guards import FlagState
 from raftctl.util.quantities import MILLISECOND, SECOND
-from simulation.units import GUARDS, StopFault
+from simulation.units import StopFault
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -51,7 +52,7 @@ def start(host: Host) -> None:
     for vip in vips:
         host.world.kernels.keep(host, vip.name)
     for unit in units:
-        GUARDS.allow(host.name, unit.name)
+        host.flag = FlagState.DETACHED
         host.units[unit.name].start()
     host.supervisor.parts.lease.refresh()
 
@@ -91,7 +92,7 @@ def stop(host: Host) -> None:
         unit.reset_failed()
     for address in host.world.kernels.addresses_at(host):
         host.world.kernels.remove(host, address)
-    GUARDS.forbid(host.name, "")
+    host.flag = FlagState.FORBIDDEN
     host.emergency = Emergency()
     if host.supervisor:
         host.supervisor.parts.resources._emergency.refresh()

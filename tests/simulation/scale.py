@@ -31,7 +31,6 @@ PATCHES: list[tuple[Any, str, Any]] = [
     (VipDriver, "process_type", vips.Process),
     (ResourceManager, "emergency_type", emergencies.File),
     (Probe, "process_type", ScriptProcess),
-    (systemd_driver, "guards", units.GUARDS),
     (systemd_driver, "parse_statuses", units.parse_statuses),
 ]
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Callable
 
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Activity, UnitStatus
+from raftctl.resources.systemd.guards import FlagState, StartFlag
 from simulation.applications import UNIT
 
 if TYPE_CHECKING:
@@ -26,25 +27,20 @@ class StopFault(enum.Enum):
     UNVERIFIABLE = "unverifiable"  # ExecStop fails, and systemd cannot see the leftovers
 
 
-class Guards:
-    """Replaces `raftctl.resources.systemd.guards`. A simulated host's service is named after the host."""
+class Flag(StartFlag):
+    """Keeps the flag in `Host.flag` instead of a file."""
 
-    def __init__(self) -> None:
-        self.flags: set[str] = set()
+    def __init__(self, host: Host) -> None:
+        super().__init__(host.name)
+        self._host = host
 
-    def allow(self, service_name: str, unit: str) -> str:
-        self.flags.add(service_name)
+    @property
+    def is_allowed(self) -> bool:
+        return self._host.may_start_units
+
+    def _enter(self, state: FlagState, unit: str) -> str:
+        self._host.flag = state
         return ""
-
-    def forbid(self, service_name: str, unit: str) -> str:
-        self.flags.discard(service_name)
-        return ""
-
-    def is_allowed(self, service_name: str) -> bool:
-        return service_name in self.flags
-
-
-GUARDS = Guards()
 
 
 def parse_statuses(names: Sequence[str], lines: Sequence[UnitStatus]) -> dict[str, UnitStatus]:
@@ -117,7 +113,7 @@ class Unit:
         if "stop" in argv:
             self._world.pauses.check_not_paused(host, "the unit is stopped")
             # Without the flag, none of the units could be restarted.
-            for name in [self._name] if host.name in GUARDS.flags else host.units:
+            for name in [self._name] if host.may_start_units else host.units:
                 host.file.check_stop(name)
             self.stop()
         elif "kill" in argv and self.is_running and not self.survived_stop:
@@ -133,7 +129,7 @@ class Unit:
 
     def start_by_hand(self) -> None:
         """Run `systemctl start`, which does nothing without the flag file."""
-        if self._host.name in GUARDS.flags and self._status.is_down:
+        if self._host.may_start_units and self._status.is_down:
             self._world.trace(self._host.name, f"{self._name} is started by hand")
             self.record = peek_journal(self._host.journal).record
             self.is_manual = True
@@ -141,7 +137,7 @@ class Unit:
 
     def start(self, excuse: str = "") -> int:
         """Start the unit if its drop-in allows that, and return how many ns the start takes."""
-        if self._host.name not in GUARDS.flags:
+        if not self._host.may_start_units:
             self._world.announce(self._host.name, f"systemd skips the start of {self._name}")
             self._status = self._status._replace(conditions_met=False)
             return 0
@@ -218,7 +214,7 @@ class Unit:
         self._job += 1
         self._status = _INACTIVE
         self.survived_stop = False
-        GUARDS.forbid(self._host.name, self._name)
+        self._host.flag = FlagState.FORBIDDEN
 
     def _exit(self, active: Activity, result: str) -> None:
         self._job += 1

@@ -288,16 +288,16 @@ def test_the_recorded_drop_in_and_pin_belong_to_their_service(host):
 
 
 def test_the_recorded_flag_allows_a_start_and_does_not_count_as_made_by_hand(host):
-    assert (guards.is_allowed("raftctl"), guards.is_forced("raftctl")) == (True, False)
+    assert (guards.StartFlag("raftctl").is_allowed, guards.is_forced("raftctl")) == (True, False)
 
 
 def test_the_flag_controls_a_unit_that_still_has_the_recorded_drop_in(host):
     text = (host / "system/app.target.d/50-raftctl.conf").read_text()
     (required,) = installed_unit.command_of(text, "ConditionPathExists=")
     flag = host / "run" / Path(required).relative_to("/run/raftctl")
-    assert (guards.forbid("raftctl", "app.target"), flag.exists()) == ("", False)
+    assert (guards.StartFlag("raftctl").forbid("app.target"), flag.exists()) == ("", False)
     # The recorded release takes an empty flag for an operator's.
-    assert (guards.allow("raftctl", "app.target"), flag.stat().st_size > 0) == ("", True)
+    assert (guards.StartFlag("raftctl").allow("app.target"), flag.stat().st_size > 0) == ("", True)
 
 
 def test_the_recorded_emergency_file_is_read_and_written(host):

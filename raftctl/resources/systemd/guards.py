@@ -9,10 +9,49 @@ drop-ins.
 
 from __future__ import annotations
 
+import enum
 import os
 
 from raftctl.config import locate
 from raftctl.util.fs import reason
+
+
+class FlagState(enum.Enum):
+    """Whether the units may start, and for how long they may run. The value is the size of the flag.
+
+    The manual procedure creates an empty flag, which is how `is_forced` tells it from these.
+    """
+
+    FORBIDDEN = None  # there is no flag
+    DETACHED = 1  # they may outlive the lease: in a pause, or after an emergency start
+    LEASED = 2  # they must stop when the lease ends
+
+
+class StartFlag:
+    """The owner of a service's flag. `allow` and `forbid` return an error message, or ""."""
+
+    def __init__(self, service_name: str) -> None:
+        self.service_name = service_name
+        self.is_leased = False  # decides which state `allow` enters
+
+    def allow(self, unit: str) -> str:
+        """Let systemd start the managed units, before `unit` is started, adopted or detached."""
+        return self._enter(FlagState.LEASED if self.is_leased else FlagState.DETACHED, unit)
+
+    def forbid(self, unit: str) -> str:
+        """Keep systemd from starting the managed units, before `unit` stops."""
+        return self._enter(FlagState.FORBIDDEN, unit)
+
+    @property
+    def is_allowed(self) -> bool:
+        """True if the flag exists, whoever has created it."""
+        return os.path.exists(flag_path(self.service_name))
+
+    def _enter(self, state: FlagState, unit: str) -> str:
+        if not is_in_use(self.service_name):
+            return ""
+        path = flag_path(self.service_name)
+        return _remove(path, unit) if state.value is None else _create(path, state.value, unit)
 
 
 def runtime_directory(service_name: str) -> str:
@@ -32,27 +71,18 @@ def is_in_use(service_name: str) -> bool:
     return os.access(os.path.dirname(flag_path(service_name)), os.W_OK)
 
 
-def allow(service_name: str, unit: str) -> str:
-    """Let systemd start the managed units, before `unit` is started. Return an error message, or ""."""
-    if not is_in_use(service_name):
-        return ""
-    path = flag_path(service_name)
+def _create(path: str, size: int, unit: str) -> str:
     try:
-        # The manual procedure creates an empty flag, which is how `is_forced` tells the two apart. A hole
-        # gives this one a size without taking space, so it works on a full /run.
+        # A hole gives the flag a size without taking space, so this works on a full /run.
         with open(f"{path}.new", "wb") as file:
-            file.truncate(1)
+            file.truncate(size)
         os.rename(f"{path}.new", path)
     except OSError as error:
         return f"cannot create {path}, which {unit} requires: {reason(error)}"
     return ""
 
 
-def forbid(service_name: str, unit: str) -> str:
-    """Keep systemd from starting the managed units, before `unit` stops. Return an error message, or ""."""
-    if not is_in_use(service_name):
-        return ""
-    path = flag_path(service_name)
+def _remove(path: str, unit: str) -> str:
     try:
         os.unlink(path)
     except FileNotFoundError:
@@ -60,11 +90,6 @@ def forbid(service_name: str, unit: str) -> str:
     except OSError as error:
         return f"cannot remove {path}, so {unit} can still be started: {reason(error)}"
     return ""
-
-
-def is_allowed(service_name: str) -> bool:
-    """Return True if the flag exists, whoever has created it."""
-    return os.path.exists(flag_path(service_name))
 
 
 def is_forced(service_name: str) -> bool:

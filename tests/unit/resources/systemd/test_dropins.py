@@ -60,20 +60,20 @@ def machine(tmp_path, monkeypatch, permanent_files):
 
 def test_the_flag_exists_between_allow_and_forbid(machine):
     machine.flag.parent.mkdir()
-    assert guards.allow(SERVICE, "a.service") == ""
+    assert guards.StartFlag(SERVICE).allow("a.service") == ""
     assert machine.flag.exists() and not guards.is_forced(SERVICE)
-    assert [guards.forbid(SERVICE, unit) for unit in ("b.service", "a.service")] == ["", ""]
+    assert [guards.StartFlag(SERVICE).forbid(unit) for unit in ("b.service", "a.service")] == ["", ""]
     assert os.listdir(machine.flag.parent) == []
 
 
 def test_a_daemon_that_is_not_installed_creates_no_flag(machine):
-    assert guards.allow(SERVICE, "a.service") == ""
+    assert guards.StartFlag(SERVICE).allow("a.service") == ""
     assert os.listdir(machine.directory / "run") == []
 
 
 def test_a_flag_that_cannot_be_changed_is_an_error(machine):
     (machine.flag / "obstacle").mkdir(parents=True)
-    assert guards.allow(SERVICE, "a.service") and guards.forbid(SERVICE, "a.service")
+    assert guards.StartFlag(SERVICE).allow("a.service") and guards.StartFlag(SERVICE).forbid("a.service")
 
 
 def test_the_emergency_command_starts_the_unit_and_is_reported_until_raftctl_takes_over(machine):
@@ -83,7 +83,7 @@ def test_the_emergency_command_starts_the_unit_and_is_reported_until_raftctl_tak
     subprocess.run(["sh", "-c", command], check=True, timeout=60)
     assert machine.calls() == [f"start {unit}"]
     assert dropins.compare(SERVICE, {}, {}).forced
-    guards.allow(SERVICE, unit)
+    guards.StartFlag(SERVICE).allow(unit)
     assert not dropins.compare(SERVICE, {}, {}).forced
 
 

@@ -89,7 +89,7 @@ def machine(monkeypatch):
     made = Machine()
     monkeypatch.setattr(HookRunner, "process_type", made.make_process)
     monkeypatch.setattr(linux, "pidfd_open", made.pidfd_open)
-    monkeypatch.setattr(guards, "allow", lambda service, unit: "")
+    monkeypatch.setattr(guards.StartFlag, "allow", lambda flag, unit: "")
     yield made
     made.driver.close()
     assert not made.callbacks
