@@ -19,8 +19,9 @@ from raftctl.config import permissions
 from raftctl.config.loader import load_for_running
 from raftctl.config.reloading import find_changes, serialize, update
 from raftctl.config.schema import Config, NodeConfig
-from raftctl.supervisor import preflight, reload_check
-from raftctl.supervisor.reload_check import EditedNode
+from raftctl.preflight import reload_check
+from raftctl.preflight.reload_check import EditedNode
+from raftctl.preflight.site import find_own_service
 from raftctl.util import logs
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Loop, Timer
@@ -113,7 +114,7 @@ class ConfigReload:
         self._checking.set()
         try:
             running = loaded._replace(nodes=tuple(node.config for node in edited))
-            reload_check.require_usable(preflight.find_own_service(running), edited)
+            reload_check.require_usable(find_own_service(running), edited)
             for node in edited:
                 reload_check.require_dropins(node)
         finally:

@@ -23,6 +23,7 @@ from raftctl.failover.model import (
     Signal,
 )
 from raftctl.lease_state import LeaseState
+from raftctl.preflight.script_check import ScriptCheck
 from raftctl.resources.alert import AlertCommand
 from raftctl.resources.check import HealthChecks, Monitors
 from raftctl.resources.context import NodeContext
@@ -38,7 +39,6 @@ from raftctl.resources.vip.interfaces import InterfaceWatch
 from raftctl.resources.vip.presence import PresenceWatch
 from raftctl.resources.vip.probe import TakeoverProbe
 from raftctl.resources.watchdog_health import WatchdogCheck
-from raftctl.supervisor.script_check import ScriptCheck
 from raftctl.util import clock
 from raftctl.util.instants import Instant
 

@@ -24,10 +24,10 @@ from raftctl.config.installed_unit import origin_of, split_origin
 from raftctl.config.loader import pick
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.journal import peek_journal
+from raftctl.preflight import disk_check
 from raftctl.resources.systemd import cycles, dropins, guards
 from raftctl.resources.systemd.systemctl import find_linked_file
 from raftctl.storage.datadir import read_journal
-from raftctl.supervisor import services_check
 
 
 def find_new_units(host: SystemdHost, node: NodeConfig) -> list[str]:
@@ -112,7 +112,7 @@ def release_units(host: SystemdHost, service_name: str) -> None:
         _disable(host, unit)
         output.report(f"{unit}: disabled, so that it does not start on every host at boot")
     with failure_as_warning():
-        for warning in services_check.fstab_warnings(units):
+        for warning in disk_check.fstab_warnings(units):
             output.report(f"warning: {warning}")
     removals = {dropins.path_of(host.units, unit): "" for unit in units}
     removals.update(dropins.plan_pins(host.units, service_name, (), {}))

@@ -17,8 +17,8 @@ from support.paths import TOP
 from raftctl.config import interpreter
 from raftctl.config.loader import load
 from raftctl.config.permissions import require_trusted_script, trace_path, untrusted_arguments
+from raftctl.preflight.script_check import find_unusable
 from raftctl.resources.process import resolve
-from raftctl.supervisor.script_check import find_unusable
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root refuses scripts")
 IN_OPEN = 0x20  # inotify(7)

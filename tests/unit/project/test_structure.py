@@ -39,6 +39,7 @@ LAYERS = (
     "observe",
     "actions",
     "server",
+    "preflight",
     "supervisor",
     "client",
     "cli",

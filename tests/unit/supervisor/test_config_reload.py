@@ -21,8 +21,10 @@ from raftctl.config.schema import KEYS, Config, NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.model import Script
 from raftctl.failover.units import UnitStatus
+from raftctl.preflight import reload_check, unit_view
+from raftctl.preflight.site import find_own_service
 from raftctl.resources.systemd import dropins, guards
-from raftctl.supervisor import config_reload, preflight, reload_check, services_check
+from raftctl.supervisor import config_reload
 from raftctl.supervisor.config_reload import ConfigReload, LoadedNode
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
@@ -216,7 +218,7 @@ def systemd(monkeypatch):
     def query(units):
         return {unit: UnitStatus(load="loaded" if unit == "web.service" else "not-found") for unit in units}
 
-    for module in (dropins, services_check):
+    for module in (dropins, unit_view):
         monkeypatch.setattr(module, "query", query)
 
 
@@ -262,7 +264,7 @@ def test_nodes_of_one_daemon_may_replace_their_key_together(world):
     nodes = [NODE._replace(address=Address("127.0.0.1", port)) for port in (1, 2)]
     voters = tuple(str(node.address) for node in nodes)
     edited = [reload_check.EditedNode(node, PendingChanges(reload=("secretFile",)), voters) for node in nodes]
-    service = preflight.find_own_service(load(str(world.path), environ={}))
+    service = find_own_service(load(str(world.path), environ={}))
     reload_check.require_usable(service, edited)
     with pytest.raises(UsageError):
         reload_check.require_usable(service, edited[:1])

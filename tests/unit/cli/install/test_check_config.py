@@ -12,6 +12,7 @@ import sys
 
 import pytest
 from support.keys import KEY_A, KEY_B, write_secret
+from support.preflight import find_value_warnings, run_rules
 
 from raftctl.actions import authorize
 from raftctl.cli.install import check_config
@@ -21,8 +22,8 @@ from raftctl.failover.event_names import EVENTS
 from raftctl.net import sockets
 from raftctl.net.permissions import user_name
 from raftctl.net.rpc import CommandServer
+from raftctl.preflight import script_check, settings_check
 from raftctl.resources import process
-from raftctl.supervisor import script_check, settings_check
 from raftctl.util.errors import UsageError
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root refuses scripts that others can write")
@@ -353,7 +354,7 @@ def test_p8_output_says_who_can_change_the_data(tmp_path, fields, has_secret, pr
         write_secret(tmp_path / "secret")
     node = load(str(config(tmp_path, **fields)), environ={}).nodes[0]
     assert printed in settings_check.describe_secrets(node)
-    found = settings_check._exposure_warnings(node)
+    found = run_rules({"exposure"}, node)
     assert len(found) == len(warned) and all(part in text for part, text in zip(warned, found))
 
 
@@ -411,10 +412,10 @@ def test_p6_follower_timeout_above_the_takeover_delay_gets_a_warning(tmp_path, t
         )
     )
     (node,) = load(str(path), environ={}).nodes
-    found = [one for one in settings_check.value_warnings(node) if "follower" in one]
+    found = [one for one in find_value_warnings(node) if "follower" in one]
     assert bool(found) == warned
     with_services = node._replace(events=node.events[1:], services=("a.service",))
-    assert [one for one in settings_check.value_warnings(with_services) if "follower" in one] == found
+    assert [one for one in find_value_warnings(with_services) if "follower" in one] == found
     if warned:
         assert found == [
             '"follower" may take 5 s, but a new leader waits only 3 s for an unreachable host; '
@@ -522,7 +523,7 @@ def test_a_fence_that_would_not_run_is_refused(tmp_path, capfd):
 def test_with_a_watchdog_even_the_default_follower_timeout_gets_a_warning(tmp_path, script, delay, warns):
     events = {"leader": str(script), "follower": {"run": str(script), "required": True}}
     path = config(tmp_path, watchdog=True, events=events, **{"takeover delay": delay})
-    warnings = settings_check.value_warnings(load(str(path), environ={}).nodes[0])
+    warnings = find_value_warnings(load(str(path), environ={}).nodes[0])
     assert any('"follower"' in warning for warning in warnings) == warns
 
 
@@ -539,7 +540,7 @@ def test_with_a_watchdog_even_the_default_follower_timeout_gets_a_warning(tmp_pa
 def test_with_a_watchdog_a_follower_hook_should_set_required(tmp_path, script, keys, hook, warns):
     events = {"leader": str(script), "follower": {"run": str(script), "timeout": "3 s", **hook}}
     node = load(str(config(tmp_path, events=events, **keys)), environ={}).nodes[0]
-    assert any('"required"' in warning for warning in settings_check.value_warnings(node)) == warns
+    assert any('"required"' in warning for warning in find_value_warnings(node)) == warns
 
 
 def test_setting_required_to_false_changes_nothing_for_the_daemon(tmp_path, script):

@@ -24,8 +24,8 @@ from raftctl.cli.install import svcinstall, systemd_host
 from raftctl.config import installed_unit
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Journal, Kind, Resource
+from raftctl.preflight import file_check
 from raftctl.storage.datadir_origin import Origin, write_origin
-from raftctl.supervisor import preflight
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.installation import program
 from raftctl.version import __version__
@@ -610,7 +610,7 @@ def test_run_as_overrides_the_user_key(world, capsys):
 def test_run_as_refuses_a_file_that_root_uses_and_the_service_user_owns(world, monkeypatch, owned):
     files = {"program": world.directory / "raftctl.pyz", "config": world.config}
     files["program"].touch()
-    monkeypatch.setattr(preflight, "program", lambda: [sys.executable, str(files["program"])])
+    monkeypatch.setattr(file_check, "program", lambda: [sys.executable, str(files["program"])])
     scripts = world.directory / "restart.d"
     scripts.mkdir()
     shutil.chown(files[owned], "nobody")

@@ -8,16 +8,17 @@ from types import SimpleNamespace
 import pytest
 from support.config_files import SINGLE, write_config
 from support.install_host import World
+from support.preflight import find_unit_warnings, run_rules
 
 from raftctl.cli.install import check_config, dropin_files
 from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.failover.units import UnitStatus
+from raftctl.preflight import disk_check, unit_view
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import cycles, dropins, guards
 from raftctl.resources.systemd.systemctl import disable_hint
-from raftctl.supervisor import services_check
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Timer
@@ -52,8 +53,8 @@ def machine(tmp_path, monkeypatch, permanent_files):
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(locate, "SYSTEM_UNITS", str(made.units))
     monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run"))
-    monkeypatch.setattr(services_check, "FSTAB", str(tmp_path / "fstab"))
-    for module in (cycles, dropins, services_check):
+    monkeypatch.setattr(disk_check, "FSTAB", str(tmp_path / "fstab"))
+    for module in (cycles, dropins, unit_view):
         monkeypatch.setattr(module, "query", made.query)
     return made
 
@@ -299,7 +300,7 @@ def test_p6_svcuninstall_disables_the_units_before_it_removes_their_dropins(mach
 )
 def test_an_fstab_entry_without_noauto_is_reported(machine, entry, unit, is_reported):
     (machine.directory / "fstab").write_text(f"\n{entry}\n")
-    assert bool(services_check.warnings(machine.configure(unit).nodes[0])) is is_reported
+    assert bool(find_unit_warnings(machine.configure(unit).nodes[0])) is is_reported
 
 
 @pytest.mark.parametrize(
@@ -318,14 +319,14 @@ def test_each_member_of_a_target_must_be_listed_or_part_of_it(machine, services,
         ),
         "sub.target": UnitStatus(pulls_in=("b.service",)),
     }
-    assert bool(services_check.why_unavailable(machine.configure(*services).nodes[0])) is is_refused
+    assert bool(run_rules({"target"}, machine.configure(*services).nodes[0])) is is_refused
     with pytest.raises(UsageError) if is_refused else contextlib.nullcontext():
         machine.install()
     assert machine.unit.exists() is not is_refused
 
 
 def follow_advice(machine):
-    (warning,) = services_check.warnings(machine.configure("a").nodes[0])
+    (warning,) = find_unit_warnings(machine.configure("a").nodes[0])
     subprocess.run(["sh", "-c", warning.partition("run: ")[2]], check=True, timeout=60)
 
 

@@ -13,10 +13,11 @@ from raftctl.config import installed_unit, locate
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.schema import NodeConfig
 from raftctl.net.probe import probe
+from raftctl.preflight import order_check, rules
+from raftctl.preflight.rules import DefectKind
+from raftctl.preflight.site import Service, make_site
 from raftctl.raft.quorum import is_quorum
 from raftctl.resources.systemd import dropins, guards
-from raftctl.supervisor import preflight, services_check
-from raftctl.supervisor.preflight import DefectKind
 from raftctl.util.addresses import abbreviate, parse
 from raftctl.util.errors import UsageError
 
@@ -36,12 +37,12 @@ class EditedNode(NamedTuple):
         return self.changes.additions or AddedItems()
 
 
-def require_usable(service: preflight.Service, nodes: Sequence[EditedNode]) -> None:
+def require_usable(service: Service, nodes: Sequence[EditedNode]) -> None:
     """Raise `UsageError` if one of the `nodes` of a daemon could not use a new unit, VIP, script or key."""
     for node in nodes:
         kinds = _stopping_kinds(node)
-        preflight.refuse(preflight.examine(service, [node.config], kinds, only=node.additions), kinds)
-        why = services_check.why_socket_must_wait(node.additions.units)
+        rules.refuse(rules.examine(service, [node.config], kinds, only=node.additions), kinds)
+        why = next(order_check.check_added_sockets(make_site(service, node.config, node.additions)), "")
         why = why or _why_quorum_is_lost(node, [each.config for each in nodes])
         if why:
             raise UsageError(f"{node.config.path}: {why}")

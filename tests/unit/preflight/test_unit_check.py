@@ -10,16 +10,20 @@ import re
 import pytest
 from support.fake_systemctl import FakeSystemctl
 from support.journal_file import write_journal
+from support.preflight import find_unit_warnings, run_rules
 
 from raftctl.cli.main import main
 from raftctl.config import installed_unit, locate
 from raftctl.config.loader import load
 from raftctl.failover.journal import encode_journal
 from raftctl.failover.model import Emergency, Journal, Kind, Resource
+from raftctl.failover.units import UnitStatus
+from raftctl.preflight import rules, unit_view
+from raftctl.preflight.site import find_service
 from raftctl.resources import emergency
 from raftctl.resources.systemd import guards
 from raftctl.storage.datadir_origin import Origin, write_origin
-from raftctl.supervisor import services_check
+from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import make_parents, write_atomic
 
 STARTED = encode_journal(Journal(resources=(Resource(Kind.UNIT, "a.service"),)))
@@ -67,7 +71,7 @@ def test_a_unit_that_only_a_generator_has_enabled_gets_no_warning(host):
     """`systemctl disable` would not clear it."""
     node = host.configure()
     host.write("file-a.service", "enabled-runtime")
-    assert services_check.warnings(node) == []
+    assert find_unit_warnings(node) == []
 
 
 @pytest.mark.parametrize(
@@ -88,7 +92,7 @@ def test_a_unit_that_starts_a_login_session_gets_a_warning(host, command, warns)
     node = host.configure(services=["a", "b", "c"])
     shown = f"ExecStart={{ path={command.split()[0]} ; argv[]={command} hunter2 ; ignore_errors=no }}"
     host.write("more-b.service", shown)
-    found = services_check.warnings(node)
+    found = find_unit_warnings(node)
     assert [text.partition(",")[0] for text in found] == ["b.service uses su or runuser -l"] * warns
     assert all(text.endswith("raftctl help login") for text in found)
     assert "hunter2" not in "".join(found)
@@ -100,7 +104,7 @@ def test_a_unit_that_hides_the_failure_of_its_parts_is_named(host):
         host.write(f"parts-{unit}", "a@1.service")
     host.write("type-a.service", "oneshot")
     host.write("more-a.service", "RemainAfterExit=yes")
-    assert services_check.warnings(node) == [
+    assert find_unit_warnings(node) == [
         "a.service stays active when a@1.service fails; if its parts are the daemons, list them all instead"
     ]
 
@@ -120,7 +124,7 @@ def test_only_a_listed_and_valid_oneshot_is_told_to_remain_after_exit(host, unit
     host.write(f"type-{unit}", kind)
     host.write(f"load-{unit}", load)
     host.write(f"more-{unit}", f"RemainAfterExit={remains}")
-    found = services_check.warnings(node)
+    found = find_unit_warnings(node)
     assert [text.startswith(unit) and "RemainAfterExit=yes" in text for text in found] == [True] * warns
 
 
@@ -146,21 +150,21 @@ def test_a_part_of_a_mount_that_is_listed_before_it_gets_a_warning(host):
     """Without Requires=, it would start before its mount."""
     host.write("parts-srv.mount", "a.service")
     host.write("more-a.service", "PartOf=srv.mount\nAfter=srv.mount")
-    (warning,) = services_check.warnings(host.configure(services=["a", "srv.mount"]))
+    (warning,) = find_unit_warnings(host.configure(services=["a", "srv.mount"]))
     assert "srv.mount" in warning
-    assert services_check.warnings(host.configure(services=["srv.mount", "a"])) == []
+    assert find_unit_warnings(host.configure(services=["srv.mount", "a"])) == []
 
 
 def test_a_unit_that_is_listed_by_an_alias_before_its_mount_gets_a_warning(host):
     host.write("more-mysql.service", "Id=mariadb.service\nAfter=srv.mount")
-    (warning,) = services_check.warnings(host.configure(services=["mysql", "srv.mount"]))
+    (warning,) = find_unit_warnings(host.configure(services=["mysql", "srv.mount"]))
     assert warning.startswith("mysql.service or a part of it is ordered after srv.mount")
-    assert services_check.warnings(host.configure(services=["srv.mount", "mysql"])) == []
+    assert find_unit_warnings(host.configure(services=["srv.mount", "mysql"])) == []
 
 
 def misplaced(host, services):
     """Return the pairs of units that the warnings about this list name: the earlier one, and the later."""
-    warnings = services_check.warnings(host.configure(services=list(services)))
+    warnings = find_unit_warnings(host.configure(services=list(services)))
     return [re.match(r"(\S+) .*is ordered after (\S+),", text).groups() for text in warnings]
 
 
@@ -176,7 +180,7 @@ def test_a_unit_listed_before_one_that_it_is_after_gets_only_a_warning(host, cap
 def test_the_warning_about_the_order_does_not_say_which_unit_to_move(host, first):
     """The application needs the first unit, and would lose its last writes if that moved behind the VPN."""
     host.write(f"more-{first}", "After=vpn.service")
-    (warning,) = services_check.warnings(host.configure(services=[first, "app", "vpn"]))
+    (warning,) = find_unit_warnings(host.configure(services=[first, "app", "vpn"]))
     fact, *advice = warning.split("; ")
     assert first in fact and "vpn.service" in fact
     assert advice == ["list each unit after all that it needs", "see: raftctl help order"]
@@ -274,7 +278,7 @@ def test_a_part_that_cannot_be_queried_hides_no_other_warning(host):
     host.write("file-a.service", "enabled")
     host.write("parts-a.service", "part.service")
     host.write("prelude", "case $* in *part.service*) echo 'Invalid argument' >&2; exit 1; esac")
-    enabled, unchecked = services_check.warnings(host.configure())
+    enabled, unchecked = find_unit_warnings(host.configure())
     assert "systemctl disable a.service" in enabled and "Invalid argument" in unchecked
 
 
@@ -285,7 +289,7 @@ def test_a_socket_that_starts_a_service_on_each_host_is_named(host):
     for unit in ("a.socket", "b.timer", "c.socket"):
         host.write(unit, "active")
     write_journal(host.path.parent, STARTED)
-    (warning,) = services_check.warnings(node)
+    (warning,) = find_unit_warnings(node)
     assert warning == "a.socket may start a.service, but only raftctl should; see: raftctl help sockets"
 
 
@@ -307,13 +311,13 @@ def test_an_optional_unit_or_a_mount_need_not_exist(host, key, unit):
     """An earlier unit may create the mount."""
     host.write("more-app.service", f"{key}={unit}")
     host.write(f"load-{unit}", "not-found")
-    assert services_check.warnings(host.configure(services=["app"])) == []
+    assert find_unit_warnings(host.configure(services=["app"])) == []
 
 
 def test_the_required_parts_of_a_group_are_not_queried(host):
     host.write("parts-pool.target", "w@1.service")
     host.write("more-pool.target", "Requires=w@1.service db.service")
-    assert services_check.warnings(host.configure(services=["pool.target"])) == []
+    assert run_rules({"requirement"}, host.configure(services=["pool.target"])) == []
     assert host.queried() == {"pool.target", "db.service"}
 
 
@@ -321,7 +325,7 @@ def test_a_required_unit_that_cannot_be_queried_hides_no_other_warning(host):
     host.write("file-a.service", "enabled")
     host.write("more-a.service", "Requires=db.service")
     host.write("prelude", "case $* in *db.service*) echo 'Invalid argument' >&2; exit 1; esac")
-    enabled, unchecked = services_check.warnings(host.configure(services=["a"]))
+    enabled, unchecked = find_unit_warnings(host.configure(services=["a"]))
     assert "systemctl disable a.service" in enabled and "Invalid argument" in unchecked
 
 
@@ -338,7 +342,7 @@ def test_no_warning_advises_stopping_a_unit_in_an_emergency(host, tmp_path, monk
         write_atomic(guards.flag_path(node.service_name), b"")
     else:
         emergency.write(node.data_dir, Emergency((Resource(Kind.UNIT, "a.service"),)))
-    advice = [warning.partition("; ")[2] for warning in services_check.warnings(node)]
+    advice = [warning.partition("; ")[2] for warning in find_unit_warnings(node)]
     assert advice == ["run: systemctl disable a.service", "see: raftctl help sockets"]
 
 
@@ -346,7 +350,7 @@ def test_unit_started_by_raftctl_gets_no_warning(host, tmp_path):
     node = host.configure()
     host.write("a.service", "active")
     write_journal(tmp_path, STARTED)
-    assert services_check.warnings(node) == []
+    assert find_unit_warnings(node) == []
 
 
 def test_unit_started_by_raftctl_gets_no_warning_after_a_port_change(host, tmp_path):
@@ -357,9 +361,9 @@ def test_unit_started_by_raftctl_gets_no_warning_after_a_port_change(host, tmp_p
     previous.mkdir(0o711)
     write_origin(str(previous), Origin(node.path, "tcp://localhost:8089"))
     (previous / "instance").touch()
-    assert "a.service is active, but raftctl did not" in services_check.warnings(node)[0]
+    assert "a.service is active, but raftctl did not" in find_unit_warnings(node)[0]
     write_journal(previous, STARTED)
-    assert services_check.warnings(node) == []
+    assert find_unit_warnings(node) == []
 
 
 def test_the_installed_data_directory_counts_until_the_new_one_has_data(host, tmp_path, monkeypatch):
@@ -374,9 +378,9 @@ def test_the_installed_data_directory_counts_until_the_new_one_has_data(host, tm
     )
     host.write("a.service", "active")
     write_journal(previous, STARTED)
-    assert services_check.warnings(node) == []
+    assert find_unit_warnings(node) == []
     (new / "instance").touch()  # now `previous` is a stale copy, or belongs to another node
-    assert "a.service is active, but raftctl did not" in services_check.warnings(node)[0]
+    assert "a.service is active, but raftctl did not" in find_unit_warnings(node)[0]
 
 
 @pytest.mark.slow
@@ -423,6 +427,24 @@ def test_a_unit_that_still_runs_under_its_alias_is_not_to_be_disabled_yet(host, 
     node = host.configure(services=["real"])
     host.write("more-a.service", "Id=real.service")
     host.write("file-real.service", "enabled")
-    assert len(services_check.warnings(node)) == 1
+    assert len(find_unit_warnings(node)) == 1
     write_journal(str(tmp_path), STARTED)
-    assert services_check.warnings(node) == []
+    assert find_unit_warnings(node) == []
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+def test_one_preflight_asks_systemd_about_each_unit_only_once(host, monkeypatch, is_hung):
+    asked = []
+
+    def query(units):
+        asked.extend(units)
+        if is_hung:
+            raise RaftctlError("systemd is not responding")
+        return dict.fromkeys(units, UnitStatus(pulls_in=("db.service",), requires=("db.service",)))
+
+    monkeypatch.setattr(unit_view, "query", query)
+    host.configure()
+    loaded = load(str(host.path), environ={})
+    found = rules.examine(find_service(loaded), loaded.nodes)
+    assert "a.service" in asked and len(asked) == len(set(asked))
+    assert [each.kind for each in found] == [rules.DefectKind.UNIT_UNAVAILABLE] * is_hung

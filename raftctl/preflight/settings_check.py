@@ -1,60 +1,78 @@
-"""Warnings about settings that are valid, but look like a mistake."""
+"""Rules about settings that are valid, but look like a mistake."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from raftctl.cluster.takeover import SILENT_NS
 from raftctl.config import schema
 from raftctl.config.schema import NodeConfig
 from raftctl.net import sockets
+from raftctl.preflight.site import Site
 from raftctl.util import quantities
 from raftctl.util.addresses import is_loopback
 from raftctl.util.secret import describe_keys
 
 
-def value_warnings(node: NodeConfig) -> list[str]:
-    """Return warnings about values that are allowed, but look like a mistake."""
+def check_variables(site: Site) -> Iterator[str]:
+    node = site.node
     paths = {"dataDir": node.data_dir, "logFile": node.log_file, "secretFile": node.secret_file}
-    found = [
-        f'"{key}": {path} contains "$", but variables are not expanded'
-        for key, path in paths.items()
-        if path and "$" in path
-    ]
-    found += _exposure_warnings(node)
-    if len(node.cluster_nodes) == 2:
-        found.append(
+    for key, path in paths.items():
+        if path and "$" in path:
+            yield f'"{key}": {path} contains "$", but variables are not expanded'
+
+
+def check_node_count(site: Site) -> Iterator[str]:
+    if len(site.node.cluster_nodes) == 2:
+        yield (
             "a two-node cluster has no leader while either node is down; add a third machine as "
             '"witness": "HOST"'
         )
-    delay = quantities.render_duration(node.takeover_delay_ns)
-    if 0 < node.takeover_delay_ns < quantities.SECOND // 2:
-        found.append(f'"takeover delay" is {delay}, too short for resources to stop; raise it')
-    if node.watchdog and node.follower_omits_required:
-        found.append(
+
+
+def check_delay(site: Site) -> Iterator[str]:
+    if 0 < site.node.takeover_delay_ns < quantities.SECOND // 2:
+        delay = quantities.render_duration(site.node.takeover_delay_ns)
+        yield f'"takeover delay" is {delay}, too short for resources to stop; raise it'
+
+
+def check_follower_required(site: Site) -> Iterator[str]:
+    if site.node.watchdog and site.node.follower_omits_required:
+        yield (
             '"follower" counts as stopped even if it fails or times out, which disarms the watchdog; set its '
             '"required" to true if it stops a service, or to false if it only notifies'
         )
+
+
+def check_follower_timeout(site: Site) -> Iterator[str]:
+    node = site.node
+    delay = quantities.render_duration(node.takeover_delay_ns)
     follower_ns = excess_follower_timeout_ns(node)
     if follower_ns and node.watchdog:
-        found.append(
+        yield (
             f'"follower" may take {quantities.render_duration(follower_ns)}, but without a quorum the '
             f'watchdog may reset this host if a stop takes over {delay}; raise "takeover delay", or lower '
             f'the "timeout" if the hook never needs more than {delay}; see: raftctl help watchdog'
         )
     # The default timeout gets no warning, because the user did not choose it. `check-config` mentions it.
     elif follower_ns not in (0, schema.HOOK_TIMEOUT_NS):
-        found.append(
+        yield (
             f'"follower" may take {quantities.render_duration(follower_ns)}, but a new leader waits '
             f'only {delay} for an unreachable host; raise "takeover delay", or lower the "timeout" if the '
             f"hook never needs more than {delay}"
         )
+
+
+def check_optional_fence(site: Site) -> Iterator[str]:
+    node = site.node
+    delay = quantities.render_duration(node.takeover_delay_ns)
     fence_budget_ns = max(node.takeover_delay_ns - SILENT_NS, 0)
     if node.fence and not node.fence_is_required and fence_budget_ns < node.fence.timeout_ns:
-        found.append(
+        yield (
             f'"fence" has only {quantities.render_duration(fence_budget_ns)} to power off a host '
             f'before resources start anyway; raise "takeover delay" ({delay}), or set '
             '"required": true'
         )
-    return found
 
 
 def excess_follower_timeout_ns(node: NodeConfig) -> int:
@@ -69,8 +87,9 @@ def excess_follower_timeout_ns(node: NodeConfig) -> int:
     return follower.timeout_ns if follower and is_longer else 0
 
 
-def _exposure_warnings(node: NodeConfig) -> list[str]:
+def check_exposure(site: Site) -> list[str]:
     """Return warnings if "insecure" opens the node to others, or has no effect."""
+    node = site.node
     if node.secrets:
         return ['"insecure" has no effect when there is a secret; remove it'] if node.insecure else []
     found = []
@@ -86,8 +105,9 @@ def _exposure_warnings(node: NodeConfig) -> list[str]:
     return found
 
 
-def listener_warnings(node: NodeConfig) -> list[str]:
+def check_listeners(site: Site) -> list[str]:
     """Return warnings about listeners that cannot be bound now, or would bind a different address."""
+    node = site.node
     hosts = {
         "address": node.listen_host,
         "command_port": node.command_port and node.command_host,

@@ -19,10 +19,11 @@ from raftctl.config.loader import load
 from raftctl.config.permissions import find_public_directory
 from raftctl.config.reloading import find_changes
 from raftctl.failover.units import Activity, UnitStatus
+from raftctl.preflight import file_check, reload_check, rules, site, unit_view
+from raftctl.preflight.rules import DefectKind
+from raftctl.preflight.site import Manager, Service, find_own_service, find_service
 from raftctl.resources import watchdog_device
 from raftctl.resources.systemd import dropins
-from raftctl.supervisor import preflight, reload_check, services_check
-from raftctl.supervisor.preflight import DefectKind, Manager, Service
 from raftctl.util.errors import UsageError
 
 
@@ -35,7 +36,7 @@ def world(tmp_path, monkeypatch, permanent_files):
     monkeypatch.setattr(svcinstall, "this_host", lambda for_user: made.host)
     monkeypatch.setattr(client, "find_all", lambda selection: [])
     monkeypatch.setattr(rolling_restart, "restart_service", lambda *args: True)
-    for module in (dropins, services_check):
+    for module in (dropins, unit_view):
         monkeypatch.setattr(module, "query", lambda units: dict.fromkeys(units, UnitStatus(load="not-found")))
     configure(made)
     made.install()
@@ -131,7 +132,7 @@ def test_programs_are_looked_up_as_the_service_does(world, capfd, monkeypatch):
     add_program(world.directory / "service/runner")
     add_program(world.directory / "caller/probe", "")
     monkeypatch.setenv("PATH", f"{world.directory}/caller:{os.environ['PATH']}")
-    for module in (command_line, preflight):
+    for module in (command_line, rules, site):
         monkeypatch.setattr(module, "SERVICE_PATH", f"{world.directory}/service")
     configure(world, check="probe")
     refusing, reports = run_commands(world, capfd)
@@ -142,11 +143,11 @@ def test_programs_are_looked_up_as_the_service_does(world, capfd, monkeypatch):
 def test_a_device_is_ours_while_our_daemon_runs(world, monkeypatch):
     monkeypatch.setattr(watchdog_device, "inspect", lambda *args, is_ours, user: None if is_ours else "busy")
     loaded = configure(world, watchdog="/dev/watchdog")
-    service = preflight.find_service(loaded)
-    assert preflight.examine(service, loaded.nodes, {DefectKind.WATCHDOG_UNUSABLE})
+    service = find_service(loaded)
+    assert rules.examine(service, loaded.nodes, {DefectKind.WATCHDOG_UNUSABLE})
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as supervisor:
         supervisor.bind(ipc._supervisor_name(loaded.nodes[0].data_dir))
-        assert not preflight.examine(service, loaded.nodes, {DefectKind.WATCHDOG_UNUSABLE})
+        assert not rules.examine(service, loaded.nodes, {DefectKind.WATCHDOG_UNUSABLE})
 
 
 def test_files_are_judged_for_the_user_of_the_service(world):
@@ -157,7 +158,7 @@ def test_files_are_judged_for_the_user_of_the_service(world):
     def examine(manager):
         service = Service(loaded, "daemon", manager, None)
         return " ".join(
-            each.text for each in preflight.examine(service, loaded.nodes, {DefectKind.ACCESS_DENIED})
+            each.text for each in rules.examine(service, loaded.nodes, {DefectKind.ACCESS_DENIED})
         )
 
     assert f"cannot read {world.directory}/probe" in examine(Manager.SYSTEM)
@@ -169,7 +170,7 @@ def access_warnings(world, **keys):
     """Return what the user daemon, who owns none of the test's files, is told about those in `var`."""
     loaded = configure(world, **keys)
     service = Service(loaded, "daemon", Manager.SYSTEM, None)
-    found = preflight.examine(service, loaded.nodes, {DefectKind.ACCESS_DENIED})
+    found = rules.examine(service, loaded.nodes, {DefectKind.ACCESS_DENIED})
     return [each.text for each in found if f"{world.directory}/var" in each.text]
 
 
@@ -178,9 +179,9 @@ def var(world, monkeypatch):
     """A directory like /var/log. Unlike pytest's own directories, those above it are open to all users."""
     made = world.directory / "var"
     made.mkdir(0o755)
-    permits = preflight._permits
+    permits = file_check._permits
     monkeypatch.setattr(
-        preflight,
+        file_check,
         "_permits",
         lambda user, path, modes: Path(path) in made.parents or permits(user, path, modes),
     )
@@ -237,14 +238,14 @@ def test_an_unusable_watchdog_is_only_a_warning_if_there_are_only_vips(world, ca
 
 
 def report_units_as(monkeypatch, status):
-    for module in (dropins, services_check):
+    for module in (dropins, unit_view):
         monkeypatch.setattr(module, "query", lambda units: dict.fromkeys(units, status))
 
 
 def check_reload(before, after):
     changes = find_changes(before, after, before.nodes[0], after.nodes[0])
     edited = reload_check.EditedNode(after.nodes[0], changes, ())
-    reload_check.require_usable(preflight.find_own_service(after), [edited])
+    reload_check.require_usable(find_own_service(after), [edited])
 
 
 def test_an_alias_that_disabling_removes_stops_only_a_new_service_or_its_addition(world, capfd, monkeypatch):
@@ -313,7 +314,7 @@ def report_mariadb(monkeypatch, pulls_in=(), active=()):
             pulls_in=tuple(dict(pulls_in).get(unit, "").split()),
         )
 
-    for module in (dropins, services_check):
+    for module in (dropins, unit_view):
         monkeypatch.setattr(module, "query", lambda units: {unit: status(unit) for unit in units})
 
 
@@ -418,7 +419,7 @@ def public(world, monkeypatch):
 
 
 def run_from(monkeypatch, path):
-    for module in (svcinstall, preflight):
+    for module in (svcinstall, file_check):
         monkeypatch.setattr(module, "program", lambda: [sys.executable, str(path)])
     monkeypatch.setattr(sys, "argv", [str(path), "svcinstall", "--now"])
 
@@ -446,7 +447,7 @@ def test_a_temporary_file_stops_only_a_new_system_service(world, public, capfd, 
     assert not refusing and all(f"depend on {public}/" in report for report in reports.values())
     for manager in (Manager.NONE, Manager.USER):
         service = Service(loaded, None, manager, None)
-        assert not preflight.examine(service, loaded.nodes, {DefectKind.FILE_TEMPORARY})
+        assert not rules.examine(service, loaded.nodes, {DefectKind.FILE_TEMPORARY})
     world.unit.unlink()
     assert world.install(dry_run=True) == 0
     with pytest.raises(UsageError, match=f"depend on {public}/"):
@@ -480,7 +481,7 @@ def test_an_installed_service_is_not_switched_to_a_temporary_program(world, publ
 def test_doctor_examines_the_program_of_the_service_and_not_its_own(world, public, monkeypatch):
     with monkeypatch.context() as earlier_release:
         run_from(earlier_release, public / "program")
-        earlier_release.setattr(preflight, "STOPS_NEW_SERVICE", preflight.STOPS_INSTALL)
+        earlier_release.setattr(rules, "STOPS_NEW_SERVICE", rules.STOPS_INSTALL)
         world.install()
     assert f"depend on {public}/program" in repr(host_check.examine(world.config, None).findings)
 

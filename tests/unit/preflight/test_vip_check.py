@@ -8,12 +8,13 @@ import socket
 import threading
 
 import pytest
+from support.preflight import run_rules
 
 from raftctl.config.loader import load
 from raftctl.config.vips import VirtualAddress
+from raftctl.preflight import vip_check
 from raftctl.resources.vip.interfaces import find_interface
 from raftctl.resources.vip.netlink import Route, RouteSocket
-from raftctl.supervisor import vip_check
 from raftctl.util.addresses import Address
 from raftctl.util.errors import UsageError
 
@@ -47,15 +48,15 @@ def node(directory, vip, **more):
 )
 def test_file_that_also_configures_the_vip_is_reported(files, text, is_named):
     configured = node(files, ["10.0.0.5", "fd00::5"])
-    assert vip_check.warnings(configured) == []
+    assert run_rules({"vip"}, configured) == []
     (files / "keepalived.conf").write_text(text)
-    warning = "".join(vip_check.warnings(configured))
+    warning = "".join(run_rules({"vip"}, configured))
     assert (f"is also configured in {files}/keepalived.conf" in warning) == is_named
 
 
 def test_vip_added_by_another_program_is_reported(files):
     configured = node(files, "10.0.0.50")._replace(virtual_addresses=(VirtualAddress("127.0.0.1", 32),))
-    (warning,) = vip_check.warnings(configured)
+    (warning,) = run_rules({"vip"}, configured)
     assert warning.startswith('"vip": 127.0.0.1 was added to lo by another program; ')
 
 
@@ -63,7 +64,7 @@ def test_p9_vip_without_an_interface_is_reported(files, monkeypatch):
     """With a shared file, this would make every host ineligible."""
     monkeypatch.setattr(vip_check, "find_interface", find_interface)
     configured = node(files, {"address": "10.0.0.50", "dev": "nowhere9"})
-    assert vip_check.warnings(configured) == [
+    assert run_rules({"vip"}, configured) == [
         '"vip": this host would be unable to lead: 10.0.0.50: this host has no interface nowhere9'
     ]
 
@@ -72,21 +73,21 @@ def test_the_warning_about_a_vip_outside_the_local_subnets_does_not_advise_an_in
     """Behind a router, "dev" would end the warning, but no client would reach the VIP."""
     monkeypatch.setattr(vip_check, "find_interface", find_interface)
     monkeypatch.setattr(RouteSocket, "route_to", lambda kernel, address: Route(1, has_gateway=True))
-    (warning,) = vip_check.warnings(node(files, "10.0.0.50"))
+    (warning,) = run_rules({"vip"}, node(files, "10.0.0.50"))
     assert warning.endswith("raftctl help subnets") and '"dev"' not in warning
 
 
 @pytest.mark.parametrize("label, count", [("lo:web", 0), ("ol:web", 1)])
 def test_label_that_names_no_interface_is_reported(files, label, count):
-    assert len(vip_check.warnings(node(files, {"address": "10.0.0.50", "label": label}))) == count
+    assert len(run_rules({"vip"}, node(files, {"address": "10.0.0.50", "label": label}))) == count
 
 
 def test_cloud_hosts_get_a_warning(files):
     (files / "vendor").write_text("Amazon EC2\n")
-    (warning,) = vip_check.warnings(node(files, "10.0.0.50"))
+    (warning,) = run_rules({"vip"}, node(files, "10.0.0.50"))
     assert warning.startswith('"vip": Amazon EC2 routes')
-    assert vip_check.warnings(node(files, "10.0.0.50", events={"leader": "/cloud.sh"})) == []
-    assert vip_check.warnings(node(files, "10.0.0.50", priority=0)) == [], "it never has the address"
+    assert run_rules({"vip"}, node(files, "10.0.0.50", events={"leader": "/cloud.sh"})) == []
+    assert run_rules({"vip"}, node(files, "10.0.0.50", priority=0)) == [], "it never has the address"
 
 
 def test_p9_node_address_is_rejected_as_a_vip(files):
@@ -101,20 +102,20 @@ def test_p9_resolved_node_address_is_not_reported_as_foreign(files, monkeypatch)
     names = {"h1": "10.0.0.11", "h2": "10.0.0.50"}
     configured = node(files, "10.0.0.50")._replace(cluster_nodes=(Address("h1", 1), Address("h2", 1)))
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, *_, **__: [(2, 1, 6, "", (names[host], 0))])
-    assert vip_check.warnings(configured) == [
+    assert run_rules({"vip"}, configured) == [
         '"vip": 10.0.0.50 is the address of h2; choose an unused address'
     ]
 
 
 def test_hung_resolver_does_not_delay_warnings(files, monkeypatch):
     configured = node(files, "10.0.0.50")
-    expected = vip_check.warnings(configured)
+    expected = run_rules({"vip"}, configured)
     replies = threading.Event()
     answered = []
     monkeypatch.setattr(vip_check, "_LOOKUP_S", 0.01)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answered.append(replies.wait(20)) or [])
     configured = configured._replace(cluster_nodes=(Address("h1", 1), Address("h2", 1)))
-    found = vip_check.warnings(configured) + vip_check.gateway_check_advice(configured)
+    found = run_rules({"vip"}, configured) + vip_check.gateway_check_advice(configured)
     assert (found, answered) == (expected, [])
     replies.set()
 
@@ -158,7 +159,7 @@ def test_netlink_failure_gets_a_warning(files, monkeypatch):
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
 
     monkeypatch.setattr(vip_check, "RouteSocket", refuse)
-    assert vip_check.warnings(node(files, "10.0.0.50")) == [
+    assert run_rules({"vip"}, node(files, "10.0.0.50")) == [
         '"vip": cannot list the addresses of this host: address family not supported by protocol'
     ]
 
@@ -169,4 +170,4 @@ def test_vanishing_interface_gets_a_warning(files, monkeypatch):
 
     monkeypatch.setattr(vip_check.socket, "if_indextoname", refuse)
     configured = node(files, "10.0.0.50")._replace(virtual_addresses=(VirtualAddress("127.0.0.1", 32),))
-    assert vip_check.warnings(configured) == ['"vip": cannot list the addresses of this host: no such device']
+    assert run_rules({"vip"}, configured) == ['"vip": cannot list the addresses of this host: no such device']

@@ -1,4 +1,4 @@
-"""Checks whether a script can be run, for `preflight`, `status` and the daemon's log.
+"""Checks whether a script can be run, for the preflight, `status` and the daemon's log.
 
 resources/process.py applies the same rules when it runs the script. Reading a script blocks on a hung file
 system, so the supervisor checks scripts in a thread (`ScriptCheck`).

@@ -12,9 +12,9 @@ from support.config_files import SINGLE, write_config
 from raftctl.config.loader import load
 from raftctl.failover.model import Report, State
 from raftctl.ipc import UnusableScripts
+from raftctl.preflight import script_check
+from raftctl.preflight.script_check import ScriptCheck, find_unusable
 from raftctl.resources.context import NodeContext
-from raftctl.supervisor import script_check
-from raftctl.supervisor.script_check import ScriptCheck, find_unusable
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import SECOND
 

@@ -1,4 +1,4 @@
-"""Warnings about the "vip" key, for `preflight`.
+"""Rules about the "vip" key.
 
 Another program may configure the same address. Also, most clouds route packets according to their own API and
 ignore gratuitous ARP.
@@ -16,6 +16,7 @@ import time
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.net.deadlines import resolve_host
+from raftctl.preflight.site import Site
 from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
 from raftctl.resources.vip.netlink import RouteSocket
 from raftctl.util.addresses import is_loopback
@@ -54,8 +55,9 @@ CLOUDS = {
 }
 
 
-def warnings(node: NodeConfig) -> list[str]:
+def check_surroundings(site: Site) -> list[str]:
     """Return warnings about anything that could keep a VIP from being on the leader, and only there."""
+    node = site.node
     if not node.virtual_addresses:
         return []
     conflicts = _node_conflicts(node)
@@ -66,11 +68,12 @@ def warnings(node: NodeConfig) -> list[str]:
     return found if "leader" in dict(node.events) else found + _cloud_warnings()
 
 
-def why_unusable(node: NodeConfig) -> str:
-    """Return why this host cannot hold one of the VIPs of `node` now, or "". Resolves the members' names."""
-    if not node.virtual_addresses:
-        return ""
-    return next(iter(_node_conflicts(node) or _interface_problems(node.virtual_addresses)), "")
+def check_usable(site: Site) -> list[str]:
+    """Report the first VIP that this host cannot hold now. Resolves the members' names."""
+    vips = tuple(vip for vip in site.node.virtual_addresses if vip.address in site.items.vips)
+    if not vips:
+        return []
+    return (_node_conflicts(site.node._replace(virtual_addresses=vips)) or _interface_problems(vips))[:1]
 
 
 def gateway_check_advice(node: NodeConfig) -> list[str]:
@@ -86,7 +89,7 @@ def gateway_check_advice(node: NodeConfig) -> list[str]:
             interfaces = dict.fromkeys(find_interface(kernel, vip) for vip in node.virtual_addresses)
         unused = [socket.if_indextoname(index) for index in interfaces if used and index not in used]
     except (OSError, UnicodeError, NoInterfaceError):
-        return []  # this is only advice, and `warnings` reports a VIP that has no interface
+        return []  # this is only advice, and the preflight reports a VIP that has no interface
     return [
         f'"vip": {name} carries no cluster traffic, so a network failure behind it causes no failover; '
         'add a "check" that pings its gateway; see: raftctl help gateway'

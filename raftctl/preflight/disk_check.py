@@ -1,0 +1,77 @@
+"""Rules about disks that could stay mounted, or be mounted, on a standby."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+
+from raftctl.failover.units import Statuses, is_mount
+from raftctl.preflight.site import Site
+from raftctl.preflight.unit_view import UnitView
+from raftctl.util.errors import RaftctlError
+from raftctl.util.fs import reason
+
+FSTAB = "/etc/fstab"
+
+
+def check_unlisted(site: Site) -> Iterator[str]:
+    for unit in _disk_mounts(site.units, site.units.find_pulled_in(site.units.managed)):
+        yield (
+            f"{unit} starts with a managed unit, but raftctl does not unmount it; if its disk is shared, a "
+            'switchover mounts it on two hosts; add it to "services", before the units that need it'
+        )
+
+
+def check_hidden(site: Site) -> Iterator[str]:
+    # With a watchdog, the sandbox denies access to devices without hiding them.
+    if site.service.is_hardened and not site.node.watchdog:
+        for unit in _disk_mounts(site.units, site.units.managed):
+            yield (
+                f"--hardened hides the disk of {unit}, so raftctl cannot check that it is really unmounted; "
+                "see: raftctl help mounted"
+            )
+
+
+def check_fstab(site: Site) -> list[str]:
+    return fstab_warnings(site.node.services)
+
+
+def _disk_mounts(view: UnitView, states: Statuses) -> list[str]:
+    """Return the mounts of block devices. A bind mount is ordered after another mount of its device."""
+    return [
+        unit
+        for unit, state in states.items()
+        if state.device
+        and all(each.device != state.device for each in view.query([*filter(is_mount, state.after)]).values())
+    ]
+
+
+def fstab_warnings(units: Sequence[str]) -> list[str]:
+    """Return a warning for each of `units` that is in fstab(5) without noauto; raise `RaftctlError`."""
+    mounts = [unit for unit in units if unit.endswith(".mount")]
+    try:
+        with open(FSTAB, encoding="utf-8", errors="replace") as file:
+            entries = [line.split() for line in file if not line.lstrip().startswith("#")] if mounts else []
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise RaftctlError(f"{FSTAB}: {reason(error)}") from None
+    automatic = {
+        _mount_unit(fields[1])
+        for fields in entries
+        if len(fields) > 2 and "noauto" not in "".join(fields[3:4]).split(",")
+    }
+    return [
+        f"{unit} is in {FSTAB} without noauto, so mount -a mounts it on a standby; add that option"
+        for unit in mounts
+        if unit in automatic
+    ]
+
+
+def _mount_unit(mount_point: str) -> str:
+    """Return the unit for the second field of an fstab entry, as `systemd-escape --path` names it."""
+    path = re.sub(rb"\\([0-3][0-7]{2})", lambda found: bytes([int(found[1], 8)]), mount_point.encode())
+    relative = os.path.normpath(path).strip(b"/")
+    escaped = re.sub(rb"^\.|[^\w:./]", lambda found: b"\\x%02x" % found[0][0], relative)
+    return f"{escaped.decode().replace('/', '-') or '-'}.mount"

@@ -1,0 +1,215 @@
+"""The table of rules, and `examine`, which runs it.
+
+`check-config`, `svcinstall`, `svcrestart`, `apply`, a reload and `doctor` all call `examine`, and differ only
+in which kinds of findings stop them.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Callable, NamedTuple
+
+from raftctl.config import permissions
+from raftctl.config.command_line import SERVICE_PATH, OutsideServicePath
+from raftctl.config.pending import AddedItems
+from raftctl.config.schema import Check, NodeConfig
+from raftctl.failover.model import Script
+from raftctl.preflight import (
+    disk_check,
+    file_check,
+    order_check,
+    script_check,
+    settings_check,
+    starter_check,
+    unit_check,
+    vip_check,
+    watchdog_check,
+)
+from raftctl.preflight.script_check import CheckedScript
+from raftctl.preflight.site import Manager, Service, Site, make_site
+from raftctl.preflight.unit_view import UnitQueryError
+from raftctl.util.errors import RaftctlError, UsageError
+
+
+class DefectKind(enum.Enum):
+    """What a finding is about."""
+
+    PATH_UNUSABLE = enum.auto()  # of a log file or a data directory
+    PROGRAM_MISSING = enum.auto()
+    DATA_EXPOSED = enum.auto()
+    UNITS_NOT_ALLOWED = enum.auto()
+    UNIT_UNGUARDED = enum.auto()
+    UNIT_UNAVAILABLE = enum.auto()
+    UNIT_ALIAS = enum.auto()
+    SOCKET_LATE = enum.auto()
+    FILE_UNTRUSTED = enum.auto()
+    FILE_TEMPORARY = enum.auto()
+    USER_UNKNOWN = enum.auto()
+    ACCESS_DENIED = enum.auto()
+    VIP_UNUSABLE = enum.auto()
+    WATCHDOG_UNUSABLE = enum.auto()
+    SCRIPT_UNTRUSTED = enum.auto()
+    SCRIPT_UNUSABLE = enum.auto()
+    SCRIPT_OUTSIDE_PATH = enum.auto()
+    ADVICE = enum.auto()
+
+
+# What stops `apply`, whatever the edit.
+STOPS_ANY_CHANGE = frozenset({DefectKind.PATH_UNUSABLE, DefectKind.PROGRAM_MISSING, DefectKind.DATA_EXPOSED})
+_UNSAFE = frozenset(
+    {
+        DefectKind.DATA_EXPOSED,
+        DefectKind.UNITS_NOT_ALLOWED,
+        DefectKind.UNIT_UNGUARDED,
+        DefectKind.SCRIPT_UNTRUSTED,
+    }
+)
+# What stops `check-config` and a restart.
+STOPS_START = STOPS_ANY_CHANGE | _UNSAFE | {DefectKind.UNIT_UNAVAILABLE, DefectKind.SCRIPT_UNUSABLE}
+# What stops the writing of a unit. Scripts and managed units may be installed later.
+STOPS_INSTALL = _UNSAFE | {DefectKind.FILE_UNTRUSTED, DefectKind.USER_UNKNOWN}
+STOPS_NEW_SERVICE = STOPS_INSTALL | {DefectKind.FILE_TEMPORARY, DefectKind.UNIT_ALIAS}
+
+
+class Defect(NamedTuple):
+    """A finding. `text` states the problem and its fix; `script` is set if that one cannot run."""
+
+    kind: DefectKind
+    node: NodeConfig
+    text: str
+    script: CheckedScript | None = None
+
+    @property
+    def warning(self) -> str:
+        """The text for a command that continues."""
+        return f"{self.node.name}: {self.text}"
+
+
+class Rule(NamedTuple):
+    """`check` returns the text of each finding ("" is none), or raises `RaftctlError` with one."""
+
+    name: str
+    kind: DefectKind
+    check: Callable[[Site], Iterable[str] | None]
+
+
+# Where two rules report the same text, the earlier one counts.
+RULES = (
+    Rule("paths", DefectKind.PATH_UNUSABLE, file_check.check_paths),
+    Rule("program", DefectKind.PROGRAM_MISSING, file_check.check_program),
+    Rule("data-private", DefectKind.DATA_EXPOSED, file_check.check_data_private),
+    Rule("unit-user", DefectKind.UNITS_NOT_ALLOWED, unit_check.check_user),
+    Rule("unit-loaded", DefectKind.UNIT_UNAVAILABLE, unit_check.check_loaded),
+    Rule("target", DefectKind.UNIT_UNGUARDED, unit_check.check_targets),
+    Rule("alias", DefectKind.UNIT_ALIAS, unit_check.check_aliases),
+    Rule("late-socket", DefectKind.SOCKET_LATE, order_check.check_sockets),
+    Rule("trust", DefectKind.FILE_UNTRUSTED, file_check.check_trust),
+    Rule("temporary", DefectKind.FILE_TEMPORARY, file_check.check_temporary),
+    Rule("user", DefectKind.USER_UNKNOWN, file_check.check_user),
+    Rule("access", DefectKind.ACCESS_DENIED, file_check.check_access),
+    Rule("vip-usable", DefectKind.VIP_UNUSABLE, vip_check.check_usable),
+    Rule("watchdog", DefectKind.WATCHDOG_UNUSABLE, watchdog_check.check_device),
+    Rule("dollar", DefectKind.ADVICE, settings_check.check_variables),
+    Rule("exposure", DefectKind.ADVICE, settings_check.check_exposure),
+    Rule("two-nodes", DefectKind.ADVICE, settings_check.check_node_count),
+    Rule("short-delay", DefectKind.ADVICE, settings_check.check_delay),
+    Rule("follower-required", DefectKind.ADVICE, settings_check.check_follower_required),
+    Rule("follower-timeout", DefectKind.ADVICE, settings_check.check_follower_timeout),
+    Rule("optional-fence", DefectKind.ADVICE, settings_check.check_optional_fence),
+    Rule("arguments", DefectKind.ADVICE, file_check.check_arguments),
+    Rule("listeners", DefectKind.ADVICE, settings_check.check_listeners),
+    Rule("active", DefectKind.ADVICE, starter_check.check_active),
+    Rule("enabled", DefectKind.ADVICE, starter_check.check_enabled),
+    Rule("requirement", DefectKind.ADVICE, unit_check.check_requirements),
+    Rule("oneshot", DefectKind.ADVICE, unit_check.check_oneshots),
+    Rule("trigger", DefectKind.ADVICE, starter_check.check_triggers),
+    Rule("wrapper", DefectKind.ADVICE, unit_check.check_wrappers),
+    Rule("login", DefectKind.ADVICE, unit_check.check_logins),
+    Rule("order", DefectKind.ADVICE, order_check.check_order),
+    Rule("init-script", DefectKind.ADVICE, unit_check.check_init_scripts),
+    Rule("docker", DefectKind.ADVICE, unit_check.check_docker),
+    Rule("fstab", DefectKind.ADVICE, disk_check.check_fstab),
+    Rule("unlisted-disk", DefectKind.ADVICE, disk_check.check_unlisted),
+    Rule("hidden-disk", DefectKind.ADVICE, disk_check.check_hidden),
+    Rule("vip", DefectKind.ADVICE, vip_check.check_surroundings),
+    Rule("idle-watchdog", DefectKind.ADVICE, watchdog_check.check_idle_device),
+)
+
+
+def examine(
+    service: Service,
+    nodes: Sequence[NodeConfig],
+    kinds: Collection[DefectKind] = frozenset(DefectKind),
+    *,
+    only: AddedItems | None = None,
+) -> list[Defect]:
+    """Return the findings of `kinds` for `nodes`. `only` limits the units, VIPs and scripts to check."""
+    findings: dict[tuple[str, str], Defect] = {}
+    for node in nodes:
+        for finding in _examine_site(make_site(service, node, only), kinds):
+            findings.setdefault((node.name, finding.text), finding)
+    return [finding for finding in findings.values() if finding.kind in kinds]
+
+
+def refuse(findings: Iterable[Defect], kinds: Collection[DefectKind], outcome: str = "") -> None:
+    """Raise `UsageError` for the first of `findings` that has one of `kinds`. `outcome` ends the message."""
+    for finding in findings:
+        if finding.kind in kinds:
+            raise UsageError(f"{finding.node.path}: {finding.text}" + (f"; {outcome}" if outcome else ""))
+
+
+def examine_scripts(service: Service, node: NodeConfig) -> list[tuple[CheckedScript, Script | Check]]:
+    """Return how each script of `node` would be run, with its settings."""
+    return [(_examine_script(service, name, script), script) for name, script in node.scripts]
+
+
+def _examine_site(site: Site, kinds: Collection[DefectKind]) -> Iterator[Defect]:
+    for rule in RULES:
+        if rule.kind in kinds:
+            yield from _run(rule, site)
+    if DefectKind.SCRIPT_UNUSABLE in kinds:
+        for index, (name, script) in enumerate(site.node.scripts):
+            if index in site.items.scripts:
+                yield from _check_script(site.service, site.node, name, script)
+
+
+def _run(rule: Rule, site: Site) -> Iterator[Defect]:
+    try:
+        yield from (Defect(rule.kind, site.node, text) for text in rule.check(site) or () if text)
+    except UnitQueryError as error:
+        # Without an answer there is no evidence against a unit, except that it cannot be started.
+        kind = rule.kind if rule.kind is DefectKind.UNIT_UNAVAILABLE else DefectKind.ADVICE
+        yield Defect(kind, site.node, f'"services": {error}')
+    except RaftctlError as error:
+        yield Defect(rule.kind, site.node, str(error))
+
+
+def _examine_script(service: Service, name: str, script: Script | Check) -> CheckedScript:
+    hook = Script(script.argv, script.timeout_ns, getattr(script, "retry", 0))
+    return script_check.examine(name, hook, as_root=service.is_root, search_path=service.search_path)
+
+
+def _check_script(service: Service, node: NodeConfig, name: str, script: Script | Check) -> Iterator[Defect]:
+    key = f'"events": "{name}"' if name in dict(node.events) else f'"{name}"'
+    checked = _examine_script(service, name, script)
+    if checked.problem:
+        kind = DefectKind.SCRIPT_UNTRUSTED if _is_untrusted(service, script) else DefectKind.SCRIPT_UNUSABLE
+        yield Defect(kind, node, f"{key}: {checked.problem}", checked)
+    elif service.search_path is not None and service.manager is not Manager.NONE:
+        problem = _examine_script(service._replace(search_path=SERVICE_PATH), name, script).problem
+        if isinstance(script.argv, OutsideServicePath):
+            problem = f"{script.argv[0]} is in your PATH, but not in systemd's default; use its full path"
+        if problem:
+            yield Defect(DefectKind.SCRIPT_OUTSIDE_PATH, node, f"{key}: {problem}")
+
+
+def _is_untrusted(service: Service, script: Script | Check) -> bool:
+    try:
+        if service.is_root:
+            permissions.require_trusted_script(script.argv[0], script.argv[1:], 0, service.search_path)
+    except OSError:
+        return False  # it cannot run at all
+    except ValueError:
+        return True
+    return False

@@ -1,0 +1,150 @@
+"""Rules about whether raftctl can start, watch and stop each unit in "services"."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from raftctl.config.schema import NodeConfig
+from raftctl.failover.units import ONESHOT_HINT, Statuses, is_mount
+from raftctl.observe.problems import Problem, ProblemCode, join_names
+from raftctl.preflight.site import Site
+from raftctl.preflight.unit_view import SYSTEM_TARGETS, UnitQueryError, UnitView
+from raftctl.resources.systemd.systemctl import (
+    find_logins,
+    is_removable_alias,
+)
+from raftctl.util.quantities import SECOND
+
+_DOCKER_STOP_NS = 10 * SECOND  # the default timeout of docker-stop(1)
+# A systemd LoadState → why the unit cannot be started.
+_NOT_LOADED = {
+    "not-found": "no such unit on this host; install it, then run: systemctl daemon-reload",
+    "masked": "the unit is masked; run: systemctl unmask {unit}",
+}
+
+
+def check_user(site: Site) -> Iterator[str]:
+    if site.node.services and site.service.user not in (None, "root"):
+        yield (
+            f'"services": user {site.service.user} cannot start or stop units; run raftctl as root, or use '
+            '"events" scripts with a polkit(8) rule'
+        )
+
+
+def check_loaded(site: Site) -> Iterator[str]:
+    """Report the first unit that this host cannot start."""
+    for unit, state in site.units.listed.items():
+        if state.load != "loaded" and unit in site.items.units:
+            why = _NOT_LOADED.get(state.load, "the unit failed to load; see: systemctl status {unit}")
+            yield f'"services": {unit}: {why.format(unit=unit)}'
+            return
+
+
+def check_targets(site: Site) -> Iterator[str]:
+    """Report the first target that starts units which are neither listed nor its parts."""
+    states = site.units.listed
+    targets: Statuses = {unit: state for unit, state in states.items() if unit.endswith(".target")}
+    managed = {*states, *SYSTEM_TARGETS}
+    while targets:
+        parts = {part for state in targets.values() for part in state.members} - managed
+        managed |= parts
+        for target, state in targets.items():
+            unmanaged = sorted(set(state.pulls_in) - managed)
+            if unmanaged:
+                yield (
+                    f'"services": {target} starts {", ".join(unmanaged)}, which raftctl cannot guard, '
+                    "watch or stop; list each before the target if its other units use it, else after it; "
+                    "or, if every host needs it, remove it from the target's Wants= and Requires=; for a "
+                    "large group, see: raftctl help standby"
+                )
+                return
+        targets = site.units.query(sorted(part for part in parts if part.endswith(".target")))
+
+
+def check_aliases(site: Site) -> Iterator[str]:
+    """Report each name that exists only while its unit is enabled."""
+    for unit, state in site.units.listed.items():
+        if unit in site.items.units and is_removable_alias(unit, state):
+            yield (
+                f'"services": {unit} is an alias that exists only while its unit is enabled; list '
+                f"{state.alias_of} instead"
+            )
+
+
+def check_requirements(site: Site) -> Iterator[str]:
+    """Report each unit that a listed one requires, and that does not exist."""
+    # An earlier unit may create a mount. A part exists, and a large group is slow to query.
+    needs = [
+        (unit, needed)
+        for unit, state in site.units.listed.items()
+        for needed in dict.fromkeys(state.requires)
+        if not is_mount(needed) and needed not in state.members
+    ]
+    required = site.units.query(sorted({needed for _, needed in needs}))
+    for unit, needed in needs:
+        if required[needed].load == "not-found":
+            yield (
+                f"{unit} cannot start, because it requires {needed}, which does not exist; see: raftctl help "
+                "tested"
+            )
+
+
+def check_oneshots(site: Site) -> Iterator[str]:
+    # A unit that is inserted before a running one gets no trial, so this would show only in a takeover.
+    for unit, state in site.units.listed.items():
+        # systemd also calls an invalid unit a oneshot, if it has no ExecStart=.
+        if state.load == "loaded" and state.type == "oneshot" and not state.remains_after_exit:
+            yield f"{unit} does not stay active, so its start will fail on every host; {ONESHOT_HINT}"
+
+
+def check_wrappers(site: Site) -> Iterator[str]:
+    """Report each unit that would hide the failure of its parts."""
+    for unit, state in site.units.listed.items():
+        if state.type == "oneshot" and state.parts:
+            yield (
+                f"{unit} stays active when {' or '.join(state.parts)} fails; if its parts are the daemons, "
+                "list them all instead"
+            )
+
+
+def check_logins(site: Site) -> Iterator[str]:
+    for unit in find_logins(tuple(site.units.listed)):
+        yield (
+            f"{unit} uses su or runuser -l, so its processes can survive a stop and run on two hosts; "
+            "before you edit or restart it, see: raftctl help login"
+        )
+
+
+def check_init_scripts(site: Site) -> Iterator[str]:
+    for unit, state in site.units.listed.items():
+        if state.hides_crash and not site.node.monitors:
+            report = Problem(ProblemCode.UNIT_UNWATCHED, subject=unit).render()
+            yield f"{report.problem}; {report.hint}"
+
+
+def init_script_note(node: NodeConfig, units: Sequence[str]) -> str:
+    """Return a note about the `units` that get no warning only because `node` has a monitor, or "".
+
+    raftctl cannot tell what a monitor tests, so a lasting warning could never be cleared.
+    """
+    try:
+        states = UnitView(node).query(units if node.monitors else ())
+    except UnitQueryError:
+        return ""  # the preflight has reported it
+    names = join_names(unit for unit, state in states.items() if state.hides_crash)
+    return names and (
+        f"note: {names}: a unit that comes from an init script needs a monitor of its own; make sure that "
+        "one of your monitors tests its daemon (see: raftctl help init scripts)"
+    )
+
+
+def check_docker(site: Site) -> Iterator[str]:
+    if site.node.monitors and site.node.takeover_delay_ns > _DOCKER_STOP_NS:
+        return  # as far as raftctl can tell, the recipe has been followed
+    for unit, state in site.units.listed.items():
+        if "docker.service" in state.pulls_in or "docker.socket" in state.pulls_in:
+            yield (
+                f"{unit} depends on Docker, whose containers raftctl can neither see nor kill; they need no "
+                'restart policy, a "monitor", and a "takeover delay" above their stop timeout; see: raftctl '
+                "help compose"
+            )
