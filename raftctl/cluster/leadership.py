@@ -69,6 +69,7 @@ class LeaderRole:
         report: Callable[[View | None, bytes], None],
         needs_proof: bool = False,
         preempt_delay_ns: int | None = None,
+        fence_timeout_ns: int = 0,
     ) -> None:
         """`report` sends a stop notice to the leader of a view, or to all peers if the view is None.
 
@@ -88,6 +89,7 @@ class LeaderRole:
         self._may_lead_at_start = core.may_lead  # applies until the controller's first report
         self._is_drained = False
         self._preempt_delay_ns = preempt_delay_ns
+        self._fence_timeout_ns = fence_timeout_ns
         self._preempt_at: Instant | None = None
         self._rating: EligibilityChanged | None = None  # the last value passed to the core
         self._led_term = 0  # the last term in which this process was LEADER
@@ -107,6 +109,10 @@ class LeaderRole:
     def set_drained(self, drained: bool) -> None:
         self._is_drained = drained
 
+    def set_fence_timeout(self, timeout_ns: int) -> None:
+        """Set the timeout of this host's fence script, or 0 if it has none."""
+        self._fence_timeout_ns = timeout_ns
+
     def receive_notice(self, now: Instant, instance: Instance, body: bytes) -> None:
         """Handle a stop notice from `instance` or its supervisor; may raise `ProtocolError`."""
         # A former member's frame counts too if the latest takeover record names it.
@@ -116,6 +122,10 @@ class LeaderRole:
     def confirm_fenced(self, term: int, index: int) -> None:
         """Record that a fence requested in `term` has succeeded for the host of record `index`."""
         self._takeover.confirm_fenced(term, index)
+
+    def note_fence_failed(self, term: int, index: int) -> None:
+        """Record that a fence requested in `term` has failed for the host of record `index`."""
+        self._takeover.note_fence_failed(term, index)
 
     def confirm_unanswered(self, term: int, index: int) -> None:
         """Record that no host answered the probes requested in `term` for the VIPs of record `index`."""
@@ -354,6 +364,8 @@ class LeaderRole:
                 self._switchovers.reason or yield_reason,
                 self._pause,
                 self._core.silence_before_election(self._record.instance),
+                # A former member has no address to pass to the script.
+                self._fence_timeout_ns if self._core.configuration.find(self._record.instance) else 0,
             )
         plan = self._takeover.decide(now, self._record, leadership)
         self.index = plan.record

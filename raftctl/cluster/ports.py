@@ -32,6 +32,7 @@ class NodeSettings(NamedTuple):
     preempt_delay_ns: int | None = None  # None: never preempt
     log_bytes: int = LOG_BYTES  # log growth between snapshots
     compare_every_ns: int = EVERY_NS  # time between consistency checks
+    fence_timeout_ns: int = 0  # 0: there is no fence script
 
 
 class Ports(Protocol):

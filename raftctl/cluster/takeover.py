@@ -6,7 +6,8 @@ may start. Elections, reads and writes never wait for any of this. The superviso
 host (`failover/controller.py`), and planned moves are in `switchover.py`.
 
 An unreachable host cannot report that its resources have stopped, so `Takeover` passes it to the fence hook
-(`resources/fence.py`). A successful fence, or `fence confirm`, counts as that report.
+(`resources/fence.py`). A successful fence, or `fence confirm`, counts as that report. If the record or
+this host's own settings need proof, nothing else ends the wait. Otherwise the hook gets one attempt (P6.9).
 
 If that host ran only VIPs and was replaced because it fell silent, the supervisor probes for them
 (`resources/vip/probe.py`), and the wait ends if no host answers (P6.8).
@@ -68,6 +69,8 @@ NEXT_PROCESS_NS = 30_000_000
 _POLL_INTERVAL_NS = 100_000_000
 STALL_NS = 250_000_000
 STALL_GRACE_NS = 700_000_000
+# The supervisor reports the end of a fence script, so this matters only if that report is late.
+FENCE_MARGIN_NS = 2_000_000_000
 # A placeholder for the latest record in a cluster that has never started any resources.
 NO_RECORD = Record(0, 0, "", 0, 0, done=True)
 
@@ -87,6 +90,7 @@ class TakeoverTrigger(enum.Enum):
     WAIT_ENDED = "wait ended"
     STOP_FAILED = "stop failed"
     RUNNING_ELSEWHERE = "running elsewhere"
+    FENCE_DUE = "fence due"
     DEPOSED = "deposed"
 
 
@@ -100,6 +104,8 @@ TRANSITIONS = {
     (TakeoverState.CLEARED, TakeoverTrigger.STOP_FAILED): TakeoverState.WAITING,
     # A leader that was paused or ineligible is about to start, and another host reports resources.
     (TakeoverState.CLEARED, TakeoverTrigger.RUNNING_ELSEWHERE): TakeoverState.WAITING,
+    # Such a leader could not fence while it waited.
+    (TakeoverState.CLEARED, TakeoverTrigger.FENCE_DUE): TakeoverState.WAITING,
     (TakeoverState.CLEARED, TakeoverTrigger.DEPOSED): TakeoverState.FOLLOWING,
 }
 
@@ -147,6 +153,7 @@ class LeaderView(NamedTuple):
     `since`: when it was elected. `is_ready`: its no-op is applied. `can_serve`: it holds the lease and is
     not stopping. `yield_reason`: why it declines promotion, or "". `pause`: the last pause or resume applied.
     `silence_ns`: how long the host of the latest record is known to have been silent before the election.
+    `fence_timeout_ns`: the timeout of the fence script, or 0 if there is none that can run against that host.
     """
 
     term: int
@@ -156,6 +163,7 @@ class LeaderView(NamedTuple):
     yield_reason: str = ""
     pause: Pause = Pause()
     silence_ns: int = 0
+    fence_timeout_ns: int = 0
 
     @property
     def is_active(self) -> bool:
@@ -228,7 +236,8 @@ class Takeover:
     ) -> None:
         """`delay` is this node's `takeover delay` in ns, and `name` returns an instance's display name.
 
-        If `needs_proof`, silence never counts as evidence that another host's resources have stopped.
+        If `needs_proof`, silence never counts as evidence that another host's resources have stopped, and
+        this host's records ask the same of its successor.
         `last_ack` returns when an instance last acknowledged this leader, or None.
         """
         self._own = own
@@ -247,6 +256,8 @@ class Takeover:
         # The last successful fence. A later leader needs new proof, because the host may have come back
         # and continued under the same record.
         self._fenced = _Evidence()
+        self._unfenced = _Evidence()  # the last fence that failed or ran out of time
+        self._fencing_since: Instant | None = None  # since when this leader has asked for a fence
         self._unanswered = _Evidence()  # the last probes that no host answered
         self._reported = _SentNotice()
         # The last poll of the wait, and the end of the last stall. Both start at the election.
@@ -287,6 +298,10 @@ class Takeover:
     def confirm_fenced(self, term: int, index: int) -> None:
         """Record that the leader of `term` has proof that the host of the open record `index` is off."""
         self._fenced = max(self._fenced, _Evidence(term, index))
+
+    def note_fence_failed(self, term: int, index: int) -> None:
+        """Record that the fence script of the leader of `term` has failed for the host of record `index`."""
+        self._unfenced = max(self._unfenced, _Evidence(term, index))
 
     def confirm_unanswered(self, term: int, index: int) -> None:
         """Record that no host answered the probes that the leader of `term` requested for record `index`."""
@@ -339,6 +354,8 @@ class Takeover:
                 self._transition(TakeoverTrigger.STOP_FAILED)
             elif self._holds_elsewhere(now, record):
                 self._transition(TakeoverTrigger.RUNNING_ELSEWHERE)
+            elif self._owes_fence(record, leadership):
+                self._transition(TakeoverTrigger.FENCE_DUE)
         # Each returns its plan, or the trigger that leads to a later state.
         steps: dict[
             TakeoverState, Callable[[Instant, Record, LeaderView], TakeoverPlan | TakeoverTrigger]
@@ -368,6 +385,7 @@ class Takeover:
             self._polled_at = leadership.since
             self._resumed_at = leadership.since
             self._unblocked_at = None
+            self._fencing_since = None
 
     def _follow(self, now: Instant, record: Record) -> TakeoverPlan:
         """FOLLOWING: keep reporting the result of this host's stop until the record reflects it."""
@@ -395,8 +413,10 @@ class Takeover:
         time_to_stop = self._time_to_stop(now, record, leadership)
         fence = self._to_fence(now, record, leadership, is_late=not time_to_stop)
         proof = self._need_for_proof(record, leadership, is_silent=fence > 0)
-        self._observe_blockers(now, is_blocked=bool(proof or time_to_stop) or not leadership.may_start)
-        holds = [*proof, *time_to_stop, *self._holds_elsewhere(now, record)]
+        self._fencing_since = (self._fencing_since or now) if fence else None
+        holds = [*proof, *(time_to_stop or self._time_to_fence(now, record, leadership))]
+        self._observe_blockers(now, is_blocked=bool(holds) or not leadership.may_start)
+        holds += self._holds_elsewhere(now, record)
         if not holds:
             return TakeoverTrigger.WAIT_ENDED
         first = holds[0]
@@ -421,7 +441,8 @@ class Takeover:
             entry = self._replace_entry(record, leadership.pause)
             return TakeoverPlan(propose=self._once(leadership, record, entry))
         self._authorized = record.index
-        entry = self._managed_entry(record, leadership.pause) or self._extend_entry(record)
+        # The extension goes first. Once the record is managed again, h2 trusts its limits (P6.10).
+        entry = self._extend_entry(record) or self._managed_entry(record, leadership.pause)
         return TakeoverPlan(record=record.index, propose=self._once(leadership, record, entry))
 
     def _replace_entry(self, record: Record, pause: Pause) -> bytes | None:
@@ -449,21 +470,23 @@ class Takeover:
         failed = self._failed.get(record.instance, _FailedStops())
         return max(record.stop_failures, failed.failures if failed.record == record.index else 0)
 
-    def _open_entry(self, report: Report) -> bytes:
-        """Return an entry that opens a record for this host."""
+    def _open_entry(self, report: Report, *, needs_proof: bool = False) -> bytes:
+        """Return an entry that opens a record for this host. With `needs_proof`, it keeps that demand."""
         own_ns = self._delay if takeover_record.allows_processes(report.stop_limit_ns) else 0
         delay_ns = max(own_ns, report.vip_expiry_ns, report.watchdog_delay_ns)
-        return encode_open(self._own, delay_ns, report.stop_limit_ns)
+        needs_proof = needs_proof or self._needs_proof
+        return encode_open(self._own, delay_ns, report.stop_limit_ns, needs_proof=needs_proof)
 
     def _extend_entry(self, record: Record) -> bytes | None:
         """Return an entry that extends this host's open record if it no longer covers the resources."""
         report = self.local_report
         if report and (
-            report.stop_limit_ns > record.stop_limit_ns
+            report.stop_limit_ns > record.stop_time_ns
+            or (self._needs_proof and not record.needs_proof)
             or report.vip_expiry_ns > record.delay_ns
             or report.watchdog_delay_ns > record.delay_ns
         ):
-            return self._open_entry(report)
+            return self._open_entry(report, needs_proof=record.needs_proof)
         return None
 
     def _managed_entry(self, record: Record, pause: Pause) -> bytes | None:
@@ -504,9 +527,10 @@ class Takeover:
     def _lacks_proof(self, record: Record) -> bool:
         """Return True if the resources under `record` may keep running however long their host is silent."""
         # The delay assumes that h1 stops when its lease ends. A pause lifts that rule (P6.10), a failed stop
-        # has broken it (P6.11), and a required fence means that the operator does not trust it (P6.9). In
-        # each case h2 would otherwise start while h1 may still be running.
-        return self._needs_proof or not record.is_managed or self._stop_failures(record) > 0
+        # has broken it (P6.11), and a required fence on either host means that the operator does not trust it
+        # (P6.9). In each case h2 would otherwise start while h1 may still be running.
+        is_demanded = record.needs_proof or self._needs_proof
+        return is_demanded or not record.is_managed or self._stop_failures(record) > 0
 
     def _may_probe(self, record: Record, leadership: LeaderView) -> bool:
         """Return True if unanswered probes can replace the takeover delay of `record` (P6.8)."""
@@ -519,6 +543,31 @@ class Takeover:
             and not self._lacks_proof(record)
             and leadership.silence_ns > 0
         )
+
+    def _is_gone(self, record: Record, leadership: LeaderView) -> bool:
+        """Return True if unanswered probes have ended the wait for `record` (P6.8)."""
+        return self._may_probe(record, leadership) and self._unanswered == _Evidence(self._term, record.index)
+
+    def _owes_fence(self, record: Record, leadership: LeaderView) -> bool:
+        """Return True if the fence script must have its attempt before this leader starts (P6.9)."""
+        return (
+            leadership.fence_timeout_ns > 0
+            and leadership.may_start
+            and self._is_remote(record)
+            and not self._has_stopped(record)
+            and not self._is_gone(record, leadership)
+            and self._unfenced != _Evidence(self._term, record.index)
+        )
+
+    def _time_to_fence(self, now: Instant, record: Record, leadership: LeaderView) -> list[Hold]:
+        """Return the hold that lets the fence script finish, unless it has had its attempt."""
+        if self._fencing_since is None or not self._owes_fence(record, leadership):
+            return []
+        until = self._fencing_since.plus(leadership.fence_timeout_ns + FENCE_MARGIN_NS)
+        if now.reached(until):
+            self.note_fence_failed(self._term, record.index)
+            return []
+        return [Hold(HoldReason.UNCONFIRMED, record.instance, until)]
 
     def _to_fence(self, now: Instant, record: Record, leadership: LeaderView, *, is_late: bool) -> int:
         """Return the index of `record` if its host should be fenced, or 0.
@@ -589,15 +638,13 @@ class Takeover:
         """Return the hold that gives the host of `record` time to stop, unless that time is over (P6.3)."""
         if record.done or (self.is_own(record) and self._may_have_started(record)):
             return []
-        delay = max(record.delay_ns, self._delay) if record.allows_processes else record.delay_ns
-        limit = leadership.since.plus(max(record.stop_limit_ns, delay))
+        delay = self._delay_for(record, leadership)
+        limit = leadership.since.plus(max(record.stop_time_ns, delay))
         delay_end = self._delay_end(leadership, delay)
-        is_unanswered = self._unanswered == _Evidence(self._term, record.index)
-        is_gone = self._may_probe(record, leadership) and is_unanswered
         remote = self._remote.get(record.instance)
         # h1 may be cut off and unable to report. Without the delay, h2 would start before h1 has noticed the
         # end of its lease and stopped (P6.4).
-        if not now.reached(delay_end) and not is_gone:
+        if not now.reached(delay_end) and not self._is_gone(record, leadership):
             end = delay_end
         elif self.is_own(record) and self.local_report and not self.local_report.idle:
             # This host is still stopping what its previous run left behind. If the delay ended the wait, it
@@ -613,6 +660,15 @@ class Takeover:
         # Without the limit, a stop that hangs on h1 would block h2 for as long as h1 sends notices (P6.3).
         until = min(end, limit, key=now.until)
         return [] if now.reached(until) else [Hold(reason, record.instance, until)]
+
+    def _delay_for(self, record: Record, leadership: LeaderView) -> int:
+        """Return how long after the election the host of `record` is late, unless it reports a slow stop."""
+        # The delay of a record that needs proof is only there for a leader that cannot read that demand.
+        recorded = self._delay if record.needs_proof else record.delay_ns
+        delay = max(recorded, self._delay) if record.allows_processes else recorded
+        # A late host is fenced even if it responds, so h1 must have had the time to report (P6.9).
+        may_be_fenced = record.needs_proof or leadership.fence_timeout_ns > 0
+        return max(delay, SILENT_NS) if may_be_fenced else delay
 
     def _holds_elsewhere(self, now: Instant, record: Record) -> list[Hold]:
         """Return a hold for each host that reports resources outside `record`, the longest first.

@@ -146,7 +146,7 @@ class NodeStatus(NamedTuple):
             return view
         return view._replace(
             delay_ns=last.delay_ns,
-            stop_limit_ns=last.stop_limit_ns,
+            stop_limit_ns=last.stop_time_ns,
             last_record=last.index,
             last_closed=last.done,
             last_stop_failed=last.stop_failures > 0,

@@ -145,6 +145,11 @@ class NodeConfig(NamedTuple):
         )
 
     @property
+    def fence_timeout_ns(self) -> int:
+        """The timeout of the fence script, or 0 if there is none."""
+        return self.fence.timeout_ns if self.fence else 0
+
+    @property
     def has_workload(self) -> bool:
         """Whether this node has `services` to start when it leads, or a `leader` hook."""
         return bool(self.services) or "leader" in dict(self.events)

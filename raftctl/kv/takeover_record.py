@@ -3,6 +3,11 @@
 The record says which host's resources may be running, and how long they may take to stop. The pause says
 whether the cluster is in maintenance mode. cluster/takeover.py and cluster/maintenance.py propose these
 entries.
+
+A record can also say that no time is enough, so that its successor *needs proof* (P6.9). Format level 1 has
+no field for that, and limits both durations. So such a record has the longest delay, and `_NO_LIMIT_NS` is
+added to its stop limit. Every release stores and merges these numbers alike. One that does not know their
+meaning waits for an hour, or until it has proof.
 """
 
 from __future__ import annotations
@@ -11,7 +16,8 @@ import struct
 from typing import NamedTuple, Union
 
 from raftctl.util.errors import Malformed, require
-from raftctl.util.limits import ID_LIMIT
+from raftctl.util.limits import ID_LIMIT, LONGEST_TAKEOVER_DELAY
+from raftctl.util.quantities import DAY
 
 OPEN = 1
 DONE = 2
@@ -31,6 +37,8 @@ _PAUSED = struct.Struct("!Q?QB")
 BY_LIMIT = 64
 # Upper bound on Unix times. Every host can format earlier times, and the Linux clock overflows sooner.
 _END_OF_TIME = 1 << 40
+# Half of what an entry may hold. The largest timeouts that a configuration can have add up to 104 days.
+_NO_LIMIT_NS = 500 * DAY
 
 
 def allows_processes(stop_limit_ns: int) -> bool:
@@ -45,8 +53,8 @@ def allows_processes(stop_limit_ns: int) -> bool:
 class Record(NamedTuple):
     """A takeover record: resources may be running on `instance`. It is identified by its log `index`.
 
-    - `delay_ns`: how long a new leader waits if that host is unreachable.
-    - `stop_limit_ns`: how long the host may take to stop its resources; see also `allows_processes`.
+    - `delay_ns`: how long a new leader waits if that host is unreachable, unless the record `needs_proof`.
+    - `stop_limit_ns`: as it is stored; read it through `stop_time_ns`, `allows_processes` and `needs_proof`.
     - `done`: the resources have stopped.
     - `is_managed`: the resources stop when the host's lease expires. A pause clears this until the host
       confirms the resume. Until then, silence from the host proves nothing.
@@ -66,7 +74,17 @@ class Record(NamedTuple):
     @property
     def allows_processes(self) -> bool:
         """True if this record covers hooks and `lead` commands, and not only VIPs."""
-        return allows_processes(self.stop_limit_ns)
+        return allows_processes(self.stop_time_ns)
+
+    @property
+    def stop_time_ns(self) -> int:
+        """How long the host may take to stop its resources."""
+        return self.stop_limit_ns - _NO_LIMIT_NS * self.needs_proof
+
+    @property
+    def needs_proof(self) -> bool:
+        """True if the host's silence never ends the wait. Like the limits, this stays until it is closed."""
+        return self.stop_limit_ns >= _NO_LIMIT_NS
 
 
 class Pause(NamedTuple):
@@ -82,9 +100,12 @@ class Pause(NamedTuple):
     by: str = ""
 
 
-def encode_open(instance: str, delay_ns: int, stop_limit_ns: int) -> bytes:
+def encode_open(instance: str, delay_ns: int, stop_limit_ns: int, *, needs_proof: bool = False) -> bytes:
     """Encode an entry that opens a record for `instance`, or extends its open record."""
     require(0 < len(instance) <= ID_LIMIT, "instance ID too long", instance)
+    if needs_proof:
+        delay_ns = LONGEST_TAKEOVER_DELAY
+        stop_limit_ns += _NO_LIMIT_NS
     return _OPEN.pack(OPEN, delay_ns, stop_limit_ns) + instance.encode("ascii")
 
 

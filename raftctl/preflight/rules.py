@@ -116,7 +116,6 @@ RULES = (
     Rule("short-delay", DefectKind.ADVICE, settings_check.check_delay),
     Rule("follower-required", DefectKind.ADVICE, settings_check.check_follower_required),
     Rule("follower-timeout", DefectKind.ADVICE, settings_check.check_follower_timeout),
-    Rule("optional-fence", DefectKind.ADVICE, settings_check.check_optional_fence),
     Rule("arguments", DefectKind.ADVICE, file_check.check_arguments),
     Rule("listeners", DefectKind.ADVICE, settings_check.check_listeners),
     Rule("active", DefectKind.ADVICE, starter_check.check_active),

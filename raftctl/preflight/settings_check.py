@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftctl.cluster.takeover import SILENT_NS
 from raftctl.config import schema
 from raftctl.config.schema import NodeConfig
 from raftctl.net import sockets
@@ -60,18 +59,6 @@ def check_follower_timeout(site: Site) -> Iterator[str]:
             f'"follower" may take {quantities.render_duration(follower_ns)}, but a new leader waits '
             f'only {delay} for an unreachable host; raise "takeover delay", or lower the "timeout" if the '
             f"hook never needs more than {delay}"
-        )
-
-
-def check_optional_fence(site: Site) -> Iterator[str]:
-    node = site.node
-    delay = quantities.render_duration(node.takeover_delay_ns)
-    fence_budget_ns = max(node.takeover_delay_ns - SILENT_NS, 0)
-    if node.fence and not node.fence_is_required and fence_budget_ns < node.fence.timeout_ns:
-        yield (
-            f'"fence" has only {quantities.render_duration(fence_budget_ns)} to power off a host '
-            f'before resources start anyway; raise "takeover delay" ({delay}), or set '
-            '"required": true'
         )
 
 

@@ -37,6 +37,7 @@ class Fence:
         self.runner = HookRunner(context, EVENT, self._finished)
         self._target = FenceTarget()
         self._running: FenceTarget | None = None  # the target of the running script
+        self._is_interrupted = False  # the running script has been killed, so its failure says nothing
         self._attempts = self._not_before_ns = 0
         self._timer = Timer()
         self._last = ipc.FenceResult()
@@ -71,6 +72,7 @@ class Fence:
             if left_ns and self._running == self._target:
                 self._timer = self._loop.after(left_ns, self._reconcile)
             else:
+                self._is_interrupted = True
                 self.runner.kill(
                     LEASE_EXPIRED_TEXT
                     if self._running == self._target
@@ -91,6 +93,7 @@ class Fence:
 
     def _run(self, hook: Script) -> None:
         target = self._running = self._target
+        self._is_interrupted = False
         facts = self._lease.reported._replace(
             member=target.member, reason=f"resources may still be running on {target.member}"
         )
@@ -111,7 +114,7 @@ class Fence:
             HistoryEvent.FENCED if outcome.succeeded else HistoryEvent.FENCE_FAILED,
             f"{target.name or target.member}: {outcome.full_text}",
         )
-        if target == self._target:
+        if target == self._target and (outcome.succeeded or not self._is_interrupted):
             self._last = ipc.FenceResult(
                 target.term, target.record, outcome.succeeded, outcome.as_result(EVENT)
             )

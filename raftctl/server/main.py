@@ -210,6 +210,7 @@ def _node_settings(config: NodeConfig) -> NodeSettings:
         config.store_limit,
         config.fence_is_required,
         config.preempt_delay_ns if config.preempt else None,
+        fence_timeout_ns=config.fence_timeout_ns,
     )
 
 
@@ -721,6 +722,10 @@ class RunningNode:
             self._inbox.post(
                 NodeCall(lambda node, now: node.leadership.confirm_fenced(result.term, result.record))
             )
+        else:
+            self._inbox.post(
+                NodeCall(lambda node, now: node.leadership.note_fence_failed(result.term, result.record))
+            )
 
     def _on_vips_unanswered(self, result: ipc.VipsUnanswered) -> None:
         self._inbox.post(
@@ -746,6 +751,9 @@ class RunningNode:
         self._config = config
         self._report.config = config
         self._handle.config = config
+        self._inbox.post(
+            NodeCall(lambda node, now: node.leadership.set_fence_timeout(config.fence_timeout_ns))
+        )
         self._dialer.set_secrets(config.secrets)
         if self._peers:
             self._peers.set_secrets(config.secrets)

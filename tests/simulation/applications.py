@@ -28,14 +28,25 @@ class Applications:
         profile = world.profile
         self._running: list[tuple[Host, str]] = []
         self.kinds: tuple[str, ...] = world.rng.child("kinds").choice(profile.kinds)
-        self.needs_proof = world.rng.child("proof").chance(profile.required_fence) and profile.fences
+        self._is_fence_required = world.rng.child("proof").chance(profile.required_fence) and profile.fences
+        self._do_fences_differ = world.rng.child("fences differ").chance(profile.differing_fences)
         # The takeover records for which a failed stop has been committed.
         self.failed_records: set[int] = set()
+        # The addresses of the hosts for which a fence script has failed since they last started something.
+        self.unfenced: set[str] = set()
         self.begun = 0
+
+    def requires_fence(self, host: Host) -> bool:
+        """Return True if the file of `host` has a required fence."""
+        is_exception = host.name in self._world.profile.optional_fence_on or (
+            self._do_fences_differ and self._world.rng.child(f"fence of {host.name}").chance(0.5)
+        )
+        return self._is_fence_required and not is_exception
 
     def start(self, host: Host, kind: str) -> None:
         self._world.announce(host.name, f"{kind} starts")
         self._world.started_at[kind] = self._world.now
+        self.unfenced.discard(host.address)
         host.orphan = None
         host.was_halted = host.is_halted  # an operator can start a unit meanwhile
         self.check_failed_stops(host)
@@ -59,14 +70,16 @@ class Applications:
     def _excuse(self, other: Host, kind: str, host: Host) -> str:
         """Return why `kind` may still run on `other` when something starts on `host`, or "".
 
-        For what raftctl has started, P6 always holds with required fencing or a watchdog, and during a pause
-        that `other` has journaled.
+        For what raftctl has started, P6 always holds with a watchdog, with a required fence on either host,
+        with an optional fence that has not failed, and during a pause that `other` has journaled.
         """
         if kind in other.emergency.names:
             return other.emergency_excuse
         if kind in UNITS and other.units[kind].excuse:
             return other.units[kind].excuse
-        if self.needs_proof or self._world.profile.watchdog:
+        if self.requires_fence(other) or self.requires_fence(host) or self._world.profile.watchdog:
+            return ""
+        if self._world.profile.fences and other.address not in self.unfenced:
             return ""
         if kind in UNITS and other.units[kind].survived_stop:
             return "a stop failed before the cluster could record that"

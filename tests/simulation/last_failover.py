@@ -88,7 +88,8 @@ def _is_settled(host: Host, serving: Host) -> bool:
 def _takeover_limit_ns(world: World, serving: Host) -> int:
     profile = world.profile
     record = serving.process.store.takeover
-    delay_ns = max(record.delay_ns if record else 0, max(profile.delays_ms) * MILLISECOND)
+    recorded_ns = record.delay_ns if record and not record.needs_proof else 0
+    delay_ns = max(recorded_ns, max(profile.delays_ms) * MILLISECOND)
     # The delay is measured with the successor's clock, which may be slow.
     return 10 * profile.timing.election_max + delay_ns * 11 // 10 + (_FENCING_NS if profile.fences else 0)
 

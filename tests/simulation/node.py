@@ -35,6 +35,7 @@ from raftctl.version import __version__
 from simulation import emergencies, intruders
 from simulation.orphans import record_delivery
 from simulation.snapshots import Snapshotter
+from simulation.supervisor import HOOK_TIMEOUT_NS
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -120,10 +121,11 @@ class Process(Ports):
             self.timing,
             host.takeover_delay,
             STORE_LIMIT,
-            self.world.applications.needs_proof,
+            self.world.applications.requires_fence(host),
             profile.preempt_ms * MS if host.eligibility.preempt else None,
             profile.log_bytes,
             profile.compare_ms * MS,
+            fence_timeout_ns=HOOK_TIMEOUT_NS * profile.fences,
         )
         own = Identity(self.address, self.instance, self.incarnation, self.start_id, host.listed)
         self.machine = Node(
@@ -475,6 +477,9 @@ _STEPS = {
     "drain": lambda process, is_drained: process.machine.set_drained(is_drained),
     "off": lambda process, *proof: process.machine.call(
         process.now, lambda node, now: node.leadership.confirm_fenced(*proof)
+    ),
+    "unfenced": lambda process, *attempt: process.machine.call(
+        process.now, lambda node, now: node.leadership.note_fence_failed(*attempt)
     ),
     "unanswered": lambda process, *probes: process.machine.call(
         process.now, lambda node, now: node.leadership.confirm_unanswered(*probes)

@@ -46,6 +46,7 @@ _OPTIONS: dict[str, dict] = {
     "fast-timeouts": {"timing": FAST_TIMING},
     "fence": {"fences": True},
     "required-fence": {"fences": True, "required_fence": 1.0},
+    "required-fence-on-h1": {"fences": True, "required_fence": 1.0, "optional_fence_on": ("h2", "h3")},
     "required-follower": {"required_follower": True},
     "watchdog": {"watchdog": Resets.ALLOWED},
     "check": {"checks": (_CHECK,)},
@@ -61,6 +62,7 @@ _PROFILE = Profile(
     slow=0.0,
     hooks=True,
     required_fence=0.0,
+    differing_fences=0.0,
     log_bytes=1 << 30,
     timing=Timing(schema.HEARTBEAT_NS, schema.ELECTION_MIN_NS, schema.ELECTION_MAX_NS),
     delays_ms=(schema.TAKEOVER_DELAY_NS // MS,),
@@ -269,6 +271,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "operator starts an emergency on HOST": emergencies.start,
     "operator ends the emergency on HOST": emergencies.stop,
     "the fence cannot reach HOST": _set("is_unplugged", True),
+    "the fence needs N s more for HOST": lambda host, ns: setattr(host, "fence_delay_ns", ns),
     "operator drains HOST": lambda host: host.set_drained(True),
     "operator transfers to HOST": _transfer,
     "operator confirms that HOST has stopped": lambda host: host.world.transfers.request(

@@ -126,7 +126,7 @@ class Kernels:
             process.host is holder and address in process.addresses.values() and process.status is None
             for process in self.processes
         )
-        has_fence = self._world.applications.needs_proof
+        has_fence = self._world.applications.requires_fence(holder)
         if (holder, address, renewal) in self._excused and is_abandoned and not has_fence:
             return "the probes missed a VIP that no process was left to remove"
         return ""

@@ -15,7 +15,7 @@ import time
 import pytest
 from support import application
 from support.applications import HookCluster
-from support.cluster import has_exited, raftctl, wait_for
+from support.cluster import NEVER_S, has_exited, raftctl, wait_for
 
 
 @pytest.fixture
@@ -266,6 +266,23 @@ kill -9 $processes
 """
 
 
+@contextlib.contextmanager
+def frozen_host(world, host):
+    """Freeze the daemon and the application of `host`, and yield their process IDs. Kill them at the end."""
+    with open(application.pid_file(world.directory, str(host.port)), encoding="ascii") as file:
+        frozen = [host.supervisor.pid, host.node_pid, int(file.read())]
+    for pid in frozen:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield frozen
+    finally:
+        for pid in frozen:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        host.supervisor.wait()
+        host.supervisor = None
+
+
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_p6_frozen_host_is_fenced_before_the_application_starts_elsewhere(applications, tmp_path, by_hand):
     """With all its processes frozen, only the fence hook or an operator can confirm that it has stopped."""
@@ -275,20 +292,29 @@ def test_p6_frozen_host_is_fenced_before_the_application_starts_elsewhere(applic
     fence = {"run": str(script), "required": True}
     with applications((0.0, 0.0, 0.0), delays=("1 s",) * 3, fence=fence) as world:
         first = wait_started(world)
-        with open(application.pid_file(world.directory, str(first.port)), encoding="ascii") as file:
-            frozen = [first.supervisor.pid, first.node_pid, int(file.read())]
-        for pid in frozen:
-            os.kill(pid, signal.SIGSTOP)
-        try:
+        with frozen_host(world, first) as frozen:
             assert_takeover_is_blocked(world, first)
             (fence_by_hand if by_hand else fence_by_script)(world, first, frozen)
-        finally:
-            for pid in frozen:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
-            first.supervisor.wait()
-            first.supervisor = None
         assert set((tmp_path / "fenced").read_text().splitlines()) == {f"fence {first.port}"}
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_p6_successor_waits_for_the_result_of_an_optional_fence(applications, tmp_path, status):
+    """A reload adds the script. It outlasts the takeover delay, and its timeout outlasts the test."""
+    script = tmp_path / "off.sh"
+    script.write_text(f"#!/bin/sh\nsleep 2\nkill -9 $(cat {tmp_path}/power)\nexit {status}\n")
+    script.chmod(0o755)
+    with applications((0.0, 0.0, 0.0), delays=("1 s",) * 3) as world:
+        first = wait_started(world)
+        for host in world.cluster.hosts:
+            host.settings["fence"] = {"run": str(script), "timeout": f"{NEVER_S} s"}
+            host.write_config()
+            assert host.raftctl("apply").returncode == 0
+        with frozen_host(world, first) as frozen:
+            (tmp_path / "power").write_text(" ".join(map(str, frozen)))
+            world.wait_running(other_than=first)
+            assert all(has_exited(pid) for pid in frozen)
+        assert [line[2] for line in world.lines()] == ["begin", "begin"]  # the first was killed: no clash
 
 
 def assert_takeover_is_blocked(world, first):

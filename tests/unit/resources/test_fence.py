@@ -223,6 +223,10 @@ def test_p6_a_script_is_killed_when_the_lease_ends(world):
     world.lease(7, 0)
     world.loop.run(60_001)
     assert process.why == "the lease expired"
+    process.exit(FAILED)
+    assert not any(isinstance(message, ipc.FenceResult) for message in world.sent), (
+        "it has not had its attempt"
+    )
 
 
 def test_p6_a_script_does_not_pass_its_gate_after_the_lease_has_ended(world, monkeypatch):

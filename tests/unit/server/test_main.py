@@ -263,7 +263,9 @@ def reload(node, message):
     )
     parts = dict.fromkeys(("_logs", "_report", "_handle", "_dialer", "_peers"), part)
     (received,) = ipc.MessageReader(ipc.TO_NODE).receive(ipc.encode(message))
-    RunningNode._reload(SimpleNamespace(_config=node, **parts), received)
+    RunningNode._reload(
+        SimpleNamespace(_config=node, _inbox=SimpleNamespace(post=lambda call: None), **parts), received
+    )
     return part.config, calls
 
 

@@ -390,6 +390,7 @@ def test_log_decodes_takeover_entries(tmp_path, capfd):
         "instance": "n1",
         "delayMs": 3000.0,
         "limitMs": 1500.0,
+        "needsProof": False,
     }
     assert printed[3] == {
         "term": 1,

@@ -499,13 +499,13 @@ def test_p9_a_hook_of_any_event_that_would_not_run_is_refused(tmp_path, capfd):
     )
 
 
-def test_p6_fence_without_enough_time_gets_a_warning(tmp_path, script, capfd):
+def test_a_fence_is_shown_with_its_timeout_and_whether_it_is_required(tmp_path, script, capfd):
     path = config(tmp_path, fence=str(script))
     assert check_config.run(options(path)) == 0
     printed = capfd.readouterr()
     assert re.search(f"\n  fence +{re.escape(str(script))}: mode 0755", printed.out)
     assert "timeout 30 s, not required\n" in printed.out
-    assert 'localhost: "fence" has only 1.3 s' in printed.err
+    assert "fence" not in printed.err
     path = config(tmp_path, fence={"run": str(script), "required": True})
     assert check_config.run(options(path, json=True)) == 0
     printed = capfd.readouterr()
