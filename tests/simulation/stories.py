@@ -27,7 +27,7 @@ from simulation.profiles import FAST_TIMING, MS, Profile
 from simulation.rng import Rng
 from simulation.scale import scaled
 from simulation.status import StatusChecker, codes
-from simulation.units import StopFault
+from simulation.units import Shape, StopFault
 from simulation.vips import describe
 from simulation.watchdogs import Resets
 from simulation.world import World
@@ -242,6 +242,9 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "unit file is invalid on HOST": _set("is_unloadable", True, of_unit=True),
     "unit needs N s to stop on HOST": lambda host, ns: setattr(host.unit, "stop_ms", (ns // MS, ns // MS)),
     "a process of the unit cannot be killed on HOST": _set("stop_fault", StopFault.STUCK, of_unit=True),
+    "the unit has a container on HOST": _set("shape", Shape.CONTAINER, of_unit=True),
+    "the unit has jobs on HOST": _set("shape", Shape.JOBS, of_unit=True),
+    "ExecStopPost will fail on HOST": _set("cleanup_fails", True, of_unit=True),
     "ExecStop will fail on HOST": _set("stop_fault", StopFault.UNVERIFIABLE, of_unit=True),
     "a follower hook will fail after N s on HOST": lambda host, ns: host.follower_runs.append((ns, True)),
     "a follower hook will succeed after N s on HOST": lambda host, ns: host.follower_runs.append((ns, False)),

@@ -9,8 +9,9 @@ import enum
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Callable
 
+from raftctl.failover.causes import Cause
 from raftctl.failover.journal import peek_journal
-from raftctl.failover.units import Activity, UnitStatus
+from raftctl.failover.units import Activity, CleanupState, UnitStatus
 from raftctl.resources.systemd.guards import FlagState, StartFlag
 from simulation.applications import UNIT
 
@@ -19,12 +20,30 @@ if TYPE_CHECKING:
 
 MS = 1_000_000
 START_MS = 200
+CLEANUP_MS = (30, 150)
+# A cleanup that begins this shortly before the first kill is not in the poll that led to the kill.
+_RACE_MS = 25
 _INACTIVE = UnitStatus(stop_timeout_ns=90_000 * MS)
+
+
+class Shape(enum.Enum):
+    """Where a unit's application runs."""
+
+    PLAIN = "plain"  # in its main process
+    CONTAINER = "container"  # outside the unit, until ExecStopPost= removes it
+    JOBS = "jobs"  # in processes that KillMode=process spares
+
+
+_PROPERTIES: dict[Shape, dict[str, object]] = {
+    Shape.PLAIN: {},
+    Shape.CONTAINER: {"remains_after_exit": True, "cleanup": CleanupState.OK},
+    Shape.JOBS: {"kill_mode": "process"},
+}
 
 
 class StopFault(enum.Enum):
     STUCK = "stuck"  # a process survives, even SIGKILL, and systemd sees it
-    UNVERIFIABLE = "unverifiable"  # ExecStop fails, and systemd cannot see the leftovers
+    UNVERIFIABLE = "unverifiable"  # a stop command fails, and systemd cannot see the leftovers
 
 
 class Flag(StartFlag):
@@ -84,7 +103,9 @@ class Unit:
         self.is_broken = self.is_unloadable = False
         self.stop_fault: StopFault | None = None
         self.stop_ms: tuple[int, int] = host.world.profile.stop_ms
-        self._job = self._invocations = 0
+        self.shape = Shape(host.world.rng.child("shape").choice(host.world.profile.unit_shapes))
+        self.cleanup_fails = host.rng.child("cleanup").chance(0.5)  # after a failed start
+        self._job = self._invocations = self._cleanup_began_ns = 0
         self.last_success = ""
         self.lose_power()
 
@@ -94,7 +115,17 @@ class Unit:
 
     @property
     def status(self) -> UnitStatus:
-        return self._status._replace(load="bad-setting") if self.is_unloadable else self._status
+        status = self._status._replace(**_PROPERTIES[self.shape])
+        if self._lost_cleanup:
+            status = status._replace(cleanup=self._lost_cleanup)
+        return status._replace(load="bad-setting") if self.is_unloadable else status
+
+    def check_stop(self, error: Cause | None) -> None:
+        """Check the result of a stop that the driver has just finished."""
+        is_seen = self._lost_cleanup or self._status.has_processes
+        if is_seen and self.is_running and not (error or self._is_failure_reported):
+            self._world.fail("P6.2: a stop counts as verified", f"{self._host.name}: {self.status}")
+        self._is_failure_reported = self._lost_cleanup is not None
 
     def latency_ns(self) -> int:
         return self._rng.between(MS, 10 * MS)
@@ -116,12 +147,25 @@ class Unit:
             for name in [self._name] if host.may_start_units else host.units:
                 host.file.check_stop(name)
             self.stop()
-        elif "kill" in argv and self.is_running and not self.survived_stop:
+        elif "--signal=TERM" in argv and self._status.has_orphans and not self.survived_stop:
+            self._queue(self._stop_span_ns(), lambda: self._exit(self._status.active, self._status.result))
+        elif "--signal=KILL" in argv and self.is_running and not self.survived_stop:
             self._world.announce(host.name, f"{self._name} is killed")
-            self._exit(Activity.FAILED, "signal")
+            self._kill()
         elif "reset-failed" in argv:
             self.reset_failed()
         return self.latency_ns()
+
+    def _kill(self) -> None:
+        if self._status.phase != "stop-post":
+            self._end_processes(Activity.FAILED, "signal")
+            return
+        is_race = (
+            self._status.result == "success" and self._world.now - self._cleanup_began_ns < _RACE_MS * MS
+        )
+        if not (is_race or self._host.was_halted):
+            self._world.fail("P6.7: a cleanup was killed", f"{self._host.name}: {self._name}")
+        self._lose_cleanup(CleanupState.KILLED, "signal")
 
     def reset_failed(self) -> None:
         if self._status.active is Activity.FAILED:
@@ -146,7 +190,13 @@ class Unit:
         self._status = _INACTIVE._replace(active=Activity.ACTIVATING, start_began_ns=now)
         self._begin_run()
         self.survived_stop = False
+        self._lost_cleanup = None
+        self._is_failure_reported = False
         self.excuse = excuse
+        if self.is_broken and self.shape is Shape.CONTAINER:
+            self._applications.start(self._host, self._name)
+            self._end_processes(Activity.FAILED, "exit-code")
+            return CLEANUP_MS[1] * MS  # the start job lasts until the unit has failed
         if self.is_broken or self.is_unloadable:
             self._exit(Activity.FAILED, "exit-code")
         else:
@@ -158,16 +208,25 @@ class Unit:
         """Queue a stop job, which continues if the supervisor dies."""
         if self._status.active not in (Activity.ACTIVE, Activity.ACTIVATING):
             return
-        self._set(active=Activity.DEACTIVATING, stop_began_ns=self._world.now)
+        self._set(active=Activity.DEACTIVATING, phase="stop-sigterm", stop_began_ns=self._world.now)
         fault = self.stop_fault
         self.survived_stop = self.stop_fault is not None
-        self._queue(self._rng.between(*(each * MS for each in self.stop_ms)), lambda: self._stopped(fault))
+        has_quick_main = self.shape is Shape.JOBS and fault is None
+        self._queue(MS if has_quick_main else self._stop_span_ns(), lambda: self._stopped(fault))
+
+    def _stop_span_ns(self) -> int:
+        return self._rng.between(*(each * MS for each in self.stop_ms))
 
     def _stopped(self, fault: StopFault | None) -> None:
-        if fault is None:
-            self._exit(Activity.INACTIVE, "success")
+        self._set(phase="")
+        if fault is None and self.shape is Shape.JOBS:
+            self._set(active=Activity.INACTIVE, has_processes=True)
+        elif fault is None:
+            self._end_processes(Activity.INACTIVE, "success")
         elif fault is StopFault.STUCK:
             self._set(active=Activity.FAILED, result="timeout", has_processes=True)
+        elif self.shape is Shape.CONTAINER:
+            self._lose_cleanup(CleanupState.KILLED, "timeout")
         else:
             self._set(
                 active=Activity.FAILED,
@@ -178,12 +237,35 @@ class Unit:
                 stop_command_incomplete=True,
             )
 
+    def _end_processes(self, active: Activity, result: str) -> None:
+        """Let the unit's own processes exit. Its cleanup, if it has one, runs however that came about."""
+        if self.shape is not Shape.CONTAINER or self._status.is_down:
+            self._exit(active, result)
+            return
+        if self._status.is_active:
+            self._set(stop_began_ns=self._world.now)
+        self._set(active=Activity.DEACTIVATING, phase="stop-post", result=result, has_processes=True)
+        self._cleanup_began_ns = self._world.now
+        span_ns = self._rng.between(*(each * MS for each in CLEANUP_MS))
+        if self.is_broken and self.cleanup_fails and self._status.stop_began_ns < self._status.start_began_ns:
+            self._queue(span_ns, lambda: self._lose_cleanup(CleanupState.FAILED, result))
+        else:
+            self._queue(span_ns, lambda: self._exit(active, result))
+
+    def _lose_cleanup(self, cleanup: CleanupState, result: str) -> None:
+        self._job += 1
+        self._lost_cleanup = cleanup
+        self.survived_stop = True
+        self._set(active=Activity.FAILED, phase="", result=result, has_processes=False)
+
     def crash(self, *, restarts: bool) -> None:
         """Kill the unit's process. If `restarts` is set, systemd restarts it immediately."""
         if self._status.is_active and restarts:
             self._restart_automatically()
+        elif self._status.is_active and self.shape is Shape.JOBS:
+            self._set(active=Activity.FAILED, result="signal", main_exited_ns=self._world.now)
         elif self._status.is_active:
-            self._exit(Activity.FAILED, "signal")
+            self._end_processes(Activity.FAILED, "signal")
 
     def recycle(self) -> None:
         """Let the unit's process exit with status 0, and restart it immediately."""
@@ -213,13 +295,14 @@ class Unit:
     def lose_power(self) -> None:
         self._job += 1
         self._status = _INACTIVE
-        self.survived_stop = False
+        self.survived_stop = self._is_failure_reported = False
+        self._lost_cleanup: CleanupState | None = None
         self._host.flag = FlagState.FORBIDDEN
 
     def _exit(self, active: Activity, result: str) -> None:
         self._job += 1
         self._applications.stop(self._host, self._name)
-        self._set(active=active, result=result, has_processes=False, main_exited_ns=self._world.now)
+        self._set(active=active, phase="", result=result, has_processes=False, main_exited_ns=self._world.now)
 
     def _set(self, **properties: object) -> None:
         self._status = self._status._replace(**properties)
