@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from raftctl.failover.units import Statuses, is_mount
-from raftctl.preflight.site import Site
+from raftctl.preflight.site import Hazard, Site
 from raftctl.preflight.unit_view import UnitView
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
@@ -33,8 +33,8 @@ def check_hidden(site: Site) -> Iterator[str]:
             )
 
 
-def check_fstab(site: Site) -> list[str]:
-    return fstab_warnings(site.node.services)
+def check_fstab(site: Site) -> list[Hazard]:
+    return find_fstab_hazards(site.node.services)
 
 
 def _disk_mounts(view: UnitView, states: Statuses) -> list[str]:
@@ -47,8 +47,8 @@ def _disk_mounts(view: UnitView, states: Statuses) -> list[str]:
     ]
 
 
-def fstab_warnings(units: Sequence[str]) -> list[str]:
-    """Return a warning for each of `units` that is in fstab(5) without noauto; raise `RaftctlError`."""
+def find_fstab_hazards(units: Sequence[str]) -> list[Hazard]:
+    """Return a hazard for each of `units` that is in fstab(5) without noauto; raise `RaftctlError`."""
     mounts = [unit for unit in units if unit.endswith(".mount")]
     try:
         with open(FSTAB, encoding="utf-8", errors="replace") as file:
@@ -63,7 +63,9 @@ def fstab_warnings(units: Sequence[str]) -> list[str]:
         if len(fields) > 2 and "noauto" not in "".join(fields[3:4]).split(",")
     }
     return [
-        f"{unit} is in {FSTAB} without noauto, so mount -a mounts it on a standby; add that option"
+        Hazard(
+            unit, f"{unit} is in {FSTAB} without noauto, so mount -a mounts it on a standby; add that option"
+        )
         for unit in mounts
         if unit in automatic
     ]

@@ -11,9 +11,10 @@ from typing import NamedTuple
 
 from raftctl.config import installed_unit, locate
 from raftctl.config.pending import AddedItems, PendingChanges
+from raftctl.config.reloading import compare
 from raftctl.config.schema import NodeConfig
 from raftctl.net.probe import probe
-from raftctl.preflight import order_check, rules
+from raftctl.preflight import hazards, order_check, rules
 from raftctl.preflight.rules import DefectKind
 from raftctl.preflight.site import Service, make_site
 from raftctl.raft.quorum import is_quorum
@@ -46,6 +47,14 @@ def require_usable(service: Service, nodes: Sequence[EditedNode]) -> None:
         why = why or _why_quorum_is_lost(node, [each.config for each in nodes])
         if why:
             raise UsageError(f"{node.config.path}: {why}")
+
+
+def require_no_new_hazard(service: Service, running: NodeConfig, edited: NodeConfig) -> None:
+    """Raise `UsageError` if a reload of `edited` would add a hazard. `apply` has its own check."""
+    added = hazards.find_added(service, running, edited)
+    # The remedy may be in the file already, in a key that a reload leaves alone.
+    outcome = "if the file already has the remedy, run: raftctl apply" if compare(running, edited)[1] else ""
+    rules.refuse(added, {DefectKind.HAZARD}, outcome)
 
 
 def require_dropins(node: EditedNode) -> None:

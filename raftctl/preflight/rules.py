@@ -27,7 +27,7 @@ from raftctl.preflight import (
     watchdog_check,
 )
 from raftctl.preflight.script_check import CheckedScript
-from raftctl.preflight.site import Manager, Service, Site, make_site
+from raftctl.preflight.site import Hazard, Manager, Service, Site, make_site
 from raftctl.preflight.unit_view import UnitQueryError
 from raftctl.util.errors import RaftctlError, UsageError
 
@@ -52,6 +52,7 @@ class DefectKind(enum.Enum):
     SCRIPT_UNTRUSTED = enum.auto()
     SCRIPT_UNUSABLE = enum.auto()
     SCRIPT_OUTSIDE_PATH = enum.auto()
+    HAZARD = enum.auto()  # can lose data or run two copies; `hazards` decides when that is refused
     ADVICE = enum.auto()
 
 
@@ -79,6 +80,7 @@ class Defect(NamedTuple):
     node: NodeConfig
     text: str
     script: CheckedScript | None = None
+    key: str = ""  # identifies a hazard: its rule and its subject
 
     @property
     def warning(self) -> str:
@@ -91,7 +93,7 @@ class Rule(NamedTuple):
 
     name: str
     kind: DefectKind
-    check: Callable[[Site], Iterable[str] | None]
+    check: Callable[[Site], Iterable[str | Hazard] | None]
 
 
 # Where two rules report the same text, the earlier one counts.
@@ -110,6 +112,8 @@ RULES = (
     Rule("access", DefectKind.ACCESS_DENIED, file_check.check_access),
     Rule("vip-usable", DefectKind.VIP_UNUSABLE, vip_check.check_usable),
     Rule("watchdog", DefectKind.WATCHDOG_UNUSABLE, watchdog_check.check_device),
+    Rule("fstab", DefectKind.HAZARD, disk_check.check_fstab),
+    Rule("unit-delay", DefectKind.HAZARD, settings_check.check_delay_for_units),
     Rule("dollar", DefectKind.ADVICE, settings_check.check_variables),
     Rule("exposure", DefectKind.ADVICE, settings_check.check_exposure),
     Rule("two-nodes", DefectKind.ADVICE, settings_check.check_node_count),
@@ -128,7 +132,6 @@ RULES = (
     Rule("order", DefectKind.ADVICE, order_check.check_order),
     Rule("init-script", DefectKind.ADVICE, unit_check.check_init_scripts),
     Rule("docker", DefectKind.ADVICE, unit_check.check_docker),
-    Rule("fstab", DefectKind.ADVICE, disk_check.check_fstab),
     Rule("unlisted-disk", DefectKind.ADVICE, disk_check.check_unlisted),
     Rule("hidden-disk", DefectKind.ADVICE, disk_check.check_hidden),
     Rule("vip", DefectKind.ADVICE, vip_check.check_surroundings),
@@ -151,6 +154,21 @@ def examine(
     return [finding for finding in findings.values() if finding.kind in kinds]
 
 
+def run(rule: Rule, site: Site) -> Iterator[Defect]:
+    """Yield the findings of one rule. Raises `UnitQueryError`."""
+    try:
+        for found in filter(None, rule.check(site) or ()):
+            subject, text = found if isinstance(found, Hazard) else ("", found)
+            yield Defect(rule.kind, site.node, text, key=f"{rule.name}:{subject}")
+    except UnitQueryError:
+        raise
+    except (RaftctlError, OSError) as error:
+        # A hazard needs evidence, and an error is none.
+        yield Defect(
+            DefectKind.ADVICE if rule.kind is DefectKind.HAZARD else rule.kind, site.node, str(error)
+        )
+
+
 def refuse(findings: Iterable[Defect], kinds: Collection[DefectKind], outcome: str = "") -> None:
     """Raise `UsageError` for the first of `findings` that has one of `kinds`. `outcome` ends the message."""
     for finding in findings:
@@ -166,22 +184,20 @@ def examine_scripts(service: Service, node: NodeConfig) -> list[tuple[CheckedScr
 def _examine_site(site: Site, kinds: Collection[DefectKind]) -> Iterator[Defect]:
     for rule in RULES:
         if rule.kind in kinds:
-            yield from _run(rule, site)
+            yield from _run_or_report(rule, site)
     if DefectKind.SCRIPT_UNUSABLE in kinds:
         for index, (name, script) in enumerate(site.node.scripts):
             if index in site.items.scripts:
                 yield from _check_script(site.service, site.node, name, script)
 
 
-def _run(rule: Rule, site: Site) -> Iterator[Defect]:
+def _run_or_report(rule: Rule, site: Site) -> Iterator[Defect]:
     try:
-        yield from (Defect(rule.kind, site.node, text) for text in rule.check(site) or () if text)
+        yield from run(rule, site)
     except UnitQueryError as error:
         # Without an answer there is no evidence against a unit, except that it cannot be started.
         kind = rule.kind if rule.kind is DefectKind.UNIT_UNAVAILABLE else DefectKind.ADVICE
         yield Defect(kind, site.node, f'"services": {error}')
-    except RaftctlError as error:
-        yield Defect(rule.kind, site.node, str(error))
 
 
 def _examine_script(service: Service, name: str, script: Script | Check) -> CheckedScript:

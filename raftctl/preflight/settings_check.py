@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from raftctl.config import schema
 from raftctl.config.schema import NodeConfig
 from raftctl.net import sockets
-from raftctl.preflight.site import Site
+from raftctl.preflight.site import Hazard, Site
 from raftctl.util import quantities
 from raftctl.util.addresses import is_loopback
 from raftctl.util.secret import describe_keys
+
+_SHORTEST_DELAY_NS = quantities.SECOND // 2
 
 
 def check_variables(site: Site) -> Iterator[str]:
@@ -30,9 +32,19 @@ def check_node_count(site: Site) -> Iterator[str]:
 
 
 def check_delay(site: Site) -> Iterator[str]:
-    if 0 < site.node.takeover_delay_ns < quantities.SECOND // 2:
+    if 0 < site.node.takeover_delay_ns < _SHORTEST_DELAY_NS and not site.node.services:
         delay = quantities.render_duration(site.node.takeover_delay_ns)
         yield f'"takeover delay" is {delay}, too short for resources to stop; raise it'
+
+
+def check_delay_for_units(site: Site) -> Iterator[Hazard]:
+    if site.node.takeover_delay_ns < _SHORTEST_DELAY_NS and site.node.services:
+        yield Hazard(
+            "",
+            f'"takeover delay" is {quantities.render_duration(site.node.takeover_delay_ns)}, so another host '
+            'can start "services" before they have stopped here; remove the key, or raise it to at least '
+            f"{quantities.render_duration(_SHORTEST_DELAY_NS)}",
+        )
 
 
 def check_follower_required(site: Site) -> Iterator[str]:

@@ -46,6 +46,17 @@ class Service(NamedTuple):
         return os.geteuid() == 0 and self.manager is not Manager.USER and self.user in (None, "root")
 
 
+class Hazard(NamedTuple):
+    """What a rule of the kind HAZARD reports.
+
+    `subject`, such as a unit, tells it from the rule's other findings, and must survive unrelated edits.
+    `text` is the cause, "; ", and each way out. Any user can read it in `status`, so it quotes no command.
+    """
+
+    subject: str
+    text: str
+
+
 class Site(NamedTuple):
     """The argument of every rule. A rule about what cannot run checks only `items`."""
 

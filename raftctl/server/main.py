@@ -465,6 +465,10 @@ class RunningNode:
             cluster_state=status.cluster_state,
             key_count=status.key_count,
             level=status.level,
+            # A node that has just started has not applied its log yet.
+            never_ran=status.last_record is None
+            and bool(status.leader_address)
+            and status.applied >= last.index,
             name=given_name(config.name, config.address),
         )
         return advertised(own, status.joining)

@@ -115,7 +115,8 @@ class ConfigReload:
         try:
             running = loaded._replace(nodes=tuple(node.config for node in edited))
             reload_check.require_usable(find_own_service(running), edited)
-            for node in edited:
+            for (before, _), node in zip(nodes, edited):
+                reload_check.require_no_new_hazard(find_own_service(self._loaded), before, node.config)
                 reload_check.require_dropins(node)
         finally:
             self._checking.clear()

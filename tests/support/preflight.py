@@ -9,7 +9,7 @@ def run_rules(names, node):
     """Return the texts that the rules with these `names` report for `node`, which has no service."""
     loaded = Config(node.path, False, (node,), None, "info", node.service_name, "", None)
     site = make_site(Service(loaded, None, Manager.NONE, None), node)
-    found = [each for rule in rules.RULES if rule.name in names for each in rules._run(rule, site)]
+    found = [each for rule in rules.RULES if rule.name in names for each in rules._run_or_report(rule, site)]
     return list(dict.fromkeys(each.text for each in found))
 
 
@@ -23,5 +23,6 @@ def find_value_warnings(node):
 
 def _advice_in(*modules):
     names = [module.__name__ for module in modules]
-    advice = [rule for rule in rules.RULES if rule.kind is rules.DefectKind.ADVICE]
+    kinds = (rules.DefectKind.ADVICE, rules.DefectKind.HAZARD)
+    advice = [rule for rule in rules.RULES if rule.kind in kinds]
     return {rule.name for rule in advice if rule.check.__module__ in names}

@@ -5,8 +5,19 @@ import functools
 import pytest
 from support.fake_daemon import run_with_daemon
 
+from raftctl.net.probe import ProbeResult
+
 
 @pytest.fixture
 def cli(tmp_path, capfd):
     """`cli(daemon, *arguments)` runs a command and returns (exit status, stdout, stderr)."""
     return functools.partial(run_with_daemon, tmp_path, capfd)
+
+
+@pytest.fixture(autouse=True)
+def silent_members(monkeypatch):
+    """Keep the preflight from dialing the members that a test's configuration names."""
+    monkeypatch.setattr(
+        "raftctl.preflight.hazards.probe",
+        lambda addresses, *_: {str(each): ProbeResult(None) for each in addresses},
+    )

@@ -112,8 +112,8 @@ def release_units(host: SystemdHost, service_name: str) -> None:
         _disable(host, unit)
         output.report(f"{unit}: disabled, so that it does not start on every host at boot")
     with failure_as_warning():
-        for warning in disk_check.fstab_warnings(units):
-            output.report(f"warning: {warning}")
+        for hazard in disk_check.find_fstab_hazards(units):
+            output.report(f"warning: {hazard.text}")
     removals = {dropins.path_of(host.units, unit): "" for unit in units}
     removals.update(dropins.plan_pins(host.units, service_name, (), {}))
     change_dropins(removals)

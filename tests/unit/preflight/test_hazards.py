@@ -1,0 +1,169 @@
+"""Which commands refuse a hazard, and the setups that are hazards."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+from support.config_files import SINGLE, write_config
+from support.install_host import World
+
+from raftctl import client
+from raftctl.cli.install import apply, check_config, rolling_restart, svcinstall
+from raftctl.config import locate
+from raftctl.config.loader import load
+from raftctl.config.pending import AddedItems, PendingChanges
+from raftctl.failover.units import UnitStatus
+from raftctl.net.probe import ProbeResult
+from raftctl.preflight import disk_check, hazards, unit_view
+from raftctl.preflight.site import find_service
+from raftctl.resources.systemd import cycles, dropins
+from raftctl.supervisor import hazard_watch
+from raftctl.util.errors import RaftctlError, UsageError
+
+PEER = "tcp://127.0.0.1:8090"
+
+
+class Host(World):
+    """A host whose systemd reports `statuses`, or nothing if that is None. `hello` is the other member's."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.statuses = {}
+        self.queries = 0
+        self.hello = None
+        self.fstab = directory / "fstab"
+        self.fstab.write_text("/dev/a /a ext4 defaults\n/dev/b /b ext4 defaults\n")
+
+    def query(self, units):
+        self.queries += bool(units)
+        if units and self.statuses is None:
+            raise RaftctlError("systemd is not responding")
+        return {unit: self.statuses.get(unit, UnitStatus()) for unit in units}
+
+    def probe(self, addresses, *_):
+        return {str(each): ProbeResult(self.hello if str(each) == PEER else None) for each in addresses}
+
+    def configure(self, *services, **keys):
+        members = {"clusterNodes": [SINGLE["address"], PEER], "dataDir": "data"}
+        write_config(self.directory, {**SINGLE, **members, "services": list(services), **keys})
+        return load(self.config, environ={}, as_root=True)
+
+    def start_once(self):
+        (self.directory / "data").mkdir(0o700, exist_ok=True)
+        (self.directory / "data/instance").touch()
+
+    def find_added(self, before, after):
+        return [each.key for each in hazards.find_added(find_service(before), *before.nodes, *after.nodes)]
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch, permanent_files):
+    made = Host(tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(made.units))
+    monkeypatch.setattr(disk_check, "FSTAB", str(made.fstab))
+    monkeypatch.setattr(svcinstall, "this_host", lambda for_user: made.host)
+    monkeypatch.setattr(client, "find_all", lambda selection: [])
+    monkeypatch.setattr(hazards, "probe", made.probe)
+    monkeypatch.setattr(rolling_restart, "restart_service", lambda *args: True)
+    for module in (cycles, dropins, unit_view):
+        monkeypatch.setattr(module, "query", made.query)
+    return made
+
+
+def test_check_config_fails_and_names_every_hazard(host, capfd):
+    host.configure("a.mount", "b.mount")
+    host.start_once()
+    with pytest.raises(UsageError, match=r"b\.mount is in"):
+        check_config.run(host.options(file=None, as_path=None, json=False))
+    assert capfd.readouterr().err.count("a.mount is in") == 1
+
+
+@pytest.mark.parametrize(
+    ("hello", "is_refused"),
+    [
+        pytest.param(None, True, id="no member answers"),
+        pytest.param(SimpleNamespace(cluster_id="", never_ran=False), True, id="no cluster yet"),
+        pytest.param(SimpleNamespace(cluster_id="c", never_ran=True), True, id="no takeover record yet"),
+        pytest.param(SimpleNamespace(cluster_id="c", never_ran=False), False, id="a running cluster"),
+    ],
+)
+def test_a_new_host_is_refused_only_in_a_first_installation(host, capfd, hello, is_refused):
+    host.configure("a.mount")
+    host.hello = hello
+    if is_refused:
+        with pytest.raises(UsageError, match="noauto"):
+            host.install(force=True)
+    else:
+        assert host.install() == 0 and "noauto" in capfd.readouterr().err
+    assert host.unit.exists() is not is_refused
+
+
+def test_a_host_that_has_run_is_reinstalled_restarted_and_edited(host):
+    host.configure("a.mount")
+    host.start_once()
+    assert host.install() == host.install() == 0
+    assert rolling_restart.restart(host.options(timeout=60.0)) == 0
+    host.configure("a.mount", "web")
+    assert apply.run(host.options(timeout=60.0)) == 0
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        pytest.param(PendingChanges(hazards=("fstab:a.mount",)), id="the daemon names its hazards"),
+        pytest.param(PendingChanges(additions=AddedItems(("b.mount",))), id="it names only the new units"),
+    ],
+)
+@pytest.mark.parametrize("command", [svcinstall.install, rolling_restart.restart])
+def test_an_edit_is_refused_by_the_other_commands_too(host, monkeypatch, changes, command):
+    host.configure("a.mount")
+    host.start_once()
+    host.install()
+    daemon = SimpleNamespace(call=lambda *_: changes, data_dirs=())
+    monkeypatch.setattr(client, "find_all", lambda selection: [daemon])
+    host.configure("a.mount", "b.mount")
+    with pytest.raises(UsageError, match=r"b\.mount is in"):
+        command(host.options(timeout=60.0))
+
+
+def test_a_reload_adds_only_the_hazards_that_the_running_file_lacks(host):
+    before = host.configure("a.mount")
+    assert host.find_added(before, host.configure("a.mount", "web")) == []
+    assert host.find_added(before, host.configure("a.mount", "b.mount")) == ["fstab:b.mount"]
+
+
+def test_a_witness_may_become_a_server_of_a_site_with_a_hazard(host):
+    before = host.configure("a.mount", priority=0)
+    after = host.configure("a.mount")
+    assert hazards.find_accepted(find_service(before), *before.nodes, *after.nodes) == ("fstab:a.mount",)
+
+
+def test_a_file_that_cannot_be_read_is_no_evidence(host):
+    host.fstab.unlink()
+    host.fstab.mkdir()
+    assert host.find_added(host.configure("web"), host.configure("a.mount")) == []
+
+
+def test_the_watch_runs_the_rules_again_only_after_a_change(host, monkeypatch):
+    runs = []
+    polls = []
+    reports = []
+    find_hazards = hazards.find_hazards
+    monkeypatch.setattr(hazards, "find_hazards", lambda *args: runs.append(1) or find_hazards(*args))
+    monkeypatch.setattr(hazard_watch, "GENERATED_UNITS", str(host.directory / "generator"))
+    loop = SimpleNamespace(
+        in_thread=lambda name, call, on_done: on_done(call()), after=lambda _, call: polls.append(call)
+    )
+    loaded = host.configure("a.mount")
+    hazard_watch.HazardWatch(loop, lambda: (loaded, loaded.nodes[0]), reports.append)
+
+    def poll():
+        polls.pop()()
+        return len(runs), [len(report.texts) for report in reports]
+
+    assert poll() == poll() == (1, [1])
+    (host.directory / "generator").mkdir()
+    assert poll() == (2, [1])
+    host.fstab.write_text("/dev/a /a ext4 noauto\n")
+    assert poll() == poll() == (3, [1, 0])
