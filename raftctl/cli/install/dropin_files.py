@@ -28,6 +28,7 @@ from raftctl.preflight import disk_check
 from raftctl.resources.systemd import cycles, dropins, guards
 from raftctl.resources.systemd.systemctl import find_linked_file
 from raftctl.storage.datadir import read_journal
+from raftctl.util.fs import make_parents
 
 
 def find_new_units(host: SystemdHost, node: NodeConfig) -> list[str]:
@@ -82,22 +83,47 @@ def plan_dropins(
             for warning in found:
                 output.report(f"warning: {warning}")
         wanted = dropins.render_all(loaded.service_name, managed)
-        return dropins.plan_pins(host.units, loaded.service_name, services, managed) | {
-            dropins.path_of(host.units, unit): wanted.get(unit, "")
-            for unit in {**wanted, **installed}
-            if wanted.get(unit) != installed.get(unit)
+        return {
+            **dropins.plan_disabling(host.units, managed, tuple(installed)),
+            **dropins.plan_pins(host.units, loaded.service_name, services, managed),
+            **{
+                dropins.path_of(host.units, unit): wanted.get(unit, "")
+                for unit in {**wanted, **installed}
+                if wanted.get(unit) != installed.get(unit)
+            },
         }
     return {}
 
 
 def change_dropins(changes: dict[str, str]) -> None:
+    """Carry out the result of `plan_dropins`, also for the spares. Raises `RaftctlError`."""
     for path, text in changes.items():
-        if text:
-            write_file(path, text.encode())
-        else:
-            remove_file(path)
-            if not os.listdir(os.path.dirname(path)):
-                os.rmdir(os.path.dirname(path))
+        if spare := dropins.spare_of(path):
+            _change_spare(*spare, text)
+        _change(path, text)
+
+
+def _change_spare(path: str, link: str, text: str) -> None:
+    if not text and os.path.islink(link):
+        _change(link, "")
+    _change(path, text)
+    # A portable service has a directory of its own there, and goes without a spare.
+    if text and not os.path.lexists(link):
+        try:
+            make_parents(link)
+            os.symlink(os.path.dirname(path), link)  # systemd 252 ignores a relative link
+        except OSError as error:
+            raise output.not_written(link, error) from None
+
+
+def _change(path: str, text: str) -> None:
+    if text:
+        write_file(path, text.encode())
+        return
+    remove_file(path)
+    directory = os.path.dirname(path)
+    if os.path.isdir(directory) and not (os.path.islink(directory) or os.listdir(directory)):
+        os.rmdir(directory)
 
 
 def report_dropins(changes: dict[str, str]) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import subprocess
 from types import SimpleNamespace
 
@@ -14,7 +15,7 @@ from raftctl.cli.install import check_config, dropin_files
 from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.config.loader import load
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units import Activity, UnitStatus
 from raftctl.preflight import disk_check, unit_view
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import cycles, dropins, guards
@@ -104,12 +105,99 @@ def test_p6_svcinstall_guards_the_units_their_parts_and_what_they_trigger(machin
         "ssh.socket",
         r"srv-my\x2ddata.mount",
     }
-    for text in machine.guarded().values():
+    for unit, text in machine.guarded().items():
         assert [line for line in text.splitlines() if not line.startswith("#")] == [
             "[Unit]",
             f"ConditionPathExists={machine.flag}",
+            f"AssertPathExists={machine.flag}",
             f"Before={SERVICE}.service",
+            *(["[Timer]", "Persistent=false"] if unit == "dump.timer" else []),
         ]
+
+
+def spare(machine, unit):
+    """Return the drop-in that systemd finds if the unit's own directory is deleted."""
+    return machine.directory / "etc.attached" / f"{unit}.d" / "50-raftctl.conf"
+
+
+def test_p6_a_reverted_unit_stays_guarded_and_is_reported_until_it_is_repaired(machine):
+    loaded = machine.configure("a")
+    machine.install()
+    text = machine.guarded()["a.service"]
+    shutil.rmtree(machine.units / "a.service.d")
+    assert spare(machine, "a.service").read_text() == text
+    assert os.path.isabs(os.readlink(spare(machine, "a.service").parent))
+    assert dropin_files.find_new_units(machine.host, loaded.nodes[0]) == []
+    assert len(check_config.dropin_warnings(loaded.nodes[0])) == 1
+    dropin_files.sync_dropins(machine.host, loaded)
+    assert (machine.units / "a.service.d" / "50-raftctl.conf").read_text() == text
+    assert check_config.dropin_warnings(loaded.nodes[0]) == []
+
+
+@pytest.mark.parametrize("lost", ["etc.attached", "etc/raftctl-guard-a.service.d"])
+def test_p6_svcrestart_adds_a_missing_spare(machine, lost):
+    loaded = machine.configure("a")
+    machine.install()
+    shutil.rmtree(machine.directory / lost)
+    dropin_files.sync_dropins(machine.host, loaded)
+    assert f"ConditionPathExists={machine.flag}" in spare(machine, "a.service").read_text()
+
+
+@pytest.mark.parametrize("is_reverted", [False, True])
+@pytest.mark.parametrize("is_uninstalled", [False, True])
+def test_a_unit_that_is_no_longer_managed_loses_its_spare(machine, is_reverted, is_uninstalled):
+    machine.configure("a")
+    machine.install()
+    if is_reverted:
+        shutil.rmtree(machine.units / "a.service.d")
+    if is_uninstalled:
+        machine.uninstall()
+    else:
+        dropin_files.sync_dropins(machine.host, machine.configure())
+    assert list(machine.directory.rglob("*a.service*")) == []
+
+
+def test_the_drop_ins_of_a_portable_service_are_left_alone(machine):
+    profile = spare(machine, "a.service").with_name("10-profile.conf")
+    profile.parent.mkdir(parents=True)
+    profile.touch()
+    loaded = machine.configure("a")
+    machine.install()
+    assert check_config.dropin_warnings(loaded.nodes[0]) == []
+    machine.uninstall()
+    assert profile.exists()
+
+
+def enable(machine, *links):
+    for link in links:
+        (machine.units / link).parent.mkdir(exist_ok=True)
+        (machine.units / link).symlink_to("/lib/systemd/system/" + os.path.basename(link))
+
+
+def enabled(machine):
+    return sorted(str(path.relative_to(machine.units)) for path in machine.units.glob("*.wants/*"))
+
+
+def test_nothing_but_its_group_keeps_a_managed_timer_loaded(machine):
+    """systemd 252 remembers the last run of a loaded timer, even without Persistent=."""
+    parts = "dump.timer", "b.service"
+    machine.statuses = {"g.target": UnitStatus(members=parts, pulls_in=parts)}
+    kept = ["g.target.wants/dump.timer", "multi-user.target.wants/a.service", "timers.target.wants/x.timer"]
+    enable(machine, *kept, "multi-user.target.wants/g.target")
+    enable(machine, "timers.target.wants/dump.timer", "timers.target.wants/job.timer")
+    machine.configure("a", "g.target", "job.timer")
+    machine.install()
+    assert enabled(machine) == kept
+
+
+def test_p6_a_stopped_unit_that_loses_its_dropin_does_not_start_at_boot(machine):
+    machine.statuses = {"running.service": UnitStatus(Activity.ACTIVE)}
+    links = [f"multi-user.target.wants/{name}.service" for name in ("kept", "running", "stopped")]
+    enable(machine, *links)
+    machine.configure("kept", "running", "stopped")
+    machine.install()
+    dropin_files.sync_dropins(machine.host, machine.configure("kept"))
+    assert enabled(machine) == links[:2]
 
 
 OWN_UNIT = f"{SERVICE}.service"
