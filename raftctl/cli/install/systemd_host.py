@@ -21,7 +21,7 @@ BOOTED = "/run/systemd/system"
 RESTART_SCRIPTS = "/etc/needrestart/restart.d"
 _COMMAND_TIMEOUT_S = 60.0
 # These systemctl commands wait for READY, or for the stop; systemd has its own timeouts for both.
-_SLOW = ("start", "restart", "disable")
+_SLOW = ("start", "stop", "restart", "disable")
 _SLOW_S = 3600.0
 
 

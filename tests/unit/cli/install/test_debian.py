@@ -3,7 +3,6 @@
 import gzip
 import io
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -125,4 +124,13 @@ def test_dpkg_unpacks_it(package, tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
     assert (tmp_path / "usr/bin/raftctl").read_bytes() == pyz.archive(compiled=False)
     message = run(sys.executable, tmp_path / "usr/bin/raftctl", "--version", cwd="/").stdout.decode()
-    assert re.fullmatch(r"\d+\.\d+\.\d+\n", message)
+    assert message == f"{__version__}\n"
+
+
+@pytest.mark.parametrize(("dry_run", "removal", "status"), [(1, 1, 0), (0, 0, 0), (0, 1, 1), (0, 6, 6)])
+def test_the_package_is_removed_only_if_no_service_is_left(tmp_path, dry_run, removal, status):
+    fake = f"raftctl() {{ case $* in *--dry-run) return {dry_run};; *) return {removal};; esac; }}\n"
+    script = fake + debian._SCRIPTS["prerm"].replace("/run/systemd/system", str(tmp_path))
+    assert (
+        subprocess.run(["sh", "-c", script, "prerm", "remove"], timeout=60, check=False).returncode == status
+    )

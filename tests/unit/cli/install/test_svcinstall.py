@@ -1,6 +1,7 @@
 """`svcinstall` and `svcuninstall` with a fake systemctl."""
 
 import argparse
+import contextlib
 import os
 import re
 import shlex
@@ -21,10 +22,12 @@ from support.keys import write_secret
 
 import raftctl
 from raftctl.cli.install import svcinstall, systemd_host
-from raftctl.config import installed_unit
+from raftctl.config import installed_unit, locate
+from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.journal import encode_journal
-from raftctl.failover.model import Journal, Kind, Resource
+from raftctl.failover.model import Emergency, Journal, Kind, Resource
 from raftctl.preflight import file_check
+from raftctl.resources import emergency
 from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.util.errors import NotAllowed, RaftctlError, UsageError
 from raftctl.util.installation import program
@@ -411,6 +414,8 @@ def test_uninstalling_stops_and_removes(world, capsys):
     assert world.uninstall() == 0
     assert not world.unit.exists()
     assert world.calls() == [
+        "is-active raft-daemon-1.service",
+        "stop raft-daemon-1.service",
         "disable --now raft-daemon-1.service",
         "daemon-reload",
         "reset-failed raft-daemon-1.service",
@@ -432,6 +437,50 @@ def test_uninstall_is_refused_while_paused_with_running_resources(world):
     assert world.unit.exists()
     write_journal(data, encode_journal(PAUSED._replace(resources=())))
     assert world.uninstall() == 0
+
+
+@pytest.fixture
+def data(world):
+    """The data directory of an installed service."""
+    path = world.directory / "data"
+    path.mkdir(0o711)
+    write_config(world.directory, {**SINGLE, "dataDir": str(path)})
+    world.install()
+    world.calls()
+    return path
+
+
+STOP_FAILED = Journal(stop_error=Cause(Reason.STOP_FAILED, "a.service", "it is busy"))
+
+
+@pytest.mark.parametrize("journal", [STOP_FAILED, PAUSED._replace(pause=0)])
+def test_p6_uninstall_restores_the_service_if_a_resource_has_not_stopped(world, data, journal):
+    world.systemctl(active=0)
+    write_journal(data, encode_journal(journal))
+    with pytest.raises(NotAllowed, match=r"a\.service.*not removed"):
+        world.uninstall()
+    assert world.unit.exists()
+    assert [call.split()[0] for call in world.calls()] == ["is-active", "stop", "start"]
+    assert world.uninstall(force=True) == 0
+
+
+@pytest.mark.parametrize("has_rebooted", [False, True])
+def test_the_failed_stop_of_a_stopped_service_counts_until_a_reboot(world, data, monkeypatch, has_rebooted):
+    last = contextlib.nullcontext(SimpleNamespace(has_exited=not has_rebooted))
+    monkeypatch.setattr(svcinstall, "locked_directory", lambda path, deadline_s: last)
+    write_journal(data, encode_journal(STOP_FAILED))
+    with contextlib.nullcontext() if has_rebooted else pytest.raises(NotAllowed, match="systemctl start"):
+        world.uninstall()
+    assert world.unit.exists() != has_rebooted
+    assert f"start {world.unit.name}" not in world.calls()
+
+
+def test_uninstall_is_refused_during_an_emergency_start(world, data, monkeypatch):
+    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(world.directory / "run"))
+    emergency.write(str(data), Emergency(PAUSED.resources))
+    with pytest.raises(NotAllowed, match="emergency stop"):
+        world.uninstall()
+    assert world.calls() == []
 
 
 def test_uninstall_is_refused_while_paused_after_a_port_change(world):
@@ -691,7 +740,7 @@ def test_user_service_needs_no_root(world, capsys):
         assert key not in text
     assert "loginctl enable-linger" in capsys.readouterr().err
     assert world.uninstall(host, user=True) == 0
-    assert world.calls()[0] == "--user disable --now raft-daemon-1.service"
+    assert world.calls()[2] == "--user disable --now raft-daemon-1.service"
 
 
 @pytest.mark.parametrize(

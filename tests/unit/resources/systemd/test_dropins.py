@@ -153,7 +153,7 @@ def test_a_unit_that_is_no_longer_managed_loses_its_spare(machine, is_reverted, 
     if is_uninstalled:
         machine.uninstall()
     else:
-        dropin_files.sync_dropins(machine.host, machine.configure())
+        dropin_files.sync_dropins(machine.host, machine.configure("b"))
     assert list(machine.directory.rglob("*a.service*")) == []
 
 
