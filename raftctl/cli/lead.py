@@ -3,7 +3,10 @@
 The supervisor decides when CMD starts and stops (`raftctl.resources.lead`), and can stop it without this
 process. This module holds the connection, and stops CMD if that is lost. During a pause it keeps CMD running
 instead, and reconnects to the next supervisor. The process for CMD is forked in advance (`Prefork`), and
-executes CMD at the message GO. Single-threaded.
+executes CMD at the message GO.
+
+All that happens in a helper process (`raftctl.cli.reaper`), because the supervisor accepts only a child of
+the process that has connected. `lead` itself forwards its signals to the helper. Single-threaded.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ import functools
 import os
 import signal
 import socket
+import struct
 
 from raftctl import client, ipc
-from raftctl.cli import output
-from raftctl.cli.process import EXIT_SIGNALS, FORWARDED_SIGNALS, Prefork
+from raftctl.cli import output, reaper
+from raftctl.cli.process import EXIT_SIGNALS, Prefork
 from raftctl.config import locate
 from raftctl.config.installed_unit import start_hint
 from raftctl.config.schema import TAKEOVER_DELAY_NS, error_prefix
@@ -29,16 +33,18 @@ from raftctl.resources.lead_process import WHO_MAY_LEAD, brief
 from raftctl.resources.process import GRACE_NS
 from raftctl.resources.settings import kill_after_ns
 from raftctl.util import linux, process_groups, quantities, selinux
+from raftctl.util.descendants import LEAD_REAPER, reap_orphans
 from raftctl.util.errors import ProtocolError, RaftctlError, Unreachable, UsageError
 from raftctl.util.event_loop import READ, Loop, Timer
 from raftctl.util.exit_status import INTERRUPTED_BY_CLUSTER, OWN_FAILURE, TIMED_OUT
 from raftctl.util.fs import reason
-from raftctl.util.process_groups import Termination
 
 _CONNECT_TIMEOUT_S = 5.0
 # A shorter wait is not reported: on the leader CMD starts at once, and cron would mail the message.
 _WAIT_NOTICE_NS = quantities.SECOND
 _RETRY_NS = 500 * quantities.MILLISECOND
+# From `lead` to its helper: a signal that it has received, and whether it has a terminal.
+_SIGNAL = struct.Struct("B?")
 
 
 class _Done(Exception):
@@ -59,29 +65,48 @@ def run(options: argparse.Namespace) -> int:
     with error_prefix(f'{found.path}: "takeover delay": '):
         delay_ns = TAKEOVER_DELAY_NS if delay is None else quantities.parse_duration(delay)
     grace_ns = min(GRACE_NS, kill_after_ns(delay_ns))
-    try:
-        require_pidfds()
-        with contextlib.closing(Loop()) as loop:
-            return LeadClient(options, grace_ns, loop).run()
-    except UsageError:
-        raise
-    except RaftctlError as error:
-        hint = f"; start one: {start_hint(found)}" if isinstance(error, Unreachable) else ""
-        output.report(f"{error}{hint}")
+
+    def serve(channel: socket.socket) -> int:
+        try:
+            require_pidfds()
+            with contextlib.closing(Loop()) as loop:
+                return LeadClient(options, grace_ns, loop, channel).run()
+        except RaftctlError as error:
+            hint = f"; start one: {start_hint(found)}" if isinstance(error, Unreachable) else ""
+            output.report(f"{error}{hint}")
+        except OSError as error:
+            output.report(reason(error))
         return OWN_FAILURE
+
+    try:
+        helper = reaper.Reaper(LEAD_REAPER, serve)
+    except OSError as error:
+        output.report(f"cannot fork: {reason(error)}")
+        return OWN_FAILURE
+    with helper.forwarding(lambda number: _SIGNAL.pack(number, _has_terminal())):
+        status = helper.wait()
+        if status is None:
+            problem = reaper.terminate(process_groups.of(helper.pid), grace_ns)
+            result = f"a process of CMD {problem}" if problem else "CMD is not running"
+            output.report(f"the helper process {helper.pid} was killed; {result}")
+    helper.close()
+    return OWN_FAILURE if status is None else status
 
 
 class LeadClient:
-    """One run of `raftctl lead`: the connection to the supervisor, the signals, and the CMD process.
+    """The helper of one `raftctl lead`: the connection to the supervisor, the signals, and the CMD process.
 
-    `grace_ns` is the time between SIGTERM and SIGKILL. All work happens in callbacks of `loop`, which exit
-    the loop by raising an exception.
+    `grace_ns` is the time between SIGTERM and SIGKILL, and `channel` leads to `lead` itself. All work happens
+    in callbacks of `loop`, which exit the loop by raising an exception.
     """
 
-    def __init__(self, options: argparse.Namespace, grace_ns: int, loop: Loop) -> None:
+    def __init__(
+        self, options: argparse.Namespace, grace_ns: int, loop: Loop, channel: socket.socket
+    ) -> None:
         self._options = options
         self._grace_ns = grace_ns
         self._loop = loop
+        self._channel = channel
         self._paths: list[str] = []
         self._sock: socket.socket | None = None
         self._reader = ipc.MessageReader(ipc.TO_LEAD)
@@ -93,17 +118,10 @@ class LeadClient:
         self._timeout = self._wait_notice = Timer(lambda: None)
 
     def run(self) -> int:
-        """Wait for leadership, run CMD, and return the exit status. Always terminates CMD's session."""
-        self._loop.on_signal = self._receive_signal
-        # Leave signals alone that nohup or the like has ignored or blocked.
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-        self._loop.catch(
-            [
-                number
-                for number in FORWARDED_SIGNALS
-                if number not in blocked and signal.getsignal(number) != signal.SIG_IGN
-            ]
-        )
+        """Wait for leadership, run CMD, and return the exit status. Always terminates CMD's descendants."""
+        self._loop.on_signal = lambda number: reap_orphans(self._command.pid if self._command else 0)
+        self._loop.catch([signal.SIGCHLD])
+        self._loop.watch(self._channel, READ, self._receive_signal)
         if self._options.timeout is not None:
             self._timeout = self._loop.after(int(self._options.timeout * quantities.SECOND), self._time_out)
         try:
@@ -207,10 +225,17 @@ class LeadClient:
             if self._sock is sock:  # a handler may have lost the connection
                 self._handle(message)
 
-    def _receive_signal(self, number: int) -> None:
+    def _receive_signal(self) -> None:
+        data = self._channel.recv(_SIGNAL.size, socket.MSG_WAITALL)
+        if not data:
+            # `lead` was killed. The supervisor sends SIGTERM at EOF, and a second could cut a cleanup short.
+            is_signaled = self._is_running and self._sock is not None
+            self._disconnect()
+            raise _Done(self._terminate_command(is_signaled=is_signaled))
+        number, has_terminal = _SIGNAL.unpack(data)
         if self._is_running and self._command:
             self._command.forward(number)
-            if number == signal.SIGHUP and not _has_terminal():
+            if number == signal.SIGHUP and not has_terminal:
                 return  # without a terminal, SIGHUP means reload
         if number in EXIT_SIGNALS:
             if not self._is_running:
@@ -248,9 +273,12 @@ class LeadClient:
         sock = self._sock
         if self._command or sock is None:
             raise ProtocolError("unexpected request for a process from the daemon")
+        if process_groups.is_stopped(os.getppid()):  # a suspended job starts nothing
+            self._loop.after(_RETRY_NS, lambda: self._receive_prepare() if self._sock is sock else None)
+            return
         # The child closes the socket, because the supervisor relies on EOF to notice that this process died.
         try:
-            self._command = Prefork(self._options.cmd, (sock.fileno(),))
+            self._command = Prefork(self._options.cmd, (sock.fileno(), self._channel.fileno()))
             pidfd = linux.pidfd_open(self._command.pid)
         except OSError as error:
             raise RaftctlError(f"cannot fork: {reason(error)}") from None
@@ -270,14 +298,11 @@ class LeadClient:
             self._command.release(hook_environment(os.environ, message.hook_input))
 
     def _receive_finished(self, message: ipc.LeadFinished) -> None:
-        """Handle the exit of CMD's entire session."""
+        """Handle the end of CMD."""
         if self._command is None:
             return
-        command = self._command
-        self._command = None
         had_started = self._is_running
-        self._is_running = False
-        status = command.reap()
+        status = self._terminate_command()  # the supervisor may not have seen every descendant
         if had_started and not message.lost:
             raise _Done(status)
         if self._exit_status:
@@ -287,26 +312,16 @@ class LeadClient:
 
     # --- terminating CMD without the supervisor
 
-    def _terminate_command(self) -> int:
-        """Send the session SIGTERM, then SIGKILL after the grace period. Return CMD's exit status."""
+    def _terminate_command(self, *, is_signaled: bool = False) -> int:
+        """Send all descendants SIGTERM, then SIGKILL after the grace period. Return CMD's exit status."""
         if self._command is None:
             return 0
         command = self._command
         self._command = None
         self._is_running = False
-        results: list[str] = []  # "" on success, or why the group survived
-        with contextlib.closing(Loop()) as loop:  # signals and messages have to wait
-            Termination(
-                loop,
-                process_groups.of(command.pid),
-                self._grace_ns,
-                lambda: results.append(""),
-                results.append,
-                with_session=True,
-            )
-            loop.run(lambda: bool(results))
-        if results[0]:
-            output.report(f"process group {command.pid} {results[0]}")
+        problem = reaper.terminate(process_groups.of(command.pid), self._grace_ns, is_signaled=is_signaled)
+        if problem:
+            output.report(f"process group {command.pid} {problem}")
             return OWN_FAILURE
         return command.reap()
 

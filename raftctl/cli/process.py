@@ -20,7 +20,7 @@ import signal
 import socket
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Callable
 
 from raftctl.cli import output
 from raftctl.util import process_groups
@@ -55,7 +55,8 @@ class Prefork:
     def __init__(self, argv: Sequence[str], to_close: Iterable[int] = (), *, stdin: int = 0) -> None:
         """Fork. The child inherits all descriptors except those in `to_close`. Raises `OSError`."""
         # If SIGCHLD is ignored, the kernel reaps children itself: the status is lost, and the pid reused.
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
         def wait_and_exec(channel: socket.socket) -> int:
             os.dup2(stdin, 0)
@@ -101,13 +102,21 @@ class Prefork:
             others = [group for group in process_groups.session_groups(self.pid) if group != self.pid]
             process_groups.signal_groups(others, self._held_signals.pop())
 
-    def reap(self) -> int:
-        """Wait for the process to exit, and return its status as a shell would report it. Call this last."""
-        status = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
-        self._channel.close()
+    def exit_status(self) -> int:
+        """Wait for the process to exit, and return its status as a shell would report it."""
+        found = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
+        if found is None:
+            raise AssertionError("waitid returned without a child")
         if self._is_interrupted:
             return INTERRUPTED
-        return 128 - status if status < 0 else status
+        return found.si_status if found.si_code == os.CLD_EXITED else 128 + found.si_status
+
+    def reap(self) -> int:
+        """Return `exit_status`, and give up the pid. Call this last."""
+        status = self.exit_status()
+        os.waitpid(self.pid, 0)
+        self._channel.close()
+        return status
 
 
 class Waiter:
@@ -115,13 +124,21 @@ class Waiter:
 
     They are forwarded even while the caller blocks elsewhere, except those that nohup or the like has
     ignored. `received` is the latest one, or 0. `hint` is appended to the message about a long wait.
+    `on_wake` is called after each signal, including SIGCHLD.
     """
 
-    def __init__(self, command: Prefork, numbers: Iterable[int], hint: str = "") -> None:
+    def __init__(
+        self,
+        command: Prefork,
+        numbers: Iterable[int],
+        hint: str = "",
+        on_wake: Callable[[], None] = lambda: None,
+    ) -> None:
         """Raises `OSError`."""
         self._command = command
         self._numbers = [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
         self._hint = hint
+        self._on_wake = on_wake
         self.received = 0
         self._poll_s = _FIRST_POLL_S
         self._report_at_s: float | None = None
@@ -181,6 +198,7 @@ class Waiter:
         ready = select.select([self._wake_in, *others], [], [], None if span_s == math.inf else span_s)[0]
         if self._wake_in in ready:
             self._wake_in.recv(4096)
+            self._on_wake()
         return any(other in ready for other in others)
 
     def _report_long_wait(self) -> None:

@@ -8,7 +8,7 @@ import signal
 from raftctl.failover.model import Call, Completed, Exited
 from raftctl.resources.context import NodeContext
 from raftctl.resources.driver import Driver, Post
-from raftctl.util import process_groups
+from raftctl.util import descendants, process_groups
 from raftctl.util.errors import InvariantError
 from raftctl.util.process_groups import Termination
 from raftctl.util.process_id import Group
@@ -38,6 +38,7 @@ class OrphanDriver(Driver):
                     on_end=functools.partial(self._exited, group),
                     on_stuck=functools.partial(self._context.log.error, "process group %d %s", group.number),
                     with_session=True,
+                    detached=descendants.of_lead_command(group),
                 )
         self._complete_if_done()
 
@@ -49,6 +50,8 @@ class OrphanDriver(Driver):
         for group, termination in self._terminations.items():
             termination.cancel()
             process_groups.send_signal(group, signal.SIGKILL, with_session=True)
+            if process_groups.has_leader(group):
+                descendants.of_lead_command(group).kill()
 
     def _exited(self, group: Group) -> None:
         del self._terminations[group]

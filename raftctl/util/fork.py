@@ -1,4 +1,4 @@
-"""Forks a child that keeps running Python code: the VIP process, or a `lead` command before exec."""
+"""Forks a child that keeps running Python code: the VIP process, a helper, or a command before exec."""
 
 from __future__ import annotations
 

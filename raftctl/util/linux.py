@@ -20,6 +20,9 @@ F_SEAL_SEAL = 1
 F_SEAL_SHRINK = 2
 F_SEAL_GROW = 4
 TCP_NOTSENT_LOWAT = 25
+# From linux/prctl.h.
+_PR_SET_NAME = 15
+_PR_SET_CHILD_SUBREAPER = 36
 
 # System call numbers, for a C library without the function: glibc added memfd_create in 2.27, tgkill in 2.30
 # and the pidfd calls in 2.36. The key includes the word size, because uname(2) describes only the kernel.
@@ -67,6 +70,16 @@ def signal_thread(native_id: int, number: int) -> None:
     `signal.pthread_kill` may crash the process in that case.
     """
     _call("tgkill", os.getpid(), native_id, number)
+
+
+def set_child_subreaper(*, enabled: bool) -> None:
+    """Make this process the parent of its orphaned descendants (prctl(2), Linux 3.4). Not inherited."""
+    _call("prctl", _PR_SET_CHILD_SUBREAPER, int(enabled), 0, 0, 0)
+
+
+def set_process_name(name: str) -> None:
+    """Set the name that /proc/PID/comm shows, of up to 15 bytes (prctl(2)). Main thread only."""
+    _call("prctl", _PR_SET_NAME, os.fsencode(name), 0, 0, 0)
 
 
 def _call(name: str, *arguments: int | bytes) -> int:

@@ -4,7 +4,8 @@ A killed process stays in its group as a zombie until it is reaped, which in a c
 `killpg(pgid, 0)` alone cannot tell whether a group has exited.
 
 Signals also go to the groups of the leader's descendants, because `su -c` and sudo(8) start new groups.
-Descendants are found through their parents, so a program that has daemonized is missed.
+Descendants are found through their parents, so a program that has daemonized is missed, unless a subreaper
+has adopted it (`descendants.py`).
 
 The command of `lock` or `lead` also includes the rest of its session, because timeout(1) starts a new group
 that may outlive its parent. A session has the ID of its leader's group.
@@ -64,6 +65,39 @@ def describe(pid: int) -> Process:
     return Process(*(int(fields[index]) for index in (_PARENT, _GROUP, _SESSION, _START_TIME)))
 
 
+def parent(pid: int) -> int:
+    """Return the parent of `pid`, which may be a zombie, or 0 if the process is gone."""
+    try:
+        return int(_fields(str(pid))[_PARENT])
+    except OSError:
+        return 0
+
+
+def name(pid: int) -> str:
+    """Return the name of the process `pid`, or "" if it is gone."""
+    try:
+        with open(f"/proc/{pid}/comm", "rb") as file:
+            return os.fsdecode(file.read().rstrip(b"\n"))
+    except OSError:
+        return ""
+
+
+def owner(pid: int) -> int | None:
+    """Return the real uid of `pid`, or None if the process is gone."""
+    try:
+        return _users(pid)[0]
+    except OSError:
+        return None
+
+
+def is_stopped(pid: int) -> bool:
+    """Return True if a signal has stopped the process `pid`."""
+    try:
+        return _fields(str(pid))[_STATE] == b"T"
+    except OSError:
+        return False
+
+
 def started_at(group: Group) -> float:
     """Return the Unix time at which the group's leader started, by the current wall clock."""
     booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -114,21 +148,26 @@ def _targets(groups: Sequence[int], user: int) -> list[_Target]:
                 members[int(fields[_GROUP])].append(pid)
     targets: list[_Target] = []
     for group, pids in members.items():
-        allowed = [pid for pid in pids if _may_signal(user, pid)]
+        allowed = [pid for pid in pids if may_signal(user, pid)]
         targets += [(os.killpg, group)] if allowed == pids else [(os.kill, pid) for pid in allowed]
     return targets
 
 
-def _may_signal(user: int, pid: int) -> bool:
-    """Return True if `user` is the real or saved uid of `pid` (kill(2)), or the process is gone."""
+def may_signal(user: int, pid: int) -> bool:
+    """Return True if `user` is root or the real or saved uid of `pid` (kill(2)), or the process is gone."""
     try:
-        with open(f"/proc/{pid}/status", "rb") as file:
-            _, real, _, saved, _ = next(line for line in file if line.startswith(b"Uid:")).split()
+        return user == 0 or user in _users(pid)
     except (FileNotFoundError, ProcessLookupError):
         return True
     except OSError:
         return False
-    return user in (int(real), int(saved))
+
+
+def _users(pid: int) -> tuple[int, int]:
+    """Return the real and the saved uid of `pid`."""
+    with open(f"/proc/{pid}/status", "rb") as file:
+        _, real, _, saved, _ = next(line for line in file if line.startswith(b"Uid:")).split()
+    return int(real), int(saved)
 
 
 def descendant_groups(group: Group) -> list[Group]:
@@ -140,7 +179,7 @@ def _with_descendants(group: int, *, with_session: bool = False) -> list[int]:
     """Return `group` followed by the groups of its leader's descendants; see `send_signal`."""
     groups = {group: group, **(_session(group) if with_session else {})}  # by pid
     parents = list(groups)
-    find_children = _child_finder()
+    find_children = child_finder()
     while parents:
         for child in find_children(parents.pop()):
             if child not in groups:
@@ -166,7 +205,7 @@ def _session(session: int) -> dict[int, int]:
     return found
 
 
-def _child_finder() -> Callable[[int], list[int]]:
+def child_finder() -> Callable[[int], list[int]]:
     """Return a function from a pid to its children's pids, for one walk of the process tree."""
     if os.path.exists(_CHILDREN.format(pid="self", thread=os.getpid())):
         return _read_children
@@ -227,11 +266,7 @@ def live_groups(groups: Iterable[int]) -> list[int]:
 
 def members(session: int) -> dict[int, str]:
     """Return the name of each process in `session` that is not a zombie, by pid."""
-    found = {}
-    for pid in _session(session):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:  # it may exit
-            found[pid] = os.fsdecode(file.read().rstrip(b"\n"))
-    return found
+    return {pid: found for pid in _session(session) if (found := name(pid))}
 
 
 def _exists(group: int) -> bool:
@@ -294,6 +329,14 @@ class Scheduler(Protocol):
     def after(self, span_ns: int, callback: Callable[[], None]) -> Any: ...
 
 
+class Detached(Protocol):
+    """The processes that may have left a group's session and tree; see `descendants.Descendants`."""
+
+    def groups(self) -> list[int]: ...
+    def have_exited(self) -> bool: ...
+    def kill(self, user: int) -> None: ...
+
+
 class Termination:
     """Stops a group with SIGTERM, then SIGKILL after a grace period. Event loop thread only.
 
@@ -312,15 +355,23 @@ class Termination:
         *,
         user: int = 0,
         with_session: bool = False,
+        detached: Detached | None = None,
+        is_signaled: bool = False,
     ) -> None:
-        """A `grace_ns` of 0 skips SIGTERM. For `user` and `with_session`, see `send_signal`."""
+        """For `user` and `with_session`, see `send_signal`. The `detached` processes count as the group's.
+
+        SIGTERM is skipped if `grace_ns` is 0, or if `is_signaled` says that another process sends it.
+        """
+        self._detached = detached
         self._session = group.number if with_session else None
         self._user = user
         self._loop = loop
         self._on_end = on_end
         self._on_stuck = on_stuck
         self._groups = _with_descendants(group.number, with_session=with_session)
-        if grace_ns:
+        if detached:
+            self._groups = list(dict.fromkeys(self._groups + detached.groups()))
+        if grace_ns and not is_signaled:
             signal_groups(self._groups, signal.SIGTERM, user)
         self.kill_at = loop.now() + grace_ns
         self._kill_timer = loop.at(self.kill_at, self._kill)
@@ -338,7 +389,9 @@ class Termination:
     def _new_groups(self) -> list[int]:
         """Return the groups that the session has gained, for example in a handler of SIGTERM."""
         found = session_groups(self._session) if self._session else []
-        return [group for group in found if group not in self._groups]
+        found += self._detached.groups() if self._detached else []
+        known = set(self._groups)
+        return [group for group in dict.fromkeys(found) if group not in known]
 
     def _kill(self) -> None:
         self._groups += self._new_groups()
@@ -346,6 +399,11 @@ class Termination:
         who = f"user {self._user}" if self._user else "the daemon's user"
         why = "survived SIGKILL (stuck in disk or network I/O?)" if delivered else f"can't be killed by {who}"
         self._kill_timer = self._loop.after(KILL_TIMEOUT_NS, lambda: self._on_stuck(why))
+        if self._detached:
+            # Look soon for what was forked meanwhile, and not only after the backoff.
+            self._poll_timer.cancel()
+            self._poll_ns = _FIRST_POLL_NS
+            self._poll_timer = self._loop.after(_FIRST_POLL_NS, self._poll)
 
     def poll(self) -> None:
         """Poll now and reset the backoff. Call when the leader exits, as the rest usually follow."""
@@ -356,10 +414,15 @@ class Termination:
     def _poll(self) -> None:
         self._groups = live_groups(self._groups)
         new = self._new_groups()
-        if new and self._loop.now() >= self.kill_at:
+        is_killing = self._loop.now() >= self.kill_at
+        if new and is_killing:
             signal_groups(new, signal.SIGKILL, self._user)
         self._groups += new
-        if not self._groups:
+        if self._detached and is_killing and (new or not self._groups):
+            # What is left forks faster than its groups can be found.
+            self._detached.kill(self._user)
+            self._poll_ns = _FIRST_POLL_NS
+        if not self._groups and (self._detached is None or self._detached.have_exited()):
             self.cancel()
             self._on_end()
             return

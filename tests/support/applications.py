@@ -9,7 +9,7 @@ import signal
 import subprocess
 
 from support import application
-from support.cluster import NEVER_S, PROGRAM, WAIT_TIMEOUT_S, Cluster, processes, wait_for
+from support.cluster import NEVER_S, PROGRAM, WAIT_TIMEOUT_S, Cluster, freeze, processes, wait_for
 
 # When a node starts, `follower` usually has nothing to stop, so skip starting Python.
 HOOK = """#!/bin/sh
@@ -172,8 +172,24 @@ class LeadCluster(HookCluster):
 
     def pid(self, host):
         """Return the PID of CMD on `host`. Matches by parent, because the argv of `lead` contains CMD too."""
+        helper = self.helper(host)
+        (pid,) = (process.pid for process in processes() if process.parent == helper)
+        return pid
+
+    def helper(self, host):
+        """Return the PID of the helper process of `lead` on `host`."""
         (pid,) = (process.pid for process in processes() if process.parent == self.leads[host].pid)
         return pid
+
+    def kill_lead_and_helper(self, host, meanwhile):
+        """Call `meanwhile`, and then kill both. Neither reacts to any of it."""
+        pids = (self.leads[host].pid, self.helper(host))
+        for pid in pids:
+            freeze(pid)
+        meanwhile()
+        for pid in reversed(pids):
+            os.kill(pid, signal.SIGKILL)
+        self.leads[host].wait(WAIT_TIMEOUT_S)
 
     def lead_stderr(self, host):
         with open(os.path.join(host.directory, "lead"), encoding="utf-8") as file:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-
 import pytest
 from support.applications import LeadCluster
 from support.cluster import has_exited, wait_for
@@ -80,10 +78,7 @@ def test_p6_command_orphaned_during_a_pause_is_stopped_before_the_next_starts(wo
     first = world.wait_healthy()
     pid = world.pid(first)
     assert first.raftctl("pause").returncode == 0
-    world.leads[first].send_signal(signal.SIGSTOP)
-    first.kill()
-    world.leads[first].kill()
-    world.leads[first].wait(20)
+    world.kill_lead_and_helper(first, first.kill)
     first.start()
     world.wait_for_leader(first)
     world.serve(first)

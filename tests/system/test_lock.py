@@ -8,7 +8,9 @@ import signal
 
 import pytest
 from support.cluster import WAIT_TIMEOUT_S, Cluster, has_exited, wait_for
+from support.daemons import Daemon
 
+from raftctl.util import process_groups
 from raftctl.util.exit_status import INTERRUPTED_BY_CLUSTER
 
 # For tests that wait for the lock to expire.
@@ -182,6 +184,62 @@ def test_command_and_its_descendants_are_gone_before_the_takeover_if_the_daemon_
         assert holder.wait(WAIT_TIMEOUT_S) == INTERRUPTED_BY_CLUSTER
     finally:
         host.start()
+
+
+@pytest.fixture
+def daemon(tmp_path):
+    with contextlib.closing(Daemon(tmp_path)) as made:
+        yield made
+
+
+# Fails if the daemon is running.
+NO_DAEMON = "flock -n alive true"
+
+
+@pytest.mark.parametrize(
+    "victim, number, manner",
+    [
+        ("lock", signal.SIGKILL, "obey"),
+        ("lock", signal.SIGKILL, "hop"),
+        ("lock", signal.SIGSTOP, "ignore"),
+        ("enforcer", signal.SIGKILL, "obey"),
+        ("enforcer", signal.SIGKILL, "hop"),
+    ],
+)
+def test_daemon_is_gone_before_the_takeover_of_a_lost_lock(cluster, job, daemon, victim, number, manner):
+    holder = job.start(cluster.hosts[0], daemon.script(manner), *SHORT_TTL)
+    job.pids = [daemon.wait_until_started()[0]]
+    os.kill(holder.pid if victim == "lock" else job.enforcer(holder), number)
+    assert job.run(cluster.hosts[1], NO_DAEMON) == 0
+    assert manner == "hop" or daemon.signals() == ["TERM"]
+
+
+def test_daemon_is_gone_if_the_lock_is_lost_while_the_enforcer_is_stopped(cluster, job, daemon):
+    host = cluster.hosts[0]
+    holder = job.start(host, daemon.script("obey"))
+    job.pids = [daemon.wait_until_started()[0]]
+    os.kill(job.enforcer(holder), signal.SIGSTOP)
+    assert host.raftctl("del", f"raftctl/lock/{job.name}").returncode == 0
+    assert holder.wait(WAIT_TIMEOUT_S) == INTERRUPTED_BY_CLUSTER
+    assert not daemon.is_running() and daemon.has_cleaned_up()
+
+
+def test_daemon_outlives_a_normal_exit_and_does_not_hold_the_lock(cluster, job, daemon):
+    assert job.run(cluster.hosts[0], daemon.script("obey", "exit 3")) == 3
+    assert job.run(cluster.hosts[1], NO_DAEMON + " || exit 7", "-n") == 7
+    assert not (job.directory / "signals").exists()
+
+
+def test_exit_is_noticed_although_the_enforcer_was_stopped(cluster, job):
+    holder = job.hold(cluster.hosts[0], "echo $$ > pids; exec sleep 600", *SHORT_TTL)
+    os.kill(job.enforcer(holder), signal.SIGSTOP)
+    os.kill(job.pids[0], signal.SIGUSR1)
+    assert holder.wait(WAIT_TIMEOUT_S) == 128 + signal.SIGUSR1
+
+
+def test_orphans_are_reaped_while_the_command_runs(cluster, job):
+    job.hold(cluster.hosts[0], "echo $$ $(setsid true & echo $!) > pids; exec sleep 600")
+    wait_for(lambda: not process_groups.parent(job.pids[1]), "the orphan is reaped")
 
 
 def test_holder_and_waiter_survive_a_leader_change(cluster, job):

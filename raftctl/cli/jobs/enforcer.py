@@ -1,7 +1,11 @@
-"""The enforcer of `raftctl lock`: a process that kills the command unless the lock is renewed in time.
+"""The enforcer of `raftctl lock`: a process that runs the command, and kills it unless the lock is renewed.
 
 It depends on neither the daemon nor the `lock` process, which may be killed or stopped. It receives the send
 time of each successful renewal over a socket, and treats the end of that stream as the loss of the lock.
+
+It sends the command's group, and starts the command at the first renewal. If the command's session exits
+under the lock, it sends the exit status, and leaves any other descendants running. Otherwise it closes the
+socket and terminates all descendants.
 """
 
 from __future__ import annotations
@@ -9,91 +13,127 @@ from __future__ import annotations
 import contextlib
 import os
 import select
-import signal
 import socket
 import struct
+from collections.abc import Mapping, Sequence
 
+from raftctl.cli import reaper
+from raftctl.cli.process import Prefork, Waiter
 from raftctl.kv.locks import LockRecord
-from raftctl.util import clock
-from raftctl.util.event_loop import Loop
-from raftctl.util.fork import fork
-from raftctl.util.instants import Instant
-from raftctl.util.process_groups import Termination
+from raftctl.util import clock, process_groups
+from raftctl.util.descendants import reap_orphans
+from raftctl.util.exit_status import DONE, OWN_FAILURE
+from raftctl.util.instants import LONG_AGO, Instant
 from raftctl.util.process_id import Group
 
-_READY = b"."
-_RENEWAL = struct.Struct("qq")
+_GROUP = struct.Struct("qq")
+# A signal to forward, or 0 and the send time of a renewal.
+_MESSAGE = struct.Struct("qqq")
 # The timeout of `select` does not count a suspend, so the deadline is checked at least this often.
 _MAX_SLEEP_S = 0.25
+_DAEMON_HINT = "use kill to end the wait, or setsid to start a daemon outside the lock"
 
 
 class Enforcer:
-    """The `lock` process's handle. It becomes readable when the enforcer fires or dies. Main thread only."""
+    """The `lock` process's handle. `group` is that of the command. Main thread only."""
 
-    def __init__(self, group: Group, record: LockRecord, renewed: Instant) -> None:
-        """Fork the enforcer for `group`. Raises `OSError`."""
-        self._pid, self._channel = fork(lambda channel: _watch(channel, group, record, renewed))
-        # Until it has its own session, a signal to our process group would kill or stop it too.
-        self._channel.recv(len(_READY))
+    def __init__(
+        self, argv: Sequence[str], environment: Mapping[str, str], record: LockRecord, renewed: Instant
+    ) -> None:
+        """Fork the enforcer. It executes `argv` after the first `renew`. Raises `OSError`."""
+        self._record = record
+        self._renewed = renewed
+        self._helper = reaper.Reaper(
+            "lock", lambda channel: _run(channel, argv, environment, record, renewed)
+        )
+        data = self._helper.channel.recv(_GROUP.size, socket.MSG_WAITALL)
+        if not data:
+            number = self._helper.wait() or 0
+            self._helper.close()
+            raise OSError(number, os.strerror(number) if number else "the helper process was killed")
+        self.group = Group(*_GROUP.unpack(data))
 
-    def fileno(self) -> int:
-        return self._channel.fileno()
-
-    @property
-    def has_fired(self) -> bool:
-        return bool(select.select([self], [], [], 0)[0])
+    def forwarding_signals(self) -> contextlib.AbstractContextManager[None]:
+        return self._helper.forwarding(lambda number: _MESSAGE.pack(number, *LONG_AGO))
 
     def renew(self, sent: Instant) -> None:
-        # If the enforcer has died, `has_fired` shows that.
-        with contextlib.suppress(OSError):
-            self._channel.send(_RENEWAL.pack(*sent), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+        self._renewed = sent
+        self._helper.send(_MESSAGE.pack(0, *sent))
+        self._helper.resume()
 
-    def finish(self) -> None:
-        """Make the enforcer terminate the session now, and wait until it has exited.
+    def wait(self, timeout_s: float) -> bool:
+        """Return True once the session has exited, or the enforcer has fired or died; False on timeout."""
+        is_over = bool(select.select([self._helper.channel], [], [], timeout_s)[0])
+        if not is_over:
+            reap_orphans(self._helper.pid)
+        return is_over
 
-        It is not killed: if it has fired, only it still knows the groups of the command's descendants.
+    def finish(self) -> tuple[int | None, str]:
+        """Terminate the command, unless its session has exited under the lock.
+
+        Return its exit status in that case and otherwise None, and "" or why a process is left.
         """
-        self._channel.close()
-        os.kill(self._pid, signal.SIGCONT)
-        os.waitpid(self._pid, 0)
+        self._helper.channel.shutdown(socket.SHUT_WR)
+        is_done = self._helper.wait() == DONE
+        data = b""
+        with contextlib.suppress(ConnectionResetError):  # it has exited with unread messages
+            data = self._helper.channel.recv(1)
+        problem = "" if is_done or data else _terminate(self.group, self._record, self._renewed)
+        self._helper.close()
+        return data[0] if data else None, problem
 
 
-def _watch(channel: socket.socket, group: Group, record: LockRecord, renewed: Instant) -> int:
-    # Stopping a service, or `pkill raftctl`, signals the enforcer together with the `lock` process.
-    for number in (
-        signal.SIGHUP,
-        signal.SIGINT,
-        signal.SIGQUIT,
-        signal.SIGTERM,
-        signal.SIGUSR1,
-        signal.SIGUSR2,
-    ):
-        signal.signal(number, signal.SIG_IGN)
-    with contextlib.suppress(ConnectionError):  # the `lock` process has died
-        channel.send(_READY, socket.MSG_NOSIGNAL)
+def _run(
+    channel: socket.socket,
+    argv: Sequence[str],
+    environment: Mapping[str, str],
+    record: LockRecord,
+    renewed: Instant,
+) -> int:
+    """Return DONE unless a process has survived SIGKILL, or the errno if the command cannot be forked."""
+    try:
+        command = Prefork(argv, (channel.fileno(),))
+        waiter = Waiter(command, (), _DAEMON_HINT, on_wake=lambda: reap_orphans(command.pid))
+    except OSError as error:
+        return error.errno or OWN_FAILURE
+    group = process_groups.of(command.pid)
+    is_released = False
+
+    def left_s() -> float:
+        return clock.now().left_within(renewed.plus(record.terminate_ns)) / 1e9
+
+    with waiter, contextlib.suppress(ConnectionError):  # the `lock` process has died
+        channel.send(_GROUP.pack(*group), socket.MSG_NOSIGNAL)
         while True:
-            left_s = clock.now().left_within(renewed.plus(record.terminate_ns)) / 1e9
-            if select.select([channel], [], [], min(left_s, _MAX_SLEEP_S))[0]:
-                data = channel.recv(_RENEWAL.size, socket.MSG_WAITALL)
-                if len(data) < _RENEWAL.size:
+            is_over = waiter.wait_for_session(min(left_s(), _MAX_SLEEP_S), channel)
+            if select.select([channel], [], [], 0)[0]:
+                data = channel.recv(_MESSAGE.size, socket.MSG_WAITALL)
+                if len(data) < _MESSAGE.size:
                     break
-                renewed = Instant(*_RENEWAL.unpack(data))
-            elif not left_s:
+                number, *sent = _MESSAGE.unpack(data)
+                if number:
+                    command.forward(number)
+                    continue
+                renewed = Instant(*sent)
+                if left_s() and not is_released:
+                    is_released = True
+                    command.release(environment)
+            elif not left_s():
                 break
+            elif is_over:
+                channel.send(bytes([command.exit_status()]), socket.MSG_NOSIGNAL)
+                command.reap()
+                return DONE
     channel.close()
-    terminate(group, record, renewed)
-    return 0
+    if _terminate(group, record, renewed):
+        return OWN_FAILURE
+    command.reap()
+    return DONE
 
 
-def terminate(group: Group, record: LockRecord, renewed: Instant) -> str:
-    """Terminate the session of `group`, with SIGKILL before the lock can expire. Return "", or why not."""
+def _terminate(group: Group, record: LockRecord, renewed: Instant) -> str:
+    """Terminate the command's descendants, with SIGKILL before the lock can expire. Return "", or why not."""
     grace_ns = min(
         clock.now().left_within(renewed.plus(record.kill_ns)), record.kill_ns - record.terminate_ns
     )
-    results: list[str] = []
-    with contextlib.closing(Loop()) as loop:
-        Termination(
-            loop, group, grace_ns, lambda: results.append(""), results.append, with_session=True
-        ).poll()
-        loop.run(lambda: bool(results))
-    return results[0]
+    return reaper.terminate(group, grace_ns)

@@ -1,6 +1,7 @@
 """`lock`: a cluster-wide flock(1). The rules are in `kv/locks.py`, and `enforcer.py` enforces the deadline.
 
-Invariant: *the command's session is gone before the lock is released or expires.*
+Invariant: *the command's session is gone before the lock is released, and all its descendants are gone before
+the lock expires.*
 """
 
 from __future__ import annotations
@@ -15,11 +16,10 @@ from typing import NamedTuple
 from raftctl import client
 from raftctl.cli import output
 from raftctl.cli.jobs.common import JobError, Outage, check_arguments, check_command, decode, encode, explain
-from raftctl.cli.jobs.enforcer import Enforcer, terminate
-from raftctl.cli.process import FORWARDED_SIGNALS, Prefork, Waiter
+from raftctl.cli.jobs.enforcer import Enforcer
 from raftctl.client import DEFAULT_TIMEOUT_S, Client, CompareFailed, Unavailable
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
-from raftctl.util import clock, process_groups
+from raftctl.util import clock
 from raftctl.util.errors import OutcomeUnknown, RaftctlError, UsageError
 from raftctl.util.exit_status import DONE, INTERRUPTED_BY_CLUSTER
 from raftctl.util.fs import reason
@@ -27,7 +27,6 @@ from raftctl.util.instants import LONG_AGO
 
 _RETRY_S = 0.1
 _MIN_TTL_S = 1.0
-_DAEMON_HINT = "use kill to end the wait, or setsid to start a daemon outside the lock"
 
 
 def run(options: argparse.Namespace) -> int:
@@ -146,44 +145,33 @@ class _Lock:
 
 def _run_command(lock: _Lock, argv: list[str]) -> int:
     """Run the command under the enforcer, renewing the lock until its session is empty."""
-    token = lock.revision
+    environment = {**os.environ, "RAFTCTL_LOCK": lock.name, "RAFTCTL_LOCK_TOKEN": str(lock.revision)}
     try:
-        command = Prefork(argv)
-        group = process_groups.of(command.pid)
-        enforcer = Enforcer(group, lock.record, lock.renewed)
-        waiter = Waiter(command, FORWARDED_SIGNALS, _DAEMON_HINT)
+        enforcer = Enforcer(argv, environment, lock.record, lock.renewed)
     except OSError as error:
         raise JobError(f"cannot fork: {reason(error)}") from None
     # From here on the enforcer kills the process at the deadline, whether or not it has executed CMD.
     lock.may_release = False
-    with waiter:
-        if lock.is_valid(lock.record.terminate_ns) and not enforcer.has_fired:
-            command.release({**os.environ, "RAFTCTL_LOCK": lock.name, "RAFTCTL_LOCK_TOKEN": str(token)})
-        is_lost = not _hold(lock, waiter, enforcer)
-    # Reaping first lets `terminate` see at once that the session is empty.
-    status = INTERRUPTED_BY_CLUSTER if is_lost else command.reap()
-    enforcer.finish()
-    # The session is gone by now, unless it is stuck or the enforcer was killed.
-    problem = terminate(group, lock.record, lock.renewed)
+    with enforcer.forwarding_signals():
+        _hold(lock, enforcer)
+        status, problem = enforcer.finish()
     if problem:
-        raise JobError(f"process group {group.number} {problem}; {lock.name} will expire while it runs")
+        group = enforcer.group.number
+        raise JobError(f"process group {group} {problem}; {lock.name} will expire while it runs")
     lock.may_release = lock.is_valid(lock.record.terminate_ns)
-    if is_lost:
-        command.reap()
+    if status is None:
         output.report(f"lost the lock {lock.name} and terminated {argv[0]}; see: raftctl status")
+        return INTERRUPTED_BY_CLUSTER
     return status
 
 
-def _hold(lock: _Lock, waiter: Waiter, enforcer: Enforcer) -> bool:
-    """Renew the lock until the session is empty. Return False if the lock was lost first."""
-    while lock.is_valid(lock.record.terminate_ns) and not enforcer.has_fired:
-        due_s = clock.now().left_within(lock.renewed.plus(lock.record.renew_ns)) / 1e9
-        if waiter.wait_for_session(due_s or _RETRY_S, enforcer):
-            return not enforcer.has_fired
-        if not lock.renew():
-            return False
+def _hold(lock: _Lock, enforcer: Enforcer) -> None:
+    """Renew the lock until the session is empty or the lock is lost."""
+    while lock.is_valid(lock.record.terminate_ns):
         enforcer.renew(lock.renewed)
-    return False
+        due_s = clock.now().left_within(lock.renewed.plus(lock.record.renew_ns)) / 1e9
+        if enforcer.wait(due_s or _RETRY_S) or not lock.renew():
+            return
 
 
 class _Row(NamedTuple):

@@ -5,20 +5,19 @@ from __future__ import annotations
 import errno
 import math
 import os
-import signal
+import posix
 import types
 
 import pytest
-from support.cluster import wait_for
+from support.cluster import has_exited, wait_for
 
 from raftctl.cli.commands import parse
 from raftctl.cli.jobs import common, enforcer, lock
 from raftctl.cli.jobs.common import JobError, encode
-from raftctl.cli.process import Prefork
 from raftctl.client import CompareFailed, Item, KeySnapshot, Unavailable
 from raftctl.kv.locks import LOCK_PREFIX, LockRecord
 from raftctl.net.protocol import CommandError
-from raftctl.util import clock, process_groups
+from raftctl.util import clock
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import OutcomeUnknown, Unreachable
 from raftctl.util.exit_status import COMMAND_NOT_FOUND, OWN_FAILURE
@@ -171,24 +170,20 @@ def test_only_a_successful_renewal_moves_the_deadline_of_the_enforcer(cluster, o
     assert ours.acquire(0)
     getattr(cluster, failure).extend([lambda: None, *[lose_reply] * 1000])
     sent = []
-    guard = types.SimpleNamespace(has_fired=False, renew=sent.append)
-    waiter = types.SimpleNamespace(wait_for_session=lambda timeout_s, guard: cluster.sleep(timeout_s))
-    assert not lock._hold(ours, waiter, guard)
+    lock._hold(ours, types.SimpleNamespace(renew=sent.append, wait=cluster.sleep))
     assert cluster.now_s > 1007
-    assert {instant.boot for instant in sent} == {1001 * SECOND}
+    assert {instant.boot for instant in sent} == {1000 * SECOND, 1001 * SECOND}
 
 
-def test_enforcer_counts_from_when_a_renewal_was_sent_and_not_from_when_it_hears_of_it():
+def test_enforcer_counts_from_when_a_renewal_was_sent_and_not_from_when_it_hears_of_it(tmp_path):
     record = OTHER._replace(ttl_ms=3_600_000)
-    command = Prefork(["true"])
-    guard = enforcer.Enforcer(process_groups.of(command.pid), record, clock.now())
+    guard = enforcer.Enforcer(["touch", str(tmp_path / "ran")], os.environ.copy(), record, clock.now())
     try:
         guard.renew(clock.now().plus(-record.terminate_ns))
-        wait_for(command.has_exited, "the enforcer terminates the command")
+        wait_for(lambda: has_exited(guard.group.number), "the enforcer terminates the command")
     finally:
-        guard.finish()
-        status = command.reap()
-    assert status == 128 + signal.SIGTERM
+        result = guard.finish()
+    assert result == (None, "") and not (tmp_path / "ran").exists()
 
 
 def test_former_holder_neither_renews_nor_releases_the_lock_of_another(cluster, ours):
@@ -237,11 +232,13 @@ def test_writes_that_are_too_slow_for_the_ttl_never_start_the_command(cluster):
     assert cluster.item is None
 
 
-def test_failed_fork_releases_the_lock(cluster, monkeypatch):
+@pytest.mark.parametrize("where", [(os, "fork"), (enforcer, "Prefork")], ids=["enforcer", "command"])
+def test_failed_fork_releases_the_lock(cluster, monkeypatch, where):
     def fail(*_):
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    monkeypatch.setattr(lock, "Prefork", fail)
+    monkeypatch.setattr(os, "fork", posix.fork)
+    monkeypatch.setattr(*where, fail)
     assert run() == OWN_FAILURE
     assert cluster.revision and cluster.item is None
 
