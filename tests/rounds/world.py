@@ -12,6 +12,7 @@ from support.applications import HookCluster
 from support.cluster import Host, has_exited, wait_for
 from support.namespaces import Network
 
+from raftctl.util import process_groups
 from rounds import timeline
 from rounds.service import Service
 
@@ -92,10 +93,11 @@ class World(HookCluster):
         return [pid for pid in found if pid and not has_exited(pid)]
 
     def application_pids(self, host: Host) -> list[int]:
-        """Return the PIDs of the application, including a child of `lead` that is about to exec it."""
+        """Return the PIDs of the application, without `lead` and its helper process."""
         if host in self.services:
             service = self.services[host]
-            return [pid for pid in service.pids() if pid != service.pid]
+            pids = [pid for pid in service.pids() if pid != service.pid]
+            return [pid for pid in pids if not process_groups.name(pid).startswith("reaper/")]
         with (
             contextlib.suppress(FileNotFoundError, ValueError),
             open(application.pid_file(self.directory, str(host.port)), encoding="ascii") as file,
