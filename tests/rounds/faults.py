@@ -12,7 +12,7 @@ from random import Random
 from typing import Callable, NamedTuple
 
 from support import application
-from support.cluster import Host, processes, wait_for
+from support.cluster import Host, wait_for
 
 from rounds.world import World, send
 
@@ -123,9 +123,7 @@ def stop_lead(world: World, host: Host, rng: Random) -> None:
 
 def kill_lead_and_supervisor(world: World, host: Host, rng: Random) -> None:
     """The node must kill the process group recorded in the lease state."""
-    leads = world.lead_pids(host)
-    helpers = [process.pid for process in processes() if process.parent in leads]
-    pids = [host.supervisor.pid, *leads, *helpers]
+    pids = [host.supervisor.pid, *world.lead_pids(host), *world.helper_pids(host)]
     send(pids, signal.SIGSTOP)
     send(pids, signal.SIGKILL)
     host.supervisor.wait(20)

@@ -89,15 +89,14 @@ class World(HookCluster):
         assert host.supervisor is not None
         found = [host.supervisor.pid, host.request("state").get("pid"), *self.application_pids(host)]
         if host in self.services:
-            found.append(self.services[host].pid)
+            found += [self.services[host].pid, *self.helper_pids(host)]
         return [pid for pid in found if pid and not has_exited(pid)]
 
     def application_pids(self, host: Host) -> list[int]:
         """Return the PIDs of the application, without `lead` and its helper process."""
         if host in self.services:
             service = self.services[host]
-            pids = [pid for pid in service.pids() if pid != service.pid]
-            return [pid for pid in pids if not process_groups.name(pid).startswith("reaper/")]
+            return list(set(service.pids()) - {service.pid, *self.helper_pids(host)})
         with (
             contextlib.suppress(FileNotFoundError, ValueError),
             open(application.pid_file(self.directory, str(host.port)), encoding="ascii") as file,
@@ -147,6 +146,10 @@ class World(HookCluster):
         """Return the PID of `raftctl lead` in a list, which is empty between restarts."""
         pid = self.services[host].pid
         return [pid] if pid else []
+
+    def helper_pids(self, host: Host) -> list[int]:
+        """Return the PIDs of the helper of `raftctl lead`, and of its child if that has not executed yet."""
+        return [pid for pid in self.services[host].pids() if process_groups.name(pid).startswith("reaper/")]
 
     def fail_check(self, host: Host) -> None:
         open(self._sick(host), "w", encoding="ascii").close()
