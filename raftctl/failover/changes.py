@@ -174,6 +174,10 @@ class InPlaceChanges:
         if self.phase is ChangePhase.REMOVAL_FAILED:
             self._fire(ChangeTrigger.RELOAD)
 
+    def on_running_part(self, unit: Resource) -> None:
+        """Treat `unit` as new, because it has gained a part that was already running."""
+        self.new_units = tuple(dict.fromkeys((*self.new_units, unit)))
+
     def on_managed(self, resource: Resource) -> None:
         """Note that the controller has started or stopped `resource`."""
         self.new_units = tuple(each for each in self.new_units if each != resource)

@@ -324,6 +324,12 @@ class Restarting(NamedTuple):
     restarts: int = 0
 
 
+class PartRunning(NamedTuple):
+    """A part of the stopped unit `name` is active. Each poll repeats this."""
+
+    name: str
+
+
 class HealthChanged(NamedTuple):
     """`source`, such as a check, has a new `problem`, or none. An optional one only lowers the preference.
 
@@ -398,6 +404,7 @@ Event = Union[
     StopTimeoutChanged,
     JournalWritten,
     Restarting,
+    PartRunning,
     WatchdogArmed,
 ]
 
