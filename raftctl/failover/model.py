@@ -324,6 +324,10 @@ class Restarting(NamedTuple):
     restarts: int = 0
 
 
+class StopConfirmed(NamedTuple):
+    """An operator vouches for a failed stop on this host, for which the cluster is not waiting."""
+
+
 class PartRunning(NamedTuple):
     """A part of the stopped unit `name` is active. Each poll repeats this."""
 
@@ -392,6 +396,7 @@ Event = Union[
     Recover,
     NodeReady,
     Reload,
+    StopConfirmed,
     Shutdown,
     Signal,
     Completed,

@@ -188,7 +188,7 @@ class Operator:
                 continue
             self._next_confirmation = world.now + 300 * MS
             world.transfers.request(host.process, host.address, RequestKind.FENCED)
-            host.supervisor.reload()  # for a cluster that had moved on before the failure was reported
+            host.supervisor.confirm_stop()
 
     def replace(self, rng: Rng) -> None:
         """Replace the disk of a host that the quorum does not need."""

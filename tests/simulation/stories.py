@@ -259,6 +259,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
         _CHECK._replace(argv=("/ping",))
     ),
     "operator removes the monitor on HOST": lambda host: host.file.apply_monitors(),
+    "operator confirms the stop on HOST": lambda host: host.supervisor.confirm_stop(),
     "operator reloads HOST": lambda host: host.supervisor.reload(),
     "operator configures RESOURCES on HOST": lambda host, *names: host.file.apply(names),
     "operator configures no resources on HOST": lambda host: host.file.apply(()),

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl.cluster.requests import NodeResponse, RequestKind
+from raftctl.failover.model import Report
 from raftctl.kv.takeover_record import Pause
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
@@ -35,15 +36,18 @@ class Node:
         self.submitted = []
         self.calls = []
         self.notes = []
+        self.notified = []
+        self.resources = Report()
         self.latest = SimpleNamespace(
             view=SimpleNamespace(role=role, configuration=MEMBERS, removed=ORIGIN),
             leader_address="tcp://h1:1",
             pause=Pause(),
             wait=None,
+            last_record=None,
             runs_at="tcp://h1:1",
         )
         self.drain = DrainMarker(str(directory))
-        self.actions = CommandHandlers(self, self, self, None, self, None, None)
+        self.actions = CommandHandlers(self, self, self, None, self, None, self.notified.append)
 
     def post(self, item):
         if not hasattr(item, "kind"):

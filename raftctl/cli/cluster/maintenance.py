@@ -126,7 +126,7 @@ def fence(options: argparse.Namespace) -> int:
     reply = client.find_any(options).call(actions.FENCED, FencedRequest(options.name), options.timeout)
     output.show(
         reply,
-        f"confirmed that the resources have stopped on {options.name}; the leader will start them, and "
+        f"confirmed that the resources have stopped on {options.name}; the leader may start them, and "
         f"{options.name} may lead again if it is up",
         as_json=options.json,
     )

@@ -20,6 +20,8 @@ from raftctl.cluster.requests import (
     refuse,
 )
 from raftctl.cluster.switchover import encode_transfer
+from raftctl.failover.causes import Cause, Reason
+from raftctl.failover.model import Report, StopConfirmed
 from raftctl.kv.takeover_record import Pause, decode
 from raftctl.net.dialer import DialFailure
 from raftctl.net.probe import ProbeResult
@@ -427,6 +429,25 @@ def test_p8_malformed_forwarded_action_leaks_no_state(cluster):
             cluster.world.instant, "tcp://h:2", bytes(7) + bytes([7, RequestKind.REMOTE_ACTION]) + b"x"
         )
     assert not requests._open
+
+
+@pytest.mark.parametrize(
+    ("member", "last_index", "reason", "is_local"),
+    [
+        ("h1", 9, Reason.STOP_UNVERIFIABLE, True),
+        ("h2", 9, Reason.STOP_UNVERIFIABLE, False),
+        ("h1", 7, Reason.STOP_UNVERIFIABLE, False),
+        ("h1", 9, Reason.STOP_FAILED, False),
+    ],
+)
+def test_p6_a_host_confirms_its_own_stop_once_the_cluster_has_moved_on(
+    tmp_path, member, last_index, reason, is_local
+):
+    node = Node(tmp_path, fenced=NodeResponse(None, 0, None))
+    node.resources = Report(record=7, stop_error=Cause(reason))
+    node.latest.last_record = SimpleNamespace(index=last_index, done=False)
+    node.request("fenced", member=member)
+    assert (node.notified, len(node.submitted)) == (([StopConfirmed()], 0) if is_local else ([], 1))
 
 
 def test_p6_fence_confirmation_is_sent_to_the_leader_with_the_address(tmp_path):

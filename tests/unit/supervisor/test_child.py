@@ -18,9 +18,10 @@ from support.release_peer import Peer
 from raftctl import ipc
 from raftctl.cluster import hello
 from raftctl.config.schema import NodeConfig
-from raftctl.failover.model import ClusterView, Role
+from raftctl.failover.model import ClusterView, Role, StopConfirmed
 from raftctl.raft.messages import Release
 from raftctl.resources.fence import Fence
+from raftctl.resources.manager import ResourceManager
 from raftctl.supervisor import child
 from raftctl.supervisor.child import NodeSupervisor, SupervisorContext
 from raftctl.supervisor.lifecycle import NodePhase
@@ -148,6 +149,15 @@ def test_p6_fence_hook_is_killed_before_the_term_is_released(loop, monkeypatch):
     monkeypatch.setattr(NodeSupervisor, "_release", lambda node, process: done.append("released"))
     crash_node(loop, monkeypatch, [LOCKED, STATE], term=7, incarnation=3)
     assert done == ["killed", "released"]
+
+
+def test_the_confirmation_of_a_stop_reaches_the_controller(loop, monkeypatch):
+    events = []
+    monkeypatch.setattr(ResourceManager, "post", lambda manager, event: events.append(type(event)))
+    crash_node(
+        loop, monkeypatch, [LOCKED, ipc.FROM_NODE.encode(StopConfirmed())], term=7, incarnation=3, closes=True
+    )
+    assert StopConfirmed in events
 
 
 def test_dead_node_that_sent_an_invalid_message_is_reaped(loop, monkeypatch):
