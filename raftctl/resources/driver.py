@@ -48,6 +48,10 @@ class Driver(abc.ABC):
         """Manage a detached resource again, under the lease of `call.term`."""
         self._post(Completed(call.resource, Op.ADOPT))
 
+    def known_groups(self) -> dict[str, tuple[str, ...]]:
+        """Return the name of each resource that has been queried → that name and those of its parts."""
+        return {}
+
     def on_unanswered(self, vips: Sequence[VirtualAddress]) -> None:
         """Note that no host has answered the probes for `vips` before a takeover."""
 

@@ -35,7 +35,7 @@ class LeaseWatch:
     ) -> None:
         self._loop = loop
         self._on_change = on_change
-        self._now = now
+        self.now = now
         # The last state that the node reported, or that its exit implies.
         self.reported = Facts()
         # Whether `reported` may trigger event hooks: the current process sent it, or a leader has died.
@@ -85,13 +85,13 @@ class LeaseWatch:
         The function stays bound to the lease state of the current node process, even after a later `attach`.
         """
         lease_state = self._lease_state
-        now = self._now
+        now = self.now
         return lambda: lease_state.left_ns(term, now) if lease_state else 0
 
     @property
     def left_ns(self) -> int:
         """The nanoseconds remaining on the lease, even during a switchover or shutdown."""
-        return self._lease_state.left_ns(self.reported.term, self._now) if self._lease_state else 0
+        return self._lease_state.left_ns(self.reported.term, self.now) if self._lease_state else 0
 
     def refresh(self) -> None:
         """Reevaluate the report, the lease state and the clock, and call `on_change`."""

@@ -34,6 +34,8 @@ from raftctl.resources.script import ScriptDriver
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd.driver import UnitDriver
 from raftctl.resources.systemd.guards import StartFlag
+from raftctl.resources.systemd.lease_file import LeaseFile
+from raftctl.resources.systemd.renewal import LeaseRenewal
 from raftctl.resources.vip.driver import VipDriver
 from raftctl.resources.vip.probe import ProbeVips, probe_vips
 from raftctl.storage.datadir import JOURNAL_FILE
@@ -95,6 +97,7 @@ class Platform(NamedTuple):
     probe_disk: ProbeDisk = probe_disk
     probe_vips: ProbeVips = probe_vips
     start_flag: Callable[[str], StartFlag] = StartFlag
+    lease_file: Callable[[NodeConfig], LeaseFile] = LeaseFile
     arm_watchdog: Callable[[str, int], watchdog_device.ArmedDevice] = watchdog_device.arm
     disarm_watchdog: Callable[[str], None] = watchdog_device.disarm
     inspect_watchdog: Callable[[str, int], str | None] = watchdog_device.inspect
@@ -134,13 +137,17 @@ class ResourceManager:
         self._journal_error = ""
         self._watchdog: watchdog_device.ArmedDevice | None = None
         self._events: collections.deque[model.Event] = collections.deque()
-        self._is_stepping = self._is_closed = False
+        self._is_stepping = self._is_closed = self._has_recovered = False
         self._timer = Timer()
         self._timer_ns = 0
         context.reports.add(Report, lambda: self.report)
         self._emergency = self.emergency_type(context, context.config.data_dir, self.post)
         flag = platform.start_flag(context.config.service_name)
         self.drivers = platform.make_drivers(context, lease, self.post, flag)
+        terms = platform.lease_file(context.config)
+        self._renewal = LeaseRenewal(
+            context, lease, self.post, flag, terms, self.drivers[Kind.UNIT].known_groups
+        )
 
     def post(self, event: model.Event) -> None:
         """Step the controller with `event`. An event posted during a step is handled right after it."""
@@ -168,6 +175,7 @@ class ResourceManager:
         """Kill the drivers' processes and do nothing more."""
         self._is_closed = True
         self._emergency.close()
+        self._renewal.close()
         self._timer.cancel()
         for driver in self._distinct_drivers():
             driver.close()
@@ -185,6 +193,11 @@ class ResourceManager:
             self._timer.cancel()
             self._timer = loop.at(deadline_ns, lambda: self.post(model.Signal.TICK))
             self._timer_ns = deadline_ns
+        # Until it has read the journal, the controller does not know what the previous supervisor has left.
+        self._has_recovered |= isinstance(event, model.Recover)
+        if self._has_recovered:
+            # This comes before any start, and before the report that lets a successor trust the lease again.
+            self._renewal.follow(self.controller.leased_units)
         report = self.controller.report()
         if report.emergency != self.report.emergency:
             for driver in self._distinct_drivers():

@@ -32,6 +32,7 @@ from raftctl.observe.metrics import Counters
 from raftctl.raft.configuration import Configuration, Member
 from raftctl.raft.inputs import LEADER, Decision, DiskSpace, Persisted, View
 from raftctl.raft.messages import ORIGIN, UNLIMITED
+from raftctl.resources.systemd.lease_file import LeaseEndWriter
 from raftctl.server.api import CommandHandlers
 from raftctl.server.inbox import DiskSpaceChanged, Expiry, Inbox, NodeCall, PeerDialed, Wake
 from raftctl.server.node_handle import NodeHandle
@@ -301,6 +302,7 @@ class NodePorts:
         handlers: CommandHandlers,
         handle: NodeHandle,
         lease_state: LeaseState,
+        lease_end: LeaseEndWriter,
         notify: Callable[[ipc.FromNode], None],
         members_changed: Callable[[tuple[str, ...]], None],
         history: History,
@@ -324,6 +326,7 @@ class NodePorts:
         self._data_dir = directory.path
         self._handle = handle
         self._lease_state = lease_state
+        self._lease_end = lease_end
         self._watches = handlers.watches
         self._notify = notify
         self._members_changed = members_changed
@@ -357,6 +360,8 @@ class NodePorts:
         state = PublishedLease(self._identity.incarnation, self._led_term, leads, view.holds_until)
         if state != self._published:
             self._published = state
+            now = clock.now()
+            self._lease_end.publish(now.boot, now.left_within(view.holds_until))
             self._lease_state.publish(state)
             if not leads:
                 self._handle.end_lease()

@@ -47,6 +47,7 @@ from raftctl.raft.core import Core
 from raftctl.raft.inputs import Persisted, Timing
 from raftctl.raft.messages import EligibilityReport
 from raftctl.resources.process import exit_text
+from raftctl.resources.systemd.lease_file import LeaseEndWriter, LeaseFile
 from raftctl.resources.systemd.systemctl import shutdown_reason
 from raftctl.server import supervisor_channel
 from raftctl.server.admin import AcceptedJoin, ClusterJoiner
@@ -390,6 +391,7 @@ class RunningNode:
             handlers=self._handlers,
             handle=self._handle,
             lease_state=self._lease_state,
+            lease_end=LeaseEndWriter(LeaseFile(self._config)),
             notify=self._notify,
             members_changed=self._members_changed,
             history=self._history,

@@ -35,6 +35,7 @@ from raftctl.resources.lease import LeaseWatch
 from raftctl.resources.manager import LINUX, Platform, ResourceManager, load_journal
 from raftctl.resources.settings import controller_settings
 from raftctl.resources.systemd.dropins import DropInWatch
+from raftctl.resources.systemd.keeper import KeeperUnit
 from raftctl.resources.vip.interfaces import InterfaceWatch
 from raftctl.resources.vip.presence import PresenceWatch
 from raftctl.resources.vip.probe import TakeoverProbe
@@ -47,6 +48,7 @@ class Host:
     """Runs on the event loop. See `ResourceManager` for `notify` and `on_shutdown`."""
 
     interfaces_type = InterfaceWatch
+    keeper_type = KeeperUnit
     presence_type = PresenceWatch
     scripts_type = ScriptCheck
     writes_type = WriteCheck
@@ -72,7 +74,13 @@ class Host:
         self._monitors = Monitors(context, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context)
         self._scripts = self.scripts_type(context)
-        self._followers = [self._dropins.follow, self._monitors.follow, self._scripts.follow]
+        self._keeper = self.keeper_type(context, lambda: self.resources.post(Signal.TICK))
+        self._followers = [
+            self._dropins.follow,
+            self._keeper.follow,
+            self._monitors.follow,
+            self._scripts.follow,
+        ]
         self._presence = self.presence_type(
             context, lambda absent: self.resources.drivers[Kind.VIP].on_presence(absent)
         )
@@ -107,6 +115,7 @@ class Host:
             journal = Journal(resources=controller_settings(self._context.config).resources)
         was_reset = bool(journal and journal.watchdog and self._platform.has_watchdog_fired(journal.watchdog))
         self.resources.post(Recover(opened.instance, journal, same_boot, was_reset=was_reset))
+        self._keeper.follow(self.resources.report)
         self._watchdog.poll()
 
     def attach(self, lease_state: LeaseState) -> None:
@@ -168,6 +177,7 @@ class Host:
         for part in (self.resources, self.event_hooks.runner, self.fence.runner, self.check, self._monitors):
             part.reap()
         self.alert.runner.reap()
+        self._keeper.reap()
 
     def close(self) -> None:
         """Kill all child processes, because the supervisor is exiting."""
@@ -182,6 +192,7 @@ class Host:
             self._writes,
             self._watchdog,
             self._dropins,
+            self._keeper,
             self._scripts,
             self._presence,
         ):

@@ -37,7 +37,7 @@ HOSTS = ("h1", "h2", "h3")
 PORT = 8089
 SOCKET = f"/run/raftctl/{PORT}.sock"
 # When using the lab by hand, take this lock too: `flock /tmp/lab.lock COMMAND`.
-LOCK = "/tmp/lab.lock"
+LOCK = f"/tmp/{os.environ.get('LAB_NAME', 'lab')}.lock"
 SECRET = KEY_A.pem.decode(), 0o600
 BOOT_LIMIT_S = 600
 COMMAND_LIMIT_S = 60

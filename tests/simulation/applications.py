@@ -48,7 +48,8 @@ class Applications:
         self._world.started_at[kind] = self._world.now
         self.unfenced.discard(host.address)
         host.orphan = None
-        host.was_halted = host.is_halted  # an operator can start a unit meanwhile
+        if kind not in UNITS:
+            host.was_halted = host.is_halted
         self.check_failed_stops(host)
         own_excuse = host.units[kind].excuse if kind in UNITS else ""
         for other, part in self._running:
@@ -83,6 +84,8 @@ class Applications:
             return ""
         if kind in UNITS and other.units[kind].survived_stop:
             return "a stop failed before the cluster could record that"
+        if kind in UNITS:
+            return ""  # systemd enforces the lease, whatever has become of raftctl
         if other.orphan and not other.orphan.in_pause:
             is_covered = host.process in other.orphan.notified and not other.was_halted
         else:

@@ -25,6 +25,7 @@ from raftctl.raft.core import Core
 from raftctl.raft.inputs import LEADER, Decision, DiskSpace, View
 from raftctl.raft.messages import UNLIMITED, EligibilityReport, Install, SnapshotMark
 from raftctl.raft.wire_format import decode_message
+from raftctl.resources.systemd.lease_file import LeaseEndWriter
 from raftctl.server.startup import open_data
 from raftctl.storage.datadir import open_directory, switch_instance
 from raftctl.storage.side_files import read_join_target, remove_join_target
@@ -73,6 +74,7 @@ class Process(Ports):
         self._room: int | None = None
         self._next_try = 0
         self._led_term = 0
+        self._lease_end = LeaseEndWriter(host.keeper)
         self.heard_from: set[str] = set()  # the addresses of the hosts that have sent it a frame
         self.is_corrupted = False  # its store was corrupted in memory
         self.on_exit: Callable[[Process], None] = lambda process: None
@@ -382,6 +384,7 @@ class Process(Ports):
         if leads:
             self._led_term = view.term
         self.lease_state = PublishedLease(self.incarnation, self._led_term, leads, view.holds_until)
+        self._lease_end.publish(self.now.boot, self.now.left_within(view.holds_until))
 
     def publish(self, status: NodeStatus, decisions: tuple[Decision, ...]) -> None:
         if self.world.joins and status.view.configuration.members:

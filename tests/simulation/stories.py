@@ -223,6 +223,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "cuts affect only the cluster port of HOST": _set("is_cut_by_port", True),
     "HOST cannot probe": _set("can_probe", False),
     "all processes hang on HOST": Host.halt,
+    "all processes continue on HOST": Host.resume,
     "raftctl is stopped on HOST": _stay_down(Host.stop),
     "raftctl is started on HOST": Host.bring_up,
     "the node process is killed on HOST": lambda host: host.end_process("kill -9"),

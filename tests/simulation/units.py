@@ -177,9 +177,9 @@ class Unit:
             self._world.trace(self._host.name, f"{self._name} is started by hand")
             self.record = peek_journal(self._host.journal).record
             self.is_manual = True
-            self.start("a unit was started by hand while raftctl was frozen" if self._host.is_halted else "")
+            self.start()
 
-    def start(self, excuse: str = "") -> int:
+    def start(self) -> int:
         """Start the unit if its drop-in allows that, and return how many ns the start takes."""
         if not self._host.may_start_units:
             self._world.announce(self._host.name, f"systemd skips the start of {self._name}")
@@ -192,7 +192,7 @@ class Unit:
         self.survived_stop = False
         self._lost_cleanup = None
         self._is_failure_reported = False
-        self.excuse = excuse
+        self.excuse = ""
         if self.is_broken and self.shape is Shape.CONTAINER:
             self._applications.start(self._host, self._name)
             self._end_processes(Activity.FAILED, "exit-code")

@@ -1,0 +1,201 @@
+"""The keeper's script under a real shell, its terms, and how the supervisor starts it (P6.4)."""
+
+import contextlib
+import errno
+import logging
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+from support.cluster import wait_for
+from support.fake_hooks import node
+from support.fake_systemctl import FakeSystemctl
+
+from raftctl import ipc
+from raftctl.config import locate
+from raftctl.failover.model import Report
+from raftctl.failover.unit_lease import Terms
+from raftctl.resources.context import NodeContext
+from raftctl.resources.systemd import guards, keeper
+from raftctl.resources.systemd.lease_file import LeaseEndWriter, LeaseFile
+from raftctl.util import clock
+from raftctl.util.event_loop import Loop
+from raftctl.util.quantities import HOUR, SECOND
+
+MOUNT = r"srv-my\x2ddata.mount"
+GROUPS = (("app.service", "ftp@*.service"), (MOUNT,))
+ALL = f"app.service ftp@*.service {MOUNT}"
+KILL_AFTER = SECOND * 6 // 10
+# `list-units` prints the file `busy`, and `show` the file `job`.
+SYSTEMCTL = """\
+#!/bin/sh
+cd "$(dirname "$0")"
+case $1 in
+list-units) cat busy ;;
+show) cat job ;;
+*) printf '%s\\n' "$*" >> calls ;;
+esac
+"""
+
+
+class Machine:
+    def __init__(self, directory):
+        self.directory = directory
+        self.node = node([], 0, str(directory))
+        self.file = LeaseFile(self.node)
+        self.flag = Path(guards.flag_path(self.node.service_name))
+        self.flag.parent.mkdir(parents=True)
+        self.process = None
+
+    def allow(self, *, is_leased):
+        flag = guards.StartFlag(self.node.service_name)
+        flag.is_leased = is_leased
+        flag.allow("app.service")
+
+    def publish(self, lease_ns, silent_ns=0, kill_after_ns=KILL_AFTER):
+        now_ns = clock.now().boot
+        self.file.update(
+            self.file.read(), Terms(now_ns + lease_ns, now_ns + silent_ns, kill_after_ns, GROUPS)
+        )
+
+    def start(self, job="", busy=""):
+        for name, text in ("systemctl", SYSTEMCTL), ("job", job), ("busy", busy), ("calls", ""):
+            (self.directory / name).write_text(text)
+        (self.directory / "systemctl").chmod(0o755)
+        # Each nap is recorded, which shows that the script has looked at the terms and done nothing.
+        (self.directory / "sleep").write_text('#!/bin/sh\necho >> "$0.log"\nexec /bin/sleep 0.01\n')
+        (self.directory / "sleep").chmod(0o755)
+        (self.directory / "sleep.log").touch()
+        environment = {"PATH": f"{self.directory}:{os.environ['PATH']}", "SERVICE": "raftctl.service"}
+        argv = ["/bin/sh", "-c", keeper.SCRIPT]
+        self.process = subprocess.Popen(argv, cwd=self.file.directory, env=environment)
+
+    def calls(self):
+        """Return the commands so far, once the script has had time for more."""
+        naps = self.directory / "sleep.log"
+        before = naps.stat().st_size
+        wait_for(lambda: naps.stat().st_size > before + 2, "three naps of the keeper")
+        return (self.directory / "calls").read_text().splitlines()
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run"))
+    made = Machine(tmp_path)
+    made.file.create(KILL_AFTER)
+    made.allow(is_leased=True)
+    yield made
+    if made.process:
+        made.process.kill()
+        made.process.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("job", "mode"), [("", "replace"), ("57", "ignore-dependencies")])
+def test_p6_the_keeper_stops_the_units_in_order_after_the_lease(machine, job, mode):
+    machine.publish(HOUR, kill_after_ns=HOUR)
+    machine.start(job)
+    assert machine.calls() == [] and machine.flag.exists()
+    machine.file.write_lease_end(clock.now().boot - HOUR // 2)
+    assert machine.calls() == [f"stop --job-mode={mode} -- {' '.join(group)}" for group in GROUPS]
+    assert machine.file.read().has_expired and not machine.flag.exists()
+
+
+@pytest.mark.slow
+def test_p6_the_keeper_kills_once_at_the_deadline_and_spares_mounts(machine):
+    machine.publish(-KILL_AFTER, -SECOND)
+    machine.start()
+    assert machine.calls() == [
+        "kill --signal=KILL -- app.service ftp@*.service",
+        f"stop --no-block --job-mode=ignore-dependencies -- {ALL}",
+    ]
+
+
+@pytest.mark.slow
+def test_the_keeper_lets_a_cleanup_finish_and_then_kills_what_is_left(machine):
+    machine.publish(-KILL_AFTER, -SECOND)
+    machine.start(busy="app.service loaded deactivating stop-post stop The app\n")
+    assert {call for call in machine.calls() if "KILL" in call} == {"kill --signal=KILL -- ftp@*.service"}
+    (machine.directory / "busy").write_text("")
+    assert machine.calls()[-2] == "kill --signal=KILL -- app.service ftp@*.service"
+
+
+@pytest.mark.slow
+def test_the_keeper_leaves_the_stop_to_a_supervisor_that_renews_the_terms(machine):
+    machine.publish(-KILL_AFTER, HOUR)
+    machine.start()
+    assert machine.calls() == [] and not machine.file.read().has_expired
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [0, 1], ids=["by hand", "pause, emergency start or 1.6.19"])
+def test_the_keeper_leaves_units_alone_that_do_not_depend_on_the_lease(machine, size):
+    machine.flag.write_bytes(bytes(size))
+    machine.publish(-KILL_AFTER, -SECOND)
+    machine.start()
+    assert machine.calls() == []
+    machine.flag.unlink()  # their own stop is not subject to these terms either
+    assert machine.calls() == []
+
+
+@pytest.mark.slow
+def test_the_keeper_exits_when_the_terms_are_removed(machine):
+    machine.start()
+    assert machine.calls() == []
+    machine.file.remove()
+    assert machine.process.wait(60) == 0
+
+
+def test_the_supervisor_does_not_overwrite_what_the_node_has_written_in_the_meantime(machine):
+    machine.file.update(Terms(), Terms(SECOND, SECOND, KILL_AFTER, GROUPS))
+    before = machine.file.read()
+    LeaseEndWriter(machine.file).publish(5 * SECOND, 2 * SECOND)
+    machine.file.update(before, before._replace(groups=GROUPS[1:]))
+    assert machine.file.read() == Terms(7 * SECOND, SECOND, KILL_AFTER, GROUPS[1:])
+
+
+def test_p6_the_node_writes_when_its_lease_has_ended(machine):
+    writer = LeaseEndWriter(machine.file)
+    for now_s, lease_s, end_s in (5, 2, 7), (6, 0, 6), (9, 0, 6):
+        writer.publish(now_s * SECOND, lease_s * SECOND)
+        assert machine.file.read().lease_end_ns == end_s * SECOND
+
+
+def test_groups_that_do_not_fit_leave_the_old_ones_in_force_with_new_times(machine, monkeypatch):
+    def refuse(*arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    machine.publish(0)
+    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    with pytest.raises(OSError, match="No space"):
+        machine.file.update(machine.file.read(), Terms(HOUR, HOUR, KILL_AFTER, (("new.service",), *GROUPS)))
+    assert machine.file.read() == Terms(HOUR, HOUR, KILL_AFTER, GROUPS)
+
+
+@pytest.mark.slow
+def test_a_keeper_that_is_not_running_is_reported_and_started_again(machine, monkeypatch):
+    def run_until(condition):
+        deadline_ns = loop.now() + 60 * SECOND
+        loop.run(lambda: condition() or loop.now() > deadline_ns)
+        assert condition()
+
+    fake = FakeSystemctl(machine.directory / "bin")
+    fake.write("systemd-run", "echo refused >&2; exit 1")
+    monkeypatch.setenv("PATH", f"{fake.directory}:{os.environ['PATH']}")
+    monkeypatch.setattr(keeper, "CHECK_NS", SECOND // 20)
+    machine.file.remove()
+    loop = Loop()
+    context = NodeContext(loop, logging.getLogger("keeper"), machine.node)
+    created = []
+    unit = keeper.KeeperUnit(context, lambda: created.append(machine.file.read()))
+    loop.on_signal = lambda number: unit.reap()
+    loop.catch([signal.SIGCHLD])
+    with contextlib.closing(loop), contextlib.closing(unit):
+        unit.follow(Report(units=("app.service",)))
+        failed = ipc.KeeperStatus("systemd-run has failed: refused")
+        run_until(lambda: context.reports.current(ipc.KeeperStatus) == failed and len(fake.calls()) > 1)
+        assert [terms.groups for terms in created] == [()]
+        with open(os.path.join(machine.file.directory, "alive"), "r+b", buffering=0):
+            run_until(lambda: context.reports.current(ipc.KeeperStatus) == ipc.KeeperStatus())
