@@ -48,8 +48,7 @@ class Applications:
         self._world.started_at[kind] = self._world.now
         self.unfenced.discard(host.address)
         host.orphan = None
-        if kind not in UNITS:
-            host.was_halted = host.is_halted
+        host.was_halted = host.is_halted  # an operator can start a unit meanwhile
         self.check_failed_stops(host)
         own_excuse = host.units[kind].excuse if kind in UNITS else ""
         for other, part in self._running:

@@ -14,6 +14,7 @@ from raftctl.resources.systemd.guards import FlagState
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
+    from simulation.units import Unit
 
 MS = 1_000_000
 
@@ -86,11 +87,20 @@ class Keeper:
                 yield from self._stop_in_order()
             elif self._now_ns < terms.kill_at_ns:
                 yield terms.kill_at_ns - self._now_ns
-            else:
-                for (name,) in terms.groups:
-                    self._operate("stop", name)
-                    self._operate("kill", name)
+            elif self._kill_all():
                 return
+            else:
+                yield terms.patience_ns
+
+    def _kill_all(self) -> bool:
+        """Return True if the units were down already."""
+        units = [self._unit(name) for (name,) in self._terms.groups]
+        were_down = all(unit.status.is_down for unit in units)
+        for unit in units:
+            if unit.status.phase != "stop-post":
+                unit.execute(("kill", "--signal=KILL"))
+            unit.stop()
+        return were_down
 
     def _check_need(self) -> None:
         """Check that the keeper does not go ahead of a supervisor that has been running all along."""
@@ -104,15 +114,11 @@ class Keeper:
             if not self._is_due or self._host.flag is FlagState.DETACHED:
                 return
             kill_at_ns = self._terms.kill_at_ns
-            self._operate("stop", name)
+            self._unit(name).stop()
             while not self._host.units[name].status.is_down and self._now_ns < kill_at_ns:
                 yield min(10 * MS, kill_at_ns - self._now_ns)
 
-    def _operate(self, verb: str, name: str) -> None:
-        host = self._host
-        if host.has_journaled_pause and self._world.pauses.is_on:
-            self._world.fail("P6.10: the keeper stops a unit in a pause", host.name)
-        if verb == "stop":
-            host.units[name].stop()
-        else:
-            host.units[name].execute((verb,))
+    def _unit(self, name: str) -> Unit:
+        if self._host.has_journaled_pause and self._world.pauses.is_on:
+            self._world.fail("P6.10: the keeper stops a unit in a pause", self._host.name)
+        return self._host.units[name]
