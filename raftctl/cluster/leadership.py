@@ -10,12 +10,14 @@ from __future__ import annotations
 from typing import Callable
 
 from raftctl.cluster.applier import Applier
+from raftctl.cluster.follower_runs import SharedFollowerRuns
 from raftctl.cluster.maintenance import PauseContext, Pauses
 from raftctl.cluster.requests import ClientRequests, NodeRequest, NodeRequestHandler, NodeResponse, refuse
 from raftctl.cluster.switchover import Switchovers
 from raftctl.cluster.takeover import NO_RECORD, LeaderView, Takeover
 from raftctl.cluster.visible_state import SilentHost, Wait
 from raftctl.failover.causes import Cause, Reason, describe
+from raftctl.failover.follower import wait_ns
 from raftctl.failover.model import Eligibility, Notice, Report, State
 from raftctl.failover.notices import encode_notice
 from raftctl.kv.takeover_record import Pause, Record
@@ -84,6 +86,7 @@ class LeaderRole:
         self._report = report
         self._pauses = pauses
         self._takeover = Takeover(own, delay, self._name, needs_proof=needs_proof, last_ack=core.last_ack)
+        self.follower_runs = SharedFollowerRuns(core, applier, requests)
         self._resign_by: Instant | None = None
         self._confirmations = confirmations
         self._may_lead_at_start = core.may_lead  # applies until the controller's first report
@@ -250,6 +253,13 @@ class LeaderRole:
         cause = report.cause if report and report.eligibility is Eligibility.INELIGIBLE else None
         return describe(cause) if cause else ""
 
+    def _advance_follower_runs(self, now: Instant) -> None:
+        report = self._takeover.local_report
+        if report:
+            self.follower_runs.publish(now, report.follower_runs)
+            # The supervisor may not know of the last stop yet, and a record that is too long never shrinks.
+            self._takeover.follower_wait_ns = wait_ns(report.follower, self.follower_runs.current)
+
     def _advance_pauses(self, now: Instant) -> None:
         has_settled = (
             self.wait is None
@@ -333,6 +343,7 @@ class LeaderRole:
         """
         if self._confirmations.queue:
             self._check_confirmations(now)
+        self._advance_follower_runs(now)
         self._advance_pauses(now)
         preempt_at = self._update_eligibility(now)
         poll_at = self._switch_to_healthier_host(now)

@@ -66,6 +66,7 @@ _IDEMPOTENT = (
     RequestKind.CONFIRM,
     RequestKind.TAKEN_OVER,
 )  # these can safely be sent again
+FIRST_OWN_TOKEN = 1 << 63  # from here on, a request is the node's own, and no client awaits its response
 _MAX_OPEN = 4096  # further requests get "busy" before anything is proposed
 
 _FORWARDED_KINDS = {kind.value: kind for kind in RequestKind if kind is not RequestKind.RERUN}

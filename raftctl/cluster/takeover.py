@@ -246,6 +246,7 @@ class Takeover:
         self._needs_proof = needs_proof
         self._last_ack = last_ack
         self.local_report: Report | None = None  # the latest from this host's supervisor
+        self.follower_wait_ns = 0  # how long this host's record must make a successor wait for its hook
         self._state = TakeoverState.FOLLOWING
         self._term = 0  # the term in which this node leads; 0 on a follower
         self._authorized = 0  # the last record under which the supervisor was told to start
@@ -473,7 +474,7 @@ class Takeover:
     def _open_entry(self, report: Report, *, needs_proof: bool = False) -> bytes:
         """Return an entry that opens a record for this host. With `needs_proof`, it keeps that demand."""
         own_ns = self._delay if takeover_record.allows_processes(report.stop_limit_ns) else 0
-        delay_ns = max(own_ns, report.vip_expiry_ns, report.watchdog_delay_ns)
+        delay_ns = max(own_ns, report.vip_expiry_ns, report.watchdog_delay_ns, self.follower_wait_ns)
         needs_proof = needs_proof or self._needs_proof
         return encode_open(self._own, delay_ns, report.stop_limit_ns, needs_proof=needs_proof)
 
@@ -485,6 +486,7 @@ class Takeover:
             or (self._needs_proof and not record.needs_proof)
             or report.vip_expiry_ns > record.delay_ns
             or report.watchdog_delay_ns > record.delay_ns
+            or self.follower_wait_ns > record.delay_ns
         ):
             return self._open_entry(report, needs_proof=record.needs_proof)
         return None

@@ -17,7 +17,7 @@ from raftctl.cluster.merge import JoinProgress
 from raftctl.cluster.split_brain import OtherCluster
 from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.failover.events import FenceTarget
-from raftctl.failover.model import ClusterView, Role
+from raftctl.failover.model import ClusterView, FollowerRuns, Role
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
@@ -97,6 +97,8 @@ class NodeStatus(NamedTuple):
     is_configuration_committed: bool = False
     must_yield: bool = False  # as in `ClusterView`
     is_stop_requested: bool = False  # as in `ClusterView`
+    follower_runs: FollowerRuns | None = None  # as in `ClusterView`
+    is_host_stopping: bool = False  # as in `ClusterView`
 
     def renewed(self, view: View) -> NodeStatus:
         """Return a copy with `view` if that renews the current lease; otherwise return `self`."""
@@ -140,6 +142,9 @@ class NodeStatus(NamedTuple):
             probe=self.wait.probe if self.wait else 0,
             must_yield=self.must_yield,
             is_stop_requested=self.is_stop_requested,
+            follower_runs=self.follower_runs,
+            is_only_member=len(self.view.configuration.members) == 1,
+            is_host_stopping=self.is_host_stopping,
         )
         last = self.last_record
         if last is None:

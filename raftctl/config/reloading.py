@@ -25,8 +25,9 @@ def _fields(applies: Applies) -> dict[str, str]:
     }
 
 
+_FOLLOWER_FIELDS = ("follower_omits_required", "follower_sets_timeout")
 # Field of `NodeConfig` → its key. A reload changes the fence script, but not whether it is required.
-AT_RELOAD = _fields(Applies.ON_RELOAD)
+AT_RELOAD = {**_fields(Applies.ON_RELOAD), **dict.fromkeys(_FOLLOWER_FIELDS, "events")}
 AT_NEXT_START = {**_fields(Applies.ON_RESTART), "fence_is_required": "fence"}
 # The loader clears these for a node with priority 0, so they come and go with that role, at a restart.
 _CANDIDATE_FIELDS = ("events", "services", "virtual_addresses", "checks", "monitors", "fence")
@@ -57,7 +58,7 @@ def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]
         later[later.index("priority")] = "witness"  # the key that implies priority 0
     if "clusterNodes" in later and _servers(before) == _servers(after):
         later[later.index("clusterNodes")] = "witness"  # the loader adds it to that list
-    return now, later
+    return list(dict.fromkeys(now)), later
 
 
 def _servers(node: NodeConfig) -> set[Address]:
@@ -100,7 +101,7 @@ def update(before: NodeConfig, after: NodeConfig) -> NodeConfig:
     if _toggles_authentication(before, after):
         del changes["secrets"]
     if bool(before.priority) != bool(after.priority):
-        for field in _CANDIDATE_FIELDS:
+        for field in (*_CANDIDATE_FIELDS, *_FOLLOWER_FIELDS):
             del changes[field]
     return before._replace(**changes)
 

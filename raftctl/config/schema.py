@@ -131,7 +131,8 @@ class NodeConfig(NamedTuple):
     watchdog: str | None = None
     """The path of the watchdog device; None if it is off, and on a node that never leads."""
     follower_omits_required: bool = False
-    """The file has a `follower` hook that does not set "required". Only for warnings; not reloaded."""
+    """The file has a `follower` hook that does not set "required". Its `Script.required` is then False."""
+    follower_sets_timeout: bool = False
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
@@ -455,17 +456,17 @@ _MONITOR_KEYS = {
     "fall": _CHECK_KEYS["fall"],
     "startPeriod": (duration_between(0, quantities.DAY), 0),
 }
-_FOLLOWER_KEYS = {**_HOOK_KEYS, "required": (flag, None)}
+_FOLLOWER_KEYS = {**_HOOK_KEYS, "timeout": (_HOOK_KEYS["timeout"][0], None), "required": (flag, None)}
 _ALERT_KEYS = {"timeout": _HOOK_KEYS["timeout"]}
 _FENCE_KEYS = {"timeout": _HOOK_KEYS["timeout"], "required": (flag, False)}
 
 
-def parse_events(value: Any) -> tuple[tuple[tuple[str, Script], ...], bool]:
-    """Return (event, hook) pairs in the order of `EVENTS`, and whether `follower` omits "required".
+def parse_events(value: Any) -> tuple[tuple[tuple[str, Script], ...], bool, bool]:
+    """Return (event, hook) pairs in the order of `EVENTS`. The paths of the scripts are still as written.
 
-    The paths of the scripts are still as written.
+    The other two values say whether `follower` omits "required", and whether it sets "timeout".
     """
-    omits_required = False
+    omits_required = sets_timeout = False
     found: dict[str, Script] = {}
     written: dict[str, str] = {}
     for name, spec in object_of(value, '{"leader": "/etc/raftctl/leader.sh"}').items():
@@ -477,8 +478,11 @@ def parse_events(value: Any) -> tuple[tuple[tuple[str, Script], ...], bool]:
             allowed = _FOLLOWER_KEYS if event == FOLLOWER_HOOK else _HOOK_KEYS
             hook = Script(*_read_script(spec, "/etc/raftctl/leader.sh", allowed))
         omits_required |= hook.required is None
-        found[event] = hook._replace(required=bool(hook.required))
-    return tuple((event, found[event]) for event in EVENTS if event in found), omits_required
+        sets_timeout |= event == FOLLOWER_HOOK and hook.timeout_ns is not None
+        found[event] = hook._replace(
+            timeout_ns=hook.timeout_ns or HOOK_TIMEOUT_NS, required=bool(hook.required)
+        )
+    return tuple((event, found[event]) for event in EVENTS if event in found), omits_required, sets_timeout
 
 
 def parse_checks(value: Any) -> tuple[Check, ...]:

@@ -97,6 +97,54 @@ class Resource(NamedTuple):
         return script.retry if script else 0
 
 
+class FollowerHook(NamedTuple):
+    """How to treat a `follower` hook that stops a service (`follower.py`). The defaults mean no such hook.
+
+    It is not part of the `Resource`, so a reload changes it at once, without a restart of the service.
+    """
+
+    checksum: str = ""
+    is_required: bool = False
+    is_default: bool = False
+    """It is required only because the file does not say otherwise."""
+    timeout_ns: int = 0
+    """Its timeout if the file sets one, otherwise 0."""
+    takeover_delay_ns: int = 0
+    limit_ns: int = 0
+    """The longest that a successor may be made to wait for it."""
+    fails_when_idle: bool = False
+    """It `is_default`, and has failed at a standby's start."""
+    is_alone: bool = False
+    """It `is_default` on a single node, which never is a standby and has no successor to hold back."""
+
+    def blocks(self, *, was_killed: bool) -> bool:
+        """Return True if a failure of the hook is a failed stop."""
+        return self.is_required and (was_killed or not (self.fails_when_idle or self.is_alone))
+
+
+class StopRun(NamedTuple):
+    """The `follower` hook with the checksum `hook` took this long to stop the service of `record`."""
+
+    record: int
+    hook: str
+    duration_ms: int
+
+
+class IdleRun(NamedTuple):
+    """The result of the `follower` hook with the checksum `hook` when `instance` started as a standby."""
+
+    instance: str
+    hook: str
+    has_failed: bool
+
+
+class FollowerRuns(NamedTuple):
+    """Recent runs of `follower` hooks, oldest first. It is also the value of a key in the store."""
+
+    stops: tuple[StopRun, ...] = ()
+    idle: tuple[IdleRun, ...] = ()
+
+
 class Settings(NamedTuple):
     """The controller's part of the configuration.
 
@@ -112,6 +160,7 @@ class Settings(NamedTuple):
     stop_hook: Optional[Resource] = None
     watchdog: Optional[str] = None
     watchdog_timeout_s: int = 0
+    follower: FollowerHook = FollowerHook()
 
 
 class State(enum.Enum):
@@ -196,6 +245,8 @@ class Journal(NamedTuple):
     """An operator has asked for these resources to stop."""
     follows_failed_stop: bool = False
     """The previous boot ended with a failed stop and an armed watchdog. It is kept for this whole boot."""
+    follower: FollowerHook = FollowerHook()
+    """The hook among `resources`. `after-stop` has no other way to know what the cluster has seen of it."""
 
 
 class Op(enum.Enum):
@@ -220,7 +271,8 @@ class ClusterView(NamedTuple):
     `last_*`: the latest takeover record, of whichever host. `probe`: its index if this leader wants to know
     whether another host answers for the VIPs, otherwise 0. `must_yield`: this host has reported an emergency
     start, and another one runs the resources or is about to. `is_stop_requested`: this leader is in a
-    switchover that an operator has asked for.
+    switchover that an operator has asked for. `follower_runs`: those of all members, or None if unknown.
+    `is_host_stopping`: the host is rebooting or powering off.
     """
 
     role: Role = Role.UNKNOWN
@@ -236,6 +288,9 @@ class ClusterView(NamedTuple):
     probe: int = 0
     must_yield: bool = False
     is_stop_requested: bool = False
+    follower_runs: Optional[FollowerRuns] = None
+    is_only_member: bool = False
+    is_host_stopping: bool = False
 
 
 class Emergency(NamedTuple):
@@ -301,6 +356,8 @@ class Completed(NamedTuple):
     resource: Resource
     op: Op
     error: Optional[Cause] = None
+    was_killed: bool = False
+    """The script did not end by itself, as after its timeout."""
 
 
 class Fault(NamedTuple):
@@ -609,6 +666,14 @@ class Report(NamedTuple):
     """What runs without a record. The other fields disregard it until it is being adopted or stopped."""
     watchdog_delay_ns: int = 0
     """How long after the lease the watchdog may take to reset this host; 0 if no resource needs it."""
+    follower: FollowerHook = FollowerHook()
+    """The hook that would stop what may be running here, or else the configured one."""
+    follower_runs: FollowerRuns = FollowerRuns()
+    """This host's own latest runs, for the node to share."""
+    follower_wait_ns: int = 0
+    """How long the record of the running resources makes a successor wait for that hook; 0 if not at all."""
+    follower_stop_ns: Optional[int] = None
+    """The longest of the hook's recent stops, if `follower_wait_ns` is set and there has been one."""
     is_watchdog_armed: bool = False
     """This node or an earlier supervisor has armed the watchdog, or is about to."""
     armed_reboot: Optional[ArmedReboot] = None

@@ -10,7 +10,7 @@ from raftctl.failover.model import State
 from raftctl.ipc import LeadState
 from raftctl.observe.outage import find_stopped
 from raftctl.observe.problems import ProblemCode, join_names
-from raftctl.observe.report import MemberRow, StateReply, StatusReply
+from raftctl.observe.report import MemberRow, ResourceSummary, StateReply, StatusReply
 from raftctl.util import node_states
 from raftctl.util.clock import readable
 from raftctl.util.quantities import render_age
@@ -168,7 +168,16 @@ def running_resources(status: StatusReply) -> list[str]:
             lines.append(f"{units} unmanaged on {name}")
         if hook and hook.hook == LEADER_HOOK and report.state == node_states.LEADER:
             lines.append(f"leader hook ran on {name} at {readable(hook.time)}, {hook.status}")
+        if resources.follower_wait_ms and resources.state is State.RUNNING:
+            lines.append(_describe_follower_wait(name, resources))
     return lines + pending_stops(status.members)
+
+
+def _describe_follower_wait(name: str, resources: ResourceSummary) -> str:
+    wait = f"if {name} becomes unreachable, its successor waits {resources.follower_wait_ms / 1000:.1f} s"
+    if resources.follower_stop_ms is None:
+        return f"{wait}, the timeout of the follower hook, until a switchover has timed that hook"
+    return f"{wait} for the follower hook, which has recently taken {resources.follower_stop_ms / 1000:.1f} s"
 
 
 def stopped_resources(status: StatusReply) -> list[tuple[str, str]]:

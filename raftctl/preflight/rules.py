@@ -118,7 +118,6 @@ RULES = (
     Rule("exposure", DefectKind.ADVICE, settings_check.check_exposure),
     Rule("two-nodes", DefectKind.ADVICE, settings_check.check_node_count),
     Rule("short-delay", DefectKind.ADVICE, settings_check.check_delay),
-    Rule("follower-required", DefectKind.ADVICE, settings_check.check_follower_required),
     Rule("follower-timeout", DefectKind.ADVICE, settings_check.check_follower_timeout),
     Rule("arguments", DefectKind.ADVICE, file_check.check_arguments),
     Rule("listeners", DefectKind.ADVICE, settings_check.check_listeners),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftctl.config import schema
 from raftctl.config.schema import NodeConfig
 from raftctl.net import sockets
 from raftctl.preflight.site import Hazard, Site
@@ -47,43 +46,16 @@ def check_delay_for_units(site: Site) -> Iterator[Hazard]:
         )
 
 
-def check_follower_required(site: Site) -> Iterator[str]:
-    if site.node.watchdog and site.node.follower_omits_required:
-        yield (
-            '"follower" counts as stopped even if it fails or times out, which disarms the watchdog; set its '
-            '"required" to true if it stops a service, or to false if it only notifies'
-        )
-
-
 def check_follower_timeout(site: Site) -> Iterator[str]:
     node = site.node
     delay = quantities.render_duration(node.takeover_delay_ns)
-    follower_ns = excess_follower_timeout_ns(node)
-    if follower_ns and node.watchdog:
-        yield (
-            f'"follower" may take {quantities.render_duration(follower_ns)}, but without a quorum the '
-            f'watchdog may reset this host if a stop takes over {delay}; raise "takeover delay", or lower '
-            f'the "timeout" if the hook never needs more than {delay}; see: raftctl help watchdog'
-        )
-    # The default timeout gets no warning, because the user did not choose it. `check-config` mentions it.
-    elif follower_ns not in (0, schema.HOOK_TIMEOUT_NS):
-        yield (
-            f'"follower" may take {quantities.render_duration(follower_ns)}, but a new leader waits '
-            f'only {delay} for an unreachable host; raise "takeover delay", or lower the "timeout" if the '
-            f"hook never needs more than {delay}"
-        )
-
-
-def excess_follower_timeout_ns(node: NodeConfig) -> int:
-    """Return the `follower` hook's timeout if it exceeds the takeover delay, otherwise 0.
-
-    A new leader that cannot reach this host waits only for the takeover delay, so the hook could still be
-    running when resources start there.
-    """
     follower = dict(node.events).get("follower")
-    matters = node.has_workload or node.watchdog  # a `lead` command arms the watchdog too
-    is_longer = matters and follower and follower.timeout_ns > node.takeover_delay_ns
-    return follower.timeout_ns if follower and is_longer else 0
+    if node.watchdog and follower and follower.timeout_ns > node.takeover_delay_ns:
+        yield (
+            f'"follower" may take {quantities.render_duration(follower.timeout_ns)}, but without a quorum '
+            f'the watchdog may reset this host if a stop takes over {delay}; raise "takeover delay", or '
+            f'lower the "timeout" if the hook never needs more than {delay}; see: raftctl help watchdog'
+        )
 
 
 def check_exposure(site: Site) -> list[str]:

@@ -106,13 +106,15 @@ class Outcome(NamedTuple):
     """The result of a hook. `text` is for display: `status 1`, `signal 9 (SIGKILL), timed out after 30 s`.
 
     `line` is its last line of output, as shown by `status`. `was_spawned` is False if the process could not
-    be created, because the host is out of memory, processes or descriptors.
+    be created, because the host is out of memory, processes or descriptors. `was_killed`: it did not end by
+    itself, as after its timeout.
     """
 
     succeeded: bool
     text: str
     line: str = ""
     was_spawned: bool = True
+    was_killed: bool = False
 
     @property
     def full_text(self) -> str:
@@ -263,7 +265,7 @@ class HookProcess:
         if self._is_finished:
             return
         if self._process is None:
-            self._fail(Outcome(False, f"not started, {why}"))
+            self._fail(Outcome(False, f"not started, {why}", was_killed=True))
             return
         if self._termination:
             self._termination.kill_within(grace_ns)
@@ -306,7 +308,7 @@ class HookProcess:
         if self.output:
             self.output.drain()
         text = exit_text(status) + (f", {self._why}" if self._why else "")
-        self._on_end(Outcome(status == 0 and not self._why, text, self.line))
+        self._on_end(Outcome(status == 0 and not self._why, text, self.line, was_killed=bool(self._why)))
 
     def _mark_finished(self) -> None:
         self._is_finished = True

@@ -110,7 +110,7 @@ class ScriptDriver(Driver):
         stopped_nothing = call.op is Op.STOP and not outcome.was_spawned
         reason = Reason.STOP_FAILED if stopped_nothing else Reason.SCRIPT_FAILED
         error = None if outcome.succeeded else Cause(reason, name, outcome.text, outcome.line)
-        self._post(Completed(call.resource, call.op, error))
+        self._post(Completed(call.resource, call.op, error, outcome.was_killed))
 
     def _record(self, name: str, outcome: Outcome) -> None:
         if name in (LEADER_HOOK, FOLLOWER_HOOK):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from raftctl.config.schema import HOOK_TIMEOUT_NS, NodeConfig
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, START_HOOK, STOP_HOOK
-from raftctl.failover.model import COMMANDS, Kind, Resource, Script, Settings
+from raftctl.failover.follower import identify
+from raftctl.failover.model import COMMANDS, FollowerHook, Kind, Resource, Script, Settings
 from raftctl.failover.watchdog_timing import timeout_s
 from raftctl.resources.process import GRACE_NS
+from raftctl.util.limits import LONGEST_TAKEOVER_DELAY
 from raftctl.util.quantities import SECOND
 
 # systemd's DefaultTimeoutStopSec, used until the unit has been asked for its own.
@@ -61,6 +63,26 @@ def controller_settings(node: NodeConfig) -> Settings:
         stop,
         node.watchdog,
         timeout_s(node.takeover_delay_ns),
+        follower_hook(node),
+    )
+
+
+def follower_hook(node: NodeConfig) -> FollowerHook:
+    """Return how to treat the `follower` hook. Without a `leader` hook, it stops nothing unless required."""
+    hooks = dict(node.events)
+    script = hooks.get(FOLLOWER_HOOK)
+    if script is None or not (LEADER_HOOK in hooks or script.required):
+        return FollowerHook()
+    # A stop can outlast the timeout, because a failed one is repeated.
+    limit_ns = min(2 * (1 + script.retry) * script.timeout_ns, LONGEST_TAKEOVER_DELAY)
+    return FollowerHook(
+        checksum=identify(script),
+        is_required=script.required or node.follower_omits_required,
+        is_default=node.follower_omits_required,
+        timeout_ns=script.timeout_ns if node.follower_sets_timeout else 0,
+        takeover_delay_ns=node.takeover_delay_ns,
+        # A watchdog resets a host whose hook is slow (P6.13), and no wait replaces a required fence (P6.9).
+        limit_ns=0 if node.watchdog or node.fence_is_required else limit_ns,
     )
 
 

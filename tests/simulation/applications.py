@@ -81,6 +81,8 @@ class Applications:
             return ""
         if self._world.profile.fences and other.address not in self.unfenced:
             return ""
+        if kind == HOOKS and other.follower.excuse:
+            return other.follower.excuse
         if kind in UNITS and other.units[kind].survived_stop:
             return "a stop failed before the cluster could record that"
         if kind in UNITS:

@@ -16,6 +16,7 @@ from raftctl.cluster.ports import Identity, NodeSettings, Ports
 from raftctl.cluster.requests import NodeRequest, NodeResponse, RequestKind
 from raftctl.cluster.visible_state import NodeStatus
 from raftctl.config.schema import STORE_LIMIT
+from raftctl.failover.causes import Reason
 from raftctl.failover.notices import decode_notice
 from raftctl.ipc import SupervisorReports
 from raftctl.kv.snapshot_format import Image
@@ -399,8 +400,8 @@ class Process(Ports):
 
     # --- shutdown and input handlers
 
-    def stop(self) -> None:
-        self.post(("stop",))
+    def stop(self, reason: Reason = Reason.DAEMON_STOPPED) -> None:
+        self.post(("stop", reason))
 
     def close(self) -> None:
         """Release the resources of a dead process."""
@@ -487,7 +488,7 @@ _STEPS = {
     "unanswered": lambda process, *probes: process.machine.call(
         process.now, lambda node, now: node.leadership.confirm_unanswered(*probes)
     ),
-    "stop": lambda process: process.machine.stop(process.now),
+    "stop": lambda process, reason: process.machine.stop(process.now, reason),
     "resign": Process._resign,
     "orphaned": Process._orphaned,
     "call": lambda process, function: function(process),

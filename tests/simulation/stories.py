@@ -22,6 +22,7 @@ from raftctl.util.addresses import abbreviate
 from raftctl.util.quantities import SECOND
 from simulation import emergencies
 from simulation.applications import HOOKS, LEAD, UNIT, UNITS
+from simulation.followers import FollowerFault
 from simulation.hosts import Host
 from simulation.profiles import FAST_TIMING, MS, Profile
 from simulation.rng import Rng
@@ -48,6 +49,9 @@ _OPTIONS: dict[str, dict] = {
     "required-fence": {"fences": True, "required_fence": 1.0},
     "required-fence-on-h1": {"fences": True, "required_fence": 1.0, "optional_fence_on": ("h2", "h3")},
     "required-follower": {"required_follower": True},
+    "default-follower": {"default_follower": True},
+    "follower-timeout": {"sets_follower_timeout": 1.0},
+    "idle-failures": {"fails_when_idle": 1.0},
     "watchdog": {"watchdog": Resets.ALLOWED},
     "check": {"checks": (_CHECK,)},
     "optional-check": {"checks": (_CHECK._replace(required=False),)},
@@ -153,6 +157,8 @@ def _status(host: Host) -> str:
     report = host.supervisor.report if host.supervisor else None
     if report and report.cause:
         parts.append(f"{report.eligibility.value.replace('_', ' ')} ({summarize(report.cause)})")
+    if report and report.follower_wait_ns:
+        parts.append(f"a successor would wait {report.follower_wait_ns / SECOND:.1f} s")
     if report and report.failures:
         parts.append(f"failures: {len(report.failures)}")
     for change in (*report.changes, *report.trials) if report else ():
@@ -249,6 +255,18 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "ExecStop will fail on HOST": _set("stop_fault", StopFault.UNVERIFIABLE, of_unit=True),
     "a follower hook will fail after N s on HOST": lambda host, ns: host.follower_runs.append((ns, True)),
     "a follower hook will succeed after N s on HOST": lambda host, ns: host.follower_runs.append((ns, False)),
+    "the follower hook needs N s on HOST": lambda host, ns: setattr(
+        host.follower, "stop_ms", (ns // MS,) * 2
+    ),
+    "the follower hook fails on HOST": lambda host: setattr(host.follower, "fault", FollowerFault.FAILS),
+    "the follower hook hangs on HOST": lambda host: setattr(host.follower, "fault", FollowerFault.HANGS),
+    "the follower hook now fails if nothing runs on HOST": lambda host: setattr(
+        host.follower, "fault", FollowerFault.FAILS_IF_IDLE
+    ),
+    "the hooked application crashes on HOST": lambda host: host.world.applications.stop(host, HOOKS),
+    "HOST begins to reboot": _stay_down(lambda host: host.stop(Reason.HOST_REBOOT)),
+    "operator repairs the follower hook on HOST": lambda host: host.follower.repair(),
+    "operator makes the follower hook optional on HOST": lambda host: host.follower.make_optional(),
     "operator repairs the unit on HOST": lambda host: host.unit.repair(),
     "operator starts the unit on HOST": lambda host: host.unit.start(),
     "operator stops the unit on HOST": lambda host: host.unit.stop(),

@@ -11,6 +11,7 @@ from simulation.applications import Applications
 from simulation.checkers import Checkers
 from simulation.clients import Clients
 from simulation.clocks import HostClock
+from simulation.followers import Followers
 from simulation.hosts import Host
 from simulation.joins import Joins, NullCheckers
 from simulation.network import Network
@@ -82,6 +83,7 @@ class World:
         self.checkers = Checkers(self)
         self.chunk_triggers = ChunkTriggers()
         self.applications = Applications(self)
+        self.followers = Followers(self)
         self.kernels = Kernels(self)
         self.clients = Clients(self, profile.clients)
         self.transfers = Transfers(self)

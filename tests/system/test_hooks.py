@@ -9,7 +9,15 @@ import urllib.error
 import urllib.request
 
 import pytest
-from support.cluster import DOCTOR, LEADER_HOOK_FINISHED, PROGRAM, Cluster, free_ports, wait_for
+from support.cluster import (
+    DOCTOR,
+    LEADER_HOOK_FINISHED,
+    PROGRAM,
+    SLOW_ELECTIONS,
+    Cluster,
+    free_ports,
+    wait_for,
+)
 from support.reloading import reload
 
 
@@ -80,7 +88,8 @@ def test_p6_resources_are_stopped_with_the_scripts_that_started_them(tmp_path):
 def test_p6_failed_follower_hook_is_reported_and_runs_again_after_a_restart(tmp_path):
     fixed = tmp_path / "fixed"
     ran = tmp_path / "ran"
-    follower = write_hook(tmp_path, "follower", f"test -e {fixed} && echo stopped >> {ran}")
+    script = write_hook(tmp_path, "follower", f"test -e {fixed} && echo stopped >> {ran}")
+    follower = {"run": script, "required": False}
     with Cluster(tmp_path, 3, events={"leader": "/bin/true", "follower": follower}).start() as cluster:
         host = cluster.leader()
         host.wait_for_log(LEADER_HOOK_FINISHED)
@@ -98,6 +107,25 @@ def test_p6_failed_follower_hook_is_reported_and_runs_again_after_a_restart(tmp_
         host.start()
         wait_for(ran.exists, host.log_text)
         wait_for(lambda: problems() == [], "the problem has cleared")
+
+
+def test_p6_a_follower_hook_that_fails_on_a_standby_still_blocks_when_it_times_out(tmp_path):
+    hangs = tmp_path / "hangs"
+    script = write_hook(tmp_path, "follower", f"test -e {hangs} && sleep 600")
+    events = {"leader": "/bin/true", "follower": {"run": script, "timeout": "3 s"}}
+    with Cluster(tmp_path, 3, events=events, **SLOW_ELECTIONS).start() as cluster:
+        host = cluster.leader()
+        host.wait_for_log(LEADER_HOOK_FINISHED)
+
+        def codes():
+            return [one["code"] for one in host.request("status")["problems"]]
+
+        wait_for(lambda: codes().count("follower_undecided") == 3, host.log_text)
+        assert host.raftctl("hook", "rerun").returncode == 0
+        hangs.touch()
+        assert host.raftctl("transfer").returncode == 1
+        wait_for(lambda: "stop_failed" in codes(), host.log_text)
+        hangs.unlink()
 
 
 def failures(host):

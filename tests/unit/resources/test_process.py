@@ -465,7 +465,7 @@ def test_outcome_describes_the_exit_status(loop, code, text, succeeded):
 def test_p5_timeout_sends_sigterm_to_the_whole_group(loop):
     hook = run_hook(loop, sh("trap 'echo bye; exit 0' TERM; sleep 600 & wait"), timeout_s=3)
     assert hook.lines == ["bye"]
-    assert hook.outcomes == [process.Outcome(False, "status 0, timed out after 3 s")]
+    assert hook.outcomes == [process.Outcome(False, "status 0, timed out after 3 s", was_killed=True)]
 
 
 def test_p5_group_that_ignores_sigterm_is_killed_after_the_grace_period(loop, monkeypatch):
@@ -474,7 +474,7 @@ def test_p5_group_that_ignores_sigterm_is_killed_after_the_grace_period(loop, mo
     hook.run(until=lambda: hook.lines)
     hook.process.terminate("the lease expired")
     hook.run()
-    assert hook.outcomes == [process.Outcome(False, "signal 9 (SIGKILL), the lease expired")]
+    assert hook.outcomes == [process.Outcome(False, "signal 9 (SIGKILL), the lease expired", was_killed=True)]
     wait_gone(int(hook.lines[0]))
 
 
@@ -484,7 +484,9 @@ def test_p5_remaining_group_members_are_killed_after_the_grace_period(loop, monk
     hook.run(until=lambda: hook.lines)
     hook.process.terminate("the lease expired")
     hook.run()
-    assert hook.outcomes == [process.Outcome(False, "signal 15 (SIGTERM), the lease expired")]
+    assert hook.outcomes == [
+        process.Outcome(False, "signal 15 (SIGTERM), the lease expired", was_killed=True)
+    ]
     assert not is_group_alive(hook.process.pid)
 
 
@@ -538,7 +540,9 @@ def test_p5_stopped_hook_is_terminated(loop):
     os.waitid(os.P_PID, hook.process.pid, os.WSTOPPED | os.WNOWAIT)
     hook.process.terminate("the lease expired")
     hook.run()
-    assert hook.outcomes == [process.Outcome(False, "signal 15 (SIGTERM), the lease expired")]
+    assert hook.outcomes == [
+        process.Outcome(False, "signal 15 (SIGTERM), the lease expired", was_killed=True)
+    ]
 
 
 def test_kill_is_immediate_and_keeps_the_first_reason(loop):
@@ -549,7 +553,7 @@ def test_kill_is_immediate_and_keeps_the_first_reason(loop):
     hook.process.kill("killed immediately")
     hook.run()
     hook.process.kill("after its end")
-    assert hook.outcomes == [process.Outcome(False, "signal 9 (SIGKILL), the lease expired")]
+    assert hook.outcomes == [process.Outcome(False, "signal 9 (SIGKILL), the lease expired", was_killed=True)]
 
 
 @pytest.mark.parametrize(

@@ -277,6 +277,8 @@ RELOADED = {
     "services": ("db.service",),
     "virtual_addresses": (VirtualAddress("10.0.0.50", 32),),
     "events": (("leader", Script(ARGV, 1)),),
+    "follower_omits_required": True,
+    "follower_sets_timeout": True,
     "checks": (Check(ARGV, 1, 2, 3),),
     "monitors": (Check(ARGV, 4, 5, 6),),
     "fence": Script(ARGV, 7),

@@ -163,6 +163,19 @@ def test_lead_commands_are_listed_with_control_characters_escaped():
     ]
 
 
+@pytest.mark.parametrize(
+    "stop_ms, why",
+    [
+        (None, ", the timeout of the follower hook, until a switchover has timed that hook"),
+        (19_000, " for the follower hook, which has recently taken 19.0 s"),
+    ],
+)
+def test_the_wait_for_a_slow_follower_hook_is_shown(stop_ms, why):
+    resources = {"state": "running", "followerWaitMs": 28_500, "followerStopMs": stop_ms}
+    lines = describe(dict(STATUS, members=with_reports(h2={"resources": resources})))
+    assert f"resources: if h2 becomes unreachable, its successor waits 28.5 s{why}" in lines
+
+
 def test_running_resources_are_listed_with_host_and_start_time():
     since = "2026-01-02T03:04:05.000Z"
     command = {"command": "/opt/app", "state": "running", "since": since}

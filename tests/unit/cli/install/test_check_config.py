@@ -395,48 +395,19 @@ def test_nonlocal_address_gets_a_warning(tmp_path, capfd, fields, key, hint):
 
 
 @pytest.mark.parametrize(
-    "timeout, delay, warned",
-    [("5 s", "3 s", True), ("3 s", "3 s", False), ("5 s", "6 s", False), (None, "3 s", False)],
-)
-def test_p6_follower_timeout_above_the_takeover_delay_gets_a_warning(tmp_path, timeout, delay, warned):
-    hook = {"run": "/bin/true", **({"timeout": timeout} if timeout else {})}
-    path = tmp_path / "n.json"
-    path.write_text(
-        json.dumps(
-            {
-                "address": "tcp://localhost:8089",
-                "dataDir": "/d",
-                "takeover delay": delay,
-                "events": {"leader": "/bin/true", "follower": hook},
-            }
-        )
-    )
-    (node,) = load(str(path), environ={}).nodes
-    found = [one for one in find_value_warnings(node) if "follower" in one]
-    assert bool(found) == warned
-    with_services = node._replace(events=node.events[1:], services=("a.service",))
-    assert [one for one in find_value_warnings(with_services) if "follower" in one] == found
-    if warned:
-        assert found == [
-            '"follower" may take 5 s, but a new leader waits only 3 s for an unreachable host; '
-            'raise "takeover delay", or lower the "timeout" if the hook never needs more than 3 s'
-        ]
-
-
-@pytest.mark.parametrize(
-    "hooks, limit, message",
+    "events, is_required",
     [
-        (("leader", "follower"), None, True),
-        (("leader", "follower"), "2 s", False),
-        (("follower",), None, False),
-        (("leader",), None, False),
+        ({"leader": "/bin/true", "follower": {"run": "/bin/true", "timeout": "5 s"}}, True),
+        ({"leader": "/bin/true", "follower": {"run": "/bin/true", "required": False}}, False),
+        ({"follower": "/bin/true"}, False),
     ],
 )
-def test_p6_default_follower_timeout_gets_a_remark(tmp_path, capfd, hooks, limit, message):
-    hook = {"run": "/bin/true", **({"timeout": limit} if limit else {})}
-    path = config(tmp_path, events=dict.fromkeys(hooks, hook))
-    assert check_config.run(options(path)) == 0
-    assert bool(re.search("takeover delay .*follower", capfd.readouterr().out)) == message
+def test_p6_a_follower_hook_is_shown_as_required_if_there_is_a_leader_hook(
+    tmp_path, capfd, events, is_required
+):
+    assert check_config.run(options(config(tmp_path, events=events))) == 0
+    shown = capfd.readouterr()
+    assert (", required" in shown.out) == is_required and '"follower"' not in shown.err
 
 
 def test_check_script_is_examined_and_shown(tmp_path, script, capfd):
@@ -527,23 +498,7 @@ def test_with_a_watchdog_even_the_default_follower_timeout_gets_a_warning(tmp_pa
     assert any('"follower"' in warning for warning in warnings) == warns
 
 
-@pytest.mark.parametrize(
-    "keys, hook, warns",
-    [
-        ({"watchdog": True}, {}, True),
-        ({"watchdog": True}, {"required": True}, False),
-        ({"watchdog": True}, {"required": False}, False),
-        ({"watchdog": True, "priority": 0}, {}, False),
-        ({}, {}, False),
-    ],
-)
-def test_with_a_watchdog_a_follower_hook_should_set_required(tmp_path, script, keys, hook, warns):
-    events = {"leader": str(script), "follower": {"run": str(script), "timeout": "3 s", **hook}}
-    node = load(str(config(tmp_path, events=events, **keys)), environ={}).nodes[0]
-    assert any('"required"' in warning for warning in find_value_warnings(node)) == warns
-
-
-def test_setting_required_to_false_changes_nothing_for_the_daemon(tmp_path, script):
+def test_setting_required_to_false_does_not_replace_the_hooks(tmp_path, script):
     before, after = (
         load(str(config(tmp_path, events={"follower": {"run": str(script), **hook}})), environ={}).nodes[0]
         for hook in ({}, {"required": False})
