@@ -243,7 +243,7 @@ class Takeover:
         self._own = own
         self._delay = delay
         self._name = name
-        self._needs_proof = needs_proof
+        self._is_fence_required = needs_proof
         self._last_ack = last_ack
         self.local_report: Report | None = None  # the latest from this host's supervisor
         self.follower_wait_ns = 0  # how long this host's record must make a successor wait for its hook
@@ -526,12 +526,19 @@ class Takeover:
         is_cleared = self._state is TakeoverState.CLEARED and term == self._term
         return self._is_remote(record) and not is_cleared
 
+    @property
+    def _needs_proof(self) -> bool:
+        """True if this host has a required fence (P6.9), or a disk that two hosts could mount (P6.15)."""
+        return self._is_fence_required or bool(self.local_report and self.local_report.disks)
+
     def _lacks_proof(self, record: Record) -> bool:
         """Return True if the resources under `record` may keep running however long their host is silent."""
         # The delay assumes that h1 stops when its lease ends. A pause lifts that rule (P6.10), a failed stop
         # has broken it (P6.11), and a required fence on either host means that the operator does not trust it
         # (P6.9). In each case h2 would otherwise start while h1 may still be running.
-        is_demanded = record.needs_proof or self._needs_proof
+        # The disks of h2 count too, because h1 may run a release that does not record its own (P6.15).
+        is_wanted_here = self._needs_proof if record.allows_processes else self._is_fence_required
+        is_demanded = record.needs_proof or is_wanted_here
         return is_demanded or not record.is_managed or self._stop_failures(record) > 0
 
     def _may_probe(self, record: Record, leadership: LeaderView) -> bool:
@@ -682,7 +689,7 @@ class Takeover:
         # Once h2 has started, waiting prevents no overlap. It would only take the resources from h2 (P6.14).
         if self._unblocked_at is None or self._started_term == self._term:
             return []
-        # A stop that hangs on h1 must not block h2 forever, unless the fence is required (P6.9). With only
+        # A stop that hangs on h1 must not block h2 forever, unless h2 needs proof (P6.9). With only
         # the delay as its limit, h2 would start before h1's next process has reported its orphans (P6.5).
         limit = None if self._needs_proof else self._unblocked_at.plus(max(self._delay, ORPHANED_TTL_NS))
         holds = []

@@ -152,6 +152,7 @@ class NodeStatus(NamedTuple):
         return view._replace(
             delay_ns=last.delay_ns,
             stop_limit_ns=last.stop_time_ns,
+            needs_proof=last.needs_proof,
             last_record=last.index,
             last_closed=last.done,
             last_stop_failed=last.stop_failures > 0,

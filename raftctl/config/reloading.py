@@ -7,7 +7,7 @@ import pickle
 
 from raftctl.config.loader import load_for_running
 from raftctl.config.pending import PROCEDURES, AddedItems, PendingChanges
-from raftctl.config.schema import KEYS, Applies, Config, NodeConfig, SameOn
+from raftctl.config.schema import KEYS, MANUAL_FENCE, Applies, Config, NodeConfig, SameOn
 from raftctl.config.vips import VirtualAddress
 from raftctl.util.addresses import Address
 from raftctl.version import __version__
@@ -39,6 +39,8 @@ def shared_settings(node: NodeConfig) -> dict[str, str]:
     settings = {key.name: key.as_text(node) for key in KEYS if key.same_on in scopes}
     if node.fence:  # scripts are compared separately, by digest
         settings["fence"] = "required" if node.fence_is_required else "not required"
+    elif node.has_manual_fence:
+        settings["fence"] = MANUAL_FENCE
     if node.virtual_addresses:  # the interface may differ between hosts
         settings["vip"] = " ".join(sorted(vip.address for vip in node.virtual_addresses))
     if len(node.cluster_nodes) < 2:  # a node that has joined need not list the members

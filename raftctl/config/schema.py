@@ -50,6 +50,7 @@ PRIORITY = 100
 PREEMPT_DELAY_NS = 30 * quantities.SECOND
 STORE_LIMIT = 64 << 20
 WATCHDOG_DEVICE = "/dev/watchdog"
+MANUAL_FENCE = "manual"
 # Defaults for hooks and for the health check.
 HOOK_TIMEOUT_NS = 30 * quantities.SECOND
 CHECK_INTERVAL_NS = 2 * quantities.SECOND
@@ -124,6 +125,8 @@ class NodeConfig(NamedTuple):
     """The IP addresses that this node holds while it leads."""
     fence: Script | None = None
     fence_is_required: bool = False
+    exclusive_disks: tuple[str, ...] = ()
+    """The mount units whose disk cannot be mounted on two hosts, according to the operator."""
     preempt_delay_ns: int = PREEMPT_DELAY_NS
     witness: Address | None = None
     """Also in `cluster_nodes`."""
@@ -149,6 +152,11 @@ class NodeConfig(NamedTuple):
     def fence_timeout_ns(self) -> int:
         """The timeout of the fence script, or 0 if there is none."""
         return self.fence.timeout_ns if self.fence else 0
+
+    @property
+    def has_manual_fence(self) -> bool:
+        """Whether this node may lead, and requires a fence for which it has no script."""
+        return bool(self.priority) and self.fence_is_required and self.fence is None
 
     @property
     def has_workload(self) -> bool:
@@ -427,6 +435,12 @@ def unit(value: Any) -> str:
     return named
 
 
+def mount_unit(value: Any) -> str:
+    if not isinstance(value, str) or not _UNIT.match(value) or not value.endswith(".mount"):
+        raise _expected('the name of a mount unit such as "srv-data.mount"', value)
+    return value
+
+
 def user(value: Any) -> str:
     written = text(value, '"raftctl"')
     if not _USER.match(written):
@@ -514,8 +528,13 @@ def _read_scripts(
     return found
 
 
-def parse_fence(value: Any) -> tuple[Script, bool]:
-    """Return the fence hook, and whether it is required; the path of its script is still as written."""
+def parse_fence(value: Any) -> tuple[Script | None, bool]:
+    """Return the fence hook, and whether it is required; the path of its script is still as written.
+
+    A manual fence is a required one without a script, so that only `fence confirm` is left.
+    """
+    if value == MANUAL_FENCE:
+        return None, True
     argv, timeout_ns, is_required = _read_script(value, "/etc/raftctl/off.sh", _FENCE_KEYS)
     return Script(argv, timeout_ns, 0), is_required
 
@@ -657,6 +676,15 @@ KEYS = (
         Scope.NODE,
         one_or_more(unit, "units"),
         "services",
+        LIST,
+        Applies.ON_RELOAD,
+        SameOn.CANDIDATES,
+    ),
+    Key(
+        "exclusiveDisks",
+        Scope.NODE,
+        one_or_more(mount_unit, "units"),
+        "exclusive_disks",
         LIST,
         Applies.ON_RELOAD,
         SameOn.CANDIDATES,

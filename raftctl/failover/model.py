@@ -151,6 +151,7 @@ class Settings(NamedTuple):
     `resources` is in start order. `commands` joins it while a `lead` command is connected. `kill_after_ns`:
     how long after the end of the lease resources are killed (P6.4). `watchdog` is the path of the device,
     and `watchdog_timeout_s` the timeout to request from it; a reload changes neither.
+    `exclusive_disks` are the mounts whose disk no second host can mount.
     """
 
     resources: tuple[Resource, ...]
@@ -161,6 +162,7 @@ class Settings(NamedTuple):
     watchdog: Optional[str] = None
     watchdog_timeout_s: int = 0
     follower: FollowerHook = FollowerHook()
+    exclusive_disks: tuple[str, ...] = ()
 
 
 class State(enum.Enum):
@@ -273,6 +275,7 @@ class ClusterView(NamedTuple):
     start, and another one runs the resources or is about to. `is_stop_requested`: this leader is in a
     switchover that an operator has asked for. `follower_runs`: those of all members, or None if unknown.
     `is_host_stopping`: the host is rebooting or powering off.
+    `needs_proof`: the latest record asks that of a successor.
     """
 
     role: Role = Role.UNKNOWN
@@ -291,6 +294,7 @@ class ClusterView(NamedTuple):
     follower_runs: Optional[FollowerRuns] = None
     is_only_member: bool = False
     is_host_stopping: bool = False
+    needs_proof: bool = False
 
 
 class Emergency(NamedTuple):
@@ -434,6 +438,13 @@ class StopTimeoutChanged(NamedTuple):
     timeout_ns: int
 
 
+class DisksFound(NamedTuple):
+    """The managed `mounts` that two hosts must not have at once. The start of `waiting` expects PROCEED."""
+
+    mounts: tuple[str, ...]
+    waiting: Optional[Resource] = None
+
+
 class JournalWritten(NamedTuple):
     """The last `WriteJournal` is durable, or has failed with `error`."""
 
@@ -464,6 +475,7 @@ Event = Union[
     Exited,
     CommandsChanged,
     StopTimeoutChanged,
+    DisksFound,
     JournalWritten,
     Restarting,
     PartRunning,
@@ -664,6 +676,8 @@ class Report(NamedTuple):
     """The checks and monitors that a reload has added or changed under running resources, until they pass."""
     emergency: Emergency = Emergency()
     """What runs without a record. The other fields disregard it until it is being adopted or stopped."""
+    disks: tuple[str, ...] = ()
+    """The managed mounts for which a takeover needs proof, from this host or by it (P6.15)."""
     watchdog_delay_ns: int = 0
     """How long after the lease the watchdog may take to reset this host; 0 if no resource needs it."""
     follower: FollowerHook = FollowerHook()

@@ -28,10 +28,10 @@ class Driver(abc.ABC):
 
     @abc.abstractmethod
     def start(self, call: Call) -> None:
-        """Start the resource. A new process group must wait: post `Spawned`, and expect `proceed`."""
+        """Start the resource. A new process group (`Spawned`) or a disk (`DisksFound`) awaits `proceed`."""
 
     def proceed(self, call: Call) -> None:
-        """Let `call.groups` run. They are in the journal, and the lease has just been checked."""
+        """Let the start continue. The journal has `call.groups`, and the lease has just been checked."""
 
     @abc.abstractmethod
     def stop(self, call: Call) -> None:

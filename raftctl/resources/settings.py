@@ -64,6 +64,7 @@ def controller_settings(node: NodeConfig) -> Settings:
         node.watchdog,
         timeout_s(node.takeover_delay_ns),
         follower_hook(node),
+        exclusive_disks=node.exclusive_disks,
     )
 
 

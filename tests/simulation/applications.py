@@ -17,7 +17,9 @@ HOOKS = "hooked application"
 LEAD = "lead command"
 UNIT = "app.service"
 # A reload may add the others.
-UNITS = (UNIT, "web.service", "mail.service")
+SERVICES = (UNIT, "web.service", "mail.service")
+DISK = "data.mount"
+UNITS = (*SERVICES, DISK)
 
 
 class Applications:
@@ -30,6 +32,11 @@ class Applications:
         self.kinds: tuple[str, ...] = world.rng.child("kinds").choice(profile.kinds)
         self._is_fence_required = world.rng.child("proof").chance(profile.required_fence) and profile.fences
         self._do_fences_differ = world.rng.child("fences differ").chance(profile.differing_fences)
+        # The units that a file may list in this run.
+        self.units = UNITS if world.rng.child("disk").chance(profile.disks) else SERVICES
+        self.starts_with_disk = DISK in self.units and not world.rng.child("late disk").chance(
+            profile.late_disks
+        )
         # The takeover records for which a failed stop has been committed.
         self.failed_records: set[int] = set()
         # The addresses of the hosts for which a fence script has failed since they last started something.
@@ -54,6 +61,8 @@ class Applications:
         for other, part in self._running:
             if other is not host:
                 excuse = own_excuse or self._excuse(other, part, host)
+                if kind == part == DISK and DISK not in (*host.emergency.names, *other.emergency.names):
+                    self._world.fail("P6.15: a disk is mounted twice", f"{host.name} and {other.name}")
                 self._world.overlap("P6: two applications at once", f"{host.name} and {other.name}", excuse)
         if (host, kind) not in self._running:
             self._running.append((host, kind))
@@ -78,6 +87,8 @@ class Applications:
         if kind in UNITS and other.units[kind].excuse:
             return other.units[kind].excuse
         if self.requires_fence(other) or self.requires_fence(host) or self._world.profile.watchdog:
+            return ""
+        if kind == DISK:
             return ""
         if self._world.profile.fences and other.address not in self.unfenced:
             return ""
@@ -110,6 +121,8 @@ class Applications:
         last = host.process.store.takeover
         if last is None or (last.index, last.instance, last.done) != (record, host.process.instance, False):
             world.fail("P6: start without an open record", f"{host.name}: {record}, {last}")
+        if unit == DISK and not (last.needs_proof or world.profile.watchdog):
+            world.fail("P6.15: mount under a record that needs no proof", f"{host.name}: {last}")
         if not last.allows_processes:
             world.fail("P6.1: start under a record that covers only VIPs", f"{host.name}: {last}")
 

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Callable
 
+from raftctl.cluster.requests import RequestKind
 from raftctl.failover.model import State
 from raftctl.util.quantities import MILLISECOND, SECOND
 from simulation import faults, transfers
+from simulation.applications import DISK
 from simulation.scripts import FENCE_MS
 
 if TYPE_CHECKING:
@@ -40,13 +42,24 @@ def must_take_over(world: World, follow_advice: Callable[[World], None]) -> None
         return
     # If its supervisor has just died in a pause, the peers still wait for that notice to expire (P6.5).
     latest = max(world.now, world.left_behind_until) + _takeover_limit_ns(world, serving)
+    # Without a fence script, a shared disk leaves the takeover to the operator (P6.15).
+    needs_operator = DISK in world.applications.units and not (world.profile.fences or world.profile.watchdog)
     world.trace("fault", "the last power loss")
     serving.is_down = True
     serving.lose_power()
     while not _find_serving(world):
+        if needs_operator:
+            _confirm_off(world, serving)
         if world.now >= latest:
             world.fail("no takeover after the last power loss", _describe(world))
         world.run_until(world.now + _POLL_NS)
+
+
+def _confirm_off(world: World, lost: Host) -> None:
+    for host in world.hosts:
+        wait = host.process.published.wait if host.process and host.process.published else None
+        if wait and wait.needs_proof and wait.silent:
+            world.transfers.request(host.process, lost.address, RequestKind.FENCED)
 
 
 def _settle(world: World, follow_advice: Callable[[World], None]) -> Host:

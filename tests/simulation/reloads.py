@@ -8,7 +8,7 @@ from raftctl.cluster.requests import RequestKind
 from raftctl.config.schema import Check
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import ChangeAction, ChangeState, Report, State
-from simulation.applications import UNIT, UNITS
+from simulation.applications import DISK, UNIT, UNITS
 from simulation.rng import Rng
 from simulation.units import StopFault
 from simulation.vips import ADDRESSES
@@ -28,7 +28,9 @@ class ConfigFile:
     def __init__(self, host: Host) -> None:
         world = host.world
         self._host = host
-        self.names = ADDRESSES[:1] * world.profile.vips + (UNIT,) * (UNIT in world.applications.kinds)
+        self.names = ADDRESSES[:1] * world.profile.vips
+        if UNIT in world.applications.kinds:
+            self.names += (DISK, UNIT) if world.applications.starts_with_disk else (UNIT,)
         self.checks = world.profile.checks
         self.monitors = world.profile.monitors
         self.failed: set[str] = set()  # the additions that have failed since the resources started
@@ -129,7 +131,10 @@ def reconfigure(world: World, rng: Rng, leader: Host) -> None:
         services = tuple(rng.shuffled(list(services)))
     elif rng.chance(0.8):
         kept = services[: max(len(services) - rng.between(0, 1) - 2 * rng.chance(0.1), 0)]
-        services = (*kept, *(name for name in UNITS if name not in services and rng.chance(0.5)))
+        services = (
+            *kept,
+            *(name for name in world.applications.units if name not in services and rng.chance(0.5)),
+        )
     for name, unit in leader.units.items():
         if (name in services) != (name in leader.file.services) and rng.chance(0.25):
             if name in services:
@@ -146,7 +151,7 @@ def reconfigure(world: World, rng: Rng, leader: Host) -> None:
 
 def add_units(world: World, rng: Rng, leader: Host) -> None:
     """Append all the other units on every host. Later, usually crash one of them and run `apply` again."""
-    added = [name for name in UNITS if name not in leader.file.names]
+    added = [name for name in world.applications.units if name not in leader.file.names]
     if not added:
         return
     for host in world.hosts:

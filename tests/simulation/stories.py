@@ -35,7 +35,7 @@ from simulation.world import World
 
 DIRECTORY = Path(__file__).resolve().parent.parent / "stories"
 _KINDS = {"service": UNIT, "hooks": HOOKS, "lead": LEAD}
-_RESOURCE = r"(?:\w+\.service|10\.0\.0\.\d+)"
+_RESOURCE = r"(?:\w+\.(?:service|mount)|10\.0\.0\.\d+)"
 _CHECK = schema.Check(
     ("/check",), schema.CHECK_INTERVAL_NS, schema.CHECK_TIMEOUT_NS, schema.FALL, schema.RISE
 )
@@ -45,6 +45,7 @@ _OPTIONS: dict[str, dict] = {
     **{word: {} for word in (*_KINDS, "preempt")},
     "vip": {"vips": True},
     "fast-timeouts": {"timing": FAST_TIMING},
+    "disk": {"disks": 1.0},
     "fence": {"fences": True},
     "required-fence": {"fences": True, "required_fence": 1.0},
     "required-fence-on-h1": {"fences": True, "required_fence": 1.0, "optional_fence_on": ("h2", "h3")},

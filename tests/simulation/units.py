@@ -13,7 +13,7 @@ from raftctl.failover.causes import Cause
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Activity, CleanupState, UnitStatus
 from raftctl.resources.systemd.guards import FlagState, StartFlag
-from simulation.applications import UNIT
+from simulation.applications import DISK, UNIT
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -116,6 +116,8 @@ class Unit:
     @property
     def status(self) -> UnitStatus:
         status = self._status._replace(**_PROPERTIES[self.shape])
+        if self._name == DISK:
+            status = status._replace(device="/dev/simulated")
         if self._lost_cleanup:
             status = status._replace(cleanup=self._lost_cleanup)
         return status._replace(load="bad-setting") if self.is_unloadable else status

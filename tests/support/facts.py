@@ -22,6 +22,7 @@ CONFIG = SimpleNamespace(
     path="/etc/raftctl.json",
     store_limit=1 << 20,
     has_workload=False,
+    fence_is_required=False,
 )
 
 

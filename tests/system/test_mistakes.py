@@ -76,6 +76,7 @@ MISTAKES = (
         "services", "a unit that exits later", [*UNITS, "worker.service"], FAILS_ALONE, later=crash_worker
     ),
     Mistake("services", "the wrong order", UNITS[::-1], REPORTED, "change_deferred"),
+    Mistake("exclusiveDisks", "a path instead of a unit", "/srv/data", REFUSED),
     Mistake("vip", "a missing interface", {"address": "192.0.2.50", "dev": "missing0"}, REFUSED),
     Mistake("events", "a missing script", {**HOOKS, "leader": "recrod"}, REFUSED),
     Mistake("events", "a failing leader hook", {**HOOKS, "leader": "fail"}, REPORTED, "change_deferred"),

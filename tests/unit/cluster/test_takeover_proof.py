@@ -105,6 +105,31 @@ def test_p6_extension_keeps_the_need_for_proof_and_raises_the_stop_time():
     assert node.log.last.needs_proof and node.log.last.stop_time_ns == 90 * SECOND
 
 
+# --- shared disks (P6.15)
+
+
+def with_disk(node):
+    node.takeover.local_report = node.takeover.local_report._replace(disks=("srv.mount",))
+    return node
+
+
+def test_p6_disk_that_is_found_later_extends_the_open_record():
+    node = Node("n1")
+    index = node.poll(0, term=2).record
+    node.supervisor(RUNNING, index)
+    assert not node.log.last.needs_proof
+    assert with_disk(node).poll(100, term=2).record == index and node.log.last.needs_proof
+
+
+def test_p6_host_with_a_disk_needs_proof_from_a_host_whose_record_asks_for_none():
+    plan = with_disk(Node("n2", log=log_with_open_record())).poll(60_000, term=3)
+    assert plan.needs_proof and not plan.record
+
+
+def test_host_with_a_disk_needs_no_proof_from_a_host_that_had_only_vips():
+    assert with_disk(Node("n2", log=log_with_open_record(limit_ms=0))).poll(3000, term=3).record
+
+
 # --- a fence that is not required
 
 

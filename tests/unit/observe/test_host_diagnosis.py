@@ -7,6 +7,7 @@ from support.facts import host_facts, node_status
 
 from raftctl import ipc
 from raftctl.cluster.visible_state import SilentHost, Wait
+from raftctl.config.schema import NodeConfig
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.model import (
     ArmedReboot,
@@ -19,9 +20,11 @@ from raftctl.failover.model import (
     Resource,
     State,
 )
+from raftctl.kv import takeover_record
 from raftctl.observe.host_diagnosis import diagnose_host
 from raftctl.observe.problems import Alerting
 from raftctl.util import codec
+from raftctl.util.addresses import Address
 
 
 def codes(*reports, **fields):
@@ -152,6 +155,36 @@ def test_waiting_for_a_fence_is_critical_and_names_the_host_to_confirm():
     removed = wait._replace(silent=SilentHost(20, "0123456789ab", ""))
     assert render(removed, ipc.FenceResult())[0].hint.endswith("raftctl fence confirm 01234567")
     assert render(wait._replace(needs_proof=False), failed) == []
+
+
+NODE = NodeConfig("/etc/raftctl.json", Address("h1", 8089))
+NEEDS_PROOF = takeover_record.decode(20, 7, takeover_record.encode_open("i1", 0, 1, needs_proof=True))
+
+
+@pytest.mark.parametrize(
+    ("disks", "is_manual", "last", "why"),
+    [
+        (("srv.mount",), True, NEEDS_PROOF, "may still have srv.mount mounted"),
+        ((), True, NEEDS_PROOF, '"fence" is manual'),
+        ((), False, NEEDS_PROOF, "a required fence or a shared disk"),
+        ((), False, takeover_record.Record(20, 7, "i1", 0, 1, is_managed=False), "the end of the pause"),
+    ],
+)
+def test_waiting_for_a_fence_says_why(disks, is_manual, last, why):
+    wait = Wait("", None, True, True, SilentHost(20, "i1", "tcp://h2:8089"))
+    host = host_facts(status=node_status(wait=wait, last_record=last), resources=Report(disks=disks))
+    (problem,) = diagnose_host(host._replace(config=NODE._replace(fence_is_required=is_manual)))
+    assert why in problem.render().problem
+
+
+def test_a_need_for_proof_is_reported_only_once_its_cause_is_gone():
+    status = node_status(last_record=NEEDS_PROOF)
+    running = Report(State.RUNNING, idle=False, record=20)
+    assert codes(status=status, resources=running) == ["proof_outdated"]
+    assert codes(status=status, resources=running._replace(disks=("srv.mount",))) == []
+    assert codes(status=status) == []
+    host = host_facts(status=status, resources=running)
+    assert not list(diagnose_host(host._replace(config=NODE._replace(fence_is_required=True))))
 
 
 def test_a_leader_names_the_host_whose_emergency_it_waits_for():

@@ -275,6 +275,7 @@ RELOADED = {
     "log_file": None,
     "log_level": "debug",
     "services": ("db.service",),
+    "exclusive_disks": ("srv.mount",),
     "virtual_addresses": (VirtualAddress("10.0.0.50", 32),),
     "events": (("leader", Script(ARGV, 1)),),
     "follower_omits_required": True,
