@@ -6,7 +6,8 @@ import os
 import re
 from collections.abc import Iterator, Sequence
 
-from raftctl.failover.units import Statuses, is_mount
+from raftctl.failover.shared_disks import find_earlier_mounts, is_disk, is_shareable
+from raftctl.failover.units import Statuses
 from raftctl.preflight.site import Hazard, Site
 from raftctl.preflight.unit_view import UnitView
 from raftctl.util.errors import RaftctlError
@@ -15,12 +16,32 @@ from raftctl.util.fs import reason
 FSTAB = "/etc/fstab"
 
 
-def check_unlisted(site: Site) -> Iterator[str]:
-    for unit in _disk_mounts(site.units, site.units.find_pulled_in(site.units.managed)):
-        yield (
-            f"{unit} starts with a managed unit, but raftctl does not unmount it; if its disk is shared, a "
-            'switchover mounts it on two hosts; add it to "services", before the units that need it'
+def check_unfenced(site: Site) -> Iterator[Hazard]:
+    if site.node.fence_is_required or site.node.watchdog:
+        return
+    for unit in _shared_disks(site, site.units.managed):
+        yield Hazard(
+            unit,
+            f"{unit} mounts a disk, so a failover from an unreachable host needs proof that the host is off; "
+            'set a required "fence" or a "watchdog", or "fence": "manual" to confirm that by hand; if no '
+            'second host can mount this disk, name the unit in "exclusiveDisks"; see: raftctl help shared '
+            "disks",
         )
+
+
+def check_unlisted(site: Site) -> Iterator[Hazard]:
+    managed = site.units.managed
+    disks = _shared_disks(site, site.units.find_pulled_in(managed))
+    # This queries most of the host's units, so it comes last.
+    at_boot = site.units.find_booted(managed) if disks else ()
+    for unit in disks:
+        if unit not in at_boot:
+            yield Hazard(
+                unit,
+                f"{unit} starts with a managed unit, but raftctl does not unmount it, so a switchover mounts "
+                'a shared disk on two hosts; add it to "services", before the units that need it; if each '
+                "host has its own disk, mount it at boot instead",
+            )
 
 
 def check_hidden(site: Site) -> Iterator[str]:
@@ -38,12 +59,19 @@ def check_fstab(site: Site) -> list[Hazard]:
 
 
 def _disk_mounts(view: UnitView, states: Statuses) -> list[str]:
-    """Return the mounts of block devices. A bind mount is ordered after another mount of its device."""
     return [
         unit
         for unit, state in states.items()
-        if state.device
-        and all(each.device != state.device for each in view.query([*filter(is_mount, state.after)]).values())
+        if is_disk(state, view.query(find_earlier_mounts(state)).values())
+    ]
+
+
+def _shared_disks(site: Site, states: Statuses) -> list[str]:
+    """Return the mounts in `states` that a second host could make too, and must not."""
+    return [
+        unit
+        for unit in _disk_mounts(site.units, states)
+        if not is_shareable(states[unit]) and unit not in site.node.exclusive_disks
     ]
 
 

@@ -70,8 +70,15 @@ class UnitView:
         # An automount, as for /home, stands for its mount, unless _netdev suggests that the disk is shared.
         remote = targets.get("remote-fs.target", UnitStatus()).pulls_in
         seen |= {unit.replace(".automount", ".mount") for unit in seen if unit not in remote}
+        return self._follow(managed, seen)
+
+    def find_booted(self, managed: Statuses) -> Statuses:
+        """Return the units that start at boot, even indirectly, but not through `managed`."""
+        return self._follow(self.query(["default.target"]), set(managed))
+
+    def _follow(self, latest: Statuses, seen: set[str]) -> Statuses:
+        """Return the units that `latest` pull in, even indirectly, without passing through those `seen`."""
         found: dict[str, UnitStatus] = {}
-        latest = managed
         while names := sorted({unit for each in latest.values() for unit in each.pulls_in} - seen):
             seen.update(names)
             latest = self.query(names)

@@ -12,7 +12,7 @@ from raftctl.cli.install import apply, check_config, rolling_restart, svcinstall
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.config.pending import AddedItems, PendingChanges
-from raftctl.failover.units import UnitStatus
+from raftctl.failover.units import Activity, UnitStatus
 from raftctl.net.probe import ProbeResult
 from raftctl.preflight import disk_check, hazards, unit_view
 from raftctl.preflight.site import find_service
@@ -131,6 +131,72 @@ def test_a_reload_adds_only_the_hazards_that_the_running_file_lacks(host):
     before = host.configure("a.mount")
     assert host.find_added(before, host.configure("a.mount", "web")) == []
     assert host.find_added(before, host.configure("a.mount", "b.mount")) == ["fstab:b.mount"]
+
+
+DISK = UnitStatus(device="/dev/sdb", after=("-.mount",))
+NEEDS_DISK = UnitStatus(pulls_in=("-.mount", "srv.mount"))
+FENCE = {"run": "/bin/true", "required": True}
+
+
+def find_keys(loaded):
+    return [each.key for each in hazards.find_hazards(find_service(loaded), *loaded.nodes)]
+
+
+@pytest.mark.parametrize(
+    ("keys", "status", "is_refused"),
+    [
+        ({}, DISK, True),
+        ({"fence": "/bin/true"}, DISK, True),
+        ({"exclusiveDisks": "other.mount"}, DISK, True),
+        ({"fence": FENCE}, DISK, False),
+        ({"fence": "manual"}, DISK, False),
+        ({"watchdog": True}, DISK, False),
+        ({"exclusiveDisks": "srv.mount"}, DISK, False),
+        ({}, DISK._replace(type="ocfs2"), False),
+        ({}, DISK._replace(is_read_only=True), False),
+    ],
+)
+def test_a_listed_disk_needs_a_fence_or_a_watchdog(host, keys, status, is_refused):
+    host.statuses = {"srv.mount": status}
+    assert find_keys(host.configure("srv.mount", **keys)) == ["unfenced-disk:srv.mount"] * is_refused
+
+
+def test_the_refusal_of_a_disk_names_each_way_out(host):
+    host.statuses = {"a.target": UnitStatus(members=("srv.mount",)), "srv.mount": DISK}
+    host.configure("a.target")
+    with pytest.raises(UsageError, match=r'required "fence".*"watchdog".*"manual".*"exclusiveDisks"'):
+        check_config.run(host.options(file=None, as_path=None, json=False))
+
+
+@pytest.mark.parametrize(
+    ("statuses", "is_refused"),
+    [
+        ({}, True),
+        ({"multi-user.target": UnitStatus(pulls_in=("a.service",))}, True),
+        ({"a.service": UnitStatus(pulls_in=("b.service",)), "b.service": NEEDS_DISK}, True),
+        ({"a.service": UnitStatus(triggered=("b.service",)), "b.service": NEEDS_DISK}, True),
+        ({"a.service": NEEDS_DISK._replace(members=("srv.mount",))}, False),
+        ({"local-fs.target": NEEDS_DISK}, False),
+        ({"remote-fs.target": NEEDS_DISK}, False),
+        ({"local-fs.target": UnitStatus(pulls_in=("srv.automount",))}, False),
+        ({"srv.mount": DISK._replace(file="enabled")}, True),  # as with RequiredBy=a.service
+        ({"multi-user.target": NEEDS_DISK}, False),
+        ({"remote-fs.target": UnitStatus(pulls_in=("srv.automount",))}, True),
+        ({"srv.mount": DISK._replace(device="")}, False),
+        (
+            {"srv.mount": DISK._replace(device="/dev/sda", active=Activity.ACTIVE)},
+            False,
+        ),  # an active bind mount
+        ({"srv.mount": DISK._replace(type="squashfs")}, False),
+        ({"default.target": UnitStatus(pulls_in=("b.service",)), "b.service": NEEDS_DISK}, False),
+        ({"default.target": UnitStatus(pulls_in=("a.service",))}, True),
+    ],
+)
+def test_a_disk_that_only_a_managed_unit_pulls_in_is_refused_even_with_a_fence(host, statuses, is_refused):
+    root = UnitStatus(device="/dev/sda")
+    host.statuses = {"-.mount": root, "srv.mount": DISK, "a.service": NEEDS_DISK, **statuses}
+    assert find_keys(host.configure("a", fence=FENCE)) == ["unlisted-disk:srv.mount"] * is_refused
+    assert find_keys(host.configure("srv.mount", "a", fence=FENCE)) == []
 
 
 def test_a_witness_may_become_a_server_of_a_site_with_a_hazard(host):

@@ -483,6 +483,16 @@ def test_a_fence_is_shown_with_its_timeout_and_whether_it_is_required(tmp_path, 
     assert json.loads(printed.out)["nodes"][0]["fence"]["required"] is True and "fence" not in printed.err
 
 
+def test_a_manual_fence_is_a_required_one_without_a_script(tmp_path, capfd):
+    path = config(tmp_path, fence="manual")
+    (node,) = load(path, environ={}).nodes
+    assert node.fence_is_required and not node.scripts
+    assert check_config.run(options(path)) == 0
+    assert re.search("\n  fence +manual", capfd.readouterr().out)
+    assert check_config.run(options(path, json=True)) == 0
+    assert json.loads(capfd.readouterr().out)["nodes"][0]["manualFence"] is True
+
+
 def test_a_fence_that_would_not_run_is_refused(tmp_path, capfd):
     path = config(tmp_path, fence="gone.sh")
     assert refused(path, capfd).startswith(f'{path}: "fence": {tmp_path}/gone.sh: no such file')

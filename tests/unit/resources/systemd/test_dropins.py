@@ -587,40 +587,11 @@ def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
 
 
 DISK = UnitStatus(device="/dev/sdb", after=("-.mount",))
-NEEDS_DISK = UnitStatus(pulls_in=("-.mount", "srv.mount"))
-
-
-@pytest.mark.parametrize(
-    "statuses, is_reported",
-    [
-        ({}, True),
-        ({"multi-user.target": UnitStatus(pulls_in=("a.service",))}, True),
-        ({"a.service": UnitStatus(pulls_in=("b.service",)), "b.service": NEEDS_DISK}, True),
-        ({"a.service": UnitStatus(triggered=("b.service",)), "b.service": NEEDS_DISK}, True),
-        ({"a.service": NEEDS_DISK._replace(members=("srv.mount",))}, False),
-        ({"local-fs.target": NEEDS_DISK}, False),
-        ({"remote-fs.target": NEEDS_DISK}, False),
-        ({"local-fs.target": UnitStatus(pulls_in=("srv.automount",))}, False),
-        ({"srv.mount": DISK._replace(file="enabled")}, True),  # as with RequiredBy=a.service
-        ({"multi-user.target": NEEDS_DISK}, False),
-        ({"remote-fs.target": UnitStatus(pulls_in=("srv.automount",))}, True),
-        ({"srv.mount": DISK._replace(device="")}, False),
-        ({"srv.mount": DISK._replace(device="/dev/sda")}, False),  # an active bind mount
-    ],
-)
-def test_a_disk_that_only_a_managed_unit_pulls_in_is_reported(machine, capfd, statuses, is_reported):
-    root = UnitStatus(device="/dev/sda")
-    machine.statuses = {"-.mount": root, "srv.mount": DISK, "a.service": NEEDS_DISK, **statuses}
-    for services, expected in (["a"], is_reported), (["srv.mount", "a"], False):
-        machine.configure(*services)
-        assert machine.install() == 0
-        warnings = [line for line in capfd.readouterr().err.splitlines() if "two hosts" in line]
-        assert ["srv.mount" in line for line in warnings] == [True] * expected
 
 
 def test_a_disk_is_reported_for_as_long_as_the_sandbox_hides_it(machine, capfd):
     machine.statuses = {"srv.mount": DISK}
-    machine.configure("srv.mount", "tmp.mount")
+    machine.configure("srv.mount", "tmp.mount", fence="manual")
     for hardened in True, False:
         assert machine.install(hardened=hardened) == 0
         assert capfd.readouterr().err.count("help mounted") == hardened
