@@ -278,7 +278,7 @@ def test_a_part_that_cannot_be_queried_hides_no_other_warning(host):
     host.write("file-a.service", "enabled")
     host.write("parts-a.service", "part.service")
     host.write("prelude", "case $* in *part.service*) echo 'Invalid argument' >&2; exit 1; esac")
-    enabled, unchecked = find_unit_warnings(host.configure())
+    unchecked, enabled = find_unit_warnings(host.configure())
     assert "systemctl disable a.service" in enabled and "Invalid argument" in unchecked
 
 
@@ -325,7 +325,7 @@ def test_a_required_unit_that_cannot_be_queried_hides_no_other_warning(host):
     host.write("file-a.service", "enabled")
     host.write("more-a.service", "Requires=db.service")
     host.write("prelude", "case $* in *db.service*) echo 'Invalid argument' >&2; exit 1; esac")
-    enabled, unchecked = find_unit_warnings(host.configure(services=["a"]))
+    unchecked, enabled = find_unit_warnings(host.configure(services=["a"]))
     assert "systemctl disable a.service" in enabled and "Invalid argument" in unchecked
 
 
