@@ -677,7 +677,7 @@ class Report(NamedTuple):
     emergency: Emergency = Emergency()
     """What runs without a record. The other fields disregard it until it is being adopted or stopped."""
     disks: tuple[str, ...] = ()
-    """The managed mounts for which a takeover needs proof, from this host or by it (P6.15)."""
+    """The managed mounts for which a takeover needs proof, from this host or by it (P6.17)."""
     watchdog_delay_ns: int = 0
     """How long after the lease the watchdog may take to reset this host; 0 if no resource needs it."""
     follower: FollowerHook = FollowerHook()

@@ -1,4 +1,4 @@
-"""Decides which managed mounts another host must never mount at the same time (P6.15).
+"""Decides which managed mounts another host must never mount at the same time (P6.17).
 
 No host can tell whether its disk is shared: virtual disks have no telling transport, and cloned hosts have
 equal UUIDs. But a disk that is mounted only on the active host is shared for all practical purposes.

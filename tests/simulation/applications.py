@@ -62,7 +62,7 @@ class Applications:
             if other is not host:
                 excuse = own_excuse or self._excuse(other, part, host)
                 if kind == part == DISK and DISK not in (*host.emergency.names, *other.emergency.names):
-                    self._world.fail("P6.15: a disk is mounted twice", f"{host.name} and {other.name}")
+                    self._world.fail("P6.17: a disk is mounted twice", f"{host.name} and {other.name}")
                 self._world.overlap("P6: two applications at once", f"{host.name} and {other.name}", excuse)
         if (host, kind) not in self._running:
             self._running.append((host, kind))
@@ -122,7 +122,7 @@ class Applications:
         if last is None or (last.index, last.instance, last.done) != (record, host.process.instance, False):
             world.fail("P6: start without an open record", f"{host.name}: {record}, {last}")
         if unit == DISK and not (last.needs_proof or world.profile.watchdog):
-            world.fail("P6.15: mount under a record that needs no proof", f"{host.name}: {last}")
+            world.fail("P6.17: mount under a record that needs no proof", f"{host.name}: {last}")
         if not last.allows_processes:
             world.fail("P6.1: start under a record that covers only VIPs", f"{host.name}: {last}")
 

@@ -42,7 +42,7 @@ def must_take_over(world: World, follow_advice: Callable[[World], None]) -> None
         return
     # If its supervisor has just died in a pause, the peers still wait for that notice to expire (P6.5).
     latest = max(world.now, world.left_behind_until) + _takeover_limit_ns(world, serving)
-    # Without a fence script, a shared disk leaves the takeover to the operator (P6.15).
+    # Without a fence script, a shared disk leaves the takeover to the operator (P6.17).
     needs_operator = DISK in world.applications.units and not (world.profile.fences or world.profile.watchdog)
     world.trace("fault", "the last power loss")
     serving.is_down = True

@@ -105,7 +105,7 @@ def test_p6_extension_keeps_the_need_for_proof_and_raises_the_stop_time():
     assert node.log.last.needs_proof and node.log.last.stop_time_ns == 90 * SECOND
 
 
-# --- shared disks (P6.15)
+# --- shared disks (P6.17)
 
 
 def with_disk(node):

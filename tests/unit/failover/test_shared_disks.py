@@ -1,4 +1,4 @@
-"""Which mounts need proof, and that none starts before the record says so (P6.15)."""
+"""Which mounts need proof, and that none starts before the record says so (P6.17)."""
 
 from __future__ import annotations
 
