@@ -29,6 +29,7 @@ _LAG_NS = 100 * MILLISECOND
 # If the supervisor dies, its node releases the lease at once. `after-stop` gets up to this long to take over,
 # because the keeper would stop the units before the `follower` hook has run.
 _AFTER_STOP_NS = 2 * SECOND
+_SHORTEST_RENEWAL_NS = 10 * MILLISECOND
 
 
 class LeasedUnits(NamedTuple):
@@ -106,7 +107,8 @@ def renew(
 
 def renewal_interval_ns(terms: Terms, lease_ns: int) -> int:
     """Return how soon the supervisor must renew `terms` again."""
-    return max(min(max(lease_ns // 2, terms.patience_ns // 3), _after_stop_ns(terms) // 4), MILLISECOND)
+    interval_ns = min(max(lease_ns // 2, terms.patience_ns // 3), _after_stop_ns(terms) // 4)
+    return max(interval_ns, _SHORTEST_RENEWAL_NS)
 
 
 def _after_stop_ns(terms: Terms) -> int:

@@ -90,7 +90,7 @@ class Keeper:
             elif self._kill_all():
                 return
             else:
-                yield terms.patience_ns
+                yield terms.kill_after_ns // 4
 
     def _kill_all(self) -> bool:
         """Return True if the units were down already."""

@@ -48,7 +48,8 @@ load() {{
         {{ read -r line; read -r first; }} < terms
     done
     set -- $line
-    times="$2 $3" kill_after=$4 patience=$5
+    times="$2 $3"
+    poll=$(($4 < 40 ? 10 : $4 > 240 ? 60 : $4 / 4))
     stop_at=$(($2 + $5 > $3 ? $2 + $5 : $3))
     kill_at=$(($2 + $4 > $3 ? $2 + $4 : $3))
 }}
@@ -94,11 +95,10 @@ kill_all() {{
 stopped= finished=
 while load; do
     if [ -z "$first" ] || [ "$times" = "$finished" ]; then
-        nap $((kill_after < 250 ? kill_after : 250))
+        nap $((4 * poll))
     elif ! is_due; then
         # A RELEASE may bring the deadline forward at any time.
-        longest=$((kill_after < 250 ? kill_after / 4 + 1 : 60))
-        nap $((stop_at - now < longest ? stop_at - now : longest))
+        nap $((stop_at - now < poll ? stop_at - now : poll))
     elif ! is_leased; then
         finished=$times
     elif [ "$times" != "$stopped" ]; then
@@ -113,7 +113,7 @@ while load; do
     elif kill_all; then
         finished=$times
     else
-        nap "$patience"
+        nap "$poll"
     fi
 done
 """
