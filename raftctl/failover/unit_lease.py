@@ -75,8 +75,11 @@ def names_in_group(unit: str, statuses: Statuses) -> tuple[str, ...]:
     return (*(name for name in group if name not in instances), *patterns)
 
 
-def lease_end_ns(now_ns: int, lease_ns: int, written_ns: int, lag_ns: int = 0) -> int:
-    """Return what the terms should say instead of `written_ns`, with `lease_ns` left on the lease."""
+def lease_end_ns(now_ns: int, lease_ns: int, written_ns: int, lag_ns: int) -> int:
+    """Return what the terms should say instead of `written_ns`, with `lease_ns` left on the lease.
+
+    An extension of up to `lag_ns` is not worth a write.
+    """
     if not lease_ns:
         # After a RELEASE, a successor's takeover delay begins at once.
         return min(written_ns, now_ns)

@@ -100,7 +100,7 @@ class LeaseEndWriter:
 
     def publish(self, now_ns: int, lease_ns: int) -> None:
         """Note that `lease_ns` is left on the lease at `now_ns` of CLOCK_BOOTTIME."""
-        end_ns = lease_end_ns(now_ns, lease_ns, self._written_ns)
+        end_ns = lease_end_ns(now_ns, lease_ns, self._written_ns, lag_ns=_TICK_NS)
         if end_ns == self._written_ns:
             return
         self._written_ns = end_ns

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.cluster import wait_for
@@ -161,6 +162,14 @@ def test_p6_the_node_writes_when_its_lease_has_ended(machine):
     for now_s, lease_s, end_s in (5, 2, 7), (6, 0, 6), (9, 0, 6):
         writer.publish(now_s * SECOND, lease_s * SECOND)
         assert machine.file.read().lease_end_ns == end_s * SECOND
+
+
+def test_the_node_does_not_write_a_renewal_that_the_keeper_could_not_see():
+    written = []
+    writer = LeaseEndWriter(SimpleNamespace(write_lease_end=written.append))
+    for now_ms in range(1000):
+        writer.publish(now_ms * SECOND // 1000, 2 * SECOND)
+    assert 50 < len(written) <= 100
 
 
 def test_groups_that_do_not_fit_leave_the_old_ones_in_force_with_new_times(machine, monkeypatch):
