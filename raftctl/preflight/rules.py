@@ -18,6 +18,7 @@ from raftctl.failover.model import Script
 from raftctl.preflight import (
     disk_check,
     file_check,
+    login_check,
     order_check,
     script_check,
     settings_check,
@@ -115,6 +116,7 @@ RULES = (
     Rule("unfenced-disk", DefectKind.HAZARD, disk_check.check_unfenced),
     Rule("unlisted-disk", DefectKind.HAZARD, disk_check.check_unlisted),
     Rule("fstab", DefectKind.HAZARD, disk_check.check_fstab),
+    Rule("login", DefectKind.HAZARD, login_check.check_escapes),
     Rule("unit-delay", DefectKind.HAZARD, settings_check.check_delay_for_units),
     Rule("dollar", DefectKind.ADVICE, settings_check.check_variables),
     Rule("exposure", DefectKind.ADVICE, settings_check.check_exposure),
@@ -129,7 +131,6 @@ RULES = (
     Rule("oneshot", DefectKind.ADVICE, unit_check.check_oneshots),
     Rule("trigger", DefectKind.ADVICE, starter_check.check_triggers),
     Rule("wrapper", DefectKind.ADVICE, unit_check.check_wrappers),
-    Rule("login", DefectKind.ADVICE, unit_check.check_logins),
     Rule("order", DefectKind.ADVICE, order_check.check_order),
     Rule("init-script", DefectKind.ADVICE, unit_check.check_init_scripts),
     Rule("docker", DefectKind.ADVICE, unit_check.check_docker),

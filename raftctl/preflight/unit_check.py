@@ -10,7 +10,6 @@ from raftctl.observe.problems import Problem, ProblemCode, join_names
 from raftctl.preflight.site import Site
 from raftctl.preflight.unit_view import SYSTEM_TARGETS, UnitQueryError, UnitView
 from raftctl.resources.systemd.systemctl import (
-    find_logins,
     is_removable_alias,
 )
 from raftctl.util.quantities import SECOND
@@ -105,14 +104,6 @@ def check_wrappers(site: Site) -> Iterator[str]:
                 f"{unit} stays active when {' or '.join(state.parts)} fails; if its parts are the daemons, "
                 "list them all instead"
             )
-
-
-def check_logins(site: Site) -> Iterator[str]:
-    for unit in find_logins(tuple(site.units.listed)):
-        yield (
-            f"{unit} uses su or runuser -l, so its processes can survive a stop and run on two hosts; "
-            "before you edit or restart it, see: raftctl help login"
-        )
 
 
 def check_init_scripts(site: Site) -> Iterator[str]:

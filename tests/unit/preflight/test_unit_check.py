@@ -74,30 +74,6 @@ def test_a_unit_that_only_a_generator_has_enabled_gets_no_warning(host):
     assert find_unit_warnings(node) == []
 
 
-@pytest.mark.parametrize(
-    ("command", "warns"),
-    [
-        ("/bin/su - app -c job", True),
-        ("su app -c job", True),
-        ("/sbin/runuser -l app -c job", True),
-        ("runuser - app -c job", True),
-        ("runuser --login app -c job", True),
-        ("runuser -u app -- job -l", False),
-        ("runuser app -c job -l", False),
-        ("/usr/sbin/gosu app job -l", False),
-        ("/bin/echo /bin/su - app", False),
-    ],
-)
-def test_a_unit_that_starts_a_login_session_gets_a_warning(host, command, warns):
-    node = host.configure(services=["a", "b", "c"])
-    shown = f"ExecStart={{ path={command.split()[0]} ; argv[]={command} hunter2 ; ignore_errors=no }}"
-    host.write("more-b.service", shown)
-    found = find_unit_warnings(node)
-    assert [text.partition(",")[0] for text in found] == ["b.service uses su or runuser -l"] * warns
-    assert all(text.endswith("raftctl help login") for text in found)
-    assert "hunter2" not in "".join(found)
-
-
 def test_a_unit_that_hides_the_failure_of_its_parts_is_named(host):
     node = host.configure()
     for unit in ("a.service", "b.timer"):

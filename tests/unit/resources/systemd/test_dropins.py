@@ -111,6 +111,7 @@ def test_p6_svcinstall_guards_the_units_their_parts_and_what_they_trigger(machin
             f"ConditionPathExists={machine.flag}",
             f"AssertPathExists={machine.flag}",
             f"Before={SERVICE}.service",
+            *(["[Service]", "Environment=XDG_SESSION_CLASS=none"] if unit.endswith(".service") else []),
             *(["[Timer]", "Persistent=false"] if unit == "dump.timer" else []),
         ]
 

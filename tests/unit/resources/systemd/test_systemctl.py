@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from raftctl.failover.causes import Reason
-from raftctl.resources.systemd.systemctl import SHOW, find_logins, query, shutdown_reason
+from raftctl.resources.systemd.systemctl import SHOW, find_starts, query, shutdown_reason
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_a_query_waits_while_systemd_loads_a_large_group_for_each_member(monkeyp
 
 
 @pytest.mark.parametrize("layout", ["{}LoadState=loaded\n", "LoadState=loaded\n{}"])
-def test_logins_are_found_in_either_order_of_the_properties(monkeypatch, layout):
+def test_start_commands_are_found_in_either_order_of_the_properties(monkeypatch, layout):
     commands = {
         "a.timer": [],
         "b.service": ["/bin/sh -c one\n\ntwo"],
@@ -52,14 +52,15 @@ def test_logins_are_found_in_either_order_of_the_properties(monkeypatch, layout)
         return subprocess.CompletedProcess(argv, 0, "\n".join(map(block, commands)), "")
 
     monkeypatch.setattr(subprocess, "run", show)
-    assert find_logins(tuple(commands)) == ["c.service", "d.service"]
+    found = find_starts(tuple(commands))
+    assert [unit for unit, text in found.items() if "/bin/su" in text] == ["c.service", "d.service"]
     # If a block is missing, the others might be attributed to the wrong units.
-    assert find_logins(("missing.service", *commands)) == []
+    assert find_starts(("missing.service", *commands)) == {}
 
 
-def test_no_logins_are_found_if_systemd_does_not_respond(monkeypatch):
+def test_no_start_commands_are_found_if_systemd_does_not_respond(monkeypatch):
     def show(argv, timeout, **options):
         raise subprocess.TimeoutExpired(argv, timeout)
 
     monkeypatch.setattr(subprocess, "run", show)
-    assert find_logins(["a.service"]) == []
+    assert find_starts(["a.service"]) == {}
