@@ -49,7 +49,7 @@ def compiled(tmp_path_factory):
 def test_packed_file_is_self_contained(packed, tmp_path):
     done = run(sys.executable, packed, "--version", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, b"")
-    assert re.fullmatch(rb"\d+\.\d+\.\d+\n", done.stdout)
+    assert re.fullmatch(rb"\d+\.\d+\.\d+(\.dev\d+)?\n", done.stdout)
 
 
 def test_the_packed_file_is_executable_by_all(packed):
