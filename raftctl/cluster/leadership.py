@@ -22,6 +22,7 @@ from raftctl.failover.model import Eligibility, Notice, Report, State
 from raftctl.failover.notices import encode_notice
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.raft.core import Core
+from raftctl.raft.ineligibility import IneligibleReason
 from raftctl.raft.inputs import LEADER, Decision, EligibilityChanged, Move, Proposed, Rejected, Resigned, View
 from raftctl.raft.messages import TAKEOVER, Instance
 from raftctl.util.instants import Instant
@@ -34,6 +35,8 @@ RESIGN_NS = 2_000_000_000
 _SUCCESSOR_POLL_NS = 250_000_000
 # The minimum interval between such switchovers, in case one is aborted.
 _SWITCHOVER_RETRY_NS = 2_000_000_000
+# How long the only host with a running copy waits to be made the first leader. Its checks must pass first.
+_HANDOVER_NS = 15_000_000_000
 
 _PENALTIES = {eligibility: penalty for penalty, eligibility in enumerate(Eligibility)}
 
@@ -99,6 +102,8 @@ class LeaderRole:
         self._is_pinned = False  # a pause keeps the resources here, whatever the health
         self._switchover_at: Instant | None = None
         self._is_orphaned = False
+        self._yield_at: Instant | None = None  # see `_hand_over`
+        self._awaits_leadership = False
         # Whether this LEADER's resources have started, or it has none.
         self.has_started = False
         self.wait: Wait | None = None
@@ -246,6 +251,42 @@ class LeaderRole:
             self._switchovers.request(0, successor, describe(report.cause), report.cause)
         return now.plus(_SUCCESSOR_POLL_NS)
 
+    def _hand_over(self, now: Instant) -> Instant | None:
+        """Before the first record, move the leadership to a host that already runs the units (P6.16).
+
+        That saves a restart, and that host has the data. Return when to call again, or None.
+        """
+        report = self._takeover.local_report
+        core = self._core
+        self._awaits_leadership = False
+        if self._record.index or report is None:
+            return None
+        copies = self._takeover.find_copies(now)
+        if report.emergency.resources:
+            leader = core.view().leader
+            if leader is None or leader == self._own or core.why_ineligible(leader):
+                self._yield_at = None
+                return None
+            self._yield_at = self._yield_at or now.plus(_HANDOVER_NS)
+            self._awaits_leadership = leader not in copies and not now.reached(self._yield_at)
+            return now.plus(_SUCCESSOR_POLL_NS) if self._awaits_leadership else None
+        if core.role != LEADER or not copies or not self._is_current or self._switchovers.is_busy:
+            return None
+        ready = [each for each in copies if core.why_no_transfer(now, each) is None]
+        if ready and (self._switchover_at is None or now.reached(self._switchover_at)):
+            self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
+            self._switchovers.request(0, ready[0], f"{self._name(ready[0])} already runs the services", None)
+        return now.plus(_SUCCESSOR_POLL_NS)
+
+    def _find_unheard(self) -> Instance:
+        """Before the first record, return a voter that may lead and has not acknowledged this leader."""
+        core = self._core
+        for voter in () if self._record.index else sorted(core.configuration.voters):
+            is_witness = core.why_ineligible(voter) is IneligibleReason.WITNESS
+            if voter != self._own and not is_witness and core.last_ack(voter) is None:
+                return voter
+        return ""
+
     @property
     def failure(self) -> str:
         """Why this host's resources failed, while that keeps it from leading; otherwise ""."""
@@ -346,7 +387,7 @@ class LeaderRole:
         self._advance_follower_runs(now)
         self._advance_pauses(now)
         preempt_at = self._update_eligibility(now)
-        poll_at = self._switch_to_healthier_host(now)
+        poll_at = self._hand_over(now) or self._switch_to_healthier_host(now)
         if self._resign_by:
             settled = self._core.role != LEADER or self._takeover.is_settled(self._record, self._core.term)
             if settled or now.reached(self._resign_by):
@@ -375,6 +416,7 @@ class LeaderRole:
                 self._switchovers.reason or yield_reason,
                 self._pause,
                 self._core.silence_before_election(self._record.instance),
+                self._find_unheard(),
                 # A former member has no address to pass to the script.
                 self._fence_timeout_ns if self._core.configuration.find(self._record.instance) else 0,
             )
@@ -420,6 +462,8 @@ class LeaderRole:
         """Return True if this host must end its emergency start, because another takes over (P6.14)."""
         if view.leader is None or view.leader == self._own or self._core.why_ineligible(view.leader):
             return False
+        if self._awaits_leadership:
+            return False
         # Until an entry of this term is applied, a pause or a record may be missing.
         is_current = view.term in (self._applier.applied_term, self._record.term)
         return is_current and self._takeover.must_yield(self._record, self._pause, view.leader)
@@ -431,6 +475,11 @@ class LeaderRole:
         if not (report and report.emergency.resources) or self.index:
             return None
         return encode_notice(Notice.STOPPING, self._record.index + 1)
+
+    @property
+    def handover_notice(self) -> bytes | None:
+        """That notice, as long as the cluster has had no takeover record (P6.16)."""
+        return None if self._record.index else self.emergency_notice
 
     @property
     def is_stop_requested(self) -> bool:

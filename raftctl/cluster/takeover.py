@@ -15,6 +15,8 @@ If that host ran only VIPs and was replaced because it fell silent, the supervis
 Other hosts may report resources outside that record, above all those of an emergency start (P6.14). The
 leader waits for them last, when nothing else blocks it, because only then does such a host stop them.
 
+Before the first record, these are the copies that ran when raftctl was installed (P6.16).
+
 During a pause (`maintenance.py`), no leader starts resources or waits for them to stop. The silence of the
 active host proves nothing during the pause, nor afterward until that host reports that its resources depend
 on the lease again (`Record.is_managed`).
@@ -137,6 +139,8 @@ class HoldReason(enum.Enum):
     STOPPING = "waiting for {host} to stop its resources"
     STOPPING_HERE = "waiting for this host's previous resources to stop"
     EMERGENCY = "waiting for {host} to end its emergency start"
+    HANDOVER = "waiting for {host}, which already runs the services"
+    UNHEARD = "waiting for {host} to say whether it already runs the services"
 
 
 class Hold(NamedTuple):
@@ -153,6 +157,7 @@ class LeaderView(NamedTuple):
     `since`: when it was elected. `is_ready`: its no-op is applied. `can_serve`: it holds the lease and is
     not stopping. `yield_reason`: why it declines promotion, or "". `pause`: the last pause or resume applied.
     `silence_ns`: how long the host of the latest record is known to have been silent before the election.
+    `unheard`: before the first record, a server that has not acknowledged this leader, or "".
     `fence_timeout_ns`: the timeout of the fence script, or 0 if there is none that can run against that host.
     """
 
@@ -163,6 +168,7 @@ class LeaderView(NamedTuple):
     yield_reason: str = ""
     pause: Pause = Pause()
     silence_ns: int = 0
+    unheard: Instance = ""
     fence_timeout_ns: int = 0
 
     @property
@@ -353,7 +359,7 @@ class Takeover:
             self._observe_blockers(now, is_blocked=not leadership.may_start)
             if self._stop_failures(record):
                 self._transition(TakeoverTrigger.STOP_FAILED)
-            elif self._holds_elsewhere(now, record):
+            elif self._holds_elsewhere(now, record) or self._unheard(now, leadership):
                 self._transition(TakeoverTrigger.RUNNING_ELSEWHERE)
             elif self._owes_fence(record, leadership):
                 self._transition(TakeoverTrigger.FENCE_DUE)
@@ -417,7 +423,7 @@ class Takeover:
         self._fencing_since = (self._fencing_since or now) if fence else None
         holds = [*proof, *(time_to_stop or self._time_to_fence(now, record, leadership))]
         self._observe_blockers(now, is_blocked=bool(holds) or not leadership.may_start)
-        holds += self._holds_elsewhere(now, record)
+        holds += self._holds_elsewhere(now, record) + self._unheard(now, leadership)
         if not holds:
             return TakeoverTrigger.WAIT_ENDED
         first = holds[0]
@@ -697,13 +703,27 @@ class Takeover:
             if instance == self._own or now.reached(remote.until):
                 continue
             if remote.record > record.index:
-                holds.append(Hold(HoldReason.EMERGENCY, instance))
+                holds.append(Hold(HoldReason.EMERGENCY if record.index else HoldReason.HANDOVER, instance))
             elif instance != record.instance or not remote.is_covered_by(record.index):
                 # The latest record does not cover these resources. Without this hold, h2 would start beside
                 # them as soon as that record is closed (P6.3).
                 until = min(remote.until, limit or remote.until, key=now.until)
                 holds.append(Hold(HoldReason.STOPPING, instance, until))
         return [hold for hold in holds if not (hold.until and now.reached(hold.until))]
+
+    def _unheard(self, now: Instant, leadership: LeaderView) -> list[Hold]:
+        """Return the hold that gives every server time to report a running copy to the first leader."""
+        # h2 and a witness can elect h2 before h3 knows that it is a member, and h2 would start beside the
+        # copy on h3. Its notice precedes its first acknowledgment (P6.16).
+        until = leadership.since.plus(max(self._delay, STOPPING_TTL_NS))
+        has_units = self.local_report is not None and self.local_report.units
+        if not (leadership.unheard and has_units) or now.reached(until):
+            return []
+        return [Hold(HoldReason.UNHEARD, leadership.unheard, until)]
+
+    def find_copies(self, now: Instant) -> list[Instance]:
+        """Return the other hosts that report running resources."""
+        return [each for each, remote in self._remote.items() if not now.reached(remote.until)]
 
     def _has_started(self, record: Record) -> bool:
         """Return True if this leader has opened `record`, or its resources under it are still intact."""

@@ -1,6 +1,7 @@
 """The states of an emergency start, as the resource controller sees it (P6.14).
 
 The command starts the resources. The controller leaves them alone until it adopts them or has to stop them.
+The units that `svcinstall` has found running, a *handover*, go through the same states (P6.16).
 """
 
 from __future__ import annotations

@@ -300,12 +300,19 @@ class ClusterView(NamedTuple):
 class Emergency(NamedTuple):
     """The VIPs and units of an emergency start, in start order; none if there is no emergency (P6.14).
 
-    If there is one, this event precedes even `Recover`.
+    If there is one, this event precedes even `Recover`. `is_handover`: no operator has declared it, but
+    `svcinstall` has found these units running (P6.16).
     """
 
     resources: tuple[Resource, ...] = ()
     started_at: float = 0.0
     started_ns: int = 0
+    is_handover: bool = False
+
+    @property
+    def is_declared(self) -> bool:
+        """True if this is an emergency to the operator."""
+        return bool(self.resources) and not self.is_handover
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -221,7 +221,7 @@ class History:
     def observe_emergency(self, report: Report) -> None:
         """Record the start or the end of an emergency (P6.14). Call from one thread, with each report."""
         before = self._emergency
-        emergency = self._emergency = report.emergency
+        emergency = self._emergency = report.emergency if report.emergency.is_declared else Emergency()
         if emergency == before:
             return
         if emergency.resources:

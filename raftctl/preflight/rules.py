@@ -125,8 +125,6 @@ RULES = (
     Rule("follower-timeout", DefectKind.ADVICE, settings_check.check_follower_timeout),
     Rule("arguments", DefectKind.ADVICE, file_check.check_arguments),
     Rule("listeners", DefectKind.ADVICE, settings_check.check_listeners),
-    Rule("active", DefectKind.ADVICE, starter_check.check_active),
-    Rule("enabled", DefectKind.ADVICE, starter_check.check_enabled),
     Rule("requirement", DefectKind.ADVICE, unit_check.check_requirements),
     Rule("oneshot", DefectKind.ADVICE, unit_check.check_oneshots),
     Rule("trigger", DefectKind.ADVICE, starter_check.check_triggers),

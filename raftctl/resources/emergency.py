@@ -1,5 +1,7 @@
 """The file by which `raftctl emergency` tells the daemon and `status` about an emergency start (P6.14).
 
+`svcinstall` hands over the units that already run in the same way (P6.16).
+
 It is on tmpfs, so these functions do not block and a reboot removes it. Only root can write there. Its name
 is derived from the data directory, which identifies a node to the daemon, `after-stop` and clients alike.
 
@@ -90,10 +92,13 @@ class EmergencyFile:
         if found == self._ended:
             found = Emergency()
         if found != self._last:
+            before = self._last
             self._last = found
-            if found.resources:
+            if found.is_handover:
+                self._context.log.info("already running here: %s", ", ".join(found.names))
+            elif found.resources:
                 self._context.log.warning("an emergency start is in effect: %s", ", ".join(found.names))
-            else:
+            elif before.is_declared:
                 self._context.log.info("the emergency start has ended")
             self._post(found)
 

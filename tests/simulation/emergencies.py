@@ -36,7 +36,8 @@ class File:
             self._post(self._last)
 
     def end(self) -> None:
-        self._host.world.announce(self._host.name, "the emergency is over")
+        what = "handover" if self._last.is_handover else "emergency"
+        self._host.world.announce(self._host.name, f"the {what} is over")
         self._host.emergency = Emergency()
 
     def close(self) -> None:
@@ -55,6 +56,15 @@ def start(host: Host) -> None:
         host.flag = FlagState.DETACHED
         host.units[unit.name].start()
     host.supervisor.parts.lease.refresh()
+
+
+def install(host: Host) -> None:
+    """Hand over the running units as `svcinstall` does, and start raftctl."""
+    running = [name for name in host.file.services if host.units[name].is_running]
+    if running:
+        units = tuple(Resource(Kind.UNIT, name, 90 * SECOND) for name in running)
+        host.emergency = Emergency(units, 1.0, 1, is_handover=True)
+    host.bring_up()
 
 
 def _track_silence(host: Host, emergency: Emergency) -> None:

@@ -18,6 +18,7 @@ from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.observe.summary import is_critical
 from raftctl.raft.inputs import Timing
 from raftctl.raft.messages import EligibilityReport
+from raftctl.resources.systemd.guards import FlagState
 from raftctl.util.addresses import abbreviate
 from raftctl.util.quantities import SECOND
 from simulation import emergencies
@@ -42,7 +43,7 @@ _CHECK = schema.Check(
 _MONITOR = schema.Check(("/monitor",), schema.MONITOR_INTERVAL_NS, schema.MONITOR_TIMEOUT_NS, schema.FALL)
 # The words after `cluster with`, and how each changes the profile.
 _OPTIONS: dict[str, dict] = {
-    **{word: {} for word in (*_KINDS, "preempt")},
+    **{word: {} for word in (*_KINDS, "preempt", "no-raftctl")},
     "vip": {"vips": True},
     "fast-timeouts": {"timing": FAST_TIMING},
     "disk": {"disks": 1.0},
@@ -103,13 +104,16 @@ class Story:
         for priority in (150, 100, 50):
             host = self.world.add_host(addresses)
             host.eligibility = EligibilityReport(priority, preempt="preempt" in options)
-            host.start()
+            host.is_down = "no-raftctl" in options
+            if not host.is_down:
+                host.start()
         self.world.run_until(10 * SECOND)
         self._checker = StatusChecker(self.world)
         self.world.on_announce = lambda who, what: self.log.append(
             f"{(self.world.now - self._since) / SECOND:5.1f} s  {who}  {what}"
         )
-        self.log.append(f"{_leader(self.world).name}  {_status(_leader(self.world))}")
+        if "no-raftctl" not in options:
+            self.log.append(f"{_leader(self.world).name}  {_status(_leader(self.world))}")
 
     def execute(self, sentence: str) -> None:
         """Execute `sentence` once for each host that it names."""
@@ -185,6 +189,13 @@ def _cut_off_for(host: Host, span_ns: int) -> None:
     host.world.after(span_ns, host.world.network.heal, _routes(host))
 
 
+def _cut_off_at_bootstrap(host: Host, span_ns: int) -> None:
+    if any(other.process and not other.process.machine.formation.is_fresh for other in host.world.hosts):
+        _cut_off_for(host, span_ns)
+    else:
+        host.world.after(MS // 10, _cut_off_at_bootstrap, host, span_ns)
+
+
 def _stay_down(action: Callable[[Host], None]) -> Callable[[Host], None]:
     def stay_down(host: Host) -> None:
         host.is_down = True
@@ -196,6 +207,12 @@ def _stay_down(action: Callable[[Host], None]) -> Callable[[Host], None]:
 def _restart_unit(host: Host, span_ns: int = SECOND) -> None:
     host.unit.stop()
     host.world.after(span_ns, host.unit.start)
+
+
+def _run_unguarded(host: Host) -> None:
+    host.flag = FlagState.DETACHED
+    host.unit.start()
+    host.flag = FlagState.FORBIDDEN
 
 
 def _lose_database(host: Host, span_ns: int) -> None:
@@ -227,11 +244,14 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "HOST loses power": _stay_down(Host.lose_power),
     "HOST boots": Host.bring_up,
     "HOST is cut off for N s": _cut_off_for,
+    "HOST is cut off for N s when the cluster forms": _cut_off_at_bootstrap,
     "cuts affect only the cluster port of HOST": _set("is_cut_by_port", True),
     "HOST cannot probe": _set("can_probe", False),
     "all processes hang on HOST": Host.halt,
     "all processes continue on HOST": Host.resume,
     "raftctl is stopped on HOST": _stay_down(Host.stop),
+    "raftctl is installed on HOST": emergencies.install,
+    "the unit already runs on HOST": _run_unguarded,
     "raftctl is started on HOST": Host.bring_up,
     "the node process is killed on HOST": lambda host: host.end_process("kill -9"),
     "the supervisor is killed on HOST": Host.kill_supervisor,

@@ -5,7 +5,6 @@ import re
 import shlex
 import subprocess
 
-import pytest
 from support.cluster import PROGRAM, WAIT_TIMEOUT_S, free_ports, raftctl
 from support.readme import Section
 
@@ -41,7 +40,7 @@ def test_two_nodes_of_one_file_join_each_other(tmp_path):
         assert " ERROR " not in log
 
 
-def commands_run_by(title, failing="", directory=None):
+def commands_run_by(title, failing=""):
     """Return the subcommands of raftctl, and the calls of systemctl, that a section's shell block runs."""
     stand_ins = """
         python3() { :; }; scp() { :; }; mkdir() { :; }
@@ -52,7 +51,6 @@ def commands_run_by(title, failing="", directory=None):
     script = f"FAILING={failing}\n" + stand_ins + Section(title).block("sh")
     done = subprocess.run(
         ["sh", "-c", script],
-        cwd=directory,
         capture_output=True,
         text=True,
         timeout=WAIT_TIMEOUT_S,
@@ -69,13 +67,5 @@ def test_install_changes_no_service_after_the_configuration_is_refused():
     assert commands_run_by("Install", failing="check-config") == ["check-config", "wait", "status"]
 
 
-def test_a_service_stays_enabled_if_raftctl_refuses_to_manage_it(tmp_path):
-    (tmp_path / "config.json").write_text("{" + Section(SECOND_STEP).block("json") + "}")
-    assert commands_run_by(SECOND_STEP, failing="apply", directory=tmp_path) == ["apply"]
-
-
-@pytest.mark.parametrize("comment", ["", '  // "services": ["nginx.service"]\n'])
-def test_a_service_stays_enabled_if_the_file_does_not_list_it(tmp_path, comment):
-    (tmp_path / "config.json").write_text(comment + Section("raftctl").block("json"))
-    (message,) = commands_run_by(SECOND_STEP, directory=tmp_path)
-    assert "nginx.service" in message
+def test_no_further_host_is_changed_after_raftctl_refuses_to_manage_a_service():
+    assert commands_run_by(SECOND_STEP, failing="apply") == ["apply"]

@@ -111,7 +111,7 @@ def _raise_if_emergency(options: argparse.Namespace, daemon: client.Daemon, erro
     from raftctl.resources.systemd import systemctl
 
     for found in map(emergency.read, daemon.data_dirs):
-        if found.resources and isinstance(error, Unreachable):
+        if found.is_declared and isinstance(error, Unreachable):
             program = raftctl_command(options.config) if options.config else "raftctl"
             report = emergency_problem(found.names, clock.readable_time(found.started_at), program).render()
             texts = [f"{report.problem}; {report.hint}"]

@@ -721,6 +721,12 @@ def test_p6_an_emergency_yields_unless_the_leader_is_held_up(record, is_paused, 
 # --- an emergency start on another host
 
 
+def log_with_closed_record():
+    log = log_with_open_record()
+    log.append(2, encode_done(log.last.index))
+    return log
+
+
 def wait_for_emergency(node, from_ms, to_ms, **fields):
     """Let n3 send its notices while `node` leads in term 3, and return the last plan."""
     index = node.log.last.index + 1
@@ -734,7 +740,7 @@ def wait_for_emergency(node, from_ms, to_ms, **fields):
     "blocker", [{"pause": Pause(9, True)}, {"can_serve": False}, {"yield_reason": "another cluster"}]
 )
 def test_p6_the_wait_for_an_emergency_begins_when_nothing_else_blocks_and_ends_with_its_notices(blocker):
-    node = Node("n2")
+    node = Node("n2", log=log_with_closed_record())
     assert not wait_for_emergency(node, 0, 60_000, **blocker).emergency
     plan = wait_for_emergency(node, 60_000, 300_000)
     assert (plan.emergency, plan.until, plan.record) == ("n3", None, 0)
@@ -757,10 +763,17 @@ def test_p6_an_emergency_does_not_delay_the_fence_of_a_late_host():
     assert wait_for_emergency(node, 0, 3000).fence == node.log.last.index
 
 
+def test_p6_the_first_leader_waits_for_a_running_copy_without_calling_it_an_emergency():
+    node = Node("n2")
+    plan = wait_for_emergency(node, 0, 300_000)
+    assert plan.blocker and (plan.emergency, plan.until, plan.record) == ("", None, 0)
+    assert node.poll(301_700, term=3).record
+
+
 def test_p6_a_stall_does_not_end_the_wait_for_an_emergency():
-    node = Node("n2", needs_proof=True)
+    node = Node("n2", log=log_with_closed_record(), needs_proof=True)
     wait_for_emergency(node, 0, 1000)
-    assert node.takeover.decide(at(3000), NO_RECORD, LeaderView(3, at(0), True)).emergency == "n3"
+    assert node.takeover.decide(at(3000), node.log.last, LeaderView(3, at(0), True)).emergency == "n3"
 
 
 def test_p6_a_leader_whose_resources_have_started_does_not_wait_for_an_emergency():

@@ -13,18 +13,13 @@ from support.journal_file import write_journal
 from support.preflight import find_unit_warnings, run_rules
 
 from raftctl.cli.main import main
-from raftctl.config import installed_unit, locate
 from raftctl.config.loader import load
 from raftctl.failover.journal import encode_journal
-from raftctl.failover.model import Emergency, Journal, Kind, Resource
+from raftctl.failover.model import Journal, Kind, Resource
 from raftctl.failover.units import UnitStatus
 from raftctl.preflight import rules, unit_view
 from raftctl.preflight.site import find_service
-from raftctl.resources import emergency
-from raftctl.resources.systemd import guards
-from raftctl.storage.datadir_origin import Origin, write_origin
 from raftctl.util.errors import RaftctlError
-from raftctl.util.fs import make_parents, write_atomic
 
 STARTED = encode_journal(Journal(resources=(Resource(Kind.UNIT, "a.service"),)))
 
@@ -52,26 +47,14 @@ def host(tmp_path, monkeypatch):
     return made
 
 
-def test_units_that_start_without_raftctl_get_warnings(host, capfd):
+def test_a_unit_that_is_active_or_enabled_gets_no_warning(host, capfd):
     host.configure()
     host.write("a.service", "active")
     host.write("file-b.timer", "enabled")
     assert main(["check-config", str(host.path)]) == 0
     shown, message = capfd.readouterr()
     assert " a.service b.timer\n" in shown
-    assert message == (
-        f"raftctl: {host.path}: warning: localhost: a.service is active, but raftctl did not start it; run: "
-        "systemctl disable --now a.service\n"
-        f"raftctl: {host.path}: warning: localhost: b.timer is enabled at boot, but only raftctl should "
-        "start it; run: systemctl disable b.timer\n"
-    )
-
-
-def test_a_unit_that_only_a_generator_has_enabled_gets_no_warning(host):
-    """`systemctl disable` would not clear it."""
-    node = host.configure()
-    host.write("file-a.service", "enabled-runtime")
-    assert find_unit_warnings(node) == []
+    assert message == ""
 
 
 def test_a_unit_that_hides_the_failure_of_its_parts_is_named(host):
@@ -251,11 +234,12 @@ def test_some_list_gets_no_warning_even_if_the_groups_are_ordered_in_a_circle(ho
 
 
 def test_a_part_that_cannot_be_queried_hides_no_other_warning(host):
-    host.write("file-a.service", "enabled")
+    host.write("triggered-a.service", "a.socket")
+    host.write("a.socket", "active")
     host.write("parts-a.service", "part.service")
     host.write("prelude", "case $* in *part.service*) echo 'Invalid argument' >&2; exit 1; esac")
-    unchecked, enabled = find_unit_warnings(host.configure())
-    assert "systemctl disable a.service" in enabled and "Invalid argument" in unchecked
+    unchecked, trigger = find_unit_warnings(host.configure())
+    assert "a.socket may start" in trigger and "Invalid argument" in unchecked
 
 
 def test_a_socket_that_starts_a_service_on_each_host_is_named(host):
@@ -298,65 +282,12 @@ def test_the_required_parts_of_a_group_are_not_queried(host):
 
 
 def test_a_required_unit_that_cannot_be_queried_hides_no_other_warning(host):
-    host.write("file-a.service", "enabled")
-    host.write("more-a.service", "Requires=db.service")
-    host.write("prelude", "case $* in *db.service*) echo 'Invalid argument' >&2; exit 1; esac")
-    unchecked, enabled = find_unit_warnings(host.configure(services=["a"]))
-    assert "systemctl disable a.service" in enabled and "Invalid argument" in unchecked
-
-
-@pytest.mark.parametrize("is_by_hand", [False, True])
-def test_no_warning_advises_stopping_a_unit_in_an_emergency(host, tmp_path, monkeypatch, is_by_hand):
-    monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run"))
-    node = host.configure()
-    host.write("a.service", "active")
-    host.write("file-a.service", "enabled")
     host.write("triggered-a.service", "a.socket")
     host.write("a.socket", "active")
-    if is_by_hand:
-        make_parents(guards.flag_path(node.service_name))
-        write_atomic(guards.flag_path(node.service_name), b"")
-    else:
-        emergency.write(node.data_dir, Emergency((Resource(Kind.UNIT, "a.service"),)))
-    advice = [warning.partition("; ")[2] for warning in find_unit_warnings(node)]
-    assert advice == ["run: systemctl disable a.service", "see: raftctl help sockets"]
-
-
-def test_unit_started_by_raftctl_gets_no_warning(host, tmp_path):
-    node = host.configure()
-    host.write("a.service", "active")
-    write_journal(tmp_path, STARTED)
-    assert find_unit_warnings(node) == []
-
-
-def test_unit_started_by_raftctl_gets_no_warning_after_a_port_change(host, tmp_path):
-    """The node keeps its old address until it restarts."""
-    node = host.configure(dataDir=str(tmp_path / "9089"))
-    host.write("a.service", "active")
-    previous = tmp_path / "8089"
-    previous.mkdir(0o711)
-    write_origin(str(previous), Origin(node.path, "tcp://localhost:8089"))
-    (previous / "instance").touch()
-    assert "a.service is active, but raftctl did not" in find_unit_warnings(node)[0]
-    write_journal(previous, STARTED)
-    assert find_unit_warnings(node) == []
-
-
-def test_the_installed_data_directory_counts_until_the_new_one_has_data(host, tmp_path, monkeypatch):
-    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
-    previous, new = tmp_path / "previous", tmp_path / "new"
-    previous.mkdir(0o711)
-    new.mkdir(0o711)
-    node = host.configure(dataDir=str(new))
-    (tmp_path / "raftctl.service").write_text(
-        f"{installed_unit.MARKER}\n{installed_unit.ORIGIN}{node.path}\n"
-        f"ExecStopPost=raftctl after-stop --data-dir {previous}\n"
-    )
-    host.write("a.service", "active")
-    write_journal(previous, STARTED)
-    assert find_unit_warnings(node) == []
-    (new / "instance").touch()  # now `previous` is a stale copy, or belongs to another node
-    assert "a.service is active, but raftctl did not" in find_unit_warnings(node)[0]
+    host.write("more-a.service", "Requires=db.service")
+    host.write("prelude", "case $* in *db.service*) echo 'Invalid argument' >&2; exit 1; esac")
+    unchecked, trigger = find_unit_warnings(host.configure(services=["a"]))
+    assert "a.socket may start" in trigger and "Invalid argument" in unchecked
 
 
 @pytest.mark.slow
@@ -395,17 +326,6 @@ def test_p9_non_root_user_is_rejected(host, capfd):
 
 def test_witness_has_no_services(host):
     assert host.configure(priority=0).services == ()
-
-
-def test_a_unit_that_still_runs_under_its_alias_is_not_to_be_disabled_yet(host, tmp_path, monkeypatch):
-    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
-    (tmp_path / "a.service").symlink_to("real.service")
-    node = host.configure(services=["real"])
-    host.write("more-a.service", "Id=real.service")
-    host.write("file-real.service", "enabled")
-    assert len(find_unit_warnings(node)) == 1
-    write_journal(str(tmp_path), STARTED)
-    assert find_unit_warnings(node) == []
 
 
 @pytest.mark.parametrize("is_hung", [False, True])

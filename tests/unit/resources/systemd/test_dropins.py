@@ -415,8 +415,7 @@ def test_each_member_of_a_target_must_be_listed_or_part_of_it(machine, services,
 
 
 def follow_advice(machine):
-    (warning,) = find_unit_warnings(machine.configure("a").nodes[0])
-    subprocess.run(["sh", "-c", warning.partition("run: ")[2]], check=True, timeout=60)
+    subprocess.run(["sh", "-c", disable_hint("a.service")], check=True, timeout=60)
 
 
 @pytest.mark.parametrize("disable", [follow_advice, Machine.uninstall])
