@@ -162,7 +162,7 @@ def test_error_messages_about_the_secret_lead_to_just_their_topics(capfd, topic,
     "topic, subjects",
     [
         ("order", ["stop in reverse", "multi-user.target", "systemctl edit --full"]),
-        ("standby", ["PIDFile=", "Accept=yes", "Persistent=true", "raftctl help order"]),
+        ("standby", ["PIDFile=", "Accept=yes", "Persistent=false", "raftctl help order"]),
         ("subnets", ['{"address": "10.0.0.50/24", "dev": "eth0"}', "behind a router"]),
     ],
 )
