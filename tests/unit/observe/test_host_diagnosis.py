@@ -21,7 +21,7 @@ from raftctl.failover.model import (
     State,
 )
 from raftctl.kv import takeover_record
-from raftctl.observe.host_diagnosis import diagnose_host
+from raftctl.observe.host_diagnosis import diagnose_host, summarize_resources
 from raftctl.observe.problems import Alerting
 from raftctl.util import codec
 from raftctl.util.addresses import Address
@@ -175,6 +175,12 @@ def test_waiting_for_a_fence_says_why(disks, is_manual, last, why):
     host = host_facts(status=node_status(wait=wait, last_record=last), resources=Report(disks=disks))
     (problem,) = diagnose_host(host._replace(config=NODE._replace(fence_is_required=is_manual)))
     assert why in problem.render().problem
+
+
+def test_status_promises_no_timed_takeover_from_a_host_with_a_shared_disk():
+    report = Report(follower_wait_ns=5_000_000_000)
+    assert summarize_resources(report).follower_wait_ms == 5000
+    assert summarize_resources(report._replace(disks=("srv.mount",))).follower_wait_ms == 0
 
 
 def test_a_need_for_proof_is_reported_only_once_its_cause_is_gone():
