@@ -15,6 +15,12 @@ def cli(tmp_path, capfd):
 
 
 @pytest.fixture(autouse=True)
+def unused_vips(monkeypatch):
+    """Keep `svcinstall` and `check-config` from probing this machine's network for a test's VIP."""
+    monkeypatch.setattr("raftctl.cli.install.first_install.find_holders", lambda vips: {})
+
+
+@pytest.fixture(autouse=True)
 def silent_members(monkeypatch):
     """Keep the preflight from dialing the members that a test's configuration names."""
     monkeypatch.setattr(
