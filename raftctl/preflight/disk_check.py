@@ -14,6 +14,8 @@ from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
 
 FSTAB = "/etc/fstab"
+# The types of mounts that `resources.systemd.disks` can check. The kernel's ext4 also serves ext2 and ext3.
+_CHECKED_TYPES = ("", "auto", "ext2", "ext3", "ext4", "xfs")
 
 
 def check_unfenced(site: Site) -> Iterator[Hazard]:
@@ -44,14 +46,18 @@ def check_unlisted(site: Site) -> Iterator[Hazard]:
             )
 
 
-def check_hidden(site: Site) -> Iterator[str]:
+def check_hidden(site: Site) -> Iterator[Hazard]:
     # With a watchdog, the sandbox denies access to devices without hiding them.
     if site.service.is_hardened and not site.node.watchdog:
-        for unit in _disk_mounts(site.units, site.units.managed):
-            yield (
-                f"--hardened hides the disk of {unit}, so raftctl cannot check that it is really unmounted; "
-                "see: raftctl help mounted"
-            )
+        managed = site.units.managed
+        for unit in _shared_disks(site, managed):
+            if managed[unit].type in _CHECKED_TYPES:
+                yield Hazard(
+                    unit,
+                    f"the sandbox hides the disk of {unit}, so raftctl cannot check that it is really "
+                    'unmounted; install the service without --hardened and "hardened", or add a "watchdog"; '
+                    "see: raftctl help mounted",
+                )
 
 
 def check_fstab(site: Site) -> list[Hazard]:

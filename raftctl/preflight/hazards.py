@@ -32,11 +32,11 @@ def find_hazards(service: Service, node: NodeConfig) -> list[Defect] | None:
     """Return the hazards of `node`, or None if systemd does not answer."""
     site = make_site(service, node)
     try:
-        found = [
-            each for rule in rules.RULES if rule.kind is DefectKind.HAZARD for each in rules.run(rule, site)
-        ]
+        site.units.query(node.services)
     except UnitQueryError:
         return None
+    # One unrelated unit that cannot be queried must not hide the findings of the other rules.
+    found = [each for rule in rules.RULES if rule.kind is DefectKind.HAZARD for each in rules.run(rule, site)]
     return [each for each in found if each.kind is DefectKind.HAZARD]
 
 

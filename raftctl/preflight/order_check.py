@@ -6,8 +6,8 @@ import itertools
 from collections.abc import Iterator, Mapping
 
 from raftctl.failover.units import Statuses, is_mount
+from raftctl.preflight.cycle_check import find_earlier
 from raftctl.preflight.site import Site
-from raftctl.resources.systemd import cycles
 
 
 def check_sockets(site: Site) -> list[str]:
@@ -70,7 +70,7 @@ def check_order(site: Site) -> list[str]:
         "after all that it needs; see: raftctl help order"
         for unit, later in itertools.combinations(units, 2)
         # Through their parts, groups can be ordered in a circle, which no list can follow.
-        if later in orders[unit] and unit not in cycles.find_earlier(later, orders, through=units)
+        if later in orders[unit] and unit not in find_earlier(later, orders, through=units)
     ]
 
 

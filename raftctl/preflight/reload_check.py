@@ -76,12 +76,7 @@ def require_dropins(node: EditedNode) -> None:
 def _stopping_kinds(node: EditedNode) -> set[DefectKind]:
     kinds = {DefectKind.VIP_UNUSABLE, DefectKind.SCRIPT_UNTRUSTED, DefectKind.SCRIPT_UNUSABLE}
     if node.additions.units:
-        kinds |= {
-            DefectKind.UNITS_NOT_ALLOWED,
-            DefectKind.UNIT_UNAVAILABLE,
-            DefectKind.UNIT_ALIAS,
-            DefectKind.SOCKET_LATE,
-        }
+        kinds |= {DefectKind.UNITS_NOT_ALLOWED, DefectKind.UNIT_UNAVAILABLE, DefectKind.SOCKET_LATE}
     # A listed target may still start a unit that was removed from the list.
     if "services" in node.changes.reload:
         kinds.add(DefectKind.UNIT_UNGUARDED)

@@ -16,7 +16,9 @@ from raftctl.config.pending import AddedItems
 from raftctl.config.schema import Check, NodeConfig
 from raftctl.failover.model import Script
 from raftctl.preflight import (
+    cycle_check,
     disk_check,
+    docker_check,
     file_check,
     login_check,
     order_check,
@@ -42,7 +44,6 @@ class DefectKind(enum.Enum):
     UNITS_NOT_ALLOWED = enum.auto()
     UNIT_UNGUARDED = enum.auto()
     UNIT_UNAVAILABLE = enum.auto()
-    UNIT_ALIAS = enum.auto()
     SOCKET_LATE = enum.auto()
     FILE_UNTRUSTED = enum.auto()
     FILE_TEMPORARY = enum.auto()
@@ -71,7 +72,7 @@ _UNSAFE = frozenset(
 STOPS_START = STOPS_ANY_CHANGE | _UNSAFE | {DefectKind.UNIT_UNAVAILABLE, DefectKind.SCRIPT_UNUSABLE}
 # What stops the writing of a unit. Scripts and managed units may be installed later.
 STOPS_INSTALL = _UNSAFE | {DefectKind.FILE_UNTRUSTED, DefectKind.USER_UNKNOWN}
-STOPS_NEW_SERVICE = STOPS_INSTALL | {DefectKind.FILE_TEMPORARY, DefectKind.UNIT_ALIAS}
+STOPS_NEW_SERVICE = STOPS_INSTALL | {DefectKind.FILE_TEMPORARY}
 
 
 class Defect(NamedTuple):
@@ -105,7 +106,6 @@ RULES = (
     Rule("unit-user", DefectKind.UNITS_NOT_ALLOWED, unit_check.check_user),
     Rule("unit-loaded", DefectKind.UNIT_UNAVAILABLE, unit_check.check_loaded),
     Rule("target", DefectKind.UNIT_UNGUARDED, unit_check.check_targets),
-    Rule("alias", DefectKind.UNIT_ALIAS, unit_check.check_aliases),
     Rule("late-socket", DefectKind.SOCKET_LATE, order_check.check_sockets),
     Rule("trust", DefectKind.FILE_UNTRUSTED, file_check.check_trust),
     Rule("temporary", DefectKind.FILE_TEMPORARY, file_check.check_temporary),
@@ -117,8 +117,13 @@ RULES = (
     Rule("unlisted-disk", DefectKind.HAZARD, disk_check.check_unlisted),
     Rule("fstab", DefectKind.HAZARD, disk_check.check_fstab),
     Rule("login", DefectKind.HAZARD, login_check.check_escapes),
+    Rule("hidden-disk", DefectKind.HAZARD, disk_check.check_hidden),
+    Rule("alias", DefectKind.HAZARD, unit_check.check_aliases),
+    Rule("container", DefectKind.HAZARD, docker_check.check_containers),
+    Rule("cycle", DefectKind.HAZARD, cycle_check.check_certain),
+    Rule("timer-group", DefectKind.HAZARD, unit_check.check_timer_groups),
+    Rule("foreign-vip", DefectKind.HAZARD, vip_check.check_foreign),
     Rule("unit-delay", DefectKind.HAZARD, settings_check.check_delay_for_units),
-    Rule("dollar", DefectKind.ADVICE, settings_check.check_variables),
     Rule("exposure", DefectKind.ADVICE, settings_check.check_exposure),
     Rule("two-nodes", DefectKind.ADVICE, settings_check.check_node_count),
     Rule("short-delay", DefectKind.ADVICE, settings_check.check_delay),
@@ -131,8 +136,9 @@ RULES = (
     Rule("wrapper", DefectKind.ADVICE, unit_check.check_wrappers),
     Rule("order", DefectKind.ADVICE, order_check.check_order),
     Rule("init-script", DefectKind.ADVICE, unit_check.check_init_scripts),
-    Rule("docker", DefectKind.ADVICE, unit_check.check_docker),
-    Rule("hidden-disk", DefectKind.ADVICE, disk_check.check_hidden),
+    Rule("docker", DefectKind.ADVICE, docker_check.check_dependents),
+    Rule("possible-cycle", DefectKind.ADVICE, cycle_check.check_possible),
+    Rule("possible-timer-group", DefectKind.ADVICE, unit_check.check_possible_timer_groups),
     Rule("vip", DefectKind.ADVICE, vip_check.check_surroundings),
     Rule("idle-watchdog", DefectKind.ADVICE, watchdog_check.check_idle_device),
 )
@@ -154,13 +160,15 @@ def examine(
 
 
 def run(rule: Rule, site: Site) -> Iterator[Defect]:
-    """Yield the findings of one rule. Raises `UnitQueryError`."""
+    """Yield the findings of one rule."""
     try:
         for found in filter(None, rule.check(site) or ()):
             subject, text = found if isinstance(found, Hazard) else ("", found)
             yield Defect(rule.kind, site.node, text, key=f"{rule.name}:{subject}")
-    except UnitQueryError:
-        raise
+    except UnitQueryError as error:
+        # Without an answer there is no evidence against a unit, except that it cannot be started.
+        kind = rule.kind if rule.kind is DefectKind.UNIT_UNAVAILABLE else DefectKind.ADVICE
+        yield Defect(kind, site.node, f'"services": {error}')
     except (RaftctlError, OSError) as error:
         # A hazard needs evidence, and an error is none.
         yield Defect(
@@ -183,20 +191,11 @@ def examine_scripts(service: Service, node: NodeConfig) -> list[tuple[CheckedScr
 def _examine_site(site: Site, kinds: Collection[DefectKind]) -> Iterator[Defect]:
     for rule in RULES:
         if rule.kind in kinds:
-            yield from _run_or_report(rule, site)
+            yield from run(rule, site)
     if DefectKind.SCRIPT_UNUSABLE in kinds:
         for index, (name, script) in enumerate(site.node.scripts):
             if index in site.items.scripts:
                 yield from _check_script(site.service, site.node, name, script)
-
-
-def _run_or_report(rule: Rule, site: Site) -> Iterator[Defect]:
-    try:
-        yield from run(rule, site)
-    except UnitQueryError as error:
-        # Without an answer there is no evidence against a unit, except that it cannot be started.
-        kind = rule.kind if rule.kind is DefectKind.UNIT_UNAVAILABLE else DefectKind.ADVICE
-        yield Defect(kind, site.node, f'"services": {error}')
 
 
 def _examine_script(service: Service, name: str, script: Script | Check) -> CheckedScript:

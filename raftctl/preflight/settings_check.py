@@ -14,14 +14,6 @@ from raftctl.util.secret import describe_keys
 _SHORTEST_DELAY_NS = quantities.SECOND // 2
 
 
-def check_variables(site: Site) -> Iterator[str]:
-    node = site.node
-    paths = {"dataDir": node.data_dir, "logFile": node.log_file, "secretFile": node.secret_file}
-    for key, path in paths.items():
-        if path and "$" in path:
-            yield f'"{key}": {path} contains "$", but variables are not expanded'
-
-
 def check_node_count(site: Site) -> Iterator[str]:
     if len(site.node.cluster_nodes) == 2:
         yield (
@@ -59,16 +51,14 @@ def check_follower_timeout(site: Site) -> Iterator[str]:
 
 
 def check_exposure(site: Site) -> list[str]:
-    """Return warnings if "insecure" opens the node to others, or has no effect."""
+    """Return warnings if "insecure" opens the node to others."""
     node = site.node
     if node.secrets:
-        return ['"insecure" has no effect when there is a secret; remove it'] if node.insecure else []
+        return []
     found = []
     is_command_port_open = node.command_port is not None and not is_loopback(node.command_host)
     if not is_loopback(node.listen_host):
         found.append(f'"insecure" without a secret: {describe_secrets(node)}')
-    elif node.insecure and not is_command_port_open:
-        found.append('"insecure" has no effect, because this node listens only on loopback; remove it')
     if is_command_port_open:
         found.append(
             f"without a secret, the command port on {node.command_host} serves only state, status and wait"

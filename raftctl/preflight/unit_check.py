@@ -7,14 +7,13 @@ from collections.abc import Iterator, Sequence
 from raftctl.config.schema import NodeConfig
 from raftctl.failover.units import ONESHOT_HINT, Statuses, is_mount
 from raftctl.observe.problems import Problem, ProblemCode, join_names
-from raftctl.preflight.site import Site
+from raftctl.preflight.site import Hazard, Site
 from raftctl.preflight.unit_view import SYSTEM_TARGETS, UnitQueryError, UnitView
+from raftctl.resources.systemd import dropins
 from raftctl.resources.systemd.systemctl import (
     is_removable_alias,
 )
-from raftctl.util.quantities import SECOND
 
-_DOCKER_STOP_NS = 10 * SECOND  # the default timeout of docker-stop(1)
 # A systemd LoadState → why the unit cannot be started.
 _NOT_LOADED = {
     "not-found": "no such unit on this host; install it, then run: systemctl daemon-reload",
@@ -60,14 +59,31 @@ def check_targets(site: Site) -> Iterator[str]:
         targets = site.units.query(sorted(part for part in parts if part.endswith(".target")))
 
 
-def check_aliases(site: Site) -> Iterator[str]:
+def check_aliases(site: Site) -> Iterator[Hazard]:
     """Report each name that exists only while its unit is enabled."""
     for unit, state in site.units.listed.items():
-        if unit in site.items.units and is_removable_alias(unit, state):
-            yield (
-                f'"services": {unit} is an alias that exists only while its unit is enabled; list '
-                f"{state.alias_of} instead"
+        if is_removable_alias(unit, state):
+            yield Hazard(
+                unit,
+                f'"services": {unit} is an alias that exists only while its unit is enabled, and without it '
+                f"raftctl would take the running service for stopped; list {state.alias_of} instead",
             )
+
+
+def check_timer_groups(site: Site) -> Iterator[Hazard]:
+    for group in dropins.find_timer_groups(site.node.services, site.units.managed):
+        if group.is_certain:
+            yield Hazard(
+                group.unit,
+                f"{group.fact}; take {group.timer} out of the group and its order, and list it on its own; "
+                "see: raftctl help standby",
+            )
+
+
+def check_possible_timer_groups(site: Site) -> Iterator[str]:
+    for group in dropins.find_timer_groups(site.node.services, site.units.managed):
+        if not group.is_certain:
+            yield f"{group.fact}; see: raftctl help standby"
 
 
 def check_requirements(site: Site) -> Iterator[str]:
@@ -127,15 +143,3 @@ def init_script_note(node: NodeConfig, units: Sequence[str]) -> str:
         f"note: {names}: a unit that comes from an init script needs a monitor of its own; make sure that "
         "one of your monitors tests its daemon (see: raftctl help init scripts)"
     )
-
-
-def check_docker(site: Site) -> Iterator[str]:
-    if site.node.monitors and site.node.takeover_delay_ns > _DOCKER_STOP_NS:
-        return  # as far as raftctl can tell, the recipe has been followed
-    for unit, state in site.units.listed.items():
-        if "docker.service" in state.pulls_in or "docker.socket" in state.pulls_in:
-            yield (
-                f"{unit} depends on Docker, whose containers raftctl can neither see nor kill; they need no "
-                'restart policy, a "monitor", and a "takeover delay" above their stop timeout; see: raftctl '
-                "help compose"
-            )

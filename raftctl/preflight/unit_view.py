@@ -38,19 +38,20 @@ class UnitView:
     def __init__(self, node: NodeConfig) -> None:
         self._node = node
         self._statuses: dict[str, UnitStatus] = {}
-        self._errors: dict[str, str] = {}  # so that a hung systemd costs one timeout, not one for each rule
+        # So that a hung systemd costs one timeout, and not one for each rule.
+        self._errors: dict[frozenset[str], str] = {}
 
     def query(self, units: Sequence[str]) -> Statuses:
         """Return the status of each of `units`, in that order."""
         missing = [unit for unit in dict.fromkeys(units) if unit not in self._statuses]
-        if missing and self._errors.keys().isdisjoint(missing):
-            try:
-                self._statuses.update(query(missing))
-            except RaftctlError as error:
-                self._errors.update(dict.fromkeys(missing, str(error)))
-        for unit in missing:
-            if unit in self._errors:
-                raise UnitQueryError(self._errors[unit])
+        for failed, message in self._errors.items():
+            if failed.issubset(missing):
+                raise UnitQueryError(message)
+        try:
+            self._statuses.update(query(missing) if missing else {})
+        except RaftctlError as error:
+            self._errors[frozenset(missing)] = str(error)
+            raise UnitQueryError(str(error)) from None
         return {unit: self._statuses[unit] for unit in units}
 
     @property

@@ -12,14 +12,16 @@ import os
 import re
 import socket
 import time
+from collections.abc import Iterator
 
 from raftctl.config.schema import NodeConfig
 from raftctl.config.vips import VirtualAddress
 from raftctl.net.deadlines import resolve_host
-from raftctl.preflight.site import Site
+from raftctl.preflight.site import Hazard, Site
 from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
 from raftctl.resources.vip.netlink import RouteSocket
 from raftctl.util.addresses import is_loopback
+from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import reason
 
 # The files in which Linux distributions and other failover programs configure addresses.
@@ -63,7 +65,7 @@ def check_surroundings(site: Site) -> list[str]:
     conflicts = _node_conflicts(node)
     if conflicts:
         return conflicts  # the other warnings would advise removing a host's own address
-    found = [*_local_warnings(node.virtual_addresses), *_file_warnings(node.virtual_addresses)]
+    found = [*_interface_problems(node.virtual_addresses), *_file_warnings(node.virtual_addresses)]
     found += _label_warnings(node.virtual_addresses)
     return found if "leader" in dict(node.events) else found + _cloud_warnings()
 
@@ -74,6 +76,30 @@ def check_usable(site: Site) -> list[str]:
     if not vips:
         return []
     return (_node_conflicts(site.node._replace(virtual_addresses=vips)) or _interface_problems(vips))[:1]
+
+
+def check_foreign(site: Site) -> Iterator[Hazard]:
+    """Report the VIPs that another program has assigned on this host."""
+    wanted = [vip.address for vip in site.node.virtual_addresses]
+    if not wanted:
+        return
+    try:
+        with contextlib.closing(RouteSocket()) as kernel:
+            # raftctl always sets a lifetime, so a permanent address belongs to another program.
+            found = {
+                each.placed.address: socket.if_indextoname(each.placed.interface)
+                for each in kernel.addresses()
+                if each.is_permanent and each.placed.address in wanted
+            }
+    except OSError as error:
+        raise RaftctlError(_cannot_list(error)) from None
+    for address, interface in found.items():
+        yield Hazard(
+            address,
+            f'"vip": {address} was added to {interface} by another program, so it can be on two hosts; if it '
+            "is this host's own address, choose another VIP; otherwise have that program remove it; for "
+            "keepalived, see: raftctl help cutover",
+        )
 
 
 def gateway_check_advice(node: NodeConfig) -> list[str]:
@@ -155,24 +181,6 @@ def _interface_problems(wanted: tuple[VirtualAddress, ...]) -> list[str]:
 
 def _cannot_list(error: OSError) -> str:
     return f'"vip": cannot list the addresses of this host: {reason(error)}'
-
-
-def _local_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:
-    """Warn about VIPs that this host cannot assign, or that another program has assigned here."""
-    try:
-        with contextlib.closing(RouteSocket()) as kernel:
-            # raftctl always sets a lifetime, so a permanent address belongs to another program.
-            permanent = {
-                one.placed.address: one.placed.interface for one in kernel.addresses() if one.is_permanent
-            }
-        return _interface_problems(wanted) + [
-            f'"vip": {vip.address} was added to {socket.if_indextoname(permanent[vip.address])} '
-            "by another program; remove it, because only the leader may have it"
-            for vip in wanted
-            if vip.address in permanent
-        ]
-    except OSError as error:
-        return [_cannot_list(error)]
 
 
 def _file_warnings(wanted: tuple[VirtualAddress, ...]) -> list[str]:

@@ -43,8 +43,8 @@ def _find_accepted(
         return changes.hazards
     if changes is None and not hazards.has_cluster_run(node):
         return ()
-    # The file is unedited, or the daemon is stopped or too old to say. An option of svcinstall may be new.
-    installed = find_service(service.loaded)
+    # The file is unedited, or the daemon is stopped or too old to say. The sandbox may be new as well.
+    installed = find_service(service.loaded._replace(hardened=False))
     running = hazards.remove_additions(node, (changes and changes.additions) or AddedItems())
     return hazards.find_accepted(service if installed.manager is Manager.NONE else installed, running, node)
 

@@ -25,7 +25,7 @@ from raftctl.config.loader import pick
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.preflight import disk_check
-from raftctl.resources.systemd import cycles, dropins, guards
+from raftctl.resources.systemd import dropins, guards
 from raftctl.resources.systemd.systemctl import find_linked_file
 from raftctl.storage.datadir import read_journal
 from raftctl.util.fs import make_parents
@@ -58,14 +58,11 @@ def plan_dropins(
     loaded: Config,
     unit_text: str,
     running: Sequence[str] | None = None,
-    *,
-    warn: bool = True,
 ) -> dict[str, str]:
     """Return the changes that the service of `unit_text` needs: path → new text, or "" to remove it.
 
     A unit that is no longer in `services` keeps its drop-in while it may be `running` (P6.7). By default, the
-    journal says which those are. With `warn`, this also reports the timers of large groups, and the
-    ordering cycles that the drop-ins can close.
+    journal says which those are.
     """
     installed = dropins.read_installed(host.units, loaded.service_name)
     services: Sequence[str] = ()
@@ -78,10 +75,6 @@ def plan_dropins(
         services = (*node.services, *(unit for unit in running if unit not in node.services))
     with failure_as_warning():
         managed = dropins.find_managed(loaded.service_name, services, tuple(installed))
-        if warn:
-            found = dropins.timer_warnings(services, managed) + cycles.warnings(loaded.service_name, managed)
-            for warning in found:
-                output.report(f"warning: {warning}")
         wanted = dropins.render_all(loaded.service_name, managed)
         return {
             **dropins.plan_disabling(host.units, managed, tuple(installed)),

@@ -1,5 +1,6 @@
 """Which commands refuse a hazard, and the setups that are hazards."""
 
+import contextlib
 import os
 from types import SimpleNamespace
 
@@ -12,11 +13,12 @@ from raftctl.cli.install import apply, check_config, rolling_restart, svcinstall
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.config.pending import AddedItems, PendingChanges
+from raftctl.config.vips import VirtualAddress
 from raftctl.failover.units import Activity, UnitStatus
 from raftctl.net.probe import ProbeResult
-from raftctl.preflight import disk_check, hazards, unit_view
+from raftctl.preflight import disk_check, docker_check, hazards, unit_view
 from raftctl.preflight.site import find_service
-from raftctl.resources.systemd import cycles, dropins
+from raftctl.resources.systemd import dropins
 from raftctl.supervisor import hazard_watch
 from raftctl.util.errors import RaftctlError, UsageError
 
@@ -66,7 +68,7 @@ def host(tmp_path, monkeypatch, permanent_files):
     monkeypatch.setattr(client, "find_all", lambda selection: [])
     monkeypatch.setattr(hazards, "probe", made.probe)
     monkeypatch.setattr(rolling_restart, "restart_service", lambda *args: True)
-    for module in (cycles, dropins, unit_view):
+    for module in (dropins, unit_view):
         monkeypatch.setattr(module, "query", made.query)
     return made
 
@@ -233,3 +235,148 @@ def test_the_watch_runs_the_rules_again_only_after_a_change(host, monkeypatch):
     assert poll() == (2, [1])
     host.fstab.write_text("/dev/a /a ext4 noauto\n")
     assert poll() == poll() == (3, [1, 0])
+
+
+# --- the hazards
+
+
+def expect_refusal(host, loaded, is_refused, text, **options):
+    """Expect a first installation to be refused with `text` or to succeed, and a later one to succeed."""
+    with pytest.raises(UsageError, match=text) if is_refused else contextlib.nullcontext():
+        host.install(**options)
+    assert host.unit.exists() is not is_refused
+    host.start_once()
+    assert host.install(**options) == 0
+    assert len(hazards.find_hazards(find_service(loaded), loaded.nodes[0])) == is_refused
+
+
+RECIPE = {"monitor": "true", "takeover delay": "20 s"}
+
+
+@pytest.mark.parametrize(
+    ("command", "keys", "is_refused"),
+    [
+        ("/usr/bin/docker run --rm nginx", {}, True),
+        ("/usr/bin/docker start -a web", {"monitor": "true"}, True),
+        ("docker container run nginx", {"takeover delay": "20 s"}, True),
+        ("/usr/bin/docker compose up", {}, True),
+        ("/usr/bin/docker compose -f /srv/app/compose.yml --compatibility -p app up -d", {}, True),
+        ("/usr/local/bin/docker-compose up -d", {}, True),
+        ("/usr/bin/env docker compose up", {}, True),
+        ("/bin/sh -c exec docker run nginx", {}, True),
+        ("/usr/bin/docker compose up", RECIPE, False),
+        ("/usr/bin/traefik --providers.docker", {}, False),
+        ("/usr/bin/docker events --filter event=start --format x", {}, False),
+        ("/usr/bin/docker exec web run job", {}, False),
+        ("/usr/bin/docker compose logs -f up", {}, False),
+        ("/usr/bin/docker -H ssh://h4 run nginx", {}, False),
+        ("/usr/bin/podman run docker.io/nginx", {}, False),
+        ("/bin/echo docker run nginx", {}, False),
+    ],
+)
+def test_only_a_unit_that_evidently_starts_a_container_is_refused(
+    host, monkeypatch, command, keys, is_refused
+):
+    shown = f"ExecStart={{ path={command.split()[0]} ; argv[]={command} ; ignore_errors=no }}"
+    monkeypatch.setattr(docker_check, "find_starts", lambda units: dict.fromkeys(units, shown))
+    host.statuses = {"app.service": UnitStatus(pulls_in=("docker.socket",))}
+    expect_refusal(host, host.configure("app", **keys), is_refused, "help compose")
+
+
+@pytest.mark.parametrize(
+    "statuses",
+    [
+        pytest.param({"docker.service": UnitStatus(load="not-found")}, id="the command is Podman's"),
+        pytest.param({"app.service": UnitStatus(type="oneshot")}, id="a job"),
+    ],
+)
+def test_a_container_that_docker_does_not_keep_running_is_accepted(host, monkeypatch, statuses):
+    monkeypatch.setattr(
+        docker_check, "find_starts", lambda units: dict.fromkeys(units, "argv[]=docker run x")
+    )
+    host.statuses = statuses
+    expect_refusal(host, host.configure("app"), False, "")
+
+
+def test_an_alias_that_disabling_removes_is_refused_without_advice_to_disable_it(host, capfd):
+    host.statuses = {"redis.service": UnitStatus(file="enabled", alias_of="redis-server.service")}
+    (host.units / "redis.service").symlink_to(host.others / "redis-server.service")
+    before = host.configure("web")
+    loaded = host.configure("redis")
+    assert host.find_added(before, loaded) == ["alias:redis.service"]
+    expect_refusal(host, loaded, True, r"list redis-server\.service")
+    assert "disable " not in capfd.readouterr().err
+
+
+DISK = UnitStatus(type="ext4", device="/dev/sdb")
+FENCED = {"fence": {"run": "true", "required": True}}
+
+
+@pytest.mark.parametrize(
+    ("status", "keys", "is_refused"),
+    [
+        (DISK, {}, True),
+        (DISK, {"watchdog": "/dev/absent"}, False),
+        pytest.param(DISK._replace(type="btrfs"), {}, False, id="it is not checked anyway"),
+        (UnitStatus(type="nfs"), {}, False),
+    ],
+)
+def test_a_sandbox_that_hides_a_disk_is_refused(host, status, keys, is_refused):
+    host.statuses = {"srv.mount": status}
+    expect_refusal(host, host.configure("srv.mount", **FENCED, **keys), is_refused, "sandbox", hardened=True)
+
+
+@pytest.mark.parametrize(("keys", "options"), [({"hardened": True}, {}), ({}, {"hardened": True})])
+def test_such_a_sandbox_is_not_added_to_a_running_site(host, keys, options):
+    host.statuses = {"srv.mount": DISK}
+    host.configure("srv.mount", **FENCED)
+    host.install()
+    host.start_once()
+    host.configure("srv.mount", **FENCED, **keys)
+    with pytest.raises(UsageError, match="sandbox"):
+        host.install(**options)
+
+
+@pytest.mark.parametrize(
+    ("workers", "is_part", "is_refused"),
+    [(15, True, False), (16, True, True), (40, True, True), (40, False, False)],
+)
+def test_a_large_group_is_refused_only_with_a_timer_of_its_own(host, capfd, workers, is_part, is_refused):
+    parts = (*["job.timer"] * is_part, *(f"w@{number}.service" for number in range(workers)))
+    host.statuses = {
+        "pool.target": UnitStatus(members=parts, pulls_in=parts, after=("job.timer",)),
+        **dict.fromkeys(parts, UnitStatus(part_of=("pool.target",))),
+    }
+    expect_refusal(host, host.configure("pool.target"), is_refused, r"job\.timer")
+    assert ("refers to job.timer" in capfd.readouterr().err) == (workers > 15)
+
+
+def test_an_ordering_cycle_is_refused(host):
+    late = UnitStatus(Activity.ACTIVE, after=("multi-user.target",))
+    host.statuses = {"app.service": UnitStatus(after=("db.service",)), "db.service": late}
+    expect_refusal(host, host.configure("app"), True, "ordering cycle")
+
+
+@pytest.mark.parametrize(("delay", "is_refused"), [(0, True), ("499 ms", True), ("500 ms", False)])
+def test_units_need_half_a_second_to_stop(host, delay, is_refused):
+    expect_refusal(host, host.configure("app", **{"takeover delay": delay}), is_refused, "takeover delay")
+
+
+def test_a_vip_that_another_program_has_added_is_not_added_by_an_edit(host):
+    before = host.configure("app")
+    after = before._replace(
+        nodes=(before.nodes[0]._replace(virtual_addresses=(VirtualAddress("127.0.0.1", 32),)),)
+    )
+    assert host.find_added(before, after) == ["foreign-vip:127.0.0.1"]
+
+
+def test_a_unit_that_cannot_be_queried_hides_no_other_hazard(host, monkeypatch):
+    def query(units):
+        if "odd.service" in units:
+            raise RaftctlError("cannot query systemd: Invalid argument")
+        return dict.fromkeys(units, UnitStatus(after=("odd.service",)))
+
+    before = host.configure("app")
+    host.install()
+    monkeypatch.setattr(unit_view, "query", query)
+    assert host.find_added(before, host.configure("app", "a.mount")) == ["fstab:a.mount"]

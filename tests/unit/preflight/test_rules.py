@@ -248,23 +248,6 @@ def check_reload(before, after):
     reload_check.require_usable(find_own_service(after), [edited])
 
 
-def test_an_alias_that_disabling_removes_stops_only_a_new_service_or_its_addition(world, capfd, monkeypatch):
-    report_units_as(monkeypatch, UnitStatus(Activity.ACTIVE, file="enabled", alias_of="redis-server.service"))
-    (world.units / "redis.service").symlink_to(world.others / "redis-server.service")
-    before = configure(world)
-    after = configure(world, services=["redis"])
-    refusing, reports = run_commands(world, capfd)
-    assert not refusing
-    assert all("list redis-server.service" in text and "disable" not in text for text in reports.values())
-    check_reload(after, after)
-    with pytest.raises(UsageError, match=r"list redis-server\.service"):
-        check_reload(before, after)
-    world.unit.unlink()
-    with pytest.raises(UsageError, match=r"list redis-server\.service"):
-        world.install()
-    assert not world.unit.exists()
-
-
 @pytest.mark.parametrize("is_also_enabled", [False, True])
 def test_an_alias_that_a_package_ships_is_accepted(world, monkeypatch, is_also_enabled):
     report_units_as(monkeypatch, UnitStatus(alias_of="mariadb.service"))

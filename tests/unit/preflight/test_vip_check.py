@@ -56,8 +56,8 @@ def test_file_that_also_configures_the_vip_is_reported(files, text, is_named):
 
 def test_vip_added_by_another_program_is_reported(files):
     configured = node(files, "10.0.0.50")._replace(virtual_addresses=(VirtualAddress("127.0.0.1", 32),))
-    (warning,) = run_rules({"vip"}, configured)
-    assert warning.startswith('"vip": 127.0.0.1 was added to lo by another program; ')
+    (warning,) = run_rules({"vip", "foreign-vip"}, configured)
+    assert warning.startswith('"vip": 127.0.0.1 was added to lo by another program, ')
 
 
 def test_p9_vip_without_an_interface_is_reported(files, monkeypatch):
@@ -170,4 +170,6 @@ def test_vanishing_interface_gets_a_warning(files, monkeypatch):
 
     monkeypatch.setattr(vip_check.socket, "if_indextoname", refuse)
     configured = node(files, "10.0.0.50")._replace(virtual_addresses=(VirtualAddress("127.0.0.1", 32),))
-    assert run_rules({"vip"}, configured) == ['"vip": cannot list the addresses of this host: no such device']
+    assert run_rules({"foreign-vip"}, configured) == [
+        '"vip": cannot list the addresses of this host: no such device'
+    ]

@@ -16,7 +16,7 @@ ABOUT_ADDRESSES = {
     "cli/install/check_config.py": {"origin.address"},
     "cli/install/svcinstall.py": {"vip.address"},
     "cli/install/unit_file.py": {"chosen.address"},
-    "preflight/vip_check.py": {"vip.address"},
+    "preflight/vip_check.py": {"address", "vip.address"},
     "cli/start.py": {"node.address"},
     "cluster/membership.py": {"self._address"},
     "cluster/relocation.py": {"address"},

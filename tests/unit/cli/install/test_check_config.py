@@ -298,18 +298,12 @@ def test_suspicious_settings_get_warnings(tmp_path, capfd, monkeypatch):
     add = {
         "clusterNodes": ["tcp://h2:8089"],
         "insecure": True,
-        "logFile": "$HOME/n.log",
         "address": "tcp://h1:8089",
     }
     monkeypatch.setattr(sockets.socket, "getaddrinfo", lambda *_, **__: [(2, 1, 6, "", ("127.0.1.1", 0))])
     path = config(tmp_path, **add)
-    (tmp_path / "$HOME").mkdir()
     assert check_config.run(options(path)) == 0
     assert capfd.readouterr().err.splitlines() == [
-        (
-            f'raftctl: {path}: warning: h1: "logFile": {tmp_path}/$HOME/n.log contains "$", '
-            "but variables are not expanded"
-        ),
         f'raftctl: {path}: warning: h1: "insecure" without a secret: any host that can reach port 8089 '
         "can change its data",
         (
@@ -325,7 +319,6 @@ def test_suspicious_settings_get_warnings(tmp_path, capfd, monkeypatch):
 
 LOCAL = "any user on this host can change its data"
 OPEN = "any host that can reach port 8089 can"
-NO_EFFECT = '"insecure" has no effect'
 REFUSES = "serves only state, status and wait"
 
 
@@ -334,7 +327,7 @@ REFUSES = "serves only state, status and wait"
     [
         ({}, False, LOCAL, []),
         ({"command_port": 10000}, False, LOCAL, []),
-        ({"insecure": True}, False, LOCAL, [f"{NO_EFFECT}, because this node listens only"]),
+        ({"insecure": True}, False, LOCAL, []),
         ({"insecure": True, "listen": "0.0.0.0"}, False, OPEN, ["any host that can reach port 8089"]),
         ({"insecure": True, "command_port": 10000, "command_host": "0.0.0.0"}, False, LOCAL, [REFUSES]),
         (
@@ -345,8 +338,8 @@ REFUSES = "serves only state, status and wait"
         ),
         ({"listen": "0.0.0.0"}, True, KEY_A.fingerprint, []),
         ({"command_port": 10000, "command_host": "0.0.0.0"}, True, "TLS", []),
-        ({"insecure": True, "listen": "0.0.0.0"}, True, "TLS", [f"{NO_EFFECT} when there is"]),
-        ({"insecure": True}, True, "TLS", [f"{NO_EFFECT} when there is"]),
+        ({"insecure": True, "listen": "0.0.0.0"}, True, "TLS", []),
+        ({"insecure": True}, True, "TLS", []),
     ],
 )
 def test_p8_output_says_who_can_change_the_data(tmp_path, fields, has_secret, printed, warned):

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from support.config_files import SINGLE, write_config
@@ -16,9 +17,9 @@ from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.failover.units import Activity, UnitStatus
-from raftctl.preflight import disk_check, unit_view
+from raftctl.preflight import disk_check, hazards, unit_view
 from raftctl.resources.context import NodeContext
-from raftctl.resources.systemd import cycles, dropins, guards
+from raftctl.resources.systemd import dropins, guards
 from raftctl.resources.systemd.systemctl import disable_hint
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError, UsageError
@@ -44,6 +45,11 @@ class Machine(World):
         write_config(self.directory, {**SINGLE, "services": list(services), **keys})
         return load(self.config, environ={}, as_root=True)
 
+    def reinstall(self):
+        """Install on a host that has run before, where a hazard is only a warning."""
+        with mock.patch.object(hazards, "has_cluster_run", return_value=True):
+            return self.install()
+
     def guarded(self):
         return dropins.read_installed(str(self.units), SERVICE)
 
@@ -55,7 +61,7 @@ def machine(tmp_path, monkeypatch, permanent_files):
     monkeypatch.setattr(locate, "SYSTEM_UNITS", str(made.units))
     monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run"))
     monkeypatch.setattr(disk_check, "FSTAB", str(tmp_path / "fstab"))
-    for module in (cycles, dropins, unit_view):
+    for module in (dropins, unit_view):
         monkeypatch.setattr(module, "query", made.query)
     return made
 
@@ -205,6 +211,7 @@ OWN_UNIT = f"{SERVICE}.service"
 BOOT = "multi-user.target"
 APP, DB, GROUP = "app.service", "db.service", "group.target"
 NEEDS_DB = UnitStatus(after=(DB,), pulls_in=(DB,))
+LATE_DB = UnitStatus(after=(BOOT,), type="simple")  # it may exit, so its cycle is not refused
 
 
 def ordered(machine):
@@ -215,22 +222,23 @@ def ordered(machine):
 @pytest.mark.parametrize("late", [OWN_UNIT, BOOT, "graphical.target"])
 def test_p6_only_a_unit_that_is_itself_after_raftctl_loses_its_order(machine, late):
     machine.statuses = {APP: NEEDS_DB, DB: UnitStatus(after=("network.target", late))}
-    machine.configure(DB, APP)
-    assert machine.install() == 0
+    machine.configure("other")
+    machine.install()
+    dropin_files.sync_dropins(machine.host, machine.configure(DB, APP))
     assert list(machine.guarded()) == [APP, DB] and ordered(machine) == [APP]
 
 
 def test_the_order_that_release_1_6_14_omitted_is_reported_until_it_is_restored(machine):
-    machine.statuses = {APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
+    machine.statuses = {APP: NEEDS_DB, DB: LATE_DB}
     loaded = machine.configure(APP)
     machine.install()
     dropin = machine.units / f"{APP}.d" / "50-raftctl.conf"
     dropin.write_text(dropin.read_text().replace(f"Before={OWN_UNIT}\n", ""))
-    outdated, cycle = check_config.dropin_warnings(loaded.nodes[0])
+    (outdated,) = check_config.dropin_warnings(loaded.nodes[0])
     assert APP in outdated
     dropin_files.sync_dropins(machine.host, loaded)
     assert ordered(machine) == [APP]
-    assert check_config.dropin_warnings(loaded.nodes[0]) == [cycle]
+    assert check_config.dropin_warnings(loaded.nodes[0]) == []
 
 
 @pytest.mark.parametrize(
@@ -245,11 +253,10 @@ def test_a_line_that_causes_a_cycle_is_named_until_it_is_removed_and_changes_no_
     machine, capfd, listed, statuses
 ):
     advice = f"remove After={BOOT} from {DB}"
-    machine.statuses = {**statuses, APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
+    machine.statuses = {**statuses, APP: NEEDS_DB, DB: LATE_DB}
     loaded = machine.configure(listed)
-    for command in machine.install, lambda: dropin_files.sync_dropins(machine.host, loaded):
-        command()
-        assert capfd.readouterr().err.count(advice) == 1
+    machine.install()
+    assert capfd.readouterr().err.count(advice) == 1
     assert main(["check-config", str(machine.config)]) == 0
     assert capfd.readouterr().err.count(advice) == 1
 
@@ -260,15 +267,16 @@ def test_a_line_that_causes_a_cycle_is_named_until_it_is_removed_and_changes_no_
 
 def test_p6_the_dropins_are_written_even_if_the_search_for_cycles_fails(machine, monkeypatch, capfd):
     def fail(units):
-        raise RaftctlError("cannot query systemd: Failed to get properties: Invalid argument")
+        if DB in units:
+            raise RaftctlError("cannot query systemd: Failed to get properties: Invalid argument")
+        return machine.query(units)
 
-    monkeypatch.setattr(cycles, "query", fail)
+    monkeypatch.setattr(unit_view, "query", fail)
     machine.statuses = {APP: NEEDS_DB}
-    loaded = machine.configure(APP)
+    machine.configure(APP)
     assert machine.install() == 0
     assert ordered(machine) == [APP]
-    (warning,) = check_config.dropin_warnings(loaded.nodes[0])
-    assert DB in warning and warning in capfd.readouterr().err
+    assert capfd.readouterr().err.count("Invalid argument") == 1
 
 
 def test_a_part_that_systemd_has_unloaded_keeps_its_dropin(machine):
@@ -332,13 +340,12 @@ def test_the_supervisor_reports_each_problem_for_as_long_as_it_exists(machine):
 
 
 def test_the_supervisor_queries_only_the_managed_units(machine, monkeypatch):
-    machine.statuses = {APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
+    machine.statuses = {APP: NEEDS_DB, DB: LATE_DB}
     node = machine.configure(APP).nodes[0]
     machine.install()
     machine.flag.parent.mkdir()
     queried = []
-    for module in cycles, dropins:
-        monkeypatch.setattr(module, "query", lambda units: queried.extend(units) or machine.query(units))
+    monkeypatch.setattr(dropins, "query", lambda units: queried.extend(units) or machine.query(units))
     loop = SimpleNamespace(
         now=lambda: 1,
         in_thread=lambda name, call, on_done: on_done(call()),
@@ -538,31 +545,30 @@ def test_no_pin_keeps_the_timer_of_another_group_loaded(machine, after, is_pinne
         **dict.fromkeys(parts, UnitStatus(part_of=("app.target",))),
     }
     machine.configure("app.target", "pool.target")
-    machine.install()
+    machine.reinstall()
     assert (machine.units / "system.slice.d").exists() == is_pinned
 
 
 @pytest.mark.parametrize(
     "parts, is_pinned, harm",
-    [(16, False, None), (17, False, "slow"), (32, False, "slow"), (33, True, "repeat")],
+    [(16, False, None), (17, False, "outlast"), (32, False, "outlast"), (33, True, "repeat")],
 )
 def test_a_group_with_a_timer_is_reported_once_and_pinned_if_it_is_large(
     machine, capfd, parts, is_pinned, harm
 ):
     machine.statuses = pool(parts - 1, "job.timer")
-    loaded = machine.configure("pool.target")
-    for command in machine.install, lambda: dropin_files.sync_dropins(machine.host, loaded):
-        command()
-        assert (machine.units / "system.slice.d").exists() == is_pinned
-        warnings = [line for line in capfd.readouterr().err.splitlines() if "help standby" in line]
-        assert ["job.timer" in line and harm in line for line in warnings] == [True] * bool(harm)
+    machine.configure("pool.target")
+    machine.reinstall()
+    assert (machine.units / "system.slice.d").exists() == is_pinned
+    warnings = [line for line in capfd.readouterr().err.splitlines() if "help standby" in line]
+    assert ["job.timer" in line and harm in line for line in warnings] == [True] * bool(harm)
 
 
 def test_a_slow_group_and_an_ordering_cycle_are_both_reported_with_their_topics(machine, capfd):
     machine.statuses = {**pool(17, "job.timer"), APP: NEEDS_DB, DB: UnitStatus(after=(BOOT,))}
     machine.configure("pool.target", APP)
-    assert machine.install() == 0
-    timer, cycle = (line for line in capfd.readouterr().err.splitlines() if "raftctl help" in line)
+    assert machine.reinstall() == 0
+    cycle, timer = (line for line in capfd.readouterr().err.splitlines() if "raftctl help" in line)
     assert "job.timer" in timer and timer.endswith("raftctl help standby")
     assert f"After={BOOT} from {DB}" in cycle and cycle.endswith("raftctl help order")
 
@@ -572,28 +578,15 @@ def test_a_part_counts_for_its_group_even_if_it_is_listed_too(machine):
     machine.statuses["pool.target"] = machine.statuses["pool.target"]._replace(part_of=("app.target",))
     machine.statuses["app.target"] = UnitStatus(members=("pool.target",), pulls_in=("pool.target",))
     machine.configure("pool.target", "app.target")
-    machine.install()
+    machine.reinstall()
     assert (machine.units / "system.slice.d" / "50-raftctl-app.target.conf").exists()
 
 
 def test_planning_a_pin_queries_no_unit_twice(machine, monkeypatch):
     machine.statuses = pool(33, "job.timer")
     loaded = machine.configure("pool.target")
-    machine.install()
+    machine.reinstall()
     queried = []
     monkeypatch.setattr(dropins, "query", lambda units: queried.extend(units) or machine.query(units))
     dropin_files.sync_dropins(machine.host, loaded)
     assert sorted(queried) == sorted(machine.statuses)
-
-
-DISK = UnitStatus(device="/dev/sdb", after=("-.mount",))
-
-
-def test_a_disk_is_reported_for_as_long_as_the_sandbox_hides_it(machine, capfd):
-    machine.statuses = {"srv.mount": DISK}
-    machine.configure("srv.mount", "tmp.mount", fence="manual")
-    for hardened in True, False:
-        assert machine.install(hardened=hardened) == 0
-        assert capfd.readouterr().err.count("help mounted") == hardened
-        assert main(["check-config", str(machine.config)]) == 0
-        assert capfd.readouterr().err.count("help mounted") == hardened

@@ -99,7 +99,7 @@ def evaluate(layout, directory):
     unloaded_parts = {name for name, unit in units.items() if unit.part_of} - kept
     # The query of any part loads its target.
     reloaded = max(len(find_loaded([target], units) & unloaded_parts) for target in layout.requires)
-    warnings = dropins.timer_warnings(services, units)
+    warnings = [group.fact for group in dropins.find_timer_groups(services, units)]
     return Outcome(layout, warnings, is_slow=reloaded > MAX_QUICK_PARTS, keeps_timer_loaded=TIMER in kept)
 
 

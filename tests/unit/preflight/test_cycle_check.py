@@ -1,12 +1,15 @@
-"""The warning about an ordering cycle that a drop-in can close through other units (P6.7)."""
+"""The rules about an ordering cycle that a drop-in can close through other units (P6.7)."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 
-from raftctl.failover.units import UnitStatus
-from raftctl.resources.systemd import cycles
-from raftctl.util.errors import RaftctlError
+from raftctl.config.pending import AddedItems
+from raftctl.failover.units import Activity, UnitStatus
+from raftctl.preflight import cycle_check, unit_view
+from raftctl.preflight.site import Manager, Service, Site
+from raftctl.preflight.unit_view import UnitView
 
 RAFTCTL, BOOT = "raftctl.service", "multi-user.target"
 APP, DB, PROXY, WEB, GROUP = "app.service", "db.service", "proxy.service", "web.service", "group.target"
@@ -18,7 +21,6 @@ class Systemd:
     def __init__(self):
         self.files = {}
         self.loaded = ()
-        self.unprintable = set()
         self.queries = []
 
     def show(self, unit):
@@ -32,12 +34,23 @@ class Systemd:
 
     def query(self, units):
         self.queries.append(units)
-        if self.unprintable.intersection(units):
-            raise RaftctlError("cannot query systemd: Failed to get properties: Invalid argument")
         return {unit: self.show(unit) for unit in units}
 
-    def warnings(self, *managed):
-        return cycles.warnings("raftctl", {unit: self.show(unit) for unit in managed})
+    def site(self, managed, service_name="raftctl"):
+        loaded = SimpleNamespace(nodes=[None])
+        node = SimpleNamespace(services=managed, service_name=service_name)
+        return Site(Service(loaded, None, Manager.SYSTEM, None), node, UnitView(node), AddedItems())
+
+    def refusals(self, *managed):
+        return [hazard.text for hazard in cycle_check.check_certain(self.site(managed))]
+
+    def warnings(self, *managed, **options):
+        """Return the texts about all cycles, whether they are certain or not."""
+        site = self.site(managed, **options)
+        return [
+            *(hazard.text for hazard in cycle_check.check_certain(site)),
+            *cycle_check.check_possible(site),
+        ]
 
     def advice(self, *managed):
         """Return the unit of each warning, with the lines to remove as (unit, what it is after)."""
@@ -50,7 +63,7 @@ class Systemd:
 @pytest.fixture
 def systemd(monkeypatch):
     made = Systemd()
-    monkeypatch.setattr(cycles, "query", made.query)
+    monkeypatch.setattr(unit_view, "query", made.query)
     return made
 
 
@@ -129,7 +142,8 @@ def test_a_unit_that_is_listed_by_an_alias_is_named_as_it_is_listed(systemd, lat
 @pytest.mark.parametrize(("late", "is_reported"), [("web-ha.service", True), (RAFTCTL, False)])
 def test_only_an_order_after_the_configured_service_closes_a_cycle(systemd, late, is_reported):
     systemd.files = {DB: after(late)}
-    warnings = cycles.warnings("web-ha", {APP: needs(DB)})
+    systemd.files[APP] = needs(DB)
+    warnings = systemd.warnings(APP, service_name="web-ha")
     assert [f"After={late} from {DB}" in text for text in warnings] == [True] * is_reported
 
 
@@ -150,12 +164,31 @@ def test_one_warning_names_all_lines_that_must_be_removed_together_and_no_other(
     assert systemd.advice(APP) == [(APP, [(DB, RAFTCTL), (DB, BOOT), (PROXY, BOOT)])]
 
 
-def test_a_failed_query_is_reported_with_its_units(systemd):
-    systemd.files = {APP: needs(WEB), WEB: needs(DB, PROXY)}
-    systemd.unprintable = {DB}
-    (warning,) = systemd.warnings(APP)
-    assert [unit for unit in (APP, WEB, DB, PROXY) if unit in warning] == [DB, PROXY]
-    assert "Invalid argument" in warning
+@pytest.mark.parametrize(
+    ("files", "is_refused"),
+    [
+        pytest.param({APP: after(DB), DB: after(BOOT, active=Activity.ACTIVE)}, True, id="it is running"),
+        pytest.param({APP: needs(DB), DB: after(RAFTCTL, type="notify")}, True, id="a daemon starts with it"),
+        pytest.param({APP: needs(DB), DB: after(BOOT, type="simple")}, False, id="it may be a script"),
+        pytest.param(
+            {APP: after(DB), DB: after(BOOT, type="simple", file="enabled")},
+            False,
+            id="a boot script has exited",
+        ),
+        pytest.param({APP: needs(DB), DB: after("graphical.target")}, False, id="the target may be inactive"),
+        pytest.param(
+            {APP: needs(DB, type="oneshot"), DB: after(BOOT)}, False, id="the managed unit is a job"
+        ),
+        pytest.param(
+            {APP: after(PROXY), PROXY: after(DB), DB: after(BOOT, active=Activity.ACTIVE)},
+            False,
+            id="a unit in between is stopped",
+        ),
+    ],
+)
+def test_a_cycle_is_refused_only_if_all_its_units_will_be_active(systemd, files, is_refused):
+    systemd.files = files
+    assert (len(systemd.refusals(APP)), len(systemd.warnings(APP))) == (is_refused, 1)
 
 
 @pytest.mark.parametrize("also_wants", [(), (BOOT,)])
@@ -170,4 +203,4 @@ def test_the_search_does_not_query_the_other_units_of_the_boot(systemd, also_wan
         "unrelated.service": after(BOOT),
     }
     assert systemd.warnings() == systemd.warnings("nginx.service") == []
-    assert systemd.queries == [["nss-lookup.target", "remote-fs.target", "system.slice"]]
+    assert systemd.queries == [["nginx.service"], ["nss-lookup.target", "remote-fs.target", "system.slice"]]
