@@ -39,6 +39,10 @@ class Empty(NamedTuple):
 # --- observing
 
 
+class ChangesRequest(NamedTuple):
+    with_hazards: bool = False  # this takes as long as the preflight
+
+
 class StatusRequest(NamedTuple):
     no_output: bool = False  # omit the output of scripts
 
@@ -331,8 +335,8 @@ DOCTOR: ApiAction[Empty, DoctorReply] = ApiAction(
 )
 WAIT = ApiAction("wait", WaitRequest, WaitReply, Trait.PUBLIC, *_OBSERVE)
 HISTORY = ApiAction("history", HistoryRequest, HistoryReply, *_OBSERVE)
-CHANGES: ApiAction[Empty, PendingChanges] = ApiAction(
-    "changes", Empty, "raftctl.config.pending.PendingChanges", *_OBSERVE
+CHANGES: ApiAction[ChangesRequest, PendingChanges] = ApiAction(
+    "changes", ChangesRequest, "raftctl.config.pending.PendingChanges", *_OBSERVE
 )
 
 GET = ApiAction("get", GetRequest, KeyValue, Trait.STORE, Trait.READ_ONLY)

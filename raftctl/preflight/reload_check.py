@@ -6,6 +6,8 @@ changed: an interface that is down must not block an unrelated edit. Everything 
 
 from __future__ import annotations
 
+import logging
+import threading
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -15,7 +17,7 @@ from raftctl.config.reloading import compare
 from raftctl.config.schema import NodeConfig
 from raftctl.net.probe import probe
 from raftctl.preflight import hazards, order_check, rules
-from raftctl.preflight.rules import DefectKind
+from raftctl.preflight.rules import Defect, DefectKind
 from raftctl.preflight.site import Service, make_site
 from raftctl.raft.quorum import is_quorum
 from raftctl.resources.systemd import dropins, guards
@@ -49,9 +51,23 @@ def require_usable(service: Service, nodes: Sequence[EditedNode]) -> None:
             raise UsageError(f"{node.config.path}: {why}")
 
 
-def require_no_new_hazard(service: Service, running: NodeConfig, edited: NodeConfig) -> None:
-    """Raise `UsageError` if a reload of `edited` would add a hazard. `apply` has its own check."""
-    added = hazards.find_added(service, running, edited)
+def require_no_new_hazard(service: Service, running: NodeConfig, edited: NodeConfig, limit_s: float) -> None:
+    """Raise `UsageError` if a reload of `edited` would add a hazard. `apply` has its own check.
+
+    A large group on a busy host can take longer than a reload may. That is no evidence, so this returns after
+    `limit_s`, and leaves the hazard to `status`.
+    """
+    added: list[Defect] = []
+    thread = threading.Thread(
+        target=lambda: added.extend(hazards.find_added(service, running, edited)), name="hazards", daemon=True
+    )
+    thread.start()
+    thread.join(limit_s)
+    if thread.is_alive():
+        logging.getLogger().warning(
+            "reloading without the check for an unsafe setup, because systemd is slow"
+        )
+        return
     # The remedy may be in the file already, in a key that a reload leaves alone.
     outcome = "if the file already has the remedy, run: raftctl apply" if compare(running, edited)[1] else ""
     rules.refuse(added, {DefectKind.HAZARD}, outcome)

@@ -10,7 +10,7 @@ import time
 from typing import Callable, TypeVar
 
 from raftctl import ipc
-from raftctl.actions import Empty
+from raftctl.actions import ChangesRequest, Empty
 from raftctl.config.pending import PendingChanges
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
@@ -29,8 +29,9 @@ class ConfigHandlers:
         self._handle = handle
         self._notify = notify
 
-    def changes(self, request: Empty, timeout_s: float, caller: Caller) -> PendingChanges:
-        report = self._ask(ipc.InspectConfig(), lambda: self._handle.supervisor.config, timeout_s)
+    def changes(self, request: ChangesRequest, timeout_s: float, caller: Caller) -> PendingChanges:
+        message = ipc.InspectConfig(request.with_hazards)
+        report = self._ask(message, lambda: self._handle.supervisor.config, timeout_s)
         if report is None:
             raise CommandError(ErrorCode.TIMEOUT, "the supervisor has not read the configuration", _HINT)
         if report.error:

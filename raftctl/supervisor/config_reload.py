@@ -25,8 +25,11 @@ from raftctl.preflight.site import find_own_service
 from raftctl.util import logs
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.event_loop import Loop, Timer
+from raftctl.util.quantities import SECOND
 
 DEADLINE_NS = 10_000_000_000
+# The part of that time after which a reload stops waiting for the hazards.
+_HAZARD_SHARE = 0.7
 
 
 class LoadedNode(NamedTuple):
@@ -115,9 +118,12 @@ class ConfigReload:
         try:
             running = loaded._replace(nodes=tuple(node.config for node in edited))
             reload_check.require_usable(find_own_service(running), edited)
-            for (before, _), node in zip(nodes, edited):
-                reload_check.require_no_new_hazard(find_own_service(self._loaded), before, node.config)
+            for node in edited:
                 reload_check.require_dropins(node)
+            service = find_own_service(self._loaded)
+            for (before, _), node in zip(nodes, edited):
+                left_s = (self.started_ns + DEADLINE_NS * _HAZARD_SHARE - time.monotonic_ns()) / SECOND
+                reload_check.require_no_new_hazard(service, before, node.config, left_s)
         finally:
             self._checking.clear()
 

@@ -37,7 +37,8 @@ def test_an_edit_that_adds_a_hazard_is_refused(tmp_path):
         host.settings["takeover delay"] = "3 s"
         host.write_config()
         assert "raftctl apply" in host.request("reload")["error"]["message"]
-        assert host.request("changes")["restartFirst"]
+        assert host.request("changes", withHazards=True)["restartFirst"]
+        assert host.request("changes").get("hazards") is None, "only a client that asks for them waits"
         assert host.systemd.state("web.service") == "inactive"
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from raftctl import actions, client
 from raftctl.config.pending import AddedItems, PendingChanges
@@ -12,27 +12,22 @@ from raftctl.preflight.rules import Defect, DefectKind
 from raftctl.preflight.site import Manager, Service, find_service
 from raftctl.util.errors import RaftctlError
 
-_REQUEST_TIMEOUT_S = 15.0
+# The daemon runs the rules, and a large group is slow to query.
+_REQUEST_TIMEOUT_S = 120.0
 
 
-def refuse(
-    service: Service,
-    findings: Sequence[Defect],
-    outcome: str,
-    changes: Mapping[str, PendingChanges] | None = None,
-) -> None:
-    """Raise `UsageError` if a hazard among the `findings` for `service` is new. `outcome` ends the message.
-
-    `changes` has the replies of the running nodes by address, if the caller has already asked them.
-    """
+def refuse(service: Service, findings: Sequence[Defect], outcome: str) -> None:
+    """Raise `UsageError` if one of the `findings` is a new hazard. `outcome` ends the message."""
     for node in service.loaded.nodes:
         found = [each for each in findings if each.kind is DefectKind.HAZARD and each.node == node]
-        if not found:
-            continue
-        pending = _ask_daemon(node) if changes is None else changes.get(str(node.address))
-        accepted = _find_accepted(service, node, pending)
+        accepted = _find_accepted(service, node, _ask_daemon(node)) if found else None
         if accepted is not None:
             rules.refuse([each for each in found if each.key not in accepted], {DefectKind.HAZARD}, outcome)
+
+
+def ask(daemon: client.Daemon) -> PendingChanges:
+    """Return the pending changes with their hazards. Raises `RaftctlError`."""
+    return daemon.call(actions.CHANGES, actions.ChangesRequest(with_hazards=True), _REQUEST_TIMEOUT_S)
 
 
 def _find_accepted(
@@ -54,6 +49,6 @@ def _ask_daemon(node: NodeConfig) -> PendingChanges | None:
         return None
     try:
         daemon = client.find_all(client.Selection(node.path, str(node.address)))
-        return daemon[0].call(actions.CHANGES, actions.Empty(), _REQUEST_TIMEOUT_S) if daemon else None
+        return ask(daemon[0]) if daemon else None
     except RaftctlError:
         return None  # it is not running, or cannot say; the members are asked instead

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -16,7 +17,7 @@ from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.vips import VirtualAddress
 from raftctl.failover.units import Activity, UnitStatus
 from raftctl.net.probe import ProbeResult
-from raftctl.preflight import disk_check, docker_check, hazards, unit_view
+from raftctl.preflight import disk_check, docker_check, hazards, reload_check, unit_view
 from raftctl.preflight.site import find_service
 from raftctl.resources.systemd import dropins
 from raftctl.supervisor import hazard_watch
@@ -31,13 +32,11 @@ class Host(World):
     def __init__(self, directory):
         super().__init__(directory)
         self.statuses = {}
-        self.queries = 0
         self.hello = None
         self.fstab = directory / "fstab"
         self.fstab.write_text("/dev/a /a ext4 defaults\n/dev/b /b ext4 defaults\n")
 
     def query(self, units):
-        self.queries += bool(units)
         if units and self.statuses is None:
             raise RaftctlError("systemd is not responding")
         return {unit: self.statuses.get(unit, UnitStatus()) for unit in units}
@@ -201,6 +200,17 @@ def test_a_disk_that_only_a_managed_unit_pulls_in_is_refused_even_with_a_fence(h
     assert find_keys(host.configure("srv.mount", "a", fence=FENCE)) == []
 
 
+def test_a_reload_does_not_fail_because_the_hazards_take_too_long(host, monkeypatch):
+    before = host.configure("app")
+    arguments = find_service(before), *before.nodes, *host.configure("a.mount").nodes
+    with pytest.raises(UsageError, match="noauto"):
+        reload_check.require_no_new_hazard(*arguments, 60)
+    answer = threading.Event()
+    monkeypatch.setattr(hazards, "find_added", lambda *_: answer.wait(60) and [])
+    reload_check.require_no_new_hazard(*arguments, 0.01)
+    answer.set()
+
+
 def test_a_witness_may_become_a_server_of_a_site_with_a_hazard(host):
     before = host.configure("a.mount", priority=0)
     after = host.configure("a.mount")
@@ -308,7 +318,6 @@ def test_an_alias_that_disabling_removes_is_refused_without_advice_to_disable_it
     assert "disable " not in capfd.readouterr().err
 
 
-DISK = UnitStatus(type="ext4", device="/dev/sdb")
 FENCED = {"fence": {"run": "true", "required": True}}
 
 
@@ -317,6 +326,7 @@ FENCED = {"fence": {"run": "true", "required": True}}
     [
         (DISK, {}, True),
         (DISK, {"watchdog": "/dev/absent"}, False),
+        (DISK, {"exclusiveDisks": "srv.mount"}, False),
         pytest.param(DISK._replace(type="btrfs"), {}, False, id="it is not checked anyway"),
         (UnitStatus(type="nfs"), {}, False),
     ],
