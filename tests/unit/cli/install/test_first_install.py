@@ -13,7 +13,7 @@ from raftctl.failover.model import Emergency, Kind, Resource
 from raftctl.failover.units import UnitStatus
 from raftctl.preflight import unit_view
 from raftctl.resources import emergency
-from raftctl.resources.systemd import cycles, dropins
+from raftctl.resources.systemd import dropins
 from raftctl.util.errors import UsageError
 
 VIP = "192.0.2.50"
@@ -23,7 +23,7 @@ VIP = "192.0.2.50"
 def world(tmp_path, monkeypatch, permanent_files):
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(locate, "SYSTEM_RUNTIME", str(tmp_path / "run"))
-    for module in cycles, dropins, unit_view:
+    for module in dropins, unit_view:
         monkeypatch.setattr(module, "query", lambda units: dict.fromkeys(units, UnitStatus()))
     made = World(tmp_path)
     made.data = str(tmp_path / "data")
