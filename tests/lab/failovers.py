@@ -191,13 +191,6 @@ def freeze(ctx):
     ctx.lab("resume", ctx.leader)
 
 
-def fail_to_stop(ctx):
-    ctx.on_leader("touch /run/refuses")
-    ctx.on_leader(f"kill -9 $({NODE})")
-    ctx.wait_for_takeover()
-    ctx.on_leader("rm /run/refuses; systemctl stop reports")
-
-
 # P6 guarantees exclusivity under these faults.
 GUARANTEED = {
     "kill -9 of the node": shell_fault(f"kill -9 $({NODE})"),
@@ -215,7 +208,7 @@ GUARANTEED = {
     "one-way cut, leader cannot receive": cut("in"),
 }
 # P6 does not cover these.
-NOT_GUARANTEED = {"frozen host": freeze, "follower hook fails": fail_to_stop}
+NOT_GUARANTEED = {"frozen host": freeze}
 UNGUARANTEED_PERIOD = 15
 
 

@@ -158,6 +158,15 @@ def flap(world: World, host: Host, rng: Random) -> None:
         time.sleep(draw(rng, 0.1, 1.0))
 
 
+def fail_to_stop(world: World, host: Host, rng: Random) -> None:
+    """Make the `follower` hook fail for a while. The application keeps running until a retry succeeds."""
+    path = application.stop_fails_file(world.directory, str(host.port))
+    with open(path, "w", encoding="ascii"):
+        host.kill_node()
+    hold(world, host, rng)
+    os.unlink(path)
+
+
 # --- partitions
 
 
@@ -210,15 +219,6 @@ def kill_without_systemd(world: World, host: Host, rng: Random) -> None:
     world.restart(host, after_stop=False)
 
 
-def fail_to_stop(world: World, host: Host, rng: Random) -> None:
-    """Make the `follower` hook fail, so that the application keeps running."""
-    with open(application.stop_fails_file(world.directory, str(host.port)), "w", encoding="ascii"):
-        host.kill_node()
-    wait_for_takeover(world, host)
-    os.unlink(application.stop_fails_file(world.directory, str(host.port)))
-    application.stop(world.directory, str(host.port))
-
-
 FAULTS = (
     Fault("kill -9 of the node", kill_node),
     Fault("kill -9 of the supervisor", kill_supervisor),
@@ -232,6 +232,7 @@ FAULTS = (
     Fault("SIGSTOP of lead, kill -9 of the node", stop_lead, only_by=LEAD),
     Fault("kill -9 of lead and the supervisor", kill_lead_and_supervisor, only_by=LEAD),
     Fault("kill -9 of the application", kill_application, only_by=LEAD),
+    Fault("follower hook fails", fail_to_stop, only_by=HOOKS),
     Fault("transfer", transfer),
     Fault("drain and undrain", drain),
     Fault("check flaps", flap, needs_check=True),
@@ -241,7 +242,6 @@ FAULTS = (
     Fault("cut between the leader and one follower", cut_one, needs_network=True),
     Fault("frozen host", freeze_host, guaranteed=False),
     Fault("supervisor and node killed, without systemd", kill_without_systemd, guaranteed=False),
-    Fault("follower hook fails", fail_to_stop, guaranteed=False, only_by=HOOKS),
 )
 # Faults that may hit the next leader during recovery from the first (pitfall 9.2).
 SECOND = tuple(fault for fault in FAULTS if fault.act in (kill_node, kill_tree, stop_gracefully, transfer))

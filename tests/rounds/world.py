@@ -233,7 +233,7 @@ class World(HookCluster):
         return leader
 
     def clear(self) -> None:
-        """Stop the application on non-leaders, where a failed `follower` hook left it running."""
+        """Stop the application on non-leaders, where a fault that P6 does not cover left it running."""
         for host in self.hosts:
             if host.state() != "LEADER":
                 application.stop(self.directory, str(host.port))
