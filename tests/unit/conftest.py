@@ -27,3 +27,9 @@ def silent_members(monkeypatch):
         "raftctl.preflight.hazards.probe",
         lambda addresses, *_: {str(each): ProbeResult(None) for each in addresses},
     )
+
+
+@pytest.fixture(autouse=True)
+def no_login_sessions(monkeypatch):
+    """Keep the drop-ins and the preflight from depending on this machine's PAM modules."""
+    monkeypatch.setattr("raftctl.resources.systemd.logins.PAM_MODULES", ())

@@ -6,7 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftctl.config import locate
+from raftctl.failover.units import UnitStatus
 from raftctl.preflight import login_check, rules
+from raftctl.resources.systemd import dropins, logins
 
 UNIT = "app.service"
 
@@ -15,12 +18,14 @@ UNIT = "app.service"
 def find(tmp_path, monkeypatch):
     module = tmp_path / "pam_systemd.so"
     module.touch()
-    monkeypatch.setattr(login_check, "PAM_MODULES", (str(module),))
+    monkeypatch.setattr(logins, "PAM_MODULES", (str(module),))
 
-    def check(command):
+    def check(command, pam_name=""):
         shown = f"ExecStart={{ path={command.split()[0]} ; argv[]={command} ; ignore_errors=no ; pid=0 }}"
-        monkeypatch.setattr(login_check, "find_starts", lambda units: dict.fromkeys(units, shown))
-        site = SimpleNamespace(units=SimpleNamespace(managed={UNIT: None, "app.timer": None}))
+        monkeypatch.setattr(logins, "find_starts", lambda units: dict.fromkeys(units, shown))
+        site = SimpleNamespace(
+            units=SimpleNamespace(managed={UNIT: UnitStatus(pam_name=pam_name), "app.timer": UnitStatus()})
+        )
         return list(login_check.check_escapes(site))
 
     return check
@@ -73,10 +78,32 @@ def test_a_script_that_is_missing_or_a_host_without_sessions_is_no_evidence(find
 def test_p6_a_cron_whose_jobs_get_sessions_is_refused(
     find, tmp_path, monkeypatch, include, common, is_refused
 ):
-    monkeypatch.setattr(login_check, "PAM_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr(logins, "PAM_DIRECTORY", str(tmp_path))
     (tmp_path / "crond").write_text(f"session required pam_loginuid.so\n{include}\n")
     (tmp_path / "common").write_text(common)
-    assert len(find("/usr/sbin/crond -n")) == is_refused
+    assert len(find("/usr/sbin/crond -n")) == len(find("/bin/true", pam_name="crond")) == is_refused
+
+
+def test_a_unit_that_needs_its_session_keeps_it_even_while_its_script_is_unreadable(
+    find, tmp_path, monkeypatch
+):
+    def is_contained(**properties):
+        text = dropins.render_all("raftctl", {UNIT: UnitStatus(**properties)})[UNIT]
+        (tmp_path / f"{UNIT}.d" / "50-raftctl.conf").write_text(text)
+        return logins.NO_SESSION in text
+
+    monkeypatch.setattr(locate, "SYSTEM_UNITS", str(tmp_path))
+    (tmp_path / f"{UNIT}.d").mkdir()
+    script = tmp_path / "start"
+    find(str(script))
+    assert is_contained()
+    script.write_text("#!/bin/sh\nsu - app -c 'systemctl --user start app'\n")
+    assert not is_contained()
+    script.unlink()
+    assert not is_contained()
+    script.write_text("#!/bin/sh\nsu - app -c daemon\n")
+    assert is_contained()
+    assert not is_contained(pam_name="login")
 
 
 def test_the_rule_is_a_refusal():
