@@ -54,9 +54,9 @@ def refuse_used_vips(node: NodeConfig) -> None:
     # In this order, because a leader commits its record before it adds a VIP. If the cluster starts while
     # this host is being installed, the answer of its own leader therefore never counts.
     if holders and not has_cluster_run(node):
-        address, mac = next(iter(holders.items()))
+        used, mac = next(iter(holders.items()))
         raise UsageError(
-            f'{node.path}: "vip": {address} is in use by the machine with MAC address {mac}; choose an '
+            f'{node.path}: "vip": {used} is in use by the machine with MAC address {mac}; choose an '
             "unused address; to take keepalived's, see: raftctl help cutover; if a router answers for unused "
             "addresses (proxy ARP), see: raftctl help install"
         )
