@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import os
 from collections.abc import Sequence
 
@@ -77,7 +78,7 @@ def plan_dropins(
         managed = dropins.find_managed(loaded.service_name, services, tuple(installed))
         wanted = dropins.render_all(loaded.service_name, managed)
         return {
-            **dropins.plan_disabling(host.units, managed, tuple(installed)),
+            **dropins.plan_disabling(host.units, services, managed, tuple(installed)),
             **dropins.plan_pins(host.units, loaded.service_name, services, managed),
             **{
                 dropins.path_of(host.units, unit): wanted.get(unit, "")
@@ -113,8 +114,11 @@ def _change(path: str, text: str) -> None:
     if text:
         write_file(path, text.encode())
         return
+    directory, name = os.path.split(path)
+    if fnmatch.fnmatch(path, f"{dropins.INIT_LINKS}*"):
+        # update-rc.d(8) can enable a script again only if its link has become one that stops it.
+        run_command(["mv", "-T", path, os.path.join(directory, f"K{name[1:]}")])
     remove_file(path)
-    directory = os.path.dirname(path)
     if os.path.isdir(directory) and not (os.path.islink(directory) or os.listdir(directory)):
         os.rmdir(directory)
 
@@ -130,10 +134,13 @@ def release_units(host: SystemdHost, service_name: str) -> None:
     for unit in find_enabled(host, units):
         _disable(host, unit)
         output.report(f"{unit}: disabled, so that it does not start on every host at boot")
+    removals = {}
+    with failure_as_warning():
+        removals.update(dropins.plan_disabling(host.units, (), {}, units))
     with failure_as_warning():
         for hazard in disk_check.find_fstab_hazards(units):
             output.report(f"warning: {hazard.text}")
-    removals = {dropins.path_of(host.units, unit): "" for unit in units}
+    removals.update({dropins.path_of(host.units, unit): "" for unit in units})
     removals.update(dropins.plan_pins(host.units, service_name, (), {}))
     change_dropins(removals)
     report_dropins(removals)

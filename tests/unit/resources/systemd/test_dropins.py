@@ -207,6 +207,60 @@ def test_p6_a_stopped_unit_that_loses_its_dropin_does_not_start_at_boot(machine)
     assert enabled(machine) == links[:2]
 
 
+@pytest.mark.parametrize(
+    "needed, is_disabled",
+    [
+        ("claim-address.service", True),
+        ("systemd-fsck@dev-sdb.service", True),
+        ("dev-drbd0.device", True),
+        ("network-online.target", False),
+        ("db.service", False),
+    ],
+)
+def test_p6_the_boot_of_a_standby_starts_no_dependency_of_a_listed_unit(machine, needed, is_disabled):
+    machine.statuses = {
+        "a.service": UnitStatus(pulls_in=("sysinit.target", "system.slice", "-.mount", "srv.mount")),
+        "srv.mount": UnitStatus(pulls_in=(needed,)),
+    }
+    enable(machine, "multi-user.target.wants/a.service")
+    machine.configure("db", "srv.mount", "a")
+    machine.install()
+    assert (enabled(machine) == []) is is_disabled
+
+
+def unlist(machine):
+    dropin_files.sync_dropins(machine.host, machine.configure("a"))
+
+
+@pytest.mark.parametrize("release", [unlist, Machine.uninstall])
+@pytest.mark.parametrize("others", [(), ("postgresql@15-local.service",)])
+def test_p6_a_released_instance_loses_a_wrapper_that_starts_nothing_else(machine, release, others):
+    instance = "postgresql@15-main.service"
+    machine.statuses = {
+        instance: UnitStatus(part_of=("postgresql.service",)),
+        "postgresql.service": UnitStatus(type="oneshot", pulls_in=("sysinit.target", instance, *others)),
+    }
+    enable(machine, "multi-user.target.wants/postgresql.service")
+    machine.configure(instance)
+    machine.install()
+    assert enabled(machine)
+    release(machine)
+    assert bool(enabled(machine)) is bool(others)
+
+
+def test_p6_a_released_init_script_is_disabled_as_by_update_rc_d(machine, monkeypatch):
+    monkeypatch.setattr(dropins, "INIT_LINKS", f"{machine.directory}/rc[2-5].d/S[0-9][0-9]")
+    machine.statuses = dict.fromkeys(("a.service", "slapd.service"), UnitStatus(file="generated"))
+    links = machine.directory / "rc2.d"
+    links.mkdir()
+    for name in "a", "slapd":
+        (links / f"S01{name}").symlink_to(f"../init.d/{name}")
+    machine.configure("a", "slapd")
+    machine.install()
+    unlist(machine)
+    assert sorted(os.listdir(links)) == ["K01slapd", "S01a"]
+
+
 OWN_UNIT = f"{SERVICE}.service"
 BOOT = "multi-user.target"
 APP, DB, GROUP = "app.service", "db.service", "group.target"
@@ -480,11 +534,7 @@ def pool(size, *others):
     return {"pool.target": UnitStatus(members=parts, pulls_in=parts), **dict.fromkeys(parts, PART)}
 
 
-def unlist_group(machine):
-    dropin_files.sync_dropins(machine.host, machine.configure("a"))
-
-
-@pytest.mark.parametrize("release", [unlist_group, Machine.uninstall])
+@pytest.mark.parametrize("release", [unlist, Machine.uninstall])
 def test_a_group_is_kept_loaded_while_it_is_managed_without_a_change_to_the_service(machine, release):
     machine.statuses = pool(17)
     pins = machine.units / "system.slice.d"
