@@ -80,7 +80,7 @@ def has_host_run(node: NodeConfig) -> bool:
 def has_cluster_run(node: NodeConfig) -> bool:
     """Return True if the cluster of `node` has, or may have, had a takeover record. Blocks for 3 s at most.
 
-    False means a first installation: each member that answers knows of no record, and this host has either
+    False means a first installation: each member that is up knows of no record, and this host has either
     never run or is among them.
     """
     has_run = has_host_run(node)
@@ -88,5 +88,7 @@ def has_cluster_run(node: NodeConfig) -> bool:
     results = probe([*others, *[node.address] * has_run], node.address, node.secrets, _PROBE_S)
     if has_run and results[str(node.address)].hello is None:
         return True
+    if any(result.is_up and not result.hello for result in results.values()):
+        return True  # a member runs but cannot say, as when this host has the wrong secret
     hellos = [result.hello for result in results.values() if result.hello]
     return any(hello.cluster_id and not hello.never_ran for hello in hellos)

@@ -1,16 +1,18 @@
-"""Refuses the hazards that `svcinstall`, `svcrestart` or `apply` would add; see `preflight.hazards`."""
+"""Finds the hazards that a command, or a copy of the file, would add; see `preflight.hazards`."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 
 from raftctl import actions, client
+from raftctl.config.loader import load, pick
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.schema import NodeConfig
 from raftctl.preflight import hazards, rules
 from raftctl.preflight.rules import Defect, DefectKind
 from raftctl.preflight.site import Manager, Service, find_service
-from raftctl.util.errors import RaftctlError
+from raftctl.util.errors import RaftctlError, UsageError
 
 # The daemon runs the rules, and a large group is slow to query.
 _REQUEST_TIMEOUT_S = 120.0
@@ -23,6 +25,25 @@ def refuse(service: Service, findings: Sequence[Defect], outcome: str) -> None:
         accepted = _find_accepted(service, node, _ask_daemon(node)) if found else None
         if accepted is not None:
             rules.refuse([each for each in found if each.key not in accepted], {DefectKind.HAZARD}, outcome)
+
+
+def find_added_by_copy(service: Service, found: Sequence[Defect]) -> list[Defect]:
+    """Return those of the hazards `found` in a copy that it would add by replacing the installed file."""
+    added = []
+    for node in service.loaded.nodes:
+        own = [each for each in found if each.node == node]
+        accepted = _find_installed(service, node) if own and hazards.has_cluster_run(node) else ()
+        added += [each for each in own if accepted is not None and each.key not in accepted]
+    return added
+
+
+def _find_installed(service: Service, node: NodeConfig) -> tuple[str, ...] | None:
+    try:
+        loaded = load(node.path, environ=os.environ, for_client=True, search_path=service.search_path)
+        installed = pick(loaded, str(node.address) if loaded.is_cluster else None)
+    except UsageError:
+        return None  # a new host takes on what the others run, and a broken file must be replaceable
+    return hazards.find_accepted(find_service(loaded), installed, node)
 
 
 def ask(daemon: client.Daemon) -> PendingChanges:

@@ -56,7 +56,8 @@ def refuse_used_vips(node: NodeConfig) -> None:
     if holders and not has_cluster_run(node):
         used, mac = next(iter(holders.items()))
         raise UsageError(
-            f'{node.path}: "vip": {used} is in use by the machine with MAC address {mac}; choose an '
-            "unused address; to take keepalived's, see: raftctl help cutover; if a router answers for unused "
-            "addresses (proxy ARP), see: raftctl help install"
+            f'{node.path}: "vip": {used} is in use by the machine with MAC address {mac}; if that is '
+            "this cluster's leader, let this host reach the members first (raftctl help firewall); otherwise "
+            "choose an unused address; to take keepalived's, see: raftctl help cutover; if a router answers "
+            "for unused addresses (proxy ARP), see: raftctl help install"
         )

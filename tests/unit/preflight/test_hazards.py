@@ -11,6 +11,7 @@ from support.install_host import World
 
 from raftctl import client
 from raftctl.cli.install import apply, check_config, rolling_restart, svcinstall
+from raftctl.cli.main import main
 from raftctl.config import locate
 from raftctl.config.loader import load
 from raftctl.config.pending import AddedItems, PendingChanges
@@ -22,6 +23,7 @@ from raftctl.preflight.site import find_service
 from raftctl.resources.systemd import dropins
 from raftctl.supervisor import hazard_watch
 from raftctl.util.errors import RaftctlError, UsageError
+from raftctl.util.exit_status import USAGE
 
 PEER = "tcp://127.0.0.1:8090"
 
@@ -33,6 +35,7 @@ class Host(World):
         super().__init__(directory)
         self.statuses = {}
         self.hello = None
+        self.is_up = False
         self.fstab = directory / "fstab"
         self.fstab.write_text("/dev/a /a ext4 defaults\n/dev/b /b ext4 defaults\n")
 
@@ -42,7 +45,8 @@ class Host(World):
         return {unit: self.statuses.get(unit, UnitStatus()) for unit in units}
 
     def probe(self, addresses, *_):
-        return {str(each): ProbeResult(self.hello if str(each) == PEER else None) for each in addresses}
+        peer = ProbeResult(self.hello, is_up=self.is_up)
+        return {str(each): peer if str(each) == PEER else ProbeResult(None) for each in addresses}
 
     def configure(self, *services, **keys):
         members = {"clusterNodes": [SINGLE["address"], PEER], "dataDir": "data"}
@@ -77,7 +81,31 @@ def test_check_config_fails_and_names_every_hazard(host, capfd):
     host.start_once()
     with pytest.raises(UsageError, match=r"b\.mount is in"):
         check_config.run(host.options(file=None, as_path=None, json=False))
-    assert capfd.readouterr().err.count("a.mount is in") == 1
+    errors = capfd.readouterr().err
+    assert errors.count("a.mount is in") == 1 and "you can go on with svcinstall" in errors
+
+
+@pytest.mark.parametrize(
+    ("installed", "has_run", "is_refused"),
+    [
+        pytest.param(["a.mount", "b.mount"], True, False, id="another edit"),
+        pytest.param(None, True, False, id="a replaced host"),
+        pytest.param(["a.mount"], True, True, id="a new cause"),
+        pytest.param(None, False, True, id="a first installation"),
+        pytest.param(["a.mount", "b.mount"], False, True, id="a repeated attempt at one"),
+    ],
+)
+def test_a_copy_is_refused_only_for_the_hazards_that_it_adds(host, capfd, installed, has_run, is_refused):
+    host.hello = SimpleNamespace(cluster_id="c", never_ran=not has_run)
+    host.configure("a.mount", "b.mount", "web")
+    copy = host.directory / "copy"
+    os.rename(host.config, copy)
+    if installed:
+        host.configure(*installed)
+    status = main(["check-config", "--as", host.config, str(copy)])
+    lines = [line for line in capfd.readouterr().err.splitlines() if "noauto" in line]
+    assert status == (USAGE if is_refused else 0) and len(lines) == 2
+    assert ["warning" in line for line in lines] == [has_run, not is_refused]
 
 
 @pytest.mark.parametrize(
@@ -98,6 +126,12 @@ def test_a_new_host_is_refused_only_in_a_first_installation(host, capfd, hello, 
     else:
         assert host.install() == 0 and "noauto" in capfd.readouterr().err
     assert host.unit.exists() is not is_refused
+
+
+def test_a_member_that_rejects_the_secret_is_no_evidence_of_a_first_installation(host):
+    host.configure("a.mount")
+    host.is_up = True
+    assert host.install() == 0
 
 
 def test_a_host_that_has_run_is_reinstalled_restarted_and_edited(host):
