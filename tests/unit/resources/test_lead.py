@@ -25,7 +25,7 @@ from raftctl.lease_state import GROUPS_LIMIT
 from raftctl.net import permissions
 from raftctl.resources import lead_process, manager
 from raftctl.storage.datadir import JOURNAL_FILE
-from raftctl.util import linux, process_groups
+from raftctl.util import descendants, linux, process_groups
 from raftctl.util.quantities import SECOND
 
 
@@ -186,6 +186,26 @@ def test_p6_a_command_that_survives_sigkill_is_a_failed_stop_until_it_exits(worl
     assert [client.receive_kind(), client.receive_kind()] == ["lead_terminating", "lead_finished"]
     world.until_record_is_closed()
     assert world.report.eligibility is Eligibility.ELIGIBLE
+
+
+def test_p6_a_daemon_that_a_finished_job_leaves_causes_no_switchover_but_delays_one(world, monkeypatch):
+    """As when a job has sent a mail, which Exim delivers as another user."""
+    monkeypatch.setattr(process_groups, "KILL_TIMEOUT_NS", SECOND // 50)
+    monkeypatch.setattr(lead_process, "GRACE_NS", SECOND // 50)
+    monkeypatch.setattr(process_groups, "signal_groups", lambda groups, number, user: False)
+    daemons = mock.Mock(groups=list, **{"have_exited.return_value": False})
+    monkeypatch.setattr(descendants, "of_lead_command", lambda group: daemons)
+    client = world.client()
+    world.lead(record=12)
+    client.run_command().process.kill()
+    world.until(lambda: world.report.problems or any(row.has_leftover for row in world.rows))
+    assert client.receive_kind() == "lead_terminating" and client.receives_nothing()
+    assert (world.report.eligibility, world.report.state) == (Eligibility.ELIGIBLE, State.RUNNING)
+    world.lose()
+    assert client.receives_nothing() and not world.has_sent(Notice.STOPPED)
+    daemons.have_exited.return_value = True
+    world.until_record_is_closed()
+    world.until(lambda: not any(row.has_leftover for row in world.rows))
 
 
 @pytest.mark.parametrize("world", [2.0], indirect=True)
