@@ -43,6 +43,7 @@ class Settings:
     checks = ()
     store_limit = 1000
     watchdog = None
+    fence_is_required = False
 
 
 class StatusProbe:
