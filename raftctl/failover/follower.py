@@ -114,6 +114,8 @@ class FollowerTracker:
         is_planned = run.stop_cause is not None and run.stop_cause.reason in _WHILE_RUNNING
         was_running = run.was_intact and is_planned and is_healthy
         run.was_intact = False
+        if event.error and not hook.is_required:
+            return  # the operator has said that such a run leaves no service running
         is_slow = _with_margin(duration_ns) > hook.takeover_delay_ns
         if hook.limit_ns and (is_slow or (was_running and not event.error)):
             run.follower_ns = min(run.follower_ns + duration_ns, hook.limit_ns)

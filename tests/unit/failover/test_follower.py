@@ -223,6 +223,14 @@ def test_p6_a_run_that_may_have_found_nothing_counts_only_if_it_is_slow(configur
     assert [each.duration_ms for each in host.report.follower_runs.stops] == [19_000] * (after_s == 19)
 
 
+@pytest.mark.parametrize("error, seconds", [(FAILED, []), (None, [30])])
+def test_a_slow_run_of_an_optional_hook_counts_only_if_it_succeeds(configure, error, seconds):
+    """A notification that hangs in a partition must not slow the next three failovers."""
+    host = lead(start(configure(required=False)))
+    assert stop(host, error, after_s=30, was_killed=bool(error)) is State.STOPPED
+    assert [each.duration_ms // 1000 for each in host.report.follower_runs.stops] == seconds
+
+
 def test_a_slow_run_at_the_start_of_a_standby_is_not_a_stop(configure):
     host = start(configure(), role=Role.STANDBY)
     end_hook(host, after_s=19)
