@@ -68,6 +68,16 @@ class EmergencyTracker:
         """Return True if the emergency is in `phase` and includes `resource`, with whatever settings."""
         return self.phase is phase and resource.name in self.current.names
 
+    def is_out_of_order(self, configured: tuple[Resource, ...]) -> bool:
+        """Return True if a unit of a handover runs without one that must start before it (P6.16).
+
+        Adopting it would mount a disk over the files that it is using, or fail to start its socket.
+        """
+        if not (self.current.is_handover and self.phase is EmergencyPhase.UNMANAGED):
+            return False
+        running = [each.name in self.current.names for each in configured if each.traits.is_systemd_unit]
+        return running != sorted(running, reverse=True)
+
     def added_to(self, configured: tuple[Resource, ...]) -> tuple[Resource, ...]:
         """Return `configured`, followed by the resources of the emergency that are no longer in it."""
         names = [each.name for each in configured]

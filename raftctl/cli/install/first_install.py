@@ -34,7 +34,7 @@ def hand_over(host: SystemdHost, node: NodeConfig) -> None:
         emergency.write(node.data_dir, handover)
     except OSError as error:
         raise output.not_written(emergency.path_of(node.data_dir), error) from None
-    output.report(f"already running: {', '.join(handover.names)}; stopped only if another host leads")
+    output.report(f"already running: {', '.join(handover.names)}; left alone until a host leads")
 
 
 def forget(data_dir: str) -> None:
