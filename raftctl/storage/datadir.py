@@ -34,6 +34,7 @@ from raftctl.storage.disk_io import (
 from raftctl.storage.replacement import finish_replacement, remove_content
 from raftctl.storage.side_files import read_join_target
 from raftctl.util.errors import REJOIN_HINT, DiskError, DiskFull, Malformed, NotAllowed, UsageError
+from raftctl.util.fs import open_regular
 from raftctl.version import FORMAT_LEVEL
 
 _DATA = ("log", "snapshots")
@@ -300,14 +301,16 @@ def _open_lock(files: Files, path: str) -> int:
         return files.open(lock_path, os.O_RDWR | os.O_CREAT)
 
 
-def read_journal(data_dir: str) -> str | None:
+def read_journal(data_dir: str, *, of_any_user: bool = False) -> str | None:
     """Return the text of the resource journal, or None if there is none.
 
     Returns "" if it is unreadable, or if another user could have written it, since it names a script to run.
+    Only a caller that runs nothing from it may pass `of_any_user`.
     """
     path = os.path.join(data_dir, JOURNAL_FILE)
+    opener = open_regular if of_any_user else _open_trusted
     try:
-        with open(path, encoding="ascii", errors="replace", opener=_open_trusted) as file:
+        with open(path, encoding="ascii", errors="replace", opener=opener) as file:
             return file.read(_JOURNAL_LIMIT)
     except FileNotFoundError:
         return None

@@ -464,6 +464,20 @@ def test_p6_uninstall_restores_the_service_if_a_resource_has_not_stopped(world, 
     assert world.uninstall(force=True) == 0
 
 
+@pytest.mark.parametrize(("journal", "message"), [(STOP_FAILED, "it is busy"), (PAUSED, "raftctl resume")])
+def test_p6_uninstall_heeds_the_journal_of_a_service_that_runs_as_another_user(
+    world, data, monkeypatch, journal, message
+):
+    world.systemctl(active=0)
+    write_journal(data, encode_journal(journal))
+    if os.geteuid() == 0:
+        os.chown(data, 1, -1)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+    with pytest.raises(NotAllowed, match=message):
+        world.uninstall()
+
+
 @pytest.mark.parametrize("has_rebooted", [False, True])
 def test_the_failed_stop_of_a_stopped_service_counts_until_a_reboot(world, data, monkeypatch, has_rebooted):
     last = contextlib.nullcontext(SimpleNamespace(has_exited=not has_rebooted))
