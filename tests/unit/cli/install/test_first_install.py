@@ -71,6 +71,17 @@ def test_p6_a_new_cluster_refuses_a_vip_that_is_in_use(world, used_vip, capfd):
     assert "02:00:00:00:00:01" in capfd.readouterr().err
 
 
+def test_a_copy_may_add_a_vip_that_is_in_use_as_apply_may(world, used_vip, monkeypatch):
+    """That is how a playbook takes over from keepalived, or gets around proxy ARP."""
+    monkeypatch.setattr(first_install, "has_cluster_run", lambda node: False)
+    validate = ["check-config", "--as", world.config, world.config]
+    assert main(validate) == 2
+    os.mkdir(world.data, 0o700)
+    (world.directory / "data/instance").touch()
+    assert main(validate) == 0
+    assert main(["check-config", world.config]) == 2
+
+
 def test_the_vip_of_a_cluster_that_starts_during_the_probe_is_accepted(world, used_vip, monkeypatch):
     probes = []
     monkeypatch.setattr(first_install, "find_holders", lambda vips: probes.append(vips) or {VIP: "leader"})
