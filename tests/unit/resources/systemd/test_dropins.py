@@ -122,6 +122,14 @@ def test_p6_svcinstall_guards_the_units_their_parts_and_what_they_trigger(machin
         ]
 
 
+def test_p6_a_standby_does_not_check_the_file_system_of_a_listed_mount(machine):
+    check = "systemd-fsck@dev-sdb.service"
+    machine.statuses = {"srv.mount": UnitStatus(requires=("-.mount", "dev-sdb.device", check))}
+    machine.configure("srv.mount")
+    machine.install()
+    assert set(machine.guarded()) == {"srv.mount", check}
+
+
 def spare(machine, unit):
     """Return the drop-in that systemd finds if the unit's own directory is deleted."""
     return machine.directory / "etc.attached" / f"{unit}.d" / "50-raftctl.conf"
@@ -211,7 +219,6 @@ def test_p6_a_stopped_unit_that_loses_its_dropin_does_not_start_at_boot(machine)
     "needed, is_disabled",
     [
         ("claim-address.service", True),
-        ("systemd-fsck@dev-sdb.service", True),
         ("dev-drbd0.device", True),
         ("network-online.target", False),
         ("db.service", False),
