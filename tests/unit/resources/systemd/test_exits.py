@@ -9,7 +9,7 @@ import pytest
 from support.fake_hooks import OK, FakeLoop
 
 from raftctl.failover.causes import Reason
-from raftctl.failover.model import Call, Fault, Kind, Op, Resource
+from raftctl.failover.model import Call, Completed, Fault, Kind, Op, Resource
 from raftctl.resources.context import NodeContext
 from raftctl.resources.process import HookRunner
 from raftctl.resources.systemd import guards
@@ -136,7 +136,8 @@ def test_any_other_exit_neither_advances_nor_delays_the_poll(machine, properties
     machine.invoke(Op.ADOPT)
     machine.exit(properties)
     machine.run(POLL_MS - 1)
-    assert not machine.events
+    assert [type(event) for event in machine.events] == [Completed]  # of the adoption
+    machine.events.clear()
     machine.run(1)
     assert machine.events
 
