@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftctl import ipc
-from raftctl.actions import Empty
+from raftctl.actions import ChangesRequest, Empty
 from raftctl.net import permissions
 from raftctl.net.protocol import CommandError
 from raftctl.server.config_requests import ConfigHandlers
@@ -29,8 +29,9 @@ def refusal(action, caller):
         reports.reload = ipc.ReloadResult(time.monotonic_ns(), TOKEN)
 
     assert caller.can_write
+    request = ChangesRequest() if action is ConfigHandlers.changes else Empty()
     with pytest.raises(CommandError) as refused:
-        action(ConfigHandlers(SimpleNamespace(supervisor=reports), answer), Empty(), 1, caller)
+        action(ConfigHandlers(SimpleNamespace(supervisor=reports), answer), request, 1, caller)
     assert refused.value.code is ErrorCode.REFUSED
     return f"{refused.value} {refused.value.hint}"
 
