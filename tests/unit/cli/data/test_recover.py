@@ -453,6 +453,24 @@ def test_online_restore_needs_no_room_for_our_own_keys(tmp_path, capfd):
     assert full.held == {"raftctl/once/a": b"1"}
 
 
+def test_replace_restores_the_users_keys_and_rewinds_none_of_our_own(tmp_path, capfd):
+    ours = ["raftctl/follower", "raftctl/lock/held", "raftctl/once/ran", "raftctl/restart"]
+    keys = ["app", *ours, "raftctl/lock/released", "raftctl/once/forgotten", "raftctl/once/raced"]
+    held = {key.encode(): (b"old", number + 1) for number, key in enumerate(sorted(keys))}
+    path = write_backup(tmp_path / "backup", Contents(held, len(keys), sum(len(key) + 3 for key in keys)))
+    now = dict.fromkeys(["app", *ours], b"new")
+    daemon = RunningCluster(running_status(), now, concurrent={"raftctl/once/raced": b"new"})
+    assert (
+        run_with_daemon(tmp_path, capfd, daemon, "restore", "--into-running", "--replace", str(path))[0] == 0
+    )
+    assert daemon.held == {
+        **now,
+        "app": b"old",
+        "raftctl/once/forgotten": b"old",
+        "raftctl/once/raced": b"new",
+    }
+
+
 @pytest.mark.parametrize("last_key, status", [(b"application/a", 4), (b"raftctl/once/a", 0)])
 def test_an_offline_restore_writes_nothing_unless_the_backup_fits_the_store_limit(
     config, tmp_path, last_key, status
