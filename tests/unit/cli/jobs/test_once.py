@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import time
 
 import pytest
 
-from raftctl.cli.jobs import once
+from raftctl.cli.jobs import caller, once
 from raftctl.cli.jobs.common import decode, encode
 from raftctl.cli.main import main
 from raftctl.client import CompareFailed, Item, KeySnapshot, Unavailable
+from raftctl.failover.units import UnitStatus
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, ProblemReport
@@ -44,7 +46,8 @@ class MemoryCluster:
         self.is_down = False
         self.is_starting = False
         self.failures = ()
-        self.status_requests = 0
+        self.units = ()
+        self.node_pid = 0
         self.events = []  # (seconds after START, function), in order
         self.faults = []  # each replaces one `put`, and gets a function that performs it
         self.puts = []
@@ -77,10 +80,10 @@ class MemoryCluster:
         return self.leads
 
     def status(self):
-        self.status_requests += 1
         problems = (ProblemReport("", code=ProblemCode.STARTING),) if self.is_starting else ()
-        state = StateReply("LEADER" if self.leads else "CANDIDATE")
-        return StatusReply(state, problems=problems, resources=ResourceSummary(failures=self.failures))
+        state = StateReply("LEADER" if self.leads else "CANDIDATE", pid=self.node_pid)
+        resources = ResourceSummary(failures=self.failures, units=self.units)
+        return StatusReply(state, problems=problems, resources=resources)
 
     def poll(self, key, *, prefix=False, since=None, wait_s=0.0, until_leader=False):
         if self.is_down:
@@ -396,17 +399,47 @@ def test_job_is_left_to_the_next_leader_if_the_start_fails(cluster, monkeypatch)
     assert (cluster.once(), cluster.starts) == (0, 0)
 
 
+def test_job_on_a_leader_that_is_still_starting_waits_for_the_resources(cluster):
+    cluster.is_starting = True
+    cluster.events = [(8, cluster.finish_start)]
+    assert (cluster.once(), cluster.starts, round(cluster.record.run.started - START)) == (0, 1, 8)
+
+
 @pytest.mark.parametrize("faults", [[], [lose_request]])
-def test_job_on_the_leader_may_be_part_of_the_start_and_does_not_wait(cluster, faults):
-    cluster.is_starting, cluster.faults = True, list(faults)
-    assert (cluster.once(), cluster.starts, cluster.status_requests) == (0, 1, 0)
-
-
-def test_job_of_a_hook_may_be_part_of_the_start_and_does_not_wait(cluster, monkeypatch):
+def test_job_of_a_hook_is_part_of_the_start_and_does_not_wait(cluster, monkeypatch, faults):
     monkeypatch.setenv("RAFTCTL_EVENT", "start")
-    cluster.leads, cluster.is_starting = False, True
+    cluster.leads, cluster.is_starting, cluster.faults = False, True, list(faults)
     cluster.events = [(3, cluster.promote)]
-    assert (cluster.once(), cluster.starts, cluster.status_requests) == (0, 1, 0)
+    assert (cluster.once(), cluster.starts, round(cluster.record.run.started - START)) == (0, 1, 3)
+
+
+def test_job_of_a_hook_that_lost_its_environment_does_not_wait(cluster):
+    cluster.is_starting, cluster.node_pid = True, os.getpid()  # so this process's parent is the supervisor
+    assert (cluster.once(), cluster.record.run.started) == (0, START)
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "started_s"),
+    [
+        ("0::/system.slice/app.service", 0),
+        ("0::/system.slice/app.service/payload", 0),
+        ("3:cpu:/\n1:name=systemd:/system.slice/app.service", 0),
+        ("0::/system.slice/database.service", 0),  # listed by its alias
+        ("0::/system.slice/migrate.service", 0),  # pulled in
+        ("0::/system.slice/cron.service", 8),
+        ("0::/user.slice/user-0.slice/session-4.scope", 8),
+    ],
+)
+def test_job_does_not_wait_for_the_unit_that_invokes_it(cluster, monkeypatch, tmp_path, cgroup, started_s):
+    (tmp_path / "cgroup").write_text(cgroup + "\n")
+    statuses = {"app.service": UnitStatus(), "db.service": UnitStatus(alias_of="database.service")}
+    above = {"migrate.service": ["app.service"], "cron.service": ["multi-user.target"]}
+    monkeypatch.setattr(caller, "CGROUP", str(tmp_path / "cgroup"))
+    monkeypatch.setattr(caller.systemctl, "query", lambda units: statuses)
+    monkeypatch.setattr(caller.systemctl, "find_dependents", lambda unit: [unit, *above.get(unit, [])])
+    cluster.is_starting, cluster.units = True, tuple(statuses)
+    cluster.events = [(8, cluster.finish_start)]
+    assert (cluster.once(), round(cluster.record.run.started - START)) == (0, started_s)
 
 
 def test_standby_needs_the_command_only_if_no_host_claims_the_slot(cluster, capfd):
