@@ -1,8 +1,8 @@
 """Reads a configuration file and parses its JSON (P9).
 
 The file may have `//` comments. On top of the rules in `util/strict_json.py`, `read_object` rejects two
-spellings of one key, control characters in strings, and a byte order mark. Syntax errors get our own
-messages, because those of `json` vary between Python versions.
+spellings of one key, and control characters in strings. Syntax errors get our own messages, because those of
+`json` vary between Python versions.
 """
 
 from __future__ import annotations
@@ -53,8 +53,21 @@ class Unreadable(UsageError):
 
 def read_object(path: str) -> dict[str, Any]:
     """Return the JSON object in the file `path`, with its keys as written. Raises `UsageError`."""
-    lines = _decode(path, read_regular(path, SIZE_LIMIT)).split("\n")
-    text = "\n".join(map(_blank_comment, lines))
+    import json
+
+    data = read_regular(path, SIZE_LIMIT)
+    try:
+        text = data.decode(json.detect_encoding(data))
+    except UnicodeDecodeError as error:
+        line = error.object[: error.start].count(b"\n") + 1
+        where = f"line {line} (byte {error.start})"
+        raise UsageError(f"{path}: {where} is not valid {error.encoding.upper()}") from None
+    return parse_text(path, text)
+
+
+def parse_text(path: str, text: str) -> dict[str, Any]:
+    """Like `read_object`, given the file's `text`. Imports `json` only to report an error."""
+    text = "\n".join(map(_blank_comment, text.split("\n" if "\n" in text else "\r")))
     if not text.strip():
         raise UsageError(f"{path}: file is empty; a minimal configuration is {_MINIMAL_CONFIG}")
     try:
@@ -65,16 +78,6 @@ def read_object(path: str) -> dict[str, Any]:
         raise UsageError(f"{path}: {why}") from None
     _check_strings(path, value)
     return value
-
-
-def _decode(path: str, data: bytes) -> str:
-    if data.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
-        raise UsageError(f"{path}: file starts with a byte order mark; save it as UTF-8 without one")
-    try:
-        return data.decode("utf-8")
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise UsageError(f"{path}: line {line} (byte {error.start}) is not valid UTF-8") from None
 
 
 def _blank_comment(line: str) -> str:
@@ -93,17 +96,17 @@ def _blank_comment(line: str) -> str:
 
 def _check_strings(path: str, value: Any) -> None:
     """Raise `UsageError` for a control character in a string, and for two spellings of a key in an object."""
-    pending = [value]
-    for item in pending:  # breadth first: the list grows as we go
+    pending = [("", value)]
+    for key, item in pending:  # breadth first: the list grows as we go
         if isinstance(item, dict):
             names: dict[str, str] = {}
-            for name in item:
+            for name in item if fold(key) != "priorities" else ():  # in a host's name, a hyphen counts
                 earlier = names.setdefault(fold(name), name)
                 if earlier != name:
                     raise UsageError(f'{path}: "{earlier}" and "{name}" are the same key; remove one')
-            pending += [*item, *item.values()]
+            pending += [*(("", name) for name in item), *item.items()]
         elif isinstance(item, list):
-            pending += item
+            pending += [("", each) for each in item]
         elif isinstance(item, str):
             found = next(filter(_is_control, item), None)
             if found:

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from raftctl.config.schema import NodeConfig
 
+    Written = dict[str, Any]  # the JSON object of a configuration file
+
 DEFAULT_CONFIG = "/etc/raftctl/config.json"
 SYSTEM_DATA = "/var/lib/raftctl"
 SYSTEM_RUNTIME = "/run/raftctl"
@@ -200,14 +202,16 @@ def keys_of(node: NodeConfig) -> dict[str, Any]:
     }
 
 
-def locate(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> Location | None:
+def locate(
+    path: str | None, environ: Mapping[str, str], choice: str | None = None, written: Written | None = None
+) -> Location | None:
     """Return the `Location` of the node `choice` (as given to --node); None selects the file's only node.
 
     Returns None if the keys that are read here are invalid or do not suffice; use `loader.locate_node` then.
-    Raises `UsageError` if the file cannot be read.
+    Raises `UsageError` if the file cannot be read. `written` is its object, if the caller has read it.
     """
     chosen = config_path(path, environ)
-    written = read_object(chosen)
+    written = written or read_object(chosen)
     try:
         nodes = [keys for keys in _nodes(written) if choice is None or _matches(keys, choice)]
         if len(nodes) == 1:
@@ -217,10 +221,10 @@ def locate(path: str | None, environ: Mapping[str, str], choice: str | None = No
     return None
 
 
-def choices(path: str | None, environ: Mapping[str, str]) -> list[str | None]:
+def choices(path: str | None, environ: Mapping[str, str], written: Written | None = None) -> list[str | None]:
     """Return the `choice` argument of `locate` for each node of the file; [None] if it has only one."""
     try:
-        nodes = _nodes(read_object(config_path(path, environ)))
+        nodes = _nodes(written or read_object(config_path(path, environ)))
         addresses = [_complete_address(keys["address"]) for keys in nodes]
         return [*addresses] if len(nodes) > 1 and all(map(_port_of, addresses)) else [None]
     except (UsageError, AttributeError, KeyError, TypeError, ValueError):
@@ -242,7 +246,7 @@ def default_secret_file(directory: str) -> str | None:
     return path if os.path.lexists(path) else None
 
 
-def _nodes(written: dict[str, Any]) -> list[dict[str, Any]]:
+def _nodes(written: Written) -> list[dict[str, Any]]:
     """Return the keys of each node, by their folded names, with those that it inherits."""
     top = {fold(name): value for name, value in written.items()}
     if "nodes" not in top:

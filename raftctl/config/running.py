@@ -31,11 +31,16 @@ def index_directory(environ: Mapping[str, str]) -> str | None:
     return locate.SYSTEM_RUNTIME if os.geteuid() == 0 else locate.data_parent(environ, as_root=False)
 
 
-def find(path: str | None, environ: Mapping[str, str], choice: str | None = None) -> Location | None:
+def find(
+    path: str | None,
+    environ: Mapping[str, str],
+    choice: str | None = None,
+    keys: locate.Written | None = None,
+) -> Location | None:
     """Like `locate.locate`, but a node that was started from the file takes precedence over its contents."""
     config = os.path.abspath(locate.config_name(path, environ))
     try:
-        written = locate.locate(path, environ, choice)
+        written = locate.locate(path, environ, choice, keys)
     except UsageError:
         written = None  # unless a node is running, `loader` reports it
     for data_dir in written.data_dirs if written else ():
@@ -44,7 +49,7 @@ def find(path: str | None, environ: Mapping[str, str], choice: str | None = None
             return node
         if any(map(_has_no_record, locate.sockets_of(data_dir))):
             return written
-    if choice is None and len(locate.choices(path, environ)) > 1:
+    if choice is None and len(locate.choices(path, environ, keys)) > 1:
         return None
     nodes = [node for node in _search(config, environ) if node.matches(choice)]
     return nodes[0] if len(nodes) == 1 else written

@@ -285,8 +285,8 @@ def address_list(value: Any) -> tuple[Address, ...]:
     listed = [address(item) for item in list_of(value, example)]
     if not listed:
         raise UsageError(f"must not be empty; use a list such as {example}, or omit the key")
-    _reject_duplicates(listed)
     reject_too_many(len(listed))
+    _reject_duplicates(listed)
     return tuple(sorted(listed))
 
 

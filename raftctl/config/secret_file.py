@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 
@@ -62,7 +63,7 @@ def _parse(path: str, data: bytes) -> tuple[Secret, ...]:
             "OpenSSL 1.1.1 or newer, such as the distribution's python3 package"
         ) from None
     try:
-        secrets = parse_secrets(data)
+        secrets = parse_secrets(data.decode(json.detect_encoding(data), "replace").encode())
         tls.check_secrets(secrets)
     except tls.ForbiddenByPolicy as error:
         raise UsageError(

@@ -30,6 +30,8 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
 
 def why_unknown(name: str, what: str, known: Iterable[str]) -> str:
     """Return the error message for an unknown `name`. `what` is a noun such as "key"."""
+    if fold(name).strip("$") in ("comment", "comments") or name.startswith(("#", "//")):
+        return f'unknown {what} "{name}"; write a comment after //, outside any string'
     suggestion = nearest(name, known)
     hint = f'did you mean "{suggestion}"?' if suggestion else f"expected one of: {', '.join(known)}"
     return f'unknown {what} "{name}"; {hint}'

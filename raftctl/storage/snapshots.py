@@ -398,7 +398,11 @@ def is_snapshot_name(name: str) -> bool:
 
 
 class NotASnapshot(Malformed):
-    """The file does not begin with a snapshot header."""
+    """The file does not begin with a snapshot header, but with `head`."""
+
+    def __init__(self, message: str, head: bytes) -> None:
+        super().__init__(message)
+        self.head = head
 
 
 class UnknownFormat(Malformed):
@@ -464,10 +468,10 @@ def _read_head(read: Callable[[int, int], bytes]) -> tuple[SnapshotMark, bytes]:
     """Return the mark and the raw header. Calls `read(offset, size)` on consecutive ranges."""
     raw = read(0, _HEAD.size)
     if len(raw) < _HEAD.size:
-        raise NotASnapshot(f"too short for a snapshot: {len(raw)} bytes")
+        raise NotASnapshot(f"too short for a snapshot: {len(raw)} bytes", raw)
     magic, version, term, index, configuration_index, body_size, length = _HEAD.unpack(raw)
     if magic != MAGIC:
-        raise NotASnapshot("the file is not a raftctl snapshot, or its header is damaged")
+        raise NotASnapshot("the file is not a raftctl snapshot, or its header is damaged", raw)
     if version != FORMAT_VERSION:
         raise UnknownFormat(f"unsupported format {version} (expected {FORMAT_VERSION}), or a damaged header")
     # A corrupt length could exhaust memory.

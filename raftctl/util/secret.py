@@ -49,7 +49,7 @@ def parse_secrets(data: bytes) -> tuple[Secret, ...]:
 
     Text between the blocks is ignored. Raises `ValueError`, whose message never quotes `data`.
     """
-    if b"-----" in re.sub(_BLOCK, b"", data):
+    if b"-----" in re.sub(rb"(?m)^[ \t]*#.*", b"", re.sub(_BLOCK, b"", data)):
         raise ValueError("a PEM block is incomplete, or is neither a PRIVATE KEY nor a CERTIFICATE")
     blocks: dict[bytes, list[bytes]] = {_KEY: [], _CERTIFICATE: []}
     for label, text in re.findall(_BLOCK, data):
