@@ -188,7 +188,7 @@ def redraw(lines: Sequence[str]) -> None:
         line("\n".join([*lines, ""]))
         return
     size = os.get_terminal_size(1)
-    escaped = [escape(text)[: size.columns or 80] for text in lines[: (size.lines or 24) - 1]]
+    escaped = [escape(text, keep="\\")[: size.columns or 80] for text in lines[: (size.lines or 24) - 1]]
     # ECMA-48: move the cursor home, clear the rest of each line, then clear the rest of the screen.
     sys.stdout.write("\x1b[H" + "".join(f"{text}\x1b[K\n" for text in escaped) + "\x1b[J")
     sys.stdout.flush()

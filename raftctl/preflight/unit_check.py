@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 
 from raftctl.config.schema import NodeConfig
@@ -34,7 +35,7 @@ def check_loaded(site: Site) -> Iterator[str]:
     for unit, state in site.units.listed.items():
         if state.load != "loaded" and unit in site.items.units:
             why = _NOT_LOADED.get(state.load, "the unit failed to load; see: systemctl status {unit}")
-            yield f'"services": {unit}: {why.format(unit=unit)}'
+            yield f'"services": {unit}: {why.format(unit=shlex.quote(unit))}'
             return
 
 

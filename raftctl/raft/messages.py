@@ -360,8 +360,12 @@ def is_id(text: str) -> bool:
 
 
 def sanitize_text(text: str) -> str:
-    """Sanitize text from a peer: the result is one line, with nothing that a shell expands in quotes."""
-    return "".join(char if char.isprintable() and char not in "$`\\" else "?" for char in text)
+    """Sanitize text from a peer: the result is one line, with nothing that a shell expands in quotes.
+
+    A backslash stays only where it escapes a byte of a unit's name, as in `srv-my\\x2ddata.mount`.
+    """
+    printable = "".join(char if char.isprintable() else "?" for char in text)
+    return re.sub(r"[$`]|\\(?!x[0-9a-f]{2})", "?", printable)
 
 
 def is_term_exhausted(term: int) -> bool:

@@ -124,5 +124,4 @@ def _row(entry: HistoryEntry, name: Callable[[str], str]) -> tuple[str, ...]:
     if entry.dropped:
         cause += f" ({entry.dropped} earlier entries were dropped)"
     leader = name(entry.leader) if entry.leader else "-"
-    cells = clock.readable(entry.time), entry.term, leader, entry.event.value, cause
-    return tuple(output.escape(str(cell)) for cell in cells)
+    return clock.readable(entry.time), str(entry.term), leader, entry.event.value, cause
