@@ -7,6 +7,7 @@ interpreter in its #! line if it is not. Programs are looked up in `search_path`
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import re
 import shutil
@@ -51,6 +52,7 @@ _LAUNCHERS = ("busybox", "env")
 # `su -c` does not.
 _DELEGATES = ("docker", "docker-compose", "kubectl", "podman", "runuser", "setpriv", "ssh", "su")
 _SUDO_USER_OPTION = re.compile("-[a-zA-Z]*u|--user")
+IS_UTF16 = "it is saved as UTF-16; save it as UTF-8 without a byte order mark, and with Unix line endings"
 
 
 class NoInterpreter(ValueError):
@@ -110,6 +112,33 @@ def _read_head(script: str) -> bytes:
         os.close(pinned)
 
 
+def is_executable_script(path: str, may_open: Callable[[str], bool]) -> bool:
+    """Return True for an executable file that has a #! line, or is run by Python or Node.js."""
+    head = _peek(path, may_open) if os.access(path, os.X_OK) else b""
+    return head[:2] == b"#!" or (bool(head) and path.endswith((".py", ".js")))
+
+
+def find_utf16(argv: Sequence[str], search_path: str | None, may_open: Callable[[str], bool]) -> list[str]:
+    """Return the scripts that `argv` runs and that fail because they are UTF-16. See `executed_files`."""
+    files = executed_files(argv[0], argv[1:], search_path, may_open)
+    files += filter(_SCRIPT_NAME.fullmatch, wrapped_files(argv, search_path, may_open))
+    if any(_program_name(word) == "perl" for word in argv):
+        del files[1:]  # Perl reads UTF-16
+    return [path for path in dict.fromkeys(files) if _is_utf16(_peek(path, may_open))]
+
+
+def _peek(path: str, may_open: Callable[[str], bool]) -> bytes:
+    try:
+        return _read_head(path) if may_open(path) else b""
+    except (OSError, ValueError):
+        return b""  # `script_argv` or the run itself reports the problem
+
+
+def _is_utf16(head: bytes) -> bool:
+    # A binary program has NULs in any encoding.
+    return b"\0" in head and "\0" not in head.decode(json.detect_encoding(head), "replace")
+
+
 def _parse_shebang(head: bytes) -> list[str]:
     line = re.match(rb"#!([^\n\0]*)", head)
     return os.fsdecode(line[1].strip()).split(None, 1) if line else []
@@ -138,11 +167,7 @@ def executed_files(
             return
         if path := _look_up(argv[0], search_path):
             yield path
-            try:
-                shebang = _parse_shebang(_read_head(path)) if may_open(path) else []
-            except (OSError, ValueError):
-                shebang = []  # `script_argv` or the run itself reports the problem
-            yield from visit(shebang, depth + 1)
+            yield from visit(_parse_shebang(_peek(path, may_open)), depth + 1)
         name = _program_name(argv[0])
         if name in _LAUNCHERS:
             yield from visit(_launched_command(argv[1:]), depth + 1)
@@ -254,5 +279,6 @@ def script_argv(script: str, arguments: list[str], search_path: str | None = Non
     if is_executable:
         return [script] + arguments
     if not argv:
-        raise ValueError("it is not executable; fix it with chmod +x")
+        is_utf16 = _is_utf16(_read_head(script))
+        raise ValueError(IS_UTF16 if is_utf16 else "it is not executable; fix it with chmod +x")
     return argv + [script] + arguments

@@ -29,7 +29,8 @@ def find_bind_problem(host: str) -> str | None:
     for family, _, _, _, sockaddr in found:
         if _is_local(family, sockaddr):
             return None
-    return "not on this host" if found[0][4][0] == host else f"{found[0][4][0]} is not on this host"
+    why = "a leading zero means octal, and " if host.replace(".", "").isdigit() else ""
+    return "not on this host" if found[0][4][0] == host else f"{why}{found[0][4][0]} is not on this host"
 
 
 def _is_local(family: int, sockaddr: tuple[Any, ...]) -> bool:

@@ -54,6 +54,8 @@ def compare(before: NodeConfig, after: NodeConfig) -> tuple[list[str], list[str]
         [key for field, key in table.items() if getattr(before, field) != getattr(new, field)]
         for table, new in ((AT_RELOAD, update(before, after)), (AT_NEXT_START, after))
     )
+    notations = set(before.ambiguous_keys) ^ set(update(before, after).ambiguous_keys)
+    now += sorted(notations.difference(later))
     if _toggles_authentication(before, after):
         later.append("secretFile")
     if "priority" in later and (before.witness == before.address) != (after.witness == after.address):
@@ -105,6 +107,9 @@ def update(before: NodeConfig, after: NodeConfig) -> NodeConfig:
     if bool(before.priority) != bool(after.priority):
         for field in (*_CANDIDATE_FIELDS, *_FOLLOWER_FIELDS):
             del changes[field]
+    # A reload may settle the notation of any key, but brings no ambiguity for a value that it leaves alone.
+    possible = (*before.ambiguous_keys, *AT_RELOAD.values())
+    changes["ambiguous_keys"] = tuple(key for key in after.ambiguous_keys if key in possible)
     return before._replace(**changes)
 
 

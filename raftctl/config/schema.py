@@ -136,6 +136,8 @@ class NodeConfig(NamedTuple):
     follower_omits_required: bool = False
     """The file has a `follower` hook that does not set "required". Its `Script.required` is then False."""
     follower_sets_timeout: bool = False
+    ambiguous_keys: tuple[str, ...] = ()
+    """The keys for which `is_ambiguous` holds. `preflight/notation_check.py` judges them."""
 
     @property
     def scripts(self) -> tuple[tuple[str, Script | Check], ...]:
@@ -726,6 +728,15 @@ KEYS = (
 )
 
 BY_FOLDED_NAME: dict[str, Key] = {fold(key.name): key for key in KEYS}
+
+
+def is_ambiguous(key: str, written: Any) -> bool:
+    """Return True if the valid JSON value of `key` is in a notation that suggests another meaning."""
+    if key in ("check", "monitor"):  # one command, or several scripts?
+        return isinstance(written, list) and len(written) > 1 and isinstance(written[0], str)
+    if key in ("heartbeat", "election min", "election max"):  # milliseconds, or seconds?
+        return str(written).strip()[-1].isdigit() and float(written) < (10 if key == "heartbeat" else 100)
+    return key in ("dataDir", "logFile") and written != written.strip()
 
 
 def find(name: str) -> Key | None:

@@ -81,13 +81,12 @@ def check_temporary(site: Site) -> Iterator[str]:
     yield _why_temporary([node.path], "move it to /etc/raftctl")
     yield _why_temporary([node.secret_file or ""], "move it to /etc/raftctl")
     yield _why_temporary([node.data_dir], 'change "dataDir"; see: raftctl help data directory')
-    may_open = permissions.is_trusted if service.is_root else lambda path: True
     for _, script in node.scripts:
         path, *arguments = script.argv
         if not os.path.lexists(path):
             path = path.partition(" ")[0]  # it may be a whole command line, with a password
-        files = executed_files(path, arguments, service.search_path, may_open)
-        files += wrapped_files([path, *arguments], service.search_path, may_open)
+        files = executed_files(path, arguments, service.search_path, service.may_open)
+        files += wrapped_files([path, *arguments], service.search_path, service.may_open)
         yield _why_temporary([path, *filter(os.path.lexists, files)], "move it to /etc/raftctl")
 
 

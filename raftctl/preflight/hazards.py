@@ -1,4 +1,4 @@
-"""Decides when a hazard is refused: a setup that can lose data or run two copies.
+"""Decides when a hazard is refused: a setup that can lose data or run two copies, or a misread file.
 
 A hazard is refused where someone is at the keyboard and adds it: in a first installation, and in an edit. A
 site that already runs with it must stay up and repairable. So the daemon starts regardless, other edits
@@ -25,7 +25,7 @@ from raftctl.storage.datadir_origin import has_data
 
 _PROBE_S = 3.0
 # No hazard depends on these keys, so their edits need not wait for systemd.
-_HARMLESS_KEYS = frozenset({"logFile", "logLevel", "secretFile", "alert", "check"})
+_HARMLESS_KEYS = frozenset({"logLevel", "secretFile"})
 
 
 def find_hazards(service: Service, node: NodeConfig) -> list[Defect] | None:

@@ -21,6 +21,7 @@ from raftctl.preflight import (
     docker_check,
     file_check,
     login_check,
+    notation_check,
     order_check,
     script_check,
     settings_check,
@@ -54,7 +55,7 @@ class DefectKind(enum.Enum):
     SCRIPT_UNTRUSTED = enum.auto()
     SCRIPT_UNUSABLE = enum.auto()
     SCRIPT_OUTSIDE_PATH = enum.auto()
-    HAZARD = enum.auto()  # can lose data or run two copies; `hazards` decides when that is refused
+    HAZARD = enum.auto()  # can lose data, run two copies or be misread; `hazards` decides when to refuse
     ADVICE = enum.auto()
 
 
@@ -124,6 +125,11 @@ RULES = (
     Rule("timer-group", DefectKind.HAZARD, unit_check.check_timer_groups),
     Rule("foreign-vip", DefectKind.HAZARD, vip_check.check_foreign),
     Rule("unit-delay", DefectKind.HAZARD, settings_check.check_delay_for_units),
+    Rule("bare-number", DefectKind.HAZARD, notation_check.check_bare_numbers),
+    Rule("blank", DefectKind.HAZARD, notation_check.check_blanks),
+    Rule("octal", DefectKind.HAZARD, notation_check.check_octal),
+    Rule("script-list", DefectKind.HAZARD, notation_check.check_script_lists),
+    Rule("encoding", DefectKind.HAZARD, notation_check.check_encodings),
     Rule("exposure", DefectKind.ADVICE, settings_check.check_exposure),
     Rule("two-nodes", DefectKind.ADVICE, settings_check.check_node_count),
     Rule("short-delay", DefectKind.ADVICE, settings_check.check_delay),

@@ -7,7 +7,7 @@ import os
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftctl.config import installed_unit, locate
+from raftctl.config import installed_unit, locate, permissions
 from raftctl.config.command_line import SERVICE_PATH
 from raftctl.config.pending import AddedItems
 from raftctl.config.schema import Config, NodeConfig
@@ -44,6 +44,10 @@ class Service(NamedTuple):
     def is_root(self) -> bool:
         """Whether the daemon runs as root, and so does this process, which can then see all its files."""
         return os.geteuid() == 0 and self.manager is not Manager.USER and self.user in (None, "root")
+
+    def may_open(self, path: str) -> bool:
+        """Return False for a script that the daemon refuses to run as root, and so must not be opened."""
+        return not self.is_root or permissions.is_trusted(path)
 
 
 class Hazard(NamedTuple):

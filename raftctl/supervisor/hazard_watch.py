@@ -1,6 +1,6 @@
 """Reports the hazards that a node runs with, for `status`. See `raftctl.preflight.hazards`.
 
-The rules start several processes, and a large group is slow to query. So a poll only looks at two files, and
+The rules start several processes, and a large group is slow to query. So a poll only looks at some files, and
 runs the rules if those or the configuration have changed, or if the last result is old.
 """
 
@@ -21,7 +21,7 @@ from raftctl.util.quantities import SECOND
 POLL_NS = 2 * SECOND
 # systemd recreates this directory in each daemon-reload; see systemd.generator(7).
 GENERATED_UNITS = "/run/systemd/generator"
-# The age at which a result is renewed. A problem must clear soon, even if its remedy changes neither file.
+# The age at which a result is renewed. A problem must clear soon, even if its remedy changes none of them.
 _RECHECK_NS = 600 * SECOND
 _RECHECK_PROBLEM_NS = 30 * SECOND
 # Renewing a result takes at most one part in this many of the time.
@@ -56,7 +56,8 @@ class HazardWatch:
 
     def _inspect(self, loaded: Config, node: NodeConfig) -> list[Defect] | None:
         """Return the hazards, or None to keep the last result."""
-        inputs = node, [file_version(path) for path in (GENERATED_UNITS, disk_check.FSTAB) if node.services]
+        paths = [GENERATED_UNITS, disk_check.FSTAB] if node.services else []
+        inputs = node, list(map(file_version, paths + [script.argv[0] for _, script in node.scripts]))
         started_ns = time.monotonic_ns()
         if inputs == self._inputs and started_ns < self._expires_ns:
             return None

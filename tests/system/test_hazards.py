@@ -75,3 +75,25 @@ def test_a_new_host_learns_from_the_members_whether_the_cluster_has_run_resource
         assert has_cluster_run(load(members[0].config, environ={}).nodes[0]), "it has run before"
         members[0].start()
         wait_for(lambda: has_cluster_run(node), "a member without a quorum is not sure")
+
+
+def test_a_site_with_a_misread_file_runs_until_its_notation_is_settled(tmp_path):
+    scripts = [tmp_path / "a.sh", tmp_path / "b.sh"]
+    for script in scripts:
+        script.write_text("#!/bin/sh\n")
+        script.chmod(0o755)
+    listed = list(map(str, scripts))
+    with Cluster(tmp_path, 1, check=listed, heartbeat=9) as cluster:
+        start(cluster.hosts[0])
+        host = cluster.leader()
+        wait_for(lambda: host.problem_codes().count("unsafe_setup") == 2, host.log_text)
+        assert edit(host, "apply", alert="/bin/true").returncode == 0
+        assert edit(host, "apply", check={"run": listed}, heartbeat="9 ms").returncode == 0
+        wait_for(lambda: host.request("status")["problems"] == [], host.log_text)
+        for key, value, cause in ("check", listed, b"runs only"), ("heartbeat", 8, b"has no unit"):
+            before = host.settings[key]
+            refused = edit(host, "apply", **{key: value})
+            assert refused.returncode == 2 and cause in refused.stderr
+            host.settings[key] = before
+        scripts[0].write_text("#!/bin/sh\n", "utf-16")
+        wait_for(lambda: "unsafe_setup" in host.problem_codes(), host.log_text)

@@ -342,6 +342,7 @@ def test_every_field_belongs_to_a_key_or_is_derived():
         "fence_is_required",
         "follower_omits_required",
         "follower_sets_timeout",
+        "ambiguous_keys",
         "witness",
     }
     assert set(NodeConfig._fields) - {key.field for key in KEYS} == derived
