@@ -1,6 +1,9 @@
 """Writes and removes the drop-ins of the units in `services` (P6.7).
 
 `raftctl.resources.systemd.dropins` decides which there should be, and what they say.
+
+A running daemon does not let a unit start that it has not loaded, and does not notice that the unit is down.
+New drop-ins are therefore written only just before the reload or restart that loads their units.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ import fnmatch
 import os
 from collections.abc import Sequence
 
+from raftctl import actions, client, ipc
 from raftctl.cli import output
 from raftctl.cli.install import unit_file
 from raftctl.cli.install.systemd_host import (
@@ -21,15 +25,41 @@ from raftctl.cli.install.systemd_host import (
     run_systemctl,
     write_file,
 )
-from raftctl.config.installed_unit import origin_of, split_origin
+from raftctl.config.installed_unit import data_dirs_of, origin_of, read_unit, split_origin
 from raftctl.config.loader import pick
+from raftctl.config.pending import PendingChanges
+from raftctl.config.running import require_same_file
 from raftctl.config.schema import Config, NodeConfig
 from raftctl.failover.journal import peek_journal
 from raftctl.preflight import disk_check
 from raftctl.resources.systemd import dropins, guards
 from raftctl.resources.systemd.systemctl import find_linked_file
 from raftctl.storage.datadir import read_journal
+from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import make_parents
+
+_REQUEST_TIMEOUT_S = 15.0
+# These decide which units a daemon manages; a witness has none.
+_UNIT_KEYS = frozenset({"services", "priority", "witness"})
+
+
+def find_pending(host: SystemdHost, loaded: Config, node: str | None) -> PendingChanges | None:
+    """Return what a running daemon has yet to load from the file, or None if it cannot say."""
+    installed = data_dirs_of(read_unit(os.path.join(host.units, f"{loaded.service_name}.service")))
+    if not any(map(ipc.has_supervisor, (*installed, *(each.data_dir for each in loaded.nodes)))):
+        return PendingChanges()
+    try:
+        daemon = client.find_all(client.Selection(loaded.path, node))[0]
+        require_same_file(loaded.path, daemon.data_dirs)
+        return daemon.call(actions.CHANGES, actions.ChangesRequest(), _REQUEST_TIMEOUT_S)
+    except RaftctlError:
+        # Only a preview runs without privileges.
+        return None if host.is_root or host.for_user else PendingChanges()
+
+
+def may_change_units(pending: PendingChanges | None) -> bool:
+    """Return True if the daemon may manage other units than the file lists."""
+    return pending is None or not _UNIT_KEYS.isdisjoint((*pending.reload, *pending.restart))
 
 
 def find_new_units(host: SystemdHost, node: NodeConfig) -> list[str]:
@@ -43,8 +73,19 @@ def sync_dropins(host: SystemdHost, loaded: Config) -> None:
     text = read_file(os.path.join(host.units, f"{loaded.service_name}.service")) or ""
     is_own = split_origin(origin_of(text))[0] == loaded.path
     changes = plan_dropins(host, loaded, text) if is_own else {}
+    allow_in_pause(loaded)
     update_dropins(host, changes)
     report_dropins(changes)
+
+
+def allow_in_pause(loaded: Config) -> None:
+    """Keep a first unit startable on the active host of a pause, whose daemon takes it over only later."""
+    node = loaded.nodes[0]
+    journal = peek_journal(read_journal(node.data_dir))
+    flag = guards.StartFlag(loaded.service_name)
+    is_active = journal.pause and journal.intact and not journal.stop_error
+    if is_active and node.services and not flag.is_allowed and (error := flag.allow(node.services[0])):
+        raise RaftctlError(error)
 
 
 def update_dropins(host: SystemdHost, changes: dict[str, str]) -> None:
