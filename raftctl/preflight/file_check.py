@@ -13,8 +13,9 @@ from raftctl.config import installed_unit, permissions
 from raftctl.config.interpreter import executed_files, wrapped_files
 from raftctl.config.schema import NodeConfig
 from raftctl.net.permissions import find_user, user_name
-from raftctl.preflight.site import Manager, Service, Site, nearest
+from raftctl.preflight.site import Hazard, Manager, Service, Site, nearest
 from raftctl.storage.datadir import require_private
+from raftctl.storage.datadir_medium import is_in_memory
 from raftctl.storage.datadir_origin import has_data
 from raftctl.util.installation import program
 
@@ -43,6 +44,17 @@ def check_program(site: Site) -> Iterator[str]:
 
 def check_data_private(site: Site) -> None:
     require_private(site.node.data_dir)
+
+
+def check_data_durable(site: Site) -> Iterator[Hazard]:
+    # A daemon without a service does not outlast a reboot either, and is often a trial in /tmp.
+    if site.service.manager is not Manager.NONE and is_in_memory(site.node.data_dir):
+        yield Hazard(
+            "",
+            f"the data directory {site.node.data_dir} is in memory, so a reboot erases this member's votes "
+            'and its copy of the store; set "dataDir" to a directory on a disk; see: raftctl help data '
+            "directory",
+        )
 
 
 def check_trust(site: Site) -> list[str]:

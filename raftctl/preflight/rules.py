@@ -114,6 +114,7 @@ RULES = (
     Rule("access", DefectKind.ACCESS_DENIED, file_check.check_access),
     Rule("vip-usable", DefectKind.VIP_UNUSABLE, vip_check.check_usable),
     Rule("watchdog", DefectKind.WATCHDOG_UNUSABLE, watchdog_check.check_device),
+    Rule("data-in-memory", DefectKind.HAZARD, file_check.check_data_durable),
     Rule("unfenced-disk", DefectKind.HAZARD, disk_check.check_unfenced),
     Rule("unlisted-disk", DefectKind.HAZARD, disk_check.check_unlisted),
     Rule("fstab", DefectKind.HAZARD, disk_check.check_fstab),

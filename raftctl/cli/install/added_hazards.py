@@ -6,12 +6,15 @@ import os
 from collections.abc import Sequence
 
 from raftctl import actions, client
+from raftctl.config.installed_unit import data_dirs_of, find_unit
 from raftctl.config.loader import load, pick
 from raftctl.config.pending import AddedItems, PendingChanges
 from raftctl.config.schema import NodeConfig
 from raftctl.preflight import hazards, rules
 from raftctl.preflight.rules import Defect, DefectKind
 from raftctl.preflight.site import Manager, Service, find_service
+from raftctl.storage.datadir_medium import is_in_memory
+from raftctl.storage.datadir_origin import has_data
 from raftctl.util.errors import RaftctlError, UsageError
 
 # The daemon runs the rules, and a large group is slow to query.
@@ -22,9 +25,18 @@ def refuse(service: Service, findings: Sequence[Defect], outcome: str) -> None:
     """Raise `UsageError` if one of the `findings` is a new hazard. `outcome` ends the message."""
     for node in service.loaded.nodes:
         found = [each for each in findings if each.kind is DefectKind.HAZARD and each.node == node]
+        # Unlike the other causes, this one is the host's own, so the cluster's history does not excuse it.
+        in_memory = [each for each in found if each.key == "data-in-memory:"]
+        if in_memory and not _has_run_in_memory(node):
+            rules.refuse(in_memory, {DefectKind.HAZARD}, outcome)
         accepted = _find_accepted(service, node, _ask_daemon(node)) if found else None
         if accepted is not None:
             rules.refuse([each for each in found if each.key not in accepted], {DefectKind.HAZARD}, outcome)
+
+
+def _has_run_in_memory(node: NodeConfig) -> bool:
+    _, unit = find_unit(node.path)
+    return any(map(is_in_memory, data_dirs_of(unit))) if unit else has_data(node.data_dir)
 
 
 def find_added_by_copy(service: Service, found: Sequence[Defect]) -> list[Defect]:

@@ -21,6 +21,7 @@ from raftctl.net.probe import ProbeResult
 from raftctl.preflight import disk_check, docker_check, hazards, reload_check, unit_view
 from raftctl.preflight.site import find_service
 from raftctl.resources.systemd import dropins
+from raftctl.storage import datadir_medium
 from raftctl.supervisor import hazard_watch
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import USAGE
@@ -74,6 +75,55 @@ def host(tmp_path, monkeypatch, permanent_files):
     for module in (dropins, unit_view):
         monkeypatch.setattr(module, "query", made.query)
     return made
+
+
+@pytest.fixture
+def ram(monkeypatch):
+    """Put every directory that is named ram on tmpfs."""
+    monkeypatch.setattr(
+        datadir_medium, "_find_mount", lambda path: ["tmpfs" if path.endswith("/ram") else "ext4", "", ""]
+    )
+
+
+@pytest.mark.parametrize("has_cluster", [False, True])
+@pytest.mark.parametrize("priority", [0, 1])
+def test_a_new_service_with_its_data_in_memory_is_refused(host, ram, priority, has_cluster):
+    host.is_up = has_cluster
+    host.configure("a", dataDir="ram", priority=priority)
+    with pytest.raises(UsageError, match="is in memory"):
+        host.install()
+    assert not host.unit.exists()
+
+
+def test_a_daemon_without_a_service_may_keep_its_data_in_memory(host, ram):
+    loaded = host.configure("a", dataDir="ram")
+    assert hazards.find_hazards(find_service(loaded), *loaded.nodes) == []
+
+
+def test_data_is_never_moved_into_memory(host, ram):
+    host.configure("a")
+    host.install()
+    host.start_once()
+    host.configure("a", dataDir="ram")
+    with pytest.raises(RaftctlError, match="is in memory") as caught:
+        host.install()
+    assert "mv " not in str(caught.value)
+    (host.directory / "data").rename(host.directory / "ram")
+    for command in host.install, lambda: apply.run(host.options(timeout=1)):
+        with pytest.raises(UsageError, match="is in memory"):
+            command()
+
+
+def test_a_service_that_already_has_its_data_in_memory_is_only_reported(host, monkeypatch):
+    loaded = host.configure("a")
+    host.install()
+    host.start_once()
+    monkeypatch.setattr(datadir_medium, "_find_mount", lambda path: ["tmpfs", "", ""])
+    assert host.install() == apply.run(host.options(timeout=1)) == 0
+    assert rolling_restart.restart(host.options(timeout=1)) == 0
+    assert [each.key for each in hazards.find_hazards(find_service(loaded), *loaded.nodes)] == [
+        "data-in-memory:"
+    ]
 
 
 def test_check_config_fails_and_names_every_hazard(host, capfd):

@@ -219,6 +219,42 @@ def test_new_data_directory_is_refused_until_the_data_is_moved(world):
     assert world.install() == 0
 
 
+def install_with_data(world, data, **keys):
+    """Install a service that has run in `data`, and return a path for its file in another directory."""
+    write_config(world.directory, {**SINGLE, **keys})
+    assert world.install() == 0
+    data.mkdir(0o711, parents=True)
+    (data / "instance").touch()
+    write_origin(str(data), Origin(world.config, SINGLE["address"]))
+    (world.directory / "new").mkdir(0o755)
+    return world.directory / "new" / os.path.basename(world.config)
+
+
+@pytest.mark.parametrize("how", ["move", "copy", "link"])
+def test_force_never_starts_a_member_empty_because_its_file_has_moved(world, how):
+    new = install_with_data(world, world.directory / "data", dataDir="data")
+    {"move": os.rename, "copy": shutil.copy, "link": os.symlink}[how](world.config, new)
+    with pytest.raises(NotAllowed, match=f"mv -T {world.directory}/data {new.parent}/data;"):
+        world.install(config=str(new), force=True)
+    (world.directory / "data").rename(new.parent / "data")
+    assert world.install(config=str(new), force=True) == 0
+
+
+def test_force_finds_the_data_of_a_moved_file_that_has_a_new_port(world):
+    port = SINGLE["address"].rpartition(":")[2]
+    new = install_with_data(world, world.directory / port, dataDir=port)
+    os.unlink(world.config)
+    keys = {"address": "tcp://127.0.0.1:9999", "dataDir": str(world.directory / "9999")}
+    with pytest.raises(NotAllowed, match="the port is now 9999"):
+        world.install(config=write_config(new.parent, {**SINGLE, **keys}), force=True)
+
+
+def test_force_replaces_the_service_of_another_cluster(world):
+    new = install_with_data(world, world.directory / "data", dataDir="data")
+    keys = {"address": "tcp://127.0.0.1:9999", "dataDir": "data"}
+    assert world.install(config=write_config(new.parent, {**SINGLE, **keys}), force=True) == 0
+
+
 @pytest.mark.parametrize(
     ("in_previous", "in_new", "is_moved"),
     [
