@@ -170,6 +170,16 @@ def _read_file(options: argparse.Namespace) -> NodeConfig | None:
 def bootstrap(options: argparse.Namespace) -> int:
     """Bootstrap the cluster from the listed nodes that are reachable now; print its id and members."""
     daemon = client.find(options)
+    if output.can_prompt() and not options.yes:
+        state = daemon.call(actions.STATE, Empty(), options.timeout)
+        if not state.cluster_id:  # a member is refused anyway
+            output.confirm(
+                f"{state.name} is about to create a new, empty cluster; if one exists already, even with all "
+                "its hosts down, start those hosts instead, or both clusters can run the resources; confirm "
+                "that no cluster exists yet",
+                state.name,
+                is_given=False,
+            )
     reply = daemon.call(actions.BOOTSTRAP, Empty(), options.timeout)
     members = [*map(names.look_up(daemon, options), sorted(reply.members, key=parse))]
     output.show(

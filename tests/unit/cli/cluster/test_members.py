@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+from types import SimpleNamespace
 
 import pytest
 from support.fake_daemon import FakeDaemon
@@ -213,6 +214,25 @@ def test_bootstrap_prints_the_cluster_id_and_members(cli):
     )
     status, out, _ = cli(FakeDaemon(bootstrap=reply), "bootstrap", "--json")
     assert (status, json.loads(out)) == (0, reply)
+
+
+@pytest.mark.parametrize(
+    ("typed", "cluster", "options", "is_sent"),
+    [
+        ("h1\n", "", [], True),
+        ("yes\n", "", [], False),
+        ("", "", [], False),
+        ("", "", ["--yes"], True),
+        ("", "c7", [], True),
+    ],
+)
+def test_p7_bootstrap_at_a_terminal_needs_confirmation(cli, monkeypatch, typed, cluster, options, is_sent):
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True, readline=lambda: typed))
+    state = {"state": "FOLLOWER", "name": "h1", "clusterId": cluster}
+    daemon = FakeDaemon(state=state, bootstrap={"clusterId": "c7", "members": []})
+    status, _, _ = cli(daemon, "bootstrap", *options)
+    was_sent = any(request["action"] == "bootstrap" for request in daemon.requests)
+    assert (status, was_sent) == (int(not is_sent), is_sent)
 
 
 REMOVED = {"address": TARGET, "members": ["tcp://h10:8089", "tcp://h1:8089"]}
