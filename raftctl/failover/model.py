@@ -9,6 +9,7 @@ import enum
 from typing import NamedTuple, Optional, Union
 
 from raftctl.failover.causes import Cause
+from raftctl.failover.units import STOP_LIMIT_NS
 from raftctl.util.process_id import Group
 from raftctl.util.quantities import SECOND
 
@@ -73,9 +74,8 @@ class Script(NamedTuple):
 class Resource(NamedTuple):
     """Something that must be active on at most one host, with all that is needed to stop it after a crash.
 
-    `stop_timeout_ns`: how long a graceful stop may take before the resource is killed. `start` and `stop`
-    are the scripts of a SCRIPT or HOOK. `prefix`, `device` and `label` belong to a VIP, whose `name` is its
-    address.
+    `stop_timeout_ns`: how long a graceful stop may take; see `stop_limit_ns`. `start` and `stop` are the
+    scripts of a SCRIPT or HOOK. `prefix`, `device` and `label` belong to a VIP, whose `name` is its address.
     """
 
     kind: Kind
@@ -90,6 +90,11 @@ class Resource(NamedTuple):
     @property
     def traits(self) -> Traits:
         return _TRAITS.get(self.kind, _DEFAULT_TRAITS)
+
+    @property
+    def stop_limit_ns(self) -> int:
+        """When a stop under the lease ends in a kill. systemd times that of a unit, so it has only a cap."""
+        return STOP_LIMIT_NS if self.traits.is_systemd_unit else self.stop_timeout_ns
 
     def retries(self, op: Op) -> int:
         """Return how often `op` is repeated after a failure."""
@@ -438,13 +443,6 @@ class CommandsChanged(NamedTuple):
     total: int
 
 
-class StopTimeoutChanged(NamedTuple):
-    """A driver has learned how long the resource `name` may take to stop."""
-
-    name: str
-    timeout_ns: int
-
-
 class DisksFound(NamedTuple):
     """The managed `mounts` that two hosts must not have at once. The start of `waiting` expects PROCEED."""
 
@@ -481,7 +479,6 @@ Event = Union[
     Spawned,
     Exited,
     CommandsChanged,
-    StopTimeoutChanged,
     DisksFound,
     JournalWritten,
     Restarting,

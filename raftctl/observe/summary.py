@@ -132,7 +132,8 @@ def pending_stops(members: Sequence[MemberRow]) -> list[str]:
     """Return a line for each member whose resources are stopping: what it waits for, and for how long."""
     return [
         f"{row.name} is waiting for {', '.join(row.resources.waiting_for)} to stop"
-        + (f" (limit: {row.resources.stop_limit_ms // 1000} s)" if row.resources.stop_limit_ms else "")
+        # With a unit, the limit is only the cap, and says nothing about the timeouts that systemd applies.
+        + (f" (limit: {limit_s} s)" if 0 < (limit_s := row.resources.stop_limit_ms // 1000) < 3600 else "")
         for row in members
         if row.resources.state is State.STOPPING and row.resources.waiting_for
     ]

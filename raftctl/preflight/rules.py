@@ -121,6 +121,7 @@ RULES = (
     Rule("login", DefectKind.HAZARD, login_check.check_escapes),
     Rule("hidden-disk", DefectKind.HAZARD, disk_check.check_hidden),
     Rule("alias", DefectKind.HAZARD, unit_check.check_aliases),
+    Rule("refused-stop", DefectKind.HAZARD, unit_check.check_manual_stops),
     Rule("container", DefectKind.HAZARD, docker_check.check_containers),
     Rule("cycle", DefectKind.HAZARD, cycle_check.check_certain),
     Rule("timer-group", DefectKind.HAZARD, unit_check.check_timer_groups),

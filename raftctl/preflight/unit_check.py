@@ -71,6 +71,17 @@ def check_aliases(site: Site) -> Iterator[Hazard]:
             )
 
 
+def check_manual_stops(site: Site) -> Iterator[Hazard]:
+    for unit, state in site.units.managed.items():
+        if state.refuses_stop:
+            yield Hazard(
+                unit,
+                f'"services": {unit} has RefuseManualStop=yes, so systemd does not let raftctl stop it in an '
+                "orderly way; set RefuseManualStop=no under [Unit] with: "
+                f"systemctl edit {shlex.quote(unit)}",
+            )
+
+
 def check_timer_groups(site: Site) -> Iterator[Hazard]:
     for group in dropins.find_timer_groups(site.node.services, site.units.managed):
         if group.is_certain:

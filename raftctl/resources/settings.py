@@ -6,13 +6,10 @@ from raftctl.config.schema import HOOK_TIMEOUT_NS, NodeConfig
 from raftctl.failover.event_names import FOLLOWER_HOOK, LEADER_HOOK, START_HOOK, STOP_HOOK
 from raftctl.failover.follower import identify
 from raftctl.failover.model import COMMANDS, FollowerHook, Kind, Resource, Script, Settings
+from raftctl.failover.units import DEFAULT_STOP_NS
 from raftctl.failover.watchdog_timing import timeout_s
 from raftctl.resources.process import GRACE_NS
 from raftctl.util.limits import LONGEST_TAKEOVER_DELAY
-from raftctl.util.quantities import SECOND
-
-# systemd's DefaultTimeoutStopSec, used until the unit has been asked for its own.
-_UNIT_STOP_TIMEOUT_NS = 90 * SECOND
 
 
 def kill_after_ns(takeover_delay_ns: int) -> int:
@@ -29,7 +26,8 @@ def configured_resources(node: NodeConfig) -> tuple[Resource, ...]:
         Resource(Kind.VIP, vip.address, GRACE_NS, prefix=vip.prefix, device=vip.device, label=vip.label)
         for vip in node.virtual_addresses
     ]
-    resources += [Resource(Kind.UNIT, unit, _UNIT_STOP_TIMEOUT_NS) for unit in node.services]
+    # The timeout is unused, but a resource must equal the one that an earlier release has journaled.
+    resources += [Resource(Kind.UNIT, unit, DEFAULT_STOP_NS) for unit in node.services]
     if leader or follower:
         # A `leader` hook that is still running has to be terminated first.
         timeout_ns = 2 * GRACE_NS + _run_limit_ns(follower)

@@ -13,13 +13,20 @@ import os
 import socket
 from collections.abc import Mapping, Sequence
 
+from raftctl.resources.systemd import guards
+from raftctl.resources.systemd.systemctl import keep_stop_timeout
 from raftctl.supervisor.child import NodeSupervisor
 from raftctl.supervisor.lifecycle import NodePhase
 from raftctl.util.event_loop import Loop
+from raftctl.util.quantities import SECOND
 
 _RETRY_NS = 1_000_000_000
 # How long the nodes may take to exit after their resources have stopped.
 _EXIT_MARGIN_NS = 30_000_000_000
+# Each extension is short, so that systemd still kills a raftctl that hangs in its stop.
+_EXTENSION_NS = 90 * SECOND
+# A quicker stop leaves no trace in systemd's configuration.
+_SLOW_STOP_NS = 20 * SECOND
 
 
 def notify(text: str) -> bool:
@@ -51,19 +58,35 @@ class ServiceStatus:
         self._log = logging.getLogger()
         self._sent_status = ""
         self._has_sent_ready = self._is_stopping = False
+        self._stop_ends_ns = 0
 
     def notify_stopping(self) -> None:
-        """Send STOPPING=1; READY=1 never follows it."""
+        """Send STOPPING=1; READY=1 never follows it. Each call restarts the time that the stop may take."""
+        limit_ns = max(node.shutdown_limit_ns for node in self._nodes)
+        self._stop_ends_ns = self._loop.now() + limit_ns + _EXIT_MARGIN_NS
+        if self._is_stopping:
+            return
         self._is_stopping = True
         notify("STOPPING=1")
-        limit_ns = max(node.shutdown_limit_ns for node in self._nodes)
-        self._extend_timeout(self._loop.now() + limit_ns + _EXIT_MARGIN_NS)
+        if os.environ.get("NOTIFY_SOCKET"):
+            self._extend_timeout()
+            self._loop.after(_SLOW_STOP_NS, lambda: self._outlast_reloads(limit_ns + _EXIT_MARGIN_NS))
 
-    def _extend_timeout(self, until_ns: int) -> None:
-        """Ask systemd to wait until `until_ns`: managed units may need longer than our TimeoutStopSec=."""
-        left_us = (until_ns - self._loop.now()) // 1000
-        if left_us > 0 and os.environ.get("NOTIFY_SOCKET") and not notify(f"EXTEND_TIMEOUT_USEC={left_us}"):
-            self._loop.after(_RETRY_NS, lambda: self._extend_timeout(until_ns))
+    def _extend_timeout(self) -> None:
+        """Keep systemd waiting: managed units may need longer than our TimeoutStopSec=."""
+        left_ns = min(self._stop_ends_ns - self._loop.now(), _EXTENSION_NS)
+        if left_ns > 0:
+            notify(f"EXTEND_TIMEOUT_USEC={left_ns // 1000}")
+        self._loop.after(_RETRY_NS, self._extend_timeout)
+
+    def _outlast_reloads(self, limit_ns: int) -> None:
+        def finished(error: str) -> None:
+            if error:
+                self._log.warning("a daemon-reload could cut this stop short: %s", error)
+
+        service = self._nodes[0].config.service_name
+        if any(node.config.services for node in self._nodes) and guards.is_in_use(service):
+            self._loop.in_thread("timeout", lambda: keep_stop_timeout(service, limit_ns // SECOND), finished)
 
     def notify_changes(self) -> None:
         """Send STATUS if it has changed, and READY=1 when that is due."""

@@ -10,7 +10,7 @@ from support.future_kind import FutureKind
 
 S = 1_000_000_000
 COMMANDS = Resource(Kind.COMMAND, "commands", 30 * S)
-COVERED = {"delay_ns": 3 * S, "stop_limit_ns": 10_000 * S}
+COVERED = {"delay_ns": 3 * S, "stop_limit_ns": 100_000 * S}
 
 
 def read_back(journal):

@@ -12,7 +12,6 @@ from raftctl.failover import model
 from raftctl.failover.controller import Controller
 from raftctl.failover.model import Notice, Script
 from raftctl.failover.notices import encode_notice
-from raftctl.failover.units import LONGEST_STOP_NS, STOP_MARGIN_NS
 from raftctl.kv.takeover_record import Pause, Record, decode_state, encode_open, encode_state
 from raftctl.resources.settings import controller_settings
 from raftctl.util.addresses import Address
@@ -53,8 +52,6 @@ def test_largest_timeouts_of_a_configuration_are_not_read_as_a_need_for_proof():
     node = schema.NodeConfig("/c", Address("h1", 1), events=events, services=units, takeover_delay_ns=HOUR)
     controller = Controller(controller_settings(node))
     controller.step(model.Now(0), model.CommandsChanged(1))
-    for unit in units:
-        controller.step(model.Now(0), model.StopTimeoutChanged(unit, LONGEST_STOP_NS + STOP_MARGIN_NS))
     limit_ns = controller.report().stop_limit_ns
     assert 100 * DAY < limit_ns <= 104 * DAY
     assert not Record(7, 2, "n1", HOUR, limit_ns).needs_proof

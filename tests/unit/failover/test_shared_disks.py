@@ -72,7 +72,7 @@ def test_only_a_complete_survey_forgets_a_mount():
 class Leader:
     """A controller that has begun to start `MOUNT` under a record that needs no proof."""
 
-    VIEW = ClusterView(Role.LEADER, term=2, record=20, delay_ns=HOUR, stop_limit_ns=HOUR, last_record=20)
+    VIEW = ClusterView(Role.LEADER, term=2, record=20, delay_ns=HOUR, stop_limit_ns=9 * HOUR, last_record=20)
 
     def __init__(self, **settings):
         self.controller = Controller(model.Settings((MOUNT,), Resource(Kind.COMMAND, ""), SECOND, **settings))

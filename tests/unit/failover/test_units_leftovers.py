@@ -18,7 +18,7 @@ ACTIVE = UnitStatus(Activity.ACTIVE, has_processes=True, start_began_ns=110, mai
 FAILED = ACTIVE._replace(active=Activity.FAILED, has_processes=False, stop_began_ns=200, main_exited_ns=201)
 FAILED_START = FAILED._replace(remains_after_exit=True, has_stop_command=True, stop_began_ns=0)
 FAILED_ONESHOT = FAILED._replace(remains_after_exit=True, main_exited_ns=120)
-JOBS = UnitStatus(has_processes=True, kill_mode="process")
+JOBS = UnitStatus(has_processes=True, kill_mode="process", stop_timeout_ns=HOUR)
 STARTING = ACTIVE._replace(active=Activity.ACTIVATING, remains_after_exit=True, has_stop_command=True)
 
 
@@ -137,10 +137,9 @@ def test_a_mount_that_the_jobs_of_its_group_keep_busy_is_retried():
 # --- bound units
 
 
-def test_p6_a_bound_unit_is_awaited_and_killed_and_adds_its_timeout():
-    worker = stopping("stop-sigterm", CleanupState.NONE)._replace(stop_timeout_ns=90 * SECOND)
+def test_p6_a_bound_unit_is_awaited_and_killed():
+    worker = stopping("stop-sigterm", CleanupState.NONE)
     statuses = {WEB: STOPPED._replace(bound=(WORKER,)), WORKER: worker}
-    assert units.stop_timeout_ns(units.group_of(WEB, statuses)) == 95 * SECOND
     stop = UnitStop(WEB, STARTED_NS)
     assert poll(stop, statuses) == StopStep()
     stop.force(0)
@@ -170,7 +169,6 @@ def test_p6_a_stop_lets_a_start_finish_so_that_the_stop_command_runs():
     stop = UnitStop(WEB, STARTED_NS, known={WEB: STARTING._replace(active=Activity.INACTIVE)})
     assert stop.first_step() == poll(stop, STARTING) == StopStep()
     assert poll(stop, STARTING._replace(active=Activity.ACTIVE), SECOND) == StopStep(stop=(WEB,))
-    assert units.stop_timeout_ns({WEB: STARTING}) > units.START_WAIT_NS
 
 
 @pytest.mark.parametrize(
@@ -184,7 +182,7 @@ def test_any_other_start_is_interrupted_at_once(other):
 @pytest.mark.parametrize(("kind", "expected"), [("oneshot", False), ("forking", True)])
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_p6_an_interrupted_start_fails_the_stop_unless_it_leaves_only_processes(kind, expected, is_killed):
-    starting = STARTING._replace(type=kind)
+    starting = STARTING._replace(type=kind, stop_timeout_ns=units.DEFAULT_STOP_NS)
     stop = UnitStop(WEB, STARTED_NS)
     assert poll(stop, starting) == StopStep()
     if is_killed:

@@ -402,6 +402,16 @@ def test_an_alias_that_disabling_removes_is_refused_without_advice_to_disable_it
     assert "disable " not in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("unit", ["app.target", "app.service"])
+def test_a_listed_unit_or_part_that_refuses_a_manual_stop_is_refused(host, unit):
+    host.statuses = {"app.target": UnitStatus(members=("app.service",)), "app.service": UnitStatus()}
+    host.statuses[unit] = host.statuses[unit]._replace(refuses_stop=True)
+    before = host.configure("web")
+    loaded = host.configure("app.target")
+    assert host.find_added(before, loaded) == [f"refused-stop:{unit}"]
+    expect_refusal(host, loaded, True, f"RefuseManualStop=no .*systemctl edit {unit}")
+
+
 FENCED = {"fence": {"run": "true", "required": True}}
 
 

@@ -80,11 +80,63 @@ def test_ready_is_not_retried_after_stopping(manager):
     for _ in range(queued):
         manager.recv(4096)
     status.notify_stopping()
-    retries.pop()()
+    retries.pop(0)()
     assert manager.recv(4096) == b"STOPPING=1"
-    assert manager.recv(4096) == b"EXTEND_TIMEOUT_USEC=930000000"
+    assert manager.recv(4096) == b"EXTEND_TIMEOUT_USEC=90000000"
     with pytest.raises(BlockingIOError):
         manager.recv(4096)
+
+
+class SteppedLoop:
+    """Runs timers in virtual time, and threads at once."""
+
+    def __init__(self):
+        self._now = 0
+        self._timers = []
+
+    def now(self):
+        return self._now
+
+    def after(self, delay_ns, call):
+        self._timers.append((self._now + delay_ns, call))
+
+    def in_thread(self, name, call, on_done):
+        on_done(call())
+
+    def run_until(self, end_s):
+        while (timer := min(self._timers, key=lambda each: each[0]))[0] <= end_s * 10**9:
+            self._timers.remove(timer)
+            self._now, call = timer
+            call()
+
+
+def begin_stop(monkeypatch, services):
+    """Return the loop of a service that is stopping, and the timeouts that it has put into a drop-in."""
+    monkeypatch.setenv("NOTIFY_SOCKET", "unused")
+    kept = []
+    monkeypatch.setattr(systemd_notify, "keep_stop_timeout", lambda *arguments: kept.append(arguments))
+    monkeypatch.setattr(systemd_notify.guards, "is_in_use", lambda service: True)
+    config = SimpleNamespace(service_name="web-ha", services=services)
+    loop = SteppedLoop()
+    ServiceStatus(loop, [SimpleNamespace(config=config, shutdown_limit_ns=900 * 10**9)]).notify_stopping()
+    return loop, kept
+
+
+def test_the_stop_timeout_is_extended_again_and_again_up_to_the_limit(monkeypatch, sent):
+    loop, _ = begin_stop(monkeypatch, ())
+    for end_s, last_s in (500, 90), (920, 10), (2000, 1):
+        sent.clear()
+        loop.run_until(end_s)
+        assert sent[-1] == f"EXTEND_TIMEOUT_USEC={last_s}000000"
+
+
+@pytest.mark.parametrize(("services", "expected"), [(("db.service",), [("web-ha", 930)]), ((), [])])
+def test_only_a_slow_stop_with_units_gets_a_drop_in_for_reloads(monkeypatch, sent, services, expected):
+    loop, kept = begin_stop(monkeypatch, services)
+    loop.run_until(19)
+    assert not kept
+    loop.run_until(90)
+    assert kept == expected
 
 
 # --- the watchdog
