@@ -153,7 +153,7 @@ class FollowerRuns(NamedTuple):
 class Settings(NamedTuple):
     """The controller's part of the configuration.
 
-    `resources` is in start order. `commands` joins it while a `lead` command is connected. `kill_after_ns`:
+    `resources` is in listed order. `commands` joins it while a `lead` command is connected. `kill_after_ns`:
     how long after the end of the lease resources are killed (P6.4). `watchdog` is the path of the device,
     and `watchdog_timeout_s` the timeout to request from it; a reload changes neither.
     `exclusive_disks` are the mounts whose disk no second host can mount.
@@ -223,6 +223,13 @@ class Now(NamedTuple):
     unix_time: float = 0.0
 
 
+class After(NamedTuple):
+    """systemd orders the listed `unit`, or a part of it, after the listed unit `other`, or a part of that."""
+
+    unit: str
+    other: str
+
+
 class Journal(NamedTuple):
     """What may be running on this host. It is on disk before any resource but the VIP starts.
 
@@ -254,6 +261,8 @@ class Journal(NamedTuple):
     """The previous boot ended with a failed stop and an armed watchdog. It is kept for this whole boot."""
     follower: FollowerHook = FollowerHook()
     """The hook among `resources`. `after-stop` has no other way to know what the cluster has seen of it."""
+    order: tuple[After, ...] = ()
+    """What corrects the order of `resources`. A stop after a crash has no time to ask systemd first."""
 
 
 class Op(enum.Enum):
@@ -303,7 +312,7 @@ class ClusterView(NamedTuple):
 
 
 class Emergency(NamedTuple):
-    """The VIPs and units of an emergency start, in start order; none if there is no emergency (P6.14).
+    """The VIPs and units of an emergency start, in listed order; none if there is no emergency (P6.14).
 
     If there is one, this event precedes even `Recover`. `is_handover`: no operator has declared it, but
     `svcinstall` has found these units running (P6.16).
@@ -443,6 +452,14 @@ class CommandsChanged(NamedTuple):
     total: int
 
 
+class OrderFound(NamedTuple):
+    """The `pairs` among the queried `units`. If `is_pending`, no unit starts before the next such event."""
+
+    units: tuple[str, ...] = ()
+    pairs: tuple[After, ...] = ()
+    is_pending: bool = False
+
+
 class DisksFound(NamedTuple):
     """The managed `mounts` that two hosts must not have at once. The start of `waiting` expects PROCEED."""
 
@@ -479,6 +496,7 @@ Event = Union[
     Spawned,
     Exited,
     CommandsChanged,
+    OrderFound,
     DisksFound,
     JournalWritten,
     Restarting,

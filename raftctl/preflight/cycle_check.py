@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
+from raftctl.failover.order import find_earlier
 from raftctl.failover.units import Statuses, UnitStatus
 from raftctl.preflight.site import Hazard, Manager, Site
 from raftctl.resources.systemd.dropins import LATE_TARGETS
@@ -105,18 +106,6 @@ def _merge_orders(statuses: Statuses) -> dict[str, set[str]]:
         for later in orders.keys() & status.before:
             orders[later].add(name)
     return orders
-
-
-def find_earlier(unit: str, orders: Mapping[str, set[str]], *, through: Collection[str]) -> set[str]:
-    """Return the units that `unit` is ordered after, directly or `through` other units.
-
-    `orders` maps `unit`, and each of `through`, to the units that it is directly after.
-    """
-    found = list(orders[unit])
-    for name in found:  # grows as units are found
-        if name in through:
-            found += orders[name].difference(found)
-    return set(found)
 
 
 def _describe_lines(unit: str, orders: Mapping[str, set[str]], late: Collection[str]) -> str:

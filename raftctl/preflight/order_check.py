@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
-from raftctl.failover.units import Statuses, is_mount
-from raftctl.preflight.cycle_check import find_earlier
-from raftctl.preflight.site import Site
+from raftctl.failover import order
+from raftctl.preflight.site import Hazard, Site
+from raftctl.resources.settings import configured_resources
 
 
 def check_sockets(site: Site) -> list[str]:
@@ -56,43 +56,16 @@ def check_added_sockets(site: Site) -> Iterator[str]:
                 )
 
 
-def check_order(site: Site) -> list[str]:
-    """Report each unit that is listed before one that it is ordered after."""
-    units = site.node.services
-    if len(units) < 2:
-        return []  # a large group can be slow to query
-    managed = site.units.managed
-    groups = {unit: _group(unit, managed) for unit in units}
-    orders = {unit: {other for other in units if _is_after(unit, other, groups)} for unit in units}
-    return [
-        # Either unit may be the one to move, depending on needs that only the list expresses.
-        f'{unit} or a part of it is ordered after {later}, which "services" lists later; list each unit '
-        "after all that it needs; see: raftctl help order"
-        for unit, later in itertools.combinations(units, 2)
-        # Through their parts, groups can be ordered in a circle, which no list can follow.
-        if later in orders[unit] and unit not in find_earlier(later, orders, through=units)
-    ]
-
-
-def _group(unit: str, managed: Statuses) -> Statuses:
-    """Return `unit` and its parts by their real names, which are the ones that an order shows."""
-    names = [unit]
-    for name in names:  # grows as parts are found
-        names += [part for part in managed[name].parts if part in managed and part not in names]
-    return {managed[name].alias_of or name: managed[name] for name in names}
-
-
-def _is_after(unit: str, other: str, groups: Mapping[str, Statuses]) -> bool:
-    """Return True if `unit` or one of its parts is directly ordered after `other` or one of its parts."""
-    # A unit in both groups, such as a socket's service, stops with whichever stops first.
-    own = {name: status for name, status in groups[unit].items() if name not in groups[other]}
-    if is_mount(other) and unit in groups[unit]:
-        own[unit] = groups[unit][unit]  # even as a part of the mount, it must not start before it
-    earlier = set(groups[other])
-    for status in groups[other].values():
-        # systemd unloads a stopped unit, so an order may show only in the unit whose file declares it.
-        if own.keys() & status.before:
-            return True
-        # postgresql@15-main is a part of postgresql.service and before it, so After= may name either.
-        earlier |= {*status.part_of} & {*status.before}
-    return any(earlier.intersection(status.after) for status in own.values())
+def check_order(site: Site) -> Iterator[Hazard]:
+    """Report each unit that would still start before one that it is ordered after."""
+    if len(site.node.services) < 2:
+        return  # a large group can be slow to query
+    pairs = order.find(site.node.services, site.units.managed)
+    for unit, later in itertools.combinations(order.sort(configured_resources(site.node), pairs), 2):
+        if (unit.name, later.name) in pairs:
+            # Either unit may be the one to move, depending on needs that only the list expresses.
+            yield Hazard(
+                f"{unit.name} {later.name}",
+                f'{unit.name} or a part of it is ordered after {later.name}, which "services" lists later, '
+                "with others in between; list each unit after all that it needs; see: raftctl help order",
+            )

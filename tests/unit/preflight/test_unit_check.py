@@ -91,52 +91,56 @@ def test_only_a_listed_and_valid_oneshot_is_told_to_remain_after_exit(host, unit
     "services, unit, order, is_reported",
     [
         (["a", "b", "srv.mount"], "a.service", "After=srv.mount", True),
-        (["a", "srv.mount"], "srv.mount", "Before=a.service", True),
-        (["bind.mount", "srv.mount"], "bind.mount", "After=srv.mount", True),
+        (["a", "b", "srv.mount"], "srv.mount", "Before=a.service", True),
+        (["bind.mount", "b", "srv.mount"], "bind.mount", "After=srv.mount", True),
+        (["a", "srv.mount"], "a.service", "After=srv.mount", False),
         (["srv.mount", "a"], "a.service", "After=srv.mount", False),
         (["a", "srv.mount"], "srv.mount", "After=a.service", False),
         (["a", "srv.mount"], "a.service", "After=var.mount", False),
     ],
 )
-def test_a_unit_listed_before_its_mount_gets_a_warning(host, capfd, services, unit, order, is_reported):
+def test_a_unit_that_would_start_before_its_mount_is_refused(host, capfd, services, unit, order, is_reported):
     host.configure(services=services)
     host.write(f"more-{unit}", order)
-    assert main(["check-config", str(host.path)]) == 0
+    assert main(["check-config", str(host.path)]) == (2 if is_reported else 0)
     assert ["srv.mount" in line for line in capfd.readouterr().err.splitlines()] == [True] * is_reported
 
 
-def test_a_part_of_a_mount_that_is_listed_before_it_gets_a_warning(host):
+def test_a_part_of_a_mount_that_would_start_before_it_is_reported(host):
     """Without Requires=, it would start before its mount."""
     host.write("parts-srv.mount", "a.service")
     host.write("more-a.service", "PartOf=srv.mount\nAfter=srv.mount")
-    (warning,) = find_unit_warnings(host.configure(services=["a", "srv.mount"]))
+    (warning,) = find_unit_warnings(host.configure(services=["a", "b", "srv.mount"]))
     assert "srv.mount" in warning
-    assert find_unit_warnings(host.configure(services=["srv.mount", "a"])) == []
+    assert find_unit_warnings(host.configure(services=["srv.mount", "b", "a"])) == []
 
 
-def test_a_unit_that_is_listed_by_an_alias_before_its_mount_gets_a_warning(host):
+def test_a_unit_that_is_listed_by_an_alias_before_its_mount_is_reported(host):
     host.write("more-mysql.service", "Id=mariadb.service\nAfter=srv.mount")
-    (warning,) = find_unit_warnings(host.configure(services=["mysql", "srv.mount"]))
+    (warning,) = find_unit_warnings(host.configure(services=["mysql", "b", "srv.mount"]))
     assert warning.startswith("mysql.service or a part of it is ordered after srv.mount")
-    assert find_unit_warnings(host.configure(services=["srv.mount", "mysql"])) == []
+    assert find_unit_warnings(host.configure(services=["srv.mount", "b", "mysql"])) == []
 
 
 def misplaced(host, services):
-    """Return the pairs of units that the warnings about this list name: the earlier one, and the later."""
-    warnings = find_unit_warnings(host.configure(services=list(services)))
+    """Return the pairs that are reported, in listed order, with an unrelated unit before the last one."""
+    warnings = find_unit_warnings(host.configure(services=[*services[:-1], "unrelated", services[-1]]))
     return [re.match(r"(\S+) .*is ordered after (\S+),", text).groups() for text in warnings]
 
 
-def test_a_unit_listed_before_one_that_it_is_after_gets_only_a_warning(host, capfd):
-    host.configure(services=["app", "web", "db"])
+def test_a_wrong_order_is_refused_only_if_another_unit_is_in_between(host, capfd):
     host.write("more-app.service", "After=db.service")
+    host.configure(services=["web", "app", "db"])
     assert main(["check-config", str(host.path)]) == 0
-    (warning,) = capfd.readouterr().err.splitlines()
-    assert "app.service" in warning and "after db.service" in warning
+    assert capfd.readouterr().err == ""
+    host.configure(services=["app", "web", "db"])
+    assert main(["check-config", str(host.path)]) == 2
+    (error,) = capfd.readouterr().err.splitlines()
+    assert "app.service" in error and "after db.service" in error
 
 
 @pytest.mark.parametrize("first", ["db.service", "srv.mount"])
-def test_the_warning_about_the_order_does_not_say_which_unit_to_move(host, first):
+def test_the_refusal_of_an_order_does_not_say_which_unit_to_move(host, first):
     """The application needs the first unit, and would lose its last writes if that moved behind the VPN."""
     host.write(f"more-{first}", "After=vpn.service")
     (warning,) = find_unit_warnings(host.configure(services=[first, "app", "vpn"]))
@@ -213,6 +217,11 @@ def test_a_wrong_order_of_the_list_is_reported_until_it_is_reversed(host, name):
             {"more-a.service": "After=all.target", "more-b.service": "PartOf=all.target"},
             id="a part without an order",
         ),
+        pytest.param(
+            ["all.target", "a.service"],
+            {"more-all.target": "Wants=a.service\nAfter=a.service", "more-a.service": "Before=all.target"},
+            id="a target and a unit that it pulls in",
+        ),
     ],
 )
 def test_units_whose_order_does_not_matter_may_be_listed_in_any(host, services, files):
@@ -223,7 +232,7 @@ def test_units_whose_order_does_not_matter_may_be_listed_in_any(host, services, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
-def test_some_list_gets_no_warning_even_if_the_groups_are_ordered_in_a_circle(host, size):
+def test_some_list_is_accepted_even_if_the_groups_are_ordered_in_a_circle(host, size):
     targets = [f"{number}.target" for number in range(size)]
     for number, target in enumerate(targets):
         host.write(f"parts-{target}", f"db{number}.service app{number}.service")

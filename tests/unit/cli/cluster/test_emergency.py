@@ -103,6 +103,15 @@ def test_without_a_daemon_a_member_that_knows_a_leader_prevents_the_start(host, 
     assert (host.calls, host.running) == ([], ())
 
 
+def test_the_units_start_and_stop_in_the_order_of_systemd(host, tmp_path, monkeypatch):
+    fake = FakeSystemctl(tmp_path / "bin")
+    monkeypatch.setenv("PATH", f"{fake.directory}:{os.environ['PATH']}")
+    fake.write("more-db", "After=web")
+    run("start")
+    run("stop")
+    assert host.calls == ["start web", "start db", "stop db", "stop web"]
+
+
 def test_silent_and_leaderless_members_do_not_prevent_the_start(host, tmp_path):
     host.node = host.node._replace(cluster_nodes=(parse("tcp://h2:8089"), parse("tcp://h3:8089")))
     (tmp_path / "peers").mkdir()  # unreadable
