@@ -7,9 +7,12 @@ stops the added units once. This module decides what is next, and the controller
 from __future__ import annotations
 
 import enum
+import itertools
 
+from raftctl.failover import order
 from raftctl.failover.causes import Cause
 from raftctl.failover.model import (
+    After,
     Change,
     ChangeAction,
     ChangeState,
@@ -88,11 +91,17 @@ class InPlaceChanges:
     def removing(self) -> Resource | None:
         return None if self.phase is ChangePhase.ADDING else self.resource
 
-    def plan(self, running: tuple[Resource, ...], wanted: tuple[Resource, ...]) -> Plan:
-        """Like `plan_changes`, but a unit that has failed its trial may return to its place."""
+    def plan(
+        self, running: tuple[Resource, ...], wanted: tuple[Resource, ...], pairs: tuple[After, ...] = ()
+    ) -> Plan:
+        """Like `plan_changes`, but sorted by `pairs`, and a unit that has failed its trial may return."""
         # A mount would hide what the later units have written in the meantime.
         retries = [name for name in self._down if name in self._trials and not is_mount(name)]
-        return plan_changes(running, wanted, retries)
+        # A unit that starts after all the running ones is at the end, wherever it is listed.
+        units = [each for each in order.sort(wanted, pairs) if each.traits.is_systemd_unit]
+        retries += [each.name for each in itertools.takewhile(lambda unit: unit not in running, units[::-1])]
+        stop, start, deferred = plan_changes(running, wanted, retries)
+        return Plan(order.sort(stop[::-1], pairs)[::-1], order.sort(start, pairs), deferred)
 
     def assign_trials(self, running: tuple[Resource, ...], wanted: tuple[Resource, ...]) -> None:
         """Decide which of the units that are new in `wanted` will be on trial. Call it before `begin_next`.
