@@ -10,6 +10,6 @@ code.
 - `membership`, `merge`, `split_brain`: joins, removals, and hosts that form more than one cluster
 - `requests`, `group_commit`: routing and batching client requests
 - `applier`, `key_changes`, `snapshot_schedule`, `format_upgrade`: the store and its format level
-- `leadership`, `takeover`, `switchover`, `maintenance`: when this host may run the resources
+- `leadership`, `takeover`, `switchover`, `maintenance`, `departure`: when this host may run the resources
 - `consistency`, `replication_lag`, `leader_changes`: diverged stores, lagging members and leader history
 """

@@ -172,6 +172,17 @@ class LeaderRole:
         self._resign_by = now.plus(min(election_max, RESIGN_NS))
 
     @property
+    def is_paused(self) -> bool:
+        return self._pauses.is_on_or_proposed(self._pause)
+
+    @property
+    def has_finished_stop(self) -> bool:
+        """Whether nothing runs here or is about to, or else the stop has failed, and the log says so."""
+        return self._takeover.is_clear(self._record, self._core.term) or self._takeover.has_failed(
+            self._record
+        )
+
+    @property
     def has_only_vips(self) -> bool:
         """Whether this host has an open record that covers only VIPs."""
         return self._takeover.is_own(self._record) and not self._record.allows_processes

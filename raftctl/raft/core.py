@@ -365,6 +365,10 @@ class Core:
         is_hung = member == self._state.own and self._state.is_hung_standby
         return self._state.ranking.why_interim(member) or (IneligibleReason.UNHEALTHY if is_hung else None)
 
+    def is_stopping(self, member: Instance) -> bool:
+        """Return True if the latest process of `member` has reported that it is shutting down."""
+        return self._state.ranking.of(member).stopping
+
     def why_no_transfer(self, now: Instant, to: Instance | None) -> Refusal | None:
         """Return why a transfer to `to` (None: the best voter) would be refused, or None."""
         return leadership_transfer.why_not(self._state, now, to)

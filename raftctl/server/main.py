@@ -98,8 +98,9 @@ ORPHAN_S = 0.3
 CALL_TIMEOUT_S = 60.0
 # If resolving its own name takes longer than this, the node reports that it is waiting.
 SLOW_LOOKUP_S = 1.0
-# The answer only improves the history, so it must not hold up the shutdown.
+# Without an answer the node assumes a shutdown for P6.18, so the question must not hold up the stop.
 STOP_REASON_TIMEOUT_NS = 500_000_000
+DEPARTURE_POLL_S = 0.1
 _STANDARD_INPUT = 0
 
 
@@ -193,15 +194,15 @@ def _tune_gc() -> None:
     gc.set_threshold(GC_THRESHOLD)
 
 
-def _stop_reason() -> Reason:
-    """Return why the daemon is being stopped. Blocks for up to `STOP_REASON_TIMEOUT_NS`."""
+def _stop_reason() -> Reason | None:
+    """Return why the daemon is stopping, or None if unknown. Blocks for up to `STOP_REASON_TIMEOUT_NS`."""
     if "INVOCATION_ID" not in os.environ:  # not a service; see systemd.exec(5)
         return Reason.DAEMON_STOPPED
     try:
         return shutdown_reason(STOP_REASON_TIMEOUT_NS) or Reason.DAEMON_STOPPED
     except errors.RaftctlError as error:
         _log.info("cannot tell whether the host is shutting down: %s", error)
-        return Reason.DAEMON_STOPPED
+        return None
 
 
 def _node_settings(config: NodeConfig) -> NodeSettings:
@@ -514,15 +515,17 @@ class RunningNode:
             self._supervisor.send_ready()
             self._loop.start()
             directive = self._supervisor.wait()
+        reason = _stop_reason() if directive is Directive.STOP else Reason.DAEMON_STOPPED
         if directive is Directive.STOP:
-            reason = _stop_reason()
-            text = "shutdown requested" if reason is Reason.DAEMON_STOPPED else summarize(Cause(reason))
-            self._stop_leading(reason, text)
+            known = reason or Reason.DAEMON_STOPPED
+            text = "shutdown requested" if known is Reason.DAEMON_STOPPED else summarize(Cause(known))
+            self._stop_leading(known, text)
             directive = self._supervisor.wait()
         if directive is not Directive.EXIT:
             return self._exit_as_orphan()
         # The RELEASE is sent only once the cluster knows that the resources have stopped.
-        self._on_node_thread(lambda node, now: node.resign(now))
+        self._on_node_thread(lambda node, now: node.resign(now, is_reason_unknown=reason is None))
+        self._keep_voting()
         self._wait_for_release(RESIGN_NS / 1e9 + CLOSE_S)
         self._close()
         return self._finish()
@@ -614,6 +617,13 @@ class RunningNode:
         self._history.record(HistoryEvent.STOPPING, text)
         self._on_node_thread(lambda node, now: node.stop(now, reason))
         self._notify(ipc.NodeStopping())
+
+    def _keep_voting(self) -> None:
+        """Wait while the leader needs this node's vote (P6.18), unless the supervisor dies."""
+        while self._loop.is_running and self._on_node_thread(lambda node, now: node.departures.is_waiting):
+            self._notify(ipc.NodeNeeded())
+            if self._supervisor.wait(timeout_s=DEPARTURE_POLL_S) is Directive.ORPHANED:
+                return
 
     def _wait_for_release(self, timeout_s: float, tick_s: float = CALL_TIMEOUT_S) -> None:
         """Wait up to `timeout_s` for the RELEASE to be sent. `tick_s` is the timeout for each tick."""

@@ -204,6 +204,8 @@ _FRAMES = (
     (hello.STORE_DIGEST, DIGEST),
     (hello.STEP_DOWN, encode_record(_CHANGE)),
     (hello.LEADER_CHANGE, encode_elections((Election(ADDRESS, 1_800_000_000_000, 8, _CHANGE),))),
+    (hello.LEAVING, b""),
+    (hello.LEAVING_REPLY, b"stay"),
 )
 
 

@@ -453,7 +453,8 @@ class Process(Ports):
         self.world.after(0, self._await_release)
 
     def _await_release(self) -> None:
-        if self.machine.leadership.has_resigned:
+        is_needed = self.machine.departures.is_waiting and self.host.supervisor_alive
+        if self.machine.leadership.has_resigned and not is_needed:
             self.on_resigned()
             self.host.stopped(self)
         elif self.is_alive:

@@ -21,7 +21,7 @@ from raftctl.raft.messages import EligibilityReport
 from raftctl.resources.systemd.guards import FlagState
 from raftctl.util.addresses import abbreviate
 from raftctl.util.quantities import SECOND
-from simulation import emergencies
+from simulation import emergencies, shutdowns
 from simulation.applications import HOOKS, LEAD, UNIT, UNITS
 from simulation.followers import FollowerFault
 from simulation.hosts import Host
@@ -242,6 +242,8 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "status": Story.show_status,
     "problems": Story.show_problems,
     "HOST loses power": _stay_down(Host.lose_power),
+    "HOST shuts down": shutdowns.shut_down,
+    "HOST shut down": shutdowns.shut_down,
     "HOST boots": Host.bring_up,
     "HOST is cut off for N s": _cut_off_for,
     "HOST is cut off for N s when the cluster forms": _cut_off_at_bootstrap,

@@ -133,7 +133,10 @@ def test_every_type_of_message_is_recorded(release):
     assert frames.keys() == samples.keys()
     numbers = {name: value for name, value in vars(hello).items() if name.isupper() and type(value) is int}
     kinds = {value for name, value in numbers.items() if name[0] != "_" and value < 64 and name != "VERSION"}
-    assert {frame.kind for frame in frames.values()} == kinds
+    # The recorded releases ignore the later kinds.
+    assert {frame.kind for frame in frames.values()} == {
+        kind for kind in kinds if kind <= hello.LEADER_CHANGE
+    }
     raft_types = {type(sample.value) for sample in samples.values() if sample.kind == hello.RAFT}
     assert raft_types == set(typing.get_args(Message))
     decode = samples["forward/read"].decode
