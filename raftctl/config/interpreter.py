@@ -52,7 +52,7 @@ _LAUNCHERS = ("busybox", "env")
 # `su -c` does not.
 _DELEGATES = ("docker", "docker-compose", "kubectl", "podman", "runuser", "setpriv", "ssh", "su")
 _SUDO_USER_OPTION = re.compile("-[a-zA-Z]*u|--user")
-IS_UTF16 = "it is saved as UTF-16; save it as UTF-8 without a byte order mark, and with Unix line endings"
+_IS_UTF16 = "it is saved as UTF-16; save it as UTF-8 without a byte order mark, and with Unix line endings"
 
 
 class NoInterpreter(ValueError):
@@ -118,13 +118,21 @@ def is_executable_script(path: str, may_open: Callable[[str], bool]) -> bool:
     return head[:2] == b"#!" or (bool(head) and path.endswith((".py", ".js")))
 
 
-def find_utf16(argv: Sequence[str], search_path: str | None, may_open: Callable[[str], bool]) -> list[str]:
-    """Return the scripts that `argv` runs and that fail because they are UTF-16. See `executed_files`."""
+def find_garbled(
+    argv: Sequence[str], search_path: str | None, may_open: Callable[[str], bool]
+) -> Iterator[tuple[str, str]]:
+    """Yield each script of `argv` that is saved in a form that breaks it, and why. See `executed_files`."""
     files = executed_files(argv[0], argv[1:], search_path, may_open)
     files += filter(_SCRIPT_NAME.fullmatch, wrapped_files(argv, search_path, may_open))
     if any(_program_name(word) == "perl" for word in argv):
         del files[1:]  # Perl reads UTF-16
-    return [path for path in dict.fromkeys(files) if _is_utf16(_peek(path, may_open))]
+    for path in dict.fromkeys(files):
+        head = _peek(path, may_open)
+        if _is_utf16(head):
+            yield path, _IS_UTF16
+        # `read_interpreter` refuses this in the program itself. Later lines may need a CR, as in a request.
+        elif path != argv[0] and path.endswith((".sh", ".bash")) and b"\r" in head.split(b"\n")[0]:
+            yield path, "its lines end with CR, which a shell takes for text; save it with Unix line endings"
 
 
 def _peek(path: str, may_open: Callable[[str], bool]) -> bytes:
@@ -280,5 +288,5 @@ def script_argv(script: str, arguments: list[str], search_path: str | None = Non
         return [script] + arguments
     if not argv:
         is_utf16 = _is_utf16(_read_head(script))
-        raise ValueError(IS_UTF16 if is_utf16 else "it is not executable; fix it with chmod +x")
+        raise ValueError(_IS_UTF16 if is_utf16 else "it is not executable; fix it with chmod +x")
     return argv + [script] + arguments

@@ -83,5 +83,7 @@ def check_script_lists(site: Site) -> Iterator[Hazard]:
 
 def check_encodings(site: Site) -> Iterator[Hazard]:
     for name, script in site.node.scripts:
-        for path in interpreter.find_utf16(script.argv, site.service.search_path, site.service.may_open):
-            yield Hazard(f"{name} {path}", f'"{name}" cannot run {path}, because {interpreter.IS_UTF16}')
+        for path, why in interpreter.find_garbled(
+            script.argv, site.service.search_path, site.service.may_open
+        ):
+            yield Hazard(f"{name} {path}", f'"{name}" cannot run {path}, because {why}')

@@ -33,6 +33,9 @@ def configure(tmp_path, permanent_files):
     write("program.wasm", b"\0asm\1\0\0\0")
     for name in "wide.sh", "wide.py", "wide.pl", "wide.txt", "wide":
         write(name, SCRIPT.encode("utf-16"))
+    for name, newline in ("crlf.sh", "\r\n"), ("cr.sh", "\r"), ("crlf.py", "\r\n"):
+        write(name, SCRIPT.replace("\n", newline).encode())
+    write("request.sh", b"#!/bin/sh\nnc localhost 80 << END\nGET /\r\nEND\n")
     write("unmarked.sh", SCRIPT.encode("utf-16-be"))
     write("plain-wide.sh", SCRIPT.encode("utf-16"), 0o644)
 
@@ -63,6 +66,8 @@ MISREAD = [
     ({"check": "wide.pl"}, "UTF-16"),
     ({"alert": "/bin/sh DIR/plain-wide.sh"}, "UTF-16"),
     ({"fence": "/usr/bin/env A=b sh DIR/wide"}, "UTF-16"),
+    ({"check": "sh DIR/crlf.sh"}, "line endings"),
+    ({"check": "timeout 5 bash -e DIR/cr.sh"}, "line endings"),
     ({"monitor": "timeout 5 DIR/wide.sh"}, "UTF-16"),
     (
         {"address": "127.0.0.011"},
@@ -116,6 +121,8 @@ def test_octal_address_is_found_in_every_key(configure, keys, cause):
         {"check": "perl DIR/wide.pl"},
         {"check": "ssh h2 DIR/wide.sh"},
         {"check": "program.wasm"},
+        {"check": "sh DIR/request.sh"},
+        {"check": "env python3 DIR/crlf.py"},
     ],
 )
 def test_nothing_is_refused_without_evidence(configure, keys):

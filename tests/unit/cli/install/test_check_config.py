@@ -138,7 +138,7 @@ def test_fingerprints_are_shown_in_the_order_of_the_secret_file(tmp_path, capfd)
 
 
 def test_json_output_is_one_complete_object(tmp_path, script, capfd):
-    path = config(tmp_path, events={"leader": str(script)}, heartbeat=0.5 * 3)
+    path = config(tmp_path, events={"leader": str(script)}, heartbeat="1.5 ms")
     assert check_config.run(options(path, json=True)) == 0
     found = json.loads(capfd.readouterr().out)
     assert (found["path"], found["isCluster"], found["nodes"][0]["heartbeatMs"]) == (str(path), False, 1.5)
