@@ -11,5 +11,6 @@ code.
 - `requests`, `group_commit`: routing and batching client requests
 - `applier`, `key_changes`, `snapshot_schedule`, `format_upgrade`: the store and its format level
 - `leadership`, `takeover`, `switchover`, `maintenance`, `departure`: when this host may run the resources
+- `handback`: returning the leadership to a host with frozen units
 - `consistency`, `replication_lag`, `leader_changes`: diverged stores, lagging members and leader history
 """

@@ -19,7 +19,7 @@ from raftctl.cluster.visible_state import SilentHost, Wait
 from raftctl.failover.causes import Cause, Reason, describe
 from raftctl.failover.follower import wait_ns
 from raftctl.failover.model import Eligibility, Notice, Report, State
-from raftctl.failover.notices import encode_notice
+from raftctl.failover.notices import decode_notice, encode_notice
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.raft.core import Core
 from raftctl.raft.ineligibility import IneligibleReason
@@ -288,6 +288,32 @@ class LeaderRole:
             self._switchover_at = now.plus(_SWITCHOVER_RETRY_NS)
             self._switchovers.request(0, ready[0], f"{self._name(ready[0])} already runs the services", None)
         return now.plus(_SUCCESSOR_POLL_NS)
+
+    def hand_back(self, now: Instant, instance: Instance, body: bytes) -> None:
+        """Handle a FROZEN frame (`handback.py`); may raise `ProtocolError`."""
+        _, index = decode_notice(body)
+        record = self._record
+        if (
+            self._is_current
+            and (record.instance, record.index, record.done) == (instance, index, False)
+            # Once this leader has proposed a record, a switchover would only prolong the outage.
+            and self._takeover.is_clear(record, self._core.term)
+            and not self._switchovers.is_busy
+            and self._core.why_no_transfer(now, instance) is None
+        ):
+            self._switchovers.request(0, instance, f"{self._name(instance)} has yet to finish its stop", None)
+
+    @property
+    def frozen_record(self) -> int:
+        """The record under which units are frozen on this host, or 0."""
+        report = self._takeover.local_report
+        return report.record if report and report.frozen else 0
+
+    @property
+    def held_record(self) -> int:
+        """See `ClusterView`."""
+        is_current = self._core.role == LEADER and self._is_current
+        return self._record.index if is_current and self._takeover.is_undisputed(self._record) else 0
 
     def _find_unheard(self) -> Instance:
         """Before the first record, return a voter that may lead and has not acknowledged this leader."""

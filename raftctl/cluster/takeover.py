@@ -508,6 +508,10 @@ class Takeover:
         """Return True if `record` is open and belongs to this host."""
         return not record.done and record.instance == self._own
 
+    def is_undisputed(self, record: Record) -> bool:
+        """Return True if `record` is this host's, and no other has reported an emergency start since."""
+        return self.is_own(record) and all(each.record <= record.index for each in self._remote.values())
+
     def _is_remote(self, record: Record) -> bool:
         return not record.done and record.instance != self._own
 

@@ -99,6 +99,7 @@ class NodeStatus(NamedTuple):
     is_stop_requested: bool = False  # as in `ClusterView`
     follower_runs: FollowerRuns | None = None  # as in `ClusterView`
     is_host_stopping: bool = False  # as in `ClusterView`
+    held_record: int = 0  # as in `ClusterView`
 
     def renewed(self, view: View) -> NodeStatus:
         """Return a copy with `view` if that renews the current lease; otherwise return `self`."""
@@ -140,6 +141,7 @@ class NodeStatus(NamedTuple):
             pause_index=self.pause.index,
             paused=self.pause.is_on,
             probe=self.wait.probe if self.wait else 0,
+            held_record=self.held_record,
             must_yield=self.must_yield,
             is_stop_requested=self.is_stop_requested,
             follower_runs=self.follower_runs,

@@ -32,7 +32,7 @@ class Traits(NamedTuple):
     """The kernel removes it soon after the lease ends, whatever happens to raftctl. So it needs no journal,
     watchdog or record that covers processes, and without the lease it stops out of turn."""
     is_killed_at_deadline: bool = True
-    """`Settings.kill_after_ns` after the end of the lease it is killed, even out of turn (P6.4)."""
+    """`Settings.kill_after_ns` after the end of the lease it is killed or frozen, even out of turn (P6.4)."""
     is_workload: bool = True
     """A standby stops it once after startup, and `plan.py` restricts how a reload may change it."""
     is_on_demand: bool = False
@@ -263,6 +263,8 @@ class Journal(NamedTuple):
     """The hook among `resources`. `after-stop` has no other way to know what the cluster has seen of it."""
     order: tuple[After, ...] = ()
     """What corrects the order of `resources`. A stop after a crash has no time to ask systemd first."""
+    needs_proof: bool = False
+    """The committed `record` asks for proof of the stop, so no successor counts on its deadline (P6.4)."""
 
 
 class Op(enum.Enum):
@@ -272,6 +274,8 @@ class Op(enum.Enum):
     PROCEED = "proceed"
     STOP = "stop"
     KILL = "kill"
+    FREEZE = "freeze"
+    THAW = "thaw"
     DETACH = "detach"
     ADOPT = "adopt"
 
@@ -289,7 +293,8 @@ class ClusterView(NamedTuple):
     start, and another one runs the resources or is about to. `is_stop_requested`: this leader is in a
     switchover that an operator has asked for. `follower_runs`: those of all members, or None if unknown.
     `is_host_stopping`: the host is rebooting or powering off.
-    `needs_proof`: the latest record asks that of a successor.
+    `needs_proof`: the latest record asks that of a successor. `held_record`: this host's open record, if it
+    is the Raft leader and knows that no other host has run resources since that was opened; otherwise 0.
     """
 
     role: Role = Role.UNKNOWN
@@ -309,6 +314,7 @@ class ClusterView(NamedTuple):
     is_only_member: bool = False
     is_host_stopping: bool = False
     needs_proof: bool = False
+    held_record: int = 0
 
 
 class Emergency(NamedTuple):
@@ -373,16 +379,23 @@ class Signal(enum.Enum):
 
     TICK = "tick"  # a deadline has passed, or the lease may have changed
     FORCE_STOP = "force_stop"  # a second stop signal: kill whatever is still stopping
+    VIP_TAKEN = "vip_taken"  # another host answers for a VIP while units are frozen here
 
 
 class Completed(NamedTuple):
-    """A driver has finished its latest START, STOP, DETACH or ADOPT of `resource`."""
+    """A driver has finished its latest START, STOP, FREEZE, DETACH or ADOPT of `resource`."""
 
     resource: Resource
     op: Op
     error: Optional[Cause] = None
     was_killed: bool = False
     """The script did not end by itself, as after its timeout."""
+
+
+class MustKill(NamedTuple):
+    """The unit `resource` is past its deadline, and cannot be frozen or is not using its second chance."""
+
+    resource: Resource
 
 
 class Fault(NamedTuple):
@@ -490,6 +503,7 @@ Event = Union[
     Shutdown,
     Signal,
     Completed,
+    MustKill,
     Fault,
     HealthChanged,
     TrialsChanged,
@@ -716,3 +730,5 @@ class Report(NamedTuple):
     """How the last boot ended, until that expires or is cleared like a failure."""
     units_on_trial: tuple[UnitTrial, ...] = ()
     """The running units whose failure would not move the other resources (P6.12)."""
+    frozen: tuple[str, ...] = ()
+    """The units whose stop was frozen at its deadline (P6.4)."""

@@ -2,14 +2,16 @@
 
 The *keeper* is a shell script in a systemd unit of its own; see `raftctl.resources.systemd.keeper`. It acts
 on `Terms`, which are in a file on tmpfs. What must stay true: a unit that runs under a takeover record is
-killed before a successor's takeover delay ends, even if no process of raftctl runs another instruction.
+killed or frozen before a successor's takeover delay ends, even if no process of raftctl runs another
+instruction.
 
 1. The supervisor writes the terms before it starts or adopts a unit, and withdraws them only after the units
    have stopped, have failed to stop, or were detached for a pause.
 2. The node writes the end of its lease, before it sends anything that releases it. While the lease lasts no
    other host can start, so a stall of the supervisor alone, or a slow stop, is none of the keeper's business.
 3. Once the lease has ended, the supervisor stops the units itself. It keeps the keeper waiting by moving
-   `silent_at_ns` forward, but past the deadline only if it has killed them.
+   `silent_at_ns` forward, but past the deadline only if it has killed or frozen them. So no unit stays
+   frozen for long without a supervisor.
 4. If the supervisor falls silent, the keeper marks the terms, stops the units in order, and kills them at the
    deadline. A supervisor that finds the mark treats it as the end of the lease, even if that is valid again.
 
@@ -30,14 +32,21 @@ _LAG_NS = 100 * MILLISECOND
 # because the keeper would stop the units before the `follower` hook has run.
 _AFTER_STOP_NS = 2 * SECOND
 _SHORTEST_RENEWAL_NS = 10 * MILLISECOND
+_LONGEST_PATIENCE_NS = SECOND
+# Frozen units do no harm, and a busy host may stall the supervisor at some time during a long outage.
+FROZEN_PATIENCE_NS = 5 * SECOND
 
 
 class LeasedUnits(NamedTuple):
-    """The listed units that depend on the lease, in stop order, and the controller's `kill_after_ns`."""
+    """The listed units that depend on the lease, in stop order, and their deadline after its end.
+
+    `are_halted`: the controller has asked for each to be killed or frozen. `are_frozen`: all are frozen.
+    """
 
     names: tuple[str, ...]
     kill_after_ns: int
-    are_killed: bool = False
+    are_halted: bool = False
+    are_frozen: bool = False
 
 
 class Terms(NamedTuple):
@@ -55,7 +64,7 @@ class Terms(NamedTuple):
     @property
     def patience_ns(self) -> int:
         """How long a supervisor without the lease may be silent. A kill that late is still in time."""
-        return self.kill_after_ns // 12
+        return min(self.kill_after_ns // 12, _LONGEST_PATIENCE_NS)
 
     @property
     def stop_at_ns(self) -> int:
@@ -103,8 +112,10 @@ def renew(
     )
     if lease_ns:
         return terms._replace(silent_at_ns=now_ns + _after_stop_ns(terms))
+    if units.are_frozen:
+        return terms._replace(silent_at_ns=now_ns + FROZEN_PATIENCE_NS)
     # `after-stop` counts its own deadline from its start, which may be seconds after the end of the lease.
-    alive_ns = now_ns if units.are_killed else min(now_ns, terms.kill_at_ns)
+    alive_ns = now_ns if units.are_halted else min(now_ns, terms.kill_at_ns)
     return terms._replace(silent_at_ns=alive_ns + terms.patience_ns)
 
 

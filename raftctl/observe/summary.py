@@ -131,7 +131,9 @@ def why_not_promoted(status: StatusReply) -> str | None:
 def pending_stops(members: Sequence[MemberRow]) -> list[str]:
     """Return a line for each member whose resources are stopping: what it waits for, and for how long."""
     return [
-        f"{row.name} is waiting for {', '.join(row.resources.waiting_for)} to stop"
+        f"{', '.join(row.resources.frozen)} frozen on {row.name}, to finish stopping if that host leads again"
+        if row.resources.frozen
+        else f"{row.name} is waiting for {', '.join(row.resources.waiting_for)} to stop"
         # With a unit, the limit is only the cap, and says nothing about the timeouts that systemd applies.
         + (f" (limit: {limit_s} s)" if 0 < (limit_s := row.resources.stop_limit_ms // 1000) < 3600 else "")
         for row in members

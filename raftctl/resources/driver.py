@@ -40,6 +40,12 @@ class Driver(abc.ABC):
     def kill(self, call: Call) -> None:
         """Force the stop that is in progress."""
 
+    def freeze(self, call: Call) -> None:
+        """Freeze a unit that is stopping, until `thaw` or `kill`. Post `Completed`, or else `MustKill`."""
+
+    def thaw(self, call: Call) -> None:
+        """Let a frozen unit run again. Another `stop` follows when it is its turn."""
+
     def detach(self, call: Call) -> None:
         """Let the resource outlive the lease and this process. It may come from a previous run."""
         self._post(Completed(call.resource, Op.DETACH))

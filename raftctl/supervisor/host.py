@@ -38,7 +38,7 @@ from raftctl.resources.systemd.dropins import DropInWatch
 from raftctl.resources.systemd.keeper import KeeperUnit
 from raftctl.resources.vip.interfaces import InterfaceWatch
 from raftctl.resources.vip.presence import PresenceWatch
-from raftctl.resources.vip.probe import TakeoverProbe
+from raftctl.resources.vip.probe import SuccessorProbe, TakeoverProbe
 from raftctl.resources.watchdog_health import WatchdogCheck
 from raftctl.util import clock
 from raftctl.util.instants import Instant
@@ -70,6 +70,9 @@ class Host:
         self._probe = TakeoverProbe(
             context, platform.probe_vips, lambda vips: self.resources.drivers[Kind.VIP].on_unanswered(vips)
         )
+        self._successor = SuccessorProbe(
+            context, platform.probe_vips, lambda: self.resources.post(Signal.VIP_TAKEN)
+        )
         self.alert = AlertCommand(context, self.lease)
         self._monitors = Monitors(context, self.lease, lambda event: self.resources.post(event))
         self._dropins = DropInWatch(context)
@@ -80,6 +83,7 @@ class Host:
             self._keeper.follow,
             self._monitors.follow,
             self._scripts.follow,
+            self._successor.follow,
         ]
         self._presence = self.presence_type(
             context, lambda absent: self.resources.drivers[Kind.VIP].on_presence(absent)
@@ -195,6 +199,7 @@ class Host:
             self._keeper,
             self._scripts,
             self._presence,
+            self._successor,
         ):
             part.close()
         for watch in self._interfaces.values():

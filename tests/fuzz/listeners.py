@@ -200,6 +200,7 @@ _FRAMES = (
     (hello.JOIN, membership.encode_join(membership.JoinRequest(ADDRESS, INSTANCE))),
     (hello.JOIN_REPLY, JOIN_REPLY),
     (hello.NOTICE, encode_notice(Notice.STOPPED, 1)),
+    (hello.FROZEN, encode_notice(Notice.STOPPING, 1)),
     (hello.CLUSTER_ID, CLUSTER_ID.encode()),
     (hello.STORE_DIGEST, DIGEST),
     (hello.STEP_DOWN, encode_record(_CHANGE)),

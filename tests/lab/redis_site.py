@@ -9,6 +9,7 @@ import shlex
 import threading
 import time
 import types
+from pathlib import Path
 
 import mixed_versions
 import repository
@@ -43,10 +44,12 @@ _cgroups = _load_lab().cgroups
 def is_running(host):
     """Return whether Redis has a process on `host` that is not frozen. Asks only this machine's kernel."""
     for group in _cgroups(host):
-        for path in glob.glob(f"{group}/host/*/system.slice/{REDIS}/cgroup.events"):
-            with contextlib.suppress(OSError), open(path, encoding="ascii") as file:
-                if {"populated 1", "frozen 0"} <= set(file.read().splitlines()):
-                    return True
+        for path in glob.glob(f"{group}/host/*/system.slice/{REDIS}/"):
+            for each in (Path(path), Path(path, "raftctl-frozen")):
+                with contextlib.suppress(OSError):
+                    has_processes = (each / "cgroup.procs").read_text()
+                    if has_processes and "frozen 0" in (each / "cgroup.events").read_text():
+                        return True
     return False
 
 

@@ -59,7 +59,10 @@ class Applications:
         self.check_failed_stops(host)
         own_excuse = host.units[kind].excuse if kind in UNITS else ""
         for other, part in self._running:
-            if other is not host:
+            if other is not host and part in UNITS and other.units[part].cgroup.frozen_at is not None:
+                is_unheard = kind in host.emergency.names and not other.emergency.resources
+                other.units[part].cgroup.overlap = "an emergency start was not reported" * is_unheard
+            elif other is not host:
                 excuse = own_excuse or self._excuse(other, part, host)
                 if kind == part == DISK and DISK not in (*host.emergency.names, *other.emergency.names):
                     self._world.fail("P6.17: a disk is mounted twice", f"{host.name} and {other.name}")

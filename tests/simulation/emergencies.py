@@ -50,12 +50,23 @@ def start(host: Host) -> None:
     host.emergency = Emergency((*vips, *units), 1.0, host.supervisor.loop.now())
     host.emergency_excuse = ""
     _track_silence(host, host.emergency)
-    for vip in vips:
-        host.world.kernels.keep(host, vip.name)
-    for unit in units:
-        host.flag = FlagState.DETACHED
-        host.units[unit.name].start()
+    _start_once_stopped(host, host.emergency, has_frozen=bool(host.supervisor.report.frozen))
     host.supervisor.parts.lease.refresh()
+
+
+def _start_once_stopped(host: Host, emergency: Emergency, *, has_frozen: bool) -> None:
+    if host.emergency != emergency:
+        return
+    if has_frozen and host.supervisor and host.supervisor.report.state in (State.STOPPING, State.STARTING):
+        host.world.after(200 * MILLISECOND, lambda: _start_once_stopped(host, emergency, has_frozen=True))
+        return
+    for resource in emergency.resources:
+        if resource.kind is Kind.VIP:
+            host.world.kernels.keep(host, resource.name)
+        else:
+            host.flag = FlagState.DETACHED
+            host.units[resource.name].cgroup.thaw()
+            host.units[resource.name].start()
 
 
 def install(host: Host) -> None:
@@ -128,7 +139,9 @@ def _start_unless_refused(host: Host, rng: Rng) -> None:
     if not all(other.is_unplugged for other in host.world.hosts if other is not host):
         return  # healed in the meantime
     report = host.supervisor.report if host.supervisor and host.process else None
-    if report is None or report.stop_error or report.state not in (State.STOPPED, State.UNMANAGED):
+    if report is None or report.stop_error:
+        return
+    if report.state not in (State.STOPPED, State.UNMANAGED) and not report.frozen:
         return
     start(host)
     if rng.chance(0.5):  # otherwise it is likely to adopt the resources

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from simulation.units import Unit
 
 MS = 1_000_000
+_LONGEST_NAP_NS = 600 * MS
 
 
 class Keeper:
@@ -65,17 +66,21 @@ class Keeper:
         return self._host.clock.at(self._world.now).boot
 
     @property
+    def _poll_ns(self) -> int:
+        return min(self._terms.kill_after_ns // 4, _LONGEST_NAP_NS)
+
+    @property
     def _is_due(self) -> bool:
         return bool(self._terms.groups) and self._now_ns >= self._terms.stop_at_ns
 
     def _run(self) -> Iterator[int]:
         """Yield each nap. To save events, this ends where the script would only wait for other terms."""
-        yield self._rng.between(0, self._terms.kill_after_ns)
+        yield self._rng.between(0, 4 * self._poll_ns)
         stopped = None
         while (terms := self._terms).groups:
             times = terms.lease_end_ns, terms.silent_at_ns
             if not self._is_due:
-                yield min(terms.stop_at_ns - self._now_ns, terms.kill_after_ns // 4)
+                yield min(terms.stop_at_ns - self._now_ns, self._poll_ns)
             elif self._host.flag is FlagState.DETACHED:
                 return
             elif times != stopped:
@@ -86,11 +91,11 @@ class Keeper:
                 self._host.flag = FlagState.FORBIDDEN
                 yield from self._stop_in_order()
             elif self._now_ns < terms.kill_at_ns:
-                yield terms.kill_at_ns - self._now_ns
+                yield min(terms.kill_at_ns - self._now_ns, self._poll_ns)
             elif self._kill_all():
                 return
             else:
-                yield terms.kill_after_ns // 4
+                yield self._poll_ns
 
     def _kill_all(self) -> bool:
         """Return True if the units were down already."""

@@ -17,7 +17,7 @@ from raftctl.resources.process import HookRunner
 from raftctl.resources.systemd import driver as systemd_driver
 from raftctl.resources.vip.driver import VipDriver
 from raftctl.storage import datadir, wal
-from simulation import emergencies, units, vips
+from simulation import emergencies, freezers, units, vips
 from simulation.scripts import ScriptProcess
 
 # Zeroing 16 MiB segments would dominate the run time. The share reserved for votes is larger because a
@@ -31,6 +31,7 @@ PATCHES: list[tuple[Any, str, Any]] = [
     (VipDriver, "process_type", vips.Process),
     (ResourceManager, "emergency_type", emergencies.File),
     (Probe, "process_type", ScriptProcess),
+    (systemd_driver, "freezer", freezers.Cgroup),
     (systemd_driver, "parse_statuses", units.parse_statuses),
 ]
 

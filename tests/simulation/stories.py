@@ -272,6 +272,8 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "unit file is invalid on HOST": _set("is_unloadable", True, of_unit=True),
     "unit needs N s to stop on HOST": lambda host, ns: setattr(host.unit, "stop_ms", (ns // MS, ns // MS)),
     "a process of the unit cannot be killed on HOST": _set("stop_fault", StopFault.STUCK, of_unit=True),
+    "the unit does no work while it stops on HOST": _set("is_idle", True, of_unit=True),
+    "the unit cannot be frozen on HOST": lambda host: setattr(host.unit.cgroup, "is_read_only", True),
     "the unit has a container on HOST": _set("shape", Shape.CONTAINER, of_unit=True),
     "the unit has jobs on HOST": _set("shape", Shape.JOBS, of_unit=True),
     "ExecStopPost will fail on HOST": _set("cleanup_fails", True, of_unit=True),

@@ -14,6 +14,7 @@ from raftctl.failover.journal import peek_journal
 from raftctl.failover.units import Activity, CleanupState, UnitStatus
 from raftctl.resources.systemd.guards import FlagState, StartFlag
 from simulation.applications import DISK, UNIT
+from simulation.freezers import Cgroup
 
 if TYPE_CHECKING:
     from simulation.hosts import Host
@@ -88,7 +89,7 @@ class Unit:
 
     `record` is the takeover record of its last start. `survived_stop` is True if a stop since then left it
     running. `is_manual` is True if an operator has started it, and raftctl has not taken it over since.
-    `excuse` is why raftctl need not stop this run, or "".
+    `excuse` is why raftctl need not stop this run, or "". If `is_idle`, it does no work while it stops.
     """
 
     def __init__(self, host: Host, name: str) -> None:
@@ -100,7 +101,8 @@ class Unit:
         self.record = 0
         self.is_manual = False
         self.excuse = ""
-        self.is_broken = self.is_unloadable = False
+        self.cgroup = Cgroup(host, self, name)
+        self.is_broken = self.is_unloadable = self.is_idle = False
         self.stop_fault: StopFault | None = None
         self.stop_ms: tuple[int, int] = host.world.profile.stop_ms
         self.shape = Shape(host.world.rng.child("shape").choice(host.world.profile.unit_shapes))
@@ -116,6 +118,8 @@ class Unit:
     @property
     def status(self) -> UnitStatus:
         status = self._status._replace(**_PROPERTIES[self.shape])
+        if status.has_processes or not status.is_down:
+            status = status._replace(cgroup=self.cgroup)
         if self._name == DISK:
             status = status._replace(device="/dev/simulated")
         if self._lost_cleanup:
@@ -153,6 +157,7 @@ class Unit:
             self._queue(self._stop_span_ns(), lambda: self._exit(self._status.active, self._status.result))
         elif "--signal=KILL" in argv and self.is_running and not self.survived_stop:
             self._world.announce(host.name, f"{self._name} is killed")
+            self.cgroup.check_kill()
             self._kill()
         elif "reset-failed" in argv:
             self.reset_failed()
@@ -193,7 +198,7 @@ class Unit:
         self._begin_run()
         self.survived_stop = False
         self._lost_cleanup = None
-        self._is_failure_reported = False
+        self._is_failure_reported = self.cgroup.was_orphaned = False
         self.excuse = ""
         if self.is_broken and self.shape is Shape.CONTAINER:
             self._applications.start(self._host, self._name)
@@ -297,12 +302,14 @@ class Unit:
     def lose_power(self) -> None:
         self._job += 1
         self._status = _INACTIVE
+        self.cgroup.frozen_at = None
         self.survived_stop = self._is_failure_reported = False
         self._lost_cleanup: CleanupState | None = None
         self._host.flag = FlagState.FORBIDDEN
 
     def _exit(self, active: Activity, result: str) -> None:
         self._job += 1
+        self.cgroup.frozen_at = None
         self._applications.stop(self._host, self._name)
         self._set(active=active, phase="", result=result, has_processes=False, main_exited_ns=self._world.now)
 
@@ -310,6 +317,20 @@ class Unit:
         self._status = self._status._replace(**properties)
 
     def _queue(self, span_ns: int, finish: Callable[[], None]) -> None:
-        """Replace the current job."""
+        """Replace the current job. It makes no progress while the unit is frozen."""
         job = self._job = self._job + 1
-        self._world.after(span_ns, lambda: job == self._job and finish())
+        cgroup = self.cgroup
+
+        def running_ns() -> int:
+            return (self._world.now if cgroup.frozen_at is None else cgroup.frozen_at) - cgroup.frozen_ns
+
+        def advance() -> None:
+            if job != self._job:
+                return
+            if cgroup.frozen_at is None and running_ns() >= ends_ns:
+                finish()
+            else:
+                self._world.after(max(ends_ns - running_ns(), 10 * MS), advance)
+
+        ends_ns = running_ns() + span_ns
+        self._world.after(span_ns, advance)

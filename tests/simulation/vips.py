@@ -85,6 +85,7 @@ class Kernels:
         """Replace `raftctl.resources.vip.probe.probe_vips`. Probes and their answers obey partitions."""
         host = loop.supervisor.host
         addresses = [vip.address for vip in vips]
+        is_for_successor = bool(loop.supervisor.report.frozen)  # no takeover relies on its result
 
         def send(left: int) -> None:
             held = [(other, each) for other, each in self.holders if other is not host and each in addresses]
@@ -95,6 +96,8 @@ class Kernels:
                 on_done(objection)
             elif left:
                 loop.after(TAKEOVER_PROBES_NS // TAKEOVER_PROBES, lambda: send(left - 1))
+            elif is_for_successor:
+                on_done("")
             else:
                 self._excused.update(
                     (other, each, self.holders[other, each])

@@ -49,7 +49,7 @@ class Host:
         for action in self.controller.step(model.Now(self.ns, self.lease_ns, 1.0), event):
             if isinstance(action, model.Call):
                 self.calls.append(f"{action.op.value} {action.resource.name}")
-                if action.op not in (Op.KILL, Op.PROCEED):
+                if action.op not in (Op.KILL, Op.PROCEED, Op.FREEZE, Op.THAW):
                     self.pending[action.resource] = action.op
             elif isinstance(action, model.WriteJournal):
                 self.write = action

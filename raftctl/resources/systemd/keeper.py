@@ -109,7 +109,7 @@ while load; do
         echo "<4>the lease has ended, and $SERVICE has not stopped its units; stopping them" &
         [ "$now" -ge "$kill_at" ] || stop_in_order
     elif [ "$now" -lt "$kill_at" ]; then
-        nap $((kill_at - now))
+        nap $((kill_at - now < poll ? kill_at - now : poll))
     elif kill_all; then
         finished=$times
     else

@@ -2,6 +2,8 @@
 
 cluster/takeover.py decides when to probe and what the result means. Only one result is reported to it: that
 all probes were sent and none was answered. In every other case its wait simply continues.
+
+A host with frozen units probes too, to learn of a successor that it cannot hear (P6.4).
 """
 
 from __future__ import annotations
@@ -14,14 +16,17 @@ from typing import Callable
 
 from raftctl import ipc
 from raftctl.config.vips import VirtualAddress
-from raftctl.failover.model import ClusterView
+from raftctl.failover.model import ClusterView, Report
 from raftctl.failover.vip_timing import TAKEOVER_PROBES, TAKEOVER_PROBES_NS
 from raftctl.resources.context import NodeContext
 from raftctl.resources.vip.arp import Neighbors
 from raftctl.resources.vip.interfaces import NoInterfaceError, find_interface
 from raftctl.resources.vip.netlink import RouteSocket, is_running, uses_arp
-from raftctl.util.event_loop import Loop
+from raftctl.util.event_loop import Loop, Timer
 from raftctl.util.fs import reason
+from raftctl.util.quantities import SECOND
+
+_CANNOT_PROBE = "cannot probe"
 
 ProbeVips = Callable[[Loop, Sequence[VirtualAddress], Callable[[str], None]], None]
 
@@ -38,12 +43,12 @@ def why_maybe_in_use(vips: Sequence[VirtualAddress]) -> str:
             wanted = {vip.address: socket.if_indextoname(find_interface(kernel, vip)) for vip in vips}
             for interface in wanted.values():
                 if not (is_running(interface) and uses_arp(interface) and neighbors.is_ethernet(interface)):
-                    return f"cannot probe on {interface}, which has no carrier or does not use ARP"
+                    return f"{_CANNOT_PROBE} on {interface}, which has no carrier or does not use ARP"
             found = neighbors.probe(wanted, TAKEOVER_PROBES_NS / 1e9, TAKEOVER_PROBES)
     except NoInterfaceError as error:
-        return f"cannot probe: {error}"
+        return f"{_CANNOT_PROBE}: {error}"
     except OSError as error:
-        return f"cannot probe: {reason(error)}"
+        return f"{_CANNOT_PROBE}: {reason(error)}"
     return ", ".join(f"{mac} answers for {address}" for address, mac in found.items())
 
 
@@ -80,3 +85,39 @@ class TakeoverProbe:
         self._on_unanswered(vips)
         self._result = asked
         self._context.reports.send(ipc.VipsUnanswered)
+
+
+class SuccessorProbe:
+    """Probes every second while units are frozen, and calls `on_answer`. Runs on the event loop."""
+
+    def __init__(self, context: NodeContext, probe: ProbeVips, on_answer: Callable[[], None]) -> None:
+        self._context = context
+        self._probe = probe
+        self._on_answer = on_answer
+        self._timer = Timer()
+        self._is_wanted = self._is_probing = False
+
+    def follow(self, report: Report) -> None:
+        self._is_wanted = bool(report.frozen and self._context.config.virtual_addresses)
+        self._schedule()
+
+    def close(self) -> None:
+        self._is_wanted = False
+        self._timer.cancel()
+
+    def _schedule(self) -> None:
+        if not self._is_wanted:
+            self._timer.cancel()
+        elif not (self._is_probing or self._timer.is_set):
+            self._timer = self._context.loop.after(SECOND, self._start)
+
+    def _start(self) -> None:
+        self._is_probing = True
+        self._probe(self._context.loop, self._context.config.virtual_addresses, self._finished)
+
+    def _finished(self, objection: str) -> None:
+        self._is_probing = False
+        if self._is_wanted and objection and not objection.startswith(_CANNOT_PROBE):
+            self._context.log.warning("VIP: %s, so another host has taken over", objection)
+            self._on_answer()
+        self._schedule()

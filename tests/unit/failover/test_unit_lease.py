@@ -45,9 +45,9 @@ def test_a_supervisor_that_is_stopping_the_units_keeps_the_keeper_waiting():
     assert 110 * SECOND + renewal_interval_ns(terms, 0) < terms.stop_at_ns
 
 
-@pytest.mark.parametrize(("are_killed", "kill_at_s"), [(False, 115), (True, 121)])
-def test_p6_only_a_kill_postpones_the_deadline(are_killed, kill_at_s):
-    terms = renew(LEASED, 120 * SECOND, 0, UNITS._replace(are_killed=are_killed), {})
+@pytest.mark.parametrize(("are_halted", "kill_at_s"), [(False, 115), (True, 121)])
+def test_p6_only_a_kill_postpones_the_deadline(are_halted, kill_at_s):
+    terms = renew(LEASED, 120 * SECOND, 0, UNITS._replace(are_halted=are_halted), {})
     assert terms.kill_at_ns == kill_at_s * SECOND
 
 

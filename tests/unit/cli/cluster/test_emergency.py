@@ -92,6 +92,30 @@ def test_a_refused_start_changes_nothing(host, leader, resources, yes):
     assert (host.calls, host.running) == ([], ())
 
 
+@pytest.mark.parametrize(
+    ("last", "calls"),
+    [
+        (ResourceSummary(), ["start db", "start web"]),
+        (ResourceSummary(State.STOP_FAILED, stop_error=CauseSummary()), ["stop web", "stop db"]),
+    ],
+)
+def test_frozen_units_finish_their_stop_before_the_start(host, monkeypatch, last, calls):
+    once_declared = [ResourceSummary(State.STOPPING), last]
+
+    def query(options):
+        if not host.running:
+            return StatusReply(
+                StateReply("CANDIDATE"), resources=ResourceSummary(State.STOPPING, frozen=("db",))
+            )
+        assert not (once_declared and host.calls)
+        return StatusReply(StateReply("CANDIDATE"), resources=once_declared.pop(0)) if once_declared else None
+
+    monkeypatch.setattr(emergency, "_query", query)
+    with pytest.raises(RaftctlError) if last.stop_error else contextlib.nullcontext():
+        run("start")
+    assert (host.calls, once_declared) == (calls, [])
+
+
 @pytest.mark.parametrize("state", [ClusterState.LEADS, ClusterState.WOULD_LEAD])
 @pytest.mark.parametrize("member", ["tcp://listed:8089", "tcp://joined:8089"])
 def test_without_a_daemon_a_member_that_knows_a_leader_prevents_the_start(host, tmp_path, member, state):

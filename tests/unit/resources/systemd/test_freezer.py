@@ -1,0 +1,151 @@
+"""The freezer and the unit driver's use of it, on a directory that stands for the cgroup file system."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+from support.fake_systemctl import FakeSystemctl
+
+from raftctl.failover.model import Call, Completed, Kind, MustKill, Op, Resource
+from raftctl.resources.context import NodeContext
+from raftctl.resources.systemd import freezer
+from raftctl.resources.systemd.driver import UnitDriver
+from raftctl.util.event_loop import Loop
+from raftctl.util.quantities import HOUR, SECOND
+
+WEB = Resource(Kind.UNIT, "web.service")
+CGROUP = "/system.slice/web.service"
+
+
+@pytest.fixture
+def cgroup(tmp_path, monkeypatch):
+    """The directory of a unit with one process, which `process` is."""
+    path = tmp_path / CGROUP.lstrip("/")
+    (path / "raftctl-frozen").mkdir(parents=True)
+    for name in ("../cgroup.freeze", "raftctl-frozen/cgroup.freeze", "raftctl-frozen/cgroup.procs"):
+        (path / name).touch()
+    monkeypatch.setattr(freezer, "ROOT", str(tmp_path))
+    with subprocess.Popen(["sleep", "600"]) as process:
+        (path / "cgroup.procs").write_text(f"{process.pid}\n")
+        yield SimpleNamespace(path=path, process=process)
+        process.kill()
+
+
+class Driver:
+    """A driver for WEB, which only SIGKILL stops."""
+
+    def __init__(self, fake):
+        self.fake = fake
+        fake.write(WEB.name, "active")
+        fake.write(f"hangs-{WEB.name}")
+        fake.write(f"more-{WEB.name}", f"ControlGroup={CGROUP}\nTasksCurrent=0\nTimeoutStopUSec=infinity")
+        self.loop = Loop()
+        self.events = []
+        self.lease = SimpleNamespace(left_ns=0)
+        node = SimpleNamespace(services=(), service_name="freezer-test")
+        context = NodeContext(self.loop, logging.getLogger("units"), node)
+        self.driver = UnitDriver(context, self.lease, self.events.append)
+        self.loop.on_signal = lambda number: self.driver.reap()
+        self.loop.catch([signal.SIGCHLD])
+
+    def invoke(self, *ops):
+        for op in ops:
+            getattr(self.driver, op.value)(Call(op, WEB))
+
+    def result(self):
+        def found():
+            return [each for each in self.events if isinstance(each, (Completed, MustKill))]
+
+        timer = self.loop.after(30 * SECOND, lambda: None)
+        self.loop.run(lambda: bool(found()) or not timer.is_set)
+        (event,) = found()
+        self.events.clear()
+        return event
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch, cgroup):
+    fake = FakeSystemctl(tmp_path / "bin")
+    monkeypatch.setenv("PATH", f"{fake.directory}:{os.environ['PATH']}")
+    host = Driver(fake)
+    yield host
+    host.driver.close()
+    host.loop.close()
+
+
+def test_processes_are_frozen_below_the_unit_until_they_are_thawed(cgroup):
+    freezer.freeze(CGROUP)
+    assert freezer.find_frozen(CGROUP) == [cgroup.process.pid]
+    freezer.thaw(CGROUP)
+    assert freezer.find_frozen(CGROUP) == []
+
+
+def test_a_unit_that_has_just_stopped_needs_no_freezing(cgroup):
+    freezer.freeze("/system.slice/gone.service")
+    assert freezer.find_frozen("/system.slice/gone.service") == []
+
+
+def test_p6_a_missing_freezer_is_not_taken_for_a_stopped_unit(cgroup):
+    with pytest.raises(OSError, match="no cgroup v2 freezer"):
+        freezer.freeze("/elsewhere/web.service")
+
+
+def test_p6_a_unit_with_control_groups_of_its_own_is_not_frozen(cgroup):
+    (cgroup.path / "payload").mkdir()
+    with pytest.raises(OSError, match="of its own"):
+        freezer.freeze(CGROUP)
+
+
+def test_the_work_of_a_unit_is_read_from_the_kernel(cgroup):
+    (cgroup.path / "cpu.stat").write_text("usage_usec 1500\nuser_usec 1000\n")
+    (cgroup.path / "cgroup.threads").write_text(f"{os.getpid()}\n")
+    assert (freezer.cpu_ns(CGROUP), freezer.awaits_disk(CGROUP)) == (1_500_000, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lease_ns", [0, HOUR])
+def test_p6_the_driver_thaws_only_under_the_lease(host, lease_ns):
+    host.invoke(Op.STOP, Op.FREEZE)
+    assert host.result() == Completed(WEB, Op.FREEZE)
+    host.lease.left_ns = lease_ns
+    host.invoke(Op.THAW)
+    assert bool(freezer.find_frozen(CGROUP)) is not bool(lease_ns)
+
+
+@pytest.mark.slow
+def test_p6_a_freeze_that_systemd_does_not_confirm_becomes_a_kill(host):
+    host.fake.write("unresponsive")
+    host.invoke(Op.STOP, Op.FREEZE)
+    assert host.result() == MustKill(WEB)
+
+
+@pytest.mark.slow
+def test_a_stop_kills_what_an_earlier_run_has_left_frozen(host):
+    freezer.freeze(CGROUP)
+    host.invoke(Op.STOP)
+    assert host.result().op is Op.STOP
+    assert host.fake.state(WEB.name) == "failed"
+
+
+@pytest.mark.slow
+def test_frozen_processes_are_killed_even_if_systemd_does_not_respond(host, cgroup):
+    host.invoke(Op.STOP, Op.FREEZE)
+    host.result()
+    host.fake.write("unresponsive")
+    host.invoke(Op.KILL)
+    host.result()
+    assert cgroup.process.wait(30) == -signal.SIGKILL
+
+
+@pytest.mark.slow
+def test_an_emergency_start_thaws_what_a_dead_supervisor_has_left_frozen(host):
+    freezer.freeze(CGROUP)
+    host.lease.left_ns = HOUR
+    host.invoke(Op.START)
+    assert host.result() == Completed(WEB, Op.START)
+    assert freezer.find_frozen(CGROUP) == []
