@@ -6,6 +6,10 @@ A write that this node appended as leader completes when an entry is committed a
 different entry, from a later leader or from this node in a later term. If a leader received a modifying
 request and did not respond, the outcome is unknown.
 
+The leader keeps conditional writes that would fail out of the log, or the N waiters for a lock would write
+N * N / 2 entries. It has one such write per key in flight, and the others wait for its result. One whose
+condition is false is answered as a linearizable read. The store still checks each entry that it applies.
+
 A `RemoteAction` goes to the member that it names rather than to the leader (see server/peer_calls.py).
 """
 
@@ -158,7 +162,8 @@ class ClientRequests:
         self._callers: dict[int, str] = {}  # token of a REMOVE → its sender
         self._switched_over: set[int] = set()  # tokens of removals that caused a switchover
         self._open: dict[int, NodeRequest] = {}
-        self._waiting: dict[int, NodeRequest] = {}  # the leader is unknown or not connected
+        self._waiting: dict[int, NodeRequest] = {}  # for a connection to the leader, or behind `_conditional`
+        self._conditional: dict[int, bytes] = {}  # token → key, of the conditional writes in flight
         # (term, index, token) of the entries that this node appended as leader. Terms only increase, so the
         # deque is sorted.
         self._appended: deque[tuple[int, int, int]] = deque()
@@ -271,11 +276,28 @@ class ClientRequests:
                 if self.conflict and not _is_for_restart_lock(request):
                     refusal = Refusal(RefusalReason.CLUSTER_CONFLICT, detail=self.conflict)
                 elif kind == RequestKind.PROPOSE:
+                    if command_format.is_conditional(request.body) and not self._may_succeed(now, request):
+                        continue
                     refusal = self._quota.admit(self._store, token, request.body)
                 if refusal:
                     self.complete(token, refuse(refusal))
                 else:
                     self._step(now, _INPUTS[kind](request))
+
+    def _may_succeed(self, now: Instant, request: NodeRequest) -> bool:
+        """Return True if a conditional write is to be proposed. Otherwise defer it, or start its read."""
+        _, key, _, if_revision = command_format.decode(request.body)
+        if key in self._conditional.values():
+            self._defer(request)
+        elif self.look_up(key).revision != if_revision:
+            self._step(now, ReadRequested(request.token))
+        else:
+            self._conditional[request.token] = key
+        return request.token in self._conditional
+
+    def _defer(self, request: NodeRequest) -> None:
+        self._leave_batch(request)
+        self._waiting[request.token] = request
 
     def due(self, now: Instant) -> Instant | None:
         """Return when the next tick is needed, or None. Called at the end of each tick."""
@@ -325,8 +347,7 @@ class ClientRequests:
         if request is None:
             return
         if rejected.refusal.code is ErrorCode.NO_LEADER and _may_wait(request):
-            self._leave_batch(request)
-            self._waiting[request.token] = request
+            self._defer(request)
             self._must_retry = self.is_busy = True
         else:
             self.complete(request.token, refuse(rejected.refusal))
@@ -391,7 +412,15 @@ class ClientRequests:
     def read_confirmed(self, token: int) -> None:
         """Answer a confirmed read. The store has applied all that the read must see (dissertation §6.4)."""
         request = self._open.get(token)
-        if request:
+        if request and request.kind == RequestKind.PROPOSE:
+            _, key, _, if_revision = command_format.decode(request.body)
+            revision = self.look_up(key).revision
+            if revision != if_revision:
+                self.complete(token, NodeResponse(ErrorCode.COMPARE_FAILED, revision))
+            else:
+                self._defer(request)
+                self._must_retry = self.is_busy = True
+        elif request:
             self.complete(token, self.look_up(request.body))
 
     def find(self, key: bytes) -> tuple[bytes, int] | None:
@@ -509,6 +538,10 @@ class ClientRequests:
         if batch:
             batch.held.pop(request.token, None)
             batch.in_flight.pop(request.token, None)
+        if request.token in self._conditional:
+            del self._conditional[request.token]
+            if self._waiting:
+                self._must_retry = self.is_busy = True
 
 
 def _check_write(body: bytes) -> None:

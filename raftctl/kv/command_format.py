@@ -54,6 +54,11 @@ def _encode_key(operation: int, key: bytes, if_revision: int | None) -> bytes:
     return _HEAD.pack(operation, _CONDITIONAL) + _REVISION.pack(if_revision) + _KEY_SIZE.pack(len(key)) + key
 
 
+def is_conditional(body: bytes) -> bool:
+    """Return True if the valid command `body` has an `if_revision`. Faster than `decode`."""
+    return body[1] == _CONDITIONAL
+
+
 def decode(body: bytes) -> StoreCommand:
     """Decode a command. Raise `Malformed` if it is invalid."""
     try:
