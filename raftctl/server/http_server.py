@@ -85,6 +85,8 @@ class HttpServer(Servers):
                 sock.settimeout(IO_TIMEOUT_S)  # for the whole reply
                 sock.sendall(reply_to(head, self._route))
                 lingering_close(sock)
+                if not _is_complete(head):
+                    raise ProtocolError(f"request headers exceed {HEAD_LIMIT} bytes")
         except ProtocolError as error:
             self._log_limiter.problem(
                 address[0], str(error), f"closed the HTTP connection from {format_client(address)}: {error}"
@@ -94,12 +96,11 @@ class HttpServer(Servers):
 def read_head(sock: socket.socket, deadline_s: float) -> bytes:
     """Return the request line and headers, including the blank line; b"" if the client closes first.
 
-    `deadline_s` is on the monotonic clock. Raises `ProtocolError` for a slow, oversized or non-HTTP request.
+    They are cut off at `HEAD_LIMIT`. `deadline_s` is on the monotonic clock. Raises `ProtocolError` for a
+    slow or non-HTTP request.
     """
     head = b""
-    while not any(terminator in head for terminator in _HEAD_TERMINATORS):
-        if len(head) >= HEAD_LIMIT:
-            raise ProtocolError(f"request headers exceed {HEAD_LIMIT} bytes")
+    while not _is_complete(head) and len(head) < HEAD_LIMIT:
         if not is_readable(sock, deadline_s):
             raise ProtocolError(f"request timed out after {IO_TIMEOUT_S:g} s")
         data = sock.recv(HEAD_LIMIT - len(head))
@@ -110,6 +111,10 @@ def read_head(sock: socket.socket, deadline_s: float) -> bytes:
             # Do not reply to TLS clients, raftctl peers or port scanners.
             raise ProtocolError("the request is not valid HTTP")
     return head
+
+
+def _is_complete(head: bytes) -> bool:
+    return any(terminator in head for terminator in _HEAD_TERMINATORS)
 
 
 def parse_host(header: str) -> str:
@@ -127,6 +132,8 @@ def reply_to(head: bytes, route: Router) -> bytes:
     """
     request_line, *lines = head.decode("latin-1").replace("\r\n", "\n").partition("\n\n")[0].split("\n")
     request = _REQUEST_LINE.fullmatch(request_line)
+    if len(head) >= HEAD_LIMIT and not _is_complete(head):
+        return _encode_reply(request[1] if request else "GET", _error_page(HTTPStatus(431)))
     if request is None:
         return _encode_reply("GET", _error_page(HTTPStatus.BAD_REQUEST))
     method, target, major_version = request.groups("1")

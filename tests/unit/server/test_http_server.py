@@ -185,15 +185,27 @@ def test_p8_slow_request_has_an_overall_deadline():
     [
         (b"\x16\x03\x01\x02\x00", "not valid HTTP"),
         (b'{"action": "state"}\n', "not valid HTTP"),
-        (b"G" * (HEAD_LIMIT + 1), f"exceed {HEAD_LIMIT} bytes"),
     ],
 )
-def test_p8_non_http_and_oversized_requests_are_rejected(data, error):
+def test_p8_non_http_requests_are_rejected(data, error):
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.send(data)
         with pytest.raises(ProtocolError, match=error):
             read_head(ours, time.monotonic() + TIMEOUT_S)
+
+
+@pytest.mark.parametrize("method", [b"GET", b"HEAD"])
+@pytest.mark.parametrize(
+    "size, status", [(HEAD_LIMIT, b"200"), (HEAD_LIMIT + 1, b"431"), (60 * HEAD_LIMIT, b"431")]
+)
+def test_p8_client_with_oversized_headers_can_send_them_all_and_read_a_431(method, size, status):
+    head = (method + b" /status HTTP/1.1\r\nCookie: ").ljust(size - 4, b"c") + b"\r\n\r\n"
+    with listening() as listener, dial(listener) as sock, sock.makefile("rb") as reader:
+        sock.sendall(head)
+        reply = reader.read()
+    assert reply.split()[1] == status
+    assert reply.endswith(b"\r\n\r\n") == (method == b"HEAD")
 
 
 def test_client_that_disconnects_early_gets_no_reply():
