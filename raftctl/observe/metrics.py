@@ -212,6 +212,7 @@ METRICS = (
         "Size of the keys and values that count toward storeLimit.",
         lambda src: src.status.store_bytes,
     ),
+    Metric("store_keys", "gauge", "Number of keys in the store.", lambda src: src.status.store_keys),
     Metric(
         "store_limit_bytes",
         "gauge",

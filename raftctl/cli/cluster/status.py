@@ -162,7 +162,8 @@ def _notes(status: StatusReply) -> Iterator[_Note]:
     if status.members and status.store_limit:
         used = status.store_bytes
         limit = status.store_limit
-        yield "store", f"{used} bytes of {render_size(limit)} ({100 * used // limit}%)"
+        keys = "" if status.store_keys is None else f", {summary.counted(status.store_keys, 'key')}"
+        yield "store", f"{used} bytes of {render_size(limit)} ({100 * used // limit}%){keys}"
     yield from (("VIP", text) for text in summary.vips(status.members))
     drained = [row.name for row in status.members if row.report and row.report.drained]
     if drained:
