@@ -154,6 +154,15 @@ class ReadRequest(NamedTuple):
     after: str = ""
     stale: bool = False
     stream: bool = False
+    packed: bool = False  # with `stream`: send the values as raw bytes, which JSON would be slow to escape
+
+
+class PackedEntry(NamedTuple):
+    """What the client returns in place of a `KeyValue` if the daemon has sent packed pages."""
+
+    key: str
+    revision: int
+    data: bytes
 
 
 class ReadReply(NamedTuple):

@@ -14,7 +14,7 @@ from raftctl.util.errors import NoSpace, NotAllowed, OutcomeUnknown, RaftctlErro
 
 TYPE_CHECKING = False  # avoids importing `typing`; see util/errors.py
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
     from typing import Any, BinaryIO
 
 
@@ -44,6 +44,20 @@ def write(data: bytes | bytearray) -> None:
 
         silence(1)
         raise OutcomeUnknown(f"cannot write to standard output ({reason(error)})") from None
+
+
+def write_all(parts: Iterable[bytes]) -> None:
+    """Like `write` for the concatenation of `parts`, but without holding it all in memory."""
+    # After freeing this block, glibc reuses the memory of smaller ones instead of mapping it each time; see
+    # M_MMAP_THRESHOLD in mallopt(3). That saves a third of the time for large values.
+    bytes(1 << 24)
+    held = bytearray()
+    for part in parts:
+        held += part
+        if len(held) >= 1 << 16:
+            write(held)
+            held = bytearray()
+    write(held)
 
 
 def read_up_to(stream: BinaryIO, limit: int) -> bytes:
@@ -148,10 +162,15 @@ def escape(text: str, keep: str = "") -> str:
     A line feed becomes `\\n` and a backslash is doubled, so texts stay distinct, and `printf %b` decodes
     them.
     """
-    return "".join(
-        c if c in keep or (c.isprintable() and c != "\\") else c.encode("unicode_escape").decode("ascii")
-        for c in text
-    )
+    # `repr` escapes the same characters, and also the quote that it puts around them.
+    quoted = repr(text)
+    escaped = quoted[1:-1].replace("\\'", "'") if quoted[0] == "'" and "'" in text else quoted[1:-1]
+    if not keep:
+        return escaped
+    escaped = escaped.replace("\\\\", "\0")  # now each backslash starts an escape sequence
+    for character in keep:
+        escaped = escaped.replace(repr(character)[1:-1], character)
+    return escaped.replace("\0", "\\" if "\\" in keep else "\\\\")
 
 
 def is_terminal() -> bool:

@@ -193,8 +193,8 @@ class Client:
 
     def items(self, prefix: str = "") -> list[Item]:
         """Return the items whose keys start with `prefix`, in key order, from a single point in time."""
-        reply = self._call(actions.READ, actions.ReadRequest(prefix=_checked(prefix), stream=True))
-        return list(map(_item, reply.entries))
+        request = actions.ReadRequest(prefix=_checked(prefix), stream=True, packed=True)
+        return list(map(_item, self._call(actions.READ, request).entries))
 
     def put(self, key: str, value: bytes | str, *, if_revision: int | None = None) -> int:
         """Set `key` and return its new revision. A `str` is stored as UTF-8.

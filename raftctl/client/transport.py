@@ -11,9 +11,9 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
-from raftctl.actions import ApiAction, ReplyT, RequestT, Trait, has_trait
+from raftctl.actions import ApiAction, PackedEntry, ReplyT, RequestT, Trait, has_trait
 from raftctl.net import protocol, unix_socket
 from raftctl.net.deadlines import resolve_host, time_left_s
 from raftctl.net.protocol import LineReader, from_reply
@@ -131,22 +131,28 @@ class CommandClient:
         reply = self.request(action.message(request, timeout_ms))
         if not reply.get("ok"):
             raise from_reply(reply)
+        packed = []
         if "stream" in reply:
             field = reply.pop("stream")
             reply.update({field: [], "more": True})
             while reply["more"]:
                 page = self._read_reply(time.monotonic() + self.timeout_s, is_read_only=True)
-                reply[field] += page[field]
+                if "sizes" in page:
+                    values = (b"".join(self.receive(size)) for size in page["sizes"])
+                    packed += list(map(PackedEntry, page["keys"], page["revisions"], values))
+                else:
+                    reply[field] += page[field]
                 reply["more"] = page["more"]
         del reply["ok"]
         try:
-            return codec.decode(action.reply_type, reply, lenient=Trait.REPORT in action.traits)
+            record: Any = codec.decode(action.reply_type, reply, lenient=Trait.REPORT in action.traits)
         except codec.DecodeError as error:
             raise self._no_reply(
                 f"invalid reply: {error}",
                 ConnectFailure.BAD_REPLY,
                 is_read_only=Trait.READ_ONLY in action.traits,
             ) from None
+        return cast(ReplyT, record._replace(entries=tuple(packed)) if packed else record)
 
     def receive(self, size: int) -> Iterator[bytes]:
         """Yield the `size` bytes that follow the last reply, in chunks. The timeout applies to each chunk.
@@ -154,7 +160,7 @@ class CommandClient:
         Raises `Unreachable` if the stream ends early or stalls.
         """
         remaining = size
-        chunk = self._lines.contents[:size]
+        chunk = self._lines.take(size)
         while True:
             yield chunk
             remaining -= len(chunk)
@@ -162,17 +168,18 @@ class CommandClient:
                 return
             try:
                 self._connected.settimeout(self.timeout_s)
-                chunk = self._connected.recv(min(remaining, 1 << 18))
+                chunk = self._connected.recv(min(max(remaining, 1 << 16), 1 << 18))
+                if not chunk:
+                    raise ConnectionAbortedError(None, "connection closed")
             except OSError as error:
+                self.close()
                 raise DaemonUnreachable(
                     f"{self.where}: {_reason(error)} with {remaining} bytes remaining",
                     ConnectFailure.BAD_REPLY,
                 ) from None
-            if not chunk:
-                raise DaemonUnreachable(
-                    f"{self.where}: connection closed with {remaining} bytes remaining",
-                    ConnectFailure.BAD_REPLY,
-                )
+            if len(chunk) > remaining:
+                self._lines.receive(chunk[remaining:])
+                chunk = chunk[:remaining]
 
     def request(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send one JSON object and return the reply object, whether its "ok" is true or false.

@@ -13,13 +13,14 @@ from raftctl.cluster.key_changes import ChangeTracker
 from raftctl.cluster.requests import ClientRequests
 from raftctl.cluster.snapshot_schedule import LOG_BYTES, SnapshotSchedule
 from raftctl.kv.command_format import decode
+from raftctl.kv.key_index import KeyIndex
 from raftctl.kv.snapshot_format import Contents, Image, Loader
 from raftctl.kv.state_machine import Store
 from raftctl.raft.core import Core
 from raftctl.raft.inputs import Ready
 from raftctl.raft.log import ENTRY_COST
 from raftctl.raft.messages import COMMAND, COMPARISON, Chunk, Entry, SnapshotMark
-from raftctl.util.errors import InvariantError, require
+from raftctl.util.errors import InvariantError, not_none, require
 from raftctl.util.instants import Instant
 
 
@@ -60,7 +61,7 @@ class Applier:
         A malformed snapshot must not reach the disk, because every start would fail to load it.
         """
         if chunk.offset == 0:
-            self._loader = Loader()
+            self._loader = Loader(KeyIndex())
             self._loading = chunk.mark
         if self._loader is None or self._loading != chunk.mark:
             raise InvariantError(f"snapshot chunk out of order: {chunk.mark.position}, offset {chunk.offset}")
@@ -126,7 +127,7 @@ class Applier:
             "installed snapshot was not loaded",
             mark.position,
         )
-        self.store = Store(self._loaded)
+        self.store = Store(self._loaded, not_none(self._loader).index)
         self.applied_term = mark.position.term
         self.applied = mark.position.index
         self._loader = self._loading = self._loaded = None

@@ -69,15 +69,19 @@ class ChangeTracker:
             for notify in self._subscribers.pop(keys):
                 notify()
 
-    def ages(self, now: Instant, keys: KeyRange) -> Ages:
+    def ages(self, now: Instant, keys: KeyRange, present: list[bytes]) -> Ages:
         """Return lower bounds on the time since raftctl's own keys in `keys` were written.
 
         They count from when this node applied the write, started or installed a snapshot, on the slower clock
-        (P2.5). Elections do not affect them.
+        (P2.5). Elections do not affect them. `present` includes all of `keys` that exist.
         """
 
         def since_ms(start: Instant) -> int:
             return max(min(now.boot - start.boot, now.raw - start.raw), 0) // MILLISECOND
 
-        written = {key.decode(): since_ms(at) for key, at in self._applied_at.items() if keys.contains(key)}
+        applied_at = self._applied_at
+        candidates = (
+            applied_at if len(applied_at) < len(present) else filter(applied_at.__contains__, present)
+        )
+        written = {key.decode(): since_ms(applied_at[key]) for key in candidates if keys.contains(key)}
         return Ages(written, since_ms(self._loaded_at or now))

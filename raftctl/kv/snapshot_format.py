@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from raftctl.kv.format_level import FIRST_LEVEL, require_known
+from raftctl.kv.key_index import KeyIndex
 from raftctl.kv.rules import KEY_LIMIT, VALUE_LIMIT, is_text
 from raftctl.kv.takeover_record import Pause, Record, decode_state, encode_state
 from raftctl.util.errors import Malformed
@@ -88,7 +89,9 @@ class Image:
 class Loader:
     """An incremental snapshot decoder. It cannot be used again after raising `Malformed`."""
 
-    def __init__(self) -> None:
+    def __init__(self, index: KeyIndex | None = None) -> None:
+        """Each key is also added to `index`, which spares the caller one long sort at the end."""
+        self.index = index
         self._rest = b""
         # None until the header has been read.
         self._found: Contents | None = None
@@ -129,6 +132,8 @@ class Loader:
         self._revision = revision
         found.items[key] = (value, revision)
         self._bytes += len(key) + len(value)
+        if self.index:
+            self.index.add(key)
 
     def _take_header(self, record: bytes) -> None:
         require_known(record[0] if record else 0)

@@ -11,10 +11,14 @@ from typing import NamedTuple
 from raftctl.kv import takeover_record
 from raftctl.kv.command_format import PUT, decode
 from raftctl.kv.format_level import decode_level
-from raftctl.kv.rules import is_own_key
+from raftctl.kv.key_index import KeyIndex
+from raftctl.kv.rules import OWN_PREFIX, is_own_key
 from raftctl.kv.snapshot_format import Contents, Image
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import require
+
+# Looking up one key takes as long as this many take in a copy of the whole dictionary.
+_LOOKUP_COST = 25
 
 
 class ApplyResult(NamedTuple):
@@ -32,14 +36,15 @@ class ApplyResult(NamedTuple):
 class Store:
     """The store as of entry `applied`. A key's revision is the index of the entry that last changed it."""
 
-    def __init__(self, contents: Contents | None = None) -> None:
-        """Start empty, or take ownership of `contents`. Takes 15 ms per 100,000 keys."""
+    def __init__(self, contents: Contents | None = None, index: KeyIndex | None = None) -> None:
+        """Start empty, or take ownership of `contents`. Without its `index`, takes 1 s per million keys."""
         # `snapshot_format.py` relies on the items being in revision order, so a changed key moves to the end.
         (self._items, self.applied, self.bytes, self.takeover, self.level, self.pause) = contents or Contents(
             {}, 0, 0
         )
+        self._index = index or KeyIndex(self._items)
         # The part of `bytes` that raftctl's own keys and their values take.
-        self.own_bytes = sum(len(key) + len(self._items[key][0]) for key in filter(is_own_key, self._items))
+        self.own_bytes = sum(len(key) + len(self._items[key][0]) for key in self.keys(OWN_PREFIX.encode()))
 
     @property
     def count(self) -> int:
@@ -66,6 +71,10 @@ class Store:
         if operation == PUT:
             self._items[key] = value, index
             self._count(key, len(key) + len(value))
+            if old_value is None:
+                self._index.add(key)
+        else:
+            self._index.remove(key)
         return ApplyResult(True, index, None)
 
     def _count(self, key: bytes, growth: int) -> None:
@@ -99,9 +108,15 @@ class Store:
         """
         return self._items.get(key)
 
-    def keys(self) -> list[bytes]:
-        """Return all keys, unsorted. Takes 1 ms per 100,000 keys."""
-        return list(self._items)
+    def keys(self, prefix: bytes, after: bytes = b"", limit: int | None = None) -> list[bytes]:
+        """Call `KeyIndex.find`. Takes 2 ms per 100,000 keys that it returns."""
+        return self._index.find(prefix, after, limit)
+
+    def select(self, keys: list[bytes]) -> dict[bytes, tuple[bytes, int]]:
+        """Return a copy of at least those of `keys` that exist. Takes no longer than `items`."""
+        if len(keys) * _LOOKUP_COST > len(self._items):
+            return self.items()
+        return {key: found for key, found in zip(keys, map(self._items.get, keys)) if found}
 
     def items(self) -> dict[bytes, tuple[bytes, int]]:
         """Return a copy of the map from key to (value, revision). Takes 2 ms per 100,000 keys."""

@@ -57,6 +57,12 @@ class LineReader:
         self._scanned = 0
         return line
 
+    def take(self, size: int) -> bytes:
+        """Remove and return up to `size` buffered bytes, which are not a line."""
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return data
+
     @property
     def buffered(self) -> int:
         """The number of buffered bytes."""

@@ -8,8 +8,6 @@ single-key reads and writes itself (`inbox.py`).
 from __future__ import annotations
 
 import base64
-import heapq
-import itertools
 import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, NamedTuple, Optional, TypeVar, Union
@@ -76,8 +74,6 @@ _Found = TypeVar("_Found")
 MAX_PAGE_KEYS = 1000
 # A `read` page ends with the entry that reaches this size. JSON encoding can expand it sixfold.
 _PAGE_BYTES = 512 * 1024
-# How many keys are sorted at once. A sort holds the GIL, so a long one would delay heartbeats.
-_SORT_RUN = 10_000
 # How long `history` waits for the newest entries to be flushed, since the disk may hang.
 _FLUSH_S = 1.0
 # The interval between checks of whether this node has caught up with the leader.
@@ -311,8 +307,9 @@ class CommandHandlers:
         self._handle.check_initialized(allow_removed=is_stale)
         prefix = _utf8(request.prefix, "prefix")
         after = _utf8(request.after, "after")
-        copy = self._look_up(Store.keys, timeout_s, is_stale=is_stale)
-        items = ((to_json(key.decode("utf-8")), 0) for key in _in_order(copy, prefix, after))
+        limit = None if is_streamed else MAX_PAGE_KEYS + 1
+        found = self._look_up(lambda store: store.keys(prefix, after, limit), timeout_s, is_stale=is_stale)
+        items = ((to_json(key.decode("utf-8")), 0) for key in found)
         return _paged_reply("keys", items, self._undecided(prefix, after) if is_stale else {}, is_streamed)
 
     def _read(self, request: ReadRequest, timeout_s: float, caller: Caller) -> str | Stream:
@@ -323,9 +320,18 @@ class CommandHandlers:
         prefix = _utf8(request.prefix, "prefix")
         after = _utf8(request.after, "after")
         wanted = None if request.keys is None else _key_set(request.keys)
-        copy = self._look_up(_copy_keys(wanted), timeout_s, is_stale=is_stale)
-        found = _in_order(copy if wanted is None else filter(copy.__contains__, wanted), prefix, after)
+        named = None if wanted is None else _in_order(wanted, prefix, after)
+        limit = None if is_streamed else MAX_PAGE_KEYS + 1
+
+        def pick(store: Store) -> tuple[list[bytes], dict[bytes, tuple[bytes, int]]]:
+            keys = store.keys(prefix, after, limit) if named is None else named
+            return keys, store.select(keys)
+
+        keys, copy = self._look_up(pick, timeout_s, is_stale=is_stale)
+        found = keys if named is None else [key for key in named if key in copy]
         undecided = self._undecided(prefix, after, wanted) if is_stale else {}
+        if is_streamed and request.packed:
+            return Stream({"stream": "entries", **undecided}, _packed_pages(found, copy))
         return _paged_reply("entries", _entries(found, copy), undecided, is_streamed)
 
     def _watch(self, request: WatchRequest, timeout_s: float, caller: Caller) -> str | Stream:
@@ -338,7 +344,7 @@ class CommandHandlers:
         # Catch up with the leader first. The local store then never goes back.
         self._look_up(lambda store: True, timeout_s, is_stale=False)
         version, items, ages = self.watches.wait(keys, request, caller, timeout_s)
-        found = _in_order(items if version != request.version else (), b"", b"")
+        found = items if version != request.version else ()
         head = {"version": version, "agesMs": ages.written_ms, "unchangedMs": ages.unchanged_ms}
         return _paged_reply("entries", _entries(found, items), head, is_streamed=True)
 
@@ -413,11 +419,9 @@ class CommandHandlers:
         return self._pending.key_request(RequestKind.PROPOSE, body, request.key, _format_revision, timeout_s)
 
 
-def _in_order(keys: Iterable[bytes], prefix: bytes, after: bytes) -> Iterator[bytes]:
+def _in_order(keys: Iterable[bytes], prefix: bytes, after: bytes) -> list[bytes]:
     """Return the `keys` that start with `prefix` and sort after `after`, in order."""
-    matching = (key for key in keys if key > after and key.startswith(prefix))
-    runs = iter(lambda: sorted(itertools.islice(matching, _SORT_RUN)), [])
-    return heapq.merge(*runs)
+    return sorted(key for key in keys if key > after and key.startswith(prefix))
 
 
 def _entries(keys: Iterable[bytes], items: dict[bytes, tuple[bytes, int]]) -> Iterator[tuple[str, int]]:
@@ -440,6 +444,20 @@ def _pages(name: str, items: Iterable[tuple[str, int]]) -> Iterator[str]:
     yield f'"{name}":[{",".join(page)}],"more":false'
 
 
+def _packed_pages(keys: list[bytes], items: dict[bytes, tuple[bytes, int]]) -> Iterator[bytes]:
+    """Yield at least one page: a line with "keys", "revisions", "sizes" and "more", and then the values."""
+    for start in range(0, len(keys) or 1, MAX_PAGE_KEYS):
+        page = keys[start : start + MAX_PAGE_KEYS]
+        values, revisions = zip(*map(items.__getitem__, page)) if page else ((), ())
+        sizes = list(map(len, values))
+        more = start + len(page) < len(keys)
+        yield rpc.encode(
+            {"keys": list(map(bytes.decode, page)), "revisions": revisions, "sizes": sizes, "more": more}
+        )
+        step = _PAGE_BYTES // max([1, *sizes])
+        yield from (b"".join(values[first : first + step]) for first in range(0, len(page), step))
+
+
 def _paged_reply(
     name: str, items: Iterable[tuple[str, int]], fields: _Object, is_streamed: bool
 ) -> str | Stream:
@@ -455,13 +473,6 @@ def _key_set(keys: Iterable[str]) -> set[bytes]:
     for key in found:
         rules.check_key(key)
     return found
-
-
-def _copy_keys(wanted: set[bytes] | None) -> Callable[[Store], dict[bytes, tuple[bytes, int]]]:
-    """Return a function, to be run in a tick, that copies at least the `wanted` keys (None: all keys)."""
-    if wanted is None or len(wanted) > MAX_PAGE_KEYS:  # a whole copy is faster than many lookups
-        return Store.items
-    return lambda store: {key: found for key, found in zip(wanted, map(store.get, wanted)) if found}
 
 
 def _utf8(text: str, field: str) -> bytes:

@@ -26,10 +26,12 @@ from raftctl.util.instants import Instant
 MAX_WATCHERS = 200
 # How often a waiting request checks whether its client is still there.
 _DISCONNECT_CHECK_S = 1.0
+# A prefix with this many keys is large.
+_LARGE = 100
 
 
 class Observation(NamedTuple):
-    """The watched keys at one instant. `items` maps each key to its value and revision."""
+    """The watched keys at one instant. `items` maps each key, in order, to its value and revision."""
 
     version: str
     items: dict[bytes, tuple[bytes, int]]
@@ -43,7 +45,7 @@ class Watches:
         self._inbox = inbox
         self._handle = handle
         self._lock = threading.Lock()
-        # Prefixes are scanned one at a time, or the scanning threads would starve the node of the GIL.
+        # Large prefixes are read one at a time, or their threads would starve the node of the GIL.
         self._scanning = threading.Lock()
         # A connection keeps its place between requests, so that newcomers cannot displace it.
         self._watchers: list[Caller] = []
@@ -113,31 +115,31 @@ class Watches:
         self, keys: KeyRange, timeout_s: float, notify: Callable[[], None] | None = None
     ) -> Observation:
         """Return the local state of `keys`, and atomically subscribe `notify` to their next change."""
-        if not keys.is_prefix:
-            return self._read(keys, timeout_s, notify)
+        found = self._read(keys, timeout_s, notify, _LARGE)
+        if len(found.items) < _LARGE:
+            return found
         if not self._scanning.acquire(timeout=timeout_s):
             raise TimedOut(f"the node was too busy to respond within {timeout_s:g} s; try again")
         try:
-            return self._read(keys, timeout_s, notify)
+            return self._read(keys, timeout_s, notify, None)
         finally:
             self._scanning.release()
 
-    def _read(self, keys: KeyRange, timeout_s: float, notify: Callable[[], None] | None) -> Observation:
-        def read(node: Node, now: Instant) -> Observation:
+    def _read(
+        self, keys: KeyRange, timeout_s: float, notify: Callable[[], None] | None, limit: int | None
+    ) -> Observation:
+        def read(node: Node, now: Instant) -> tuple[Observation, list[bytes]]:
             store = node.applier.store
             changes = node.applier.changes
             if notify:
                 changes.unsubscribe(keys, notify)
                 changes.subscribe(keys, notify)
-            if keys.is_prefix:
-                return Observation(node.cluster_id, store.items(), changes.ages(now, keys))
-            found = store.get(keys.key)
-            return Observation(node.cluster_id, {keys.key: found} if found else {}, changes.ages(now, keys))
+            found = store.keys(keys.key, limit=limit) if keys.is_prefix else [keys.key]
+            return Observation(node.cluster_id, store.select(found), changes.ages(now, keys, found)), found
 
-        cluster_id, items, ages = self._handle.call(read, timeout_s)
-        # Filter here, because a large store would delay heartbeats if it were scanned in the tick.
-        prefix = keys.key
-        items = {key: items[key] for key in items if key.startswith(prefix)}
+        (cluster_id, copy, ages), found = self._handle.call(read, timeout_s)
+        # Filter here, because a large prefix would delay heartbeats if that were done in the tick.
+        items = {key: copy[key] for key in found if key in copy}
         # A write raises the newest revision, a deletion lowers the count, and a restore changes the cluster.
         newest = max((revision for _, revision in items.values()), default=0)
         return Observation(f"{cluster_id}:{len(items)}:{newest}", items, ages)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 BENCH = Path(__file__).resolve().parents[1] / "bench"
-COMMANDS = ("coldstart", "failover", "growth", "idle", "lock", "peers", "startup", "write")
+COMMANDS = ("coldstart", "failover", "growth", "idle", "lock", "peers", "startup", "store", "write")
 MODULES = (
     "bare.py",
     "common.py",
@@ -387,6 +387,12 @@ def test_idle_compares_nodes_with_a_check_and_without(tmp_path):
         (system, role) for system in ("raftctl", "raftctl with a check") for role in ("leader", "follower")
     }
     assert report["missing"] and report["elections"] == 0
+
+
+def test_store_has_a_figure_in_each_row():
+    rows = _report("store")["versions"]["this"]
+    assert all(value > 0 for value in rows.values())
+    assert rows["2 waiters for a lock: log entries"] == 4
 
 
 def test_growth_has_a_row_for_each_size():

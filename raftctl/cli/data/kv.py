@@ -6,6 +6,8 @@ If the configuration file has several nodes, any of them will do, since nodes fo
 from __future__ import annotations
 
 import argparse
+import codecs
+import contextlib
 import json
 import os
 import sys
@@ -69,6 +71,7 @@ def _get_several(options: argparse.Namespace) -> int:
         _common_prefix(wanted) if by_prefix else "",
         stale=options.stale,
         stream=True,
+        packed=not options.json,
     )
     _check_separator(options)
     reply = client.find_any(options).call(actions.READ, request, options.timeout)
@@ -80,20 +83,22 @@ def _get_several(options: argparse.Namespace) -> int:
     if options.json:
         output.show_json({"entries": [without_nulls(entry) for entry in found]})
     elif options.null:
-        output.write(b"".join(entry.key.encode() + b"\0" + entry.data + b"\0" for entry in found))
+        output.write_all(b"%b\0%b\0" % (entry.key.encode(), entry.data) for entry in found)
     elif found:
-        output.line("\n".join(f"{output.escape(entry.key)}\t{_on_one_line(entry.data)}" for entry in found))
+        output.write_all(
+            b"%b\t%b\n" % (_on_one_line(entry.key.encode()), _on_one_line(entry.data)) for entry in found
+        )
     if missing:
         raise RaftctlError("no such key " + ", ".join(f'"{key}"' for key in missing))
     return NO_LEADER if undecided and not options.prefix else DONE
 
 
-def _on_one_line(value: bytes) -> str:
+def _on_one_line(value: bytes) -> bytes:
     """Return `value` escaped by `output.escape`; if it is not UTF-8, each non-ASCII byte appears as \\xff."""
-    try:
-        return output.escape(value.decode())
-    except UnicodeDecodeError:
-        return "".join(output.escape(chr(byte)) if byte < 128 else f"\\x{byte:02x}" for byte in value)
+    if not value.isascii():
+        with contextlib.suppress(UnicodeDecodeError):
+            return output.escape(value.decode()).encode()
+    return codecs.unicode_escape_encode(value.decode("latin-1"))[0]
 
 
 def _check_separator(options: argparse.Namespace) -> None:

@@ -18,7 +18,7 @@ START = Instant(100 * SECOND, 50 * SECOND)
 
 
 def age_ms(tracker, now):
-    ages = tracker.ages(now, KEYS)
+    ages = tracker.ages(now, KEYS, [KEYS.key])
     return ages.written_ms.get(KEY, ages.unchanged_ms)
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import threading
 from types import SimpleNamespace
 
 import pytest
+from support.rpc_server import serving
 
-from raftctl.actions import ACTIONS
+from raftctl.actions import ACTIONS, READ, PackedEntry, ReadRequest
+from raftctl.client import CommandClient
 from raftctl.cluster.requests import NodeResponse, RequestKind, refuse
 from raftctl.failover.history_entry import HistoryEvent
 from raftctl.kv import rules
@@ -440,14 +443,13 @@ def test_largest_read_page_is_within_the_reply_limit():
     """Control characters take six bytes each."""
     store = Lagging()
     value = b"\x01" * rules.VALUE_LIMIT
-    store.store._items.update({b"%d" % number: (value, 1) for number in range(9)})
+    store.store = Store(Contents({b"%d" % number: (value, 1) for number in range(9)}, 7, 0))
     reply = json.dumps(store.reply({"action": "read"}))
     assert api._PAGE_BYTES * 6 < len(reply) < protocol.REPLY_LIMIT
 
 
 @pytest.mark.parametrize("action, name", [("keys", "keys"), ("read", "entries")])
-def test_all_streamed_pages_come_from_one_copy_of_the_store(monkeypatch, action, name):
-    monkeypatch.setattr(api, "_SORT_RUN", 700)
+def test_all_streamed_pages_come_from_one_copy_of_the_store(action, name):
     keys = [str(number) for number in range(2500)]
     node = Lagging(keys=[key.encode() for key in keys])
     stream = node.reply({"action": action, "stream": True, "stale": True})
@@ -456,6 +458,36 @@ def test_all_streamed_pages_come_from_one_copy_of_the_store(monkeypatch, action,
     assert stream.head == {"stream": name, "undecided": ["a0", "x1"]}
     assert [page["more"] for page in pages] == [True, True, False]
     assert [one if action == "keys" else one["key"] for page in pages for one in page[name]] == sorted(keys)
+
+
+@pytest.mark.parametrize("action", ["keys", "read"])
+@pytest.mark.parametrize("request_object", [{"prefix": "777", "stream": True}, {"after": "5"}])
+def test_a_small_prefix_or_one_page_does_not_copy_the_store(monkeypatch, action, request_object):
+    monkeypatch.setattr(api, "MAX_PAGE_KEYS", 4)
+    monkeypatch.setattr(Store, "items", lambda store: pytest.fail("the store was copied"))
+    assert Lagging(keys=[b"%d" % number for number in range(1000)]).reply(
+        {"action": action, **request_object}
+    )
+
+
+@pytest.mark.parametrize("count", [0, 3, 7])
+def test_packed_pages_give_the_client_the_same_entries(monkeypatch, count):
+    monkeypatch.setattr(api, "MAX_PAGE_KEYS", 3)
+    values = [b"", b"\n", b"\xff\0", b'{"more":true}\n', *[b"\x01" * rules.VALUE_LIMIT] * 3][:count]
+    items = {f"\u00e4\n{number}".encode(): (value, number + 1) for number, value in enumerate(values)}
+    node = Lagging()
+    node.store = Store(Contents(items, 7, 0))
+
+    def handle(request, caller, may_wait):
+        return node.reply(request) if may_wait else None
+
+    handle.release = threading.Event()
+    server = serving(node=handle)
+    with server as listener, CommandClient([("tcp", "127.0.0.1", listener.port)]) as client:
+        for is_packed in (True, False):
+            entries = client.call(READ, ReadRequest(stream=True, packed=is_packed)).entries
+            assert [(one.key.encode(), (one.data, one.revision)) for one in entries] == list(items.items())
+            assert all(isinstance(one, PackedEntry) == is_packed for one in entries)
 
 
 def test_a_read_may_name_more_keys_than_a_page_has():

@@ -12,6 +12,9 @@ from support.fake_network import DEADLINE_S
 
 from raftctl.actions import TOO_MANY_WATCHERS, WatchRequest
 from raftctl.cluster.key_changes import ChangeTracker, KeyRange
+from raftctl.kv.command_format import encode_put
+from raftctl.kv.snapshot_format import Contents
+from raftctl.kv.state_machine import Store
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import CommandError
 from raftctl.server import watches
@@ -28,7 +31,7 @@ class InlineNode:
     cluster_id = "cluster"
 
     def __init__(self):
-        self.store = {}
+        self.store = Store()
         self.changes = ChangeTracker()
         self.after_read = None
         self.reads = 0
@@ -48,7 +51,7 @@ class InlineNode:
         return result
 
     def put(self, key):
-        self.store[key] = b"value", 1
+        self.store.apply(self.store.applied + 1, encode_put(key, b"value"))
         self.changes.changed.append(key)
         self.changes.flush(clock.now(), self.store)
 
@@ -79,7 +82,7 @@ def test_a_write_between_the_read_and_the_wait_is_not_missed(node):
 
 def test_an_installed_snapshot_wakes_the_watcher(node):
     def install():
-        node.store = {b"k": (b"installed", 7)}
+        node.store = Store(Contents({b"k": (b"installed", 7)}, 7, 10))
         node.changes.reset(clock.now())
 
     assert node.wait(install).items == {b"k": (b"installed", 7)}
@@ -119,14 +122,23 @@ def test_a_connection_keeps_one_place_until_it_is_closed(node):
     admit(threading.Event())
 
 
-def test_prefixes_are_scanned_one_at_a_time_without_delaying_single_keys(node):
+def test_a_small_prefix_does_not_copy_the_store(node, monkeypatch):
+    for number in range(100):
+        node.put(b"%d" % number)
+    monkeypatch.setattr(Store, "items", lambda store: pytest.fail("the store was copied"))
+    assert list(node.watches.observe(KeyRange(b"77", is_prefix=True), 1).items) == [b"77"]
+
+
+def test_large_prefixes_are_read_one_at_a_time_without_delaying_small_ones(node):
     prefix = KeyRange(b"", is_prefix=True)
+    for number in range(2 * watches._LARGE):
+        node.put(b"%d" % number)
 
     def during_the_scan():
-        node.watches.observe(KEY, 0.01)
+        node.watches.observe(KeyRange(b"77", is_prefix=True), 0.01)
         with pytest.raises(TimedOut):
             node.watches.observe(prefix, 0.01)
 
-    node.after_read = during_the_scan
-    node.watches.observe(prefix, 0.01)
-    node.watches.observe(prefix, 0.01)
+    node.after_read = lambda: setattr(node, "after_read", during_the_scan)
+    for _ in range(2):
+        assert len(node.watches.observe(prefix, 0.01).items) == 2 * watches._LARGE
