@@ -43,6 +43,8 @@ STALLED_S = 2.0
 
 # Open connections per listener.
 CAP = 256
+# A command listener's further places, for clients that arrive when those are taken.
+SPARE = 64
 # Closing many connections at once wakes all their threads, which then compete for the GIL. With 256, one
 # iteration of the node loop took 110 ms.
 MAX_UNAUTHENTICATED = 64
@@ -79,10 +81,22 @@ class OpenConnections:
     A connection is unauthenticated until `trust` is called. At the limit, a new connection evicts an
     unauthenticated one, never a trusted one. `is_known(sock)` trusts a client by its kernel credentials; it
     runs on the accepting thread and must not block.
+
+    A listener may have `spare` places beyond `cap`, so that idle clients cannot lock out a new one. A trusted
+    connection in a spare place is evicted too, but only between requests. `dismiss(sock)` tells it so.
     """
 
-    def __init__(self, cap: int = CAP, is_known: IsKnown = _never_known) -> None:
-        self._cap = cap
+    def __init__(
+        self,
+        cap: int = CAP,
+        is_known: IsKnown = _never_known,
+        spare: int = 0,
+        dismiss: Callable[[socket.socket], None] = lambda sock: None,
+    ) -> None:
+        self._keep_limit = cap
+        self._cap = cap + spare
+        self._dismiss = dismiss
+        self._log_limiter = LogLimiter(_log)
         self._is_known = is_known
         self._changed = threading.Condition()
         self._open: dict[socket.socket, None] = {}
@@ -90,6 +104,10 @@ class OpenConnections:
         self._unauthenticated: dict[socket.socket, int | str] = {}
         # Maps each trusted connection to whether its client has authenticated.
         self._trusted: dict[socket.socket, bool] = {}
+        # Maps each connection with a permanent place to the name of its client.
+        self._kept: dict[socket.socket, str] = {}
+        # Maps each connection in a spare place to whether it is idle, least recently used first.
+        self._spare: dict[socket.socket, bool] = {}
 
     def __len__(self) -> int:
         return len(self._open)
@@ -102,7 +120,7 @@ class OpenConnections:
         is_known = self._is_known(sock)
         source = _source(sock)
         with self._changed:
-            is_full = len(self._open) >= self._cap or (
+            is_full = (len(self._open) >= self._cap and not self._evict_spare()) or (
                 len(self._unauthenticated) >= MAX_UNAUTHENTICATED and not is_known
             )
             if is_full and not self.evict():
@@ -129,6 +147,38 @@ class OpenConnections:
                 del self._unauthenticated[sock]
                 self._trusted[sock] = is_authenticated
 
+    def keep(self, sock: socket.socket, client: str) -> bool:
+        """Give a trusted, busy connection a permanent place, or else a spare one and return False."""
+        with self._changed:
+            self._spare.pop(sock, None)
+            if len(self._kept) < self._keep_limit:
+                self._kept[sock] = client
+                return True
+            self._spare[sock] = False
+            ((top, count),) = collections.Counter(self._kept.values()).most_common(1)
+        line = f"too many command connections, so new ones may be closed when idle; {top} has {count}"
+        self._log_limiter.problem("", "cap", line)
+        return False
+
+    def rest(self, sock: socket.socket) -> None:
+        """Mark a connection as idle until the next `keep`."""
+        with self._changed:
+            if self._spare.pop(sock, None) is not None:
+                self._spare[sock] = True
+
+    def spare_in_use(self) -> int:
+        """Return the number of requests in progress in spare places."""
+        with self._changed:
+            return list(self._spare.values()).count(False)
+
+    def _evict_spare(self) -> bool:
+        sock = next((sock for sock, is_idle in self._spare.items() if is_idle), None)
+        if sock:
+            del self._spare[sock]
+            self._dismiss(sock)
+            shutdown(sock, socket.SHUT_RDWR)
+        return sock is not None
+
     def is_authenticated(self, sock: socket.socket) -> bool:
         """Return True if the client authenticated with TLS or with unix credentials."""
         with self._changed:
@@ -136,9 +186,8 @@ class OpenConnections:
 
     def remove(self, sock: socket.socket) -> None:
         with self._changed:
-            self._trusted.pop(sock, None)
-            self._unauthenticated.pop(sock, None)
-            self._open.pop(sock, None)
+            for table in (self._trusted, self._unauthenticated, self._kept, self._spare, self._open):
+                table.pop(sock, None)
             self._changed.notify_all()
 
     def evict(self) -> bool:
@@ -493,8 +542,9 @@ class Servers:
         refuse: Callable[[socket.socket], None],
         cap: int = CAP,
         is_known: IsKnown = _never_known,
+        spare: int = 0,
     ) -> None:
-        self.connections = OpenConnections(cap, is_known)
+        self.connections = OpenConnections(cap, is_known, spare, refuse)
         self._make_server: Callable[[socket.socket], Server] = lambda sock: Server(
             sock, self.connections, serve, refuse
         )

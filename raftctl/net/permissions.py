@@ -34,6 +34,7 @@ class Caller(NamedTuple):
 
     `is_disconnected()` lets a long-running action notice that the client is gone. `is_local` is True for a
     client on this host. `is_privileged` is True for root and the daemon's user, who can read its files.
+    `crowd()` is 0, unless the connection has a spare place; then it counts the requests in all such places.
     """
 
     can_write: bool
@@ -42,6 +43,7 @@ class Caller(NamedTuple):
     is_disconnected: Callable[[], bool] = _never_disconnected
     is_local: bool = False
     is_privileged: bool = False
+    crowd: Callable[[], int] = int  # returns 0
 
 
 def unix_caller(sock: socket.socket) -> Caller:

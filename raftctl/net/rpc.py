@@ -28,6 +28,7 @@ from typing import Any, Callable, NamedTuple, Union
 from raftctl.net import permissions, sockets
 from raftctl.net.acceptor import (
     CAP,
+    SPARE,
     OpenConnections,
     PartialMessage,
     PartialMessages,
@@ -136,6 +137,7 @@ class CommandServer:
         self.handler = handler
         self._unix = unix
         self._log_limiter = LogLimiter(_log)
+        spare = cap * SPARE // CAP
         self._partial_messages = partial_messages or PartialMessages()
         self.port: int | None = None
         bound = []
@@ -145,7 +147,7 @@ class CommandServer:
         # "insecure" does not grant write access on a port that other hosts can reach.
         self._is_open = not has_secret and all(map(sockets.is_loopback, bound))
         try:
-            self._listeners = [Servers(bound, self._serve_tcp, self._refuse, cap)]
+            self._listeners = [Servers(bound, self._serve_tcp, self._refuse, cap, spare=spare)]
             if unix:
                 # The unix socket has its own connection limit, so TCP clients can't lock root out.
                 self._listeners.append(
@@ -155,6 +157,7 @@ class CommandServer:
                         self._refuse,
                         cap,
                         permissions.is_known,
+                        spare,
                     )
                 )
         except RaftctlError:
@@ -263,10 +266,14 @@ class Connection:
         self.sock = sock
         self._handler = server.handler
         self._dispatcher = server.dispatcher
-        self._caller = caller._replace(is_disconnected=lambda: is_closed(sock))
+        self._caller = caller._replace(
+            is_disconnected=lambda: is_closed(sock),
+            crowd=lambda: connections.spare_in_use() if self._is_evictable else 0,
+        )
         self._connections = connections
         self._partial = partial
         self._is_evictable = True
+        self._is_trusted = False
         self._lines = LineReader(LINE_LIMIT if caller.can_write else PUBLIC_LINE_LIMIT)
         self._has_request = self._is_closing = False
         # Carries the result of `Dispatcher.park` to the connection's thread.
@@ -300,6 +307,8 @@ class Connection:
             elif self._lines.at_eof:
                 return
             else:
+                if self._is_evictable:
+                    self._connections.rest(self.sock)
                 self._partial.count(self._lines.buffered)
                 deadline_s = self._receive(deadline_s)
 
@@ -331,8 +340,10 @@ class Connection:
     def _handle_line(self, line: bytes) -> None:
         """Handle the request in `line`, and wait until its reply has been sent."""
         self._has_request = True
+        if self._is_evictable and self._is_trusted:
+            self._trust()
         if self._caller.is_disconnected():
-            # This happens after the daemon was frozen, for example.
+            # This happens after the daemon was frozen, or if the connection has just been evicted.
             raise ConnectionError("the client disconnected before its request was read")
         try:
             request = parse_object(line)
@@ -415,7 +426,7 @@ class Connection:
             raise CommandError(ErrorCode.BAD_REQUEST, '"action" is missing or not a string')
         if not isinstance(request.get("id", ""), (str, int)):
             raise CommandError(ErrorCode.BAD_REQUEST, '"id" must be a string or an integer')
-        if self._is_evictable:
+        if not self._is_trusted:
             # The request may take minutes, and its client must not be evicted meanwhile.
             self._trust()
         return self._handler(request, self._caller, may_wait)
@@ -454,12 +465,16 @@ class Connection:
         return encode(reply, self._id_member, members_first=self._members_first)
 
     def _trust(self) -> None:
-        """Exempt a client with write access from eviction."""
+        """Exempt a client with write access from eviction: for good, or in a spare place until it is idle."""
         if self._is_evictable and self._caller.can_write:
             # Clients of an open port have write access without being authenticated.
             self._partial.is_authenticated = self._caller.transport == "unix"
             self._connections.trust(self.sock, is_authenticated=self._partial.is_authenticated)
-            self._is_evictable = False
+            self._is_trusted = True
+            client = self._caller.who
+            if self._caller.transport == "unix":
+                client = f"process {permissions.peer_credentials(self.sock)[0]} of {client}"
+            self._is_evictable = not self._connections.keep(self.sock, client)
 
 
 class Dispatcher:

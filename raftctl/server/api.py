@@ -15,6 +15,7 @@ from typing import Any, Callable, NamedTuple, Optional, TypeVar, Union
 from raftctl import actions, ipc
 from raftctl.actions import (
     MAX_WATCH_MS,
+    TOO_MANY_WATCHERS,
     ApiAction,
     BackupReply,
     BackupRequest,
@@ -42,6 +43,7 @@ from raftctl.failover.history_entry import HistoryEvent
 from raftctl.kv import command_format, rules
 from raftctl.kv.state_machine import Store
 from raftctl.net import rpc
+from raftctl.net.acceptor import SPARE
 from raftctl.net.permissions import Caller
 from raftctl.net.protocol import (
     DEFAULT_TIMEOUT_MS,
@@ -204,6 +206,8 @@ class CommandHandlers:
             request = codec.decode(action.request_type, message)
         except codec.DecodeError as error:
             raise CommandError(ErrorCode.BAD_REQUEST, str(error)) from None
+        if may_wait and caller.can_write:  # a connection in a spare place is served by its own thread
+            _check_room(action, request, caller.crowd())
         if action.is_audited:
             member = next((message[field] for field in _MEMBER_FIELDS if message.get(field)), "")
             text = f"{name} {self._handle.name(member)}".rstrip()
@@ -417,6 +421,16 @@ class CommandHandlers:
         body = command_format.encode_delete(_key(request.key), _checked_revision(request.if_rev))
         self._handle.check_initialized()
         return self._pending.key_request(RequestKind.PROPOSE, body, request.key, _format_revision, timeout_s)
+
+
+def _check_room(action: ApiAction[Any, Any], request: object, crowd: int) -> None:
+    """Divide the spare places: waits leave room for a lock's renewal, and the store for an operator."""
+    if isinstance(request, WatchRequest) and request.wait_ms and crowd > SPARE // 4:
+        raise CommandError(ErrorCode.BUSY, "too many connections", reason=TOO_MANY_WATCHERS)
+    if (action is actions.WAIT and crowd > SPARE // 2) or (
+        Trait.STORE in action.traits and crowd > SPARE * 3 // 4
+    ):
+        raise CommandError(ErrorCode.BUSY, "too many connections")
 
 
 def _in_order(keys: Iterable[bytes], prefix: bytes, after: bytes) -> list[bytes]:

@@ -17,6 +17,7 @@ from raftctl.client import Item
 from raftctl.config.interpreter import read_interpreter
 from raftctl.kv.records import parse_record
 from raftctl.util import codec
+from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import RaftctlError, UsageError
 from raftctl.util.exit_status import CANNOT_EXECUTE, COMMAND_NOT_FOUND, OWN_FAILURE
 
@@ -24,6 +25,8 @@ T = TypeVar("T")
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@:-]{0,127}")
 _RETRY_S = 0.1
+# The waiters that a node has no room for must not crowd out the holder of a lock.
+_BUSY_RETRY_S = 1.0
 # Shorter outages, such as an election, are not reported: cron would mail the message.
 _REPORT_AFTER_S = 10.0
 
@@ -100,7 +103,7 @@ class Outage:
         elif time.monotonic() >= self._report_at_s:
             self._report_at_s = float("inf")
             output.report(f"still trying: {explain(error)}")
-        time.sleep(_RETRY_S)
+        time.sleep(_BUSY_RETRY_S if getattr(error, "code", None) == ErrorCode.BUSY.value else _RETRY_S)
 
     def end(self) -> None:
         self._report_at_s = None

@@ -490,6 +490,26 @@ def test_packed_pages_give_the_client_the_same_entries(monkeypatch, count):
             assert all(isinstance(one, PackedEntry) == is_packed for one in entries)
 
 
+@pytest.mark.parametrize(
+    "request_object, limit",
+    [
+        ({"action": "watch", "key": "k", "waitMs": 1}, 16),
+        ({"action": "wait", "for": "leader"}, 32),
+        ({"action": "keys"}, 48),
+    ],
+)
+def test_long_requests_leave_spare_places_for_an_operator(request_object, limit):
+    node = Node()
+    node.actions._routes = {
+        name: route._replace(run=lambda *_: "served") for name, route in node.actions._routes.items()
+    }
+    assert node.actions.handle(request_object, ROOT._replace(crowd=lambda: limit)) == "served"
+    with pytest.raises(CommandError) as refused:
+        node.actions.handle(request_object, ROOT._replace(crowd=lambda: limit + 1))
+    assert refused.value.code is ErrorCode.BUSY
+    assert node.actions.handle({"action": "transfer"}, ROOT._replace(crowd=lambda: 64)) == "served"
+
+
 def test_a_read_may_name_more_keys_than_a_page_has():
     absent = [f"k{number}" for number in range(2000)]
     assert Lagging().entries(keys=[*absent, "a1"]) == ([("a1", "A1", 5)], {"more": False})

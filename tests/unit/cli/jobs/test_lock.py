@@ -216,6 +216,16 @@ def test_outage_is_not_reported_as_a_conflict(cluster, options):
     assert run(*options) == OWN_FAILURE
 
 
+def test_waiter_that_the_node_has_no_room_for_retries_once_a_second(cluster, monkeypatch):
+    def refuse(*_, **__):
+        cluster.requests += 1
+        raise Unavailable(CommandError(ErrorCode.BUSY, "too many connections"))
+
+    monkeypatch.setattr(cluster, "poll", refuse)
+    assert run("-w", "8") == OWN_FAILURE
+    assert cluster.requests == 9
+
+
 def test_waiter_that_gave_up_removes_a_record_whose_reply_was_lost(cluster):
     def lose_quorum():
         cluster.failing = {"poll"}
