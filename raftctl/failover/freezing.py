@@ -75,7 +75,7 @@ class Freeze:
 def find_obstacle(group: Statuses) -> str:
     """Return why freezing the processes of `group` may not stop all that it does, or ""."""
     for name, status in group.items():
-        if status.has_orphans:
+        if status.has_orphans and status.kill_mode != "process":
             return f"{name} has left processes behind"  # under the lease, that could fail the stop
         if status.is_down:
             continue

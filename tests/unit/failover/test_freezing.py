@@ -171,6 +171,7 @@ def test_p6_commands_keep_their_deadline_if_a_successor_needs_proof():
         ("db.service", STOPPING._replace(remains_after_exit=True, has_stop_command=True, main_pid=0), True),
         ("db.service", UnitStatus(has_processes=True), True),
         ("db.service", STOPPING._replace(cgroup=""), True),
+        ("cron.service", UnitStatus(has_processes=True, kill_mode="process"), False),
         ("data.mount", UnitStatus(Activity.ACTIVE), True),
     ],
 )

@@ -118,6 +118,23 @@ def test_p6_the_driver_thaws_only_under_the_lease(host, lease_ns):
 
 
 @pytest.mark.slow
+def test_p6_a_thawed_stop_still_covers_the_parts_that_systemd_has_forgotten(host):
+    host.fake.write(f"triggers-{WEB.name}", "job.service")
+    for name in ("job.service", "hangs-job.service", "stays-job.service"):
+        host.fake.write(name, "active")
+    host.invoke(Op.STOP)
+    host.loop.run(lambda: host.fake.state("job.service") == "deactivating")
+    host.fake.write(f"triggers-{WEB.name}")
+    host.fake.write("more-job.service", "ControlGroup=/system.slice/job.service")
+    host.invoke(Op.FREEZE)
+    assert host.result() == Completed(WEB, Op.FREEZE)
+    host.lease.left_ns = HOUR
+    host.invoke(Op.THAW, Op.STOP, Op.KILL)
+    assert host.result().op is Op.STOP
+    assert host.fake.state("job.service") == "failed"
+
+
+@pytest.mark.slow
 def test_p6_a_freeze_that_systemd_does_not_confirm_becomes_a_kill(host):
     host.fake.write("unresponsive")
     host.invoke(Op.STOP, Op.FREEZE)
