@@ -17,7 +17,7 @@ from raftctl.cluster.merge import JoinProgress
 from raftctl.cluster.split_brain import OtherCluster
 from raftctl.failover.causes import Cause, Reason, summarize
 from raftctl.failover.events import FenceTarget
-from raftctl.failover.model import ClusterView, FollowerRuns, Role
+from raftctl.failover.model import ClusterView, FollowerRuns, PeerCopies, Role
 from raftctl.kv.format_level import FIRST_LEVEL
 from raftctl.kv.takeover_record import Pause, Record
 from raftctl.raft.inputs import FOLLOWER, LEADER, Decision, View
@@ -100,6 +100,8 @@ class NodeStatus(NamedTuple):
     follower_runs: FollowerRuns | None = None  # as in `ClusterView`
     is_host_stopping: bool = False  # as in `ClusterView`
     held_record: int = 0  # as in `ClusterView`
+    asked: tuple[str, ...] = ()  # as in `ClusterView`
+    peer_copies: tuple[PeerCopies, ...] = ()
 
     def renewed(self, view: View) -> NodeStatus:
         """Return a copy with `view` if that renews the current lease; otherwise return `self`."""
@@ -147,6 +149,8 @@ class NodeStatus(NamedTuple):
             follower_runs=self.follower_runs,
             is_only_member=len(self.view.configuration.members) == 1,
             is_host_stopping=self.is_host_stopping,
+            asked=self.asked,
+            peers=self.peer_copies,
         )
         last = self.last_record
         if last is None:

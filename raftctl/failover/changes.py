@@ -202,7 +202,7 @@ class InPlaceChanges:
         """Return True if this host has led without resources in the current term, and started none since."""
         return view.role is Role.LEADER and view.term == self._empty_term
 
-    def report_active(self, plan: Plan, *, is_paused: bool) -> tuple[Change, ...]:
+    def report_active(self, plan: Plan, *, is_paused: bool, is_held: bool) -> tuple[Change, ...]:
         """Return what is left to do on the active host. `plan` must not count `resource` as running."""
         changes = []
         state = ChangeState.PAUSED if is_paused else ChangeState.IN_PROGRESS
@@ -213,7 +213,7 @@ class InPlaceChanges:
         elif self.removing:
             changes.append(Change(self.removing.name, ChangeAction.REMOVE, state))
         changes += [Change(each.name, ChangeAction.REMOVE, state) for each in plan.stop]
-        added = ChangeState.BLOCKED if self._failed_additions else state
+        added = ChangeState.BLOCKED if self._failed_additions or (is_held and not is_paused) else state
         waiting = [
             Change(each.name, ChangeAction.ADD, added)
             for each in plan.start

@@ -280,6 +280,27 @@ class Op(enum.Enum):
     ADOPT = "adopt"
 
 
+class Copies(NamedTuple):
+    """What a server tells the others about units that run outside raftctl's control (`copies.py`)."""
+
+    wanted: Optional[tuple[str, ...]] = None
+    """The units that the active host is waiting to add; None on any other host."""
+    checked: tuple[str, ...] = ()
+    """Those of the latest `wanted` that this server has queried."""
+    running: tuple[str, ...] = ()
+    """Those of `checked` that run here."""
+    stopping: tuple[str, ...] = ()
+
+
+class PeerCopies(NamedTuple):
+    """The latest `copies` of another server, which are recent if it `is_heard`."""
+
+    name: str
+    copies: Copies = Copies()
+    is_heard: bool = False
+    can_answer: bool = True
+
+
 # --- events
 
 
@@ -295,6 +316,7 @@ class ClusterView(NamedTuple):
     `is_host_stopping`: the host is rebooting or powering off.
     `needs_proof`: the latest record asks that of a successor. `held_record`: this host's open record, if it
     is the Raft leader and knows that no other host has run resources since that was opened; otherwise 0.
+    `asked`: the latest `Copies.wanted`.
     """
 
     role: Role = Role.UNKNOWN
@@ -315,6 +337,8 @@ class ClusterView(NamedTuple):
     is_host_stopping: bool = False
     needs_proof: bool = False
     held_record: int = 0
+    asked: tuple[str, ...] = ()
+    peers: tuple[PeerCopies, ...] = ()
 
 
 class Emergency(NamedTuple):
@@ -473,6 +497,13 @@ class OrderFound(NamedTuple):
     is_pending: bool = False
 
 
+class UnitsChecked(NamedTuple):
+    """Which of the `units` of `Report.to_check` are `running`, or have a part that is."""
+
+    units: tuple[str, ...] = ()
+    running: tuple[str, ...] = ()
+
+
 class DisksFound(NamedTuple):
     """The managed `mounts` that two hosts must not have at once. The start of `waiting` expects PROCEED."""
 
@@ -511,6 +542,7 @@ Event = Union[
     Exited,
     CommandsChanged,
     OrderFound,
+    UnitsChecked,
     DisksFound,
     JournalWritten,
     Restarting,
@@ -645,7 +677,7 @@ class ChangeState(enum.Enum):
     DEFERRED = "deferred"  # until the next failover or `hook rerun`
     PAUSED = "paused"  # until `resume`
     FAILED = "failed"  # a reload retries it; a failed removal is also retried periodically
-    BLOCKED = "blocked"  # until an earlier change no longer fails
+    BLOCKED = "blocked"  # until an earlier change no longer fails, or another server has stopped its copy
 
 
 class Change(NamedTuple):
@@ -732,3 +764,8 @@ class Report(NamedTuple):
     """The running units whose failure would not move the other resources (P6.12)."""
     frozen: tuple[str, ...] = ()
     """The units whose stop was frozen at its deadline (P6.4)."""
+    copies: Copies = Copies()
+    to_check: tuple[str, ...] = ()
+    """The units for which the controller expects `UnitsChecked`."""
+    blocking_copy: tuple[str, str] = ("", "")
+    """The unit that cannot be added yet, and the server that keeps running it (P6.16)."""

@@ -31,6 +31,7 @@ def waiting_state(report: Report) -> ChangeState:
     """Return the state of a monitor that is on trial and has not failed."""
     if report.state is State.UNMANAGED:
         return ChangeState.PAUSED
-    if not is_up(report) and any(change.state is ChangeState.FAILED for change in report.changes):
+    stuck = ChangeState.FAILED, ChangeState.BLOCKED
+    if not is_up(report) and any(change.state in stuck for change in report.changes):
         return ChangeState.BLOCKED
     return ChangeState.IN_PROGRESS

@@ -64,6 +64,9 @@ class Driver(abc.ABC):
     def on_emergency(self, emergency: Emergency) -> None:
         """Note that the emergency start has changed. Its resources may be observed, but not touched."""
 
+    def check(self, names: tuple[str, ...]) -> None:
+        """Keep posting `UnitsChecked` for `names`, which need not be configured, until the next call."""
+
     def reload(self) -> None:
         """React to a reload. `NodeContext.config` is already the new configuration."""
 

@@ -202,6 +202,10 @@ class ResourceManager:
         if report.emergency != self.report.emergency:
             for driver in self._distinct_drivers():
                 driver.on_emergency(report.emergency)
+        if report.to_check != self.report.to_check:
+            self.drivers[Kind.UNIT].check(report.to_check)
+        if report.blocking_copy != self.report.blocking_copy and any(report.blocking_copy):
+            self._context.log.info("%s starts once %s has stopped its copy", *report.blocking_copy)
         if report != self.report:
             # The node must know that something may run before it does, in case this process dies (P6.5).
             self.report = report

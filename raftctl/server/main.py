@@ -465,6 +465,7 @@ class RunningNode:
             election_min_ns=config.election_min_ns,
             heartbeat_ns=config.heartbeat_ns,
             release=__version__,
+            answers_copies=True,
             cluster_state=status.cluster_state,
             key_count=status.key_count,
             level=status.level,

@@ -203,6 +203,7 @@ class Process(Ports):
             release=__version__,
             cluster_state=status.cluster_state,
             key_count=status.key_count,
+            answers_copies=True,
         )
         return advertised(own, status.joining)
 

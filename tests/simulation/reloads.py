@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Callable
 
 from raftctl.cluster.requests import RequestKind
 from raftctl.config.schema import Check
 from raftctl.failover.journal import peek_journal
 from raftctl.failover.model import ChangeAction, ChangeState, Report, State
-from simulation.applications import DISK, UNIT, UNITS
+from simulation.applications import DISK, SERVICES, UNIT, UNITS
 from simulation.rng import Rng
-from simulation.units import StopFault
+from simulation.units import UNLISTED, StopFault
 from simulation.vips import ADDRESSES
 
 if TYPE_CHECKING:
@@ -35,6 +35,8 @@ class ConfigFile:
         self.monitors = world.profile.monitors
         self.failed: set[str] = set()  # the additions that have failed since the resources started
         self._report = Report()
+        # Unit → the hosts whose copy the running resources here must wait for.
+        self._known_copies: dict[str, list[Host]] = {}
         # The resources that have started here, and have been in the file ever since.
         self._untouched: list[str] = []
         self._predates_mistyped_check = False  # the resources ran before the file had it
@@ -73,6 +75,8 @@ class ConfigFile:
         before = self._report
         self._report = report
         self._excuse_units()
+        if report.state is not State.RUNNING:
+            self._known_copies.clear()
         if report.state is State.RUNNING and not report.changes:
             self._untouched = [name for name in (*report.vips, *report.units) if name in self.names]
         elif report.state not in (*_ACTIVE, State.UNMANAGED):
@@ -104,6 +108,21 @@ class ConfigFile:
                     unit.excuse = "a unit was started by hand, and then removed from the file"
                 elif report.state is State.RUNNING and not report.units:
                     unit.excuse = "a unit that was started by hand has outlived those that raftctl started"
+
+    def expect_answer(self, name: str, other: Host) -> None:
+        """Note the copy of `name` on `other`, if this host has heard of it while waiting to add that unit."""
+        process = self._host.process
+        peers = process.published.peer_copies if process else ()
+        is_known = any(name in peer.copies.running and other.name in peer.name for peer in peers)
+        if is_known and name in (self._report.copies.wanted or ()):
+            self._known_copies.setdefault(name, []).append(other)
+
+    def check_addition(self, name: str) -> None:
+        """Check that no partition, crash or restart of another host has made this one forget its copy."""
+        for other in self._known_copies.pop(name, ()):
+            copy = other.units[name]
+            if copy.is_running and copy.excuse == UNLISTED and not self._host.units[name].is_running:
+                self._host.world.fail("P6.16: added beside a copy", f"{self._host.name} and {other.name}")
 
     def check_stop(self, name: str) -> None:
         """Check that `name` may be stopped, or kept from restarting, while the other resources run."""
@@ -161,6 +180,32 @@ def add_units(world: World, rng: Rng, leader: Host) -> None:
         crash_ms = rng.between(1000, 10_000)
         world.follow_up(crash_ms * MS, lambda: unit.crash(restarts=False))
         world.follow_up((crash_ms + rng.between(0, 6000)) * MS, lambda: leader.file.apply(leader.file.names))
+
+
+def add_running_unit(world: World, rng: Rng, leader: Host, disturb: Callable[[Host], None]) -> None:
+    """Append a unit that runs on a standby, in any order of the hosts. Often `disturb` that standby."""
+    standby = rng.choice([host for host in world.hosts if host is not leader] or [leader])
+    listed = [name for host in world.hosts for name in host.file.names]
+    unused = [name for name in SERVICES if name not in listed and not _is_anywhere(world, name)]
+    if standby is leader or standby.supervisor is None or not unused:
+        return
+    name = unused[0]
+    standby.units[name].start_unlisted()
+    for host in world.hosts:
+        world.follow_up(
+            rng.between(0, rng.choice((800, 6000))) * MS, host.file.apply, (*leader.file.names, name)
+        )
+    for delay_ms in range(0, 6000, 100):
+        world.after(delay_ms * MS, leader.file.expect_answer, name, standby)
+    if rng.chance(0.75):
+        world.follow_up(rng.between(500, 4000) * MS, disturb, standby)
+
+
+def _is_anywhere(world: World, name: str) -> bool:
+    return any(
+        not host.units[name].status.is_down or (host.supervisor and name in host.supervisor.report.units)
+        for host in world.hosts
+    )
 
 
 def _mistype_check(world: World, rng: Rng) -> None:

@@ -215,6 +215,11 @@ def _run_unguarded(host: Host) -> None:
     host.flag = FlagState.FORBIDDEN
 
 
+def _run_unlisted(host: Host, stop_ns: int, name: str) -> None:
+    host.units[name].stop_ms = (stop_ns // MS,) * 2
+    host.units[name].start_unlisted()
+
+
 def _lose_database(host: Host, span_ns: int) -> None:
     """Let all running units exit every 2 s, as workers with Restart=always do without their database."""
 
@@ -254,6 +259,7 @@ SENTENCES: dict[str, Callable[..., object]] = {
     "raftctl is stopped on HOST": _stay_down(Host.stop),
     "raftctl is installed on HOST": emergencies.install,
     "the unit already runs on HOST": _run_unguarded,
+    "RESOURCES runs unlisted on HOST, and needs N s to stop": _run_unlisted,
     "raftctl is started on HOST": Host.bring_up,
     "the node process is killed on HOST": lambda host: host.end_process("kill -9"),
     "the supervisor is killed on HOST": Host.kill_supervisor,

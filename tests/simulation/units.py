@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 MS = 1_000_000
 START_MS = 200
+UNLISTED = "a copy ran before its host listed the unit"
 CLEANUP_MS = (30, 150)
 # A cleanup that begins this shortly before the first kill is not in the poll that led to the kill.
 _RACE_MS = 25
@@ -141,6 +142,7 @@ class Unit:
         host = self._host
         if "start" in argv:
             self._applications.check_start(host, self._name)
+            host.file.check_addition(self._name)
             self.record = host.supervisor.report.record
             self.is_manual = False
             self.excuse = ""
@@ -186,9 +188,15 @@ class Unit:
             self.is_manual = True
             self.start()
 
-    def start(self) -> int:
+    def start_unlisted(self) -> None:
+        """Run a copy as on a host whose file has never listed the unit, so that it has no drop-in."""
+        self.record = 0
+        self.is_manual = True
+        self.start(excuse=UNLISTED)
+
+    def start(self, excuse: str = "") -> int:
         """Start the unit if its drop-in allows that, and return how many ns the start takes."""
-        if not self._host.may_start_units:
+        if not (self._host.may_start_units or excuse):
             self._world.announce(self._host.name, f"systemd skips the start of {self._name}")
             self._status = self._status._replace(conditions_met=False)
             return 0
@@ -199,7 +207,7 @@ class Unit:
         self.survived_stop = False
         self._lost_cleanup = None
         self._is_failure_reported = self.cgroup.was_orphaned = False
-        self.excuse = ""
+        self.excuse = excuse
         if self.is_broken and self.shape is Shape.CONTAINER:
             self._applications.start(self._host, self._name)
             self._end_processes(Activity.FAILED, "exit-code")
