@@ -134,3 +134,16 @@ def test_the_package_is_removed_only_if_no_service_is_left(tmp_path, dry_run, re
     assert (
         subprocess.run(["sh", "-c", script, "prerm", "remove"], timeout=60, check=False).returncode == status
     )
+
+
+@pytest.mark.parametrize(("policy", "restarts"), [(None, True), (0, True), (104, True), (101, False)])
+def test_an_upgrade_obeys_the_policy_for_restarts(tmp_path, policy, restarts):
+    if policy is not None:
+        (tmp_path / "policy-rc.d").write_text(
+            f'#!/bin/sh\n[ "$*" = "raftctl.service restart" ] && exit {policy}\n'
+        )
+        (tmp_path / "policy-rc.d").chmod(0o755)
+    script = "getent() { :; }; raftctl() { echo $1; }\n" + debian._SCRIPTS["postinst"]
+    script = script.replace("/run/systemd/system", ".").replace("/usr/sbin/policy", "./policy")
+    done = run("sh", "-c", script, "postinst", "configure", "1.6.19", cwd=tmp_path)
+    assert (done.returncode, done.stdout) == (0, b"svcrestart\n" * restarts)
