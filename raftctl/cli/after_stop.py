@@ -17,7 +17,7 @@ import signal
 from collections.abc import Sequence
 from typing import Callable, NamedTuple
 
-from raftctl.cli import output
+from raftctl.cli import output, soft_reboot
 from raftctl.cli.data.offline import load_as_started
 from raftctl.config import permissions
 from raftctl.config.loader import default_node, pick
@@ -64,6 +64,8 @@ def run(options: argparse.Namespace) -> int:
             if exited:
                 found.append(exited)
         clean_up(found)
+        for exited in found:
+            soft_reboot.prepare(exited.sender.node, exited.log)
     return DONE
 
 

@@ -21,6 +21,7 @@ from typing import Callable
 from raftctl.config import locate
 from raftctl.failover.model import Emergency
 from raftctl.resources.context import NodeContext
+from raftctl.resources.systemd import guards
 from raftctl.util import codec
 from raftctl.util.errors import RaftctlError
 from raftctl.util.fs import make_parents, reason, write_atomic
@@ -58,6 +59,11 @@ def read(data_dir: str) -> Emergency:
 
 def write(data_dir: str, emergency: Emergency) -> None:
     """Create the file, which every user may read. Raises `OSError`."""
+    # A soft reboot keeps /run, so have the next boot remove what allows a start; see tmpfiles.d(5).
+    rules = os.path.join(os.path.dirname(locate.SYSTEM_RUNTIME), "tmpfiles.d/raftctl-emergency.conf")
+    paths = os.path.join(locate.SYSTEM_RUNTIME, "emergency-*.json"), guards.flag_path("*")
+    make_parents(rules)
+    write_atomic(rules, "".join(f"r! {path}\n" for path in paths).encode(), 0o644)
     make_parents(path_of(data_dir))
     write_atomic(path_of(data_dir), json.dumps(codec.encode(emergency)).encode("ascii"), 0o644)
 
