@@ -273,6 +273,10 @@ class UndrainReply(NamedTuple):
     drained: bool
 
 
+class ClearRequest(NamedTuple):
+    member: Optional[str] = None
+
+
 class PauseReply(NamedTuple):
     paused: bool
     changed: bool
@@ -368,6 +372,7 @@ RELOAD = ApiAction("reload", Empty, Empty, Trait.AUDITED, Trait.ALWAYS_SERVED)
 FENCED = ApiAction("fenced", FencedRequest, FencedReply, Trait.AUDITED)
 DRAIN = ApiAction("drain", DrainRequest, DrainReply, Trait.AUDITED, max_timeout_ms=MAX_SWITCHOVER_MS)
 UNDRAIN = ApiAction("undrain", UndrainRequest, UndrainReply, Trait.AUDITED)
+CLEAR = ApiAction("clear", ClearRequest, Empty, Trait.AUDITED)
 PAUSE = ApiAction("pause", Empty, PauseReply, Trait.AUDITED)
 RESUME = ApiAction("resume", Empty, PauseReply, Trait.AUDITED)
 

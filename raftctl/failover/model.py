@@ -9,7 +9,7 @@ import enum
 from typing import NamedTuple, Optional, Union
 
 from raftctl.failover.causes import Cause
-from raftctl.failover.units import STOP_LIMIT_NS
+from raftctl.failover.units import STOP_LIMIT_NS, KillReason
 from raftctl.util.process_id import Group
 from raftctl.util.quantities import SECOND
 
@@ -572,6 +572,7 @@ class Call(NamedTuple):
     """When the resources began to start, 0 if unknown. An older failure of a unit is not theirs."""
     is_addition: bool = False
     """A reload has added the resource, and it is being started on its own (P6.12)."""
+    kill_reason: KillReason = KillReason.DEADLINE
 
 
 class WriteJournal(NamedTuple):

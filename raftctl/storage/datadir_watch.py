@@ -12,10 +12,11 @@ from typing import Callable
 
 from raftctl.storage.datadir import Directory
 from raftctl.storage.disk_io import SYSTEM, DataFileError, disk_fault, file_exists, removed_error
+from raftctl.storage.kill_log import KillLog
 from raftctl.storage.snapshots import Snapshots
 from raftctl.storage.wal import Wal
 from raftctl.util.errors import RaftctlError
-from raftctl.util.fs import free_bytes
+from raftctl.util.fs import free_bytes, reason
 
 _log = logging.getLogger(__name__)
 
@@ -23,7 +24,7 @@ PERIOD_S = 1.0
 
 
 class DiskWatch:
-    """The periodic check. The disk thread calls `check`; any thread may read `free_bytes`."""
+    """The periodic check. The disk thread calls `check`; any thread may use the attributes."""
 
     def __init__(
         self, directory: Directory, wal: Wal, snapshots: Snapshots, take_snapshot: Callable[[], None]
@@ -36,6 +37,7 @@ class DiskWatch:
         self._last_warning = ""
         # Space available to this user in the data directory, or None if unknown.
         self.free_bytes: int | None = None
+        self.kill_log = KillLog(directory.path)
 
     def check(self) -> None:
         """Run one check, at the cost of a stat(2) per segment and one small read.
@@ -66,6 +68,10 @@ class DiskWatch:
         if snapshot:
             self._take_snapshot()
             _log.warning("%s was deleted; taking a new snapshot", snapshot)
+        try:
+            self.kill_log.refresh()
+        except OSError as error:
+            self._warn(f"cannot read {self.kill_log.path}: {reason(error)}")
 
     def _restore_identity(self) -> None:
         try:

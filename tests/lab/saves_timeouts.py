@@ -1,10 +1,11 @@
-"""The steps of `saves` in which the last save outlasts one TimeoutStopSec=, or raftctl's own."""
+"""The steps of `saves` in which the last save outlasts a timeout, or is cut short by a reported kill."""
 
+import json
 import time
 
 import mixed_versions
 from hosts import HOSTS, expect, wait_for
-from redis_site import LIMIT_S, REDIS, SAVE_S, never_two_copies, running
+from redis_site import LIMIT_S, REDIS, SAVE_S, WITNESS, never_two_copies, running
 
 _DROP_IN = f"{REDIS}.d/test.conf"
 _STOPPING = "/run/systemd/system/raftctl.service.d/zz-raftctl-stopping.conf"
@@ -90,4 +91,56 @@ def refused_stop(site):
     site.settle()
 
 
-STEPS = (stop_phases, queued_stop, daemon_reload, refused_stop)
+def _expect_report(site, host, why):
+    """Wait until all hosts report the kill on `host`, and return the command that the hint names."""
+
+    def find(viewer):
+        # 1.6.19 shows the text under the code "other".
+        problems = site.status(viewer).get("problems", ())
+        return [each for each in problems if f"killed {REDIS}" in each["problem"] and why in each["problem"]]
+
+    wait_for(f"all hosts report that {why}", lambda: all(map(find, HOSTS)), LIMIT_S)
+    (report,) = find(host)
+    print(report["problem"], report["hint"], sep="\n  ")
+    return report["hint"].rpartition("run: ")[2]
+
+
+def reported_kill(site):
+    """A kill after a crash or a freeze is reported and alerted, also after a power loss, until cleared."""
+    site.install(old=[WITNESS], alert="tee -a /var/tmp/alerts")
+    daemon = "/sys/fs/cgroup$(systemctl show -P ControlGroup raftctl)"
+    signal_all = f"cat $(find {daemon} -name cgroup.procs) | xargs kill"
+    for fault, why in ("-KILL", "had crashed"), ("-STOP", "was frozen"):
+        former, successor = site.leader, site.standby
+        site.write(former)
+        with never_two_copies():
+            site.run(former, f"{signal_all} {fault}")
+            wait_for("Redis moves", lambda: running() == [site.standby], LIMIT_S)
+        if fault == "-STOP":
+            site.lab("kill", former)
+            site.lab("boot", former)
+        command = _expect_report(site, former, why)
+        alerted = f"grep -s 'killed {REDIS}.*{why}' /var/tmp/alerts"
+        wait_for("an alert is sent", lambda line=alerted: site.run(site.standby, line, None), LIMIT_S)
+        site.run(successor, command)
+        expect("unit_killed" not in site.problems(successor), "the hint has not cleared the problem")
+        site.settle()
+    site.run(site.leader, f"raftctl clear {WITNESS}", status=None)
+    site.settle()
+
+
+def unreported_kill(site):
+    """Nothing is reported for a unit that ignores SIGTERM until its timeout, or that has no process."""
+    deaf = "[Service]\nExecStart=sleep infinity\nKillSignal=SIGCONT\nTimeoutStopSec=2\n"
+    empty = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=true\n"
+    site.write_units({"deaf.service": deaf, "empty.service": empty})
+    site.install(services=["empty.service", REDIS, "deaf.service"])
+    _switch_over(site)
+    host = site.leader
+    site.write(host)
+    site.run(host, "kill -KILL $(systemctl show -P MainPID raftctl)")
+    _expect_report(site, host, "could take over")
+    expect("empty.service" not in json.dumps(site.status()["problems"]), "a kill of nothing is reported")
+
+
+STEPS = (stop_phases, queued_stop, daemon_reload, refused_stop, reported_kill, unreported_kill)

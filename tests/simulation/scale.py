@@ -15,6 +15,7 @@ from raftctl.resources.check import Probe
 from raftctl.resources.manager import ResourceManager
 from raftctl.resources.process import HookRunner
 from raftctl.resources.systemd import driver as systemd_driver
+from raftctl.resources.systemd.kills import KillRecorder
 from raftctl.resources.vip.driver import VipDriver
 from raftctl.storage import datadir, wal
 from simulation import emergencies, freezers, units, vips
@@ -32,6 +33,7 @@ PATCHES: list[tuple[Any, str, Any]] = [
     (ResourceManager, "emergency_type", emergencies.File),
     (Probe, "process_type", ScriptProcess),
     (systemd_driver, "freezer", freezers.Cgroup),
+    (KillRecorder, "record", lambda *arguments: None),
     (systemd_driver, "parse_statuses", units.parse_statuses),
 ]
 

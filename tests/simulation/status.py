@@ -45,7 +45,7 @@ class _Server:
             inbox,
             Contacts(),
             drain=SimpleNamespace(is_on=False),
-            disk_watch=SimpleNamespace(free_bytes=None),
+            disk_watch=SimpleNamespace(free_bytes=None, kill_log=SimpleNamespace(kills=())),
         )
         self._handle.attach(process.machine)
         self.replies = ReplyBuilder(

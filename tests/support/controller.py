@@ -34,6 +34,7 @@ class Host:
         self.calls = []
         self.pending = {}
         self.notices = []
+        self.kill_reasons = []
         self.feeds = 0
         self.unfed = []
         self.is_down = False
@@ -49,6 +50,8 @@ class Host:
         for action in self.controller.step(model.Now(self.ns, self.lease_ns, 1.0), event):
             if isinstance(action, model.Call):
                 self.calls.append(f"{action.op.value} {action.resource.name}")
+                if action.op is Op.KILL:
+                    self.kill_reasons.append(action.kill_reason)
                 if action.op not in (Op.KILL, Op.PROCEED, Op.FREEZE, Op.THAW):
                     self.pending[action.resource] = action.op
             elif isinstance(action, model.WriteJournal):

@@ -3,6 +3,7 @@
 Other files control its behavior:
 
 - `hangs-UNIT`: only `kill` stops the unit.
+- `empty-UNIT`: `kill` finds no process.
 - `stays-UNIT`: `stop` leaves its state alone, as it does that of a failed unit.
 - `slow-UNIT`: the number of seconds that it takes to stop.
 - `fails-UNIT`: it fails to start.
@@ -46,7 +47,8 @@ for unit; do
         elif [ -e "slow-$unit" ] && [ "$(read_or "$unit")" = active ]; then echo deactivating > "$unit"
             (sleep "$(cat "slow-$unit")"; echo inactive > "$unit") >/dev/null 2>&1 &
         elif [ ! -e "stays-$unit" ]; then echo inactive > "$unit"; fi ;;
-    kill/*) echo failed > "$unit" ;;
+    kill/*) [ ! -e "empty-$unit" ] || echo "Failed to kill unit $unit: No matching processes to kill" >&2
+        echo failed > "$unit" ;;
     show/*) grep -E "^($asked)=|^$" <<END ;;
 $(read_or "more-$unit" Result=success)
 LoadState=$(read_or "load-$unit" loaded)

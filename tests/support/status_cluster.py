@@ -63,6 +63,7 @@ class StatusProbe:
     # The probe doubles as the drain marker, the disk watch and the log writer.
     is_on = False
     free_bytes = None
+    kill_log = SimpleNamespace(kills=())
     in_flight_since = None
 
     with_output = True  # as for a client with write access

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -34,6 +35,28 @@ def test_p6_a_switchover_or_shutdown_waits_for_a_slow_unit(tmp_path):
             assert demote(leader) == 0
             assert leader.systemd.state("db.service") == "inactive"
             assert not [call for call in leader.systemd.calls()[earlier:] if call.startswith("kill")]
+
+
+def test_a_kill_is_reported_on_every_host_across_a_restart_until_it_is_cleared(tmp_path):
+    def reports(host):
+        return [each for each in host.request("status")["problems"] if each["code"] == "unit_killed"]
+
+    with Cluster(tmp_path, 3, services="db.service") as cluster:
+        start(cluster)
+        leader = cluster.leader()
+        other = next(host for host in cluster.hosts if host is not leader)
+        wait_for(lambda: leader.systemd.state("db.service") == "active", leader.log_text)
+        leader.systemd.write("hangs-db.service")
+        leader.supervisor.send_signal(signal.SIGTERM)
+        wait_for(lambda: leader.systemd.state("db.service") == "deactivating", leader.log_text)
+        (leader.systemd.directory / "units/hangs-db.service").unlink()
+        leader.stop()
+        leader.start()
+        (problem,) = wait_for(lambda: reports(other), leader.log_text)
+        assert "db.service" in problem["problem"] and "second stop signal" in problem["problem"]
+        assert reports(leader)
+        assert other.raftctl("clear", problem["hint"].rpartition(" clear ")[2]).returncode == 0
+        assert not any(map(reports, cluster.hosts))
 
 
 def test_p6_units_are_active_only_on_the_leader(tmp_path):

@@ -1,4 +1,4 @@
-"""`transfer`, `drain`, `undrain`, `pause`, `resume`, `fence`: switchover, maintenance mode and fencing."""
+"""`transfer`, `drain`, `undrain`, `clear`, `pause`, `resume`, `fence`: switchover and maintenance."""
 
 from __future__ import annotations
 
@@ -54,6 +54,14 @@ def undrain(options: argparse.Namespace) -> int:
     daemon = client.find_any(options) if options.name else client.find(options)
     reply = daemon.call(actions.UNDRAIN, UndrainRequest(options.name or None), options.timeout)
     output.show(reply, f"{options.name}: undrained" if options.name else "undrained", as_json=options.json)
+    return DONE
+
+
+def clear(options: argparse.Namespace) -> int:
+    """Acknowledge the lasting problems of the member NAME, or of this node."""
+    daemon = client.find_any(options) if options.name else client.find(options)
+    reply = daemon.call(actions.CLEAR, actions.ClearRequest(options.name or None), options.timeout)
+    output.show(reply, f"{options.name}: cleared" if options.name else "cleared", as_json=options.json)
     return DONE
 
 

@@ -14,6 +14,7 @@ from typing import Callable
 
 from raftctl import ipc
 from raftctl.failover.model import Report
+from raftctl.failover.units import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.environment import inherited_environment
 from raftctl.resources.process import HookProcess, Outcome
@@ -22,6 +23,7 @@ from raftctl.resources.systemd import guards
 from raftctl.resources.systemd.guards import FlagState
 from raftctl.resources.systemd.lease_file import LeaseFile
 from raftctl.resources.systemd.systemctl import RESPONSE_TIMEOUT_NS
+from raftctl.storage.kill_log import KillLog
 from raftctl.util.event_loop import Timer
 from raftctl.util.fs import reason
 from raftctl.util.quantities import SECOND
@@ -73,6 +75,22 @@ stop_in_order() {{
     done
 }}
 
+# systemctl names the units that have no process. The others go to `KillLog`, once for each deadline.
+kill_units() {{
+    why=$1
+    shift
+    missed=$(systemctl kill --signal=KILL --fail -- "$@" 2>&1) ||
+        case $missed in *"kill unit "*) ;; *) return ;; esac
+    [ "$times" != "$recorded" ] || return
+    recorded=$times
+    # The disk may be what has frozen raftctl.
+    for unit; do
+        case $unit in *"*"*) continue ;; esac
+        case $missed in *" $unit: "*) continue ;; esac
+        printf '%s %s %s\n' "$(date +%s)" "$unit" "$why" >> "$KILLED" && sync "$KILLED" "${{KILLED%/*}}"
+    done &
+}}
+
 # Succeeds once the units are down. Killing umount or ExecStopPost= would leave behind what they remove.
 kill_all() {{
     units=$(groups)
@@ -87,12 +105,12 @@ kill_all() {{
         case $cleaning in *" $unit "*) continue ;; esac
         set -- "$@" "$unit"
     done
-    [ $# = 0 ] || systemctl kill --signal=KILL -- "$@" 2> /dev/null
+    [ $# = 0 ] || kill_units "{KillReason.FROZEN_DAEMON.value}" "$@"
     systemctl stop --no-block --job-mode=ignore-dependencies -- $units
     [ -z "$busy" ]
 }}
 
-stopped= finished=
+stopped= finished= recorded=
 while load; do
     if [ -z "$first" ] || [ "$times" = "$finished" ]; then
         nap $((4 * poll))
@@ -123,7 +141,7 @@ def unit_name(service_name: str) -> str:
     return f"{service_name}-lease.service"
 
 
-def start_command(service_name: str, directory: str) -> tuple[str, ...]:
+def start_command(service_name: str, directory: str, data_dir: str) -> tuple[str, ...]:
     """Return the command that starts the keeper in `directory`; see systemd-run(1)."""
     return (
         "systemd-run",
@@ -134,6 +152,7 @@ def start_command(service_name: str, directory: str) -> tuple[str, ...]:
         f"--unit={unit_name(service_name)}",
         f"--description=Stops the units of {service_name}.service if it freezes",
         f"--setenv=SERVICE={service_name}.service",
+        f"--setenv=KILLED={KillLog(data_dir).path}",
         f"--property=WorkingDirectory={directory}",
         f"--property=SyslogIdentifier={service_name}-lease",
         # It must outlast raftctl in a shutdown, and in a change to another target.
@@ -219,7 +238,7 @@ class KeeperUnit:
             file.write(SCRIPT)
         os.rename(f"{path}.new", path)
         self._process = HookProcess(self._context.loop, lambda line: None, finished)
-        command = start_command(self._service, self._file.directory)
+        command = start_command(self._service, self._file.directory, self._context.config.data_dir)
         self._process.start_program(command, inherited_environment(os.environ), RESPONSE_TIMEOUT_NS)
 
     def _report(self, error: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.failover.units import Activity, StopStep, UnitStatus, UnitStop
+from raftctl.failover.units import Activity, KillReason, StopStep, UnitStatus, UnitStop
 from raftctl.util.quantities import SECOND
 
 WEB = "web.service"
@@ -103,3 +103,35 @@ def test_a_stop_fails_if_systemd_is_silent_for_the_timeout_of_the_unit(known, li
 def test_the_wait_for_a_start_is_no_stall():
     starting = QUEUED._replace(active=Activity.ACTIVATING, remains_after_exit=True, has_stop_command=True)
     assert not signals(UnitStop(WEB, 0), starting, 0, 100)
+
+
+# --- which kills are reported
+
+
+def test_a_kill_is_reported_once_and_with_its_first_reason():
+    stop = UnitStop(WEB, 0, known={WEB: STOPPING})
+    stop.force(0, KillReason.CAP)
+    stop.force(0, KillReason.DEADLINE)
+    assert (stop.take_casualties([WEB]), stop.kill_reason) == ([WEB], KillReason.CAP)
+    assert not stop.take_casualties([WEB])
+
+
+@pytest.mark.parametrize(
+    ("status", "is_reported"),
+    [
+        pytest.param(STOPPING._replace(phase="stop-sigkill"), False, id="systemd has killed it"),
+        pytest.param(LEFT._replace(kill_mode="process"), False, id="its jobs ignore SIGTERM"),
+        pytest.param(LEFT._replace(sends_sigkill=False), True, id="systemd would never kill it"),
+    ],
+)
+def test_a_unit_that_ignores_sigterm_until_its_timeout_is_not_reported(status, is_reported):
+    stop = UnitStop(WEB, 0)
+    first_kill_s(stop, status)
+    assert (bool(stop.take_casualties([WEB])), stop.kill_reason) == (is_reported, KillReason.STALLED)
+
+
+def test_jobs_that_are_killed_before_their_timeout_are_reported():
+    stop = UnitStop(WEB, 0)
+    assert signals(stop, LEFT._replace(kill_mode="process"), 0, 2) == {0: StopStep(terminate=(WEB,))}
+    stop.force(2 * SECOND)
+    assert stop.take_casualties([WEB]) == [WEB]

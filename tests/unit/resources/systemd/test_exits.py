@@ -40,7 +40,7 @@ class Machine(FakeLoop):
         self.events = []
         self.pids = {}  # by descriptor
         self.callbacks = {}  # by PID
-        config = SimpleNamespace(services=(WEB,), service_name="raftctl")
+        config = SimpleNamespace(services=(WEB,), service_name="raftctl", data_dir="/nonexistent")
         self.driver = UnitDriver(
             NodeContext(self, logging.getLogger("units"), config), None, self.events.append
         )

@@ -47,7 +47,7 @@ class Driver:
         self.loop = Loop()
         self.events = []
         self.lease = SimpleNamespace(left_ns=0)
-        node = SimpleNamespace(services=(), service_name="freezer-test")
+        node = SimpleNamespace(services=(), service_name="freezer-test", data_dir=str(fake.directory))
         context = NodeContext(self.loop, logging.getLogger("units"), node)
         self.driver = UnitDriver(context, self.lease, self.events.append)
         self.loop.on_signal = lambda number: self.driver.reap()

@@ -18,9 +18,11 @@ from raftctl import ipc
 from raftctl.config import locate
 from raftctl.failover.model import Report
 from raftctl.failover.unit_lease import Terms
+from raftctl.failover.units import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import guards, keeper
 from raftctl.resources.systemd.lease_file import LeaseEndWriter, LeaseFile
+from raftctl.storage.kill_log import KillLog
 from raftctl.util import clock
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
@@ -36,6 +38,7 @@ cd "$(dirname "$0")"
 case $1 in
 list-units) cat busy ;;
 show) cat job ;;
+kill) printf '%s\\n' "$*" >> calls; [ ! -e errors ] || { cat errors >&2; exit 1; } ;;
 *) printf '%s\\n' "$*" >> calls ;;
 esac
 """
@@ -70,6 +73,7 @@ class Machine:
         (self.directory / "sleep").chmod(0o755)
         (self.directory / "sleep.log").touch()
         environment = {"PATH": f"{self.directory}:{os.environ['PATH']}", "SERVICE": "raftctl.service"}
+        environment["KILLED"] = KillLog(str(self.directory)).path
         argv = ["/bin/sh", "-c", keeper.SCRIPT]
         self.process = subprocess.Popen(argv, cwd=self.file.directory, env=environment)
 
@@ -109,18 +113,34 @@ def test_p6_the_keeper_kills_once_at_the_deadline_and_spares_mounts(machine):
     machine.publish(-KILL_AFTER, -SECOND)
     machine.start()
     assert machine.calls() == [
-        "kill --signal=KILL -- app.service ftp@*.service",
+        "kill --signal=KILL --fail -- app.service ftp@*.service",
         f"stop --no-block --job-mode=ignore-dependencies -- {ALL}",
     ]
+
+
+@pytest.mark.slow
+def test_the_keeper_records_each_unit_that_it_has_hit_once(machine):
+    now_ns = clock.now().boot
+    groups = (("gone.service", "ftp@*.service", r"a\x2db.service"),)
+    machine.file.update(machine.file.read(), Terms(now_ns - KILL_AFTER, now_ns - SECOND, KILL_AFTER, groups))
+    (machine.directory / "errors").write_text("Failed to kill unit gone.service: No matching processes\n")
+    machine.start(busy="other.service loaded active running It survives\n")
+    kill_log = KillLog(str(machine.directory))
+    wait_for(lambda: os.path.exists(kill_log.path), "the record")
+    assert len([call for call in machine.calls() if "KILL" in call]) > 1
+    kill_log.refresh()
+    assert [each[1:] for each in kill_log.kills] == [(r"a\x2db.service", KillReason.FROZEN_DAEMON.value)]
 
 
 @pytest.mark.slow
 def test_the_keeper_lets_a_cleanup_finish_and_then_kills_what_is_left(machine):
     machine.publish(-KILL_AFTER, -SECOND)
     machine.start(busy="app.service loaded deactivating stop-post stop The app\n")
-    assert {call for call in machine.calls() if "KILL" in call} == {"kill --signal=KILL -- ftp@*.service"}
+    assert {call for call in machine.calls() if "KILL" in call} == {
+        "kill --signal=KILL --fail -- ftp@*.service"
+    }
     (machine.directory / "busy").write_text("")
-    assert machine.calls()[-2] == "kill --signal=KILL -- app.service ftp@*.service"
+    assert machine.calls()[-2] == "kill --signal=KILL --fail -- app.service ftp@*.service"
 
 
 @pytest.mark.slow
