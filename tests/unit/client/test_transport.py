@@ -286,3 +286,16 @@ def test_reset_before_the_owner_check_means_unreachable(monkeypatch):
     client = CommandClient([("tcp", "127.0.0.1", 1)], is_trusted_uid=lambda uid: True)
     with client, pytest.raises(Unreachable, match="transport endpoint is not connected"):
         client.request({"action": "state"})
+
+
+def test_packed_page_that_ends_early_is_an_error_and_the_next_request_reconnects():
+    head = b'{"ok":true,"stream":"entries"}\n{"keys":["k"],"revisions":[1],"sizes":[4],"more":false}\n'
+
+    def send(data):
+        return lambda sock: sock.recv(4096) and sock.sendall(head + data)
+
+    request = actions.ReadRequest(stream=True, packed=True)
+    with stub(send(b"ab"), send(b"ab\nd")) as port, CommandClient([("tcp", "127.0.0.1", port)]) as connection:
+        with pytest.raises(Unreachable):
+            connection.call(actions.READ, request)
+        assert connection.call(actions.READ, request).entries[0].data == b"ab\nd"

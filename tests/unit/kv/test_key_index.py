@@ -5,8 +5,9 @@ from __future__ import annotations
 import random
 
 import pytest
+from support.snapshotting import by_role, three, write
 
-from raftctl.kv import key_index
+from raftctl.kv import key_index, state_machine
 from raftctl.kv.command_format import encode_delete, encode_put
 from raftctl.kv.key_index import KeyIndex
 from raftctl.kv.snapshot_format import Contents, Loader
@@ -78,3 +79,17 @@ def test_runs_stay_short_and_empty_ones_are_dropped():
     for key in keys:
         index.remove(key)
     assert index._runs == [[]]
+
+
+def test_installed_snapshot_is_indexed_as_it_arrives_and_not_sorted_in_one_tick(monkeypatch):
+    world = three()
+    leader, away, _other = by_role(world)
+    away.kill()
+    write(world, leader, 40)
+    away.start()
+    away.tick()
+    before = away.store
+    monkeypatch.setattr(state_machine, "KeyIndex", lambda keys: pytest.fail("all keys were sorted at once"))
+    world.run(3000)
+    assert away.store is not before
+    assert away.store.keys(b"") == sorted(leader.store.items())

@@ -464,10 +464,12 @@ def test_all_streamed_pages_come_from_one_copy_of_the_store(action, name):
 @pytest.mark.parametrize("request_object", [{"prefix": "777", "stream": True}, {"after": "5"}])
 def test_a_small_prefix_or_one_page_does_not_copy_the_store(monkeypatch, action, request_object):
     monkeypatch.setattr(api, "MAX_PAGE_KEYS", 4)
-    monkeypatch.setattr(Store, "items", lambda store: pytest.fail("the store was copied"))
-    assert Lagging(keys=[b"%d" % number for number in range(1000)]).reply(
-        {"action": action, **request_object}
-    )
+    node = Lagging(keys=[b"%d" % number for number in range(1000)])
+    taken = []
+    read = node.read
+    node.read = lambda least, pick: taken.append(read(least, pick)) or taken[-1]
+    assert node.reply({"action": action, **request_object})
+    assert all(0 < len(copy) <= 5 for copy in (taken if action == "keys" else taken[0]))
 
 
 @pytest.mark.parametrize("count", [0, 3, 7])
