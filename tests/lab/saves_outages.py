@@ -45,11 +45,11 @@ def expect_recovery(site, former):
     site.expect_saved(former)
 
 
-def outage(site, seconds=10):
+def outage(site, fault="outage", seconds=10):
     """The whole network is out for 10 s."""
     former, _ = install(site)
     with never_two_copies():
-        site.lab("outage", str(seconds * 1000), *HOSTS)
+        site.lab(fault, str(seconds * 1000), *HOSTS)
         await_frozen(site, former)
         expect(f"{REDIS} frozen on {former}" in site.run(former, "raftctl status", None), "status is silent")
         time.sleep(seconds)
@@ -57,8 +57,8 @@ def outage(site, seconds=10):
 
 
 def switch_reboot(site):
-    """The whole network is out for 2 minutes."""
-    outage(site, 120)
+    """No host has a carrier for 2 minutes."""
+    outage(site, "replug", 120)
 
 
 def reboot_without_witness(site):

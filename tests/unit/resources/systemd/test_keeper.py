@@ -69,7 +69,7 @@ class Machine:
             (self.directory / name).write_text(text)
         (self.directory / "systemctl").chmod(0o755)
         # Each nap is recorded, which shows that the script has looked at the terms and done nothing.
-        (self.directory / "sleep").write_text('#!/bin/sh\necho >> "$0.log"\nexec /bin/sleep 0.01\n')
+        (self.directory / "sleep").write_text('#!/bin/sh\necho "$1" >> "$0.log"\nexec /bin/sleep 0.01\n')
         (self.directory / "sleep").chmod(0o755)
         (self.directory / "sleep.log").touch()
         environment = {"PATH": f"{self.directory}:{os.environ['PATH']}", "SERVICE": "raftctl.service"}
@@ -80,8 +80,8 @@ class Machine:
     def calls(self):
         """Return the commands so far, once the script has had time for more."""
         naps = self.directory / "sleep.log"
-        before = naps.stat().st_size
-        wait_for(lambda: naps.stat().st_size > before + 2, "three naps of the keeper")
+        before = len(naps.read_text().split())
+        wait_for(lambda: len(naps.read_text().split()) > before + 2, "three naps of the keeper")
         return (self.directory / "calls").read_text().splitlines()
 
 
@@ -106,6 +106,14 @@ def test_p6_the_keeper_stops_the_units_in_order_after_the_lease(machine, job, mo
     machine.file.write_lease_end(clock.now().boot - HOUR // 2)
     assert machine.calls() == [f"stop --job-mode={mode} -- {' '.join(group)}" for group in GROUPS]
     assert machine.file.read().has_expired and not machine.flag.exists()
+
+
+@pytest.mark.slow
+def test_p6_the_keeper_does_not_sleep_through_new_terms_before_a_distant_deadline(machine):
+    machine.publish(-10 * SECOND, -SECOND, kill_after_ns=HOUR)
+    machine.start()
+    assert not any("KILL" in call for call in machine.calls())
+    assert max(map(float, (machine.directory / "sleep.log").read_text().split())) < 1
 
 
 @pytest.mark.slow
