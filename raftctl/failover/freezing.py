@@ -20,7 +20,7 @@ this host takes the place of the lease in step 3.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from raftctl.failover.model import ClusterView, Now, Role
 from raftctl.failover.units import Activity, CleanupState, Statuses
@@ -89,6 +89,17 @@ def find_obstacle(group: Statuses) -> str:
         if status.remains_after_exit and status.has_stop_command and not status.main_pid:
             return f"only ExecStop= stops {name}"
     return ""
+
+
+def find_timed_out(frozen: Collection[str], statuses: Statuses) -> list[str]:
+    """Return those of the once `frozen` units that systemd has killed. Its timeout runs during a freeze."""
+    return [
+        name
+        for name, status in statuses.items()
+        if name in frozen
+        and status.result == "timeout"
+        and (status.is_down or status.phase.endswith("sigkill"))
+    ]
 
 
 class IdleWatch:

@@ -420,6 +420,7 @@ class MustKill(NamedTuple):
     """The unit `resource` is past its deadline, and cannot be frozen or is not using its second chance."""
 
     resource: Resource
+    reason: KillReason
 
 
 class Fault(NamedTuple):

@@ -122,6 +122,7 @@ class RedisSite:
         """Write the file, with a VIP and Redis unless `keys` replaces them. None omits one."""
         config = {"clusterNodes": SERVERS, "witness": WITNESS, "vip": VIP, "services": [REDIS], **keys}
         config = {key: value for key, value in config.items() if value is not None}
+        config = {key: value for key, value in config.items() if value is not None}
         in_parallel(lambda host: self.lab.write(host, {"config.json": (json.dumps(config), 0o644)}), hosts)
 
     def install(self, old=(), options="", **keys):

@@ -34,6 +34,14 @@ def await_killed(site, host):
     wait_for("Redis is killed", lambda: site.run(host, line, None, quiet=True) == "failed", LIMIT_S)
 
 
+def expect_report(site, host, why):
+    def find():
+        problems = site.status(host).get("problems", ())
+        return [each for each in problems if each["code"] in KILLED and why in each["problem"]]
+
+    wait_for(f"status reports that {why}", find, LIMIT_S)
+
+
 def cut_all(site, leader):
     for host in (leader, *(set(SERVERS) - {leader})):
         site.lab("cut", host)
@@ -50,8 +58,7 @@ def outage(site, fault="outage", seconds=10):
     former, _ = install(site)
     with never_two_copies():
         site.lab(fault, str(seconds * 1000), *HOSTS)
-        await_frozen(site, former)
-        expect(f"{REDIS} frozen on {former}" in site.run(former, "raftctl status", None), "status is silent")
+        await_log(site, former, "it is frozen")
         time.sleep(seconds)
         expect_recovery(site, former)
 
@@ -97,9 +104,11 @@ def takeover(site):
     with never_two_copies():
         site.lab("cut", former)
         wait_for("the standby takes over", lambda: running() == [standby], LIMIT_S)
+        expect(f"{REDIS} frozen on {former}" in site.run(former, "raftctl status", None), "status is silent")
         site.run(former, f"systemctl daemon-reload && systemctl restart --no-block {REDIS} && sleep 2")
         site.lab("heal")
         site.settle(KILLED)
+    expect_report(site, former, "another host had taken over")
     site.run(WITNESS, f"raftctl transfer {former}")
     expect(running() == [former], "Redis does not start again where it was frozen")
 
@@ -154,6 +163,27 @@ def ignored_sigterm(site):
     site.lab("heal")
     site.settle(KILLED)
     site.expect_saved(former)
+    expect_report(site, former, "had done no work")
+
+
+def frozen_timeout(site):
+    """Redis stays frozen when ExecStop= times out, and its end by systemd is reported."""
+    site.write_units({f"{REDIS}.d/stop.conf": "[Service]\nExecStop=sleep 60\nTimeoutStopSec=10\n"})
+    former, standby = install(site, vip=None)
+    with never_two_copies():
+        site.lab("cut", former)
+        wait_for("the standby takes over", lambda: running() == [standby], LIMIT_S)
+        await_killed(site, former)
+    expect_report(site, former, "TimeoutStopSec= had run out")
+
+
+def hardened_partition(site):
+    """The sandbox keeps raftctl from freezing Redis, which is killed in time instead."""
+    former, standby = install(site, options="--hardened")
+    with never_two_copies():
+        site.lab("cut", former)
+        wait_for("the standby takes over", lambda: running() == [standby], LIMIT_S)
+    expect_report(site, former, "could not be frozen")
 
 
 def emergency_start(site):
@@ -200,5 +230,6 @@ def outage_beside_old(site):
 
 STEPS = (
     *(outage, switch_reboot, reboot_without_witness, handback, takeover, port_cut, second_partition),
-    *(supervisor_lost, ignored_sigterm, emergency_start, required_fence, outage_beside_old),
+    *(supervisor_lost, ignored_sigterm, frozen_timeout, hardened_partition),
+    *(emergency_start, required_fence, outage_beside_old),
 )

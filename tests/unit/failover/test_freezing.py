@@ -9,7 +9,7 @@ from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
 from raftctl.failover.freezing import IdleWatch, find_obstacle
 from raftctl.failover.model import Kind, Notice, Op, Resource, Role, Script, State
-from raftctl.failover.units import Activity, CleanupState, UnitStatus
+from raftctl.failover.units import Activity, CleanupState, KillReason, UnitStatus
 
 DB = Resource(Kind.UNIT, "db", 7200 * S)
 WEB = Resource(Kind.UNIT, "web", 7200 * S)
@@ -73,7 +73,7 @@ def test_p6_a_thaw_needs_both_the_lease_and_the_record(lease_ns, held_record):
 def test_p6_frozen_units_are_killed_once_the_cluster_has_moved_on(change):
     host = frozen(DB)
     host.see(**change)
-    assert host.take() == ["kill db"]
+    assert (host.take(), host.kill_reasons) == (["kill db"], [KillReason.SUPERSEDED])
 
 
 @pytest.mark.parametrize("event", [model.Shutdown(True), model.Shutdown(False), model.Signal.VIP_TAKEN])
@@ -86,7 +86,7 @@ def test_frozen_units_are_killed_in_a_shutdown_and_for_a_successor_with_the_vip(
 def test_units_stay_frozen_for_five_minutes_and_make_no_successor_wait():
     host = frozen(DB)
     assert (host.wait(299), host.notices) == ([], [])
-    assert host.wait(1) == ["kill db"]
+    assert (host.wait(1), host.kill_reasons) == (["kill db"], [KillReason.NOT_THAWED])
 
 
 def test_a_leader_is_made_to_wait_but_gets_only_three_seconds_to_hand_back():
@@ -109,8 +109,8 @@ def test_p6_a_successor_is_made_to_wait_for_a_failed_hook_beside_frozen_units():
 @pytest.mark.parametrize(("unit", "kills"), [(DB, ["kill db", "kill web"]), (WEB, ["kill web"])])
 def test_p6_a_unit_that_cannot_be_frozen_is_killed_with_those_that_may_use_it(unit, kills):
     host = frozen(DB, WEB)
-    host.post(model.MustKill(unit))
-    assert host.take() == kills
+    host.post(model.MustKill(unit, KillReason.UNFREEZABLE))
+    assert (host.take(), set(host.kill_reasons)) == (kills, {KillReason.UNFREEZABLE})
 
 
 def test_p6_nothing_is_frozen_beside_a_mount():

@@ -12,9 +12,11 @@ import pytest
 from support.fake_systemctl import FakeSystemctl
 
 from raftctl.failover.model import Call, Completed, Kind, MustKill, Op, Resource
+from raftctl.failover.units import KillReason
 from raftctl.resources.context import NodeContext
 from raftctl.resources.systemd import freezer
 from raftctl.resources.systemd.driver import UnitDriver
+from raftctl.resources.systemd.kills import KillRecorder
 from raftctl.util.event_loop import Loop
 from raftctl.util.quantities import HOUR, SECOND
 
@@ -46,6 +48,7 @@ class Driver:
         fake.write(f"more-{WEB.name}", f"ControlGroup={CGROUP}\nTasksCurrent=0\nTimeoutStopUSec=infinity")
         self.loop = Loop()
         self.events = []
+        self.kills = []
         self.lease = SimpleNamespace(left_ns=0)
         node = SimpleNamespace(services=(), service_name="freezer-test", data_dir=str(fake.directory))
         context = NodeContext(self.loop, logging.getLogger("units"), node)
@@ -73,6 +76,7 @@ def host(tmp_path, monkeypatch, cgroup):
     fake = FakeSystemctl(tmp_path / "bin")
     monkeypatch.setenv("PATH", f"{fake.directory}:{os.environ['PATH']}")
     host = Driver(fake)
+    monkeypatch.setattr(KillRecorder, "record", lambda self, *kill: host.kills.append(kill))
     yield host
     host.driver.close()
     host.loop.close()
@@ -138,7 +142,7 @@ def test_p6_a_thawed_stop_still_covers_the_parts_that_systemd_has_forgotten(host
 def test_p6_a_freeze_that_systemd_does_not_confirm_becomes_a_kill(host):
     host.fake.write("unresponsive")
     host.invoke(Op.STOP, Op.FREEZE)
-    assert host.result() == MustKill(WEB)
+    assert host.result() == MustKill(WEB, KillReason.UNFREEZABLE)
 
 
 @pytest.mark.slow
@@ -146,7 +150,23 @@ def test_a_stop_kills_what_an_earlier_run_has_left_frozen(host):
     freezer.freeze(CGROUP)
     host.invoke(Op.STOP)
     assert host.result().op is Op.STOP
-    assert host.fake.state(WEB.name) == "failed"
+    assert (host.fake.state(WEB.name), host.kills) == ("failed", [([WEB.name], KillReason.LEFT_FROZEN)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ops", [(), (Op.THAW, Op.STOP)], ids=["frozen", "thawed"])
+@pytest.mark.parametrize(
+    ("result", "kills"), [("timeout", [([WEB.name], KillReason.OUT_OF_TIME)]), ("success", [])]
+)
+def test_a_timeout_that_the_freeze_has_used_up_is_reported_as_a_kill(host, ops, result, kills):
+    host.invoke(Op.STOP, Op.FREEZE)
+    host.result()
+    host.lease.left_ns = HOUR
+    host.invoke(*ops)
+    host.fake.write(f"more-{WEB.name}", f"Result={result}")
+    os.unlink(host.fake.directory / "units" / f"hangs-{WEB.name}")
+    host.fake.write(WEB.name, "inactive")
+    assert (host.result(), host.kills) == (Completed(WEB, Op.STOP), kills)
 
 
 @pytest.mark.slow
@@ -157,6 +177,7 @@ def test_frozen_processes_are_killed_even_if_systemd_does_not_respond(host, cgro
     host.invoke(Op.KILL)
     host.result()
     assert cgroup.process.wait(30) == -signal.SIGKILL
+    assert host.kills == [([WEB.name], KillReason.DEADLINE)]
 
 
 @pytest.mark.slow
