@@ -100,7 +100,7 @@ def handback(site):
 
 def takeover(site):
     """The standby takes over, and Redis never runs again on the old leader."""
-    former, standby = install(site)
+    former, standby = install(site, vip=None)  # ARP passes the cut, and would end the freeze
     with never_two_copies():
         site.lab("cut", former)
         wait_for("the standby takes over", lambda: running() == [standby], LIMIT_S)
