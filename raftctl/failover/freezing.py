@@ -23,7 +23,7 @@ import enum
 from collections.abc import Collection, Mapping
 
 from raftctl.failover.model import ClusterView, Now, Role
-from raftctl.failover.units import Activity, CleanupState, Statuses
+from raftctl.failover.units import Activity, CleanupState, Statuses, UnitStatus
 from raftctl.util.quantities import SECOND
 
 # A frozen unit keeps its locks on other hosts. A switch reboots in less time than this.
@@ -93,13 +93,14 @@ def find_obstacle(group: Statuses) -> str:
 
 def find_timed_out(frozen: Collection[str], statuses: Statuses) -> list[str]:
     """Return those of the once `frozen` units that systemd has killed. Its timeout runs during a freeze."""
-    return [
-        name
-        for name, status in statuses.items()
-        if name in frozen
-        and status.result == "timeout"
-        and (status.is_down or status.phase.endswith("sigkill"))
-    ]
+    return [name for name, status in statuses.items() if name in frozen and _has_timed_out(status)]
+
+
+def _has_timed_out(status: UnitStatus) -> bool:
+    # Result= keeps the first failure, which may be that of ExecStop=.
+    is_late = 0 < status.stop_timeout_ns <= status.main_exited_ns - status.stop_began_ns
+    has_failed = status.result == "timeout" or (status.result != "success" and is_late)
+    return status.phase.endswith("sigkill") or (status.is_down and has_failed)
 
 
 class IdleWatch:

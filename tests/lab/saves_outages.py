@@ -168,7 +168,7 @@ def ignored_sigterm(site):
 
 def frozen_timeout(site):
     """Redis stays frozen when ExecStop= times out, and its end by systemd is reported."""
-    site.write_units({f"{REDIS}.d/stop.conf": "[Service]\nExecStop=sleep 60\nTimeoutStopSec=10\n"})
+    site.write_units({f"{REDIS}.d/stop.conf": "[Service]\nExecStop=+sleep 60\nTimeoutStopSec=10\n"})
     former, standby = install(site, vip=None)
     with never_two_copies():
         site.lab("cut", former)

@@ -7,7 +7,7 @@ from support.controller import Host, S
 
 from raftctl.failover import model
 from raftctl.failover.causes import Cause, Reason
-from raftctl.failover.freezing import IdleWatch, find_obstacle
+from raftctl.failover.freezing import IdleWatch, find_obstacle, find_timed_out
 from raftctl.failover.model import Kind, Notice, Op, Resource, Role, Script, State
 from raftctl.failover.units import Activity, CleanupState, KillReason, UnitStatus
 
@@ -191,3 +191,10 @@ def test_a_thawed_unit_is_saving_for_as_long_as_it_computes_or_waits_for_a_disk(
         if watch.is_idle:
             break
     assert second == (110 if is_idle else 699)
+
+
+@pytest.mark.parametrize(("took_s", "killed"), [(9, []), (10, ["db"])])
+def test_a_failed_stop_command_does_not_hide_the_timeout_of_a_frozen_unit(took_s, killed):
+    status = UnitStatus(Activity.FAILED, result="exit-code", stop_timeout_ns=10 * S, stop_began_ns=S)
+    status = status._replace(main_exited_ns=(1 + took_s) * S)
+    assert find_timed_out(["db"], {"db": status, "other": status}) == killed
