@@ -99,3 +99,13 @@ def test_request_that_timed_out_on_a_frozen_node_does_not_overwrite_a_newer_writ
         os.kill(pid, signal.SIGCONT)
         wait_for(lambda: host.request("get", key="k").get("ok"), "the node responds again")
         assert leader.request("get", key="k")["value"] == "newer"
+
+
+def test_threads_share_one_heap_so_that_freed_memory_is_reused(tmp_path):
+    """glibc reserves 64 MiB, aligned to that size, for each further arena; a stack's guard is far smaller."""
+    with Cluster(tmp_path, 1) as cluster:
+        host = cluster.start().leader()
+        assert host.request("put", key="k", value="x" * 100_000)["ok"]
+        with open(f"/proc/{host.node_pid}/maps") as file:
+            reserved = [line.split()[0].split("-") for line in file if " ---p " in line]
+        assert max(int(end, 16) - int(start, 16) for start, end in reserved) < 32 << 20
