@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 
 from raftctl.cli import output
+from raftctl.observe.report import StatusReply
 from raftctl.resources.systemd import systemctl
 from raftctl.util import process_groups
 from raftctl.util.errors import RaftctlError
+from raftctl.util.quantities import MILLISECOND, SECOND
 
 CGROUP = "/proc/self/cgroup"
 
 
-def is_part_of_start(node_pid: int, units: Sequence[str]) -> bool:
-    """Return True in a hook, in one of the listed `units`, and in a unit that starts or stops with one."""
-    return "RAFTCTL_EVENT" in os.environ or _is_below(process_groups.parent(node_pid)) or _is_in(units)
+def is_part_of_start(status: StatusReply, asked_s: float) -> bool:
+    """Return True in a hook, and in a unit that starts with the resources.
+
+    `status` is the leader's, and was requested at the monotonic time `asked_s`.
+    """
+    supervisor = process_groups.parent(status.state.pid)
+    return "RAFTCTL_EVENT" in os.environ or _is_below(supervisor) or _is_in_unit(status, asked_s)
 
 
 def _is_below(supervisor: int) -> bool:
@@ -26,9 +31,8 @@ def _is_below(supervisor: int) -> bool:
     return bool(pid)
 
 
-def _is_in(units: Sequence[str]) -> bool:
-    if not units:
-        return False
+def _is_in_unit(status: StatusReply, asked_s: float) -> bool:
+    units = status.resources.units
     with open(CGROUP, encoding="utf-8") as file:
         paths = [line.split(":", 2)[2] for line in file.read().splitlines()]
     # systemd escapes a name that could clash with a controller's file by a leading underscore.
@@ -36,8 +40,15 @@ def _is_in(units: Sequence[str]) -> bool:
     own = next((name for name in names if name.endswith((".service", ".socket", ".mount"))), "")
     if not own or own in units:
         return bool(own)
+    reports = (row.report for row in status.members if row.address == status.state.address)
+    leading_ms = next((report.state_ms for report in reports if report), 0)
     try:
-        listed = {status.alias_of or unit for unit, status in systemctl.query(units).items()}
+        found = systemctl.query([own, *units])
+        # systemd does not say who started a unit. If no timer did, it may be a hook that now waits for it.
+        is_new = found[own].start_began_ns > asked_s * SECOND - leading_ms * MILLISECOND
+        if is_new and not any(unit.endswith(".timer") for unit in found[own].triggers):
+            return True
+        listed = {found[unit].alias_of or unit for unit in units}
         return not listed.isdisjoint(systemctl.find_dependents(own))
     except RaftctlError as error:
         output.report(f"cannot tell whether {own} is part of the start of the services: {error}")

@@ -17,7 +17,14 @@ from raftctl.failover.units import UnitStatus
 from raftctl.kv.jobs import JOB_PREFIX, Claim, JobRecord, Run
 from raftctl.net.protocol import CommandError
 from raftctl.observe.problems import ProblemCode, ProblemReport
-from raftctl.observe.report import FailureSummary, ResourceSummary, StateReply, StatusReply
+from raftctl.observe.report import (
+    FailureSummary,
+    MemberReport,
+    MemberRow,
+    ResourceSummary,
+    StateReply,
+    StatusReply,
+)
 from raftctl.util.error_codes import ErrorCode
 from raftctl.util.errors import OutcomeUnknown, Unreachable
 from raftctl.util.exit_status import (
@@ -83,7 +90,8 @@ class MemoryCluster:
         problems = (ProblemReport("", code=ProblemCode.STARTING),) if self.is_starting else ()
         state = StateReply("LEADER" if self.leads else "CANDIDATE", pid=self.node_pid)
         resources = ResourceSummary(failures=self.failures, units=self.units)
-        return StatusReply(state, problems=problems, resources=resources)
+        own = MemberRow(state.address, report=MemberReport(state.state, 1, 1, 1, state_ms=2000))
+        return StatusReply(state, members=(own,), problems=problems, resources=resources)
 
     def poll(self, key, *, prefix=False, since=None, wait_s=0.0, until_leader=False):
         if self.is_down:
@@ -435,9 +443,28 @@ def test_job_does_not_wait_for_the_unit_that_invokes_it(cluster, monkeypatch, tm
     statuses = {"app.service": UnitStatus(), "db.service": UnitStatus(alias_of="database.service")}
     above = {"migrate.service": ["app.service"], "cron.service": ["multi-user.target"]}
     monkeypatch.setattr(caller, "CGROUP", str(tmp_path / "cgroup"))
-    monkeypatch.setattr(caller.systemctl, "query", lambda units: statuses)
+    monkeypatch.setattr(
+        caller.systemctl, "query", lambda units: {unit: statuses.get(unit, UnitStatus()) for unit in units}
+    )
     monkeypatch.setattr(caller.systemctl, "find_dependents", lambda unit: [unit, *above.get(unit, [])])
     cluster.is_starting, cluster.units = True, tuple(statuses)
+    cluster.events = [(8, cluster.finish_start)]
+    assert (cluster.once(), round(cluster.record.run.started - START)) == (0, started_s)
+
+
+@pytest.mark.parametrize(
+    ("age_s", "triggers", "started_s"),
+    [(1, (), 0), (1, ("app.socket",), 0), (3, (), 8), (1, ("app.timer",), 8)],
+)
+def test_job_of_a_unit_that_a_hook_has_started_does_not_wait(
+    cluster, monkeypatch, tmp_path, age_s, triggers, started_s
+):
+    (tmp_path / "cgroup").write_text("0::/system.slice/app.service\n")
+    status = UnitStatus(start_began_ns=(START - age_s) * 10**9, triggers=triggers)
+    monkeypatch.setattr(caller, "CGROUP", str(tmp_path / "cgroup"))
+    monkeypatch.setattr(caller.systemctl, "query", lambda units: {"app.service": status})
+    monkeypatch.setattr(caller.systemctl, "find_dependents", lambda unit: [unit])
+    cluster.is_starting = True  # for 2 s so far
     cluster.events = [(8, cluster.finish_start)]
     assert (cluster.once(), round(cluster.record.run.started - START)) == (0, started_s)
 
