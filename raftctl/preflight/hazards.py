@@ -28,9 +28,15 @@ _PROBE_S = 3.0
 _HARMLESS_KEYS = frozenset({"logLevel", "secretFile"})
 
 
-def find_hazards(service: Service, node: NodeConfig) -> list[Defect] | None:
-    """Return the hazards of `node`, or None if systemd does not answer."""
+def find_hazards(service: Service, node: NodeConfig, edited: NodeConfig | None = None) -> list[Defect] | None:
+    """Return the hazards of `node`, or None if systemd does not answer.
+
+    Scripts that `edited` drops are not read, because the edit may move them off a hung file system.
+    """
     site = make_site(service, node)
+    commands = [script.argv for _, script in (edited or node).scripts]
+    kept = tuple(index for index, (_, script) in enumerate(node.scripts) if script.argv in commands)
+    site = site._replace(items=site.items._replace(scripts=kept))
     try:
         site.units.query(node.services)
     except UnitQueryError:
@@ -43,7 +49,7 @@ def find_hazards(service: Service, node: NodeConfig) -> list[Defect] | None:
 def find_accepted(service: Service, running: NodeConfig, edited: NodeConfig) -> tuple[str, ...] | None:
     """Return the keys of the hazards that an edit does not add, or None if systemd does not answer."""
     # A witness that becomes a server is like a host that joins: it takes on what the others run.
-    found = find_hazards(service, running if running.priority else edited)
+    found = find_hazards(service, running if running.priority else edited, edited)
     return None if found is None else tuple(each.key for each in found)
 
 

@@ -69,20 +69,20 @@ def check_octal(site: Site) -> Iterator[Hazard]:
 
 def check_script_lists(site: Site) -> Iterator[Hazard]:
     node = site.node
-    for key, scripts in ("check", node.checks), ("monitor", node.monitors):
-        for script in scripts if key in node.ambiguous_keys else ():
-            paths = [os.path.join(os.path.dirname(node.path), each) for each in script.argv]
-            if all(interpreter.is_executable_script(path, site.service.may_open) for path in paths):
-                yield Hazard(
-                    f"{key} {paths}",
-                    f'"{key}" runs only {paths[0]}, with the other scripts as its arguments; to run each, '
-                    f"write {json.dumps([{'run': path} for path in paths])}; to pass them as arguments, "
-                    f"write {json.dumps({'run': script.argv})}",
-                )
+    for key, script in (node.scripts[index] for index in site.items.scripts):
+        paths = [os.path.join(os.path.dirname(node.path), each) for each in script.argv]
+        is_script = (interpreter.is_executable_script(path, site.service.may_open) for path in paths)
+        if key in node.ambiguous_keys and all(is_script):
+            yield Hazard(
+                f"{key} {paths}",
+                f'"{key}" runs only {paths[0]}, with the other scripts as its arguments; to run each, '
+                f"write {json.dumps([{'run': path} for path in paths])}; to pass them as arguments, "
+                f"write {json.dumps({'run': script.argv})}",
+            )
 
 
 def check_encodings(site: Site) -> Iterator[Hazard]:
-    for name, script in site.node.scripts:
+    for name, script in (site.node.scripts[index] for index in site.items.scripts):
         for path, why in interpreter.find_garbled(
             script.argv, site.service.search_path, site.service.may_open
         ):

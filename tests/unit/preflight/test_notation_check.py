@@ -1,6 +1,7 @@
 """Files that load with another meaning than the intended one."""
 
 import json
+import os
 import re
 
 import pytest
@@ -150,6 +151,21 @@ def test_both_forms_in_the_hint_for_a_list_are_accepted(configure):
         assert compare(before, after) == (["check"], [])
         assert find(loaded._replace(nodes=(update(before, after),))) == []
         assert hazards.find_added(find_service(loaded), after, before)
+
+
+def test_edit_that_drops_a_script_does_not_touch_it(configure, monkeypatch, tmp_path):
+    """Its file system may hang, and the edit be the repair."""
+    before = configure({"check": ["a.sh", "b.sh"], "alert": "c.py", "monitor": "plain-wide.sh"})
+    after = configure({"monitor": {"run": "plain-wide.sh", "timeout": "5 s"}})
+    touched = []
+    for name in "open", "lstat", "access":
+        call = getattr(os, name)
+        monkeypatch.setattr(
+            os, name, lambda path, *args, call=call, **more: touched.append(path) or call(path, *args, **more)
+        )
+    accepted = hazards.find_accepted(find_service(before), *before.nodes, *after.nodes)
+    assert accepted == (f"encoding:monitor {tmp_path}/plain-wide.sh",)
+    assert not {"a.sh", "b.sh", "c.py"} & set(map(os.path.basename, touched))
 
 
 def test_reload_does_not_make_a_pending_value_look_accepted(configure):
