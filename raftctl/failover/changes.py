@@ -202,8 +202,12 @@ class InPlaceChanges:
         """Return True if this host has led without resources in the current term, and started none since."""
         return view.role is Role.LEADER and view.term == self._empty_term
 
-    def report_active(self, plan: Plan, *, is_paused: bool, is_held: bool) -> tuple[Change, ...]:
-        """Return what is left to do on the active host. `plan` must not count `resource` as running."""
+    def report_active(self, plan: Plan, *, is_paused: bool, blocked: str) -> tuple[Change, ...]:
+        """Return what is left to do on the active host. `plan` must not count `resource` as running.
+
+        The unit `blocked`, if any, waits for another server's copy.
+        """
+        free = plan if is_paused else plan.before(blocked)
         changes = []
         state = ChangeState.PAUSED if is_paused else ChangeState.IN_PROGRESS
         if self.removing and self.phase is ChangePhase.REMOVAL_FAILED:
@@ -212,10 +216,11 @@ class InPlaceChanges:
             state = ChangeState.BLOCKED
         elif self.removing:
             changes.append(Change(self.removing.name, ChangeAction.REMOVE, state))
-        changes += [Change(each.name, ChangeAction.REMOVE, state) for each in plan.stop]
-        added = ChangeState.BLOCKED if self._failed_additions or (is_held and not is_paused) else state
+        removed = state if free.stop else ChangeState.BLOCKED
+        changes += [Change(each.name, ChangeAction.REMOVE, removed) for each in plan.stop]
+        starts = () if self._failed_additions else free.start
         waiting = [
-            Change(each.name, ChangeAction.ADD, added)
+            Change(each.name, ChangeAction.ADD, state if each in starts else ChangeState.BLOCKED)
             for each in plan.start
             if not self.has_failed(each.name)
         ]

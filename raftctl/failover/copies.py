@@ -47,12 +47,13 @@ class CopyTracker:
             tuple(each for each in stopping if each in running),
         )
 
-    def may_add(self, now_ns: int, name: str, view: ClusterView) -> bool:
-        """Return True if adding the resource `name` starts no second copy, as far as anyone says."""
-        if name not in self.wanted or name in self.local.running:
-            return True
+    def find_held(self, now_ns: int, view: ClusterView) -> str:
+        """Return the first wanted unit that could be a second copy, as far as anyone says, if any."""
+        return next((name for name in self.wanted if not self._may_add(now_ns, name, view)), "")
+
+    def _may_add(self, now_ns: int, name: str, view: ClusterView) -> bool:
         is_late = now_ns >= self.answers_due_ns
-        return all(
+        return name in self.local.running or all(
             name not in peer.copies.running
             and (is_late or name in peer.copies.checked or not peer.can_answer)
             for peer in view.peers

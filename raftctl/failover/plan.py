@@ -6,6 +6,7 @@ gives the rest of the same plan, so the controller keeps no queue.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 
@@ -18,6 +19,13 @@ class Plan(NamedTuple):
     stop: tuple[Resource, ...] = ()
     start: tuple[Resource, ...] = ()
     deferred: tuple[Change, ...] = ()
+
+    def before(self, name: str) -> Plan:
+        """Return the steps to take while `name` cannot start. A unit that it may replace keeps serving."""
+        start = tuple(itertools.takewhile(lambda each: each.name != name, self.start))
+        if start != self.start and _units(self.stop):
+            return Plan(deferred=self.deferred)
+        return self._replace(start=start)
 
 
 def plan_changes(

@@ -69,3 +69,17 @@ def test_a_copy_blocks_no_other_edit(wanted, calls):
 def test_apply_does_not_wait_for_the_monitor_of_a_blocked_unit():
     report = Report(State.RUNNING, changes=(Change("db", ChangeAction.ADD, ChangeState.BLOCKED),))
     assert waiting_state(report) is ChangeState.BLOCKED
+
+
+def test_a_replaced_unit_serves_until_its_replacement_can_start():
+    host = adding(RUNNING)
+    host.reload(DB)
+    assert (host.wait(3600), host.changes) == ([], ["remove web: blocked", "add db: blocked"])
+    host.see(peers=(CLEAR,))
+    assert host.settle() == ["stop web", "start db"]
+
+
+def test_apply_waits_for_the_additions_before_a_blocked_one():
+    host = adding(RUNNING)
+    host.reload(VIP, WEB, DB)
+    assert (host.take(), host.changes) == (["start vip"], ["add vip: in_progress", "add db: blocked"])
