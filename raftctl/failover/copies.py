@@ -15,8 +15,8 @@ import itertools
 from raftctl.failover.model import ClusterView, Copies, Resource, UnitsChecked
 from raftctl.util.quantities import SECOND
 
-# How long an addition waits for a connected server whose systemd does not answer.
-ANSWER_NS = 5 * SECOND
+# How long an addition waits for a connected server to answer. systemd does not during a daemon-reload.
+ANSWER_NS = 30 * SECOND
 
 
 class CopyTracker:

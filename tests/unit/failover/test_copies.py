@@ -47,9 +47,9 @@ def test_a_server_that_cannot_answer_is_not_waited_for():
     assert adding(PeerCopies("h2", can_answer=False)).take() == ["start db"]
 
 
-def test_the_wait_for_an_answer_has_a_limit():
+def test_the_wait_for_an_answer_outlasts_a_slow_daemon_reload_but_has_a_limit():
     host = adding(PeerCopies("h2"))
-    assert (host.wait(4.9), host.wait(0.1)) == ([], ["start db"])
+    assert (host.wait(29.9), host.wait(0.1)) == ([], ["start db"])
 
 
 def test_the_leader_keeps_its_own_copy_and_holds_up_no_successor():
