@@ -146,6 +146,26 @@ def test_p6_a_freeze_that_systemd_does_not_confirm_becomes_a_kill(host):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("place", "event"),
+    [
+        (CGROUP, Completed(WEB, Op.FREEZE)),
+        (f"{CGROUP}/raftctl-frozen", Completed(WEB, Op.FREEZE)),
+        ("", Completed(WEB, Op.FREEZE)),  # it has just exited
+        ("/user.slice/session-c1.scope", MustKill(WEB, KillReason.UNFREEZABLE)),
+    ],
+)
+def test_p6_a_main_process_that_has_left_its_unit_is_killed(host, tmp_path, monkeypatch, place, event):
+    monkeypatch.setattr(freezer, "PROC", str(tmp_path / "proc"))
+    if place:
+        (tmp_path / "proc/4242").mkdir(parents=True)
+        (tmp_path / "proc/4242/cgroup").write_text(f"1:net_cls:/\n0::{place}\n")
+    host.fake.write(f"more-{WEB.name}", f"ControlGroup={CGROUP}\nMainPID=4242")
+    host.invoke(Op.STOP, Op.FREEZE)
+    assert host.result() == event
+
+
+@pytest.mark.slow
 def test_a_stop_kills_what_an_earlier_run_has_left_frozen(host):
     freezer.freeze(CGROUP)
     host.invoke(Op.STOP)
