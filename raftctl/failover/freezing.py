@@ -91,16 +91,18 @@ def find_obstacle(group: Statuses) -> str:
     return ""
 
 
-def find_timed_out(frozen: Collection[str], statuses: Statuses) -> list[str]:
+def find_timed_out(frozen: Collection[str], statuses: Statuses, *, is_thawed: bool) -> list[str]:
     """Return those of the once `frozen` units that systemd has killed. Its timeout runs during a freeze."""
-    return [name for name, status in statuses.items() if name in frozen and _has_timed_out(status)]
+    return [name for name, each in statuses.items() if name in frozen and _has_timed_out(each, is_thawed)]
 
 
-def _has_timed_out(status: UnitStatus) -> bool:
+def _has_timed_out(status: UnitStatus, is_thawed: bool) -> bool:
     # Result= keeps the first failure, which may be that of ExecStop=.
     is_late = 0 < status.stop_timeout_ns <= status.main_exited_ns - status.stop_began_ns
     has_failed = status.result == "timeout" or (status.result != "success" and is_late)
-    return status.phase.endswith("sigkill") or (status.is_down and has_failed)
+    # A timeout of ExecStop= only leads to SIGTERM, on which a thawed unit may quit.
+    has_quit = is_thawed and status.has_main_quit
+    return status.phase.endswith("sigkill") or (status.is_down and has_failed and not has_quit)
 
 
 class IdleWatch:

@@ -197,4 +197,4 @@ def test_a_thawed_unit_is_saving_for_as_long_as_it_computes_or_waits_for_a_disk(
 def test_a_failed_stop_command_does_not_hide_the_timeout_of_a_frozen_unit(took_s, killed):
     status = UnitStatus(Activity.FAILED, result="exit-code", stop_timeout_ns=10 * S, stop_began_ns=S)
     status = status._replace(main_exited_ns=(1 + took_s) * S)
-    assert find_timed_out(["db"], {"db": status, "other": status}) == killed
+    assert find_timed_out(["db"], {"db": status, "other": status}, is_thawed=False) == killed

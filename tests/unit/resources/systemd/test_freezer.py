@@ -190,6 +190,19 @@ def test_a_timeout_that_the_freeze_has_used_up_is_reported_as_a_kill(host, ops, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("code", "is_reported"), [(os.CLD_EXITED, False), (os.CLD_KILLED, True)])
+def test_a_thawed_unit_that_exits_after_a_timeout_of_exec_stop_was_not_killed(host, code, is_reported):
+    host.invoke(Op.STOP, Op.FREEZE)
+    host.result()
+    host.lease.left_ns = HOUR
+    host.invoke(Op.THAW, Op.STOP)
+    host.fake.write(f"more-{WEB.name}", f"Result=timeout\nExecMainCode={code}")
+    os.unlink(host.fake.directory / "units" / f"hangs-{WEB.name}")
+    host.fake.write(WEB.name, "inactive")
+    assert (host.result(), bool(host.kills)) == (Completed(WEB, Op.STOP), is_reported)
+
+
+@pytest.mark.slow
 def test_frozen_processes_are_killed_even_if_systemd_does_not_respond(host, cgroup):
     host.invoke(Op.STOP, Op.FREEZE)
     host.result()
